@@ -3,20 +3,14 @@
 
 use anyhow::Context;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 /// Writes a file durably, so that a crash leaves the old one or the new one.
 pub(crate) fn replace_file(file: &Path, text: &str) -> anyhow::Result<()> {
-    let new = file.with_added_extension("new");
-    let write = || {
-        let mut out = File::create(&new)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        fs::rename(&new, file)
-    };
-    write().with_context(|| format!("cannot write {}", file.display()))?;
+    ringmq_text::atomic_file::write_and_rename(file, text.as_bytes())
+        .with_context(|| format!("cannot write {}", file.display()))?;
     sync_directory(file.parent().unwrap_or(Path::new(".")))
 }
 

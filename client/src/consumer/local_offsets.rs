@@ -27,7 +27,7 @@ use crate::types::{Queue, unix_ms};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{File, TryLockError};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
@@ -189,13 +189,7 @@ impl LocalOffsetStore {
             let offsets = self.offsets.lock().expect("nothing panics with it locked");
             to_text(&self.group, &offsets)
         };
-        let temp_path = with_suffix(&self.path, ".new");
-        let mut file = File::create(&temp_path)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        drop(file);
-        std::fs::rename(&temp_path, &self.path)?;
-        sync_directory(&self.path)
+        ringmq_text::atomic_file::replace(&self.path, text.as_bytes()).map(drop)
     }
 }
 
@@ -203,15 +197,6 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(suffix);
     name.into()
-}
-
-/// A rename is durable once its directory is synced. Only Unix can sync a directory.
-fn sync_directory(path: &Path) -> io::Result<()> {
-    match path.parent().filter(|_| cfg!(unix)) {
-        Some(directory) if directory.as_os_str().is_empty() => File::open(".")?.sync_all(),
-        Some(directory) => File::open(directory)?.sync_all(),
-        None => Ok(()),
-    }
 }
 
 fn open(path: PathBuf, group: String) -> Result<LocalOffsetStore> {

@@ -4,6 +4,7 @@
 //!
 //! A file is UTF-8, or UTF-16 with a byte order mark (BOM). [`DecodedText`] has no BOM, and its lines end
 //! with `\n`. [`secret`] reads passwords and keys, in which every character counts.
+//! [`atomic_file`] replaces small files durably.
 //!
 //! Invariants:
 //! - no encoding is guessed. Bytes of another one, such as GBK or Latin-1, are accepted only where
@@ -12,6 +13,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod atomic_file;
 mod decode;
 pub mod secret;
 

@@ -11,7 +11,7 @@
 //! write to the same file system.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -123,19 +123,9 @@ impl RecordFile {
 
     /// Replaces a file by one with these records. After a crash there is the old or the new one.
     pub fn replace(path: &Path, records: &[Vec<u8>]) -> io::Result<RecordFile> {
-        let new = path.with_extension("new");
         let len = records.iter().map(|record| (HEADER_BYTES + record.len()) as u64).sum();
-        let write = || {
-            // A file that is left from a crash is written over.
-            let mut file = File::create(&new)?;
-            // The file is renamed only when all of it is durable.
-            file.write_all(&encode(records, len))?;
-            file.sync_all()?;
-            std::fs::rename(&new, path)?;
-            path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
-            io::Result::Ok(file)
-        };
-        let file = write().map_err(|error| error_with_path(path, "writing", &error))?;
+        let file = ringmq_text::atomic_file::replace(path, &encode(records, len))
+            .map_err(|error| error_with_path(path, "writing", &error))?;
         Ok(RecordFile::from_file(path, file, len))
     }
 

@@ -131,15 +131,10 @@ fn copy_file(name: &str, from: &Path, to: &Path) -> Result<(), CommandError> {
 
 /// Writes a file durably, after all else in its directory.
 pub(super) fn write_file(name: &str, text: &[u8], to: &Path) -> Result<(), CommandError> {
-    let new = to.join(format!("{name}.new"));
-    let write = || -> io::Result<()> {
-        sync(to)?;
-        fs::write(&new, text)?;
-        sync(&new)?;
-        fs::rename(&new, to.join(name))?;
-        sync(to)
-    };
-    write().map_err(|error| write_error(to, &error))
+    sync(to)
+        .and_then(|()| ringmq_text::atomic_file::replace(&to.join(name), text))
+        .map(drop)
+        .map_err(|error| write_error(to, &error))
 }
 
 /// Makes a file or a directory's entries durable.
