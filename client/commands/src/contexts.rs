@@ -93,7 +93,7 @@ impl ContextsFile {
             file.write_all(toml::to_string(self).map_err(io::Error::other)?.as_bytes())?;
             file.as_file().sync_all()?;
             file.persist(&path)?;
-            Ok(())
+            ringmq_text::atomic_file::sync_parent(&path)
         };
         replace().map_err(|error| {
             let message = format!("cannot write {}: {error}", path.display());
