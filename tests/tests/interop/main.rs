@@ -112,12 +112,8 @@ impl InteropCluster {
     fn spawn_java(&self, client: &Path, scenarios: &[&str]) -> Child {
         let grpc = || self.site.gateway().ready_value("grpc").to_owned();
         let address = if is_grpc(client) { grpc() } else { self.site.namesrv() };
-        let classes =
-            format!("{}:{}", client.join("classes").display(), client.join("lib/*").display());
-        let mut java = Command::new("java");
-        // Clients write logs and offsets into the home directory.
-        java.arg(format!("-Duser.home={}", self.site.directory().display()));
-        java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Interop", &address]);
+        let mut java = reference::java_command(client, self.site.directory());
+        java.args(["Interop", &address]);
         java.args(scenarios).stdout(Stdio::piped()).spawn().unwrap()
     }
 
@@ -398,11 +394,9 @@ impl MqadminProcess {
         let dir = std::env::var_os("INTEROP_TOOLS").expect("run this by cargo xtask interop");
         let dir = PathBuf::from(dir);
         let namesrv = env.site.namesrv();
-        let classes = format!("{}:{}", dir.join("classes").display(), dir.join("lib/*").display());
-        let mut java = Command::new("java");
-        java.arg(format!("-Duser.home={}", env.site.directory().display()));
+        let mut java = reference::java_command(&dir, env.site.directory());
         java.arg(format!("-Drocketmq.namesrv.addr={namesrv}"));
-        java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Tools", &namesrv]);
+        java.args(["Tools", &namesrv]);
         // Some commands write files to the working directory.
         java.current_dir(env.site.directory());
         let mut program = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -629,11 +623,8 @@ impl SecuredInteropCluster {
     }
 
     fn java_command(&self, client: &Path, address: &str) -> Command {
-        let classes =
-            format!("{}:{}", client.join("classes").display(), client.join("lib/*").display());
-        let mut java = Command::new("java");
-        java.arg(format!("-Duser.home={}", self.site.directory().display()));
-        java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, "Interop", address]);
+        let mut java = reference::java_command(client, self.site.directory());
+        java.args(["Interop", address]);
         java
     }
 }

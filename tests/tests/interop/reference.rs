@@ -57,7 +57,7 @@ impl ReferenceServer {
 /// Builds a `java` command with the classes and jars that Maven has put into `build_dir`.
 pub(super) fn java_command(build_dir: &Path, home: &Path) -> Command {
     let mut java = Command::new("java");
-    // A JVM that is killed leaves its temporary files behind.
+    // Clients write logs and offsets into their home, and a killed JVM leaves temporary files.
     java.args(["user.home", "java.io.tmpdir"].map(|key| format!("-D{key}={}", home.display())));
     java.args([
         "-XX:TieredStopAtLevel=1",

@@ -7,7 +7,7 @@ use ringmq_tests::print_uncaptured;
 use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Instant;
 
 /// Counters in benchmark reports that must be 0.
@@ -26,11 +26,8 @@ const THROUGHPUT_METRICS: [&str; 2] = ["Send TPS", "Consume TPS"];
 fn spawn_java(dir: &Path, variable: &str, class: &str, arguments: &[&str]) -> Child {
     let build_dir = std::env::var_os(variable).expect("run this by cargo xtask interop");
     let build_dir = PathBuf::from(build_dir);
-    let classes =
-        format!("{}:{}", build_dir.join("classes").display(), build_dir.join("lib/*").display());
-    let mut java = Command::new("java");
-    java.arg(format!("-Duser.home={}", dir.display())).current_dir(dir);
-    java.args(["-XX:TieredStopAtLevel=1", "-cp", &classes, class]).args(arguments);
+    let mut java = crate::reference::java_command(&build_dir, dir);
+    java.current_dir(dir).arg(class).args(arguments);
     java.stdout(Stdio::piped()).spawn().unwrap()
 }
 
