@@ -84,7 +84,8 @@ pub struct RateSearch {
 impl RateSearch {
     /// From `min` to `max` (`1 <= min <= max`), to a `resolution` above 0 (0.05: 5 %).
     pub fn new(min: u64, max: u64, resolution: f64) -> RateSearch {
-        let (min, max) = (min.max(1), max.max(min.max(1)));
+        let min = min.max(1);
+        let max = max.max(min);
         let holds = None;
         let fails = None;
         let done = None;

@@ -110,7 +110,8 @@ impl BenchSession {
     /// Connects, and creates `topics` topics, each with `queues` queues on all brokers together.
     pub async fn open_with_new_topics(
         namesrv: &str,
-        (connections, tls): (u32, Option<&Tls>),
+        connections: u32,
+        tls: Option<&Tls>,
         topics: u32,
         queues: u32,
     ) -> anyhow::Result<BenchSession> {

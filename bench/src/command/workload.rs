@@ -52,7 +52,8 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
     load.validate().map_err(UsageError)?;
     let session = BenchSession::open_with_new_topics(
         &args.namesrv,
-        (args.connections, args.tls.as_ref()),
+        args.connections,
+        args.tls.as_ref(),
         workload.topics,
         workload.partitions_per_topic,
     )

@@ -9,6 +9,7 @@ pub mod bootstrap;
 mod side;
 
 use serde::Serialize;
+use std::ops::Range;
 
 pub use side::ComparisonSide;
 
@@ -118,14 +119,15 @@ impl MetricComparison {
     fn new(
         metric: String,
         unit: MetricUnit,
-        (before, after): (f64, f64),
+        before: f64,
+        after: f64,
         interval: Option<(f64, f64)>,
         judged: bool,
         tolerance: f64,
     ) -> MetricComparison {
         let ratio = after / before.max(f64::MIN_POSITIVE);
         let judgement = match interval.filter(|_| judged) {
-            Some(interval) => classify_change(unit, ratio, interval, tolerance),
+            Some((low, high)) => classify_change(unit, ratio, low..high, tolerance),
             None => ChangeVerdict::NotJudged,
         };
         MetricComparison { figure: metric, unit, before, after, ratio, interval, judgement }
@@ -170,11 +172,11 @@ fn remarks(before: &ComparisonSide, after: &ComparisonSide) -> Vec<String> {
 fn classify_change(
     unit: MetricUnit,
     ratio: f64,
-    (low, high): (f64, f64),
+    interval: Range<f64>,
     tolerance: f64,
 ) -> ChangeVerdict {
-    let greater = low > 1.0 && ratio > 1.0 + tolerance;
-    let smaller = high < 1.0 && ratio < 1.0 - tolerance;
+    let greater = interval.start > 1.0 && ratio > 1.0 + tolerance;
+    let smaller = interval.end < 1.0 && ratio < 1.0 - tolerance;
     match (unit, greater, smaller) {
         (_, false, false) => ChangeVerdict::Same,
         (MetricUnit::Nanoseconds, true, _) | (MetricUnit::MessagesPerSecond, _, true) => {
@@ -192,12 +194,14 @@ fn direction_rows(
     tolerance: f64,
 ) -> Vec<MetricComparison> {
     let interval = |value_of: &dyn Fn(&ResampleEstimates) -> f64| resamples.interval(value_of);
-    let rates = (before.rate(direction), after.rate(direction));
+    let rate_before = before.rate(direction);
+    let rate_after = after.rate(direction);
     let rate = interval(&|estimates| estimates.rate);
     let mut rows = vec![MetricComparison::new(
         format!("{direction} rate"),
         MetricUnit::MessagesPerSecond,
-        rates,
+        rate_before,
+        rate_after,
         rate,
         true,
         tolerance,
@@ -212,7 +216,8 @@ fn direction_rows(
         rows.push(MetricComparison::new(
             format!("{direction} {name}"),
             MetricUnit::Nanoseconds,
-            (value_of(&a), value_of(&b)),
+            value_of(&a),
+            value_of(&b),
             interval(&|estimates| estimates.at_ns[at] as f64),
             beyond >= TAIL_SAMPLES_MIN,
             tolerance,
@@ -236,7 +241,8 @@ fn sweep_row(
     Some(MetricComparison::new(
         metric,
         MetricUnit::MessagesPerSecond,
-        (a, b),
+        a,
+        b,
         interval,
         true,
         tolerance,
@@ -251,15 +257,15 @@ mod tests {
     fn worse_is_beyond_interval_and_tolerance() {
         let latency =
             |ratio, interval| classify_change(MetricUnit::Nanoseconds, ratio, interval, 0.05);
-        assert_eq!(latency(1.20, (1.1, 1.3)), ChangeVerdict::Regression);
-        assert_eq!(latency(1.20, (0.9, 1.5)), ChangeVerdict::Same, "within the interval");
-        assert_eq!(latency(1.04, (1.03, 1.05)), ChangeVerdict::Same, "within the tolerance");
-        assert_eq!(latency(0.80, (0.7, 0.9)), ChangeVerdict::Improvement);
+        assert_eq!(latency(1.20, 1.1..1.3), ChangeVerdict::Regression);
+        assert_eq!(latency(1.20, 0.9..1.5), ChangeVerdict::Same, "within the interval");
+        assert_eq!(latency(1.04, 1.03..1.05), ChangeVerdict::Same, "within the tolerance");
+        assert_eq!(latency(0.80, 0.7..0.9), ChangeVerdict::Improvement);
         let rate =
             |ratio, interval| classify_change(MetricUnit::MessagesPerSecond, ratio, interval, 0.05);
-        assert_eq!(rate(0.80, (0.7, 0.9)), ChangeVerdict::Regression);
-        assert_eq!(rate(1.20, (1.1, 1.3)), ChangeVerdict::Improvement);
-        assert_eq!(rate(0.97, (0.96, 0.98)), ChangeVerdict::Same);
+        assert_eq!(rate(0.80, 0.7..0.9), ChangeVerdict::Regression);
+        assert_eq!(rate(1.20, 1.1..1.3), ChangeVerdict::Improvement);
+        assert_eq!(rate(0.97, 0.96..0.98), ChangeVerdict::Same);
     }
 
     #[test]
@@ -267,20 +273,15 @@ mod tests {
         let row = MetricComparison::new(
             "p99.9".into(),
             MetricUnit::Nanoseconds,
-            (1.0, 9.0),
+            1.0,
+            9.0,
             Some((8.0, 9.5)),
             false,
             0.0,
         );
         assert_eq!((row.ratio, row.judgement), (9.0, ChangeVerdict::NotJudged));
-        let row = MetricComparison::new(
-            "p50".into(),
-            MetricUnit::Nanoseconds,
-            (1.0, 9.0),
-            None,
-            true,
-            0.0,
-        );
+        let row =
+            MetricComparison::new("p50".into(), MetricUnit::Nanoseconds, 1.0, 9.0, None, true, 0.0);
         assert_eq!(row.judgement, ChangeVerdict::NotJudged);
         assert_eq!(row.table_cells()[4], "-");
     }

@@ -105,6 +105,24 @@ impl Measurement {
     }
 }
 
+/// A measured value, and the baseline that it is divided by.
+#[derive(Debug, Clone, Copy)]
+pub struct RatioTerms {
+    /// The numerator.
+    pub value: f64,
+    /// The denominator, in the same unit.
+    pub baseline: f64,
+}
+
+/// The results of two interleaved sides, one for each round.
+#[derive(Debug, Clone, Copy)]
+pub struct PairedRounds<'a> {
+    /// The side that is judged.
+    pub ours: &'a [f64],
+    /// The baseline.
+    pub theirs: &'a [f64],
+}
+
 /// Everything that was measured of one subject.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SubjectResults {
@@ -127,14 +145,14 @@ impl SubjectResults {
         &mut self,
         what: impl Into<String>,
         unit: &str,
-        (value, against): (f64, f64),
+        RatioTerms { value, baseline }: RatioTerms,
         compared_with: &str,
         goal: GoalBound,
     ) {
         let unit = unit.to_owned();
         let compared_with = compared_with.to_owned();
         let what = what.into();
-        let against = Some(against);
+        let against = Some(baseline);
         self.rows.push(Measurement {
             what,
             figure: value,
@@ -152,12 +170,18 @@ impl SubjectResults {
         &mut self,
         what: impl Into<String>,
         unit: &str,
-        (ours, theirs): (&[f64], &[f64]),
+        PairedRounds { ours, theirs }: PairedRounds<'_>,
         compared_with: &str,
         goal: GoalBound,
     ) {
         assert_eq!(ours.len(), theirs.len(), "both sides have a turn in each round");
-        self.add_ratio(what, unit, (median(ours), median(theirs)), compared_with, goal);
+        self.add_ratio(
+            what,
+            unit,
+            RatioTerms { value: median(ours), baseline: median(theirs) },
+            compared_with,
+            goal,
+        );
         let row = self.rows.last_mut().expect("it was added");
         row.ratios = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
         // A short round can take less than one tick of CPU time, and JSON has no infinity.
@@ -238,9 +262,21 @@ mod tests {
     #[test]
     fn ratios_and_values_are_evaluated_and_serialized() {
         let mut results = SubjectResults::new("write");
-        results.add_ratio("append", "GB/s", (1.5, 2.0), "the raw disk", GoalBound::AtLeast(0.9));
+        results.add_ratio(
+            "append",
+            "GB/s",
+            RatioTerms { value: 1.5, baseline: 2.0 },
+            "the raw disk",
+            GoalBound::AtLeast(0.9),
+        );
         results.add_value("memory", "MiB", 249.4, GoalBound::AtMost(256.0));
-        results.add_ratio("client", "GB/s", (1.0, 2.0), "the raw disk", GoalBound::Shown);
+        results.add_ratio(
+            "client",
+            "GB/s",
+            RatioTerms { value: 1.0, baseline: 2.0 },
+            "the raw disk",
+            GoalBound::Shown,
+        );
         results.add_note(rounds_note("append", &[1.0, 2.0]));
         let [append, memory, client] = &results.rows[..] else { panic!("three rows") };
         assert_eq!(append.goal_text().as_deref(), Some("at least 0.9 times the raw disk"));

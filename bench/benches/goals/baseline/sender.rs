@@ -117,7 +117,8 @@ fn serve(
     let (stream, _) = listener.accept()?;
     stream.set_nodelay(true)?;
     let stream = BusyPollStream { stream, busy_poll };
-    let (mut stream, mut requests) = (&stream, BufReader::new(&stream));
+    let mut stream = &stream;
+    let mut requests = BufReader::new(stream);
     let mut frames = FrameBuilder::new();
     let mut out = Vec::new();
     let mut table = Vec::new();

@@ -17,18 +17,19 @@ pub struct PrebuiltBatch {
 
 impl PrebuiltBatch {
     /// `records` messages with bodies of `body_bytes`.
-    pub fn new(target: (u32, u32), records: u32, body_bytes: usize) -> PrebuiltBatch {
-        PrebuiltBatch::keyed(target, records, body_bytes, |_| None)
+    pub fn new(topic: u32, queue: u32, records: u32, body_bytes: usize) -> PrebuiltBatch {
+        PrebuiltBatch::keyed(topic, queue, records, body_bytes, |_| None)
     }
 
     /// A batch whose messages have the keys that `key` returns.
     pub fn keyed(
-        target: (u32, u32),
+        topic: u32,
+        queue: u32,
         records: u32,
         body_bytes: usize,
         key: impl Fn(u32) -> Option<String>,
     ) -> PrebuiltBatch {
-        let mut batch = PrebuiltBatch::empty(target);
+        let mut batch = PrebuiltBatch::empty(topic, queue);
         let mut builder = RecordBuilder::new();
         let body = body(body_bytes);
         for number in 0..records {
@@ -41,9 +42,14 @@ impl PrebuiltBatch {
     }
 
     /// As many messages as fit into `bytes`.
-    pub fn with_max_bytes(target: (u32, u32), bytes: usize, body_bytes: usize) -> PrebuiltBatch {
-        let one = PrebuiltBatch::new(target, 1, body_bytes).bytes.len();
-        PrebuiltBatch::new(target, (bytes / one).max(1) as u32, body_bytes)
+    pub fn with_max_bytes(
+        topic: u32,
+        queue: u32,
+        bytes: usize,
+        body_bytes: usize,
+    ) -> PrebuiltBatch {
+        let one = PrebuiltBatch::new(topic, queue, 1, body_bytes).bytes.len();
+        PrebuiltBatch::new(topic, queue, (bytes / one).max(1) as u32, body_bytes)
     }
 
     /// A batch for each queue of a topic.
@@ -53,11 +59,11 @@ impl PrebuiltBatch {
         records: u32,
         body_bytes: usize,
     ) -> Vec<PrebuiltBatch> {
-        (0..queues).map(|queue| PrebuiltBatch::new((topic, queue), records, body_bytes)).collect()
+        (0..queues).map(|queue| PrebuiltBatch::new(topic, queue, records, body_bytes)).collect()
     }
 
     /// A batch without messages.
-    pub fn empty((topic, queue): (u32, u32)) -> PrebuiltBatch {
+    pub fn empty(topic: u32, queue: u32) -> PrebuiltBatch {
         PrebuiltBatch { topic, queue, records: 0, bytes: Vec::new() }
     }
 

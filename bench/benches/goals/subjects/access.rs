@@ -13,7 +13,7 @@ use rcgen::{
 };
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, Producer, Tls, TopicSpec};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median};
+use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults, median};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -80,7 +80,7 @@ pub fn run(env: &BenchEnv, options: &AccessBenchArgs) -> anyhow::Result<SubjectR
     let start = |(_, access, tls)| {
         let flags = server_flags(dir.path(), access, tls);
         let testbed = BrokerTestbed::start_with_shared_flags(env, &flags)?;
-        runtime.block_on(AccessTestbed::new(testbed, dir.path(), (access, tls), options))
+        runtime.block_on(AccessTestbed::new(testbed, dir.path(), access, tls, options))
     };
     let sides = CONFIGURATIONS.into_iter().map(start).collect::<anyhow::Result<Vec<_>>>()?;
     let mut all = [const { [const { Vec::new() }; METRICS.len()] }; CONFIGURATIONS.len()];
@@ -103,7 +103,7 @@ pub fn run(env: &BenchEnv, options: &AccessBenchArgs) -> anyhow::Result<SubjectR
                 (true, "us/message") => GoalBound::AtMost(1.1),
                 _ => GoalBound::Shown,
             };
-            let both = (&values[at][..], &all[0][at][..]);
+            let both = PairedRounds { ours: &values[at][..], theirs: &all[0][at][..] };
             results.add_paired(
                 format!("{what}, with {side}"),
                 unit,
@@ -154,7 +154,8 @@ impl AccessTestbed {
     async fn new(
         testbed: BrokerTestbed,
         dir: &Path,
-        (access, tls): (bool, bool),
+        access: bool,
+        tls: bool,
         options: &AccessBenchArgs,
     ) -> anyhow::Result<AccessTestbed> {
         let namesrv = testbed.namesrv.address("listen")?.to_string();

@@ -8,7 +8,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::fill_queues;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use rustix::process::{Pid, Signal, kill_process};
@@ -43,9 +43,9 @@ pub fn run(env: &BenchEnv, options: &BackupBenchArgs) -> anyhow::Result<SubjectR
     let data = dir.path().join("data");
     let broker = server::BrokerLaunchOptions::new(&data).start()?;
     let connect = || BareClient::connect(broker.address("listen")?);
-    let queue = (connect()?.create_topic("bench", 1)?, 0);
-    let batches = [PrebuiltBatch::new(queue, 100, 1024)];
-    let message = PrebuiltBatch::new(queue, 1, 1024);
+    let topic = connect()?.create_topic("bench", 1)?;
+    let batches = [PrebuiltBatch::new(topic, 0, 100, 1024)];
+    let message = PrebuiltBatch::new(topic, 0, 1, 1024);
     let interval = Duration::from_secs(options.seconds);
     let mut sides: [LatencyHistogram; 2] = Default::default();
     let mut times = Vec::new();
@@ -94,7 +94,7 @@ pub fn run(env: &BenchEnv, options: &BackupBenchArgs) -> anyhow::Result<SubjectR
         results.add_ratio(
             what,
             unit,
-            (both[1], both[0]),
+            RatioTerms { value: both[1], baseline: both[0] },
             "a tenth of the log",
             GoalBound::AtMost(GROWTH_MAX),
         );
@@ -103,7 +103,7 @@ pub fn run(env: &BenchEnv, options: &BackupBenchArgs) -> anyhow::Result<SubjectR
     results.add_ratio(
         "p99 of durable sends",
         "us",
-        (with, without),
+        RatioTerms { value: with, baseline: without },
         "no backup",
         GoalBound::AtMost(1.5),
     );

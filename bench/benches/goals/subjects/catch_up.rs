@@ -17,7 +17,7 @@ use crate::rig::server::{self, ServerProcess};
 use crate::rig::traffic::{BareTopicReader, FetchTotals, fill_queues};
 use anyhow::{Context as _, bail};
 use ringmq::{Client, ConsumeFrom, Filter};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -93,7 +93,7 @@ fn measure_with_queues(
     let mut cpu = Vec::new();
     for _ in 0..options.rounds {
         let broker = start_cold_broker(&launch, &data)?;
-        let round = measure_interleaved(&broker, &data, options, (topic, queues, records))?;
+        let round = measure_interleaved(&broker, &data, options, topic, queues, records)?;
         let [stream, baseline, reader] = round.rates;
         streamed.push(stream / 1e9);
         served.push(baseline / 1e9);
@@ -113,7 +113,13 @@ fn measure_with_queues(
     let name =
         |side: &str| format!("{side}, {queues} {}", if queues == 1 { "queue" } else { "queues" });
     let mut against_stream = |side: &str, rates: &[f64], goal| {
-        results.add_paired(name(side), "GB/s", (rates, &streamed), "sendfile", goal);
+        results.add_paired(
+            name(side),
+            "GB/s",
+            PairedRounds { ours: rates, theirs: &streamed },
+            "sendfile",
+            goal,
+        );
     };
     against_stream("bare client", &counted, GoalBound::AtLeast(0.6));
     against_stream("bare answers", &served, GoalBound::Shown);
@@ -174,7 +180,9 @@ fn measure_interleaved(
     broker: &ServerProcess,
     data: &Path,
     options: &CatchUpBenchArgs,
-    (topic, queues, records): (u32, u32, u64),
+    topic: u32,
+    queues: u32,
+    records: u64,
 ) -> anyhow::Result<CatchUpRound> {
     let log = Arc::new(SegmentFiles::open(data)?);
     let files = page_cache::list_files(data, ".log")?;

@@ -10,7 +10,9 @@ use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES, runtime};
 use futures_util::future::try_join_all;
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{
+    GoalBound, PairedRounds, RatioTerms, SubjectResults, median, rounds_note,
+};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::net::SocketAddr;
@@ -85,15 +87,21 @@ pub fn run(env: &BenchEnv, options: &ConnectionsBenchArgs) -> anyhow::Result<Sub
             )
         };
         let what = format!("{name} at {} messages/s, {many} connections", options.rate);
-        results.add_paired(what, "us", (&us(1), &us(0)), BASELINE, GoalBound::Shown);
+        results.add_paired(
+            what,
+            "us",
+            PairedRounds { ours: &us(1), theirs: &us(0) },
+            BASELINE,
+            GoalBound::Shown,
+        );
     }
     let what = format!("rate when {} messages/s are due, {many} connections", options.rate);
-    let pair = (median(&achieved[1]), median(&achieved[0]));
+    let pair = RatioTerms { value: median(&achieved[1]), baseline: median(&achieved[0]) };
     results.add_ratio(what, "messages/s", pair, BASELINE, GoalBound::AtLeast(0.9));
     let what = format!("full speed, {many} connections");
-    let pair = (median(&full[1]), median(&full[0]));
+    let pair = RatioTerms { value: median(&full[1]), baseline: median(&full[0]) };
     results.add_ratio(&what, "messages/s", pair, BASELINE, GoalBound::AtLeast(0.9));
-    let pair = (median(&bare[1]), median(&bare[0]));
+    let pair = RatioTerms { value: median(&bare[1]), baseline: median(&bare[0]) };
     results.add_ratio(
         format!("{what} of a bare server"),
         "messages/s",
@@ -101,7 +109,7 @@ pub fn run(env: &BenchEnv, options: &ConnectionsBenchArgs) -> anyhow::Result<Sub
         BASELINE,
         GoalBound::Shown,
     );
-    let pair = (median(&full[1]), median(&bare[1]));
+    let pair = RatioTerms { value: median(&full[1]), baseline: median(&bare[1]) };
     results.add_ratio(&what, "messages/s", pair, "a bare server", GoalBound::Shown);
     results.add_note(rounds_note("full speed, one connection", &full[0]));
     results.add_note(rounds_note(&what, &full[1]));
@@ -117,7 +125,7 @@ fn measure_fixed_rate(
 ) -> anyhow::Result<(LatencyHistogram, f64)> {
     let streams = (0..connections).map(|_| Ok(BareClient::connect(address)?.stream));
     let streams = streams.collect::<anyhow::Result<Vec<_>>>()?;
-    let message = PrebuiltBatch::new((topic, 0), 1, options.body);
+    let message = PrebuiltBatch::new(topic, 0, 1, options.body);
     let frame = move |number| message.frame(Flush::Sync, number);
     open_loop(
         &streams,
@@ -136,7 +144,7 @@ async fn measure_max_rate(
     connections: usize,
     options: &ConnectionsBenchArgs,
 ) -> anyhow::Result<f64> {
-    let batch = PrebuiltBatch::new((topic, 0), options.batch, options.body);
+    let batch = PrebuiltBatch::new(topic, 0, options.batch, options.body);
     let frame = batch.frame(Flush::Sync, 1);
     let workers = options.in_flight.min(connections);
     // A worker keeps its share in flight, round-robin over its connections.

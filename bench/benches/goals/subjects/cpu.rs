@@ -13,7 +13,7 @@ use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES};
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults};
 use ringmq_schema::produce::Flush;
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ impl CpuSeconds {
 
 pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<SubjectResults> {
     let mut results = SubjectResults::new("cpu");
-    let batch = |topic| PrebuiltBatch::new((topic, 0), options.batch, options.body);
+    let batch = |topic| PrebuiltBatch::new(topic, 0, options.batch, options.body);
     let count = (options.mib << 20) / batch(0).bytes.len() as u64;
     let records = count * u64::from(options.batch);
     let read = |client: &mut BareClient, topic| read_all(client, topic, 1, records, 4 << 20);
@@ -129,7 +129,7 @@ pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<SubjectResu
                 results.add_paired(
                     what,
                     "us/message",
-                    (&samples(0), &samples(1)),
+                    PairedRounds { ours: &samples(0), theirs: &samples(1) },
                     with,
                     GoalBound::Shown,
                 );

@@ -85,7 +85,7 @@ fn fetch_all(
 
 /// Messages with four properties. There are ten tags, each on a tenth of them.
 fn batch(first: u32, body_bytes: usize) -> PrebuiltBatch {
-    let mut batch = PrebuiltBatch::empty((TOPIC, 0));
+    let mut batch = PrebuiltBatch::empty(TOPIC, 0);
     let mut builder = RecordBuilder::new();
     let body = body(body_bytes);
     for n in first..first + BATCH_MESSAGES {

@@ -12,7 +12,7 @@ use crate::rig::testbed::runtime;
 use anyhow::{Context as _, ensure};
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -121,13 +121,14 @@ async fn measure_reconnects(
         }
     }
     let cpu = |devices| format!("CPU per device, {devices} reconnect");
-    let pair = (measured[1][0].cpu_us_mean(), measured[0][0].cpu_us_mean());
+    let pair =
+        RatioTerms { value: measured[1][0].cpu_us_mean(), baseline: measured[0][0].cpu_us_mean() };
     results.add_ratio(cpu(many), "us", pair, &format!("that with {few}"), GoalBound::AtMost(1.5));
     for (devices, both @ [ours, theirs]) in sizes.into_iter().zip(&measured) {
-        let pair = (ours.cpu_us_mean(), theirs.cpu_us_mean());
+        let pair = RatioTerms { value: ours.cpu_us_mean(), baseline: theirs.cpu_us_mean() };
         results.add_ratio(cpu(devices), "us", pair, "mosquitto", GoalBound::Shown);
         let what = format!("until {devices} devices have their messages");
-        let pair = (median(&ours.seconds), median(&theirs.seconds));
+        let pair = RatioTerms { value: median(&ours.seconds), baseline: median(&theirs.seconds) };
         results.add_ratio(what, "s", pair, "mosquitto", GoalBound::Shown);
         for (name, result) in SERVERS.into_iter().zip(both) {
             let label = format!("{name}, {devices} devices");
@@ -264,7 +265,7 @@ async fn measure_retained(
             }
         }
         let what = format!("{count} retained publishes, {in_flight} in flight");
-        let pair = (median(&ms[0]), median(&ms[1]));
+        let pair = RatioTerms { value: median(&ms[0]), baseline: median(&ms[1]) };
         results.add_ratio(&what, "ms", pair, "mosquitto", goal);
         for (name, ms) in SERVERS.into_iter().zip(&ms) {
             results.add_note(rounds_note(&format!("{name}, {what}, ms"), ms));

@@ -10,7 +10,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, runtime};
 use anyhow::{Context as _, anyhow, ensure};
 use ringmq::{Admin, Client, ConsumeFrom, Filter, Message, TopicSpec};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::convert::Infallible;
@@ -183,7 +183,7 @@ async fn measure_sends_beside_loops(
             let sending = tokio::task::spawn_blocking(move || {
                 (
                     bare_client.measure_serial_sends(
-                        &PrebuiltBatch::new((topic, 0), 1, 1024),
+                        &PrebuiltBatch::new(topic, 0, 1, 1024),
                         Flush::Sync,
                         slice,
                     ),
@@ -204,7 +204,13 @@ async fn measure_sends_beside_loops(
     {
         let us = |side: usize| latencies[side].percentile_ns(percent) as f64 / 1e3;
         let what = format!("{name} of durable sends beside {} endless loops", options.consumers);
-        results.add_ratio(what, "us", (us(0), us(1)), "no consumers", goal);
+        results.add_ratio(
+            what,
+            "us",
+            RatioTerms { value: us(0), baseline: us(1) },
+            "no consumers",
+            goal,
+        );
     }
     let faults: u64 = client.admin().functions().await?.iter().map(|it| it.faults).sum();
     ensure!(faults > 0, "no loop ran");

@@ -9,7 +9,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use ringmq_bench::goals::{GoalBound, SubjectResults, rounds_note};
+use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults, rounds_note};
 use std::net::SocketAddr;
 use std::time::Instant;
 use tokio::net::TcpStream;
@@ -68,11 +68,17 @@ pub fn run(env: &BenchEnv, options: &HttpBenchArgs) -> anyhow::Result<SubjectRes
     }
     let mut results = SubjectResults::new("http");
     let what = format!("durable sends, {} connections", options.connections);
-    results.add_paired(what, "messages/s", (&rates[0], &rates[1]), "gRPC", GoalBound::AtLeast(1.0));
+    results.add_paired(
+        what,
+        "messages/s",
+        PairedRounds { ours: &rates[0], theirs: &rates[1] },
+        "gRPC",
+        GoalBound::AtLeast(1.0),
+    );
     results.add_paired(
         "CPU of the gateway",
         "us/message",
-        (&cpu_us[0], &cpu_us[1]),
+        PairedRounds { ours: &cpu_us[0], theirs: &cpu_us[1] },
         "gRPC",
         GoalBound::Shown,
     );

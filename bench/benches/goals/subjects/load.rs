@@ -17,7 +17,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES, runtime};
 use crate::rig::traffic::{BareTopicReader, FetchTotals, fill_queues};
 use anyhow::Context as _;
-use ringmq_bench::goals::{GoalBound, SubjectResults, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, rounds_note};
 use ringmq_load::limits::connect_sink;
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
@@ -85,7 +85,7 @@ struct ScenarioResults {
 pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<SubjectResults> {
     let mut results = SubjectResults::new("load");
     let runtime = runtime()?;
-    let batch_bytes = PrebuiltBatch::new((1, 0), options.batch, options.body).bytes.len() as u64;
+    let batch_bytes = PrebuiltBatch::new(1, 0, options.batch, options.body).bytes.len() as u64;
     // Full speed is measured beside a consumer too.
     let rate = if let Some(rate) = options.rate {
         rate / u64::from(options.batch)
@@ -128,7 +128,7 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<SubjectRes
             let indexing = is_bare.then(|| spawn_index_writer(index, index_bytes, &stop));
             let to = if is_bare { server.address } else { address };
             let stream = BareClient::connect(to)?.stream;
-            let message = PrebuiltBatch::new((load_topic, 0), options.batch, options.body);
+            let message = PrebuiltBatch::new(load_topic, 0, options.batch, options.body);
             let frame = move |number| message.frame(Flush::Sync, number);
             let duration = Duration::from_millis(options.slice_ms);
             let (latencies, _) = open_loop(&[stream], rate, duration, IdleStrategy::Sleep, frame)?;
@@ -148,11 +148,11 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<SubjectRes
     // If a server falls behind for good, latencies only say how long the load lasted.
     let kept_up = |scenario: usize| at(scenario, 50.0) < OVERLOAD_P50_US;
     for (scenario, name) in SCENARIOS.into_iter().enumerate() {
-        let pair = (at(scenario, 99.9), at(scenario, 50.0));
+        let pair = RatioTerms { value: at(scenario, 99.9), baseline: at(scenario, 50.0) };
         results.add_ratio(format!("p99.9, {name}"), "us", pair, "its p50", GoalBound::Shown);
     }
     let goal = if kept_up(1) { GoalBound::AtMost(1.0) } else { GoalBound::Shown };
-    let tails = (at(1, 99.9), at(2, 99.9));
+    let tails = RatioTerms { value: at(1, 99.9), baseline: at(2, 99.9) };
     results.add_ratio(format!("p99.9, {}", SCENARIOS[1]), "us", tails, "the bare server's", goal);
     for (scenario, name) in
         SCENARIOS.into_iter().enumerate().filter(|(scenario, _)| !kept_up(*scenario))
@@ -188,7 +188,7 @@ async fn measure_max_rate(
     topic: u32,
     options: &LoadBenchArgs,
 ) -> anyhow::Result<f64> {
-    let frame = PrebuiltBatch::new((topic, 0), options.batch, options.body).frame(Flush::Sync, 1);
+    let frame = PrebuiltBatch::new(topic, 0, options.batch, options.body).frame(Flush::Sync, 1);
     let window = frame.repeat(options.in_flight);
     let mut connection = PipelinedConnection::connect(address)?;
     let mut worst = f64::INFINITY;
@@ -220,7 +220,7 @@ impl BacklogTestbed {
         let mut client = testbed.connect()?;
         let backlog_topic = client.create_topic("old", 1)?;
         let load_topic = client.create_topic("new", 1)?;
-        let batch = PrebuiltBatch::new((backlog_topic, 0), options.batch, options.body);
+        let batch = PrebuiltBatch::new(backlog_topic, 0, options.batch, options.body);
         let batches = options.mib * MIB / batch.bytes.len() as u64;
         fill_queues(&mut client, &[batch], batches, 64, Flush::Sync)?;
         let address = testbed.broker.address("listen")?;

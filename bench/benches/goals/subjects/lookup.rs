@@ -85,7 +85,7 @@ fn fill_keyed(wire: &mut BareClient, options: &LookupArgs) -> anyhow::Result<u64
     let batch = |number: u64| {
         let queue = (number % u64::from(QUEUES)) as u32;
         let key_of = |at: u32| Some(key(number * size + u64::from(at)));
-        PrebuiltBatch::keyed((topic, queue), options.batch, options.body, key_of)
+        PrebuiltBatch::keyed(topic, queue, options.batch, options.body, key_of)
     };
     let batches = (options.mib << 20) / batch(0).bytes.len() as u64;
     let produce = |wire: &mut BareClient, number| wire.produce(&batch(number), Flush::Default);

@@ -43,7 +43,7 @@ pub fn run(options: &MemoryArgs) -> anyhow::Result<SubjectResults> {
     shard.request(&create_topic_frame("bench", options.queues))?;
     shard.end_turn();
     let key = |number| options.keys.then(|| format!("key-{number}"));
-    let mut batch = PrebuiltBatch::keyed((TOPIC, 0), options.batch, options.body, key);
+    let mut batch = PrebuiltBatch::keyed(TOPIC, 0, options.batch, options.body, key);
     let mut frames = FrameBuilder::new();
     let mut request = Vec::with_capacity(batch.bytes.len() + 4096);
     reset_peak_rss()?;

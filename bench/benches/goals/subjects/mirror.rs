@@ -6,7 +6,7 @@ use crate::rig::process::{ChildGuard, memory_mib};
 use crate::rig::rocketmq::{JavaClientTestbed, build_java_client};
 use crate::rig::server;
 use anyhow::ensure;
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use std::io::Read as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -54,7 +54,7 @@ pub fn run(place: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<SubjectResu
     }
     results.add_note(rounds_note("the mirror", &rates[0]));
     results.add_note(rounds_note("RocketMQ's push consumer", &rates[1]));
-    let both = (median(&rates[0]), median(&rates[1]));
+    let both = RatioTerms { value: median(&rates[0]), baseline: median(&rates[1]) };
     results.add_ratio(
         "a backlog of 1 KiB messages",
         "messages/s",
@@ -72,7 +72,7 @@ pub fn run(place: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<SubjectResu
     results.add_ratio(
         what,
         "MiB",
-        (peaks[0], peaks[1]),
+        RatioTerms { value: peaks[0], baseline: peaks[1] },
         "a tenth of them",
         GoalBound::AtMost(MEMORY_GROWTH_MAX),
     );

@@ -10,7 +10,7 @@ use crate::rig::testbed::{BrokerTestbed, runtime};
 use crate::rig::traffic::fill_queues;
 use anyhow::{anyhow, ensure};
 use ringmq::{Client, Message, Producer, Queue};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -60,10 +60,10 @@ pub fn run(place: &BenchEnv, options: &MovesArgs) -> anyhow::Result<SubjectResul
     };
     let _second = second.start()?;
     let mut wire = bed.connect()?;
-    let batch = PrebuiltBatch::new((wire.create_topic(TOPIC, 1)?, 0), 100, BODY);
+    let batch = PrebuiltBatch::new(wire.create_topic(TOPIC, 1)?, 0, 100, BODY);
     let batches = (options.mib << 20) / batch.bytes.len() as u64;
     fill_queues(&mut wire, &[batch], batches, 16, Flush::Sync)?;
-    let message = PrebuiltBatch::new((wire.create_topic("other", 1)?, 0), 1, BODY);
+    let message = PrebuiltBatch::new(wire.create_topic("other", 1)?, 0, 1, BODY);
     let runtime = runtime()?;
     let client = runtime.block_on(Client::connect(namesrv.to_string()))?;
     let producer = runtime.block_on(client.producer("bench").build())?;
@@ -75,7 +75,7 @@ pub fn run(place: &BenchEnv, options: &MovesArgs) -> anyhow::Result<SubjectResul
         let to = ["b", "a"][round % 2];
         let [with, without] = &mut latencies[round % 2];
         place.sync_disk()?;
-        let (took, pause) = measure_latency_during((&mut wire, &message), with, || {
+        let (took, pause) = measure_latency_during(&mut wire, &message, with, || {
             runtime.block_on(move_to(&client, &producer, to))
         })?;
         rates.push(options.mib as f64 / took.as_secs_f64());
@@ -84,12 +84,12 @@ pub fn run(place: &BenchEnv, options: &MovesArgs) -> anyhow::Result<SubjectResul
             std::thread::sleep(10 * SEND_INTERVAL);
         }
         place.sync_disk()?;
-        measure_latency_during((&mut wire, &message), without, || {
+        measure_latency_during(&mut wire, &message, without, || {
             runtime.block_on(send_until(&producer, |_, elapsed| elapsed >= took))
         })?;
     }
     let mut results = SubjectResults::new("moves");
-    let rate = (median(&rates), options.rate as f64);
+    let rate = RatioTerms { value: median(&rates), baseline: options.rate as f64 };
     results.add_ratio(
         "from the plan to the switch",
         "MiB/s",
@@ -108,7 +108,13 @@ pub fn run(place: &BenchEnv, options: &MovesArgs) -> anyhow::Result<SubjectResul
         for (percent, goal) in [(50.0, GoalBound::Shown), (99.0, GoalBound::AtMost(2.0))] {
             let us = |side: usize| sides[side].percentile_ns(percent) as f64 / 1e3;
             let what = format!("p{percent} of another topic on the {role}");
-            results.add_ratio(what, "us", (us(0), us(1)), "no move", goal);
+            results.add_ratio(
+                what,
+                "us",
+                RatioTerms { value: us(0), baseline: us(1) },
+                "no move",
+                goal,
+            );
         }
     }
     results.add_note(rounds_note("MiB/s", &rates));
@@ -155,7 +161,8 @@ async fn send_until(
 
 /// Sends single messages during `work`, and records them in `latencies`.
 fn measure_latency_during<T>(
-    (wire, message): (&mut BareClient, &PrebuiltBatch),
+    wire: &mut BareClient,
+    message: &PrebuiltBatch,
     latencies: &mut LatencyHistogram,
     work: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {

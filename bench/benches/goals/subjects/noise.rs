@@ -6,7 +6,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use anyhow::anyhow;
-use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,12 +41,12 @@ pub fn run(place: &BenchEnv, options: &NoiseArgs) -> anyhow::Result<SubjectResul
         BrokerTestbed::start(place, &options.broker)?,
     ];
     let mut quiet = beds[0].connect()?;
-    let message = PrebuiltBatch::new((quiet.create_topic("quiet", 1)?, 0), 1, options.body);
+    let message = PrebuiltBatch::new(quiet.create_topic("quiet", 1)?, 0, 1, options.body);
     let mut noisy = Vec::new();
     for bed in &beds {
         let mut wire = bed.connect()?;
         let topic = wire.create_topic("noisy", 1)?;
-        noisy.push((wire, PrebuiltBatch::new((topic, 0), options.batch, options.body)));
+        noisy.push((wire, PrebuiltBatch::new(topic, 0, options.batch, options.body)));
     }
     let mut latencies: [LatencyHistogram; 2] = Default::default();
     // The first round only warms up.
@@ -55,7 +55,7 @@ pub fn run(place: &BenchEnv, options: &NoiseArgs) -> anyhow::Result<SubjectResul
         for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
             place.sync_disk()?;
             let (wire, batch) = &mut noisy[side];
-            let measured = measure_with_noise((wire, batch), (&mut quiet, &message), options)?;
+            let measured = measure_with_noise(wire, batch, &mut quiet, &message, options)?;
             if round > 0 {
                 latencies[side].merge(&measured);
             }
@@ -68,15 +68,23 @@ pub fn run(place: &BenchEnv, options: &NoiseArgs) -> anyhow::Result<SubjectResul
     ] {
         let us = |side: usize| latencies[side].percentile_ns(percent) as f64 / 1e3;
         let what = format!("{name} beside a noisy client");
-        results.add_ratio(what, "us", (us(0), us(1)), "the noise on another broker", goal);
+        results.add_ratio(
+            what,
+            "us",
+            RatioTerms { value: us(0), baseline: us(1) },
+            "the noise on another broker",
+            goal,
+        );
     }
     Ok(results)
 }
 
 /// Sends single messages while the noisy client sends, and returns how long each took.
 fn measure_with_noise(
-    (noisy, batch): (&mut BareClient, &PrebuiltBatch),
-    (quiet, message): (&mut BareClient, &PrebuiltBatch),
+    noisy: &mut BareClient,
+    batch: &PrebuiltBatch,
+    quiet: &mut BareClient,
+    message: &PrebuiltBatch,
     options: &NoiseArgs,
 ) -> anyhow::Result<LatencyHistogram> {
     let is_done = AtomicBool::new(false);

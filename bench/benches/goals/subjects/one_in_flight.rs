@@ -9,7 +9,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, closed_loop, runtime};
 use anyhow::ensure;
 use ringmq_bench::args::FlushMode;
-use ringmq_bench::goals::{GoalBound, SubjectResults, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, rounds_note};
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::limits::{CpuPlacement, DurableWriteProbe, RoundTripProbe};
@@ -50,7 +50,7 @@ pub fn run(place: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<Subjec
     let runtime = runtime()?;
     let mut wire = bed.connect()?;
     let topic = wire.create_topic("bare", 1)?;
-    let message = PrebuiltBatch::new((topic, 0), 1, options.body);
+    let message = PrebuiltBatch::new(topic, 0, 1, options.body);
     let store = BareLogConfig { bytes: 256 << 20, blocks: FileBlockState::Recycled, durable: true };
     let server = BareServer::start(place.temp_dir()?, 1, store)?;
     let mut floor_wire = BareClient::connect(server.address)?;
@@ -102,8 +102,8 @@ pub fn run(place: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<Subjec
         ("client crate", client, limit),
         ("bare client of a bare server", &floor, GoalBound::Shown),
     ] {
-        let p50 = (us(latencies, 50.0), sum);
-        let tail = (us(latencies, 99.9), us(&raw, 99.9));
+        let p50 = RatioTerms { value: us(latencies, 50.0), baseline: sum };
+        let tail = RatioTerms { value: us(latencies, 99.9), baseline: us(&raw, 99.9) };
         let both = "a raw durable write and a round trip";
         results.add_ratio(format!("p50, {side}"), "us", p50, both, goal);
         results.add_ratio(
@@ -115,7 +115,7 @@ pub fn run(place: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<Subjec
         );
     }
     for (side, latencies) in [("bare client", &bare), ("client crate", client)] {
-        let p50 = (us(latencies, 50.0), us(&floor, 50.0));
+        let p50 = RatioTerms { value: us(latencies, 50.0), baseline: us(&floor, 50.0) };
         results.add_ratio(format!("p50, {side}"), "us", p50, "a bare server", GoalBound::Shown);
     }
     results.add_value("raw 4 KiB O_DSYNC write, p50", "us", us(&raw, 50.0), GoalBound::Shown);

@@ -30,7 +30,7 @@ pub fn run(place: &BenchEnv, options: &PaddingArgs) -> anyhow::Result<SubjectRes
     let broker = server::BrokerLaunchOptions::new(&folder.path().join("data")).start()?;
     let mut wire = BareClient::connect(broker.address("listen")?)?;
     let topic = wire.create_topic("bench", 1)?;
-    let message = [PrebuiltBatch::new((topic, 0), 1, options.body)];
+    let message = [PrebuiltBatch::new(topic, 0, 1, options.body)];
     let names = ["ringmq_padding_bytes_total", "ringmq_unit_bytes_total"];
     let mut shares = Vec::new();
     let mut rates = Vec::new();

@@ -16,7 +16,7 @@ use ringmq_bench::goals::peers::protocol::{
 };
 use ringmq_bench::goals::peers::{LATENCY, SUBJECT, THROUGHPUT};
 use ringmq_bench::goals::scoreboard::ENTRIES;
-use ringmq_bench::goals::{GoalBound, SubjectResults, rounds_note};
+use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults, rounds_note};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -120,7 +120,7 @@ impl ScoreboardMetric {
             ScoreboardMetric::P999 => p999,
             ScoreboardMetric::Rate => response.rate(),
             ScoreboardMetric::Bytes => {
-                response.rate() * PrebuiltBatch::new((0, 0), 1, BODY_BYTES).bytes.len() as f64 / 1e6
+                response.rate() * PrebuiltBatch::new(0, 0, 1, BODY_BYTES).bytes.len() as f64 / 1e6
             }
         }
     }
@@ -341,7 +341,7 @@ impl SetupPhase<'_> {
                 results.add_paired(
                     what,
                     "MB/s",
-                    (&ours, &samples.raw_disk),
+                    PairedRounds { ours: &ours, theirs: &samples.raw_disk },
                     "the raw disk",
                     GoalBound::Shown,
                 );
@@ -350,7 +350,13 @@ impl SetupPhase<'_> {
             let unit = if metric == ScoreboardMetric::Rate { THROUGHPUT } else { LATENCY };
             for (at, side) in sides.iter().enumerate().skip(1) {
                 let theirs = samples.values(at, workload.for_peers(), metric);
-                results.add_paired(what, unit, (&ours, &theirs), &side.name, GoalBound::Shown);
+                results.add_paired(
+                    what,
+                    unit,
+                    PairedRounds { ours: &ours, theirs: &theirs },
+                    &side.name,
+                    GoalBound::Shown,
+                );
             }
         }
     }

@@ -16,7 +16,7 @@ use crate::rig::testbed::{
 };
 use anyhow::ensure;
 use ringmq_bench::args::{FlushMode, TargetArgs};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::run::LoadRun;
@@ -127,7 +127,7 @@ pub fn run(place: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<SubjectRes
         server.finish()?;
     }
     for (mode, (name, ..)) in MODES.into_iter().enumerate() {
-        let values = (median(&bare[mode]), median(&floor[mode]));
+        let values = RatioTerms { value: median(&bare[mode]), baseline: median(&floor[mode]) };
         let what = format!("{name}, bare client");
         results.add_ratio(what, "GB/s", values, "a bare server", GoalBound::AtLeast(0.8));
         results.add_note(rounds_note(&format!("{name}, bare server, GB/s"), &floor[mode]));
@@ -135,7 +135,7 @@ pub fn run(place: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<SubjectRes
     for (side, values) in [("bare client", &bare), ("client crate", &client)] {
         for (mode, (name, ..)) in MODES.into_iter().enumerate() {
             let what = format!("{name}, {side}");
-            let medians = (median(&values[mode]), median(&streams));
+            let medians = RatioTerms { value: median(&values[mode]), baseline: median(&streams) };
             results.add_ratio(&what, "GB/s", medians, "one stream", GoalBound::Shown);
             results.add_note(rounds_note(&format!("{what}, GB/s"), &values[mode]));
         }

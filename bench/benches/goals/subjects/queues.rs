@@ -6,7 +6,7 @@ use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
@@ -78,7 +78,7 @@ pub fn run(place: &BenchEnv, options: &QueuesArgs) -> anyhow::Result<SubjectResu
     }
     for (what, [one, many]) in [("appending to", &append), ("fetching from", &fetch)] {
         let what = format!("{what} {} queues", options.queues);
-        let medians = (median(many), median(one));
+        let medians = RatioTerms { value: median(many), baseline: median(one) };
         results.add_ratio(&what, "messages/s", medians, "one queue", GoalBound::AtLeast(0.9));
         results.add_note(rounds_note(&format!("{what}, one queue"), one));
         results.add_note(rounds_note(&what, many));
@@ -88,14 +88,14 @@ pub fn run(place: &BenchEnv, options: &QueuesArgs) -> anyhow::Result<SubjectResu
 }
 
 fn batches_in_round(options: &QueuesArgs) -> u64 {
-    let batch = PrebuiltBatch::new((1, 0), options.batch, options.body);
+    let batch = PrebuiltBatch::new(1, 0, options.batch, options.body);
     ((options.mib << 20) / batch.bytes.len() as u64).max(1)
 }
 
 /// Batches for the queues in round-robin order. Both sides have the same number of buffers, so that
 /// the CPU's caches help them alike.
 fn batches_for(options: &QueuesArgs, topic: u32, queues: u32) -> Vec<PrebuiltBatch> {
-    let batch = PrebuiltBatch::new((topic, 0), options.batch, options.body);
+    let batch = PrebuiltBatch::new(topic, 0, options.batch, options.body);
     let buffers = u64::from(options.queues).min(batches_in_round(options)) as u32;
     let readdressed = |number| {
         let mut batch = batch.clone();

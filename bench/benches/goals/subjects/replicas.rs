@@ -5,7 +5,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::fill_queues;
-use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults};
 use ringmq_schema::produce::Flush;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -69,7 +69,13 @@ pub fn run(place: &BenchEnv, options: &ReplicasArgs) -> anyhow::Result<SubjectRe
     }
     let [set, single] = &all;
     for ((what, unit), (set, single)) in METRICS.into_iter().zip(set.iter().zip(single)) {
-        results.add_paired(what, unit, (set, single), "a single broker", GoalBound::Shown);
+        results.add_paired(
+            what,
+            unit,
+            PairedRounds { ours: set, theirs: single },
+            "a single broker",
+            GoalBound::Shown,
+        );
     }
     Ok(results)
 }
@@ -82,11 +88,11 @@ fn measure(
 ) -> anyhow::Result<[f64; 4]> {
     let mut wire = brokers[0].connect()?;
     let single = wire.create_topic(&format!("single-{round}"), 1)?;
-    let message = PrebuiltBatch::new((single, 0), 1, options.body);
+    let message = PrebuiltBatch::new(single, 0, 1, options.body);
     let slice = Duration::from_millis(options.slice_ms);
     let times = wire.measure_serial_sends(&message, Flush::Sync, slice)?;
     let topic = wire.create_topic(&format!("batches-{round}"), 1)?;
-    let batch = PrebuiltBatch::new((topic, 0), options.batch, options.body);
+    let batch = PrebuiltBatch::new(topic, 0, options.batch, options.body);
     let bytes = batch.bytes.len() as u64;
     let batches = (options.mib << 20) / bytes;
     let used = || brokers.iter().map(|bed| bed.broker.cpu_seconds()).sum::<anyhow::Result<f64>>();

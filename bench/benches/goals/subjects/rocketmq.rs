@@ -6,7 +6,9 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::rocketmq::{JavaClientTestbed, build_java_client};
 use anyhow::Context as _;
 use ringmq::{Client, Compression, Flush, Message};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{
+    GoalBound, PairedRounds, RatioTerms, SubjectResults, median, rounds_note,
+};
 use ringmq_load::limits::{CpuPlacement, RoundTripProbe};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -112,7 +114,13 @@ pub fn run(place: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<SubjectRe
                 if at == 0 { workload.name.to_owned() } else { format!("CPU, {}", workload.name) };
             results.add_note(rounds_note(&what, &ours[at]));
             results.add_note(rounds_note(&format!("{what}, RocketMQ"), &theirs[at]));
-            results.add_paired(what, unit, (&ours[at], &theirs[at]), "RocketMQ", goal);
+            results.add_paired(
+                what,
+                unit,
+                PairedRounds { ours: &ours[at], theirs: &theirs[at] },
+                "RocketMQ",
+                goal,
+            );
         }
     }
     let what = "CPU of the gateway, batches";
@@ -154,7 +162,7 @@ fn measure_gateway_overhead(
         anyhow::Ok((median(&direct), median(&through)))
     })?;
     results.add_value("loopback round trip, p50", "us", trip, GoalBound::Shown);
-    let both = (through, direct);
+    let both = RatioTerms { value: through, baseline: direct };
     results.add_ratio("one message, p50", "us", both, "the client crate", GoalBound::Shown);
     let added = (through - direct) / trip;
     results.add_value(

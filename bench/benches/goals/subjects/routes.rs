@@ -7,7 +7,7 @@ use crate::rig::cpus::{CpuRole, pin_to};
 use crate::rig::open_loop::{IdleStrategy, open_loop};
 use crate::rig::server;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
@@ -91,7 +91,7 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<SubjectResults> {
         let new_hash = topic_route_hash(&names[0], 1, 2, options.queues);
         let hash = hash.wrapping_sub(old_hash).wrapping_add(new_hash);
         encode_frame(Opcode::BrokerChanges, |fbb| {
-            let topics = Some(registrations(fbb, &names[..1], (1, 2), options.queues));
+            let topics = Some(registrations(fbb, &names[..1], 1, 2, options.queues));
             let args = BrokerChangesArgs { from_version: 1, version: 2, hash, topics };
             BrokerChanges::create(fbb, &args)
         })
@@ -172,7 +172,7 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<SubjectResults> {
         GoalBound::AtMost(1000.0),
     );
     for (name, percent) in [("p50", 50.0), ("p99", 99.0), ("p99.9", 99.9)] {
-        let values = (us(&latencies, percent), us(&echoed, percent));
+        let values = RatioTerms { value: us(&latencies, percent), baseline: us(&echoed, percent) };
         results.add_ratio(format!("{label}, {name}"), "us", values, "an echo", GoalBound::Shown);
     }
     let min_rate = options.rate as f64 * 0.95;
@@ -204,7 +204,8 @@ fn topic_route_hash(name: &str, id: u32, version: u64, queues: u32) -> u64 {
 fn registrations(
     fbb: &mut Fbb,
     names: &[String],
-    (first_id, version): (u32, u64),
+    first_id: u32,
+    version: u64,
     queues: u32,
 ) -> Registrations {
     let list: Vec<_> = (first_id..)
@@ -239,7 +240,7 @@ fn register_broker(
 ) -> anyhow::Result<()> {
     let mut id = 1;
     for (part, names) in names.chunks(TOPICS_IN_FRAME).enumerate() {
-        let ids = (id, 1);
+        let first_id = id;
         id += names.len() as u32;
         let response = if part == 0 {
             wire.call(Opcode::RegisterBroker, |fbb| {
@@ -252,14 +253,14 @@ fn register_broker(
                     shards: 8,
                     version: 1,
                     hash,
-                    topics: Some(registrations(fbb, names, ids, options.queues)),
+                    topics: Some(registrations(fbb, names, first_id, 1, options.queues)),
                     data: 0,
                 };
                 RegisterBroker::create(fbb, &args)
             })?
         } else {
             wire.call(Opcode::BrokerChanges, |fbb| {
-                let topics = Some(registrations(fbb, names, ids, options.queues));
+                let topics = Some(registrations(fbb, names, first_id, 1, options.queues));
                 let args = BrokerChangesArgs { from_version: 1, version: 1, hash, topics };
                 BrokerChanges::create(fbb, &args)
             })?

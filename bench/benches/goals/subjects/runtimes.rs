@@ -5,7 +5,7 @@ use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
@@ -72,7 +72,7 @@ pub fn run(place: &BenchEnv, options: &RuntimesArgs) -> anyhow::Result<SubjectRe
         results.add_ratio(
             what,
             unit,
-            (median(portable_values), median(ring_values)),
+            RatioTerms { value: median(portable_values), baseline: median(ring_values) },
             "io_uring",
             goal,
         );
@@ -80,7 +80,7 @@ pub fn run(place: &BenchEnv, options: &RuntimesArgs) -> anyhow::Result<SubjectRe
             portable_values.iter().zip(ring_values).map(|(a, b)| a / b).collect();
         results.add_note(rounds_note(&format!("{what}, ratio"), &ratios));
     }
-    let values = (idle[0], idle[1]);
+    let values = RatioTerms { value: idle[0], baseline: idle[1] };
     results.add_ratio("CPU without work", "% of a core", values, "io_uring", GoalBound::Shown);
     Ok(results)
 }
@@ -93,7 +93,7 @@ fn measure(
 ) -> anyhow::Result<[f64; METRICS.len()]> {
     let mut wire = bed.connect()?;
     let single = wire.create_topic(&format!("single-{round}"), 1)?;
-    let message = PrebuiltBatch::new((single, 0), 1, BODY_BYTES);
+    let message = PrebuiltBatch::new(single, 0, 1, BODY_BYTES);
     let slice = Duration::from_millis(options.slice_ms);
     let before = bed.broker.cpu_seconds()?;
     let durable = wire.measure_serial_sends(&message, Flush::Sync, slice)?;
@@ -104,7 +104,7 @@ fn measure(
 
     let mut fill_topic = |name: String, mib: u64| {
         let topic = wire.create_topic(&name, 1)?;
-        let batch = PrebuiltBatch::new((topic, 0), BATCH, BODY_BYTES);
+        let batch = PrebuiltBatch::new(topic, 0, BATCH, BODY_BYTES);
         let bytes = batch.bytes.len() as u64;
         let batches = (mib << 20) / bytes;
         let started = Instant::now();

@@ -10,7 +10,7 @@ use crate::rig::testbed::{BrokerTestbed, runtime};
 use anyhow::ensure;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ringmq::{Client, TopicSpec};
-use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults};
 use serde_json::json;
 use std::net::SocketAddr;
 
@@ -127,7 +127,13 @@ pub fn run(place: &BenchEnv, options: &ScaleArgs) -> anyhow::Result<SubjectResul
                 }
             }
             let what = format!("CPU of {what}, with {many} {kind}");
-            results.add_ratio(what, "us", us.into(), &format!("that with {few}"), CPU_GROWTH_GOAL);
+            results.add_ratio(
+                what,
+                "us",
+                RatioTerms { value: us[0], baseline: us[1] },
+                &format!("that with {few}"),
+                CPU_GROWTH_GOAL,
+            );
         }
         let stall = sides[0].gateway.metric("ringmq_gateway_longest_stall_microseconds")?;
         results.add_value(

@@ -9,7 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use ringmq::{
     Client, Compression, Delivery, Message, MessageType, Producer, Resolution, TopicSpec,
 };
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -100,7 +100,10 @@ pub fn run(place: &BenchEnv, options: &SendingArgs) -> anyhow::Result<SubjectRes
         ),
         ("transactions", SendMode::Transactions, SendMode::Sends, "single sends", GoalBound::Shown),
     ] {
-        let medians = (median(&rates[mode as usize]), median(&rates[other as usize]));
+        let medians = RatioTerms {
+            value: median(&rates[mode as usize]),
+            baseline: median(&rates[other as usize]),
+        };
         results.add_ratio(what, "messages/s", medians, against, goal);
     }
     for mode in SEND_MODES {

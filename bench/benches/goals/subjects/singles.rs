@@ -17,7 +17,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, RECYCLE_AFTER_BYTES, RETENTION_BYTES, runtime};
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -65,8 +65,7 @@ pub fn run(place: &BenchEnv, options: &SinglesArgs) -> anyhow::Result<SubjectRes
     let mut echoes = Vec::new();
     let mut floors = Vec::new();
     for queue in 0..options.connections {
-        let target = (topic, queue as u32);
-        let message = PrebuiltBatch::new(target, 1, options.body);
+        let message = PrebuiltBatch::new(topic, queue as u32, 1, options.body);
         record_bytes = message.bytes.len();
         let frame = |number| message.frame(Flush::Sync, number);
         let frame_bytes = frame(0).len();
@@ -112,7 +111,7 @@ pub fn run(place: &BenchEnv, options: &SinglesArgs) -> anyhow::Result<SubjectRes
         (&floor, "a bare server", GoalBound::AtLeast(0.8)),
         (&disk_rates, "the raw disk", GoalBound::Shown),
     ] {
-        let medians = (median(&stored), median(rates));
+        let medians = RatioTerms { value: median(&stored), baseline: median(rates) };
         results.add_ratio(&what, "messages/s", medians, with, goal);
     }
     results.add_note(rounds_note("bare server", &floor));

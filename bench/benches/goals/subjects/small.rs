@@ -9,7 +9,7 @@ use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES};
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
@@ -43,7 +43,7 @@ pub fn run(place: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<Subj
         BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable: false };
     let server = BareServer::start(place.temp_dir()?, 1, store)?;
     let mut floor_wire = BareClient::connect(server.address)?;
-    let batch = |topic| PrebuiltBatch::new((topic, 0), options.batch, options.body);
+    let batch = |topic| PrebuiltBatch::new(topic, 0, options.batch, options.body);
     let durable = wire.create_topic("durable", 1)?;
     let last = [batch(durable)];
     let count = (options.mib << 20) / batch(0).bytes.len() as u64;
@@ -96,9 +96,9 @@ pub fn run(place: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<Subj
     }
     results.add_value("in, ASYNC", "M messages/s", median(&produce_rates), GoalBound::Shown);
     results.add_value("out", "M messages/s", median(&consume_rates), GoalBound::AtLeast(8.0));
-    let medians = (median(&produce_rates), median(&bare_in));
+    let medians = RatioTerms { value: median(&produce_rates), baseline: median(&bare_in) };
     results.add_ratio("in, ASYNC", "M messages/s", medians, "a bare server", GoalBound::Shown);
-    let medians = (median(&consume_rates), median(&bare_out));
+    let medians = RatioTerms { value: median(&consume_rates), baseline: median(&bare_out) };
     results.add_ratio("out", "M messages/s", medians, "a bare sender", GoalBound::Shown);
     drop((floor_wire, sender_wire));
     server.finish()?;

@@ -109,7 +109,7 @@ pub fn run(place: &BenchEnv, options: &StallsArgs) -> anyhow::Result<SubjectResu
     let bed = BrokerTestbed::start(place, &["--busy-poll-us=25".to_owned()])?;
     let duration = Duration::from_secs(options.seconds);
     let mut wire = bed.connect()?;
-    let message = PrebuiltBatch::new((wire.create_topic("lone", 1)?, 0), 1, 1024);
+    let message = PrebuiltBatch::new(wire.create_topic("lone", 1)?, 0, 1, 1024);
     wire.measure_serial_sends(&message, Flush::Async, duration)?;
     let mut send = || wire.produce(&message, Flush::Async).and_then(|()| wire.discard_responses(1));
 

@@ -11,7 +11,7 @@ use crate::rig::testbed::{BrokerTestbed, runtime};
 use crate::rig::traffic::{fill_queues, read_all};
 use anyhow::{Context as _, bail};
 use ringmq::{Client, ConsumeFrom, Filter, SeekTo};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
@@ -80,11 +80,11 @@ pub fn run(place: &BenchEnv, options: &TailArgs) -> anyhow::Result<SubjectResult
         client.push(runtime.block_on(measure_client_crate(&bed, records, options))? / 1e9);
     }
     for (side, rates) in [("bare client", &bare), ("client crate", &client)] {
-        let medians = (median(rates), median(&streams));
+        let medians = RatioTerms { value: median(rates), baseline: median(&streams) };
         results.add_ratio(side, "GB/s", medians, "one stream", GoalBound::Shown);
         results.add_note(rounds_note(&format!("{side}, GB/s"), rates));
     }
-    let rates = (median(&bare), median(&floor));
+    let rates = RatioTerms { value: median(&bare), baseline: median(&floor) };
     results.add_ratio("bare client", "GB/s", rates, "a bare sender", GoalBound::AtLeast(0.8));
     drop(sides);
     sender.finish()?;

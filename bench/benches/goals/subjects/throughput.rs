@@ -4,7 +4,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::consumer::{BenchConsumer, ConsumeMode, receive_all, subscribe};
 use crate::rig::testbed::{BrokerTestbed, closed_loop, runtime};
 use ringmq_bench::args::FlushMode;
-use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults};
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::run::LoadRun;
@@ -70,6 +70,12 @@ async fn measure(place: &BenchEnv, options: &ThroughputArgs) -> anyhow::Result<S
         drop(producers);
         session.close().await?;
     }
-    results.add_paired("pop", "messages/s", (&popped, &pushed), "push", GoalBound::Shown);
+    results.add_paired(
+        "pop",
+        "messages/s",
+        PairedRounds { ours: &popped, theirs: &pushed },
+        "push",
+        GoalBound::Shown,
+    );
     Ok(results)
 }

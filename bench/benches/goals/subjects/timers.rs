@@ -55,7 +55,7 @@ pub fn run(place: &BenchEnv, options: &TimersArgs) -> anyhow::Result<SubjectResu
     let started = Instant::now();
     let due = |number: u64| first_ms + (mix(number + 1) % (options.spread * 1000)) as i64;
     wire.send_pipelined(count / u64::from(BATCH), IN_FLIGHT, |wire, number| {
-        let batch = delayed_batch((topic, 0), number * u64::from(BATCH), options.body, due);
+        let batch = delayed_batch(topic, 0, number * u64::from(BATCH), options.body, due);
         wire.produce(&batch, Flush::Default)
     })?;
     let filled = started.elapsed();
@@ -93,12 +93,13 @@ pub fn run(place: &BenchEnv, options: &TimersArgs) -> anyhow::Result<SubjectResu
 
 /// A batch of delayed messages from number `first` on.
 fn delayed_batch(
-    target: (u32, u32),
+    topic: u32,
+    queue: u32,
     first: u64,
     body_bytes: usize,
     due: impl Fn(u64) -> i64,
 ) -> PrebuiltBatch {
-    let mut batch = PrebuiltBatch::empty(target);
+    let mut batch = PrebuiltBatch::empty(topic, queue);
     let mut builder = RecordBuilder::new();
     let body = body(body_bytes);
     for number in first..first + u64::from(BATCH) {

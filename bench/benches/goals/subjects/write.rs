@@ -11,7 +11,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
 use crate::rig::requests::{PrebuiltBatch, create_topic_frame};
 use anyhow::ensure;
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
 use ringmq_broker::config::ByteSize;
 use ringmq_broker::log_bench::{self, BenchShard};
 use ringmq_broker::{BrokerConfig, FlushMode};
@@ -67,7 +67,7 @@ pub fn run(place: &BenchEnv, options: &WriteArgs) -> anyhow::Result<SubjectResul
             results.add_ratio(
                 &what,
                 "GB/s",
-                (median(&log), median(&disk)),
+                RatioTerms { value: median(&log), baseline: median(&disk) },
                 "the raw disk",
                 GoalBound::AtLeast(0.9),
             );
@@ -110,7 +110,7 @@ fn measure_interleaved(
     let durable = flush == FlushMode::Sync;
     let plan = WritePattern { write_bytes, depth: options.depth, durable };
     let mut batch =
-        PrebuiltBatch::with_max_bytes((0, 0), write_bytes - UNIT_EXTRA_BYTES, options.body);
+        PrebuiltBatch::with_max_bytes(0, 0, write_bytes - UNIT_EXTRA_BYTES, options.body);
     log_bench::run(config, async move |shard: &BenchShard| {
         batch.readdress(shard.create_topic(&create_topic_frame("bench", 1)).await, 0);
         // Warm-up: what the first requests create is not measured.

@@ -159,7 +159,7 @@ impl Scoreboard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goals::SubjectResults;
+    use crate::goals::{PairedRounds, SubjectResults};
     use ringmq_load::environment::HostEnvironment;
 
     /// Results for the first and the third row.
@@ -170,7 +170,7 @@ mod tests {
             results.add_paired(
                 ENTRIES[0].result_name,
                 LATENCY,
-                (&ours, &theirs),
+                PairedRounds { ours: &ours, theirs: &theirs },
                 peer,
                 GoalBound::Shown,
             );
@@ -178,7 +178,7 @@ mod tests {
         results.add_paired(
             ENTRIES[2].result_name,
             THROUGHPUT,
-            (&[900.0], &[100.0]),
+            PairedRounds { ours: &[900.0], theirs: &[100.0] },
             "NATS",
             GoalBound::Shown,
         );
