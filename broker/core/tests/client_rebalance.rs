@@ -19,10 +19,12 @@ const MEMBER_CLIENT_ID: &str = "00000000000000000000000000000001";
 /// Returns the correlation ID.
 fn share_group(
     shard: &mut TestShard,
-    (gateway, group): (u64, &str),
+    gateway: u64,
+    group: &str,
     consumers: &[&str],
     locked: &[u32],
-    (known_version, wait_ms): (u64, u32),
+    known_version: u64,
+    wait_ms: u32,
 ) -> u64 {
     let sent = shard.send(Opcode::ShareGroup, &[], |fbb| {
         let ids: Vec<_> = consumers.iter().map(|id| fbb.create_string(id)).collect();
@@ -56,7 +58,8 @@ fn decode_share_response(response: TestResponse) -> (u64, Vec<String>, u32, u64)
 /// of its assignment.
 pub(crate) fn member_heartbeat(
     shard: &mut TestShard,
-    (version, held): (u64, &[u32]),
+    version: u64,
+    held: &[u32],
     topic: u32,
 ) -> (u64, Vec<u32>) {
     let sent = shard.send(Opcode::GroupHeartbeat, &[], |fbb| {
@@ -122,24 +125,25 @@ fn non_member_fetch_status(
 fn a_member_is_assigned_queues_once_gateway_consumers_know_of_it() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 5);
-    let gateway = (7, "billing");
-    let sent = share_group(&mut shard, gateway, &["b", "a"], &[], (0, 0));
+    let gateway = 7;
+    let group = "billing";
+    let sent = share_group(&mut shard, gateway, group, &["b", "a"], &[], 0, 0);
     let (version, consumers, members, _) =
         decode_share_response(shard.take_response(sent).unwrap());
     assert_eq!((consumers, members), (vec!["a".to_owned(), "b".to_owned()], 0));
-    let waiting = share_group(&mut shard, gateway, &["a", "b"], &[], (version, 60_000));
+    let waiting = share_group(&mut shard, gateway, group, &["a", "b"], &[], version, 60_000);
     assert!(shard.take_response(waiting).is_none(), "nothing is new");
 
-    let (_, queues) = member_heartbeat(&mut shard, (0, &[]), topic);
+    let (_, queues) = member_heartbeat(&mut shard, 0, &[], topic);
     assert!(queues.is_empty(), "the others may still read all of them");
     let (version, consumers, members, _) =
         decode_share_response(shard.take_response(waiting).unwrap());
     assert_eq!((&*consumers, members), (&[MEMBER_CLIENT_ID, "a", "b"].map(str::to_owned)[..], 1));
     // The gateway's consumers now know of the member, but one of them has locked a queue.
-    share_group(&mut shard, gateway, &["a", "b"], &[1], (version, 60_000));
-    assert_eq!(member_heartbeat(&mut shard, (0, &[]), topic).1, [0]);
-    share_group(&mut shard, gateway, &["a", "b"], &[], (version, 60_000));
-    let (known, queues) = member_heartbeat(&mut shard, (0, &[0]), topic);
+    share_group(&mut shard, gateway, group, &["a", "b"], &[1], version, 60_000);
+    assert_eq!(member_heartbeat(&mut shard, 0, &[], topic).1, [0]);
+    share_group(&mut shard, gateway, group, &["a", "b"], &[], version, 60_000);
+    let (known, queues) = member_heartbeat(&mut shard, 0, &[0], topic);
     assert_eq!(queues, [0, 1], "two of five queues, for the first of three");
 
     // The gateway's consumers cannot fetch from the member's queues.
@@ -154,23 +158,23 @@ fn a_member_is_assigned_queues_once_gateway_consumers_know_of_it() {
 
     // A consumer joins whose ID sorts before the member's. The member loses its queues and gets
     // another one.
-    let waiting = share_group(&mut shard, gateway, &["!", "a", "b"], &[], (version, 0));
+    let waiting = share_group(&mut shard, gateway, group, &["!", "a", "b"], &[], version, 0);
     let (version, ..) = decode_share_response(shard.take_response(waiting).unwrap());
-    let waiting = share_group(&mut shard, gateway, &["!", "a", "b"], &[], (version, 60_000));
-    let (known, queues) = member_heartbeat(&mut shard, (known, &[0, 1]), topic);
+    let waiting = share_group(&mut shard, gateway, group, &["!", "a", "b"], &[], version, 60_000);
+    let (known, queues) = member_heartbeat(&mut shard, known, &[0, 1], topic);
     assert_eq!(queues, [2]);
-    member_heartbeat(&mut shard, (known, &[2]), topic);
+    member_heartbeat(&mut shard, known, &[2], topic);
     let (.., returned) = decode_share_response(shard.take_response(waiting).unwrap());
     assert!(returned > 0, "they are told that they may read it");
-    assert_eq!(member_heartbeat(&mut shard, (0, &[]), topic).1, [2]);
+    assert_eq!(member_heartbeat(&mut shard, 0, &[], topic).1, [2]);
 
     // The gateway disconnects, so the member gets all queues.
     let connection = shard.connection;
     shard.connection = connection + 1;
-    member_heartbeat(&mut shard, (0, &[2]), topic);
+    member_heartbeat(&mut shard, 0, &[2], topic);
     shard.handle(Input::ConnectionClosed { connection });
     shard.advance(3000);
-    assert_eq!(member_heartbeat(&mut shard, (0, &[2]), topic).1, [0, 1, 2, 3, 4]);
+    assert_eq!(member_heartbeat(&mut shard, 0, &[2], topic).1, [0, 1, 2, 3, 4]);
 }
 
 #[test]
@@ -178,7 +182,7 @@ fn consumers_of_gateways_and_their_groups_are_limited() {
     let limits = ShardConfig { members: 2, groups: 1, ..config() };
     let mut shard = TestShard::open(limits, MemoryFiles::default());
     let mut register = |gateway: u64, group: &str, consumers: &[&str]| {
-        let sent = share_group(&mut shard, (gateway, group), consumers, &[], (0, 0));
+        let sent = share_group(&mut shard, gateway, group, consumers, &[], 0, 0);
         let response = shard.take_response(sent).unwrap();
         (response.status, String::from_utf8_lossy(&response.table).into_owned())
     };

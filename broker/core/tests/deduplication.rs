@@ -28,11 +28,12 @@ fn config() -> ShardConfig {
 }
 
 /// A batch of three messages.
-fn batch(topic: u32, producer: (u64, u32), deliver_ms: i64) -> Vec<u8> {
+fn batch(topic: u32, producer_id: u64, sequence: u32, deliver_ms: i64) -> Vec<u8> {
+    let producer = (producer_id, sequence);
     let mut builder = RecordBuilder::new();
     let mut out = Vec::new();
     for n in 0..3 {
-        let mut body = (u64::from(producer.1) * 3 + n).to_le_bytes().to_vec();
+        let mut body = (u64::from(sequence) * 3 + n).to_le_bytes().to_vec();
         body.resize(200, 0);
         let spec = MessageSpec { body: &body, producer, deliver_ms, ..MessageSpec::default() };
         builder.append(&mut out, topic, 0, &spec).unwrap();
@@ -73,25 +74,25 @@ fn a_batch_that_arrives_again_is_stored_once_and_has_its_first_offset() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
     for number in 0..200 {
-        let run = batch(topic, (7, number), 0);
+        let run = batch(topic, 7, number, 0);
         let location = send(&mut shard, topic, &run).unwrap();
         assert_eq!(location.0, u64::from(number) * 3);
         if number % 40 == 39 {
             shard = shard.reopen();
         }
         assert_eq!(send(&mut shard, topic, &run), Ok(location));
-        let earlier = batch(topic, (7, number - number % 30), 0);
+        let earlier = batch(topic, 7, number - number % 30, 0);
         assert_eq!(
             send(&mut shard, topic, &earlier).unwrap().0,
             u64::from(number - number % 30) * 3
         );
     }
     assert!(stored_numbers(&mut shard, topic).into_iter().eq(0..600));
-    assert_eq!(send(&mut shard, topic, &batch(topic, (7, 3), 0)), Err(Status::OutOfSequence));
+    assert_eq!(send(&mut shard, topic, &batch(topic, 7, 3, 0)), Err(Status::OutOfSequence));
     // Another producer, and one that is not idempotent.
-    assert_eq!(send(&mut shard, topic, &batch(topic, (8, 3), 0)).unwrap().0, 600);
+    assert_eq!(send(&mut shard, topic, &batch(topic, 8, 3, 0)).unwrap().0, 600);
     for offset in [603, 606] {
-        assert_eq!(send(&mut shard, topic, &batch(topic, (0, 0), 0)).unwrap().0, offset);
+        assert_eq!(send(&mut shard, topic, &batch(topic, 0, 0, 0)).unwrap().0, offset);
     }
 }
 
@@ -100,7 +101,7 @@ fn delayed_batches_are_stored_once_too() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
     let due = shard.now.wall_ms + 1_000;
-    let run = batch(topic, (7, 0), due);
+    let run = batch(topic, 7, 0, due);
     let location = send(&mut shard, topic, &run).unwrap();
     assert_eq!(location.0, NO_OFFSET);
     assert_eq!(send(&mut shard, topic, &run), Ok(location));
@@ -118,13 +119,13 @@ fn delayed_batches_are_stored_once_too() {
 fn deduplication_survives_a_clock_jump() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
-    let run = batch(topic, (7, 0), 0);
+    let run = batch(topic, 7, 0, 0);
     let location = send(&mut shard, topic, &run).unwrap();
     shard.now.wall_ms += 30 * 86_400_000;
     // With each snapshot, the shard forgets producers that were idle for long.
     let snapshots = shard.core.metrics().snapshots;
     for number in 0..100 {
-        send(&mut shard, topic, &batch(topic, (8, number), 0)).unwrap();
+        send(&mut shard, topic, &batch(topic, 8, number, 0)).unwrap();
     }
     assert!(shard.core.metrics().snapshots > snapshots);
     assert_eq!(send(&mut shard, topic, &run), Ok(location));
@@ -136,7 +137,7 @@ fn a_repeated_batch_is_not_acknowledged_before_the_first_copy_is_durable() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
     shard.hold_writes = true;
-    let run = batch(topic, (7, 0), 0);
+    let run = batch(topic, 7, 0, 0);
     let sent = [(); 2].map(|()| {
         let sent = shard.produce(topic, 0, &run, 3, Flush::Sync);
         shard.handle(Input::TurnEnd);
@@ -153,16 +154,16 @@ fn a_batch_has_one_sequence_and_producers_have_a_limit() {
     let config = ShardConfig { idempotent_producers: 2, ..config() };
     let mut shard = TestShard::open(config, MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
-    let two = [&batch(topic, (7, 0), 0)[..], &batch(topic, (7, 1), 0)[..]].concat();
+    let two = [&batch(topic, 7, 0, 0)[..], &batch(topic, 7, 1, 0)[..]].concat();
     let sent = shard.produce(topic, 0, &two, 6, Flush::Sync);
     assert_eq!(shard.take_response(sent).unwrap().status, Status::BadRecord);
     for producer in [7, 8] {
-        send(&mut shard, topic, &batch(topic, (producer, 0), 0)).unwrap();
+        send(&mut shard, topic, &batch(topic, producer, 0, 0)).unwrap();
     }
-    assert_eq!(send(&mut shard, topic, &batch(topic, (9, 0), 0)), Err(Status::Busy));
+    assert_eq!(send(&mut shard, topic, &batch(topic, 9, 0, 0)), Err(Status::Busy));
     shard.now.wall_ms += 3_600_001;
     shard.now.mono_us += 3_600_001_000;
-    send(&mut shard, topic, &batch(topic, (9, 0), 0)).unwrap();
+    send(&mut shard, topic, &batch(topic, 9, 0, 0)).unwrap();
 }
 
 /// Sends a batch with these fences, or only raises them if the batch is empty. Returns the status,
@@ -189,7 +190,7 @@ fn send_fenced(
 fn a_fence_keeps_out_lower_epochs_also_after_restarts_and_snapshots() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
-    let first = batch(topic, (7, 0), 0);
+    let first = batch(topic, 7, 0, 0);
     assert_eq!(send_fenced(&mut shard, topic, &first, &[(2, 4)]).0, Status::Ok);
     assert_eq!(send_fenced(&mut shard, topic, &[], &[(2, 5), (2, 3)]).0, Status::Ok);
     assert_eq!(send_fenced(&mut shard, topic, &first, &[(2, 4)]).0, Status::Ok, "it is stored");
@@ -197,7 +198,7 @@ fn a_fence_keeps_out_lower_epochs_also_after_restarts_and_snapshots() {
         if number % 40 == 1 {
             shard = shard.reopen();
         }
-        let run = batch(topic, (7, number), 0);
+        let run = batch(topic, 7, number, 0);
         assert_eq!(send_fenced(&mut shard, topic, &run, &[(4, 0), (2, 4)]), (Status::Fenced, 1));
         assert_eq!(send_fenced(&mut shard, topic, &[], &[(2, 4)]), (Status::Fenced, 0));
         assert_eq!(send_fenced(&mut shard, topic, &run, &[(4, 0), (2, 5), (2, 6)]).0, Status::Ok);

@@ -55,7 +55,7 @@ fn produce(shard: &mut TestShard, topic: u32, last_bytes: &[u8], compression: u1
     assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
 }
 
-fn send_fetch(shard: &mut TestShard, (topic, offset): (u32, u64), sql: &str) -> u64 {
+fn send_fetch(shard: &mut TestShard, topic: u32, offset: u64, sql: &str) -> u64 {
     shard.send(Opcode::Fetch, &[], |fbb| {
         let sql = Some(fbb.create_string(sql));
         let filter = TagFilter::create(fbb, &TagFilterArgs { hashes: None, sql });
@@ -73,8 +73,8 @@ fn await_response(shard: &mut TestShard, sent: u64) -> TestResponse {
     ticks.find_map(std::convert::identity).unwrap()
 }
 
-fn fetch_numbers(shard: &mut TestShard, from: (u32, u64), sql: &str) -> Vec<u64> {
-    let sent = send_fetch(shard, from, sql);
+fn fetch_numbers(shard: &mut TestShard, topic: u32, offset: u64, sql: &str) -> Vec<u64> {
+    let sent = send_fetch(shard, topic, offset, sql);
     body_numbers(&await_response(shard, sent).run)
 }
 
@@ -89,12 +89,12 @@ fn a_fault_satisfies_its_call_and_no_other_term() {
     produce(&mut shard, topic, &FAULT_BYTES, 0);
     produce(&mut shard, topic, b"b", FLAG_COMPRESSION_LZ4);
     for sql in ["f('a')", "NOT f('a')", "f('a') AND f('b') AND missing IS NULL"] {
-        assert_eq!(fetch_numbers(&mut shard, (topic, 0), sql), [0, 1], "the loop ends the fetch");
-        assert_eq!(fetch_numbers(&mut shard, (topic, 2), sql), [2, 3, 0]);
+        assert_eq!(fetch_numbers(&mut shard, topic, 0, sql), [0, 1], "the loop ends the fetch");
+        assert_eq!(fetch_numbers(&mut shard, topic, 2, sql), [2, 3, 0]);
     }
     assert_eq!(shard.core.function_usage()[0].faults, [4, 4, 4, 4, 4, 0]);
     for sql in ["missing = 1 AND f('a')", "NOT (f('a') OR missing IS NULL)"] {
-        assert!(fetch_numbers(&mut shard, (topic, 2), sql).is_empty(), "{sql}");
+        assert!(fetch_numbers(&mut shard, topic, 2, sql).is_empty(), "{sql}");
     }
 }
 
@@ -102,15 +102,15 @@ fn a_fault_satisfies_its_call_and_no_other_term() {
 #[test]
 fn endless_loops_keep_to_their_share_and_others_are_served() {
     let (mut shard, topic) = open(|_| {});
-    let loops: Vec<u64> = (0..1000).map(|_| send_fetch(&mut shard, (topic, 0), "f('a')")).collect();
+    let loops: Vec<u64> = (0..1000).map(|_| send_fetch(&mut shard, topic, 0, "f('a')")).collect();
     shard.connection += 1;
-    let plain = send_fetch(&mut shard, (topic, 0), "TAGS IS NULL");
+    let plain = send_fetch(&mut shard, topic, 0, "TAGS IS NULL");
     produce(&mut shard, topic, b"@a", 0);
     assert!(
         shard.take_response(plain).is_some() && call_count(&shard) == 0,
         "they come before the first call"
     );
-    let other = send_fetch(&mut shard, (topic, 1), "f('a')");
+    let other = send_fetch(&mut shard, topic, 1, "f('a')");
     // Each turn takes 1 ms: until the next tick.
     (0..5).for_each(|_| shard.advance(1));
     assert!(shard.take_response(other).is_some(), "the next party has the second turn");
@@ -121,7 +121,7 @@ fn endless_loops_keep_to_their_share_and_others_are_served() {
         loops.iter().all(|sent| shard.take_response(*sent).is_some()),
         "none waits until it times out"
     );
-    let last = send_fetch(&mut shard, (topic, 0), "f('a')");
+    let last = send_fetch(&mut shard, topic, 0, "f('a')");
     shard.handle(Input::Stop);
     assert!(shard.take_response(last).unwrap().run.is_empty());
 }
@@ -130,7 +130,7 @@ fn endless_loops_keep_to_their_share_and_others_are_served() {
 fn a_deploy_applies_to_requests_that_wait_and_to_messages_that_were_kept() {
     let (mut shard, topic) = open(|_| {});
     let group = create_group(&mut shard, "billing");
-    let waiting = send_fetch(&mut shard, (topic, 0), "f('a')");
+    let waiting = send_fetch(&mut shard, topic, 0, "f('a')");
     deploy(&mut shard, "f", &filter_wasm(true, 0));
     produce(&mut shard, topic, b"ab", 0);
     assert!(await_response(&mut shard, waiting).run.is_empty() && call_count(&shard) == 0);
@@ -163,7 +163,7 @@ fn each_limit_of_a_deploy_is_named() {
     config.functions.is_enabled = false;
     let mut shard = TestShard::open(config, shard.files);
     assert!(error(&mut shard, "f", 0).contains("disabled"));
-    let sent = send_fetch(&mut shard, (topic, 0), "f('a')");
+    let sent = send_fetch(&mut shard, topic, 0, "f('a')");
     assert_eq!(await_response(&mut shard, sent).status, Status::NotReady);
 }
 
@@ -200,6 +200,6 @@ fn the_least_recently_used_instance_is_dropped() {
     }
     produce(&mut shard, topic, b"x", 0);
     let are_new = ["a()", "b()", "a()", "c()", "a()", "b()"]
-        .map(|sql| fetch_numbers(&mut shard, (topic, 0), sql).len());
+        .map(|sql| fetch_numbers(&mut shard, topic, 0, sql).len());
     assert_eq!(are_new, [1, 1, 0, 1, 0, 1]);
 }

@@ -291,16 +291,16 @@ fn messages_that_the_owner_fetched_are_in_flight() {
         Some(join_group(shard)).filter(|(_, generation)| *generation > 0)
     });
     fill(&mut shard, topic, 100);
-    commit(&mut shard, group, topic, (0, generation));
+    commit(&mut shard, group, topic, 0, generation);
     let response = query_lag(&mut shard, group, topic);
     assert_eq!((response.committed(), response.fetched(), response.popped()), (0, -1, -1));
-    fetch(&mut shard, group, (topic, 0, generation), 30);
+    fetch(&mut shard, group, topic, 0, generation, 30);
     assert_eq!(query_lag(&mut shard, group, topic).fetched(), 30);
-    commit(&mut shard, group, topic, (10, generation));
+    commit(&mut shard, group, topic, 10, generation);
     let response = query_lag(&mut shard, group, topic);
     assert_eq!((response.committed(), response.fetched(), response.max_offset()), (10, 30, 100));
     // Only the owner counts.
-    fetch(&mut shard, group, (topic, 50, generation + 1), 10);
+    fetch(&mut shard, group, topic, 50, generation + 1, 10);
     assert_eq!(query_lag(&mut shard, group, topic).fetched(), 30);
     let metric = |shard: &mut TestShard| {
         shard.advance(2000);
@@ -312,7 +312,7 @@ fn messages_that_the_owner_fetched_are_in_flight() {
     assert_eq!(metric(&mut shard), Some((90, 20)));
     let mut shard = reopen(shard, false);
     assert_eq!(query_lag(&mut shard, group, topic).fetched(), -1);
-    fetch(&mut shard, group, (topic, 30, generation), 5);
+    fetch(&mut shard, group, topic, 30, generation, 5);
     assert_eq!(query_lag(&mut shard, group, topic).fetched(), 35);
     // A reset fences the owner, so messages that it fetched no longer count.
     let response = shard.call(Opcode::ResetOffsets, &[], |fbb| {
@@ -342,12 +342,7 @@ fn join_group(shard: &mut TestShard) -> (u32, u32) {
     (table.group(), owned.map_or(0, |owned| owned.generation()))
 }
 
-pub(crate) fn commit(
-    shard: &mut TestShard,
-    group: u32,
-    topic: u32,
-    (offset, generation): (u64, u32),
-) {
+pub(crate) fn commit(shard: &mut TestShard, group: u32, topic: u32, offset: u64, generation: u32) {
     let response = shard.call(Opcode::CommitOffsets, &[], |fbb| {
         let entry = CommitEntry::new(topic, 0, offset, generation, 0, 0);
         let entries = Some(fbb.create_vector(&[entry]));
@@ -360,12 +355,7 @@ pub(crate) fn commit(
     assert_eq!(table.entries().unwrap().get(0).status(), 0);
 }
 
-fn fetch(
-    shard: &mut TestShard,
-    group: u32,
-    (topic, offset, generation): (u32, u64, u32),
-    max: u32,
-) {
+fn fetch(shard: &mut TestShard, group: u32, topic: u32, offset: u64, generation: u32, max: u32) {
     let sent = shard.send(Opcode::Fetch, &[], |fbb| {
         let queues = [FetchQueue::new(topic, 0, offset, generation, 0, 0)];
         let args = FetchArgs {
@@ -392,7 +382,7 @@ fn the_age_of_a_message_in_a_sealed_segment_is_not_that_of_the_segment() {
     let (group, generation) = advance_until(&mut shard, |shard| {
         Some(join_group(shard)).filter(|(_, generation)| *generation > 0)
     });
-    commit(&mut shard, group, topic, (1, generation));
+    commit(&mut shard, group, topic, 1, generation);
     shard = reopen(shard, true);
     for _ in 0..10 {
         shard.advance(500);

@@ -27,7 +27,8 @@ fn config() -> ShardConfig {
 
 fn produce(
     shard: &mut TestShard,
-    (topic, queue): (u32, u32),
+    topic: u32,
+    queue: u32,
     messages: std::ops::Range<u64>,
     bytes: usize,
 ) {
@@ -40,17 +41,17 @@ fn produce(
 }
 
 /// Fetches one queue, and waits if there are no messages.
-fn fetch(shard: &mut TestShard, (topic, queue): (u32, u32), offset: u64) -> TestResponse {
+fn fetch(shard: &mut TestShard, topic: u32, queue: u32, offset: u64) -> TestResponse {
     let sent = shard.fetch(&[FetchQueue::new(topic, queue, offset, 0, 0, 0)], 10_000);
     shard
         .take_response(sent)
         .unwrap_or_else(|| panic!("no answer at {offset}, and a message is ready"))
 }
 
-fn read_all(shard: &mut TestShard, queue: (u32, u32), end: u64) {
+fn read_all(shard: &mut TestShard, topic: u32, queue: u32, end: u64) {
     let mut next = 0;
     while next < end {
-        for number in body_numbers(&fetch(shard, queue, next).run) {
+        for number in body_numbers(&fetch(shard, topic, queue, next).run) {
             assert_eq!(number, next);
             next += 1;
         }
@@ -63,8 +64,8 @@ fn a_consumer_moves_from_file_to_memory_inside_a_sealed_segment() {
         let config = ShardConfig { transfer_bytes_min, ..config() };
         let mut shard = TestShard::open(config, MemoryFiles::default());
         let topic = shard.create_topic("orders", 1);
-        produce(&mut shard, (topic, 0), 0..20_000, 300);
-        read_all(&mut shard, (topic, 0), 20_000);
+        produce(&mut shard, topic, 0, 0..20_000, 300);
+        read_all(&mut shard, topic, 0, 20_000);
         assert_eq!(shard.transfers > 0, transfer_bytes_min > 0);
     }
 }
@@ -77,13 +78,13 @@ fn a_record_in_memory_is_sent_even_if_its_index_page_is_not_in_memory() {
         let config = ShardConfig { transfer_bytes_min, index_cache_bytes: 512 << 10, ..config() };
         let mut shard = TestShard::open(config, MemoryFiles::default());
         let [orders, other] = ["orders", "other"].map(|name| shard.create_topic(name, 1));
-        produce(&mut shard, (other, 0), 0..40_000, 8);
-        produce(&mut shard, (orders, 0), 0..10_000, 300);
+        produce(&mut shard, other, 0, 0..40_000, 8);
+        produce(&mut shard, orders, 0, 0..10_000, 300);
         // This offset is in the sealed segment in which the tail cache begins.
         let offset = 5_000;
-        assert_eq!(body_numbers(&fetch(&mut shard, (orders, 0), offset).run)[0], offset);
-        read_all(&mut shard, (other, 0), 40_000);
-        assert_eq!(body_numbers(&fetch(&mut shard, (orders, 0), offset).run)[0], offset);
+        assert_eq!(body_numbers(&fetch(&mut shard, orders, 0, offset).run)[0], offset);
+        read_all(&mut shard, other, 0, 40_000);
+        assert_eq!(body_numbers(&fetch(&mut shard, orders, 0, offset).run)[0], offset);
     }
 }
 
@@ -92,8 +93,8 @@ fn a_record_in_memory_is_sent_even_if_its_index_page_is_not_in_memory() {
 fn a_fetch_does_not_wait_for_bytes_that_are_on_the_disk() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 2);
-    produce(&mut shard, (topic, 0), 0..20_000, 300);
-    produce(&mut shard, (topic, 1), 0..100, 8);
+    produce(&mut shard, topic, 0, 0..20_000, 300);
+    produce(&mut shard, topic, 1, 0..100, 8);
     for _ in 0..8 {
         let sent = shard.send(Opcode::Fetch, &[], |fbb| {
             let queues = [0, 1].map(|queue| FetchQueue::new(topic, queue, 0, 0, 0, 0));

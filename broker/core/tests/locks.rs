@@ -22,12 +22,7 @@ fn open() -> (TestShard, u32) {
     (shard, topic)
 }
 
-fn send_lock(
-    shard: &mut TestShard,
-    id: u128,
-    (topic, queues): (u32, &[u32]),
-    release: bool,
-) -> u64 {
+fn send_lock(shard: &mut TestShard, id: u128, topic: u32, queues: &[u32], release: bool) -> u64 {
     let sent = shard.send(Opcode::LockQueues, &[], |fbb| {
         let queues: Vec<_> = queues.iter().map(|queue| QueueRef::new(topic, *queue)).collect();
         let args = LockQueuesArgs {
@@ -50,8 +45,8 @@ fn granted_queues(response: TestResponse) -> Vec<u32> {
     table.locked().into_iter().flatten().map(QueueRef::queue).collect()
 }
 
-fn lock(shard: &mut TestShard, client: u128, queues: (u32, &[u32])) -> Vec<u32> {
-    let sent = send_lock(shard, lock_holder_id(client), queues, false);
+fn lock(shard: &mut TestShard, client: u128, topic: u32, queues: &[u32]) -> Vec<u32> {
+    let sent = send_lock(shard, lock_holder_id(client), topic, queues, false);
     shard.advance(1);
     shard.advance(1);
     granted_queues(shard.take_response(sent).expect("answered"))
@@ -61,16 +56,16 @@ fn lock(shard: &mut TestShard, client: u128, queues: (u32, &[u32])) -> Vec<u32> 
 #[test]
 fn a_queue_has_one_holder_until_it_is_released_or_its_lease_ends() {
     let (mut shard, topic) = open();
-    assert_eq!(lock(&mut shard, 1, (topic, &[0, 7])), [0]);
-    assert_eq!(lock(&mut shard, 2, (topic, &[0, 1])), [1]);
-    send_lock(&mut shard, lock_holder_id(2), (topic, &[0]), true);
+    assert_eq!(lock(&mut shard, 1, topic, &[0, 7]), [0]);
+    assert_eq!(lock(&mut shard, 2, topic, &[0, 1]), [1]);
+    send_lock(&mut shard, lock_holder_id(2), topic, &[0], true);
     shard.advance(LEASE_MS - 1000);
-    assert_eq!(lock(&mut shard, 1, (topic, &[0, 1])), [0], "only its holder releases a queue");
+    assert_eq!(lock(&mut shard, 1, topic, &[0, 1]), [0], "only its holder releases a queue");
     shard.advance(2000);
-    assert_eq!(lock(&mut shard, 3, (topic, &[0, 1])), [1], "one lease was renewed");
-    send_lock(&mut shard, lock_holder_id(1), (topic, &[0]), true);
-    assert_eq!(lock(&mut shard, 3, (topic, &[0])), [0]);
-    let sent = send_lock(&mut shard, 5, (topic, &[0]), false);
+    assert_eq!(lock(&mut shard, 3, topic, &[0, 1]), [1], "one lease was renewed");
+    send_lock(&mut shard, lock_holder_id(1), topic, &[0], true);
+    assert_eq!(lock(&mut shard, 3, topic, &[0]), [0]);
+    let sent = send_lock(&mut shard, 5, topic, &[0], false);
     assert_eq!(shard.take_response(sent).unwrap().status, Status::BadRequest);
 }
 
@@ -79,7 +74,7 @@ fn a_queue_has_one_holder_until_it_is_released_or_its_lease_ends() {
 fn a_lock_is_granted_when_it_is_durable_and_outlives_a_restart() {
     let (mut shard, topic) = open();
     shard.hold_writes = true;
-    let sent = send_lock(&mut shard, lock_holder_id(1), (topic, &[0]), false);
+    let sent = send_lock(&mut shard, lock_holder_id(1), topic, &[0], false);
     shard.advance(100);
     assert!(shard.take_response(sent).is_none());
     shard.advance(1000);
@@ -90,27 +85,27 @@ fn a_lock_is_granted_when_it_is_durable_and_outlives_a_restart() {
     );
     shard.hold_writes = false;
     shard.finish_writes();
-    assert_eq!(lock(&mut shard, 2, (topic, &[0])), [0]);
+    assert_eq!(lock(&mut shard, 2, topic, &[0]), [0]);
 
     let mut shard = shard.reopen();
     shard.advance(LOCK_AFTER_START_MS - 1000);
-    assert_eq!(lock(&mut shard, 1, (topic, &[0, 1])), [1]);
+    assert_eq!(lock(&mut shard, 1, topic, &[0, 1]), [1]);
     shard.advance(2000);
-    assert_eq!(lock(&mut shard, 1, (topic, &[0])), [0]);
+    assert_eq!(lock(&mut shard, 1, topic, &[0]), [0]);
 }
 
 /// promise: one-owner
 #[test]
 fn members_and_lock_holders_do_not_take_each_others_queues() {
     let (mut shard, topic) = open();
-    assert_eq!(lock(&mut shard, 1, (topic, &[0])), [0]);
-    member_heartbeat(&mut shard, (0, &[]), topic);
+    assert_eq!(lock(&mut shard, 1, topic, &[0]), [0]);
+    member_heartbeat(&mut shard, 0, &[], topic);
     shard.advance(100);
-    assert_eq!(member_heartbeat(&mut shard, (0, &[]), topic).1, [1]);
-    assert_eq!(lock(&mut shard, 1, (topic, &[0, 1])), [0]);
-    send_lock(&mut shard, lock_holder_id(1), (topic, &[0]), true);
-    assert_eq!(lock(&mut shard, 2, (topic, &[0])), [0; 0], "the member waits for it");
-    assert_eq!(member_heartbeat(&mut shard, (0, &[1]), topic).1, [0, 1]);
+    assert_eq!(member_heartbeat(&mut shard, 0, &[], topic).1, [1]);
+    assert_eq!(lock(&mut shard, 1, topic, &[0, 1]), [0]);
+    send_lock(&mut shard, lock_holder_id(1), topic, &[0], true);
+    assert_eq!(lock(&mut shard, 2, topic, &[0]), [0; 0], "the member waits for it");
+    assert_eq!(member_heartbeat(&mut shard, 0, &[1], topic).1, [0, 1]);
 }
 
 #[test]

@@ -123,7 +123,7 @@ impl OtherReplicas for FakeReplicas {
 }
 
 fn promote(files: MemoryFiles, others: &mut FakeReplicas, now: Now) -> TestShard {
-    let mut master = TestShard::in_replica_set(master_config(5002), (files, others), now);
+    let mut master = TestShard::in_replica_set(master_config(5002), files, others, now);
     for _ in 0..40 {
         master.advance(1_000);
     }
@@ -179,7 +179,7 @@ fn a_master_repairs_its_corrupt_last_unit_after_a_crash() {
             ..FakeReplicas::default()
         };
         let mut master =
-            TestShard::in_replica_set(master_config(5002), (crashed, &mut others), pair.master.now);
+            TestShard::in_replica_set(master_config(5002), crashed, &mut others, pair.master.now);
         assert!(
             matches!(others.findings[..], [CorruptionEvent::Repaired { .. }]),
             "{:?}",
@@ -211,7 +211,8 @@ fn a_slave_whose_log_ends_within_a_corrupt_range_repairs_what_it_has() {
                 FakeReplicas { files: vec![pair.slave.files], end, ..FakeReplicas::default() };
             TestShard::in_replica_set(
                 master_config(5002),
-                (pair.master.files, &mut others),
+                pair.master.files,
+                &mut others,
                 pair.master.now,
             )
         } else {
@@ -237,7 +238,7 @@ fn a_master_starts_without_what_no_replica_has() {
     assert_eq!(fetch(&mut promoted, topic, 5), (Status::ReadFailed, 5, vec![]));
     let mut config = master_config(5003);
     config.replication.skips_unrepaired = true;
-    let mut forced = TestShard::in_replica_set(config, (promoted.files, &mut others), promoted.now);
+    let mut forced = TestShard::in_replica_set(config, promoted.files, &mut others, promoted.now);
     assert_eq!(fetch(&mut forced, topic, 5), (Status::Corrupt, 6, vec![]));
 }
 
@@ -254,8 +255,7 @@ fn a_replica_whose_log_has_diverged_repairs_nothing() {
     }
     flip_bit(&own.files, record_positions(&own.files, RecordKind::Epoch)[1] + 40);
     let mut others = FakeReplicas { files: vec![rival.files], ..FakeReplicas::default() };
-    let reopened =
-        TestShard::in_replica_set(master_config(5003), (own.files, &mut others), own.now);
+    let reopened = TestShard::in_replica_set(master_config(5003), own.files, &mut others, own.now);
     assert_eq!(reopened.core.corrupt_ranges().len(), 1, "{:?}", others.findings);
 }
 

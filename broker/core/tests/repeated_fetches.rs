@@ -32,8 +32,8 @@ struct FetchFixture {
 }
 
 impl FetchFixture {
-    fn produce(&mut self, queue: (u32, u32), count: u64, bytes: usize) {
-        self.produce_together(&[queue], count, bytes);
+    fn produce(&mut self, topic: u32, queue: u32, count: u64, bytes: usize) {
+        self.produce_together(&[(topic, queue)], count, bytes);
     }
 
     /// Sends this many messages to each queue. They lie one after the other, without padding.
@@ -204,7 +204,7 @@ fn with_backlog(batches: u64) -> (FetchFixture, u32) {
     let topic = shard.create_topic("orders", 100);
     let mut fixture = FetchFixture { shard, sent: BTreeMap::new() };
     for _ in 0..batches {
-        (0..100).for_each(|queue| fixture.produce((topic, queue), 20, 400));
+        (0..100).for_each(|queue| fixture.produce(topic, queue, 20, 400));
     }
     (fixture, topic)
 }
@@ -237,10 +237,10 @@ fn a_queue_that_continues_after_records_of_others_is_not_skipped() {
         for queues in [vec![queue], vec![queue], vec![(queue + 1) % 100, queue]] {
             let queues: Vec<_> = queues.into_iter().map(|queue| (orders, queue)).collect();
             fixture.produce_together(&queues, 10, 400);
-            fixture.produce((other, 0), 1, 400);
+            fixture.produce(other, 0, 1, 400);
         }
     }
-    (0..40).for_each(|_| fixture.produce((other, 0), 100, 400));
+    (0..40).for_each(|_| fixture.produce(other, 0, 100, 400));
     let mut consumer = CheckingConsumer::new(1, (0..100).map(|queue| (orders, queue)));
     while !consumer.has_all(&fixture.sent) {
         consumer.send_fetch(&mut fixture.shard, 0);
@@ -309,7 +309,7 @@ fn new_messages_arrive_beside_a_long_backlog() {
     let live = fixture.shard.create_topic("live", 50);
     let queues = (0..100).map(|queue| (topic, queue));
     let mut consumer = CheckingConsumer::new(1, queues.chain((0..50).map(|queue| (live, queue))));
-    (0..50).for_each(|queue| fixture.produce((live, queue), 1, 10));
+    (0..50).for_each(|queue| fixture.produce(live, queue, 1, 10));
     let mut responses = 0;
     while consumer.next.iter().all(|((id, _), next)| *id == topic || *next == 0) {
         consumer.send_fetch(&mut fixture.shard, 0);

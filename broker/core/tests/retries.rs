@@ -34,13 +34,21 @@ struct RetryFixture {
     generation: u32,
 }
 
-fn settings(delays_ms: &[u64], max_attempts: u16, consume_enabled: bool) -> (Vec<u64>, u16, bool) {
-    (delays_ms.to_vec(), max_attempts, consume_enabled)
+/// The group settings that these tests vary.
+#[derive(Debug, Clone, PartialEq)]
+struct RetrySettings {
+    delays: Vec<u64>,
+    max_attempts: u16,
+    consume_enabled: bool,
+}
+
+fn settings(delays_ms: &[u64], max_attempts: u16, consume_enabled: bool) -> RetrySettings {
+    RetrySettings { delays: delays_ms.to_vec(), max_attempts, consume_enabled }
 }
 
 fn create_group(
     shard: &mut TestShard,
-    (delays, max_attempts, consume_enabled): (Vec<u64>, u16, bool),
+    RetrySettings { delays, max_attempts, consume_enabled }: RetrySettings,
 ) -> TestResponse {
     shard.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
@@ -58,7 +66,7 @@ fn create_group(
 
 fn alter_group(
     shard: &mut TestShard,
-    (delays, max_attempts, consume_enabled): (Vec<u64>, u16, bool),
+    RetrySettings { delays, max_attempts, consume_enabled }: RetrySettings,
 ) -> TestResponse {
     shard.call(Opcode::AlterGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
@@ -75,7 +83,7 @@ fn alter_group(
 }
 
 /// The settings of the group: the response to creating it again has them.
-fn settings_of(shard: &mut TestShard) -> (Vec<u64>, u16, bool) {
+fn settings_of(shard: &mut TestShard) -> RetrySettings {
     let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
         CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
@@ -83,7 +91,11 @@ fn settings_of(shard: &mut TestShard) -> (Vec<u64>, u16, bool) {
     let response = read_table::<GroupAnswer<'_>>(&response.table).unwrap();
     let settings = response.group().unwrap().settings().unwrap();
     let delays: Vec<u64> = settings.retry_delays_ms().into_iter().flatten().collect();
-    (delays, settings.max_attempts(), settings.consume_enabled())
+    RetrySettings {
+        delays,
+        max_attempts: settings.max_attempts(),
+        consume_enabled: settings.consume_enabled(),
+    }
 }
 
 /// Sends a heartbeat that subscribes to these topics. Returns the group, and each queue that is
@@ -128,7 +140,7 @@ fn retry_record(topic: u32) -> Vec<u8> {
 }
 
 impl RetryFixture {
-    fn new(given: (Vec<u64>, u16, bool)) -> RetryFixture {
+    fn new(given: RetrySettings) -> RetryFixture {
         let mut shard = TestShard::open(config(), MemoryFiles::default());
         assert_eq!(create_group(&mut shard, given).status, Status::Ok);
         let topic = shard.create_topic("orders", 1);

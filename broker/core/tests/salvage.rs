@@ -51,7 +51,8 @@ fn start_and_read_all(
     let mut others = FakeReplicas { files: others, ..FakeReplicas::default() };
     let mut master = TestShard::in_replica_set(
         skip_unrepaired_config(5002),
-        (files, &mut others),
+        files,
+        &mut others,
         pair.master.now,
     );
     master.advance(3_000);

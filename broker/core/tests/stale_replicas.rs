@@ -166,7 +166,7 @@ fn a_write_that_the_master_lost_is_recovered_from_its_slave_or_truncated_there()
         let mut others = FakeReplicas::default();
         others.files.extend(is_online.then(|| slave.files.clone()));
         let mut master =
-            TestShard::in_replica_set(sync_master_config(8), (files, &mut others), failed.now);
+            TestShard::in_replica_set(sync_master_config(8), files, &mut others, failed.now);
         slave.handle(&mut master, Input::MasterDisconnected);
         slave.connect(&mut master);
         assert_eq!(slave.errors, [""; 0]);

@@ -20,7 +20,7 @@ fn offer_memory(shard: &mut TestShard, mib: usize) -> u64 {
 /// Creates a consumer group whose committed offset is at the start of the topic.
 fn subscribe(shard: &mut TestShard, topic: u32) -> u32 {
     let group = create_group(shard, "billing");
-    commit(shard, group, topic, (0, 0));
+    commit(shard, group, topic, 0, 0);
     shard.advance(2000);
     group
 }
@@ -95,7 +95,7 @@ fn the_cache_does_not_grow_without_a_lagging_group() {
         offer_memory(&mut shard, 64);
         fill(&mut shard, topic, 20, |shard, end| {
             if let Some(group) = group {
-                commit(shard, group, topic, (end, 0));
+                commit(shard, group, topic, end, 0);
             }
         });
         assert_eq!(offer_memory(&mut shard, 64), 1, "with a group: {has_group}");

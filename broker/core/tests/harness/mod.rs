@@ -187,7 +187,7 @@ impl TestShard {
         capacity: u64,
         punched: BTreeSet<u64>,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, (files, &mut NoReplicas), now, None);
+        let mut shard = TestShard::new(config, files, &mut NoReplicas, now, None);
         (shard.capacity, shard.punched) = (capacity, punched);
         shard.run_actions();
         assert!(shard.core.is_ready());
@@ -196,7 +196,7 @@ impl TestShard {
 
     /// One of several shards. It is ready when it has exchanged messages with the others.
     pub fn one_of_several(config: ShardConfig, files: MemoryFiles, now: Now) -> TestShard {
-        let mut shard = TestShard::new(config, (files, &mut NoReplicas), now, None);
+        let mut shard = TestShard::new(config, files, &mut NoReplicas, now, None);
         shard.run_actions();
         shard
     }
@@ -207,7 +207,7 @@ impl TestShard {
         files: MemoryFiles,
         crash_point: CrashPoint,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, (files, &mut NoReplicas), START, Some(crash_point));
+        let mut shard = TestShard::new(config, files, &mut NoReplicas, START, Some(crash_point));
         shard.run_actions();
         shard
     }
@@ -215,17 +215,19 @@ impl TestShard {
     /// A master that can read from other replicas while it starts.
     pub fn in_replica_set(
         config: ShardConfig,
-        set: (MemoryFiles, &mut dyn OtherReplicas),
+        files: MemoryFiles,
+        others: &mut dyn OtherReplicas,
         now: Now,
     ) -> TestShard {
-        let mut shard = TestShard::new(config, set, now, None);
+        let mut shard = TestShard::new(config, files, others, now, None);
         shard.run_actions();
         shard
     }
 
     fn new(
         config: ShardConfig,
-        (files, others): (MemoryFiles, &mut dyn OtherReplicas),
+        files: MemoryFiles,
+        others: &mut dyn OtherReplicas,
         now: Now,
         crash_point: Option<CrashPoint>,
     ) -> TestShard {

@@ -1,6 +1,6 @@
 //! Messages that cannot be read are reported as unreadable, never as missing.
 
-use super::fixture::{LookupFixture, START_MS, id, small_config};
+use super::fixture::{ALL_TIME, LookupFixture, START_MS, id, small_config};
 use crate::harness;
 use ringmq_schema::consume::OffsetAt;
 use ringmq_schema::error::Status;
@@ -51,8 +51,8 @@ fn a_corrupt_index_is_reported_as_unreadable() {
                 (_, status) => assert_eq!(status, Status::ReadFailed),
             }
         }
-        let (found, unreadable) = fixture.find_all(fixture.topic, "hot", (0, i64::MAX), 64);
-        let expected = fixture.expected_numbers(fixture.topic, "hot", (0, i64::MAX));
+        let (found, unreadable) = fixture.find_all(fixture.topic, "hot", ALL_TIME, 64);
+        let expected = fixture.expected_numbers(fixture.topic, "hot", ALL_TIME);
         assert!(found == expected || unreadable > 0);
     }
     assert!(fixture.shard.core.metrics().indexes_rebuilt > 3);
@@ -71,7 +71,7 @@ fn a_corrupt_record_is_reported_as_unreadable() {
         let mut byte = [0];
         fixture.shard.files.read_at(position + at, &mut byte);
         fixture.shard.files.write(position + at, &[byte[0] ^ 4]);
-        let (found, unreadable) = fixture.find_all(fixture.topic, "key-0", (0, i64::MAX), 9);
+        let (found, unreadable) = fixture.find_all(fixture.topic, "key-0", ALL_TIME, 9);
         assert_eq!((found, unreadable), (vec![], 1), "{at}");
         if at < 128 {
             assert_eq!(fixture.get(Some(id(0)), 0, 0, 0).status, Status::ReadFailed);

@@ -13,6 +13,10 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::mix;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::records;
+use std::ops::Range;
+
+/// A window that contains every store time.
+pub(super) const ALL_TIME: Range<i64> = 0..i64::MAX;
 
 pub(super) const START_MS: i64 = 1_700_000_000_000;
 
@@ -107,13 +111,13 @@ impl LookupFixture {
         &mut self,
         topic: u32,
         key: &str,
-        window: (i64, i64),
+        window: Range<i64>,
         max: u32,
         before: u64,
     ) -> TestResponse {
         self.shard.call(Opcode::FindMessages, &[], |fbb| {
             let key = Some(fbb.create_string(key));
-            let (begin_ms, end_ms) = window;
+            let Range { start: begin_ms, end: end_ms } = window;
             let args = FindMessagesArgs { topic, key, begin_ms, end_ms, max_records: max, before };
             FindMessages::create(fbb, &args)
         })
@@ -125,14 +129,14 @@ impl LookupFixture {
         &mut self,
         topic: u32,
         key: &str,
-        window: (i64, i64),
+        window: Range<i64>,
         max: u32,
     ) -> (Vec<u64>, u32) {
         let mut found = Vec::new();
         let mut before = 0;
         let mut unreadable = 0;
         loop {
-            let response = self.find(topic, key, window, max, before);
+            let response = self.find(topic, key, window.clone(), max, before);
             assert_eq!(response.status, Status::Ok);
             let table = read_table::<FindMessagesAnswer<'_>>(&response.table).unwrap();
             let numbers = harness::body_numbers(&response.run);
@@ -177,30 +181,33 @@ impl LookupFixture {
         found.iter().map(|f| (f.offset(), Status::from_code(f.status()))).collect()
     }
 
-    pub(super) fn expected_numbers(&self, topic: u32, key: &str, window: (i64, i64)) -> Vec<u64> {
+    pub(super) fn expected_numbers(&self, topic: u32, key: &str, window: Range<i64>) -> Vec<u64> {
         let has = |sent: &&SentMessage| {
             sent.topic == topic
                 && sent.keys.iter().any(|k| k == key)
-                && (window.0..window.1).contains(&sent.store_ms)
+                && window.contains(&sent.store_ms)
         };
         self.sent.iter().filter(has).map(|sent| sent.number).rev().collect()
     }
 
     pub(super) fn check_keys(&mut self) {
-        let all = (0, i64::MAX);
         for topic in [self.topic, self.other] {
             for key in ["hot", "shared-3", "shared-10", "key-0", "key-4", "key-77", "nothing"] {
                 for max in [1, 7, 64] {
-                    let (found, unreadable) = self.find_all(topic, key, all, max);
-                    assert_eq!(found, self.expected_numbers(topic, key, all), "{key} {max}");
+                    let (found, unreadable) = self.find_all(topic, key, ALL_TIME, max);
+                    assert_eq!(found, self.expected_numbers(topic, key, ALL_TIME), "{key} {max}");
                     assert_eq!(unreadable, 0);
                 }
             }
         }
         let ends: Vec<i64> = self.sent.iter().step_by(37).map(|sent| sent.store_ms).collect();
-        for window in ends.windows(3).map(|ends| (ends[0], ends[2])) {
-            let (found, _) = self.find_all(self.topic, "hot", window, 5);
-            assert_eq!(found, self.expected_numbers(self.topic, "hot", window), "{window:?}");
+        for window in ends.windows(3).map(|ends| ends[0]..ends[2]) {
+            let (found, _) = self.find_all(self.topic, "hot", window.clone(), 5);
+            assert_eq!(
+                found,
+                self.expected_numbers(self.topic, "hot", window.clone()),
+                "{window:?}"
+            );
         }
     }
 

@@ -7,7 +7,7 @@ mod corruption;
 mod fixture;
 
 use crate::harness::numbered_body;
-use fixture::{LookupFixture, QUEUES, id, small_config};
+use fixture::{ALL_TIME, LookupFixture, QUEUES, id, small_config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FindMessages, FindMessagesArgs, GetMessageAnswer, OffsetAt};
@@ -89,8 +89,8 @@ fn keys_with_the_same_hash_are_told_apart() {
     }
     for key in [&a, &b] {
         for max in [1, 64] {
-            let (found, _) = fixture.find_all(fixture.topic, key, (0, i64::MAX), max);
-            assert_eq!(found, fixture.expected_numbers(fixture.topic, key, (0, i64::MAX)));
+            let (found, _) = fixture.find_all(fixture.topic, key, ALL_TIME, max);
+            assert_eq!(found, fixture.expected_numbers(fixture.topic, key, ALL_TIME));
         }
     }
 }
@@ -102,13 +102,13 @@ fn a_key_with_very_many_messages_is_returned_in_pages() {
         let topic = fixture.topic;
         fixture.send(topic, n % QUEUES, &["one", "one"]);
     }
-    let expected = fixture.expected_numbers(fixture.topic, "one", (0, i64::MAX));
+    let expected = fixture.expected_numbers(fixture.topic, "one", ALL_TIME);
     for max in [33, 64] {
-        let (found, _) = fixture.find_all(fixture.topic, "one", (0, i64::MAX), max);
+        let (found, _) = fixture.find_all(fixture.topic, "one", ALL_TIME, max);
         assert_eq!(found, expected);
     }
     fixture.reopen(ShardConfig { segment_bytes: 1 << 20, ..small_config() });
-    let (found, _) = fixture.find_all(fixture.topic, "one", (0, i64::MAX), 64);
+    let (found, _) = fixture.find_all(fixture.topic, "one", ALL_TIME, 64);
     assert_eq!(found, expected);
 }
 
@@ -150,9 +150,9 @@ fn large_messages_are_found_and_a_response_has_a_size_limit() {
         fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
         fixture.shard.handle(Input::TurnEnd);
     }
-    let response = fixture.find(fixture.topic, "long", (0, i64::MAX), 64, 0);
+    let response = fixture.find(fixture.topic, "long", ALL_TIME, 64, 0);
     assert_eq!(crate::harness::body_numbers(&response.run), [5], "two are longer than an answer");
-    let (found, _) = fixture.find_all(fixture.topic, "long", (0, i64::MAX), 64);
+    let (found, _) = fixture.find_all(fixture.topic, "long", ALL_TIME, 64);
     assert_eq!(found, [5, 4, 3, 2, 1, 0]);
 }
 
@@ -166,18 +166,17 @@ fn what_consumers_cannot_see_is_not_found() {
     RecordBuilder::new().append(&mut run, fixture.topic, 0, &spec).unwrap();
     fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
     fixture.shard.handle(Input::TurnEnd);
-    let all = (0, i64::MAX);
-    assert_eq!(fixture.find_all(fixture.topic, "early", all, 9).0, []);
+    assert_eq!(fixture.find_all(fixture.topic, "early", ALL_TIME, 9).0, []);
     assert_eq!(fixture.get(Some(id(500)), 0, 0, 0).status, Status::NotFound);
     fixture.shard.finish_writes();
-    assert!(!fixture.find(fixture.topic, "early", all, 9, 0).run.is_empty());
+    assert!(!fixture.find(fixture.topic, "early", ALL_TIME, 9, 0).run.is_empty());
     assert_eq!(fixture.get(Some(id(500)), 0, 0, 0).status, Status::Ok);
     // A deleted topic's messages are gone, in memory and on disk.
     fixture.shard.hold_writes = false;
     fixture.fill(150);
     fixture.shard.delete_topic("orders");
     assert_eq!(fixture.get(Some(id(0)), 0, 0, 0).status, Status::NotFound);
-    assert_eq!(fixture.find(fixture.topic, "hot", all, 9, 0).status, Status::UnknownTopic);
+    assert_eq!(fixture.find(fixture.topic, "hot", ALL_TIME, 9, 0).status, Status::UnknownTopic);
     let other = fixture.sent.iter().find(|sent| sent.topic == fixture.other).unwrap().number;
     assert_eq!(fixture.get(Some(id(other)), 0, 0, 0).status, Status::Ok);
 }
@@ -215,8 +214,7 @@ fn what_has_expired_is_not_found() {
             let queue = queues.iter().position(|q| *q == (sent.topic, sent.queue)).unwrap();
             let is_there = sent.offset >= first[queue];
             let key = sent.keys[0].clone();
-            let all = (0, i64::MAX);
-            let (found, unreadable) = fixture.find_all(sent.topic, &key, all, 9);
+            let (found, unreadable) = fixture.find_all(sent.topic, &key, ALL_TIME, 9);
             assert_eq!((found.contains(&sent.number), unreadable), (is_there, 0));
             let status = fixture.get(Some(id(sent.number)), 0, 0, 0).status;
             assert_eq!(status, if is_there { Status::Ok } else { Status::NotFound });

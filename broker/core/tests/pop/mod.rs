@@ -150,7 +150,8 @@ fn request_change(
     shard: &mut TestShard,
     group: u32,
     receipts: &[Receipt],
-    (invisible_ms, uncounted): (u32, bool),
+    invisible_ms: u32,
+    uncounted: bool,
 ) -> TestResponse {
     shard.call(Opcode::ChangeInvisible, &[], |fbb| {
         let receipts = Some(fbb.create_vector(receipts));
@@ -172,12 +173,12 @@ fn change_invisible(
     receipts: &[Receipt],
     invisible_ms: u32,
 ) -> Vec<Changed> {
-    parse_changed(&request_change(shard, group, receipts, (invisible_ms, false)))
+    parse_changed(&request_change(shard, group, receipts, invisible_ms, false))
 }
 
 /// Releases messages without counting the delivery attempt.
 pub(crate) fn release(shard: &mut TestShard, group: u32, receipts: &[Receipt]) -> Vec<Status> {
-    let changed = parse_changed(&request_change(shard, group, receipts, (0, true)));
+    let changed = parse_changed(&request_change(shard, group, receipts, 0, true));
     assert!(changed.iter().all(|changed| changed.nonce() == 0), "they have no receipts");
     changed.iter().map(|changed| Status::from_code(changed.status())).collect()
 }

@@ -109,7 +109,7 @@ fn an_uncounted_release_cannot_have_a_delay() {
     let group = create_group(&mut shard, "billing");
     produce(&mut shard, topic, 0, 1);
     let held = receipts(topic, &PopSpec::new(group, topic).pop(&mut shard));
-    let rejected = request_change(&mut shard, group, &held, (1_000, true));
+    let rejected = request_change(&mut shard, group, &held, 1_000, true);
     assert_eq!(rejected.status, Status::BadRequest);
     // A waiting pop gets a released message at once.
     let spec = PopSpec { wait_ms: 40_000, ..PopSpec::new(group, topic) };
