@@ -333,7 +333,7 @@ impl SimGroupMember {
                 }
             }
             (RequestIntent::Retry { queue, generation, offset, .. }, response) => {
-                self.handle_send_back_response((*queue, *generation), *offset, response);
+                self.handle_send_back_response(*queue, *generation, *offset, response);
             }
             (RequestIntent::Offsets { queues, .. }, _) => {
                 self.handle_offsets_response(context, shard, queues, response)
@@ -393,11 +393,11 @@ impl SimGroupMember {
 
     fn handle_send_back_response(
         &mut self,
-        held: (QueueKey, u32),
+        queue: QueueKey,
+        generation: u32,
         offset: u64,
         response: &ParsedResponse,
     ) {
-        let (queue, generation) = held;
         let owned = self.queues.get_mut(&queue).filter(|owned| owned.generation == generation);
         let Some(owned) = owned else { return };
         match response {

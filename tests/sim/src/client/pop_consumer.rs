@@ -161,7 +161,7 @@ impl SimPopConsumer {
         if !receipts.is_empty() {
             let uncounted = ms == 0 && receipts.len() % 2 == 1;
             let request =
-                context.requests.change_invisible(shard, self.group_id, receipts, (ms, uncounted));
+                context.requests.change_invisible(shard, self.group_id, receipts, ms, uncounted);
             context.send(request);
         }
     }

@@ -52,6 +52,20 @@ impl OrderingBug {
     ];
 }
 
+/// The index of a broker or replica set, and one of its shards.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct ShardAddress {
+    broker: usize,
+    shard: u16,
+}
+
+impl ShardAddress {
+    /// The shard where changes of definitions begin.
+    fn home(broker: usize) -> ShardAddress {
+        ShardAddress { broker, shard: 0 }
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 enum TopologyChange {
     Drain(bool),

@@ -7,6 +7,7 @@
 //! An ack without a response may or may not have taken effect; the delivery of a successor shows
 //! that it did.
 
+use super::EventTime;
 use super::pops::{AcceptedAck, GroupMessageKey, PopOracle};
 use crate::protocol::{PoppedEntry, SimReceipt};
 use crate::{CheckResult, violation};
@@ -42,7 +43,7 @@ impl PopOracle {
         group: u32,
         one: &PoppedEntry,
         before: &[u64],
-        now: (u64, u64),
+        now: EventTime,
     ) -> CheckResult {
         if self.is_reset(group, one.queue) {
             return Ok(());
@@ -50,8 +51,8 @@ impl PopOracle {
         for offset in before {
             let key = (group, one.queue, *offset);
             if self.maybe_acked.remove(&key).is_some() {
-                self.done.insert(key, AcceptedAck { event: now.1, at_us: Some(now.0) });
-            } else if !self.done.contains_key(&key) && !self.may_be_dead_lettered(&key, now.0) {
+                self.done.insert(key, AcceptedAck { event: now.event, at_us: Some(now.at_us) });
+            } else if !self.done.contains_key(&key) && !self.may_be_dead_lettered(&key, now.at_us) {
                 return violation(format!(
                     "{one:?} is handed out to group {group}, and {offset} before it in its message group is \
                      not done: {:?}",

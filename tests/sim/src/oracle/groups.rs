@@ -8,6 +8,7 @@
 //! - an acknowledged commit never moves back except by a reset;
 //! - after a reset, no commit under a generation assigned before it is accepted.
 
+use super::EventTime;
 use crate::disk::CrashKind;
 use crate::protocol::{OffsetCommit, QueueKey, ReportedOffsets};
 use crate::{CheckResult, violation};
@@ -107,9 +108,9 @@ impl GroupOracle {
         member: u128,
         entry: &OffsetCommit,
         delivered: u64,
-        now: (u64, u64),
+        now: EventTime,
     ) -> CheckResult {
-        let (now_us, event) = now;
+        let EventTime { at_us: now_us, event } = now;
         self.check_single_owner(group, entry.queue, entry.generation, member)?;
         let committed = self.committed.entry((group, entry.queue)).or_default();
         let (generation, since) = committed.fence;

@@ -8,10 +8,11 @@
 //!
 //! A batch lost in a power failure may be stored again, whether or not it was acknowledged.
 
-use super::messages::{MessageJournal, MessageState};
+use super::messages::{MessageJournal, MessageState, ProduceAck};
 use crate::disk::SimDisk;
 use crate::{CheckResult, RunSummary, violation};
 use ringmq_schema::error::Status;
+use std::ops::Range;
 
 impl MessageJournal {
     /// Marks `count` messages from index `first` as ones that may be resent.
@@ -22,23 +23,21 @@ impl MessageJournal {
     }
 
     /// Checks the acknowledgement of an idempotent batch, which may have been acknowledged before.
-    #[allow(clippy::too_many_arguments)]
     pub fn check_idempotent_ack(
         &mut self,
-        (first, count): (u32, u32),
-        (base, records): (u64, u32),
-        position: u64,
+        sent: Range<u32>,
+        ack: ProduceAck,
         now_us: u64,
         disk: &SimDisk,
         summary: &mut RunSummary,
     ) -> CheckResult {
-        let batch = &mut self.messages[first as usize..(first + count) as usize];
+        let batch = &mut self.messages[sent.start as usize..sent.end as usize];
         if batch.iter().all(|message| message.fate == MessageState::Acknowledged) {
             summary.repeated += 1;
-            summary.acknowledged -= u64::from(count);
+            summary.acknowledged -= u64::from(sent.end - sent.start);
         }
         batch.iter_mut().for_each(|message| message.fate = MessageState::Open);
-        self.check_ack((first, count), (base, records), position, now_us, disk, summary)
+        self.check_ack(sent, ack, now_us, disk, summary)
     }
 
     /// Checks that an idempotent batch is not rejected as out of sequence. An earlier copy may be

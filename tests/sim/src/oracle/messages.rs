@@ -30,6 +30,17 @@ pub(super) enum MessageState {
     Gone,
 }
 
+/// The broker's acknowledgement of a batch.
+#[derive(Debug, Clone, Copy)]
+pub struct ProduceAck {
+    /// Offset of the first message, or `NO_OFFSET` if it is delayed.
+    pub base: u64,
+    /// Number of messages stored.
+    pub records: u32,
+    /// Log position of the first message.
+    pub position: u64,
+}
+
 /// A message as it was sent.
 #[derive(Debug, Clone, Copy)]
 #[allow(missing_docs)]
@@ -199,17 +210,18 @@ impl MessageJournal {
         self.queues.get(&queue).map_or(0, |q| q.slots.len() as u64)
     }
 
-    /// Checks and records the acknowledgement of `count` messages from index `first`.
-    #[allow(clippy::too_many_arguments)]
+    /// Checks and records the acknowledgement of the messages with the indexes `sent`.
     pub fn check_ack(
         &mut self,
-        (first, count): (u32, u32),
-        (base, records): (u64, u32),
-        position: u64,
+        sent: Range<u32>,
+        ack: ProduceAck,
         now_us: u64,
         disk: &SimDisk,
         summary: &mut RunSummary,
     ) -> CheckResult {
+        let ProduceAck { base, records, position } = ack;
+        let first = sent.start;
+        let count = sent.end - first;
         if records != count {
             return violation(format!("{count} messages sent, {records} acknowledged"));
         }
@@ -251,8 +263,8 @@ impl MessageJournal {
         Ok(())
     }
 
-    /// Checks and records the rejection of `count` messages from index `first`.
-    pub fn check_rejection(&mut self, (first, count): (u32, u32), status: Status) -> CheckResult {
+    /// Checks and records the rejection of the messages with the indexes `sent`.
+    pub fn check_rejection(&mut self, sent: Range<u32>, status: Status) -> CheckResult {
         // After these errors the messages may still be stored.
         let unknown = matches!(
             status,
@@ -261,7 +273,7 @@ impl MessageJournal {
                 | Status::FlushSlaveTimeout
                 | Status::SlaveNotAvailable
         );
-        for message in &mut self.messages[first as usize..(first + count) as usize] {
+        for message in &mut self.messages[sent.start as usize..sent.end as usize] {
             if message.offset.is_some() {
                 return if unknown {
                     Ok(())

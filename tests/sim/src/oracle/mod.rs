@@ -27,7 +27,7 @@ use disk_space::DiskSpaceOracle;
 use filters::GroupDeliveries;
 use groups::GroupOracle;
 use liveness::LivenessOracle;
-use messages::MessageJournal;
+use messages::{MessageJournal, ProduceAck};
 use pops::PopOracle;
 use retries::RetryOracle;
 use ringmq_schema::error::{Retry, Status};
@@ -57,8 +57,14 @@ pub struct TrackedRequest {
     pub watermarks: Option<BTreeMap<QueueKey, u64>>,
 }
 
-/// A point in the simulation: time in µs, and event number.
-pub type EventTime = (u64, u64);
+/// A point in the simulation.
+#[derive(Debug, Clone, Copy)]
+pub struct EventTime {
+    /// Monotonic time.
+    pub at_us: u64,
+    /// The event number, which orders events at the same time.
+    pub event: u64,
+}
 
 /// Records all requests and responses of the single-broker simulation, and checks the guarantees.
 #[derive(Debug)]
@@ -102,7 +108,8 @@ impl Oracle {
 
     /// Records that a request has reached its shard.
     pub fn record_request(&mut self, pending: &mut TrackedRequest, when: EventTime) {
-        (pending.delivered_us, pending.delivered) = when;
+        pending.delivered_us = when.at_us;
+        pending.delivered = when.event;
         match &pending.intent {
             RequestIntent::Commit { group, entries, .. } => {
                 entries.iter().for_each(|entry| self.groups.record_commit_request(*group, entry));
@@ -118,7 +125,7 @@ impl Oracle {
             }
             RequestIntent::Change { group, receipts, ms, uncounted } => {
                 let changing = |receipt| {
-                    self.pops.record_change_request(*group, receipt, (*ms, *uncounted), when.0)
+                    self.pops.record_change_request(*group, receipt, *ms, *uncounted, when.at_us)
                 };
                 receipts.iter().for_each(changing);
             }
@@ -147,7 +154,7 @@ impl Oracle {
         if let RequestIntent::Pop(_) = &pending.intent {
             self.pops.record_pop_response();
         }
-        self.liveness.check_deadline(pending, when.0)?;
+        self.liveness.check_deadline(pending, when.at_us)?;
         if let ParsedResponse::Refused { status, message, maybe_stored } = response {
             let is_send = matches!(
                 pending.intent,
@@ -169,22 +176,22 @@ impl Oracle {
                 self.disk_space.record_stored(pending.shard);
                 let messages = &self.messages;
                 if *base != NO_OFFSET && (*first..first + count).any(|m| messages.is_sync(m)) {
-                    self.liveness.mark_readable(*queue, base + u64::from(*records), when.0);
+                    self.liveness.mark_readable(*queue, base + u64::from(*records), when.at_us);
                 }
-                let sent = (*first, *count);
-                let stored = (*base, *records);
-                self.messages.check_ack(sent, stored, *position, when.0, disk, summary)
+                let sent = *first..first + count;
+                let ack = ProduceAck { base: *base, records: *records, position: *position };
+                self.messages.check_ack(sent, ack, when.at_us, disk, summary)
             }
             (
                 RequestIntent::Numbered { queue, first, count, .. },
                 ParsedResponse::Produced { base, records, position },
             ) => {
                 if self.messages.is_sync(*first) {
-                    self.liveness.mark_readable(*queue, base + u64::from(*records), when.0);
+                    self.liveness.mark_readable(*queue, base + u64::from(*records), when.at_us);
                 }
-                let sent = (*first, *count);
-                let stored = (*base, *records);
-                self.messages.check_idempotent_ack(sent, stored, *position, when.0, disk, summary)
+                let sent = *first..first + count;
+                let ack = ProduceAck { base: *base, records: *records, position: *position };
+                self.messages.check_idempotent_ack(sent, ack, when.at_us, disk, summary)
             }
             (RequestIntent::Recall { index }, _) => {
                 summary.recalled += 1;
@@ -192,22 +199,29 @@ impl Oracle {
             }
             (
                 RequestIntent::Begin { index, queue },
-                ParsedResponse::Produced { base, position, .. },
-            ) => self.check_half_ack(pending, (*index, *queue), (*base, *position), when.1, disk),
+                ParsedResponse::Produced { base, records, position },
+            ) => self.check_half_ack(
+                pending,
+                *index,
+                *queue,
+                ProduceAck { base: *base, records: *records, position: *position },
+                when.event,
+                disk,
+            ),
             (
                 RequestIntent::End { transaction, following: named, .. },
                 ParsedResponse::Ended { committed, offset, following },
             ) => {
                 for (next, offset) in named.iter().zip(following) {
-                    self.check_transaction_outcome(*next, (true, *offset), when)?;
+                    self.check_transaction_outcome(*next, true, *offset, when)?;
                 }
-                self.check_transaction_outcome(*transaction, (*committed, *offset), when)
+                self.check_transaction_outcome(*transaction, *committed, *offset, when)
             }
             (RequestIntent::CheckBack, ParsedResponse::Checked(check_backs)) => {
-                self.verify_check_backs(check_backs, when.1)
+                self.verify_check_backs(check_backs, when.event)
             }
             (RequestIntent::ListOpen { after }, ParsedResponse::Open { transactions, more }) => {
-                self.check_transaction_listing(pending, *after, (transactions, *more), when.1)
+                self.check_transaction_listing(pending, *after, transactions, *more, when.event)
             }
             (RequestIntent::Damaged { .. } | RequestIntent::Garbage, _) => {
                 violation(format!("garbage was taken: {:?}, {response:?}", pending.intent))
@@ -233,7 +247,7 @@ impl Oracle {
                 for queue in queues {
                     self.check_fetched(targets, queue, known, disk)?;
                     if queue.status == Status::Ok {
-                        self.liveness.mark_readable(queue.queue, queue.high_watermark, when.0);
+                        self.liveness.mark_readable(queue.queue, queue.high_watermark, when.at_us);
                     }
                     self.record_delivery(*group, targets, queue);
                 }
@@ -253,7 +267,7 @@ impl Oracle {
             }
             (RequestIntent::Reset { group, entry }, response) => {
                 let done = matches!(response, ParsedResponse::Committed(r) if r.iter().all(|r| r.1 == Status::Ok));
-                self.groups.record_reset_response(*group, entry, done, when.1);
+                self.groups.record_reset_response(*group, entry, done, when.event);
                 Ok(())
             }
             (RequestIntent::Offsets { group, queues }, ParsedResponse::Offsets(reported)) => {
@@ -266,7 +280,7 @@ impl Oracle {
                     }
                     if reported.status == Status::Ok && !self.is_in_doubt(*key) {
                         self.messages.check_high_watermark(*key, reported.max_offset)?;
-                        self.liveness.mark_readable(*key, reported.max_offset, when.0);
+                        self.liveness.mark_readable(*key, reported.max_offset, when.at_us);
                         self.groups.check_offsets(*group, reported, *floor)?;
                     } else if reported.status != Status::Ok {
                         self.check_queue_error(*key, reported.status)?;
@@ -275,7 +289,7 @@ impl Oracle {
                 Ok(())
             }
             (RequestIntent::Pop(pop), ParsedResponse::Popped(popped)) => {
-                let delivered = (pending.delivered_us, pending.delivered);
+                let delivered = EventTime { at_us: pending.delivered_us, event: pending.delivered };
                 for (one, record) in popped {
                     self.messages.check_received(record, disk)?;
                     self.check_matches_filter(pop.wish, record)?;
@@ -298,17 +312,18 @@ impl Oracle {
                 RequestIntent::Change { group, receipts, ms, .. },
                 ParsedResponse::Changed(results),
             ) => {
-                let delivered = (pending.delivered_us, pending.delivered);
-                self.pops.check_change_response(*group, receipts, results, *ms, delivered, when.1)
+                let delivered = EventTime { at_us: pending.delivered_us, event: pending.delivered };
+                self.pops
+                    .check_change_response(*group, receipts, results, *ms, delivered, when.event)
             }
             (
                 RequestIntent::PopsDone { group, wish: filter, .. },
                 ParsedResponse::Offsets(reported),
             ) => reported.iter().try_for_each(|reported| {
-                self.check_pop_progress(*group, *filter, reported, when.0)
+                self.check_pop_progress(*group, *filter, reported, when.at_us)
             }),
             (RequestIntent::Beat { member, .. }, ParsedResponse::Beat { group, queues, .. }) => {
-                self.groups.check_assignment(*group, *member, queues, when.1)
+                self.groups.check_assignment(*group, *member, queues, when.event)
             }
             (RequestIntent::Create { topic }, ParsedResponse::Topic(seen)) => {
                 self.topics.check_created(*topic, seen.as_ref())
@@ -335,18 +350,18 @@ impl Oracle {
         let is_stored = text.contains("it is stored");
         let not_begun = matches!(status, Status::NotReady | Status::Busy) && !is_stored;
         if status == Status::DiskFull && matches!(pending.intent, RequestIntent::Produce { .. }) {
-            self.disk_space.check_disk_full(pending.shard, when.0)?;
+            self.disk_space.check_disk_full(pending.shard, when.at_us)?;
         }
         match &pending.intent {
             RequestIntent::Produce { first, count, .. }
             | RequestIntent::Damaged { first, count } => {
-                self.messages.check_rejection((*first, *count), status)
+                self.messages.check_rejection(*first..first + count, status)
             }
             RequestIntent::Recall { index } if status == Status::NotFound => {
                 self.messages.check_recall_not_found(*index, |topic| self.topics.must_serve(topic))
             }
             RequestIntent::Begin { index, .. } => {
-                self.messages.check_rejection((*index, 1), status)
+                self.messages.check_rejection(*index..index + 1, status)
             }
             RequestIntent::Numbered { first, .. } => {
                 self.messages.check_idempotent_rejection(*first, status)
@@ -363,7 +378,7 @@ impl Oracle {
                 Ok(())
             }
             RequestIntent::Reset { group, entry } => {
-                self.groups.record_reset_response(*group, entry, false, when.1);
+                self.groups.record_reset_response(*group, entry, false, when.event);
                 Ok(())
             }
             RequestIntent::Retry { message_id, .. } => {

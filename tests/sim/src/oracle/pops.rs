@@ -7,6 +7,7 @@
 //!   is valid;
 //! - no message is done that was never delivered (promise: at-least-once).
 
+use super::EventTime;
 use crate::disk::CrashKind;
 use crate::protocol::{PoppedEntry, QueueKey, SimReceipt};
 use crate::{CheckResult, violation};
@@ -72,14 +73,14 @@ impl PopOracle {
         group: u32,
         one: &PoppedEntry,
         invisible_ms: u32,
-        delivered: (u64, u64),
-        now: (u64, u64),
+        delivered: EventTime,
+        now: EventTime,
     ) -> CheckResult {
         let key = (group, one.queue, one.offset);
         if self.reset.contains(&(group, one.queue)) {
             return Ok(());
         }
-        if self.done.get(&key).is_some_and(|done| done.event < delivered.1) {
+        if self.done.get(&key).is_some_and(|done| done.event < delivered.event) {
             return violation(format!("{key:?} is handed out after it was acknowledged: {one:?}"));
         }
         if let Some(held) = self.held.get(&key) {
@@ -87,7 +88,7 @@ impl PopOracle {
             if one.nonce <= held.nonce || one.attempt < min_attempt {
                 return violation(format!("{key:?}: {one:?} comes after {held:?}"));
             }
-            if held.until_us > now.0 {
+            if held.until_us > now.at_us {
                 return violation(format!("{key:?} is in two hands at {now:?}: {one:?}, {held:?}"));
             }
         }
@@ -104,9 +105,11 @@ impl PopOracle {
         let nonce = one.nonce;
         let attempt = one.attempt;
         // Times are kept in whole milliseconds.
-        let until_us = (delivered.0 + u64::from(invisible_ms) * 1000).saturating_sub(2_000);
-        self.held
-            .insert(key, PopDelivery { nonce, attempt, moment: now.1, until_us, is_back: false });
+        let until_us = (delivered.at_us + u64::from(invisible_ms) * 1000).saturating_sub(2_000);
+        self.held.insert(
+            key,
+            PopDelivery { nonce, attempt, moment: now.event, until_us, is_back: false },
+        );
         Ok(())
     }
 
@@ -115,7 +118,8 @@ impl PopOracle {
         &mut self,
         group: u32,
         receipt: &SimReceipt,
-        (ms, uncounted): (u32, bool),
+        ms: u32,
+        uncounted: bool,
         now_us: u64,
     ) {
         if let Some(held) = self.held.get_mut(&(group, receipt.queue, receipt.offset)) {
@@ -151,7 +155,7 @@ impl PopOracle {
         receipts: &[SimReceipt],
         statuses: &[Status],
         delivered: u64,
-        now: (u64, u64),
+        now: EventTime,
     ) -> CheckResult<u64> {
         if receipts.len() != statuses.len() {
             return violation(format!("{} receipts, {} results", receipts.len(), statuses.len()));
@@ -159,7 +163,7 @@ impl PopOracle {
         let mut count = 0;
         for (receipt, _) in receipts.iter().zip(statuses).filter(|(_, s)| **s == Status::Ok) {
             self.check_receipt(group, receipt, delivered)?;
-            let done = AcceptedAck { event: now.1, at_us: Some(now.0) };
+            let done = AcceptedAck { event: now.event, at_us: Some(now.at_us) };
             let key = (group, receipt.queue, receipt.offset);
             self.maybe_acked.remove(&key);
             self.done.insert(key, done);
@@ -175,17 +179,17 @@ impl PopOracle {
         receipts: &[SimReceipt],
         results: &[(u64, Status)],
         ms: u32,
-        delivered: (u64, u64),
+        delivered: EventTime,
         moment: u64,
     ) -> CheckResult {
         for (receipt, (nonce, _)) in
             receipts.iter().zip(results).filter(|(_, (_, status))| *status == Status::Ok)
         {
-            self.check_receipt(group, receipt, delivered.1)?;
+            self.check_receipt(group, receipt, delivered.event)?;
             if let Some(held) = self.held.get_mut(&(group, receipt.queue, receipt.offset))
                 && held.nonce < *nonce
             {
-                let until_us = (delivered.0 + u64::from(ms) * 1000).saturating_sub(2_000);
+                let until_us = (delivered.at_us + u64::from(ms) * 1000).saturating_sub(2_000);
                 *held = PopDelivery { nonce: *nonce, moment, until_us, ..*held };
             }
         }

@@ -10,6 +10,7 @@
 //! Half messages are durable when they are acknowledged, whatever flush mode they ask for: the
 //! number of one lost in a power failure could be reused.
 
+use super::messages::ProduceAck;
 use super::{EventTime, Oracle, TrackedRequest};
 use crate::disk::SimDisk;
 use crate::protocol::{ListedTransaction, QueueKey, ReceivedRecord};
@@ -73,8 +74,9 @@ impl Oracle {
     pub(super) fn check_half_ack(
         &mut self,
         pending: &TrackedRequest,
-        (index, queue): (u32, QueueKey),
-        (base, position): (u64, u64),
+        index: u32,
+        queue: QueueKey,
+        ProduceAck { base, position, .. }: ProduceAck,
         event: u64,
         disk: &SimDisk,
     ) -> CheckResult {
@@ -123,7 +125,8 @@ impl Oracle {
     pub(super) fn check_transaction_outcome(
         &mut self,
         number: u64,
-        (committed, offset): (bool, u64),
+        committed: bool,
+        offset: u64,
         when: EventTime,
     ) -> CheckResult {
         let Some(one) = self.transactions.all.get_mut(&number) else { return Ok(()) };
@@ -137,7 +140,7 @@ impl Oracle {
         }
         let index = one.index;
         let queue = one.queue;
-        one.over = Some((when.1, Some(committed)));
+        one.over = Some((when.event, Some(committed)));
         self.summary.ended += 1;
         if committed {
             if offset == NO_OFFSET {
@@ -148,8 +151,8 @@ impl Oracle {
             if !self.topics.must_serve(queue.0) {
                 return Ok(());
             }
-            self.liveness.mark_readable(queue, offset + 1, when.0);
-            return self.messages.record_commit(index, offset, when.0);
+            self.liveness.mark_readable(queue, offset + 1, when.at_us);
+            return self.messages.record_commit(index, offset, when.at_us);
         }
         self.messages.set_hidden(index, true);
         self.messages.check_rollback(index)
@@ -170,7 +173,7 @@ impl Oracle {
         if !self.transactions.evicts_outcomes || !one.is_ending {
             return violation(format!("transaction {number} is {status}: {one:?}"));
         }
-        one.over.get_or_insert((when.1, None));
+        one.over.get_or_insert((when.event, None));
         Ok(())
     }
 
@@ -193,7 +196,8 @@ impl Oracle {
         &mut self,
         pending: &TrackedRequest,
         after: u64,
-        (open, more): (&[ListedTransaction], bool),
+        open: &[ListedTransaction],
+        more: bool,
         event: u64,
     ) -> CheckResult {
         for one in open {

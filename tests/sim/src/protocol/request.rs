@@ -441,7 +441,8 @@ impl RequestBuilder {
         shard: u16,
         group: u32,
         receipts: Vec<SimReceipt>,
-        (ms, uncounted): (u32, bool),
+        ms: u32,
+        uncounted: bool,
     ) -> SimRequest {
         let wire: Vec<wire_pop::Receipt> = receipts.iter().map(wire_receipt).collect();
         let intent = RequestIntent::Change { group, receipts, ms, uncounted };

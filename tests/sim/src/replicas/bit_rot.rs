@@ -293,7 +293,9 @@ impl ReplicaSimulation {
     pub(super) fn deliver_repair_range(
         &mut self,
         broker: usize,
-        (source, position, bytes): (usize, u64, u32),
+        source: usize,
+        position: u64,
+        bytes: u32,
     ) -> CheckResult {
         let peer = &self.brokers[source];
         let has_range = peer.core.is_some() && peer.disk.contains_range(position, u64::from(bytes));

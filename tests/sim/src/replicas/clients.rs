@@ -228,7 +228,7 @@ impl ReplicaSimulation {
                 ParsedResponse::Produced { base, records, position },
             ) => {
                 let status = send_status(&frame);
-                self.check_ack(broker, (queue, base), (first, records), position, status)
+                self.check_ack(broker, queue, base, first..first + records, position, status)
             }
             (RequestIntent::Fetch { wanted, .. }, ParsedResponse::Fetched(fetched)) => {
                 for fetched in &fetched {

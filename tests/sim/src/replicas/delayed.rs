@@ -16,7 +16,12 @@ use std::collections::BTreeMap;
 const DELAY_MS_MAX: u64 = 3_000;
 
 /// Queue, offset and position of a message.
-type DeliveryLocation = (QueueKey, u64, u64);
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DeliveryLocation {
+    pub(super) queue: QueueKey,
+    pub(super) offset: u64,
+    pub(super) position: u64,
+}
 
 /// Due times, acknowledgements and deliveries of delayed messages, all by message number.
 #[derive(Debug, Default)]
@@ -45,10 +50,11 @@ impl DelayedMessageOracle {
     pub(super) fn check_delivery(
         &mut self,
         number: u32,
-        (queue, offset, at): DeliveryLocation,
+        delivery: DeliveryLocation,
     ) -> CheckResult {
+        let DeliveryLocation { queue, offset, .. } = delivery;
         let Some(due_ms) = self.due_ms.get(&number) else { return Ok(()) };
-        if let Some(before) = self.seen.insert(number, (queue, offset, at)) {
+        if let Some(before) = self.seen.insert(number, delivery) {
             return violation(format!(
                 "delayed message {number} comes at offset {offset} of {queue:?}, and came at {before:?}"
             ));
@@ -58,8 +64,11 @@ impl DelayedMessageOracle {
         let Some(position) = self.stored.get(&number) else { return Ok(()) };
         let overtakes = |(other, location): &(&u32, &DeliveryLocation)| {
             let is_later =
-                self.stored.get(other).is_some_and(|at| at > position && *at != location.2);
-            location.0 == queue && location.1 < offset && is_later && self.due_ms[other] > *due_ms
+                self.stored.get(other).is_some_and(|at| at > position && *at != location.position);
+            location.queue == queue
+                && location.offset < offset
+                && is_later
+                && self.due_ms[other] > *due_ms
         };
         match self.seen.iter().find(overtakes) {
             None => Ok(()),

@@ -398,7 +398,7 @@ impl ReplicaSimulation {
                 BrokerEvent::Connect => self.connect_to_master(broker),
                 BrokerEvent::Closed { link } => self.notify_link_closed(broker, link),
                 BrokerEvent::ReplicaResponse { source: of, position, bytes } => {
-                    self.deliver_repair_range(broker, (of, position, bytes))
+                    self.deliver_repair_range(broker, of, position, bytes)
                 }
                 BrokerEvent::Stop => self.process_input(broker, Input::Stop),
                 BrokerEvent::Killed => self.take_down(broker, CrashKind::Kill),

@@ -10,6 +10,7 @@
 
 use super::ReplicaSimulation;
 use super::broker::SimReplica;
+use super::delayed::DeliveryLocation;
 use super::planted::ReplicationBug;
 use crate::disk::SimDisk;
 use crate::protocol::{FetchTarget, QueueFetchResult, QueueKey};
@@ -202,8 +203,9 @@ impl ReplicaSimulation {
     pub(super) fn check_ack(
         &mut self,
         master: usize,
-        (queue, base): (QueueKey, u64),
-        (first, count): (u32, u32),
+        queue: QueueKey,
+        base: u64,
+        sent: Range<u32>,
         position: u64,
         status: SendStatus,
     ) -> CheckResult {
@@ -212,7 +214,7 @@ impl ReplicaSimulation {
         let is_everywhere = waits && status == SendStatus::SendOk;
         let members = if is_everywhere { self.in_sync_slaves(master) } else { Vec::new() };
         let mut at = position;
-        for (number, offset) in (first..first + count).zip(base..=u64::MAX) {
+        for (number, offset) in sent.zip(base..=u64::MAX) {
             let sent = self.oracle.sent[number as usize];
             if is_deposed {
                 // The new master must have what the deposed one acknowledges.
@@ -315,7 +317,8 @@ impl ReplicaSimulation {
                     ));
                 }
             }
-            self.delayed.check_delivery(number, (queue, offset, at))?;
+            self.delayed
+                .check_delivery(number, DeliveryLocation { queue, offset, position: at })?;
             self.oracle.seen.entry(queue).or_default().insert(offset, (number, at));
         }
         Ok(())

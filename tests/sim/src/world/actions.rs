@@ -4,6 +4,7 @@ use super::events::SimEvent;
 use super::{ShardSimulation, trace};
 use crate::disk::{DiskOp, StagingOutcome};
 use crate::memory::SimBlock;
+use crate::oracle::EventTime;
 use crate::protocol::parse_response;
 use crate::{CheckResult, violation};
 use ringmq_core::interface::{Action, Block, BlockSlice, Input};
@@ -408,7 +409,7 @@ impl ShardSimulation {
         let mut response = parse_response(&frame, &pending.intent)?;
         self.planted.tamper_response(&pending.intent, &mut response);
         trace!(self, "shard {shard} answers {correlation}: {response:.200?}");
-        let when = (self.clock.mono_us(), self.event_number);
+        let when = EventTime { at_us: self.clock.mono_us(), event: self.event_number };
         let disk = &self.shards[usize::from(shard)].disk;
         self.oracle.check_response(&pending, &response, when, disk)?;
         self.record_awaited(&pending, &response);

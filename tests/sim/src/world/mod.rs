@@ -26,7 +26,7 @@ use crate::client::{ClientConnections, ClientContext, SimClient, WorkloadPhase};
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
 use crate::memory::{SimBlock, SimMemory};
-use crate::oracle::{Oracle, TrackedRequest};
+use crate::oracle::{EventTime, Oracle, TrackedRequest};
 use crate::plan::{IncarnationPlan, SimulationPlan};
 use crate::planted::{RuntimeBug, RuntimeBugInjector};
 use crate::protocol::{ParsedResponse, RequestBuilder, RequestIntent, SimRequest};
@@ -441,7 +441,7 @@ impl ShardSimulation {
         if let Some(response) = self.planted.intercept_request(&request) {
             return self.fake_response(connection, &request, response);
         }
-        let when = (self.clock.mono_us(), self.event_number);
+        let when = EventTime { at_us: self.clock.mono_us(), event: self.event_number };
         if let Some(pending) = self.pending.get_mut(&request.correlation) {
             self.oracle.record_request(pending, when);
         }
@@ -477,13 +477,15 @@ impl ShardSimulation {
         response: ParsedResponse,
     ) -> CheckResult {
         let Some(pending) = self.pending.remove(&request.correlation) else { return Ok(()) };
-        let when = (self.clock.mono_us(), self.event_number);
+        let when = EventTime { at_us: self.clock.mono_us(), event: self.event_number };
         let disk = &self.shards[usize::from(request.shard)].disk;
         self.oracle.check_response(&pending, &response, when, disk)?;
         let link = self.connections.get_mut(&connection).expect("its request came on it");
         link.responses.push_back((pending.intent, response));
-        self.events
-            .schedule(when.0 + 1, SimEvent::Response { incarnation: self.incarnation, connection });
+        self.events.schedule(
+            when.at_us + 1,
+            SimEvent::Response { incarnation: self.incarnation, connection },
+        );
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 //! - a compacted queue has the last value of every key;
 //! - nothing expires from a topic that is below its size limit.
 
+use super::super::ShardAddress;
 use super::replica_set::SimReplicaSet;
 use super::{EVENTS, MoveBug, MoveSimulation, ORDERS, PRICES};
 use crate::{CheckResult, violation};
@@ -44,7 +45,7 @@ struct TrackedMessage {
 }
 
 /// A place as replica set and shard, topic id and queue number.
-type QueueAddress = ((usize, u16), u32, u32);
+type QueueAddress = (ShardAddress, u32, u32);
 
 /// Drives the clients of one queue, and records what they sent and received.
 pub(super) struct QueueJournal {
@@ -132,7 +133,8 @@ impl QueueJournal {
         let at = world.set_index(&place.host);
         let set = &world.sets[at];
         let topic = world.sets[at].announced[self.topic].id;
-        ((at, shard_of_queue(topic, place.number, set.shards)), topic, place.number)
+        let shard = shard_of_queue(topic, place.number, set.shards);
+        (ShardAddress { broker: at, shard }, topic, place.number)
     }
 
     fn refresh_route(&mut self, world: &mut MoveSimulation) -> CheckResult {
@@ -147,7 +149,7 @@ impl QueueJournal {
         let mut open = 0;
         for place in &self.places {
             let (to, topic, queue) = self.address(world, place);
-            let group = world.groups[to.0][0];
+            let group = world.groups[to.broker][0];
             let response = world.call(to, Opcode::QueryOffsets, &[], |fbb| {
                 let queues = Some(fbb.create_vector(&[consume::QueueRef::new(topic, queue)]));
                 consume::QueryOffsets::create(
@@ -232,7 +234,7 @@ impl QueueJournal {
             topic,
             queue,
             records: 1,
-            flush: if world.sets[to.0].is_only_killed() {
+            flush: if world.sets[to.broker].is_only_killed() {
                 produce::Flush::Async
             } else {
                 produce::Flush::Sync
@@ -295,7 +297,7 @@ impl QueueJournal {
     fn consume(&mut self, world: &mut MoveSimulation) -> CheckResult {
         self.fetch_next(world)?;
         let (to, topic, queue) = self.address(world, &self.route);
-        let group = world.groups[to.0][0];
+        let group = world.groups[to.broker][0];
         let entry = consume::CommitEntry::new(topic, queue, self.read_to, 0, 0, 0);
         let response = world.call(to, Opcode::CommitOffsets, &[], |fbb| {
             let entries = Some(fbb.create_vector(&[entry]));
@@ -319,7 +321,7 @@ impl QueueJournal {
 
     fn pop(&mut self, world: &mut MoveSimulation) -> CheckResult {
         let (to, topic, queue) = self.address(world, &self.route);
-        let group = world.groups[to.0][1];
+        let group = world.groups[to.broker][1];
         let response = world.call(to, Opcode::Pop, &[], |fbb| {
             let queues = Some(fbb.create_vector(&[pop::PopQueue::new(queue, 0, 0)]));
             pop::Pop::create(
@@ -350,7 +352,7 @@ impl QueueJournal {
         }
         let (offset, nonce) = self.receipts.swap_remove(world.random.index(self.receipts.len()));
         let (to, topic, queue) = self.address(world, &self.route);
-        let group = world.groups[to.0][1];
+        let group = world.groups[to.broker][1];
         let response = world.call(to, Opcode::Ack, &[], |fbb| {
             let receipts =
                 Some(fbb.create_vector(&[pop::Receipt::new(topic, queue, offset, nonce)]));
@@ -437,10 +439,13 @@ impl QueueJournal {
             message_id: None,
             following: None,
         };
-        let shard = StoredId::from_number(open.transaction(), world.sets[to.0].shards).shard;
-        world.call((to.0, shard), Opcode::EndTransaction, &[], |fbb| {
-            transaction::EndTransaction::create(fbb, &args)
-        })?;
+        let shard = StoredId::from_number(open.transaction(), world.sets[to.broker].shards).shard;
+        world.call(
+            ShardAddress { broker: to.broker, shard },
+            Opcode::EndTransaction,
+            &[],
+            |fbb| transaction::EndTransaction::create(fbb, &args),
+        )?;
         Ok(false)
     }
 

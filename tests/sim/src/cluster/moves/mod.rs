@@ -12,6 +12,7 @@ mod replicas;
 
 pub use planted::MoveBug;
 
+use super::ShardAddress;
 use super::broker::parse_frame;
 use super::transport::{PendingPeerCall, SimTransport};
 use crate::clock::SimClock;
@@ -159,7 +160,7 @@ impl MoveSimulation {
             let layout = TopicLayout::new(vec![("a".into(), queues)])
                 .map_err(|it| Violation(it.to_string()))?;
             for layout in [None, Some(layout.to_bytes())] {
-                let created = world.call((0, 0), Opcode::CreateTopic, &[], |fbb| {
+                let created = world.call(ShardAddress::home(0), Opcode::CreateTopic, &[], |fbb| {
                     let args = admin::TopicArgs {
                         name: Some(fbb.create_string(name)),
                         read_queues: queues,
@@ -184,7 +185,7 @@ impl MoveSimulation {
             world.sync_definitions(0, at)?;
             let mut ids = Vec::new();
             for name in ["unused"; 2].into_iter().take(at).chain(GROUPS) {
-                let created = world.call((at, 0), Opcode::CreateGroup, &[], |fbb| {
+                let created = world.call(ShardAddress::home(at), Opcode::CreateGroup, &[], |fbb| {
                     let name = Some(fbb.create_string(name));
                     admin::CreateGroup::create(
                         fbb,
@@ -225,7 +226,7 @@ impl MoveSimulation {
     /// unknown.
     fn call<T>(
         &mut self,
-        (set, shard): (usize, u16),
+        ShardAddress { broker: set, shard }: ShardAddress,
         opcode: Opcode,
         run: &[u8],
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
@@ -242,7 +243,7 @@ impl MoveSimulation {
 
     fn sync_definitions(&mut self, from: usize, to: usize) -> CheckResult {
         let args = admin::QueryDefinitionsArgs { after: 0 };
-        let page = self.call((from, 0), Opcode::QueryDefinitions, &[], |fbb| {
+        let page = self.call(ShardAddress::home(from), Opcode::QueryDefinitions, &[], |fbb| {
             admin::QueryDefinitions::create(fbb, &args)
         })?;
         let Some(OkResponse(table, _)) = page else { return Ok(()) };
@@ -258,7 +259,7 @@ impl MoveSimulation {
         let opcode = if self.random.once_in(6) { Opcode::CancelMoves } else { Opcode::BeginMoves };
         let terms = self.terms_for(&to);
         // `CancelMoves` has the first field of this table.
-        let sent = self.call((at, 0), opcode, &[], |fbb| {
+        let sent = self.call(ShardAddress::home(at), opcode, &[], |fbb| {
             let broker = Some(fbb.create_string("a"));
             let peer = Some(fbb.create_string(&to));
             let entry = moves::Move::create(

@@ -1,6 +1,7 @@
 //! Bugs that the simulation must detect. They are planted between the cores and their disks or
 //! network.
 
+use super::super::ShardAddress;
 use super::super::broker::parse_frame;
 use super::super::transport::PendingPeerCall;
 use super::{MoveSimulation, encode_request};
@@ -124,7 +125,7 @@ impl MoveSimulation {
                 number: entry.number,
             };
             let places = topic.settings.places().with_place(&entry.name, &place);
-            self.call((at, 0), Opcode::AcceptMove, &[], |fbb| {
+            self.call(ShardAddress::home(at), Opcode::AcceptMove, &[], |fbb| {
                 let broker = Some(fbb.create_string(&entry.name.0));
                 let args = wire::MoveArgs {
                     broker,

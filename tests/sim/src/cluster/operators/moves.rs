@@ -1,6 +1,7 @@
 //! Fixes the layout of topics, grows them, and moves their queues. A plan chooses its targets at
 //! random.
 
+use super::super::ShardAddress;
 use super::OperatorSimulation;
 use super::requests::{StepResult, fail};
 use super::routes::{RoutedQueue, SimTopicRoute};
@@ -91,8 +92,10 @@ impl OperatorSimulation {
 
     pub(super) fn drain(&mut self, at: usize, drained: bool, retired: bool) -> StepResult {
         let args = admin::DrainBrokerArgs { drained, retired };
-        self.request((at, 0), Opcode::DrainBroker, |fbb| admin::DrainBroker::create(fbb, &args))
-            .map(drop)
+        self.request(ShardAddress::home(at), Opcode::DrainBroker, |fbb| {
+            admin::DrainBroker::create(fbb, &args)
+        })
+        .map(drop)
     }
 
     pub(super) fn rebalance(&mut self, topic: HistoryTopic, waits: bool) -> StepResult {
@@ -151,7 +154,7 @@ impl OperatorSimulation {
             for queue in &route.queues {
                 is_needed |= !self.offset_range(queue)?.is_empty();
             }
-            let queues = route.queues.into_iter().filter(|it| is_needed && it.shard.0 == at);
+            let queues = route.queues.into_iter().filter(|it| is_needed && it.shard.broker == at);
             leaving.extend(queues.map(|queue| (topic, queue)));
         }
         Ok(leaving)
@@ -176,7 +179,7 @@ impl OperatorSimulation {
         queue: &RoutedQueue,
         targets: &[usize],
     ) -> StepResult {
-        let from = queue.shard.0;
+        let from = queue.shard.broker;
         let to = *self.random.pick(targets);
         let topic = topic.to_string();
         let settings = self.nodes[from].topics.get(&topic).map(|it| &it.settings);
@@ -184,7 +187,7 @@ impl OperatorSimulation {
             return Ok(());
         }
         let peer = self.nodes[to].name.clone();
-        let begun = self.request((from, 0), Opcode::BeginMoves, |fbb| {
+        let begun = self.request(ShardAddress::home(from), Opcode::BeginMoves, |fbb| {
             let entry = moves::MoveArgs {
                 broker: Some(fbb.create_string(&queue.name.0)),
                 queue: queue.name.1,
@@ -227,7 +230,7 @@ impl OperatorSimulation {
     pub(super) fn cancel_moves(&mut self) -> StepResult {
         for at in self.online_masters() {
             for topic in self.nodes[at].topics.clone().into_keys() {
-                self.request((at, 0), Opcode::CancelMoves, |fbb| {
+                self.request(ShardAddress::home(at), Opcode::CancelMoves, |fbb| {
                     let topic = Some(fbb.create_string(&topic));
                     moves::CancelMoves::create(fbb, &moves::CancelMovesArgs { topic })
                 })?;

@@ -1,8 +1,9 @@
 //! Reads what the cluster holds. The trash is read from the disks, as `ringmq log trash` does.
 
+use super::super::ShardAddress;
 use super::OperatorSimulation;
 use super::definitions::FLUSH_MODES;
-use super::requests::{ShardAddress, StepResult};
+use super::requests::StepResult;
 use super::traffic::message_number;
 use crate::disk::SimDisk;
 use crate::modules::filter_wasm;
@@ -45,7 +46,9 @@ impl OperatorSimulation {
             }
             seen.pending.extend(self.pending_messages(topic)?);
         }
-        for (at, shard) in BTreeSet::from_iter(self.trash_entries()?.into_iter().map(|it| it.0)) {
+        for ShardAddress { broker: at, shard } in
+            BTreeSet::from_iter(self.trash_entries()?.into_iter().map(|it| it.0))
+        {
             let disk = &self.nodes[at].directory.disks[usize::from(shard)];
             let mut scan = TrashScan::default();
             for_each_record(disk, &mut |record| scan.add_record(record));
@@ -80,7 +83,7 @@ impl OperatorSimulation {
             if topic == HistoryTopic::Transaction {
                 numbers.extend(self.open_transactions(shard)?.iter().map(|it| it.0));
             } else if topic == HistoryTopic::Delay
-                && let Some(known) = self.nodes[shard.0].topics.get(&topic.to_string())
+                && let Some(known) = self.nodes[shard.broker].topics.get(&topic.to_string())
             {
                 let args = timer::ListTimersArgs {
                     topic: known.id,
@@ -123,7 +126,7 @@ impl OperatorSimulation {
     }
 
     fn groups(&mut self, at: usize) -> StepResult<ObservedDefinitions> {
-        let response = self.request((at, 0), Opcode::ListGroups, |fbb| {
+        let response = self.request(ShardAddress::home(at), Opcode::ListGroups, |fbb| {
             admin::ListGroups::create(fbb, &Default::default())
         })?;
         let default = admin::GroupSettingsArgs::default().max_attempts;
@@ -143,7 +146,7 @@ impl OperatorSimulation {
     }
 
     fn users(&mut self, at: usize) -> StepResult<ObservedDefinitions> {
-        let response = self.request((at, 0), Opcode::ListUsers, |fbb| {
+        let response = self.request(ShardAddress::home(at), Opcode::ListUsers, |fbb| {
             let prefix = Some(fbb.create_string(&MetadataObject::User.to_string()));
             access::ListUsers::create(fbb, &access::ListUsersArgs { prefix, own: false })
         })?;
@@ -169,7 +172,7 @@ impl OperatorSimulation {
     }
 
     fn functions(&mut self, at: usize) -> StepResult<ObservedDefinitions> {
-        let response = self.request((at, 0), Opcode::ListFunctions, |fbb| {
+        let response = self.request(ShardAddress::home(at), Opcode::ListFunctions, |fbb| {
             function::ListFunctions::create(fbb, &Default::default())
         })?;
         let functions = response.parse_table::<function::ListFunctionsAnswer<'_>>().functions();

@@ -1,5 +1,6 @@
 //! Requests of operators and applications. Time passes while they wait.
 
+use super::super::ShardAddress;
 use super::super::broker::parse_frame;
 use super::super::transport::ResponseSlot;
 use super::OperatorSimulation;
@@ -17,8 +18,6 @@ const BACKOFF_MS: u64 = 40;
 
 pub(super) type StepResult<T = ()> = Result<T, StepError>;
 pub(super) type TableBuilder = FlatBufferBuilder<'static>;
-/// The index of a node, and one of its shards.
-pub(super) type ShardAddress = (usize, u16);
 
 pub(super) struct StepError {
     /// The status, if the error is a broker's response.
@@ -54,7 +53,9 @@ impl OperatorSimulation {
     }
 
     pub(super) fn all_shards(&self) -> Vec<ShardAddress> {
-        let shards_of = |at: usize| (0..self.nodes[at].shard_count()).map(move |shard| (at, shard));
+        let shards_of = |at: usize| {
+            (0..self.nodes[at].shard_count()).map(move |shard| ShardAddress { broker: at, shard })
+        };
         self.online_masters().into_iter().flat_map(shards_of).collect()
     }
 
@@ -65,7 +66,7 @@ impl OperatorSimulation {
         build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
     ) -> StepResult<SuccessResponse> {
         let mut request = Vec::new();
-        FrameBuilder::new().request(&mut request, opcode, to.1, 1, &[], build);
+        FrameBuilder::new().request(&mut request, opcode, to.shard, 1, &[], build);
         self.call(to, &request)
     }
 
@@ -97,7 +98,7 @@ impl OperatorSimulation {
         let mut done = Vec::new();
         let mut result = Ok(());
         for at in brokers {
-            match self.request((*at, 0), opcode, &build) {
+            match self.request(ShardAddress::home(*at), opcode, &build) {
                 Ok(_) => done.push(*at),
                 Err(error) if error.status == Some(tolerated) => {}
                 Err(error) => result = Err(error),
@@ -124,7 +125,7 @@ impl OperatorSimulation {
 
     fn call_once(
         &mut self,
-        (at, shard): ShardAddress,
+        ShardAddress { broker: at, shard }: ShardAddress,
         request: &[u8],
     ) -> StepResult<SuccessResponse> {
         let slot = ResponseSlot::default();

@@ -1,7 +1,8 @@
 //! The route of a topic, by the rules of `namesrv/src/route.rs`.
 
+use super::super::ShardAddress;
 use super::OperatorSimulation;
-use super::requests::{ShardAddress, StepResult, fail};
+use super::requests::{StepResult, fail};
 use ringmq_operators::HistoryTopic;
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::placement::shard_of_queue;
@@ -55,7 +56,10 @@ impl OperatorSimulation {
                             && settings.permission & PERMISSION_WRITE != 0
                     }
                 };
-                let shard = (*at, shard_of_queue(change.id, number, node.shard_count()));
+                let shard = ShardAddress {
+                    broker: *at,
+                    shard: shard_of_queue(change.id, number, node.shard_count()),
+                };
                 queues.push(RoutedQueue { name, shard, topic: change.id, number, is_writable });
             }
         }
@@ -77,7 +81,8 @@ impl OperatorSimulation {
 impl SimTopicRoute {
     /// The online brokers with queues of the layout.
     pub(super) fn hosts(&self) -> Vec<usize> {
-        let is_host = |at: &usize| self.queues.iter().any(|it| it.is_writable && it.shard.0 == *at);
+        let is_host =
+            |at: &usize| self.queues.iter().any(|it| it.is_writable && it.shard.broker == *at);
         self.masters.iter().copied().filter(is_host).collect()
     }
 }

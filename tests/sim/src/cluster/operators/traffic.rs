@@ -1,5 +1,6 @@
 //! The steps that concern messages and offsets. A message's ID holds its number.
 
+use super::super::ShardAddress;
 use super::OperatorSimulation;
 use super::requests::{StepResult, check_status, fail};
 use super::routes::{RoutedQueue, SimTopicRoute};
@@ -43,7 +44,7 @@ impl OperatorSimulation {
                 };
                 self.resolve_transaction(queue.shard, id, Outcome::Committed)?;
             }
-            self.reported.push((number, Some(HistoryBroker(queue.shard.0 as u8))));
+            self.reported.push((number, Some(HistoryBroker(queue.shard.broker as u8))));
         }
         Ok(())
     }
@@ -77,9 +78,14 @@ impl OperatorSimulation {
             flush: produce::Flush::Sync,
             ..Default::default()
         };
-        FrameBuilder::new().request(&mut request, Opcode::Produce, to.shard.1, 1, &run, |fbb| {
-            produce::Produce::create(fbb, &args)
-        });
+        FrameBuilder::new().request(
+            &mut request,
+            Opcode::Produce,
+            to.shard.shard,
+            1,
+            &run,
+            |fbb| produce::Produce::create(fbb, &args),
+        );
         self.call(to.shard, &request).map(drop)
     }
 
@@ -103,7 +109,7 @@ impl OperatorSimulation {
 
     fn resolve_transaction(
         &mut self,
-        at: (usize, u16),
+        at: ShardAddress,
         transaction: u64,
         outcome: Outcome,
     ) -> StepResult {
@@ -165,7 +171,7 @@ impl OperatorSimulation {
             self.begin_group(group, topic, &route, Some(since_ms))?;
         }
         for queue in &route.queues {
-            let id = self.group_id(queue.shard.0, group)?;
+            let id = self.group_id(queue.shard.broker, group)?;
             match group {
                 HistoryGroup::Pop => while self.pop(id, queue, max)? {},
                 _ => self.pull(id, group, queue, max)?,
@@ -198,17 +204,20 @@ impl OperatorSimulation {
             }
             let elapsed_ms = (self.clock.mono_us() - started_us) / 1000;
             let since_ms = since_ms.filter(|ms| *ms > 0).map_or(0, |ms| ms + elapsed_ms);
-            let response = self.request((*at, shard), Opcode::BeginGroup, |fbb| {
-                let topic = Some(fbb.create_string(&topic.to_string()));
-                let topic =
-                    consume::BeginTopic::create(fbb, &consume::BeginTopicArgs { topic, since_ms });
-                let group = Some(fbb.create_string(&name));
-                let topics = Some(fbb.create_vector(&[topic]));
-                consume::BeginGroup::create(
-                    fbb,
-                    &consume::BeginGroupArgs { group, topics, only_ask },
-                )
-            })?;
+            let response =
+                self.request(ShardAddress { broker: *at, shard }, Opcode::BeginGroup, |fbb| {
+                    let topic = Some(fbb.create_string(&topic.to_string()));
+                    let topic = consume::BeginTopic::create(
+                        fbb,
+                        &consume::BeginTopicArgs { topic, since_ms },
+                    );
+                    let group = Some(fbb.create_string(&name));
+                    let topics = Some(fbb.create_vector(&[topic]));
+                    consume::BeginGroup::create(
+                        fbb,
+                        &consume::BeginGroupArgs { group, topics, only_ask },
+                    )
+                })?;
             let ages = response.parse_table::<consume::BeginGroupAnswer<'_>>().since_ms();
             oldest_ms = ages.into_iter().flatten().fold(oldest_ms, i64::max);
         }
@@ -216,7 +225,7 @@ impl OperatorSimulation {
     }
 
     fn group_id(&mut self, at: usize, group: HistoryGroup) -> StepResult<u32> {
-        let response = self.request((at, 0), Opcode::CreateGroup, |fbb| {
+        let response = self.request(ShardAddress::home(at), Opcode::CreateGroup, |fbb| {
             let name = Some(fbb.create_string(&group.to_string()));
             admin::CreateGroup::create(fbb, &admin::CreateGroupArgs { name, settings: None })
         })?;
@@ -302,7 +311,7 @@ impl OperatorSimulation {
         to_last: bool,
     ) -> StepResult {
         for queue in self.route_with_queues(topic)?.queues {
-            let group = self.group_id(queue.shard.0, group)?;
+            let group = self.group_id(queue.shard.broker, group)?;
             let bounds = self.offset_range(&queue)?;
             let offset = if to_last { bounds.end } else { bounds.start };
             let entry = consume::CommitEntry::new(queue.topic, queue.number, offset, 0, 0, 0);
@@ -350,7 +359,7 @@ impl OperatorSimulation {
 
     pub(super) fn empty_trash(&mut self, topic: HistoryTopic) -> StepResult {
         for shard in self.all_shards() {
-            self.call(shard, &empty_trash_request(topic, shard.1))?;
+            self.call(shard, &empty_trash_request(topic, shard.shard))?;
         }
         Ok(())
     }
