@@ -611,8 +611,11 @@ impl RawAmqpClient {
     /// Connects as a user, and opens link 0 to a queue. Each step waits at most `timeout`.
     pub fn try_connect_and_attach(
         address: SocketAddr,
-        (container, user, password): (&str, &str, &str),
-        (queue, is_receiver): (&str, bool),
+        container: &str,
+        user: &str,
+        password: &str,
+        queue: &str,
+        is_receiver: bool,
         timeout: std::time::Duration,
     ) -> Option<RawAmqpClient> {
         let stream = TcpStream::connect_timeout(&address, timeout).ok()?;

@@ -7,7 +7,9 @@
 
 use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT};
 use crate::wait::eventually;
-use crate::wire::{QueueFetchResult, WireClient, base_offset, encode_records, is_flush_timeout};
+use crate::wire::{
+    QueueFetchResult, QueueTarget, WireClient, base_offset, encode_records, is_flush_timeout,
+};
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
@@ -19,9 +21,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const MAX_BATCHES_IN_FLIGHT: usize = 16;
-
-/// Topic id, queue, shard.
-pub type QueueTarget = (u32, u32, u16);
 
 /// What was acknowledged, rejected and read back in one queue.
 #[derive(Debug, Default)]
@@ -96,7 +95,11 @@ impl JournaledLoad {
 
     /// The topic id, number and shard of a queue.
     pub fn target(&self, queue: u32) -> QueueTarget {
-        (self.topic, queue, shard_of_queue(self.topic, queue, self.shards))
+        QueueTarget {
+            topic: self.topic,
+            queue,
+            shard: shard_of_queue(self.topic, queue, self.shards),
+        }
     }
 
     /// Messages acknowledged so far.
@@ -112,7 +115,7 @@ impl JournaledLoad {
     /// The queues on this shard.
     pub fn queues_on(&self, shard: u16) -> Vec<u32> {
         let queues = 0..self.journals.len() as u32;
-        queues.filter(|queue| self.target(*queue).2 == shard).collect()
+        queues.filter(|queue| self.target(*queue).shard == shard).collect()
     }
 
     /// Waits until `more` further messages are acknowledged in each of these queues.
@@ -179,7 +182,8 @@ impl JournaledLoad {
     pub fn wait_until_durable(&self, address: SocketAddr, ends: &[u64]) {
         for (queue, end) in (0..).zip(ends) {
             let target = self.target(queue);
-            let mut connection = WireClient::connect(address, target.2).expect("the broker serves");
+            let mut connection =
+                WireClient::connect(address, target.shard).expect("the broker serves");
             eventually("the queue is flushed", || {
                 connection.fetch(target, 0, 0).expect("the queue can be read").high_watermark
                     >= *end
@@ -223,7 +227,7 @@ impl JournaledLoad {
         fault: Status,
     ) -> QueueScan {
         let journal = self.journals[queue as usize].lock().expect("not poisoned");
-        let (topic, _, shard) = self.target(queue);
+        let QueueTarget { topic, shard, .. } = self.target(queue);
         let mut connection = WireClient::connect(address, shard).expect("the broker serves");
         connection.checked = true;
         let mut scan = QueueScan::default();
@@ -277,7 +281,7 @@ fn body(number: u64) -> Vec<u8> {
 /// Sends until the broker dies; journals what it acknowledged.
 fn run_producer(
     address: SocketAddr,
-    (topic, queue, shard): QueueTarget,
+    QueueTarget { topic, queue, shard }: QueueTarget,
     async_thirds: u64,
     numbers: &AtomicU64,
     journal: &Mutex<QueueJournal>,
@@ -294,7 +298,7 @@ fn run_producer(
             let batch: Vec<u64> = (first..first + count).collect();
             let bodies: Vec<Vec<u8>> = batch.iter().map(|n| body(*n)).collect();
             let records = encode_records(topic, queue, &bodies);
-            let to = (topic, queue, shard);
+            let to = QueueTarget { topic, queue, shard };
             // SYNC and ASYNC mixed: both survive kill -9.
             let flush = if first % 3 < async_thirds { Flush::Async } else { Flush::Sync };
             let Ok(id) = connection.produce(to, &records, count as u32, flush) else {
@@ -335,13 +339,13 @@ fn run_producer(
 /// Reads what is new in a queue and compares it with the journal.
 fn verify_queue(
     address: SocketAddr,
-    (topic, queue, shard): QueueTarget,
+    QueueTarget { topic, queue, shard }: QueueTarget,
     journal: &mut QueueJournal,
 ) {
     let mut connection = WireClient::connect(address, shard).expect("the broker serves");
     loop {
         let fetched = connection
-            .fetch((topic, queue, shard), journal.verified, 0)
+            .fetch(QueueTarget { topic, queue, shard }, journal.verified, 0)
             .expect("the queue can be read");
         let next = fetched.next_offset;
         let high = fetched.high_watermark;

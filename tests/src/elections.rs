@@ -146,7 +146,8 @@ impl ClusterHosts {
 /// Starts the name servers after the first `running` ones.
 fn start_name_servers(
     directory: &Path,
-    (hosts, security): (&ClusterHosts, &SecuritySetup),
+    hosts: &ClusterHosts,
+    security: &SecuritySetup,
     has_controller: bool,
     running: usize,
 ) -> impl Iterator<Item = ServerProcess> {
@@ -172,14 +173,14 @@ impl FailoverCluster {
     /// Starts all servers. The brokers have their data in the subdirectories `0` to `2` of
     /// `directory`.
     pub fn new(directory: &Path, hosts: &ClusterHosts, flags: &[(&str, &str)]) -> FailoverCluster {
-        FailoverCluster::launch(directory, (hosts, SecuritySetup::default()), flags, true)
+        FailoverCluster::launch(directory, hosts, SecuritySetup::default(), flags, true)
     }
 
     /// Starts a cluster on this host with access control, and optionally with TLS.
     pub fn with_access_control(directory: &Path, has_tls: bool) -> FailoverCluster {
         let hosts = ClusterHosts::local();
         let security = SecuritySetup::new(directory, &hosts, has_tls);
-        let cluster = FailoverCluster::launch(directory, (&hosts, security), &[], true);
+        let cluster = FailoverCluster::launch(directory, &hosts, security, &[], true);
         let file = cluster.security.password_file.clone().expect("it was written");
         let file = file.to_str().expect("tests have names in ASCII");
         let create = ["user", "create", ADMINISTRATOR, "--administrator", "yes"];
@@ -193,8 +194,15 @@ impl FailoverCluster {
     /// Starts a cluster on this host whose name servers have no controller, so there are no
     /// elections.
     pub fn without_controller(directory: &Path) -> FailoverCluster {
-        let here = (&ClusterHosts::local(), SecuritySetup::default());
-        FailoverCluster::launch(directory, here, &[("--replica-silence", "10 s")], false)
+        let hosts = ClusterHosts::local();
+        let security = SecuritySetup::default();
+        FailoverCluster::launch(
+            directory,
+            &hosts,
+            security,
+            &[("--replica-silence", "10 s")],
+            false,
+        )
     }
 
     /// Starts the name servers again, with a controller.
@@ -211,17 +219,23 @@ impl FailoverCluster {
     /// Starts all name servers that do not run, with a controller.
     pub fn restart_name_servers(&mut self) {
         let running = self.name_servers.len();
-        let setup = (&self.hosts, &self.security);
-        self.name_servers.extend(start_name_servers(&self.directory, setup, true, running));
+        self.name_servers.extend(start_name_servers(
+            &self.directory,
+            &self.hosts,
+            &self.security,
+            true,
+            running,
+        ));
     }
 
     fn launch(
         directory: &Path,
-        (hosts, security): (&ClusterHosts, SecuritySetup),
+        hosts: &ClusterHosts,
+        security: SecuritySetup,
         flags: &[(&str, &str)],
         has_controller: bool,
     ) -> FailoverCluster {
-        let names = start_name_servers(directory, (hosts, &security), has_controller, 0).collect();
+        let names = start_name_servers(directory, hosts, &security, has_controller, 0).collect();
         let options = (0..3).map(|number: usize| {
             let mut options = BrokerOptions::new(REPLICA_SET, &directory.join(number.to_string()));
             options.namesrv = hosts.name_servers.clone();

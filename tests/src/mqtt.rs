@@ -403,7 +403,8 @@ impl RawMqttClient {
         address: SocketAddr,
         version: Version,
         client_id: &str,
-        (user, password): (&str, &str),
+        user: &str,
+        password: &str,
     ) -> Option<RawMqttClient> {
         let stream = TcpStream::connect_timeout(&address, WAIT_TIMEOUT).ok()?;
         stream.set_nodelay(true).ok()?;

@@ -17,6 +17,17 @@ use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
 use std::time::Duration;
 
+/// The queue that a request names, and the shard that it is sent to.
+#[derive(Debug, Clone, Copy)]
+pub struct QueueTarget {
+    /// The topic id.
+    pub topic: u32,
+    /// The number of the queue in its topic.
+    pub queue: u32,
+    /// The shard in the frame header. A test may name a wrong one.
+    pub shard: u16,
+}
+
 /// A response, copied out of its frame.
 #[derive(Debug, Clone)]
 pub struct WireResponse {
@@ -218,7 +229,7 @@ impl WireClient {
     /// Sends a batch, and returns its correlation id.
     pub fn produce(
         &mut self,
-        (topic, queue, shard): (u32, u32, u16),
+        QueueTarget { topic, queue, shard }: QueueTarget,
         batch: &[u8],
         records: u32,
         flush: Flush,
@@ -239,7 +250,7 @@ impl WireClient {
     /// Reads a queue from `offset` on.
     pub fn fetch(
         &mut self,
-        (topic, queue, shard): (u32, u32, u16),
+        QueueTarget { topic, queue, shard }: QueueTarget,
         offset: u64,
         wait_ms: u32,
     ) -> Result<QueueFetchResult> {

@@ -23,7 +23,8 @@ fn generate_certificates(directory: &Path, name: &str) -> TestCertificates {
 /// Runs a command with this certificate. Returns its exit code and its output.
 fn run_with_certificate(
     name_server: &ServerProcess,
-    (servers, own): (&TestCertificates, &TestCertificates),
+    servers: &TestCertificates,
+    own: &TestCertificates,
     arguments: &[&str],
 ) -> (Option<i32>, String) {
     let mut command = Command::new(binary("ringmq"));
@@ -64,11 +65,9 @@ fn certificates_authenticate_users_and_the_servers_of_the_cluster() {
         options.flags.extend(flags.clone());
         options.start()
     });
-    let as_root = (&root, &root);
-    let as_shop = (&root, &shop);
     let ok = |arguments: &[&str]| {
         eventually_ok("the command", || {
-            match run_with_certificate(&name_server, as_root, arguments) {
+            match run_with_certificate(&name_server, &root, &root, arguments) {
                 (Some(0), _) => Ok(()),
                 (_, text) => Err(text),
             }
@@ -77,7 +76,7 @@ fn certificates_authenticate_users_and_the_servers_of_the_cluster() {
     ok(&["user", "create", "root", "--administrator", "yes", "--no-password"]);
     // Both brokers learn of the first user, though only one got the request.
     ok(&["topic", "create", "orders", "--queues", "1"]);
-    let (code, text) = run_with_certificate(&name_server, as_shop, &["topic", "ls"]);
+    let (code, text) = run_with_certificate(&name_server, &root, &shop, &["topic", "ls"]);
     assert!(code == Some(4) && text.contains("certificate is for shop"), "{text}");
     ok(&["user", "create", "shop", "--no-password"]);
     ok(&["acl", "create", "shop", "--allow", "publish", "--topic", "orders"]);

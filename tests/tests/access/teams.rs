@@ -10,6 +10,7 @@ use ringmq_schema::names::TRACE_TOPIC;
 use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
 use ringmq_tests::test_cluster::{wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::{eventually, until, until_ok};
+use ringmq_tests::wire::QueueTarget;
 use std::time::Duration;
 
 pub(crate) const TEAMS: [&str; 2] = ["alpha", "omega"];
@@ -150,7 +151,14 @@ fn a_denied_request_by_id_does_not_name_the_topic() {
     let (mut connection, _) = log_in_when_ready(brokers[0].address(), "alpha", &password("alpha"));
     let id = route.brokers[0].topic_id;
     let records = ringmq_tests::wire::encode_records(id, 0, &[b"x".to_vec()]);
-    connection.produce((id, 0, 0), &records, 1, ringmq_schema::produce::Flush::Sync).unwrap();
+    connection
+        .produce(
+            QueueTarget { topic: id, queue: 0, shard: 0 },
+            &records,
+            1,
+            ringmq_schema::produce::Flush::Sync,
+        )
+        .unwrap();
     let response = connection.receive().unwrap();
     assert_eq!(response.status, Status::Denied);
     let text = response.error_message();

@@ -17,7 +17,7 @@ use ringmq_schema::produce::Flush;
 use ringmq_schema::zerocopy::IntoBytes;
 use ringmq_tests::server::{BrokerOptions, ServerProcess};
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{WireClient, WireResponse, encode_records};
+use ringmq_tests::wire::{QueueTarget, WireClient, WireResponse, encode_records};
 use std::io::{ErrorKind, Read, Write};
 use std::time::Duration;
 
@@ -44,7 +44,8 @@ impl StandaloneBroker {
     fn assert_serving(&self) {
         let mut connection = self.connect();
         let topic = connection.create_topic("goes-on", 2).unwrap();
-        let target = (topic, 1, shard_of_queue(topic, 1, connection.shards));
+        let target =
+            QueueTarget { topic, queue: 1, shard: shard_of_queue(topic, 1, connection.shards) };
         let records = encode_records(topic, 1, &[b"still here".to_vec()]);
         let id = connection.produce(target, &records, 1, Flush::Sync).unwrap();
         let response = connection.receive().unwrap();
@@ -200,7 +201,7 @@ fn unknown_topics_queues_and_groups_are_rejected() {
     let mut produce = |topic: u32, queue: u32| {
         let shard = shard_of_queue(topic, queue, shards);
         let records = encode_records(topic, queue, &[vec![1]]);
-        connection.produce((topic, queue, shard), &records, 1, Flush::Sync).unwrap();
+        connection.produce(QueueTarget { topic, queue, shard }, &records, 1, Flush::Sync).unwrap();
         connection.receive().unwrap()
     };
     assert_rejected(&produce(topic + 50, 0), Status::UnknownTopic, &["name server"]);
@@ -208,7 +209,9 @@ fn unknown_topics_queues_and_groups_are_rejected() {
     let shard = shard_of_queue(topic, 0, shards);
     let wrong = 1 - shard;
     let records = encode_records(topic, 0, &[vec![1]]);
-    connection.produce((topic, 0, wrong), &records, 1, Flush::Sync).unwrap();
+    connection
+        .produce(QueueTarget { topic, queue: 0, shard: wrong }, &records, 1, Flush::Sync)
+        .unwrap();
     assert_rejected(&connection.receive().unwrap(), Status::WrongShard, &["is on shard"]);
 
     let response = connection
@@ -278,7 +281,9 @@ fn invalid_names_and_messages_are_rejected() {
     let topic = connection.create_topic("orders", 1).unwrap();
     let shard = shard_of_queue(topic, 0, connection.shards);
     let mut send = |records: &[u8], count: u32| {
-        connection.produce((topic, 0, shard), records, count, Flush::Sync).unwrap();
+        connection
+            .produce(QueueTarget { topic, queue: 0, shard }, records, count, Flush::Sync)
+            .unwrap();
         connection.receive().unwrap()
     };
     let good = encode_records(topic, 0, &[vec![7; 100]]);
@@ -312,10 +317,10 @@ fn a_body_above_four_mebibytes_is_rejected() {
     // hand.
     let largest = vec![1; limits::BODY_BYTES_MAX];
     let records = encode_records(topic, 0, std::slice::from_ref(&largest));
-    connection.produce((topic, 0, shard), &records, 1, Flush::Sync).unwrap();
+    connection.produce(QueueTarget { topic, queue: 0, shard }, &records, 1, Flush::Sync).unwrap();
     let response = connection.receive().unwrap();
     assert_eq!(response.status, Status::Ok, "{}", response.error_message());
-    let fetched = connection.fetch((topic, 0, shard), 0, 1000).unwrap();
+    let fetched = connection.fetch(QueueTarget { topic, queue: 0, shard }, 0, 1000).unwrap();
     assert_eq!(fetched.bodies[0].1, largest);
     let body = vec![1u8; limits::BODY_BYTES_MAX + 100_000];
     let mut frame = Vec::new();

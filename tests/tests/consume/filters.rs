@@ -279,7 +279,8 @@ fn a_bad_expression_is_rejected_with_its_position() {
 fn too_many_tags_are_rejected_on_every_path() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = TestCluster::new(directory.path(), &["--max-filter-tags=3"]);
-    let (tags, words) = ("a || b || c || d", "4 tags, at most 3 are allowed (max_filter_tags)");
+    let tags = "a || b || c || d";
+    let words = "4 tags, at most 3 are allowed (max_filter_tags)";
     cluster.run(async |client| {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
         wait_for_topic(&client, "orders").await;

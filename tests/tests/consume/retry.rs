@@ -14,7 +14,7 @@ use ringmq_schema::zerocopy::FromBytes;
 use ringmq_tests::server::WAIT_TIMEOUT;
 use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
 use ringmq_tests::wait::{eventually, until_ok};
-use ringmq_tests::wire::WireClient;
+use ringmq_tests::wire::{QueueTarget, WireClient};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -459,7 +459,11 @@ fn an_undecodable_message_is_dead_lettered_and_the_next_one_is_delivered() {
         create_group(&client, 3, &[10]).await;
         let mut wire = WireClient::connect(site.broker().address(), 0).unwrap();
         let topic_id = wire.create_topic("orders", 1).unwrap();
-        let target = (topic_id, 0, shard_of_queue(topic_id, 0, wire.shards));
+        let target = QueueTarget {
+            topic: topic_id,
+            queue: 0,
+            shard: shard_of_queue(topic_id, 0, wire.shards),
+        };
         let mut record = Vec::new();
         let spec = MessageSpec { body: &[7; 100], message_id: id, ..MessageSpec::default() };
         RecordBuilder::new().append(&mut record, topic_id, 0, &spec).unwrap();

@@ -13,7 +13,7 @@ use ringmq_tests::durability::{JournaledLoad, ProducerExit, restart};
 use ringmq_tests::faulty::{DiskFaultGuard, DiskOperation, FaultyDisk, OperationFilter};
 use ringmq_tests::server::{BrokerOptions, ServerProcess, start_namesrv};
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{QueueFetchResult, WireClient, WireResponse, encode_records};
+use ringmq_tests::wire::{QueueFetchResult, QueueTarget, WireClient, WireResponse, encode_records};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -62,8 +62,8 @@ impl FaultyDiskHost {
 /// Sends one message and waits for the response.
 fn send(broker: &ServerProcess, load: &JournaledLoad, queue: u32) -> WireResponse {
     let target = load.target(queue);
-    let mut wire = WireClient::connect(broker.address(), target.2).unwrap();
-    let records = encode_records(target.0, queue, &[load.next_body()]);
+    let mut wire = WireClient::connect(broker.address(), target.shard).unwrap();
+    let records = encode_records(target.topic, queue, &[load.next_body()]);
     wire.produce(target, &records, 1, Flush::Sync).unwrap();
     wire.receive().unwrap()
 }
@@ -267,7 +267,7 @@ fn an_unreadable_range_affects_only_the_messages_in_it() {
     let [(hit, offsets), (other, other_missing)] = &missing[..] else {
         panic!("two queues a shard")
     };
-    let (topic, _, shard) = load.target(*hit);
+    let QueueTarget { topic, shard, .. } = load.target(*hit);
     let mut wire = WireClient::connect(address, shard).unwrap();
     let begin = other_missing.last().map_or(0, |last| last + 1);
     let mut got_error = false;
@@ -463,9 +463,9 @@ fn a_broker_that_is_paused_during_a_write_does_not_fail_its_disk() {
     drop(device);
 }
 
-/// Flags that select one of the two read paths from disk to a consumer.
-const READ_VIA_CORE: (&str, &str) = ("--transfer-bytes-min", "0");
-const FILE_TO_SOCKET: (&str, &str) = ("--transfer-bytes-min", "4 KiB");
+/// Values of `--transfer-bytes-min` that select one of the two read paths from disk to a consumer.
+const READ_VIA_CORE: &str = "0";
+const FILE_TO_SOCKET: &str = "4 KiB";
 
 /// The number of messages that [`fill_densely`] sends to each queue.
 const DENSE_MESSAGES: u64 = 2000;
@@ -474,10 +474,10 @@ const DENSE_MESSAGES: u64 = 2000;
 fn fill_densely(broker: &ServerProcess, load: &JournaledLoad) {
     for queue in 0..QUEUES {
         let target = load.target(queue);
-        let mut wire = WireClient::connect(broker.address(), target.2).unwrap();
+        let mut wire = WireClient::connect(broker.address(), target.shard).unwrap();
         for _ in 0..DENSE_MESSAGES / 50 {
             let bodies: Vec<_> = (0..50).map(|_| load.next_body()).collect();
-            wire.produce(target, &encode_records(target.0, queue, &bodies), 50, Flush::Sync)
+            wire.produce(target, &encode_records(target.topic, queue, &bodies), 50, Flush::Sync)
                 .unwrap();
             assert_eq!(wire.receive().unwrap().status, Status::Ok);
         }
@@ -490,7 +490,7 @@ fn read_shard_unfiltered(broker: &ServerProcess, load: &JournaledLoad, shard: u1
     let mut wire = WireClient::connect(broker.address(), shard).unwrap();
     let mut requested: Vec<_> = load.queues_on(shard).iter().map(|queue| (*queue, 0)).collect();
     eventually("the shard is read to its end", || {
-        let found = wire.fetch_queues(load.target(0).0, shard, &requested, 0).unwrap();
+        let found = wire.fetch_queues(load.target(0).topic, shard, &requested, 0).unwrap();
         requested
             .iter_mut()
             .for_each(|(queue, at)| *at = found.get(queue).map_or(*at, |f| f.next_offset));
@@ -502,10 +502,10 @@ fn read_shard_unfiltered(broker: &ServerProcess, load: &JournaledLoad, shard: u1
 
 /// Consumers whose reads hang get an error or are disconnected. Everything else keeps working, and
 /// reads recover.
-fn assert_hung_read_is_isolated((flag, value): (&str, &str)) {
+fn assert_hung_read_is_isolated(transfer_bytes_min: &str) {
     let dir = tempfile::tempdir().unwrap();
     let mut host = FaultyDiskHost::new_with_small_segments()
-        .with_flag(flag, value)
+        .with_flag("--transfer-bytes-min", transfer_bytes_min)
         .with_flag("--send-timeout", "1s");
     host = host.with_flag("--disk-timeout", "1s").with_flag("--stop-timeout", "2s");
     host = host.with_flag("--read-cache-bytes", "64 KiB").with_flag("--tail-cache-bytes", "64 KiB");
@@ -520,12 +520,12 @@ fn assert_hung_read_is_isolated((flag, value): (&str, &str)) {
     let good = load.queues_on(0);
     // Loads the indexes into memory, so that only reads of records hang.
     read_shard_unfiltered(&broker, &load, BAD_SHARD);
-    if (flag, value) == FILE_TO_SOCKET {
+    if transfer_bytes_min == FILE_TO_SOCKET {
         eventually("transfers were made", || broker.metric("ringmq_transfers_total") > 0.0);
     }
     device.drop_page_cache(&host);
     let fault = host.disk.hang(OperationFilter::new(DiskOperation::Read, "image"));
-    let (topic, _, shard) = load.target(bad[0]);
+    let QueueTarget { topic, shard, .. } = load.target(bad[0]);
     // More fetches than the shard has concurrent reads.
     let waiting = [(); 24].map(|()| {
         let mut wire = WireClient::connect(broker.address(), shard).unwrap();

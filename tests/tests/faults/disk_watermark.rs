@@ -12,7 +12,7 @@ use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::BrokerOptions;
 use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{WaitDeadline, eventually, until_ok};
-use ringmq_tests::wire::{WireClient, encode_records};
+use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -94,7 +94,7 @@ fn retention_frees_space_and_a_lagging_consumer_resumes_at_the_earliest_offset()
     });
     full.load.wait_for_queues(&[0, 1, 2, 3], 500);
     // Both a raw fetch and the client learn at which offset to resume.
-    let (topic, queue, shard) = full.load.target(0);
+    let QueueTarget { topic, queue, shard } = full.load.target(0);
     let mut wire = WireClient::connect(full.site.broker().address(), shard).unwrap();
     let mut earliest = 0;
     eventually("the earliest offset moves", || {
@@ -157,9 +157,9 @@ fn sends_are_rejected_until_there_is_space_for_a_new_segment() {
     let producers = load.start(broker.address());
     eventually("messages are refused", || load.disk_full_rejections() > 100);
     let target = load.target(0);
-    let mut wire = WireClient::connect(broker.address(), target.2).unwrap();
+    let mut wire = WireClient::connect(broker.address(), target.shard).unwrap();
     eventually("the refusal says why", || {
-        let records = encode_records(target.0, 0, &[load.next_body()]);
+        let records = encode_records(target.topic, 0, &[load.next_body()]);
         wire.produce(target, &records, 1, Flush::Sync).unwrap();
         let response = wire.receive().unwrap();
         assert!(matches!(response.status, Status::DiskFull | Status::Ok), "{}", response.status);

@@ -7,7 +7,7 @@ use ringmq_schema::produce::Flush;
 use ringmq_tests::durability::{JournaledLoad, restart};
 use ringmq_tests::server::{BrokerOptions, ServerProcess, binary, start_namesrv};
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{WireClient, encode_records};
+use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -156,10 +156,10 @@ fn a_filling_disk_rejects_writes_until_space_is_freed() {
     let broker = options.start();
     let mut wire = WireClient::connect(broker.address(), 0).unwrap();
     let topic = wire.create_topic("orders", 1).unwrap();
-    let target = (topic, 0, shard_of_queue(topic, 0, wire.shards));
+    let target = QueueTarget { topic, queue: 0, shard: shard_of_queue(topic, 0, wire.shards) };
     let records = encode_records(topic, 0, &[b"hello".to_vec()]);
     let send = || {
-        let mut wire = WireClient::connect(broker.address(), target.2).unwrap();
+        let mut wire = WireClient::connect(broker.address(), target.shard).unwrap();
         wire.produce(target, &records, 1, Flush::Sync).unwrap();
         wire.receive().unwrap()
     };

@@ -54,7 +54,7 @@ fn edge_case_samples() -> String {
 
 /// Runs the page's commands. Then replaces the filter in `source` with the page's example in
 /// `block_language`, and tests that.
-fn check_template(language: &str, lint: &str, (source, block_language): (&str, &str)) {
+fn check_template(language: &str, lint: &str, source: &str, block_language: &str) {
     let dir = tempfile::tempdir().unwrap();
     let site = TestCluster::new(dir.path(), &[]);
     site.run(async |_| ());
@@ -89,16 +89,17 @@ fn the_rust_template_works_as_the_page_says() {
     check_template(
         "rust",
         "cargo clippy --target wasm32-unknown-unknown -- -D warnings",
-        ("src/lib.rs", "rust"),
+        "src/lib.rs",
+        "rust",
     );
 }
 
 #[test]
 fn the_c_template_works_as_the_page_says() {
-    check_template("c", "make --always-make CLANG='clang -Werror -Wpedantic'", ("function.c", "c"));
+    check_template("c", "make --always-make CLANG='clang -Werror -Wpedantic'", "function.c", "c");
 }
 
 #[test]
 fn the_assemblyscript_template_works_as_the_page_says() {
-    check_template("assemblyscript", "npm run build -- --pedantic --noEmit", ("function.ts", "ts"));
+    check_template("assemblyscript", "npm run build -- --pedantic --noEmit", "function.ts", "ts");
 }

@@ -169,8 +169,8 @@ fn clients_of_both_kinds_share_a_group_and_each_message_goes_to_one() {
     let stop_first = start(0, "!first");
     site.run(async |client| {
         let acked_more = |consumer_id: &'static str, more: usize| {
-            let (acknowledged, before) =
-                (Arc::clone(&acknowledged), acknowledged.count_by(consumer_id));
+            let acknowledged = Arc::clone(&acknowledged);
+            let before = acknowledged.count_by(consumer_id);
             move || acknowledged.count_by(consumer_id) >= before + more
         };
         drive_traffic(&client, None, &acknowledged, &mut sent, acked_more("!first", 50)).await;

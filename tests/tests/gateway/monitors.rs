@@ -167,11 +167,11 @@ impl MonitorFixture {
     /// `response`.
     fn call_via_consumer(
         &mut self,
-        request: (i64, &[(&str, &str)]),
+        code: i64,
+        fields: &[(&str, &str)],
         response: &Value,
         connection: Option<&mut RemotingTestClient>,
     ) -> Value {
-        let (code, fields) = request;
         let consumer = &mut self.consumer;
         let broker = connection.unwrap_or(&mut self.broker);
         std::thread::scope(|scope| {
@@ -306,7 +306,9 @@ fn the_exporter_gets_all_that_it_reads() {
         ));
         assert!(!stats.is_empty(), "{topic}");
         assert!(stats.iter().all(|(queue, _)| queue["topic"] == *topic));
-        let (end, _) = (sum_field(&stats, "maxOffset"), sum_field(&stats, "lastUpdateTimestamp"));
+        let end = sum_field(&stats, "maxOffset");
+        // Panics unless every queue has a numeric timestamp.
+        sum_field(&stats, "lastUpdateTimestamp");
         assert_eq!(end, if *topic == "orders" { MESSAGES } else { 0 }, "{topic}");
     }
 
@@ -377,8 +379,7 @@ fn the_exporter_gets_all_that_it_reads() {
 
     let fields =
         [("consumerGroup", "billing"), ("clientId", "127.0.0.1@1"), ("jstackEnable", "false")];
-    let info =
-        fixture.call_via_consumer((GET_CONSUMER_RUNNING_INFO, &fields), &running_info(), None);
+    let info = fixture.call_via_consumer(GET_CONSUMER_RUNNING_INFO, &fields, &running_info(), None);
     assert_eq!(info["statusTable"]["orders"]["consumeOKTPS"], 1.5);
     fixture.site.shut_down();
 }
@@ -479,8 +480,12 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         }
     }
     let client = [("consumerGroup", "billing"), ("clientId", "127.0.0.1@1")];
-    let fields = (GET_CONSUMER_RUNNING_INFO, &client[..]);
-    let info = fixture.call_via_consumer(fields, &running_info(), Some(&mut vip));
+    let info = fixture.call_via_consumer(
+        GET_CONSUMER_RUNNING_INFO,
+        &client,
+        &running_info(),
+        Some(&mut vip),
+    );
     assert_eq!(info, running_info());
 
     // The producers page.
@@ -527,8 +532,10 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
     let id = format!("{ip:08X}{port:08X}{number:016X}");
     let fields = [client[0], client[1], ("msgId", &*id), ("topic", "orders")];
     let consumed = json!({ "autoCommit": true, "consumeResult": "CR_SUCCESS", "order": false, "spentTimeMills": 3 });
-    let fields = (CONSUME_MESSAGE_DIRECTLY, &fields[..]);
-    assert_eq!(fixture.call_via_consumer(fields, &consumed, Some(&mut vip)), consumed);
+    assert_eq!(
+        fixture.call_via_consumer(CONSUME_MESSAGE_DIRECTLY, &fields, &consumed, Some(&mut vip)),
+        consumed
+    );
 
     // The dashboard resets a group's offsets, and deletes what it created.
     let reset =

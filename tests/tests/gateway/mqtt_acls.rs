@@ -158,8 +158,7 @@ fn a_resumed_session_keeps_its_subscription_but_creates_no_group_beyond_the_limi
     let session = |gateway: &ServerProcess, is_present| {
         let address = gateway.ready_value("mqtt").parse().unwrap();
         let mut socket =
-            RawMqttClient::connect(address, Version::V5_0, "1", ("cars", &password("cars")))
-                .unwrap();
+            RawMqttClient::connect(address, Version::V5_0, "1", "cars", &password("cars")).unwrap();
         assert_eq!(
             next_packet(&mut socket),
             ControlPacket::Connack { code: 0, session_present: is_present }

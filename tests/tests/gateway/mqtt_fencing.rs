@@ -81,7 +81,7 @@ fn connect_and_send(
     packet: &ControlPacket,
 ) -> (RawMqttClient, ControlPacket) {
     let mut socket =
-        RawMqttClient::connect(mqtt_address(gateway), Version::V3_1_1, client, ("u", "p")).unwrap();
+        RawMqttClient::connect(mqtt_address(gateway), Version::V3_1_1, client, "u", "p").unwrap();
     socket.send(packet);
     let mut packets = Vec::new();
     eventually("the CONNACK and the response come", || {

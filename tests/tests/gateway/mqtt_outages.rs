@@ -45,8 +45,7 @@ struct MqttDevice {
 impl MqttDevice {
     fn connect(gateway: &ServerProcess, client: &str) -> MqttDevice {
         let socket =
-            RawMqttClient::connect(mqtt_address(gateway), Version::V5_0, client, ("u", "p"))
-                .unwrap();
+            RawMqttClient::connect(mqtt_address(gateway), Version::V5_0, client, "u", "p").unwrap();
         let mut device = MqttDevice { socket, packets: VecDeque::new() };
         let connack = device.next_packet();
         assert!(matches!(connack, ControlPacket::Connack { code: 0, .. }), "{connack:?}");
@@ -332,7 +331,7 @@ fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
     let before = records();
     // Between its claim and its last write, the gateway waits for the offline topic.
     let socket =
-        RawMqttClient::connect(mqtt_address(&second), Version::V5_0, "lamp", ("u", "p")).unwrap();
+        RawMqttClient::connect(mqtt_address(&second), Version::V5_0, "lamp", "u", "p").unwrap();
     let written = || {
         let stats = runtime.block_on(admin.topic_stats(MQTT_SESSION_TOPIC)).unwrap();
         stats.iter().map(|queue| queue.max_offset).sum::<u64>()

@@ -290,7 +290,8 @@ fn the_batch_flag_and_heartbeat_enums_may_be_numeric() {
 #[test]
 fn a_popped_message_that_is_forwarded_gets_a_receipt_of_its_own() {
     let site = gateway_cluster(&[]);
-    let (mut broker, _) = (open_topic(&site, "in", 1), open_topic(&site, "out", 1));
+    let mut broker = open_topic(&site, "in", 1);
+    open_topic(&site, "out", 1);
     assert_eq!(send(&mut broker, "in", &[], b"hello").code, 0);
     let first = decode_messages(&pop(&mut broker, "in").body).remove(0);
     let receipt = &first.properties["POP_CK"];

@@ -284,7 +284,8 @@ async fn drive_mixed_group(
     client: &ringmq::Client,
     consumer: &mut Option<ringmq::PullConsumer>,
     by_java: &Mutex<Vec<String>>,
-    (sent, by_rust): (&mut u32, &mut Vec<String>),
+    sent: &mut u32,
+    by_rust: &mut Vec<String>,
 ) {
     let producer = client.producer("mixed").build().await.unwrap();
     let started = Instant::now();
@@ -326,14 +327,13 @@ fn java_and_rust_consumers_are_in_one_group() {
                 });
             });
             env.site.run(async |client| {
-                drive_mixed_group(&client, &mut None, &by_java, (&mut sent, &mut by_rust)).await;
+                drive_mixed_group(&client, &mut None, &by_java, &mut sent, &mut by_rust).await;
                 let consumer = client.pull_consumer("mixed").from(ConsumeFrom::First);
                 let consumer = consumer.subscribe("mixed", Filter::all()).build().await.unwrap();
                 let mut consumer = Some(consumer);
-                drive_mixed_group(&client, &mut consumer, &by_java, (&mut sent, &mut by_rust))
-                    .await;
+                drive_mixed_group(&client, &mut consumer, &by_java, &mut sent, &mut by_rust).await;
                 consumer.unwrap().close(WAIT_TIMEOUT).await.unwrap();
-                drive_mixed_group(&client, &mut None, &by_java, (&mut sent, &mut by_rust)).await;
+                drive_mixed_group(&client, &mut None, &by_java, &mut sent, &mut by_rust).await;
                 eventually("each message is consumed", || {
                     let by_java = by_java.lock().unwrap();
                     let all: BTreeSet<&String> = by_java.iter().chain(&by_rust).collect();

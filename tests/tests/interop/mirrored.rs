@@ -229,12 +229,7 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
 }
 
 /// Sends one request with a message, or with the bytes of a batch.
-fn send(
-    broker: SocketAddr,
-    (topic, queue): (&str, &str),
-    properties: &str,
-    (code, body): (i64, &[u8]),
-) {
+fn send(broker: SocketAddr, topic: &str, queue: &str, properties: &str, code: i64, body: &[u8]) {
     let batch = (code == 320).to_string();
     let fields = [
         ("a", "p"),
@@ -290,7 +285,7 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
     // Java's client gives each message an ID, and the batch another. Its consumers see the batch's
     // ID.
     set_queue_count(broker, "batches", "1");
-    send(broker, ("batches", "0"), &id("BATCH"), (320, &encode_batch(&["1", "2", "3"])));
+    send(broker, "batches", "0", &id("BATCH"), 320, &encode_batch(&["1", "2", "3"]));
     // Each message of the batch is popped once and never acknowledged.
     let pop = [
         ("consumerGroup", "g"),
@@ -351,7 +346,7 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
     }
 
     set_queue_count(broker, "fewer", "4");
-    send(broker, ("fewer", "3"), &id("A"), (310, b"1"));
+    send(broker, "fewer", "3", &id("A"), 310, b"1");
     set_queue_count(broker, "fewer", "1");
     assert_output(&mirror("fewer"), 0, "fewer");
     assert_output(&check("fewer"), 1, "set its `readQueueNums` to 4");
@@ -362,7 +357,7 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
 
     assert_eq!(ringmq(&target, "topic create urgent --type priority --queues 2").code, Some(0));
     set_queue_count(broker, "urgent", "3");
-    send(broker, ("urgent", "2"), &id("A"), (310, b"1"));
+    send(broker, "urgent", "2", &id("A"), 310, b"1");
     assert_output(&mirror("urgent"), 0, "urgent");
     let filled = cluster.run(async |client| queue_bounds(&client, "urgent").await);
     assert_eq!(Vec::from_iter(filled.iter().filter(|it| it.1.1 > 0).map(|it| it.0.id)), [1]);
@@ -371,13 +366,11 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
     assert_output(&check("prices"), 1, "create it with one queue");
 
     set_queue_count(broker, "again", "1");
-    (0..6).for_each(|at| send(broker, ("again", "0"), &id(&format!("OLD{at}")), (310, b"0")));
+    (0..6).for_each(|at| send(broker, "again", "0", &id(&format!("OLD{at}")), 310, b"0"));
     assert_output(&mirror("again"), 0, "again");
     assert_eq!(RemotingTestClient::connect(broker).call(215, &[("topic", "again")], b"").code, 0);
     set_queue_count(broker, "again", "1");
-    ["1", "2", "3"]
-        .iter()
-        .for_each(|it| send(broker, ("again", "0"), &id(it), (310, it.as_bytes())));
+    ["1", "2", "3"].iter().for_each(|it| send(broker, "again", "0", &id(it), 310, it.as_bytes()));
     commit_in("again", "2");
     assert_output(&mirror("again"), 0, "again");
     let positions =
@@ -396,8 +389,8 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
     set_queue_count(broker, "timers", "2");
     let due_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() + 3_600_000;
     let timer = |name: &str| format!("{}TIMER_DELIVER_MS\u{1}{due_ms}\u{2}", id(name));
-    send(broker, ("timers", "0"), &timer("A"), (310, b"1"));
-    send(broker, ("timers", "1"), &timer("B"), (310, b"2"));
+    send(broker, "timers", "0", &timer("A"), 310, b"1");
+    send(broker, "timers", "1", &timer("B"), 310, b"2");
     eventually("both are copied", || {
         mirror("timers").code == Some(0) && check("timers").stdout.contains("2 of 2")
     });
@@ -413,7 +406,7 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
     };
     eventually("it is copied again", || mirror("timers").code == Some(0));
     assert_eq!(pending().messages.len(), 2);
-    send(broker, ("timers", "0"), &timer("A"), (310, b"3"));
+    send(broker, "timers", "0", &timer("A"), 310, b"3");
     eventually("the twin is listed", || {
         check("timers").stdout.contains("1 delayed messages of topic timers wait only")
     });

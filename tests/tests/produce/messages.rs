@@ -18,21 +18,21 @@ use ringmq_schema::zerocopy::IntoBytes;
 use ringmq_tests::server::WAIT_TIMEOUT;
 use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all};
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{WireClient, WireResponse};
+use ringmq_tests::wire::{QueueTarget, WireClient, WireResponse};
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 /// Produces to a one-queue topic over the raw wire protocol, bypassing the client's validation.
 struct RawProducer {
     wire: WireClient,
-    target: (u32, u32, u16),
+    target: QueueTarget,
 }
 
 impl RawProducer {
     fn new(cluster: &TestCluster) -> RawProducer {
         let mut wire = WireClient::connect(cluster.broker().address(), 0).unwrap();
         let topic = wire.create_topic("raw", 1).unwrap();
-        let target = (topic, 0, shard_of_queue(topic, 0, wire.shards));
+        let target = QueueTarget { topic, queue: 0, shard: shard_of_queue(topic, 0, wire.shards) };
         RawProducer { wire, target }
     }
 
@@ -45,7 +45,7 @@ impl RawProducer {
     /// would.
     fn build_record(&self, payload: &[u8], change: impl FnOnce(&mut RecordHeader)) -> Vec<u8> {
         let mut header = RecordHeader::new(RecordKind::Message, payload.len());
-        header.topic = self.target.0.into();
+        header.topic = self.target.topic.into();
         header.payload_checksum = crc32fast::hash(payload).into();
         change(&mut header);
         let mut record = header.as_bytes().to_vec();

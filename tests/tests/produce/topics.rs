@@ -12,7 +12,7 @@ use ringmq_tests::test_cluster::{
     TestCluster, queue_bounds, read_queues, read_topic, send_all, wait_for_brokers,
 };
 use ringmq_tests::wait::{until, until_ok};
-use ringmq_tests::wire::{WireClient, encode_records};
+use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -198,7 +198,7 @@ fn topic_permissions_are_enforced() {
         client.admin().describe_topic("orders").await.unwrap()[0].id
     });
     let mut wire = WireClient::connect(cluster.broker().address(), 0).unwrap();
-    let target = (id, 0, shard_of_queue(id, 0, wire.shards));
+    let target = QueueTarget { topic: id, queue: 0, shard: shard_of_queue(id, 0, wire.shards) };
     let mut statuses_with = |permission| {
         cluster.run(async |client| {
             client.admin().alter_topic(spec().permission(permission)).await.unwrap();
@@ -206,7 +206,8 @@ fn topic_permissions_are_enforced() {
         let records = encode_records(id, 0, &[b"100".to_vec()]);
         wire.produce(target, &records, 1, produce::Flush::Sync).unwrap();
         let produce_status = wire.receive().unwrap().status;
-        let fetched = wire.fetch_queues(id, target.2, &[(0, 0)], 0).unwrap().remove(&0).unwrap();
+        let fetched =
+            wire.fetch_queues(id, target.shard, &[(0, 0)], 0).unwrap().remove(&0).unwrap();
         (produce_status, fetched.status)
     };
     let ok = Status::Ok;
@@ -349,7 +350,13 @@ fn a_recreated_topic_has_no_messages_of_its_predecessor() {
             let found = wire.fetch_queues(*old, shard, &[(0, 0)], 0).unwrap().remove(&0).unwrap();
             assert_eq!((found.status, found.bodies.len()), (Status::UnknownTopic, 0));
             let records = encode_records(*old, 0, &[b"x".to_vec()]);
-            wire.produce((*old, 0, shard), &records, 1, produce::Flush::Sync).unwrap();
+            wire.produce(
+                QueueTarget { topic: *old, queue: 0, shard },
+                &records,
+                1,
+                produce::Flush::Sync,
+            )
+            .unwrap();
             assert_eq!(wire.receive().unwrap().status, Status::UnknownTopic);
         }
     }

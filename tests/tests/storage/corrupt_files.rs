@@ -17,7 +17,7 @@ use ringmq_tests::test_cluster::{
     TestCluster, read_queues, read_topic, send_all, wait_for_brokers,
 };
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{WireClient, base_offset, encode_records};
+use ringmq_tests::wire::{QueueTarget, WireClient, base_offset, encode_records};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
@@ -263,10 +263,11 @@ fn a_truncated_segment_loses_only_its_tail() {
                 );
             }
             let (last, _) = before.log_ranges.last_key_value().unwrap();
-            let (topic, _, shard) = fixture.load.target(*queue);
+            let QueueTarget { topic, shard, .. } = fixture.load.target(*queue);
             let mut wire = WireClient::connect(broker.address(), shard).unwrap();
             let records = encode_records(topic, *queue, &[fixture.load.next_body()]);
-            wire.produce((topic, *queue, shard), &records, 1, Flush::Sync).unwrap();
+            wire.produce(QueueTarget { topic, queue: *queue, shard }, &records, 1, Flush::Sync)
+                .unwrap();
             let assigned = base_offset(&wire.receive().unwrap()).unwrap();
             assert!(
                 assigned > *last,

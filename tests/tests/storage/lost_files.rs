@@ -42,7 +42,7 @@ fn run_and_lose_files(
     }
     assert_eq!(broker.terminate(), Some(0));
     for (queue, outcome) in producers.join().into_iter().enumerate() {
-        if shards.contains(&load.target(queue as u32).2) {
+        if shards.contains(&load.target(queue as u32).shard) {
             let ProducerExit::Rejected(Status::ShardFailed, text) = outcome else {
                 panic!("{outcome:?}")
             };

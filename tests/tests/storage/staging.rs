@@ -8,7 +8,7 @@ use ringmq_tests::cli::ringmq;
 use ringmq_tests::durability::restart;
 use ringmq_tests::server::{BrokerOptions, ServerProcess, binary, start_namesrv};
 use ringmq_tests::wait::eventually;
-use ringmq_tests::wire::{WireClient, encode_records};
+use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -44,7 +44,14 @@ impl AsyncFlushSender {
 
     fn send(&mut self) -> Status {
         let records = encode_records(self.topic, 0, &[numbered_body(self.acknowledged)]);
-        self.wire.produce((self.topic, 0, 0), &records, 1, Flush::Async).unwrap();
+        self.wire
+            .produce(
+                QueueTarget { topic: self.topic, queue: 0, shard: 0 },
+                &records,
+                1,
+                Flush::Async,
+            )
+            .unwrap();
         let status = self.wire.receive().unwrap().status;
         self.acknowledged += u64::from(status == Status::Ok);
         status
@@ -66,7 +73,8 @@ impl AsyncFlushSender {
     fn count_after_restart(&self, options: &BrokerOptions) -> u64 {
         let broker = restart(options);
         let mut wire = WireClient::connect(broker.address(), 0).unwrap();
-        let fetched = wire.fetch((self.topic, 0, 0), 0, 0).unwrap();
+        let fetched =
+            wire.fetch(QueueTarget { topic: self.topic, queue: 0, shard: 0 }, 0, 0).unwrap();
         assert!(fetched.bodies.iter().all(|(offset, bytes)| *bytes == numbered_body(*offset)));
         fetched.high_watermark
     }

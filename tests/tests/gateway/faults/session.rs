@@ -143,7 +143,8 @@ impl<'a> RemotingSession<'a> {
     /// Every client claims to produce for the groups of both teams.
     pub(super) fn new(
         context: &'a FaultRunContext,
-        (team, id): (&'static str, &'static str),
+        team: &'static str,
+        id: &'static str,
         group: Option<&str>,
         random: SeededRng,
     ) -> RemotingSession<'a> {

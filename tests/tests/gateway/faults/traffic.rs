@@ -37,9 +37,8 @@ pub(super) fn start<'a>(
     random: &mut SeededRng,
 ) {
     for team in ["red", "blue"] {
-        let mut session = |id, group: Option<&str>| {
-            RemotingSession::new(context, (team, id), group, random.fork())
-        };
+        let mut session =
+            |id, group: Option<&str>| RemotingSession::new(context, team, id, group, random.fork());
         let producer = session("host@1", None);
         let popper = session("host@1", None);
         scope.spawn(|| produce(producer));

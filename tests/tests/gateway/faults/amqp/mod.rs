@@ -57,8 +57,11 @@ impl AmqpPeer<'_> {
             let at = SocketAddr::new(self.context.gateways[gateway].ip(), PORT);
             let link = RawAmqpClient::try_connect_and_attach(
                 at,
-                (id, team, PASSWORD),
-                (address, is_receiver),
+                id,
+                team,
+                PASSWORD,
+                address,
+                is_receiver,
                 TIMEOUT * 2,
             );
             if let Some(amqp) = link {

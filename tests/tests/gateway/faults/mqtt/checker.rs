@@ -185,7 +185,8 @@ impl MqttHistory {
     pub(super) fn record_delivery(
         &mut self,
         client: TeamClientId,
-        (topic, body): (&str, &str),
+        topic: &str,
+        body: &str,
         qos: u8,
     ) {
         let now = self.tick();
@@ -328,11 +329,7 @@ mod tests {
         fn deliver(&mut self, numbers: &[u64]) {
             for number in numbers {
                 let PublishedMessage { topic, qos, .. } = *self.message_mut("red", *number);
-                self.record_delivery(
-                    LAMP,
-                    (&format!("red/{topic}"), &format!("red:{number}")),
-                    qos,
-                );
+                self.record_delivery(LAMP, &format!("red/{topic}"), &format!("red:{number}"), qos);
             }
         }
     }
@@ -410,7 +407,7 @@ mod tests {
         for (team, topic, qos) in [("blue", "one/a", 2), ("red", "one/c", 2), ("red", "one/a", 1)] {
             let kinds = findings_after(|it| {
                 let body = format!("{team}:{}", it.publish("one/a", 2));
-                it.record_delivery(LAMP, (&format!("{team}/{topic}"), &body), qos);
+                it.record_delivery(LAMP, &format!("{team}/{topic}"), &body, qos);
             });
             assert!(kinds.contains(&"protocol violations"), "{team} {topic} {qos}");
         }

@@ -75,7 +75,7 @@ impl<'a> MqttDevice<'a> {
         let (team, id) = self.client;
         let address = SocketAddr::new(self.context.gateways[gateway].ip(), PORT);
         trace(self.client, format_args!("connects to gateway-{gateway}, {:?}", self.version));
-        let mut socket = RawMqttClient::connect(address, self.version, id, (team, PASSWORD))?;
+        let mut socket = RawMqttClient::connect(address, self.version, id, team, PASSWORD)?;
         let until = Instant::now() + TIMEOUT * self.random.between(1, 4) as u32;
         let mut packets = Vec::new();
         while packets.is_empty() {

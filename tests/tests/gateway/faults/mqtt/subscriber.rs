@@ -103,7 +103,7 @@ impl MqttSubscriber<'_> {
                 if qos == 1 || self.unreleased.insert(id) {
                     let mut ledger = context.ledger();
                     ledger.record_operation(client.0, client.1, body);
-                    ledger.mqtt.record_delivery(client, (topic, body), qos);
+                    ledger.mqtt.record_delivery(client, topic, body, qos);
                 }
                 let code = 0;
                 let ack = if qos == 1 {
