@@ -49,11 +49,9 @@ impl Collector for NamesrvMetrics {
         if let Some(controller) = &self.0.controller {
             let is_leader = controller.working_leader() == Some(controller.node_id());
             let gauge = ConstGauge::new(i64::from(is_leader));
-            let (name, help) = (
-                "ringmq_controller_is_leader",
-                "1 if this name server is the controller leader. Without a leader, no master can \
-                 be elected.",
-            );
+            let name = "ringmq_controller_is_leader";
+            let help = "1 if this name server is the controller leader. Without a leader, no \
+                        master can be elected.";
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
             let counter = ConstCounter::new(controller.with_table(|table| table.elections));
             let name = "ringmq_controller_elections";
