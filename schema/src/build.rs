@@ -17,6 +17,27 @@ pub struct FrameBuilder {
     fbb: FlatBufferBuilder<'static>,
 }
 
+/// The fields of a frame header, without the lengths.
+struct FrameEnvelope {
+    opcode: u16,
+    flags: u8,
+    shard: u16,
+    status: Status,
+    correlation: u64,
+}
+
+impl FrameEnvelope {
+    #[inline]
+    fn request(opcode: Opcode, flags: u8, shard: u16, correlation: u64) -> FrameEnvelope {
+        FrameEnvelope { opcode: opcode.code(), flags, shard, status: Status::Ok, correlation }
+    }
+
+    #[inline]
+    fn response(opcode: u16, status: Status, correlation: u64) -> FrameEnvelope {
+        FrameEnvelope { opcode, flags: FLAG_RESPONSE, shard: frame::ANY_SHARD, status, correlation }
+    }
+}
+
 impl FrameBuilder {
     /// Creates a builder without allocating.
     pub fn new() -> FrameBuilder {
@@ -34,14 +55,15 @@ impl FrameBuilder {
         run: &[u8],
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
-        self.build_frame(out, (opcode.code(), 0, shard, Status::Ok, correlation), run.len(), build);
+        let envelope = FrameEnvelope::request(opcode, 0, shard, correlation);
+        self.build_frame(out, envelope, run.len(), build);
         out.extend_from_slice(run);
     }
 
     /// Appends a request whose table was built before.
     pub fn forward(out: &mut Vec<u8>, opcode: Opcode, correlation: u64, table: &[u8]) {
-        let parts = (opcode.code(), 0, frame::ANY_SHARD, Status::Ok, correlation);
-        push_frame(out, parts, table, 0);
+        let envelope = FrameEnvelope::request(opcode, 0, frame::ANY_SHARD, correlation);
+        push_frame(out, envelope, table, 0);
     }
 
     /// Appends a request without its records: exactly `run_bytes` of records must follow on the
@@ -57,12 +79,8 @@ impl FrameBuilder {
         run_bytes: usize,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
-        self.build_frame(
-            out,
-            (opcode.code(), flags, shard, Status::Ok, correlation),
-            run_bytes,
-            build,
-        );
+        let envelope = FrameEnvelope::request(opcode, flags, shard, correlation);
+        self.build_frame(out, envelope, run_bytes, build);
     }
 
     /// Appends a response without its records: exactly `run_bytes` of records must follow on the
@@ -75,8 +93,8 @@ impl FrameBuilder {
         run_bytes: usize,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
-        let parts = (opcode, FLAG_RESPONSE, frame::ANY_SHARD, Status::Ok, correlation);
-        self.build_frame(out, parts, run_bytes, build);
+        let envelope = FrameEnvelope::response(opcode, Status::Ok, correlation);
+        self.build_frame(out, envelope, run_bytes, build);
     }
 
     /// Appends an empty success response.
@@ -123,8 +141,8 @@ impl FrameBuilder {
         message: &str,
         details: &RefusalArgs<'_>,
     ) {
-        let parts = (opcode, FLAG_RESPONSE, frame::ANY_SHARD, status, correlation);
-        self.build_frame(out, parts, 0, |fbb| {
+        let envelope = FrameEnvelope::response(opcode, status, correlation);
+        self.build_frame(out, envelope, 0, |fbb| {
             let message = Some(fbb.create_string(message));
             Refusal::create(fbb, &RefusalArgs { message, ..*details })
         });
@@ -133,24 +151,19 @@ impl FrameBuilder {
     fn build_frame<T>(
         &mut self,
         out: &mut Vec<u8>,
-        (opcode, flags, shard, status, correlation): (u16, u8, u16, Status, u64),
+        envelope: FrameEnvelope,
         run_bytes: usize,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         self.fbb.reset();
         let root = build(&mut self.fbb);
         self.fbb.finish_minimal(root);
-        let parts = (opcode, flags, shard, status, correlation);
-        push_frame(out, parts, self.fbb.finished_data(), run_bytes);
+        push_frame(out, envelope, self.fbb.finished_data(), run_bytes);
     }
 }
 
-fn push_frame(
-    out: &mut Vec<u8>,
-    (opcode, flags, shard, status, correlation): (u16, u8, u16, Status, u64),
-    table: &[u8],
-    run_bytes: usize,
-) {
+fn push_frame(out: &mut Vec<u8>, envelope: FrameEnvelope, table: &[u8], run_bytes: usize) {
+    let FrameEnvelope { opcode, flags, shard, status, correlation } = envelope;
     let header =
         FrameHeader::new(opcode, flags, shard, status, correlation, table.len(), run_bytes);
     out.extend_from_slice(header.as_bytes());
