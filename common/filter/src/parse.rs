@@ -176,15 +176,17 @@ impl<'a> FilterParser<'a> {
         let right_at = right_expr.at;
         let right = self.require_value(right_expr)?;
         self.count_term(at)?;
-        let node = self.build_comparison((left, at), op, (right, right_at))?;
+        let node = self.build_comparison(left, at, op, right, right_at)?;
         Ok(Subexpr { kind: SubexprKind::Condition(node), at })
     }
 
     fn build_comparison(
         &self,
-        (left, left_at): (ValueExpr, usize),
+        left: ValueExpr,
+        left_at: usize,
         op: CompareOp,
-        (right, right_at): (ValueExpr, usize),
+        right: ValueExpr,
+        right_at: usize,
     ) -> ParseResult<ConditionNode> {
         if op.is_ordering() {
             self.check_orderable(&left, left_at)?;
@@ -333,7 +335,7 @@ impl<'a> FilterParser<'a> {
             let right = self.require_numeric(next)?.numeric();
             // Each comparison has a copy of the left side.
             (0..=copied).try_for_each(|_| self.count_term(next_at))?;
-            nodes.push(self.build_comparison((left.clone(), at), op, (right, next_at))?);
+            nodes.push(self.build_comparison(left.clone(), at, op, right, next_at)?);
             if !self.accept(&TokenKind::Comma)? {
                 break;
             }

@@ -332,7 +332,7 @@ enum ModelNumber {
 }
 
 impl ModelNumber {
-    fn digits(self) -> (bool, String, String) {
+    fn digits(self) -> DecimalDigits {
         match self {
             ModelNumber::Integer(whole) => digits_of(&format!("{whole}.0")),
             ModelNumber::Float(real) => digits_of(&format!("{real:.1074}")),
@@ -482,7 +482,7 @@ fn truth_of_ordering(order: Ordering, op: &str) -> i8 {
 }
 
 /// The exact value of a number: its sign and the digits of its integer part and fraction.
-pub fn parse_decimal(text: &str) -> Option<(bool, String, String)> {
+pub fn parse_decimal(text: &str) -> Option<DecimalDigits> {
     let text = text.trim_end_matches('L');
     let digits: Vec<char> = text.chars().collect();
     let is_written = digits.iter().all(|c| c.is_ascii_digit() || "+-.eE".contains(*c));
@@ -495,7 +495,14 @@ pub fn parse_decimal(text: &str) -> Option<(bool, String, String)> {
     Some(digits_of(&exact))
 }
 
-fn digits_of(exact: &str) -> (bool, String, String) {
+/// An exact decimal number, without leading or trailing zeros.
+pub struct DecimalDigits {
+    is_negative: bool,
+    whole: String,
+    fraction: String,
+}
+
+fn digits_of(exact: &str) -> DecimalDigits {
     let (is_negative, exact) = match exact.strip_prefix('-') {
         Some(rest) => (true, rest),
         None => (false, exact),
@@ -504,15 +511,20 @@ fn digits_of(exact: &str) -> (bool, String, String) {
     let whole = whole.trim_start_matches('0');
     let fraction = fraction.trim_end_matches('0');
     let is_zero = whole.is_empty() && fraction.is_empty();
-    (is_negative && !is_zero, whole.to_owned(), fraction.to_owned())
+    DecimalDigits {
+        is_negative: is_negative && !is_zero,
+        whole: whole.to_owned(),
+        fraction: fraction.to_owned(),
+    }
 }
 
-pub fn compare_decimals(a: (bool, String, String), b: (bool, String, String)) -> Ordering {
-    if a.0 != b.0 {
-        return if a.0 { Ordering::Less } else { Ordering::Greater };
+pub fn compare_decimals(a: DecimalDigits, b: DecimalDigits) -> Ordering {
+    if a.is_negative != b.is_negative {
+        return if a.is_negative { Ordering::Less } else { Ordering::Greater };
     }
-    let magnitude = a.1.len().cmp(&b.1.len()).then(a.1.cmp(&b.1)).then(a.2.cmp(&b.2));
-    if a.0 { magnitude.reverse() } else { magnitude }
+    let whole = a.whole.len().cmp(&b.whole.len()).then(a.whole.cmp(&b.whole));
+    let magnitude = whole.then(a.fraction.cmp(&b.fraction));
+    if a.is_negative { magnitude.reverse() } else { magnitude }
 }
 
 /// Returns a random spelling of an expression.
