@@ -18,7 +18,9 @@ use crate::disk::removal::{RemovalQueue, RemovalWorker};
 use crate::executor::accept::surplus_max;
 use crate::executor::audit::AuditLog;
 use crate::executor::mesh::{ExecutorMesh, MeshMessage};
-use crate::executor::state::{AccessServices, BackgroundThreads, BrokerState, RoleState};
+use crate::executor::state::{
+    AccessServices, BackgroundThreads, BrokerParts, BrokerState, RoleState,
+};
 use crate::executor::transfer_tracker::transfers_max;
 use crate::executor::{self, ExecutorParams};
 use crate::machine::{HostResources, available_memory};
@@ -87,7 +89,7 @@ impl Broker {
         let dialer = PeerDialer::new(ServerTls::load(config.tls_files())?)
             .with_credentials(config.credentials()?);
         let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
-        config.role = replica_set::startup_role((&config, &dialer), page.as_ref(), &own_address)?;
+        config.role = replica_set::startup_role(&config, &dialer, page.as_ref(), &own_address)?;
         let mut term = RoleState::new(configured_role, config.role, page.as_ref());
         // A controller that knows only slaves adopts this log.
         term.claims_master |= configured_role != BrokerRole::Slave
@@ -218,15 +220,20 @@ impl Broker {
         let (removals, remover) = RemovalQueue::new();
         let threads = BackgroundThreads { blocking_pool, removals, transfers };
         let live = live.for_startup(&config, max_connections);
-        let state = Arc::new(BrokerState::new(
-            (config, live, term, AccessServices { guard, audit }),
-            (data_dir, disk_spaces),
+        let state = Arc::new(BrokerState::new(BrokerParts {
+            config,
+            live,
+            role_state: term,
+            access: AccessServices { guard, audit },
+            data_dir,
+            disk_spaces,
             executors,
             instance,
-            (shared, dialer),
+            control: shared,
+            dial: dialer,
             mesh,
             threads,
-        ));
+        }));
         let wakers = state.mesh.wakers().context("cannot reach the executors")?;
         state.control.set_wakers(wakers);
         let mut handle = BrokerHandle {

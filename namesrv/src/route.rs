@@ -315,7 +315,8 @@ impl RouteTable {
         &mut self,
         session: SessionId,
         broker: RegisteredBroker,
-        (version, announced_hash): (u64, u64),
+        version: u64,
+        announced_hash: u64,
         topics: Vec<TopicEntry>,
     ) -> Result<RouteUpdateResult, RouteError> {
         self.check_superseded(session)?;
@@ -346,7 +347,8 @@ impl RouteTable {
         &mut self,
         session: SessionId,
         from_version: u64,
-        (version, hash): (u64, u64),
+        version: u64,
+        hash: u64,
         topics: Vec<TopicEntry>,
     ) -> Result<RouteUpdateResult, RouteError> {
         self.check_superseded(session)?;

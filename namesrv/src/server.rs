@@ -101,9 +101,12 @@ impl NameServer {
                 let _ = match runtime {
                     Err(error) => started.send(Err(error)),
                     Ok(runtime) => {
-                        let listeners = (listener, http_listener);
+                        let listeners =
+                            NamesrvListeners { protocol: listener, http: http_listener };
                         let served = run(
-                            (config, dial, metrics_token),
+                            config,
+                            dial,
+                            metrics_token,
                             listeners,
                             controller,
                             stopped,
@@ -187,15 +190,23 @@ async fn accept(
     Ok((MaybeTlsStream::accept(socket, dial.tls().map(|tls| tls.server_config()))?, from))
 }
 
+/// The sockets of a name server, bound before its runtime starts.
+struct NamesrvListeners {
+    protocol: std::net::TcpListener,
+    http: Option<std::net::TcpListener>,
+}
+
 async fn run(
-    (config, dial, metrics_token): (NamesrvConfig, PeerDialer, Option<MetricsToken>),
-    (listener, http_listener): (std::net::TcpListener, Option<std::net::TcpListener>),
+    config: NamesrvConfig,
+    dial: PeerDialer,
+    metrics_token: Option<MetricsToken>,
+    listeners: NamesrvListeners,
     controller: Option<node::ControllerHandle>,
     mut stopped: oneshot::Receiver<()>,
     ready: &mpsc::Sender<std::io::Result<()>>,
 ) -> std::io::Result<()> {
-    let listener = TcpListener::from_std(listener)?;
-    let http_listener = http_listener.map(TcpListener::from_std).transpose()?;
+    let listener = TcpListener::from_std(listeners.protocol)?;
+    let http_listener = listeners.http.map(TcpListener::from_std).transpose()?;
     // The receiver waits for exactly this message.
     let _ = ready.send(Ok(()));
     let started = Instant::now();

@@ -486,8 +486,8 @@ impl NamesrvService {
         let name = broker.name.clone();
         let id = broker.id;
         let count = topics.len();
-        let announced = (table.version(), table.hash());
-        let outcome = self.table.register(session, broker, announced, topics)?;
+        let outcome =
+            self.table.register(session, broker, table.version(), table.hash(), topics)?;
         if id == 0 {
             self.unregistered.mark_registered(&name);
         }
@@ -548,10 +548,9 @@ impl NamesrvService {
         });
         let by_master = || Some(self.table.master(name).filter(|_| broker.id > 0)?.cluster.clone());
         match by_controller.or_else(by_master).filter(|set_cluster| set_cluster != cluster) {
-            Some(set_cluster) => reject(
-                Status::Denied,
-                cluster_mismatch_error(name, &set_cluster, (address, cluster)),
-            ),
+            Some(set_cluster) => {
+                reject(Status::Denied, cluster_mismatch_error(name, &set_cluster, address, cluster))
+            }
             None => Ok(()),
         }
     }
@@ -564,8 +563,8 @@ impl NamesrvService {
         let table = decode_large_table::<BrokerChanges>(frame, Opcode::BrokerChanges)?;
         let topics = wire::decode_topics(table.topics())
             .or_else(|reason| reject(Status::BadRequest, reason))?;
-        let announced = (table.version(), table.hash());
-        Ok(self.table.apply_changes(session, table.from_version(), announced, topics)?)
+        let from = table.from_version();
+        Ok(self.table.apply_changes(session, from, table.version(), table.hash(), topics)?)
     }
 
     fn handle_heartbeat(
@@ -592,8 +591,7 @@ impl NamesrvService {
         let topics = query.ok().and_then(|query| query.topics());
         let mut topics = topics.into_iter().flatten();
         identity.is_authenticated()
-            && topics
-                .any(|topic| self.users.is_allowed((identity, frame.header), Action::Get, topic))
+            && topics.any(|topic| self.users.is_allowed(identity, frame.header, Action::Get, topic))
     }
 
     fn query_route(
@@ -615,8 +613,9 @@ impl NamesrvService {
             names::check_topic(topic)
                 .or_else(|error| reject(Status::BadName, error.to_string()))?;
         }
-        let from = (&peer.identity, frame.header);
-        topics.retain(|topic| self.users.is_allowed(from, Action::Get, topic));
+        topics.retain(|topic| {
+            self.users.is_allowed(&peer.identity, frame.header, Action::Get, topic)
+        });
         let routes: Vec<_> = topics.iter().map(|topic| self.route(peer, topic)).collect();
         self.check_response_size(
             routes.iter().map(|route| wire::route_bytes(route)).sum(),
@@ -742,9 +741,10 @@ impl NamesrvService {
         let code = frame.header.opcode.get();
         let correlation = frame.header.correlation.get();
         let users = &self.users;
-        let from = (&peer.identity, frame.header);
-        let topics =
-            self.table.topics(prefix).filter(|topic| users.is_allowed(from, Action::List, topic));
+        let topics = self
+            .table
+            .topics(prefix)
+            .filter(|topic| users.is_allowed(&peer.identity, frame.header, Action::List, topic));
         let cluster = peer.cluster.as_deref();
         let topics =
             topics.filter(|topic| !self.table.route(topic).for_cluster(cluster).is_unknown());

@@ -215,8 +215,13 @@ impl UserRegistry {
         }
         let UserRegistry { guard, definitions, .. } = self;
         let keys_of = |name: &str| Some(definitions.get(name)?.user.as_ref()?.keys.clone());
-        let from = (identity.address, now_ms);
-        let step = guard.handle_authenticate(&mut identity.login, table, from, keys_of);
+        let step = guard.handle_authenticate(
+            &mut identity.login,
+            table,
+            identity.address,
+            now_ms,
+            keys_of,
+        );
         let (message, user) = step.map_err(|error| {
             let (status, retry_after_ms) = error.status();
             tracing::info!(address = %identity.address, %error, "authentication failed");
@@ -297,14 +302,15 @@ impl UserRegistry {
             ));
         };
         let known = PermissionCache::new(&user.rules);
-        authorization::authorize((user, &known), caller, opcode, frame.table, &NoResourceNames)
+        authorization::authorize(user, &known, caller, opcode, frame.table, &NoResourceNames)
             .map_err(|error| (error.status(), error.to_string(), 0))
     }
 
     /// Whether the sender may perform `action` on the topic, so that the response may include it.
     pub(crate) fn is_allowed(
         &self,
-        (identity, request): (&PeerIdentity, &FrameHeader),
+        identity: &PeerIdentity,
+        request: &FrameHeader,
         action: Action,
         topic: &str,
     ) -> bool {

@@ -24,15 +24,15 @@ fn registration_changes_and_heartbeats() {
     assert_eq!(routes, [expected_route("orders", &[("a", 3)]), expected_route("nothing", &[])]);
 
     topics.push(topic("more", 5));
-    assert!(!broker.send_changes(1, (2, hash(&topics)), &topics[2..]).need_full());
+    assert!(!broker.send_changes(1, 2, hash(&topics), &topics[2..]).need_full());
     assert_eq!(
         client.query_routes(&["more"], false).routes(),
         [expected_route("more", &[("a", 5)])]
     );
     assert!(broker.heartbeat(2, hash(&topics[..2])).need_full());
-    assert!(broker.send_changes(7, (8, hash(&topics)), &[]).need_full());
+    assert!(broker.send_changes(7, 8, hash(&topics), &[]).need_full());
     let gone = peer::TestTopic { deleted: true, ..topics.remove(0) };
-    assert!(!broker.send_changes(2, (3, hash(&topics)), &[gone]).need_full());
+    assert!(!broker.send_changes(2, 3, hash(&topics), &[gone]).need_full());
     assert_eq!(client.query_routes(&["orders"], false).routes(), [expected_route("orders", &[])]);
 
     let mut second = NamesrvTestClient::new(&server);
@@ -206,11 +206,11 @@ fn twenty_thousand_topics_in_frames_of_their_own() {
     for chunk in names.chunks(CHUNK) {
         assert_eq!(client.query_routes(chunk, true).routes().len(), CHUNK);
     }
-    let state = (1, hash(&topics));
+    let topics_hash = hash(&topics);
     let mut chunks = topics.chunks(CHUNK);
-    assert!(!broker.register_part("a", 1, state, chunks.next().unwrap()).need_full());
+    assert!(!broker.register_part("a", 1, 1, topics_hash, chunks.next().unwrap()).need_full());
     for chunk in chunks {
-        assert!(!broker.send_changes(1, state, chunk).need_full());
+        assert!(!broker.send_changes(1, 1, topics_hash, chunk).need_full());
     }
     assert!(!broker.heartbeat(1, hash(&topics)).need_full());
     let mut received = 0;

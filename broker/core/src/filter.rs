@@ -259,8 +259,10 @@ impl MessageProperties for FilterMessageView<'_> {
             self.has_fault.set(true);
             return None;
         };
-        let call = (&self.sql.calls()[index], &bound.modules[index]);
-        let (result, fuel) = bound.runner.borrow_mut().call(call, (self.header, self.message));
+        let call = &self.sql.calls()[index];
+        let module = &bound.modules[index];
+        let (result, fuel) =
+            bound.runner.borrow_mut().call(call, module, self.header, self.message);
         let min = if result == Err(FunctionFaultKind::Fuel) { OUT_OF_FUEL_WORK } else { 0 };
         let work = (fuel / FUEL_PER_WORK).clamp(min.into(), EVALUATION_WORK_MAX.into()) as u32;
         self.call_work.set(self.call_work.get() + work);
@@ -298,8 +300,11 @@ impl<'a, B: Block> CachedRecordEvaluator<'a, B> {
     pub(crate) fn try_evaluate(
         &mut self,
         sql: &SqlFilter,
-        (id, offset): (QueueId, u64),
-        (base, position, bytes): (u64, u64, u32),
+        id: QueueId,
+        offset: u64,
+        base: u64,
+        position: u64,
+        bytes: u32,
     ) -> Option<FilterVerdict> {
         if let Some(slice) = self.tail.slice(position, bytes) {
             return sql.try_evaluate(slice.bytes(), false);

@@ -32,18 +32,15 @@ impl<M: Memory> ShardReplica<M> {
         config: ShardConfig,
         is_slave: bool,
         memory: M,
-        (files, others): (&mut dyn LogFiles, &mut dyn OtherReplicas),
+        files: &mut dyn LogFiles,
+        others: &mut dyn OtherReplicas,
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> Result<ShardReplica<M>, OpenError> {
         Ok(match is_slave {
             true => ShardReplica::Slave(Box::new(SlaveShard::open(config, memory, files, now)?)),
             false => ShardReplica::Master(Box::new(Shard::open_in_replica_set(
-                config,
-                memory,
-                (files, others),
-                now,
-                out,
+                config, memory, files, others, now, out,
             )?)),
         })
     }

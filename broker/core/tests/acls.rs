@@ -167,8 +167,14 @@ fn earlier_decisions_never_outlive_a_change_of_rules_or_topics() {
         let caller = Caller::new(user.name.as_str().into(), address);
         let found = shard.core.authorize(&caller, &frame);
         let opcode = frame.header.opcode().unwrap();
-        let uncached = (user, &PermissionCache::new(&user.rules));
-        let expected = authorization::authorize(uncached, &caller, opcode, frame.table, &topics);
+        let expected = authorization::authorize(
+            user,
+            &PermissionCache::new(&user.rules),
+            &caller,
+            opcode,
+            frame.table,
+            &topics,
+        );
         let expected = expected.map_err(|error| (error.status(), error.to_string()));
         assert_eq!(found, expected, "round {round}: {user:?}");
         if found.is_ok() { allowed += 1 } else { denied += 1 }

@@ -87,7 +87,7 @@ impl LiveConfig {
         config.check()?;
         let settings = read_shared_settings(&file).unwrap_or_else(|| local.clone());
         let mut base = BaseConfig::new(config, &local, base_layers, file);
-        let effective = base.apply((config, &local), Arc::new(settings));
+        let effective = base.apply(config, &local, Arc::new(settings));
         config.clone_from(&effective.config);
         base.connection_limit = config.max_connections;
         Ok(LiveConfig::new(base, effective))
@@ -185,7 +185,7 @@ impl LiveConfig {
                 self.base.connection_limit
             ));
         }
-        let after = self.base.apply((&before.config, &before.settings), Arc::new(next));
+        let after = self.base.apply(&before.config, &before.settings, Arc::new(next));
         let shown = keys.iter().map(|key| SettingDescription {
             key: key.name,
             value: (key.show)(&after.config),
@@ -248,7 +248,7 @@ impl LiveConfig {
         let mut effective = lock(&self.effective);
         let is_new = is_new(&effective.settings, &settings);
         if is_new {
-            let next = self.base.apply((&effective.config, &effective.settings), settings);
+            let next = self.base.apply(&effective.config, &effective.settings, settings);
             self.replace(&mut effective, next);
         }
         is_new

@@ -101,7 +101,8 @@ impl BaseConfig {
     /// overrides in `applied`.
     pub(super) fn apply(
         &self,
-        (config, applied): (&BrokerConfig, &SharedSettings),
+        config: &BrokerConfig,
+        applied: &SharedSettings,
         settings: Arc<SharedSettings>,
     ) -> EffectiveConfig {
         let mut config = config.clone();

@@ -66,7 +66,8 @@ impl ControllerSession {
     pub(super) fn append_due_requests(
         &mut self,
         config: &ControlConfig,
-        (candidate, views): (&ElectionParticipant, &[ShardView]),
+        candidate: &ElectionParticipant,
+        views: &[ShardView],
         session: &mut NamesrvSession,
         out: &mut Vec<u8>,
     ) {
@@ -156,7 +157,7 @@ impl ControllerSession {
         let change = candidate.entry().revision;
         if candidate.wants_failover(views) && is_due(&self.last_step_down, &change, now) {
             self.last_step_down = Some((change, now));
-            self.step_down(config, (candidate, views), session, out);
+            self.step_down(config, candidate, views, session, out);
         }
         if let Some(epoch) =
             candidate.promised_epoch(views).filter(|e| is_due(&self.last_promise, e, now))
@@ -185,7 +186,8 @@ impl ControllerSession {
     pub(super) fn step_down(
         &self,
         config: &ControlConfig,
-        (candidate, views): (&ElectionParticipant, &[ShardView]),
+        candidate: &ElectionParticipant,
+        views: &[ShardView],
         session: &mut NamesrvSession,
         out: &mut Vec<u8>,
     ) {

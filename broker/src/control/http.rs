@@ -37,9 +37,11 @@ pub(super) async fn run(
         Err(error) => return tracing::error!(%error, "metrics and health are not served"),
     };
     let scraper = MetricsExporter::new(
-        (&config.cluster, &config.broker),
+        &config.cluster,
+        &config.broker,
         config.runtime,
-        (shared.clone(), config.dial.clone()),
+        shared.clone(),
+        config.dial.clone(),
     );
     let report =
         Arc::new(BrokerHealthReport { scraper, shared, has_name_servers: !config.is_standalone() });

@@ -26,7 +26,7 @@ pub(super) async fn query_all(config: &ControlConfig, shared: &Arc<ControlState>
     let mut queries = JoinSet::new();
     let mut pages = Vec::new();
     for (address, (name, _)) in shared.name_servers() {
-        queries.spawn(query_one(config.clone(), Arc::clone(shared), (address, name)));
+        queries.spawn(query_one(config.clone(), Arc::clone(shared), address, name));
     }
     let mut max_wait = Duration::MAX;
     while let Ok(Some(Ok(result))) = timeout(max_wait, queries.join_next()).await {
@@ -44,7 +44,8 @@ pub(super) async fn query_all(config: &ControlConfig, shared: &Arc<ControlState>
 async fn query_one(
     config: ControlConfig,
     shared: Arc<ControlState>,
-    (address, name): (SocketAddr, String),
+    address: SocketAddr,
+    name: String,
 ) -> anyhow::Result<Vec<Vec<u8>>> {
     let mut server =
         ServerConnection::connect_as(&config.dial, &address.to_string(), &name, &config.broker)

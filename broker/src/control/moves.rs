@@ -184,7 +184,7 @@ impl MoverConnections {
         let mut peer = match idle {
             Some((peer, _)) => peer,
             None => {
-                ServerConnection::connect_shard(dial, (&address, &server_name), own_name, shard)
+                ServerConnection::connect_shard(dial, &address, &server_name, own_name, shard)
                     .await?
             }
         };

@@ -153,7 +153,7 @@ impl NamesrvLinks {
         if desired != DesiredRole::default() {
             self.shared.apply_desired_role(desired, candidate.local_replica().is_confirmed);
         }
-        controller.append_due_requests(&self.config, (&candidate, &views), session, out);
+        controller.append_due_requests(&self.config, &candidate, &views, session, out);
         // A rejection ends the connection, so a restored master would never learn that it must
         // become a slave.
         let may_be_replaced = self.shared.has_controller() || self.shared.has_rival_master();
@@ -202,9 +202,16 @@ impl NamesrvLinks {
 
     fn update_session(&self, session: &mut NamesrvSession, is_listed: bool, out: &mut Vec<u8>) {
         let view = self.state();
-        let ready =
-            (is_listed && self.shared.should_register(), self.can_be_forgotten(&view.topics));
-        session.append_updates(&self.config, ready, (&view.topics, &view.routes), out);
+        let ready = is_listed && self.shared.should_register();
+        let can_be_forgotten = self.can_be_forgotten(&view.topics);
+        session.append_updates(
+            &self.config,
+            ready,
+            can_be_forgotten,
+            &view.topics,
+            &view.routes,
+            out,
+        );
         // An awaited peer or the target of a move may be new, or get another master.
         let is_caught_up =
             self.shared.roster.with_peers(|peers, now_us| peers.is_caught_up(now_us));
@@ -363,7 +370,7 @@ impl NamesrvLink<'_> {
             input.reserve(READ_BYTES);
             tokio::select! {
                 () = until_stopped(stopped) => {
-                    return self.unregister(&mut stream, (&mut session, &controller), &mut input).await;
+                    return self.unregister(&mut stream, &mut session, &controller, &mut input).await;
                 }
                 _ = report.tick(), if controller.is_active() => {}
                 changed = changes.changed() => changed.context("the control plane has ended")?,
@@ -378,7 +385,7 @@ impl NamesrvLink<'_> {
                         bail!("it closed the connection");
                     }
                     last_read = Instant::now();
-                    self.handle_responses((&mut session, &mut controller), &mut input, &mut out)?;
+                    self.handle_responses(&mut session, &mut controller, &mut input, &mut out)?;
                 }
             }
             let is_listed = !session.is_established()
@@ -389,7 +396,8 @@ impl NamesrvLink<'_> {
 
     fn handle_responses(
         &mut self,
-        (session, controller): (&mut NamesrvSession, &mut ControllerSession),
+        session: &mut NamesrvSession,
+        controller: &mut ControllerSession,
         input: &mut BytesMut,
         out: &mut Vec<u8>,
     ) -> anyhow::Result<()> {
@@ -439,13 +447,14 @@ impl NamesrvLink<'_> {
     async fn unregister(
         &mut self,
         stream: &mut MaybeTlsStream,
-        (session, controller): (&mut NamesrvSession, &ControllerSession),
+        session: &mut NamesrvSession,
+        controller: &ControllerSession,
         input: &mut BytesMut,
     ) -> anyhow::Result<()> {
         let mut out = Vec::new();
         if let Some(views) = self.links.shared.views() {
             let candidate = self.links.candidate();
-            controller.step_down(&self.links.config, (&candidate, &views), session, &mut out);
+            controller.step_down(&self.links.config, &candidate, &views, session, &mut out);
         }
         let permanently = self.links.can_be_forgotten(&self.links.state().topics);
         if !session.unregister(permanently, &mut out)

@@ -38,14 +38,14 @@ impl ServerConnection {
         server_name: &str,
         broker: &str,
     ) -> anyhow::Result<ServerConnection> {
-        ServerConnection::connect_shard(dial, (address, server_name), broker, frame::ANY_SHARD)
-            .await
+        ServerConnection::connect_shard(dial, address, server_name, broker, frame::ANY_SHARD).await
     }
 
     /// As [`ServerConnection::connect_as`]. The connection is served by this shard, and can carry its messages.
     pub(super) async fn connect_shard(
         dial: &PeerDialer,
-        (address, server_name): (&str, &str),
+        address: &str,
+        server_name: &str,
         broker: &str,
         shard: u16,
     ) -> anyhow::Result<ServerConnection> {

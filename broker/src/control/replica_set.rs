@@ -55,7 +55,8 @@ fn block_on<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
 /// that it had last, unless another broker is the master by now: that one may have messages that
 /// this log is missing. `page` is the replica page of a shard, if there is one.
 pub(crate) fn startup_role(
-    (config, dial): (&BrokerConfig, &PeerDialer),
+    config: &BrokerConfig,
+    dial: &PeerDialer,
     page: Option<&ReplicaPage>,
     advertised: &str,
 ) -> anyhow::Result<BrokerRole> {

@@ -51,9 +51,11 @@ pub(crate) struct MetricsExporter {
 impl MetricsExporter {
     /// Creates the exporter of the broker with this name, whose executors run on `runtime`.
     pub(crate) fn new(
-        (cluster, broker): (&str, &str),
+        cluster: &str,
+        broker: &str,
         runtime: &'static str,
-        (shared, dial): (Arc<ControlState>, PeerDialer),
+        shared: Arc<ControlState>,
+        dial: PeerDialer,
     ) -> MetricsExporter {
         let label =
             |name: &'static str, value: &str| (Cow::Borrowed(name), value.to_owned().into());
@@ -298,7 +300,7 @@ mod tests {
         shared.publish_lags(0, lag(3, 0));
         shared.publish_functions(0, vec![FunctionUsage::default()]);
         shared.publish_lags(1, lag(4, i64::MAX));
-        let text = MetricsExporter::new(("c", "b"), "io_uring", (shared, PeerDialer::default()))
+        let text = MetricsExporter::new("c", "b", "io_uring", shared, PeerDialer::default())
             .scrape()
             .unwrap();
         let lag = text.lines().find(|line| line.starts_with("rocketmq_consumer_lag_messages"));
@@ -334,7 +336,7 @@ mod tests {
         shared.publish_stats(1, stats, &latency);
         shared.add_connections(5);
         shared.add_connections(-2);
-        let text = MetricsExporter::new(("c", "b"), "io_uring", (shared, PeerDialer::default()))
+        let text = MetricsExporter::new("c", "b", "io_uring", shared, PeerDialer::default())
             .scrape()
             .unwrap();
         let labels = "cluster=\"c\",node_type=\"broker\",node_id=\"b\"";

@@ -105,8 +105,10 @@ impl NamesrvSession {
     pub(super) fn append_updates(
         &mut self,
         config: &ControlConfig,
-        (ready, can_be_forgotten): (bool, bool),
-        (topics, routes): (&RegisteredTopics, &WatchedRoutes),
+        ready: bool,
+        can_be_forgotten: bool,
+        topics: &RegisteredTopics,
+        routes: &WatchedRoutes,
         out: &mut Vec<u8>,
     ) {
         if !self.is_established() {
@@ -304,7 +306,7 @@ impl NamesrvSession {
             RegisterBroker::create(fbb, &args)
         });
         for rest in frames {
-            self.append_change_frame(version, (version, hash), rest, out);
+            self.append_change_frame(version, version, hash, rest, out);
         }
     }
 
@@ -320,13 +322,10 @@ impl NamesrvSession {
         match changes.filter(|changes| split_into_frames(changes, self.topic_bytes).len() == 1) {
             None => self.register(config, topics, out),
             Some(changes) => {
-                let state = topics.version_and_hash();
-                self.append_change_frame(sent.version, state, &changes, out);
-                self.registration = Some(SentRegistration {
-                    end: topics.next_sequence(),
-                    version: state.0,
-                    ..sent
-                });
+                let (version, hash) = topics.version_and_hash();
+                self.append_change_frame(sent.version, version, hash, &changes, out);
+                self.registration =
+                    Some(SentRegistration { end: topics.next_sequence(), version, ..sent });
             }
         }
     }
@@ -334,7 +333,8 @@ impl NamesrvSession {
     fn append_change_frame(
         &mut self,
         from_version: u64,
-        (version, hash): (u64, u64),
+        version: u64,
+        hash: u64,
         changes: &[&TopicChange],
         out: &mut Vec<u8>,
     ) {

@@ -88,7 +88,7 @@ impl Executor {
         let now_ms = state.now().mono_us / 1000;
         let keys_of = |name: &str| self.find_user(connection, name).map(|(keys, _)| keys);
         let step =
-            state.guard.handle_authenticate(&mut login, frame.table, (address, now_ms), keys_of);
+            state.guard.handle_authenticate(&mut login, frame.table, address, now_ms, keys_of);
         let (message, user) = step.map_err(|error| {
             let (status, retry_after_ms) = error.status();
             tracing::info!(%address, %error, "authentication failed");

@@ -72,8 +72,11 @@ impl AuditLog {
 
     fn write(
         &self,
-        (user, address): (&str, &str),
-        (action, resource, change): (&str, &str, Option<&str>),
+        user: &str,
+        address: &str,
+        action: &str,
+        resource: &str,
+        change: Option<&str>,
         result: &str,
     ) {
         let user = if user.is_empty() { "-" } else { user };
@@ -359,8 +362,14 @@ impl Executor {
                 });
                 let result = reason.unwrap_or_else(|| status.name().to_owned());
                 let user = user.unwrap_or_default();
-                let entry = (action, &*resource, change.as_deref());
-                self.state.audit.write((user, &address), entry, &result);
+                self.state.audit.write(
+                    user,
+                    &address,
+                    action,
+                    &resource,
+                    change.as_deref(),
+                    &result,
+                );
             }
             frames = frames.get(header.length.get() as usize..).unwrap_or_default();
         }

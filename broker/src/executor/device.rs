@@ -460,7 +460,7 @@ mod tests {
     use crate::disk::removal::RemovalQueue;
     use crate::executor::inbox;
     use crate::executor::mesh::ExecutorMesh;
-    use crate::executor::state::{BackgroundThreads, BrokerState, RoleState};
+    use crate::executor::state::{BackgroundThreads, BrokerParts, BrokerState, RoleState};
     use crate::net::connection::Connection;
     use crate::net::transfer::TransferPool;
     use crate::sys::runtime::IoRuntime;
@@ -500,15 +500,20 @@ mod tests {
         let term = RoleState::new(config.role, config.role, None);
         let live = LiveConfig::open(&mut config, Layers::default()).unwrap();
         let disk_spaces = data.disk_spaces(&config).unwrap();
-        let state = Arc::new(BrokerState::new(
-            (config, live, term, Default::default()),
-            (data, disk_spaces),
-            2,
-            1,
-            (shared, Default::default()),
+        let state = Arc::new(BrokerState::new(BrokerParts {
+            config,
+            live,
+            role_state: term,
+            access: Default::default(),
+            data_dir: data,
+            disk_spaces,
+            executors: 2,
+            instance: 1,
+            control: shared,
+            dial: Default::default(),
             mesh,
             threads,
-        ));
+        }));
         let worker = workers.remove(0);
         let worker_state = Arc::clone(&state);
         std::thread::spawn(move || {

@@ -5,7 +5,7 @@
 //! - every request that expects a response gets one, here or from a shard.
 
 use super::access::{Rejection, request_caller};
-use super::executor::Executor;
+use super::executor::{Executor, RequestArrival};
 use super::operator;
 use super::state::BrokerState;
 use crate::config::BrokerRole;
@@ -61,7 +61,7 @@ pub(crate) fn dispatch_frames(
                 let length = frame.header.length.get() as usize;
                 let frame_bytes = &bytes[at..at + length];
                 let waited_us = ReadStall::next_wait_us(&mut stall, length, now.mono_us);
-                match dispatch_frame(executor, connection, (now, waited_us), frame, frame_bytes) {
+                match dispatch_frame(executor, connection, now, waited_us, frame, frame_bytes) {
                     FrameOutcome::Continue => at += length,
                     FrameOutcome::HandOver(executor) => {
                         return DispatchResult::HandOver { executor, at };
@@ -88,7 +88,8 @@ enum FrameOutcome {
 fn dispatch_frame(
     executor: &Rc<Executor>,
     connection: &Rc<Connection>,
-    (now, waited_us): (Now, u64),
+    now: Now,
+    waited_us: u64,
     frame: Frame<'_>,
     bytes: &[u8],
 ) -> FrameOutcome {
@@ -117,7 +118,7 @@ fn dispatch_frame(
         request.check_opcode_and_caller()?;
         if let Some(shard) = request.route(own_shard)? {
             let caller = request.admit(bytes.len(), now)?;
-            request.forward(shard, caller.as_ref(), (now, waited_us), bytes);
+            request.forward(shard, caller.as_ref(), RequestArrival { now, waited_us }, bytes);
         }
         Ok::<(), Rejection>(())
     };
@@ -234,7 +235,7 @@ impl IncomingRequest<'_> {
             };
             executor.check_users_synced().inspect_err(log)?;
         }
-        executor.check_quota((connection, &caller.user), (opcode, header), bytes, now.mono_us)?;
+        executor.check_quota(connection, &caller.user, opcode, header, bytes, now.mono_us)?;
         if operator::handles(opcode) {
             executor.authorize(connection, &frame)?;
         }
@@ -243,7 +244,13 @@ impl IncomingRequest<'_> {
 
     /// Gives the request to its shard, or to the part of the executor that serves operators.
     #[inline]
-    fn forward(&self, shard: u16, caller: Option<&Arc<Caller>>, time: (Now, u64), bytes: &[u8]) {
+    fn forward(
+        &self,
+        shard: u16,
+        caller: Option<&Arc<Caller>>,
+        arrival: RequestArrival,
+        bytes: &[u8],
+    ) {
         let IncomingRequest { executor, connection, opcode, frame } = *self;
         if !frame.header.is_one_way() {
             connection.track_request(opcode, frame.header.correlation.get(), bytes.len());
@@ -262,7 +269,7 @@ impl IncomingRequest<'_> {
         if executor.slot_of(shard).is_none() {
             connection.used_other_executors.set(true);
         }
-        executor.submit_request(time, shard, (connection.id, caller), frame, bytes);
+        executor.submit_request(arrival, shard, connection.id, caller, frame, bytes);
     }
 }
 

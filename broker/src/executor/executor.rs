@@ -107,6 +107,14 @@ impl ShardSlot {
     }
 }
 
+/// When a request was read.
+#[derive(Clone, Copy)]
+pub(crate) struct RequestArrival {
+    pub(crate) now: Now,
+    /// For how long the request may have waited before that.
+    pub(crate) waited_us: u64,
+}
+
 /// The event loop of one CPU, with its shards and connections.
 pub(crate) struct Executor {
     pub(crate) id: usize,
@@ -227,17 +235,18 @@ impl Executor {
         self.slot_of.get(usize::from(shard)).copied().flatten()
     }
 
-    /// Passes a request to its shard, on whichever executor that runs. `waited_us` says for how
-    /// long it may have waited, and `bytes` are the whole frame. With a `caller`, the shard
-    /// authorizes the request.
+    /// Passes a request to its shard, on whichever executor that runs. `bytes` are the whole frame.
+    /// With a `caller`, the shard authorizes the request.
     pub(crate) fn submit_request(
         self: &Rc<Self>,
-        (now, waited_us): (Now, u64),
+        arrival: RequestArrival,
         shard: u16,
-        (connection, caller): (ConnectionId, Option<&Arc<Caller>>),
+        connection: ConnectionId,
+        caller: Option<&Arc<Caller>>,
         frame: Frame<'_>,
         bytes: &[u8],
     ) {
+        let RequestArrival { now, waited_us } = arrival;
         self.round_bytes.set(self.round_bytes.get() + bytes.len());
         if self.round_bytes.get() >= ROUND_BYTES {
             self.resume_signal.set();

@@ -1,6 +1,6 @@
 //! Receives mesh messages from other executors and from background threads.
 
-use super::executor::Executor;
+use super::executor::{Executor, RequestArrival};
 use super::mesh::MeshMessage;
 use super::serve;
 use crate::sys::runtime::file::AsyncSocket;
@@ -53,9 +53,10 @@ impl Executor {
                 // The other executor has parsed the frame, so it is complete and within the limits.
                 if let Ok(Some(frame)) = frame::parse(&bytes, u32::MAX) {
                     self.submit_request(
-                        (now, 0),
+                        RequestArrival { now, waited_us: 0 },
                         shard,
-                        (connection, caller.as_ref()),
+                        connection,
+                        caller.as_ref(),
                         frame,
                         &bytes,
                     );

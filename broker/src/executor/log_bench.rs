@@ -3,9 +3,9 @@
 //! Everything from a request's bytes to the device is the broker's own code. The responses are
 //! dropped.
 
-use super::executor::Executor;
+use super::executor::{Executor, RequestArrival};
 use super::mesh::{ExecutorMesh, MeshMessage};
-use super::state::{AccessServices, BackgroundThreads, BrokerState, RoleState};
+use super::state::{AccessServices, BackgroundThreads, BrokerParts, BrokerState, RoleState};
 use super::{inbox, open_shards, shut_down, tick};
 use crate::config::live::LiveConfig;
 use crate::config::{BrokerConfig, Layers};
@@ -46,9 +46,10 @@ impl BenchShard {
     pub fn request(&self, bytes: &[u8]) {
         let frame = frame::parse(bytes, u32::MAX).ok().flatten().expect("a whole frame is given");
         self.executor.submit_request(
-            (self.executor.state.now(), 0),
+            RequestArrival { now: self.executor.state.now(), waited_us: 0 },
             0,
-            (NO_CONNECTION, None),
+            NO_CONNECTION,
+            None,
             frame,
             bytes,
         );
@@ -109,15 +110,20 @@ pub fn run<T>(
     let term = RoleState::new(config.role, config.role, None);
     let live = LiveConfig::open(&mut config, Layers::default())?;
     let disk_spaces = data.disk_spaces(&config)?;
-    let state = Arc::new(BrokerState::new(
-        (config, live, term, AccessServices::default()),
-        (data, disk_spaces),
-        1,
-        1,
-        (shared, PeerDialer::default()),
+    let state = Arc::new(BrokerState::new(BrokerParts {
+        config,
+        live,
+        role_state: term,
+        access: AccessServices::default(),
+        data_dir: data,
+        disk_spaces,
+        executors: 1,
+        instance: 1,
+        control: shared,
+        dial: PeerDialer::default(),
         mesh,
         threads,
-    ));
+    }));
     let threads = jobs.into_iter().map(|jobs| {
         let pool_state = Arc::clone(&state);
         std::thread::spawn(move || {

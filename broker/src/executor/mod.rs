@@ -178,7 +178,8 @@ fn open_shards(
             config,
             state.is_slave(),
             BlockMemory,
-            (&mut files, others),
+            &mut files,
+            others,
             now,
             &mut out,
         );

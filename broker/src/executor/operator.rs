@@ -70,7 +70,7 @@ pub(super) fn spawn_request(
             let outcome = match Opcode::from_code(opcode) {
                 Some(Opcode::AddPeer) => add_peer(&state, correlation, &table),
                 Some(Opcode::ForgetPeer) => forget_peer(&state, correlation, &table),
-                Some(Opcode::ChangeConfig) => change_config(&state, (id, correlation), &table),
+                Some(Opcode::ChangeConfig) => change_config(&state, id, correlation, &table),
                 _ => query_broker(&state, name, correlation, &table).map(AdminOutcome::Response),
             };
             outcome.unwrap_or_else(|reason| {
@@ -178,19 +178,17 @@ fn read_request<
 fn scrape_metrics(state: &BrokerState, runtime: &'static str) -> Result<String, String> {
     let config = &state.config;
     let shared = Arc::clone(&state.control);
-    let scraped = MetricsExporter::new(
-        (&config.cluster, &config.broker),
-        runtime,
-        (shared, state.dial.clone()),
-    )
-    .scrape();
+    let scraped =
+        MetricsExporter::new(&config.cluster, &config.broker, runtime, shared, state.dial.clone())
+            .scrape();
     let text = scraped.map_err(|_| "the metrics could not be encoded".to_owned())?;
     Ok(ringmq_service::to_prometheus_text(&text))
 }
 
 fn change_config(
     state: &BrokerState,
-    (connection, correlation): (ConnectionId, u64),
+    connection: ConnectionId,
+    correlation: u64,
     table: &[u8],
 ) -> Result<AdminOutcome, String> {
     let request = read_request::<ChangeConfig<'_>>(table)?;

@@ -57,8 +57,10 @@ impl Executor {
     /// Charges a request to its user's quota, or rejects it if the user is over quota.
     pub(super) fn check_quota(
         &self,
-        (connection, user): (&Connection, &Arc<str>),
-        (opcode, header): (Opcode, &FrameHeader),
+        connection: &Connection,
+        user: &Arc<str>,
+        opcode: Opcode,
+        header: &FrameHeader,
         bytes: usize,
         now_us: u64,
     ) -> Result<(), Rejection> {

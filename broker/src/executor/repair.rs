@@ -76,7 +76,7 @@ impl OtherReplicas for RepairSources<'_> {
     }
 
     fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String> {
-        fetch_range(self.state, self.shard, address, (position, bytes)).map_err(|error| {
+        fetch_range(self.state, self.shard, address, position, bytes).map_err(|error| {
             self.has_unreachable |= !error.is::<RangeUnavailable>();
             format!("{error:#}")
         })
@@ -148,7 +148,7 @@ impl Executor {
             let address = if address.is_empty() { state.master_address() } else { Some(address) };
             let fetch = move || {
                 let address = address.context("no name server knows the master")?;
-                fetch_range(&state, shard, &address, (position, bytes))
+                fetch_range(&state, shard, &address, position, bytes)
             };
             // The response may take long, and others need the executor's own threads.
             let fetched = executor.runtime.with_threads(1).blocking(fetch).await;
@@ -217,7 +217,8 @@ fn fetch_range(
     state: &BrokerState,
     shard: u16,
     address: &str,
-    (position, bytes): (u64, u32),
+    position: u64,
+    bytes: u32,
 ) -> anyhow::Result<Vec<u8>> {
     let target = address.to_socket_addrs()?.next().ok_or_else(|| anyhow!("it has no address"))?;
     let socket = TcpStream::connect_timeout(&target, REPLICA_TIMEOUT)?;

@@ -124,32 +124,40 @@ pub(crate) struct BrokerState {
     next_role: Mutex<Option<BrokerRole>>,
 }
 
+/// What a [`BrokerState`] is built from at startup.
+pub(crate) struct BrokerParts {
+    pub(crate) config: BrokerConfig,
+    pub(crate) live: LiveConfig,
+    pub(crate) role_state: RoleState,
+    pub(crate) access: AccessServices,
+    pub(crate) data_dir: DataDir,
+    pub(crate) disk_spaces: DiskSpaces,
+    pub(crate) executors: usize,
+    pub(crate) instance: u64,
+    pub(crate) control: Arc<control::ControlState>,
+    pub(crate) dial: PeerDialer,
+    pub(crate) mesh: ExecutorMesh,
+    pub(crate) threads: BackgroundThreads,
+}
+
 impl BrokerState {
-    pub(crate) fn new(
-        (config, live, role_state, access): (BrokerConfig, LiveConfig, RoleState, AccessServices),
-        (data_dir, disk_spaces): (DataDir, DiskSpaces),
-        executors: usize,
-        instance: u64,
-        (control, dial): (Arc<control::ControlState>, PeerDialer),
-        mesh: ExecutorMesh,
-        threads: BackgroundThreads,
-    ) -> BrokerState {
+    pub(crate) fn new(parts: BrokerParts) -> BrokerState {
         BrokerState {
-            disk_spaces,
-            certificates: config.certificate_mapping(),
-            config,
-            live: Arc::new(live),
-            role_state,
-            data_dir,
-            executors,
-            instance,
-            control,
-            dial,
-            mesh,
-            threads,
+            disk_spaces: parts.disk_spaces,
+            certificates: parts.config.certificate_mapping(),
+            config: parts.config,
+            live: Arc::new(parts.live),
+            role_state: parts.role_state,
+            data_dir: parts.data_dir,
+            executors: parts.executors,
+            instance: parts.instance,
+            control: parts.control,
+            dial: parts.dial,
+            mesh: parts.mesh,
+            threads: parts.threads,
             clock: BrokerClock::start(),
-            guard: access.guard,
-            audit: access.audit,
+            guard: parts.access.guard,
+            audit: parts.access.audit,
             usages: UsageByUser::default(),
             rates: Arc::default(),
             available_memory: AtomicU64::new(crate::machine::available_memory()),
@@ -158,7 +166,7 @@ impl BrokerState {
             ready_shards: AtomicU32::new(0),
             stopped_shards: AtomicU32::new(0),
             connections: AtomicUsize::new(0),
-            alive: (0..executors).map(|_| AtomicBool::new(false)).collect(),
+            alive: (0..parts.executors).map(|_| AtomicBool::new(false)).collect(),
             next_role: Mutex::new(None),
         }
     }

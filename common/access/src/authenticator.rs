@@ -116,7 +116,8 @@ impl Authenticator {
         &self,
         login: &mut LoginState,
         table: &[u8],
-        (from, now_ms): (IpAddr, u64),
+        from: IpAddr,
+        now_ms: u64,
         keys_of: impl FnOnce(&str) -> Option<ScramKeys>,
     ) -> Result<(String, Option<Arc<str>>), AuthenticationError> {
         let request = frame::read_table::<wire::Authenticate<'_>>(table);

@@ -171,7 +171,8 @@ impl AccessError {
 /// Checks that a user may send this request. Servers may send any. `cache` has this user's earlier
 /// grants.
 pub fn authorize(
-    (user, cache): (&User, &PermissionCache),
+    user: &User,
+    cache: &PermissionCache,
     caller: &Caller,
     opcode: Opcode,
     table: &[u8],
@@ -191,7 +192,7 @@ pub fn authorize(
     let denied_without_name = |action, resource: AclResource<'_>, what: String| {
         let kind = if matches!(resource, AclResource::Group(_)) { "group" } else { "topic" };
         let advice = advice_to_allow(user, opcode, action, &format!("--{kind} NAME"));
-        denied_error(user, (action, what), advice, from)
+        denied_error(user, action, what, advice, from)
     };
     let is_hidden = |resource| !user.may(Action::Get, resource, from);
     for_each_requirement(opcode, table, names, &mut |requirement| {
@@ -275,7 +276,8 @@ pub fn require(
 
 fn denied_error(
     user: &User,
-    (action, resource): (Action, String),
+    action: Action,
+    resource: String,
     advice: String,
     from: IpAddr,
 ) -> AccessError {
@@ -297,8 +299,7 @@ fn check_requirement(
     requirement: Requirement<'_>,
 ) -> Result<(), AccessError> {
     let name = || user.name.clone();
-    let denied =
-        |action, resource, advice| Err(denied_error(user, (action, resource), advice, from));
+    let denied = |action, resource, advice| Err(denied_error(user, action, resource, advice, from));
     match requirement {
         Requirement::AnyUser => Ok(()),
         Requirement::OnAny(_) if user.is_administrator => Ok(()),

@@ -41,8 +41,7 @@ fn authenticate(
     let (exchange, first) = AuthExchange::begin(&credentials);
     let keys_of = |_: &str| stored_keys.cloned();
     let (message, user) =
-        match guard.handle_authenticate(&mut login, &request(&first), (LOCALHOST, now_ms), keys_of)
-        {
+        match guard.handle_authenticate(&mut login, &request(&first), LOCALHOST, now_ms, keys_of) {
             Ok(message) => message,
             Err(error) => return (String::new(), Err(error)),
         };
@@ -52,8 +51,7 @@ fn authenticate(
     else {
         panic!("the proof is missing");
     };
-    let result =
-        guard.handle_authenticate(&mut login, &request(&last), (LOCALHOST, now_ms), keys_of);
+    let result = guard.handle_authenticate(&mut login, &request(&last), LOCALHOST, now_ms, keys_of);
     let result = result.map(|(message, user)| {
         assert!(matches!(
             exchange.handle_response(&credentials, &response(&message)),
@@ -152,10 +150,9 @@ fn mutated_messages_never_panic_or_authenticate() {
             let at = random.below(table.len());
             table[at] ^= 1 << random.below(8);
         }
-        let result =
-            guard.handle_authenticate(&mut login, &table, (LOCALHOST, round * 1000), |_| {
-                Some(keys.clone())
-            });
+        let result = guard.handle_authenticate(&mut login, &table, LOCALHOST, round * 1000, |_| {
+            Some(keys.clone())
+        });
         assert!(!result.is_ok_and(|(_, user)| user.is_some()), "nobody knew the password");
         let (exchange, _) = AuthExchange::begin(&credentials);
         assert!(exchange.handle_response(&credentials, &response(&text)).is_err());

@@ -78,7 +78,8 @@ fn no_rule_allows_users_to_read_or_write_topics_of_gateways() {
             let check = |opcode, table: &[u8]| {
                 let from = "10.0.0.1".parse().unwrap();
                 authorization::authorize(
-                    (&user, &cache),
+                    &user,
+                    &cache,
                     &authorization::Caller::new("ann".into(), from),
                     opcode,
                     table,

@@ -64,7 +64,8 @@ pub struct ElectionCandidates<'a> {
 impl<'a> ElectionCandidates<'a> {
     /// Returns `None` if the replica set has no election.
     pub fn new(
-        (name, set): (&'a str, &'a ReplicaSetState),
+        name: &'a str,
+        set: &'a ReplicaSetState,
         presence: &'a LivenessTracker,
         policy: ElectionPolicy,
         now_ms: u64,

@@ -10,9 +10,11 @@ use crate::replica_set::{ControllerCommand, ReplicaNumber, ReplicaSetState};
 /// Returns what to do instead of a request to change the in-sync set: the request itself, an
 /// election, or `None` if it is too early to tell. `min_in_sync` is 0 for an `async_master`.
 pub fn review_in_sync_change(
-    (name, set): (&str, &ReplicaSetState),
+    name: &str,
+    set: &ReplicaSetState,
     liveness: &mut LivenessTracker,
-    (command, min_in_sync): (ControllerCommand, u32),
+    command: ControllerCommand,
+    min_in_sync: u32,
     now_ms: u64,
 ) -> Option<ControllerCommand> {
     let ControllerCommand::Change { epoch, version, number, add: false, .. } = command else {

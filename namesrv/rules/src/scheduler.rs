@@ -149,7 +149,7 @@ impl ElectionScheduler {
     fn end_election(&mut self, view: &ReplicaSetStatus<'_>) -> Option<ControllerCommand> {
         let ReplicaSetStatus { name, set, presence: liveness, now_ms } = *view;
         let election = set.election.as_ref()?;
-        let candidates = ElectionCandidates::new((name, set), liveness, self.policy, now_ms)?;
+        let candidates = ElectionCandidates::new(name, set, liveness, self.policy, now_ms)?;
         let barred = set.barred_replica();
         let best = candidates.best_candidate();
         // If no replica can take over, the master that wanted to step down stays.

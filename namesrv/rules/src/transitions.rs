@@ -79,7 +79,7 @@ impl ReplicaSetState {
             }
             ControllerCommand::Choose { epoch, present } => self.elect_master(*epoch, present),
             ControllerCommand::Alone { epoch, led, number, id, run } => {
-                self.accept_sole_master(*epoch, *led, (*number, *id), *run)
+                self.accept_sole_master(*epoch, *led, *number, *id, *run)
             }
             ControllerCommand::Settle { epoch } => {
                 self.check_epoch_and_version(*epoch, self.version)?;
@@ -532,7 +532,8 @@ impl ReplicaSetState {
         &mut self,
         epoch: u32,
         new_epoch: u32,
-        (number, id): (ReplicaNumber, u64),
+        number: ReplicaNumber,
+        id: u64,
         incarnation: u64,
     ) -> Result<(), CommandRejection> {
         self.check_undisputed()?;

@@ -14,9 +14,11 @@ const REJECTIONS_MAX: usize = 64;
 /// Rejects a second broker that was started under the replica number of another one: they would
 /// take it from each other for ever.
 pub(super) fn check_replica_number(
-    (name, set): (&str, &ReplicaSetState),
+    name: &str,
+    set: &ReplicaSetState,
     broker: &ReplicaRegistration,
-    (liveness, now_ms): (&LivenessTracker, u64),
+    liveness: &LivenessTracker,
+    now_ms: u64,
 ) -> Result<(), String> {
     let number = broker.number;
     // A copy of a data directory has the same id.
@@ -39,7 +41,8 @@ pub(super) fn check_replica_number(
 
 /// Rejects a broker of another cluster. Brokers of 0.2.0 name none.
 pub(super) fn check_cluster(
-    (name, set): (&str, &ReplicaSetState),
+    name: &str,
+    set: &ReplicaSetState,
     broker: &ReplicaRegistration,
 ) -> Result<(), String> {
     let broker_cluster = broker.cluster.as_str();
@@ -47,7 +50,7 @@ pub(super) fn check_cluster(
         .filter(|set_cluster| !broker_cluster.is_empty() && *set_cluster != broker_cluster)
     {
         Some(set_cluster) => {
-            Err(cluster_mismatch_error(name, set_cluster, (&broker.address, broker_cluster)))
+            Err(cluster_mismatch_error(name, set_cluster, &broker.address, broker_cluster))
         }
         None => Ok(()),
     }
@@ -66,7 +69,8 @@ pub(crate) fn cluster_of(set: &ReplicaSetState) -> Option<&str> {
 pub(crate) fn cluster_mismatch_error(
     set: &str,
     set_cluster: &str,
-    (address, broker_cluster): (&str, &str),
+    address: &str,
+    broker_cluster: &str,
 ) -> String {
     format!(
         "replica set {set} is in the cluster {set_cluster}, but the broker at {address} is in {broker_cluster}: \

@@ -295,7 +295,7 @@ impl Controller {
     fn mark_sender_alive(&self, proposal: &CommandProposal) {
         let (number, id) = match &proposal.command {
             ControllerCommand::Register(new)
-                if self.is_registered(&proposal.set, new.number, (new.id, new.run)) =>
+                if self.is_registered(&proposal.set, new.number, new.id, new.run) =>
             {
                 (new.number, new.id)
             }
@@ -306,10 +306,10 @@ impl Controller {
     }
 
     /// Whether the replica has registered with this id and incarnation.
-    fn is_registered(&self, set: &str, number: u32, identity: (u64, u64)) -> bool {
+    fn is_registered(&self, set: &str, number: u32, id: u64, incarnation: u64) -> bool {
         self.with_table(|table| {
             let replica = table.sets.get(set).and_then(|entry| entry.set.replicas.get(&number));
-            replica.is_some_and(|replica| (replica.id, replica.run) == identity)
+            replica.is_some_and(|replica| replica.id == id && replica.run == incarnation)
         })
     }
 
@@ -342,7 +342,7 @@ impl Controller {
         number: u32,
         heartbeat: ReplicaHeartbeat,
     ) -> Result<(), CommandRejection> {
-        if !self.is_registered(set, number, (heartbeat.id, heartbeat.incarnation)) {
+        if !self.is_registered(set, number, heartbeat.id, heartbeat.incarnation) {
             let text = format!("replica {number} of {set:?} has not registered since it started");
             return Err(CommandRejection::Unknown(text));
         }

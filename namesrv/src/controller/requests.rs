@@ -113,7 +113,7 @@ pub(crate) fn handle_request(
         let mut builder = FrameBuilder::new();
         let result = match request {
             Ok(request) => {
-                execute_request(&controller, request, opcode, correlation, (&mut builder, &mut out))
+                execute_request(&controller, request, opcode, correlation, &mut builder, &mut out)
                     .await
             }
             Err(error) => Err(error),
@@ -131,7 +131,8 @@ async fn execute_request(
     request: ControllerRequest,
     opcode: Opcode,
     correlation: u64,
-    (builder, out): (&mut FrameBuilder, &mut Vec<u8>),
+    builder: &mut FrameBuilder,
+    out: &mut Vec<u8>,
 ) -> Result<(), ControllerRequestError> {
     let code = opcode.code();
     let (set, entry) = match request {
@@ -314,12 +315,13 @@ fn in_sync_command(
         ControllerCommand::Change { epoch, version, number, id: table.id(), add: table.add() };
     let known = find_replica_set(controller, table.set())
         .ok_or_else(|| unknown_replica_set(table.set()))?;
-    let request = (change, table.min_in_sync());
     let now_ms = controller.now_ms();
     let reviewed = handover::review_in_sync_change(
-        (table.set(), &known),
+        table.set(),
+        &known,
         &mut controller.liveness(),
-        request,
+        change,
+        table.min_in_sync(),
         now_ms,
     );
     reviewed.ok_or_else(|| {
@@ -446,10 +448,10 @@ fn check_registration(
         return Err(ControllerRequestError(Status::TooMany, text));
     };
     let denied = |text| ControllerRequestError(Status::Denied, text);
-    check_cluster((set, &known), broker).map_err(denied)?;
+    check_cluster(set, &known, broker).map_err(denied)?;
     let liveness = controller.liveness();
     let now_ms = controller.now_ms();
-    check_replica_number((set, &known), broker, (&liveness, now_ms)).map_err(denied)
+    check_replica_number(set, &known, broker, &liveness, now_ms).map_err(denied)
 }
 
 fn decode_heartbeat(table: &ReportReplica<'_>) -> Result<ReplicaHeartbeat, ControllerRequestError> {
@@ -591,7 +593,7 @@ impl SetEntryEncoder<'_> {
             .collect();
         let rivals: Vec<u32> = set.rivals.iter().copied().collect();
         let candidates =
-            ElectionCandidates::new((name, set), &self.liveness, self.policy, self.now_ms);
+            ElectionCandidates::new(name, set, &self.liveness, self.policy, self.now_ms);
         let obstacle = candidates.and_then(|candidates| candidates.blocking_reason());
         let args = SetEntryArgs {
             loss_epoch: set.loss_epoch,

@@ -47,7 +47,7 @@ fn register(
     topics: &[(&str, BrokerTopic)],
 ) -> Vec<String> {
     let outcome =
-        table.register(session, broker, (1, hash(topics)), entries(topics)).expect("within limits");
+        table.register(session, broker, 1, hash(topics), entries(topics)).expect("within limits");
     assert!(!outcome.need_full);
     sorted(&outcome.changed)
 }
@@ -111,10 +111,10 @@ fn a_registration_of_many_frames_shows_when_it_is_complete() {
     let new = [("x", topic(1, 1)), ("z", topic(3, 2))];
     let first = entries(&new[..1]);
     let second = entries(&new[1..]);
-    let outcome = table.register(1, broker("a", 1), (2, hash(&new)), first).unwrap();
+    let outcome = table.register(1, broker("a", 1), 2, hash(&new), first).unwrap();
     assert_eq!(outcome, RouteUpdateResult::default());
     assert_eq!(brokers_of(&table, "y"), [hosted_on("a", 2)], "the old table stands until then");
-    let outcome = table.apply_changes(1, 2, (2, hash(&new)), second).unwrap();
+    let outcome = table.apply_changes(1, 2, 2, hash(&new), second).unwrap();
     assert_eq!(sorted(&outcome.changed), ["y", "z"]);
     assert!(!table.heartbeat(1, 2, hash(&new)).unwrap());
 }
@@ -125,18 +125,18 @@ fn changes_apply_only_to_the_version_they_are_for() {
     let x = || ("x", topic(1, 1));
     let y = || ("y", topic(2, 2));
     register(&mut table, 1, broker("a", 1), &[x()]);
-    let outcome = table.apply_changes(1, 1, (2, hash(&[x(), y()])), entries(&[y()])).unwrap();
+    let outcome = table.apply_changes(1, 1, 2, hash(&[x(), y()]), entries(&[y()])).unwrap();
     assert_eq!((sorted(&outcome.changed), outcome.need_full), (vec!["y".to_owned()], false));
     assert!(!table.heartbeat(1, 2, hash(&[x(), y()])).unwrap());
     assert!(table.heartbeat(1, 3, hash(&[x(), y()])).unwrap());
     assert!(table.heartbeat(1, 2, hash(&[x()])).unwrap());
     let gone = vec![("x".into(), None)];
-    assert!(table.apply_changes(1, 1, (3, hash(&[y()])), gone.clone()).unwrap().need_full);
+    assert!(table.apply_changes(1, 1, 3, hash(&[y()]), gone.clone()).unwrap().need_full);
     assert_eq!(brokers_of(&table, "x"), [hosted_on("a", 1)]);
-    let outcome = table.apply_changes(1, 2, (3, hash(&[y()])), gone).unwrap();
+    let outcome = table.apply_changes(1, 2, 3, hash(&[y()]), gone).unwrap();
     assert_eq!((sorted(&outcome.changed), outcome.need_full), (vec!["x".to_owned()], false));
-    assert!(table.apply_changes(1, 3, (4, 12345), vec![]).unwrap().need_full, "the hash differs");
-    assert!(table.apply_changes(9, 0, (1, 0), vec![]).unwrap().need_full, "never registered");
+    assert!(table.apply_changes(1, 3, 4, 12345, vec![]).unwrap().need_full, "the hash differs");
+    assert!(table.apply_changes(9, 0, 1, 0, vec![]).unwrap().need_full, "never registered");
     assert!(table.heartbeat(9, 0, 0).unwrap());
 }
 
@@ -148,7 +148,7 @@ fn closing_an_older_connection_does_not_undo_a_newer_registration() {
     assert_eq!(changed, ["x"], "clients must learn the new instance");
     let error = table.heartbeat(1, 1, 0).unwrap_err();
     assert!(error.to_string().contains("another connection"), "{error}");
-    assert!(table.register(1, broker("a", 1), (1, 0), vec![]).is_err());
+    assert!(table.register(1, broker("a", 1), 1, 0, vec![]).is_err());
     assert!(table.remove(1, 0).is_empty());
     assert_eq!(brokers_of(&table, "x"), [hosted_on("a", 1)]);
     assert_eq!(table.route("x").brokers[0].0.instance, 2);
@@ -214,9 +214,9 @@ fn a_deleted_topic_is_not_reported_as_offline() {
     }
     table.remove(3, 0);
     let gone = || vec![("x".into(), None)];
-    table.apply_changes(1, 1, (2, 0), gone()).unwrap();
+    table.apply_changes(1, 1, 2, 0, gone()).unwrap();
     assert_eq!(table.route("x").offline.len(), 1, "b still has it");
-    table.apply_changes(2, 1, (2, 0), gone()).unwrap();
+    table.apply_changes(2, 1, 2, 0, gone()).unwrap();
     assert_eq!(table.topic_count(), 0);
 }
 
@@ -250,16 +250,16 @@ fn master_and_slave_are_two_entries() {
 fn limits_are_errors_with_the_setting_in_them() {
     let mut table = RouteTable::new(0, LIMITS);
     let many: Vec<_> = (0..5).map(|n| (format!("t{n}").into(), Some(topic(n, 1)))).collect();
-    let error = table.register(1, broker("a", 1), (1, 0), many.clone()).unwrap_err();
+    let error = table.register(1, broker("a", 1), 1, 0, many.clone()).unwrap_err();
     assert!(error.to_string().contains("topics_per_broker_max"), "{error}");
-    assert!(table.apply_changes(1, 1, (1, 0), vec![]).unwrap().need_full, "nothing of it is kept");
+    assert!(table.apply_changes(1, 1, 1, 0, vec![]).unwrap().need_full, "nothing of it is kept");
     for session in 1..=3 {
         register(&mut table, session, broker(&format!("b{session}"), 1), &[]);
     }
-    assert!(table.apply_changes(1, 1, (2, 0), many).is_err());
-    let error = table.register(4, broker("d", 1), (1, 0), vec![]).unwrap_err();
+    assert!(table.apply_changes(1, 1, 2, 0, many).is_err());
+    let error = table.register(4, broker("d", 1), 1, 0, vec![]).unwrap_err();
     assert!(error.to_string().contains("brokers_max"), "{error}");
-    let error = table.register(1, broker("other", 1), (1, 0), vec![]).unwrap_err();
+    let error = table.register(1, broker("other", 1), 1, 0, vec![]).unwrap_err();
     assert!(error.to_string().contains("b1"), "{error}");
 }
 

@@ -156,14 +156,15 @@ impl NamesrvTestClient {
 
     pub fn register(&mut self, broker: &str, instance: u64, topics: &[TestTopic]) -> ReceivedFrame {
         let hash = hash(topics);
-        self.register_part(broker, instance, (1, hash), topics)
+        self.register_part(broker, instance, 1, hash, topics)
     }
 
     pub fn register_part(
         &mut self,
         broker: &str,
         instance: u64,
-        (version, hash): (u64, u64),
+        version: u64,
+        hash: u64,
         topics: &[TestTopic],
     ) -> ReceivedFrame {
         let address = self.address.clone();
@@ -193,10 +194,10 @@ impl NamesrvTestClient {
     pub fn send_changes(
         &mut self,
         from_version: u64,
-        state: (u64, u64),
+        version: u64,
+        hash: u64,
         topics: &[TestTopic],
     ) -> ReceivedFrame {
-        let (version, hash) = state;
         self.call(Opcode::BrokerChanges, |fbb| {
             let topics = Some(encode_topics(fbb, topics));
             let args = BrokerChangesArgs { from_version, version, hash, topics };

@@ -81,7 +81,8 @@ impl ControllerTestClient {
     /// Connects with TLS, and authenticates.
     pub fn connect_secure(
         address: &str,
-        (tls, user): &(TlsConnector, Credentials),
+        tls: &TlsConnector,
+        user: &Credentials,
     ) -> io::Result<ControllerTestClient> {
         let mut client = ControllerTestClient::handshake(address, Some(tls))?;
         let (mut exchange, mut message) = AuthExchange::begin(user);

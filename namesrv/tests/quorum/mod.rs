@@ -128,7 +128,9 @@ impl TestQuorum {
 
     pub fn client(&self, number: u64) -> std::io::Result<ControllerTestClient> {
         match &self.client_auth {
-            Some(guard) => ControllerTestClient::connect_secure(&self.addresses[&number], guard),
+            Some((tls, user)) => {
+                ControllerTestClient::connect_secure(&self.addresses[&number], tls, user)
+            }
             None => ControllerTestClient::connect(&self.addresses[&number]),
         }
     }

@@ -30,8 +30,8 @@ impl LatencyProxy {
                 let (Ok(near), Ok(far)) = (near, TcpStream::connect(&target)) else { continue };
                 // TCP's own handshake takes a round trip.
                 let open = Instant::now() + round_trip;
-                forward(&near, &far, (open, round_trip / 2), drop_pattern.clone());
-                forward(&far, &near, (open, round_trip / 2), drop_pattern.clone());
+                forward(&near, &far, open, round_trip / 2, drop_pattern.clone());
+                forward(&far, &near, open, round_trip / 2, drop_pattern.clone());
             }
         });
         proxy
@@ -53,7 +53,8 @@ impl Drop for LatencyProxy {
 fn forward(
     from: &TcpStream,
     to: &TcpStream,
-    (open, delay): (Instant, Duration),
+    open: Instant,
+    delay: Duration,
     drop_pattern: DropPattern,
 ) {
     let mut from = from.try_clone().unwrap();

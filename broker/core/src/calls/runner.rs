@@ -104,8 +104,10 @@ impl FunctionRunner {
     /// Calls a function for a message. Returns the result, and the cost in fuel with all preparation.
     pub(crate) fn call(
         &mut self,
-        (call, module): (&FunctionCall, &Arc<FunctionModule>),
-        (header, message): (&RecordHeader, message::Message<'_>),
+        call: &FunctionCall,
+        module: &Arc<FunctionModule>,
+        header: &RecordHeader,
+        message: message::Message<'_>,
     ) -> (Result<Option<bool>, FunctionFaultKind>, u64) {
         let mut cost = 0;
         let loaded = match self.loaded.get_mut(&call.name) {
@@ -130,7 +132,7 @@ impl FunctionRunner {
             .map_err(|reason| FunctionFault::new(FunctionFaultKind::Engine, reason.to_string()));
         let result = function.and_then(|function| {
             let body_bytes = function.reads_body().then_some(self.config.call.body_bytes);
-            write_input(&mut self.input, call, (header, message), body_bytes, &mut cost)?;
+            write_input(&mut self.input, call, header, message, body_bytes, &mut cost)?;
             has_new_instance = !function.has_instance();
             let outcome = function.call(&self.input);
             let copied = self.input.bytes().len() + outcome.new_memory_bytes;
@@ -176,7 +178,8 @@ impl FunctionRunner {
 fn write_input(
     input: &mut FunctionInput,
     call: &FunctionCall,
-    (header, message): (&RecordHeader, message::Message<'_>),
+    header: &RecordHeader,
+    message: message::Message<'_>,
     body_bytes: Option<usize>,
     cost: &mut u64,
 ) -> Result<(), FunctionFault> {

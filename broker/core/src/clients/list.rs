@@ -158,7 +158,7 @@ fn write_registration(
         .iter()
         .filter(|subscribed| shows_all || visibility.allows_subscription(subscribed))
         .map(|RegisteredSubscription { group, topic, expression, kind }| {
-            write_subscription(fbb, group, (topic, expression, *kind))
+            write_subscription(fbb, group, topic, expression, *kind)
         })
         .collect();
     let args = wire::RegistrationArgs {
@@ -175,7 +175,9 @@ fn write_registration(
 pub(crate) fn write_subscription(
     fbb: &mut ListBuilder,
     group: &str,
-    (topic, expression, kind): (&str, &str, u8),
+    topic: &str,
+    expression: &str,
+    kind: u8,
 ) -> WIPOffset<wire::Subscribed<'static>> {
     let args = wire::SubscribedArgs {
         group: encode_string(fbb, group),

@@ -191,7 +191,8 @@ impl DeferredSteps {
     #[inline(always)] // See `produce::produced`.
     pub(crate) fn defer_ack(
         &mut self,
-        (unit, end): (u64, u64),
+        unit: u64,
+        end: u64,
         durable: bool,
         connection: ConnectionId,
         now: Now,
@@ -250,7 +251,8 @@ impl DeferredSteps {
     pub(crate) fn expire<B>(
         &mut self,
         flushed: u64,
-        (disk_us, slaves_us): (u64, u64),
+        disk_us: u64,
+        slaves_us: u64,
         now: Now,
         out: &mut Outbox<B>,
     ) {

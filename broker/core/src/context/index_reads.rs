@@ -50,7 +50,7 @@ pub(crate) fn read_pages<M: Memory>(
     cx.reads.pages_in_flight.insert(pages, read.number);
     let at = u64::from(pages.page) * PAGE_BYTES as u64;
     let bytes = pages.count * PAGE_BYTES as u32;
-    cx.read_index_at(read, pages.base, (at, bytes), out);
+    cx.read_index_at(read, pages.base, at, bytes, out);
 }
 
 /// Lets a fetch or a pop wait for a read of these pages, if one is in flight.

@@ -138,7 +138,8 @@ impl<M: Memory> ShardContext<M> {
         &mut self,
         read: ReadId,
         base: u64,
-        (at, bytes): (u64, u32),
+        at: u64,
+        bytes: u32,
         out: &mut Outbox<M::Block>,
     ) {
         if self.indexes.replaced == Some(base) {

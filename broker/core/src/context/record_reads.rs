@@ -24,7 +24,8 @@ pub(crate) enum RecordAvailability<B> {
 pub(crate) fn find_record<M: Memory>(
     cx: &mut ShardContext<M>,
     waiter: ConsumerWaiter,
-    (position, bytes): (u64, u32),
+    position: u64,
+    bytes: u32,
     is_single: bool,
     out: &mut Outbox<M::Block>,
 ) -> RecordAvailability<M::Block> {

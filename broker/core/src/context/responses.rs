@@ -124,8 +124,7 @@ impl<M: Memory> ShardContext<M> {
     /// Responds to producers whose messages were not durable in time.
     pub(crate) fn expire_produces(&mut self, out: &mut Outbox<M::Block>) {
         let slaves_us = self.config.replication.timeout_ms * 1000;
-        let timeouts = (FLUSH_TIMEOUT_US, slaves_us);
-        self.deferred.expire(self.log.flushed(), timeouts, self.now, out);
+        self.deferred.expire(self.log.flushed(), FLUSH_TIMEOUT_US, slaves_us, self.now, out);
     }
 
     /// Sends a message to a shard of this broker. This shard handles its own messages within the

@@ -345,7 +345,6 @@ fn seek_lowest<M: Memory>(
             return true;
         }
         let requested = &requested[candidate.queue_index as usize];
-        let place = (requested.slot, requested.offset);
         let is_here = |stretch: IndexStretch| {
             (stretch.segment, stretch.number) == (candidate.segment, candidate.number)
         };
@@ -353,7 +352,15 @@ fn seek_lowest<M: Memory>(
             Some(EntryLocation::Disk(stretch, _)) if is_here(stretch) => {}
             _ => return false,
         }
-        match locate_one(queues, log, index_pages, scratch, place, indexes.generation() as u32) {
+        match locate_one(
+            queues,
+            log,
+            index_pages,
+            scratch,
+            requested.slot,
+            requested.offset,
+            indexes.generation() as u32,
+        ) {
             LocateResult::Found(_, entries) => candidate.row = Some(entries[0].row),
             LocateResult::NeedsPages(pages) => _ = needed.insert(pages),
             LocateResult::Lost(_) | LocateResult::Unreadable | LocateResult::NotFound => {

@@ -260,7 +260,7 @@ impl PendingFetches {
             if let Some(resume_us) = pending.resume_us() {
                 self.resumes.remove(&(resume_us, fetch_id));
             }
-            self.serve(cx, fetch_id, pending, (FetchStep::Plan, expired), out);
+            self.serve(cx, fetch_id, pending, FetchStep::Plan, expired, out);
         }
     }
 

@@ -274,10 +274,19 @@ impl<M: Memory> FetchPlanner<'_, M> {
         let visible = self.queues.at(cursor.slot).visible;
         while cursor.offset < visible {
             let FetchPlanner { queues, log, pages, scratch, .. } = self;
-            let place = (cursor.slot, cursor.offset);
             let located = match filter {
-                None => locate_one(queues, log, pages, scratch, place, self.index_generation),
-                Some(_) => locate(queues, log, pages, scratch, place, u32::MAX),
+                None => locate_one(
+                    queues,
+                    log,
+                    pages,
+                    scratch,
+                    cursor.slot,
+                    cursor.offset,
+                    self.index_generation,
+                ),
+                Some(_) => {
+                    locate(queues, log, pages, scratch, cursor.slot, cursor.offset, u32::MAX)
+                }
             };
             let (base, entries) = match located {
                 LocateResult::Found(base, entries) => (base, entries),
@@ -368,8 +377,10 @@ fn is_filtered_out<B: Block>(
         return true;
     }
     let MessageFilter::Sql(sql) = filter else { return false };
-    let place = (base, record_position(base, entry), entry.bytes);
-    let Some(verdict) = memory.try_evaluate(sql, (cursor.id, cursor.offset), place) else {
+    let position = record_position(base, entry);
+    let Some(verdict) =
+        memory.try_evaluate(sql, cursor.id, cursor.offset, base, position, entry.bytes)
+    else {
         return false;
     };
     *work = work.saturating_add(verdict.work);

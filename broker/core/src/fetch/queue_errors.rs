@@ -45,8 +45,10 @@ pub(super) fn collect_queue_errors<M: Memory>(
             Ok(())
                 if (*group != 0 || cursor.generation != 0)
                     && !cx.state.offsets.admit_fetch(
-                        (*group, cursor.id),
-                        (*member, cursor.generation),
+                        *group,
+                        cursor.id,
+                        *member,
+                        cursor.generation,
                         cursor.offset,
                     ) =>
             {

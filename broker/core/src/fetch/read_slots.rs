@@ -102,7 +102,7 @@ impl PendingFetches {
             let Some(mut pending) = self.pending.remove(&fetch_id) else { continue };
             pending.read_slot = ReadSlotState::Held;
             let expired = is_due(cx, &pending);
-            self.serve(cx, fetch_id, pending, (FetchStep::Plan, expired), out);
+            self.serve(cx, fetch_id, pending, FetchStep::Plan, expired, out);
         }
     }
 }

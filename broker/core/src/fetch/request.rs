@@ -64,7 +64,7 @@ impl PendingFetches {
         }
         let fetch_id = self.next_id;
         self.next_id += 1;
-        self.serve(cx, fetch_id, pending, (FetchStep::Plan, wait_us == 0), out);
+        self.serve(cx, fetch_id, pending, FetchStep::Plan, wait_us == 0, out);
         Ok(())
     }
 }

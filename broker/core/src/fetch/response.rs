@@ -114,8 +114,7 @@ pub(crate) fn gather_records<M: Memory>(
         let mut skipped = 0;
         'queue: while offset < queue.visible {
             let known;
-            let located =
-                locate(queues, log, index_pages, scratch, (cursor.slot, offset), u32::MAX);
+            let located = locate(queues, log, index_pages, scratch, cursor.slot, offset, u32::MAX);
             let (base, entries) = match (located, source) {
                 (LocateResult::Found(base, entries), _) => (base, entries),
                 // Records before the loss are sent first; the next response reports the loss and
@@ -182,15 +181,18 @@ pub(crate) fn gather_records<M: Memory>(
                     if count == 0 && !awaits_repair {
                         lost = count_corrupt(
                             source,
-                            (cursor.id, offset),
-                            (base, entry, entries),
+                            cursor.id,
+                            offset,
+                            base,
+                            entry,
+                            entries,
                             verify_payloads,
                         );
                         offset += lost;
                     }
                     break 'queue;
                 }
-                match apply_filter(filter, cursor, (index, offset), (source, &slice), work) {
+                match apply_filter(filter, cursor, index, offset, source, &slice, work) {
                     FilterDecision::Deliver => {}
                     FilterDecision::Skip => {
                         offset += 1;
@@ -211,7 +213,7 @@ pub(crate) fn gather_records<M: Memory>(
                     let next = &entries[..entries.len().min(max)];
                     let max = max_bytes.saturating_sub(bytes);
                     let (more, length) =
-                        extend_last_slice(out, (base, next), at + length, filter, max);
+                        extend_last_slice(out, base, next, at + length, filter, max);
                     entries = &entries[more as usize..];
                     bytes += length;
                     records += more;
@@ -275,8 +277,11 @@ pub(crate) fn gather_records<M: Memory>(
 /// reports all of them together.
 fn count_corrupt<B: Block>(
     source: &RecordSource<'_, B>,
-    (id, offset): (QueueId, u64),
-    (base, first, rest): (u64, &IndexEntry, &[IndexEntry]),
+    id: QueueId,
+    offset: u64,
+    base: u64,
+    first: &IndexEntry,
+    rest: &[IndexEntry],
     verify_payloads: bool,
 ) -> u64 {
     let RecordSource::Disk(reading, block) = source else { return 1 };
@@ -299,8 +304,10 @@ enum FilterDecision {
 fn apply_filter<B: Block>(
     filter: Option<&MessageFilter>,
     cursor: &FetchQueueCursor,
-    (index, offset): (usize, u64),
-    (source, slice): (&RecordSource<'_, B>, &BlockSlice<B>),
+    index: usize,
+    offset: u64,
+    source: &RecordSource<'_, B>,
+    slice: &BlockSlice<B>,
     work: &mut u32,
 ) -> FilterDecision {
     let Some(MessageFilter::Sql(sql)) = filter else { return FilterDecision::Deliver };
@@ -327,7 +334,8 @@ fn apply_filter<B: Block>(
 /// the work. Returns their number and their bytes.
 fn extend_last_slice<B: Block>(
     out: &mut Outbox<B>,
-    (base, entries): (u64, &[IndexEntry]),
+    base: u64,
+    entries: &[IndexEntry],
     from: u64,
     filter: Option<&MessageFilter>,
     max_bytes: u64,
@@ -381,7 +389,7 @@ pub(super) fn send_fetch_response<M: Memory>(
     fetched: &[FetchedQueue],
     out: &mut Outbox<M::Block>,
 ) {
-    let head = encode_fetch_response(cx, pending, (run_bytes, false), fetched, out);
+    let head = encode_fetch_response(cx, pending, run_bytes, false, fetched, out);
     out.actions.push(Action::Respond {
         connection: pending.connection,
         head,
@@ -394,7 +402,8 @@ pub(super) fn send_fetch_response<M: Memory>(
 pub(super) fn encode_fetch_response<M: Memory>(
     cx: &mut ShardContext<M>,
     pending: &PendingFetch,
-    (run_bytes, is_transfer): (u64, bool),
+    run_bytes: u64,
+    is_transfer: bool,
     fetched: &[FetchedQueue],
     out: &mut Outbox<M::Block>,
 ) -> Range<usize> {

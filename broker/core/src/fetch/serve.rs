@@ -44,7 +44,8 @@ impl PendingFetches {
         cx: &mut ShardContext<M>,
         fetch_id: u64,
         mut pending: PendingFetch,
-        (mut step, mut expired): (FetchStep<M::Block>, bool),
+        mut step: FetchStep<M::Block>,
+        mut expired: bool,
         out: &mut Outbox<M::Block>,
     ) {
         loop {
@@ -61,7 +62,7 @@ impl PendingFetches {
                         return;
                     }
                     FetchPlan::FromMemory(first) => {
-                        self.respond_from_memory(cx, fetch_id, &mut pending, (first, expired), out)
+                        self.respond_from_memory(cx, fetch_id, &mut pending, first, expired, out)
                     }
                     FetchPlan::ReadRecord(reading) => {
                         step = FetchStep::Read(reading);
@@ -75,11 +76,11 @@ impl PendingFetches {
                     }
                 },
                 FetchStep::Read(reading) => {
-                    let record = (reading.position, reading.entry.bytes);
                     match find_record(
                         cx,
                         ConsumerWaiter::Fetch(fetch_id),
-                        record,
+                        reading.position,
+                        reading.entry.bytes,
                         reading.is_single,
                         out,
                     ) {
@@ -106,7 +107,8 @@ impl PendingFetches {
                     match self.respond_from_disk(
                         cx,
                         &mut pending,
-                        (reading.queue_index, &source),
+                        reading.queue_index,
+                        &source,
                         out,
                     ) {
                         ServeOutcome::NeedsTurn => {
@@ -168,7 +170,7 @@ impl PendingFetches {
         let step = read
             .map_or(FetchStep::Plan, |(reading, (_, block))| FetchStep::Respond(reading, block));
         let expired = is_due(cx, &pending);
-        self.serve(cx, fetch_id, pending, (step, expired), out);
+        self.serve(cx, fetch_id, pending, step, expired, out);
     }
 
     fn plan_step<M: Memory>(
@@ -186,7 +188,8 @@ impl PendingFetches {
         cx: &mut ShardContext<M>,
         fetch_id: u64,
         pending: &mut PendingFetch,
-        (first, expired): (usize, bool),
+        first: usize,
+        expired: bool,
         out: &mut Outbox<M::Block>,
     ) -> ServeOutcome {
         let slices = out.slices.len();
@@ -227,7 +230,8 @@ impl PendingFetches {
         &mut self,
         cx: &mut ShardContext<M>,
         pending: &mut PendingFetch,
-        (first, source): (usize, &RecordSource<'_, M::Block>),
+        first: usize,
+        source: &RecordSource<'_, M::Block>,
         out: &mut Outbox<M::Block>,
     ) -> ServeOutcome {
         // A queue may have changed its owner during the read: nothing is taken from it then.
@@ -292,7 +296,7 @@ impl PendingFetches {
             self.finish(cx, fetch_id, pending);
         } else {
             let expired = is_due(cx, &pending);
-            self.serve(cx, fetch_id, pending, (FetchStep::Plan, expired), out);
+            self.serve(cx, fetch_id, pending, FetchStep::Plan, expired, out);
         }
     }
 
@@ -313,7 +317,7 @@ impl PendingFetches {
             return self.finish(cx, fetch_id, pending);
         }
         let expired = is_due(cx, &pending);
-        let next = match result {
+        let (step, expired) = match result {
             Ok(block) => (FetchStep::Respond(reading, Rc::clone(block)), expired),
             // Another part of the range may be the corrupt one: read only the record.
             Err(_) if !reading.is_single => {
@@ -327,7 +331,7 @@ impl PendingFetches {
                 (FetchStep::Plan, true)
             }
         };
-        self.serve(cx, fetch_id, pending, next, out);
+        self.serve(cx, fetch_id, pending, step, expired, out);
     }
 }
 

@@ -78,7 +78,8 @@ impl PendingFetches {
         let head = encode_fetch_response(
             cx,
             &pending,
-            (u64::from(run.bytes), true),
+            u64::from(run.bytes),
+            true,
             &self.queue_results,
             out,
         );
@@ -137,18 +138,18 @@ fn read_index_ahead<M: Memory>(
         let queue = queues.at(slot);
         let changes = indexes.generation() as u32;
         // The stretch itself says where the first record of a segment lies.
-        let place = match queue.find(next) {
+        let (stretch, row) = match queue.find(next) {
             Some(EntryLocation::Disk(stretch, at)) if next < queue.visible && at > 0 => {
                 (stretch, at)
             }
             _ => continue,
         };
-        let located = locate_one(queues, log, index_pages, scratch, (slot, next), changes);
+        let located = locate_one(queues, log, index_pages, scratch, slot, next, changes);
         if matches!(located, LocateResult::NeedsPages(_))
             && let Some(Segment { base, index: Some(index), .. }) =
-                log.segment_by_number(place.0.segment)
+                log.segment_by_number(stretch.segment)
         {
-            needed.insert(entry_pages(base, &index, place, max_per_queue));
+            needed.insert(entry_pages(base, &index, stretch, row, max_per_queue));
         }
     }
     if let Some(Segment { base, index: Some(pages), .. }) = cx.log.segment_of(run.position) {

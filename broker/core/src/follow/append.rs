@@ -127,8 +127,8 @@ impl<B: Block> ReplicatedWriteQueue<B> {
                 return;
             }
             let Some(block) = write.block.take() else { return };
-            let (write, position) = (write.number, write.position.0);
-            out.push(Action::Write { write, position, block, durable: true });
+            let position = write.position.0;
+            out.push(Action::Write { write: write.number, position, block, durable: true });
         }
     }
 
@@ -193,7 +193,7 @@ impl<M: Memory> SlaveShard<M> {
             // Readers read it back from the disk, like any other corrupt range.
             self.writes.mark_corrupt();
         } else {
-            self.apply_queue.push((position, next), block);
+            self.apply_queue.push(position..next, block);
         }
         self.writes.submit(&self.segments, &mut out.actions);
         Ok(())

@@ -12,6 +12,7 @@ use crate::position::LogPosition;
 use crate::reads::{ReadId, ReadOwner};
 use ringmq_schema::record::UnitHeader;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 
 /// Maximum bytes that wait in memory: twice what a master sends ahead of its acknowledgement.
@@ -58,11 +59,8 @@ impl<B: Block> ApplyQueue<B> {
 
     /// Queues units received from the master, if they fit in memory. Without a block the range is a
     /// hole.
-    pub(super) fn push(
-        &mut self,
-        (position, next): (LogPosition, LogPosition),
-        block: Option<Rc<B>>,
-    ) {
+    pub(super) fn push(&mut self, range: Range<LogPosition>, block: Option<Rc<B>>) {
+        let Range { start: position, end: next } = range;
         let bytes = block.as_ref().map_or(0, |block| block.bytes().len());
         if self.bytes + bytes <= QUEUED_BYTES_MAX {
             self.bytes += bytes;
@@ -107,9 +105,9 @@ impl<M: Memory> SlaveShard<M> {
                         continue;
                     };
                     if !std::mem::replace(&mut run.is_begun, true) {
-                        self.readers.cache_units((position, next), Some(&block));
+                        self.readers.cache_units(position..next, Some(&block));
                     }
-                    self.apply_units(segment, (position, next), block.bytes(), end);
+                    self.apply_units(segment, position..next, block.bytes(), end);
                     if self.readers.applied_end() < next {
                         return;
                     }
@@ -124,14 +122,15 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Applies the units of a run from where the tables end up to `end`. After the last one, the
-    /// log continues at `next`.
+    /// log continues at `range.end`.
     fn apply_units(
         &mut self,
         segment: Segment,
-        (position, next): (LogPosition, LogPosition),
+        range: Range<LogPosition>,
         run: &[u8],
         end: LogPosition,
     ) {
+        let Range { start: position, end: next } = range;
         let mut at = (self.readers.applied_end() - position) as usize;
         while let Some(header) = run.get(at..).and_then(UnitHeader::read) {
             let bytes = header.unit_bytes.get() as usize;
@@ -165,7 +164,7 @@ impl<M: Memory> SlaveShard<M> {
         let number = self.next_read;
         let until = self.writes.flushed();
         self.apply_queue.read = Some(ApplyRead { number, position: at, until });
-        self.readers.cache_units((at, at), None);
+        self.readers.cache_units(at..at, None);
         let read = ReadId { owner: ReadOwner::Replication, number: self.next_read }.code();
         out.actions.push(Action::Read { read, position: at.0, bytes: bytes as u32 });
     }
@@ -223,7 +222,7 @@ impl<M: Memory> SlaveShard<M> {
                     let mut salvage =
                         SalvageCursor { position: from.0, end: from.0 + rest.len() as u64 };
                     let has_record =
-                        matches!(salvage.next((from.0, rest), after.0), SalvageStep::Record(_));
+                        matches!(salvage.next(from.0, rest, after.0), SalvageStep::Record(_));
                     if header.is_some() || has_record {
                         self.readers.mark_corrupt(segment, from);
                     }

@@ -29,8 +29,7 @@ impl<M: Memory> SlaveShard<M> {
         now: Now,
     ) -> Result<SlaveShard<M>, OpenError> {
         check_config(&config)?;
-        let ids = (config.log_id, config.replication.replica_id);
-        let mut page = ReplicaPageFile::open(files, ids)?;
+        let mut page = ReplicaPageFile::open(files, config.log_id, config.replication.replica_id)?;
         let unreplayed_bytes = replay_ring(&config, files)?;
         let has_crashed = page.exists && page.page.is_master;
         let truncated_bytes = finish_truncation(&mut page, files)?;
@@ -53,7 +52,7 @@ impl<M: Memory> SlaveShard<M> {
         // that cheap.
         let until = if was_master { end } else { page_watermark };
         let mut readers =
-            ReadOnlyShard::open(config.clone(), memory, files, (&page.page, until), now)?;
+            ReadOnlyShard::open(config.clone(), memory, files, &page.page, until, now)?;
         readers.await_hole(LogPosition(last_hole));
         if has_lost_end {
             readers.await_master();

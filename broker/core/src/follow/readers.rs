@@ -51,6 +51,7 @@ use ringmq_schema::record::{
     self, FLAG_DELAYED, RecordKind, RecordRef, UNIT_HEADER_BYTES, UnitHeader,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 
 /// The newest units stay in memory for this long after the last fetch.
@@ -103,14 +104,18 @@ impl<M: Memory> ReadOnlyShard<M> {
         config: ShardConfig,
         memory: M,
         files: &mut dyn LogFiles,
-        (page, until): (&ReplicaPage, LogPosition),
+        page: &ReplicaPage,
+        until: LogPosition,
         now: Now,
     ) -> Result<ReadOnlyShard<M>, OpenError> {
         let mut replay = |LogPosition(until)| {
             let mut tables = LogReplayer::new(&config, false, now);
             let mut replayed = replay_slave_log(&config, files, page, until, &mut tables)?;
-            let log = (&replayed.segments, &replayed.corrupt_ranges[..]);
-            if tables.remove_incomplete_indexes(log, files)? {
+            if tables.remove_incomplete_indexes(
+                &replayed.segments,
+                &replayed.corrupt_ranges,
+                files,
+            )? {
                 tables = LogReplayer::new(&config, false, now);
                 replayed = replay_slave_log(&config, files, page, until, &mut tables)?;
             }
@@ -166,7 +171,7 @@ impl<M: Memory> ReadOnlyShard<M> {
             metrics: ShardMetrics { replayed: records, ..ShardMetrics::default() },
         };
         let home = (config.shard == HOME_SHARD).then(|| HomeShardState::for_slave(config.shards));
-        let mut shard = Shard::assemble(config, memory, (epoch, resume), parts, home, now);
+        let mut shard = Shard::assemble(config, memory, epoch, resume, parts, home, now);
         shard.cx.role = ReplicationRole::Slave { is_partial: false, has_master: false };
         shard.cx.epoch_is_durable = true;
         shard.cx.repairs.has_replicas = true;
@@ -260,11 +265,7 @@ impl<M: Memory> ReadOnlyShard<M> {
 
     /// Adds units that are about to be applied to the tail cache, if a consumer has fetched
     /// recently.
-    pub(crate) fn cache_units(
-        &mut self,
-        range: (LogPosition, LogPosition),
-        block: Option<&Rc<M::Block>>,
-    ) {
+    pub(crate) fn cache_units(&mut self, range: Range<LogPosition>, block: Option<&Rc<M::Block>>) {
         let cx = &mut self.shard.cx;
         let is_read =
             self.fetched_us.is_some_and(|at_us| cx.now.mono_us < at_us + TAIL_CACHE_IDLE_US);
@@ -529,7 +530,8 @@ impl<M: Memory> ReadOnlyShard<M> {
         &mut self,
         connection: ConnectionId,
         frame: Frame<'_>,
-        (watermark, now): (LogPosition, Now),
+        watermark: LogPosition,
+        now: Now,
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
         let reply_to = ReplyTo::from_frame(connection, &frame);

@@ -30,8 +30,8 @@ impl<M: Memory> SlaveShard<M> {
             Some(Opcode::QueryShard) => return self.respond_with_metrics(reply_to, out),
             Some(Opcode::ReplicateRead) => return self.read_range(reply_to, frame.table, out),
             _ => {
-                let progress = (self.known_watermark(), self.now);
-                self.readers.handle_request(reply_to.connection, frame, progress, out)
+                let watermark = self.known_watermark();
+                self.readers.handle_request(reply_to.connection, frame, watermark, self.now, out)
             }
         };
         if let Err(error) = handled {
@@ -77,8 +77,9 @@ impl<M: Memory> SlaveShard<M> {
             segments.iter().find(|s| s.ready && s.range().contains(&position)).copied()
         };
         let end = if self.has_torn_tail { LogPosition::MAX } else { self.writes.flushed() };
-        let read = (self.next_read, reply_to);
-        if let Err(error) = self.ranges.start_read(read, table, segment_at, end, out) {
+        if let Err(error) =
+            self.ranges.start_read(self.next_read, reply_to, table, segment_at, end, out)
+        {
             self.reject(reply_to, error, out);
         }
     }

@@ -151,7 +151,8 @@ impl BacklogTracker {
                 &cx.log,
                 &mut cx.index_pages,
                 &mut cx.scratch,
-                (slot, offset),
+                slot,
+                offset,
                 1,
             ) {
                 LocateResult::Found(_, entries) => {

@@ -131,7 +131,8 @@ impl ClientRebalance {
     pub(super) fn has_released(
         &self,
         queue: QueueId,
-        (since_us, version): (u64, u64),
+        since_us: u64,
+        version: u64,
         now_us: u64,
     ) -> bool {
         let has_timed_out = now_us > since_us + GATEWAY_TIMEOUT_US;

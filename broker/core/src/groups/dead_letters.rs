@@ -83,7 +83,7 @@ pub(crate) fn retry_dead_letter<M: Memory>(
                 return Ok(());
             }
             RedeliveryRoute::Original(queue, offset) => {
-                requeue_for_pop(cx, group, (queue, offset), InFlightMessage::held_back(0), out)?
+                requeue_for_pop(cx, group, queue, offset, InFlightMessage::held_back(0), out)?
             }
         }
     }
@@ -211,7 +211,8 @@ fn redelivery_route<M: Memory>(
 pub(super) fn requeue_for_pop<M: Memory>(
     cx: &mut ShardContext<M>,
     group: u32,
-    (id, offset): (QueueId, u64),
+    id: QueueId,
+    offset: u64,
     flight: InFlightMessage,
     out: &mut Outbox<M::Block>,
 ) -> RequestResult {

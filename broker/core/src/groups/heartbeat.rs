@@ -267,7 +267,8 @@ impl GroupCoordinator {
             record_departure(
                 cx,
                 id,
-                (member, &gone),
+                member,
+                &gone,
                 MemberLeaveReason::from_wire(request.reason()),
                 out,
             );
@@ -560,7 +561,7 @@ impl GroupCoordinator {
             let expired = state.expired_members(now.mono_us, cx.config.reconnect_ms * 1000);
             for member in &expired {
                 if let Some(gone) = state.remove_member(*member) {
-                    record_departure(cx, id, (*member, &gone), MemberLeaveReason::Lost, out);
+                    record_departure(cx, id, *member, &gone, MemberLeaveReason::Lost, out);
                 }
             }
             let has_changed = state.join_window.close_if_due(now.mono_us) || !expired.is_empty();

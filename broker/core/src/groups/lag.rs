@@ -341,7 +341,7 @@ pub(crate) fn query_lag<M: Memory>(
             let flights = cx.state.pops.get(group, id).filter(|_| is_ok);
             let timed_out = flights.map_or(0, |flights| flights.waiting_count(now_ms));
             examined += timed_out;
-            lag_of(cx, group, id, (flights, timed_out), status)
+            lag_of(cx, group, id, flights, timed_out, status)
         })
         .collect();
     let mut starts = cx.start_offsets_of(group, queues.iter());
@@ -383,7 +383,8 @@ fn lag_of<M: Memory>(
     cx: &ShardContext<M>,
     group: u32,
     id: QueueId,
-    (flights, timed_out): (Option<&QueuePopState>, usize),
+    flights: Option<&QueuePopState>,
+    timed_out: usize,
     status: Status,
 ) -> QueueLag {
     let or_never = |offset: Option<u64>| offset.map_or(-1, |offset| offset as i64);

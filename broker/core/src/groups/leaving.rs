@@ -10,7 +10,8 @@ use crate::peer::GroupMemberId;
 pub(super) fn record_departure<M: Memory>(
     cx: &mut ShardContext<M>,
     group: u32,
-    (member, state): (GroupMemberId, &GroupMemberState),
+    member: GroupMemberId,
+    state: &GroupMemberState,
     reason: MemberLeaveReason,
     out: &mut Outbox<M::Block>,
 ) {

@@ -466,7 +466,7 @@ impl ConsumerGroupState {
             }
             if owner.member == target {
                 owner.phase = OwnershipPhase::Settled;
-            } else if self.is_free(&mut owner, queue, (now_us, rebalance)) {
+            } else if self.is_free(&mut owner, queue, now_us, rebalance) {
                 owner.phase = OwnershipPhase::Assigning;
                 assert_eq!(
                     is_lock_holder(target),
@@ -492,17 +492,18 @@ impl ConsumerGroupState {
         &self,
         owner: &mut QueueOwner,
         queue: QueueId,
-        (now_us, rebalance): (u64, Option<&ClientRebalance>),
+        now_us: u64,
+        rebalance: Option<&ClientRebalance>,
     ) -> bool {
         if owner.member == 0 {
             // Consumers that are no members may be reading it.
             let Some(rebalance) = rebalance else { return true };
-            let since = match owner.phase {
+            let (since_us, version) = match owner.phase {
                 OwnershipPhase::Revoking { since_us, version } => (since_us, version),
                 _ => (now_us, rebalance.version),
             };
-            owner.phase = OwnershipPhase::Revoking { since_us: since.0, version: since.1 };
-            return rebalance.has_released(queue, since, now_us);
+            owner.phase = OwnershipPhase::Revoking { since_us, version };
+            return rebalance.has_released(queue, since_us, version, now_us);
         }
         if is_lock_holder(owner.member) {
             // Otherwise it would be the target.

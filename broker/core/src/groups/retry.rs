@@ -125,7 +125,7 @@ fn retry_in_place<M: Memory>(
         attempt: request.attempts(),
         lane: 0,
     };
-    requeue_for_pop(cx, request.group(), (from, request.offset()), flight, out)?;
+    requeue_for_pop(cx, request.group(), from, request.offset(), flight, out)?;
     // promise: ack-is-durable
     cx.respond_at(cx.log.appended(), true, reply_to, |fbb| {
         RetryLaterAnswer::create(fbb, &RetryLaterAnswerArgs { dead_lettered: false, deliver_ms })

@@ -242,7 +242,8 @@ impl GroupCoordinator {
     pub(crate) fn on_start_report(
         &mut self,
         from: u16,
-        (number, group): (u64, u32),
+        number: u64,
+        group: u32,
         consumed: &[bool],
     ) {
         let Some(in_flight) = self.pending_starts.in_flight.get_mut(&group) else { return };
@@ -442,18 +443,18 @@ fn respond_with_start_ages<M: Memory>(
 pub(crate) fn handle_start_step<M: Memory>(
     cx: &mut ShardContext<M>,
     lookups: &mut ActiveLookups<M::Block>,
-    (to, number, group): (u16, u64, u32),
+    report: PendingStartReport,
     topics: &[(u32, u64)],
     write: bool,
     out: &mut Outbox<M::Block>,
 ) {
+    let PendingStartReport { to, number, group } = report;
     let now = cx.now;
     if !write {
         let consumed = topics.iter().map(|(topic, _)| has_consumed(cx, group, *topic));
         let message = PeerMessage::StartOffsetsDone { number, group, consumed: consumed.collect() };
         return cx.send_to_shard(to, message, out);
     }
-    let report = PendingStartReport { to, number, group };
     let mut ends = Vec::new();
     let mut times = Vec::new();
     for (topic, since_ms) in topics {

@@ -304,7 +304,12 @@ pub struct TimerSearch {
 
 impl TimerSearch {
     /// Searches after the message with this due time and position.
-    pub fn new(base: u64, pages: &IndexLayout, after: (i64, u64)) -> TimerSearch {
+    pub fn new(
+        base: u64,
+        pages: &IndexLayout,
+        after_due_ms: i64,
+        after_position: u64,
+    ) -> TimerSearch {
         let per_page = IndexSection::Timers.rows_per_page();
         let bisect = PagedBinarySearch {
             first_page: pages.timers,
@@ -312,7 +317,7 @@ impl TimerSearch {
             low: 0,
             high: pages.timer_rows,
         };
-        TimerSearch { base, after, bisect }
+        TimerSearch { base, after: (after_due_ms, after_position), bisect }
     }
 
     /// Continues as far as it can with the pages that `pages` returns. The result is the number of

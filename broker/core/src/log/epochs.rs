@@ -7,6 +7,7 @@
 
 use crate::position::LogPosition;
 use crate::reader::ByteReader;
+use ringmq_schema::record::UnitHeader;
 use ringmq_schema::replicate;
 
 /// The part of a log that one master wrote without interruption.
@@ -18,6 +19,26 @@ pub struct Epoch {
     pub id: u64,
     /// Position of its first unit.
     pub start: LogPosition,
+}
+
+/// The number and id of an epoch, which together identify it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct EpochKey {
+    pub(crate) number: u32,
+    pub(crate) id: u64,
+}
+
+impl EpochKey {
+    /// The epoch in which a unit was written.
+    pub(crate) fn of(header: &UnitHeader) -> EpochKey {
+        EpochKey { number: header.epoch.get(), id: header.epoch_id.get() }
+    }
+}
+
+impl Epoch {
+    pub(crate) fn key(&self) -> EpochKey {
+        EpochKey { number: self.number, id: self.id }
+    }
 }
 
 /// Maximum number of epochs in a history. The newest shared one is enough to find the common

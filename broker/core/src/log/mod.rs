@@ -477,9 +477,9 @@ impl<M: Memory> Log<M> {
         let mut at = 0;
         let mut index = 0;
         while at < records.len() {
-            let (header, _) = RecordHeader::read_from_prefix(&records[at..])
+            let (mut header, _) = RecordHeader::read_from_prefix(&records[at..])
                 .expect("runs are walked before they are appended");
-            let (mut header, next) = (header, at + header.prefix.length.get() as usize);
+            let next = at + header.prefix.length.get() as usize;
             header.position = (first + at as u64).into();
             header.epoch = epoch.into();
             let place = placement_of(&self.rows, &header);
@@ -650,7 +650,7 @@ impl<M: Memory> Log<M> {
         self.tail.grow(bytes, is_bulk, || self.memory.has_reserve());
         let sample = unit.touched.last().copied();
         self.tail.push(
-            (unit.position, next),
+            unit.position..next,
             &block,
             sample,
             self.progress.flushed().0,

@@ -114,7 +114,8 @@ fn list_segments(files: &mut dyn LogFiles) -> Result<VecDeque<Segment>, OpenErro
 pub(crate) fn recover(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
-    (page, tail): (&ReplicaPage, TornTailPolicy),
+    page: &ReplicaPage,
+    tail: TornTailPolicy,
     replay: &mut dyn ReplayVisitor,
 ) -> Result<RecoveredLog, OpenError> {
     let segments = list_segments(files)?;
@@ -165,7 +166,7 @@ pub(crate) fn recover(
                         if clean.is_some() && end < indexed_end { to.min(indexed_end) } else { to };
                     let range = CorruptRange { from: end, to, reason };
                     replay.corrupt_range(&range);
-                    scan.salvage(files, (*segment, &range), from, replay)?;
+                    scan.salvage(files, *segment, &range, from, replay)?;
                     // Records may be lost after the intact ones, too.
                     replay.corrupt_range(&range);
                     corrupt_ranges.push(range);

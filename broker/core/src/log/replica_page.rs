@@ -152,7 +152,8 @@ impl ReplicaPageFile {
     /// Reads the page of a log. Without a valid one the replica is new.
     pub(crate) fn open(
         files: &mut dyn LogFiles,
-        (log_id, replica_id): (u64, u64),
+        log_id: u64,
+        replica_id: u64,
     ) -> Result<ReplicaPageFile, DiskError> {
         let blocks = files.replica_page()?;
         let valid = blocks.chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);

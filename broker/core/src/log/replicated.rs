@@ -7,6 +7,7 @@ use crate::log::progress::LogProgress;
 use crate::log::{Log, RecordPlacement, Segment, index_record};
 use crate::position::LogPosition;
 use ringmq_schema::record::RecordRef;
+use std::ops::Range;
 use std::rc::Rc;
 
 impl<M: Memory> Log<M> {
@@ -50,13 +51,9 @@ impl<M: Memory> Log<M> {
     }
 
     /// Keeps units in memory for readers at the tail.
-    pub(crate) fn cache_replicated(
-        &mut self,
-        (position, next): (LogPosition, LogPosition),
-        block: &Rc<M::Block>,
-    ) {
+    pub(crate) fn cache_replicated(&mut self, range: Range<LogPosition>, block: &Rc<M::Block>) {
         // A slave has no spare memory, so the cache stops growing at the usual size.
         self.tail.grow(block.bytes().len(), true, || false);
-        self.tail.push((position.0, next.0), block, None, next.0, next.0);
+        self.tail.push(range.start.0..range.end.0, block, None, range.end.0, range.end.0);
     }
 }

@@ -27,11 +27,7 @@ pub(crate) enum SalvageStep<'a> {
 
 impl SalvageCursor {
     /// The next intact record that begins before `until`. `bytes` begin at `start`, a multiple of the block size.
-    pub(crate) fn next<'a>(
-        &mut self,
-        (start, bytes): (u64, &'a [u8]),
-        until: u64,
-    ) -> SalvageStep<'a> {
+    pub(crate) fn next<'a>(&mut self, start: u64, bytes: &'a [u8], until: u64) -> SalvageStep<'a> {
         self.position = self.position.max(start);
         while self.position < until && self.position + HEADER_BYTES as u64 <= self.end {
             let at = (self.position - start) as usize;
@@ -81,7 +77,7 @@ fn intact_at(bytes: &[u8], at: usize) -> Option<RecordRef<'_>> {
 pub(crate) fn intact_records(start: u64, bytes: &[u8]) -> impl Iterator<Item = RecordRef<'_>> {
     let end = start + bytes.len() as u64;
     let mut salvage = SalvageCursor { position: start, end };
-    std::iter::from_fn(move || match salvage.next((start, bytes), end) {
+    std::iter::from_fn(move || match salvage.next(start, bytes, end) {
         SalvageStep::Record(found) => Some(found),
         SalvageStep::NeedsBytes(_) | SalvageStep::End => None,
     })

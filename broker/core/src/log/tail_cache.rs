@@ -11,6 +11,7 @@
 use crate::interface::{Block, BlockSlice, SpareMemory};
 use crate::log::TouchedQueue;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 
 /// Cache size for short units that no reader waits for: a quarter of what an executor keeps ready.
@@ -153,12 +154,13 @@ impl<B: Block> TailCache<B> {
     /// reads it before.
     pub(crate) fn push(
         &mut self,
-        (position, next): (u64, u64),
+        range: Range<u64>,
         block: &Rc<B>,
         sample: Option<TouchedQueue>,
         flushed: u64,
         written: u64,
     ) {
+        let Range { start: position, end: next } = range;
         self.bytes += block.bytes().len();
         self.unchecked_bytes += block.bytes().len();
         self.units.push_back(CachedUnit {

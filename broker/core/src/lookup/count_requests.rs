@@ -98,7 +98,7 @@ impl<B: Block> ActiveLookups<B> {
         cx.metrics.index_reads += u64::from(name.count);
         let at = u64::from(name.page) * PAGE_BYTES as u64;
         let bytes = name.count * PAGE_BYTES as u32;
-        cx.read_index_at(read, name.base, (at, bytes), out);
+        cx.read_index_at(read, name.base, at, bytes, out);
     }
 
     /// Handles the result of a count's read, and schedules its next step.

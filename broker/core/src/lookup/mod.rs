@@ -227,7 +227,7 @@ impl<B: Block> ActiveLookups<B> {
         cx.metrics.index_reads += 1;
         let at = u64::from(name.page) * PAGE_BYTES as u64;
         let bytes = PAGE_BYTES as u32;
-        cx.read_index_at(read, name.base, (at, bytes), out);
+        cx.read_index_at(read, name.base, at, bytes, out);
     }
 
     /// Reads from the log for part of a look-up.

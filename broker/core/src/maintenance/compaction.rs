@@ -199,7 +199,7 @@ fn verify_and_reappend<M: Memory>(
 ) -> bool {
     let found = verified_message(record, position);
     if let Some(found) = &found {
-        reappend(cx, (topic, position), found, out);
+        reappend(cx, topic, position, found, out);
     }
     found.is_some()
 }
@@ -226,7 +226,8 @@ fn is_tombstone(record: &RecordRef<'_>) -> bool {
 
 fn reappend<M: Memory>(
     cx: &mut ShardContext<M>,
-    (topic, position): (u32, u64),
+    topic: u32,
+    position: u64,
     record: &RecordRef<'_>,
     out: &mut Outbox<M::Block>,
 ) {

@@ -330,7 +330,7 @@ impl HolePuncher {
         self.step = PunchStage::ReadIndex(scan);
         self.last_read_id += 1;
         let read = ReadId { owner: ReadOwner::HolePunching, number: self.last_read_id };
-        cx.read_index_at(read, base, (at, bytes), out);
+        cx.read_index_at(read, base, at, bytes, out);
     }
 
     /// Starts to scan the in-memory rows of an index that could not be written. The hole may free

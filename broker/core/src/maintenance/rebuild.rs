@@ -403,7 +403,7 @@ fn salvage_records<M: Memory>(
     let end = hole.and_then(|hole| hole.next_range_start(start)).unwrap_or(scan.segment.end());
     let mut salvage = SalvageCursor { position: scan.salvaged_until, end };
     loop {
-        let next = salvage.next((start, bytes), start + length as u64);
+        let next = salvage.next(start, bytes, start + length as u64);
         scan.salvaged_until = salvage.position;
         match next {
             SalvageStep::Record(found) => index_record(cx, scan, &found),

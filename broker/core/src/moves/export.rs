@@ -37,7 +37,7 @@ pub(crate) fn inspect_move<M: Memory>(
     let topic = request.topic();
     let settings = &state.registry.topic(topic).ok_or_else(|| unknown_topic(topic))?.settings;
     let entry =
-        expect_move(settings.moves.as_deref(), request.id(), (request.stage(), request.round()))?;
+        expect_move(settings.moves.as_deref(), request.id(), request.stage(), request.round())?;
     let id = QueueId { topic, queue: entry.number };
     cx.check_shard(id)?;
     cx.check_can_write_cleanup()?;

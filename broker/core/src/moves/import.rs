@@ -28,6 +28,7 @@ use ringmq_schema::names;
 use ringmq_schema::placement::{HOME_SHARD, fnv1a, is_lock_holder};
 use ringmq_schema::record::{self, FLAG_MOVED, HEADER_BYTES, RecordHeader, RecordKind};
 use ringmq_schema::zerocopy::IntoBytes;
+use std::ops::Range;
 
 /// A cursor outlives idle producers by this time: the source may be offline for long.
 const CURSOR_RETENTION_MS: i64 = 365 * 86_400_000;
@@ -51,7 +52,7 @@ pub(crate) fn import_run<M: Memory>(
     let slices = read_state(cx, state, out)?;
     match request.kind() {
         Import::Probe => {}
-        Import::Bounds => set_bounds(cx, id, (request.min(), request.end()), &mut cursor, out)?,
+        Import::Bounds => set_bounds(cx, id, request.min()..request.end(), &mut cursor, out)?,
         Import::State => slices
             .into_iter()
             .for_each(|(group, items)| store_state_items(cx, group, id, items, out)),
@@ -232,10 +233,11 @@ fn append_imported<M: Memory>(
 fn set_bounds<M: Memory>(
     cx: &mut ShardContext<M>,
     id: QueueId,
-    (min, end): (u64, u64),
+    bounds: Range<u64>,
     cursor: &mut Cursor,
     out: &mut Outbox<M::Block>,
 ) -> RequestResult {
+    let Range { start: min, end } = bounds;
     if min > end || !(cursor.next()..OFFSET_MAX).contains(&end) {
         let text = format!("the copy ends at {}, and cannot have {min} to {end}", cursor.next());
         return Err(request_error(Status::BadRequest, text));

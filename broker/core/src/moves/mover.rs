@@ -7,6 +7,7 @@ use super::requests::{
     ExportedBatch, MoveError, MoveListing, MoveResult, MoveRpc, MoveTarget, MoverTransport,
     fail_on_objections, move_error,
 };
+use crate::state::timer_key::TimerKey;
 use ringmq_schema::error::Status;
 use ringmq_schema::move_terms::{
     BrokerProfile, MessageVolume, MoveObjection, MoveRisk, objections,
@@ -232,7 +233,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         let queue = self.rpc.inspect_move(&self.listed, 0).await?;
         if is_copied && target.min < queue.min.min(self.offset) {
             // What has expired on the source since it was copied must not count against limits.
-            let bounds = (queue.min.min(self.offset), self.offset);
+            let bounds = queue.min.min(self.offset)..self.offset;
             self.rpc.import(&self.listed, &mut target, Import::Bounds, &[], bounds).await?;
         }
         let bytes = if is_copied { 0 } else { queue.bytes };
@@ -261,7 +262,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             while self.offset < queue.next {
                 self.copy_batch(&mut target, Import::Copy, queue.next).await?;
             }
-            let bounds = (queue.min, self.offset);
+            let bounds = queue.min..self.offset;
             self.rpc.import(&self.listed, &mut target, Import::Bounds, &[], bounds).await?;
             self.copy_state(&mut target, Import::State).await?;
             self.verify_copy_start(&target, queue.min).await?;
@@ -279,7 +280,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         let Some(last) = self.offset.checked_sub(1) else { return Ok(()) };
         if last < self.rpc.inspect_move(&self.listed, 0).await?.next {
             let ExportedBatch { run, .. } =
-                self.rpc.fetch(&self.listed, (last, last + 1), target.batch_bytes).await?;
+                self.rpc.fetch(&self.listed, last..last + 1, target.batch_bytes).await?;
             let found = records(&run).flatten().find(|it| it.header.offset.get() == last);
             if found.is_none_or(|it| fnv1a(&it.header.message_id) == target.cursor.last_id()) {
                 return Ok(());
@@ -292,7 +293,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
     /// of disk space lets a copy expire, and a restarted source can have expired messages again.
     async fn verify_copy_start(&self, target: &MoveTarget, mut offset: u64) -> MoveResult<()> {
         while offset < target.min {
-            let fetched = self.rpc.fetch(&self.listed, (offset, offset + 1), 1).await?;
+            let fetched = self.rpc.fetch(&self.listed, offset..offset + 1, 1).await?;
             if !fetched.run.is_empty() {
                 let text = format!("the copy has expired on broker {}", target.broker);
                 return Err(move_error(Status::Corrupt, text));
@@ -333,16 +334,16 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         end: u64,
     ) -> MoveResult<usize> {
         let ExportedBatch { run, next, lost } =
-            self.rpc.fetch(&self.listed, (self.offset, end), target.batch_bytes).await?;
+            self.rpc.fetch(&self.listed, self.offset..end, target.batch_bytes).await?;
         if lost > 0 {
             self.skip_corrupt(lost, format!("from offset {}", self.offset))?;
         }
         if records(&run).next().is_some() {
-            self.rpc.import(&self.listed, target, kind, &run, (0, 0)).await?;
+            self.rpc.import(&self.listed, target, kind, &run, 0..0).await?;
         } else if kind == Import::Copy && lost == 0 && target.cursor.next() > 0 {
             // Retention has overtaken the copy. What lies before the gap is dropped too, because
             // the gap can hide tombstones.
-            self.rpc.import(&self.listed, target, Import::Bounds, &[], (next, next)).await?;
+            self.rpc.import(&self.listed, target, Import::Bounds, &[], next..next).await?;
         }
         self.offset = next;
         Ok(run.len())
@@ -376,7 +377,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             if page.slices().is_none_or(|all| all.is_empty()) {
                 return Ok(next);
             }
-            match self.rpc.import(&self.listed, target, kind, &response.table, (0, 0)).await {
+            match self.rpc.import(&self.listed, target, kind, &response.table, 0..0).await {
                 Err(failed) if failed.status == Status::UnknownGroup => {
                     backoff.wait().await;
                     if backoff.remaining_ms() == 0 {
@@ -417,20 +418,23 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         if queue.delayed == 0 {
             return self.enter_stage(Stage::Forwarding, None).await;
         }
-        let copied = (target.cursor.due_ms(), target.cursor.position());
-        let mut next = Some(copied.max((self.listed.entry.cutoff_ms.saturating_add(1), 0)));
+        let copied =
+            TimerKey { due_ms: target.cursor.due_ms(), position: target.cursor.position() };
+        let due_ms = self.listed.entry.cutoff_ms.saturating_add(1);
+        let mut next = Some(copied.max(TimerKey { due_ms, position: 0 }));
         while let Some(after) = next {
             let page = self.rpc.export_timers(&self.listed, after, target.batch_bytes).await?;
             if page.lost > 0 {
                 // A corrupt record does not tell its queue.
-                let location = format!("delayed ones of its shard, after log position {}", after.1);
+                let location =
+                    format!("delayed ones of its shard, after log position {}", after.position);
                 self.skip_corrupt(page.lost, location)?;
             }
             let run = page.run;
             next = page.next;
             // Not throttled: a message that falls due before the scan ends is delivered twice.
             if !run.is_empty() {
-                self.rpc.import(&self.listed, target, Import::Timers, &run, (0, 0)).await?;
+                self.rpc.import(&self.listed, target, Import::Timers, &run, 0..0).await?;
             }
             self.forward(target).await?;
             self.report(0, "delayed messages that are being copied").await?;
@@ -440,9 +444,9 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
 
     async fn await_timers(&mut self, target: &mut MoveTarget) -> MoveResult<()> {
         let cutoff_ms = self.listed.entry.cutoff_ms;
-        let mut next = Some((i64::MIN, 0_u64));
+        let mut next = Some(TimerKey::MIN);
         let mut bytes = target.batch_bytes;
-        while let Some(after) = next.filter(|(due_ms, _)| *due_ms <= cutoff_ms) {
+        while let Some(after) = next.filter(|key| key.due_ms <= cutoff_ms) {
             let run;
             ExportedBatch { run, next, .. } =
                 self.rpc.export_timers(&self.listed, after, bytes).await?;
@@ -450,7 +454,8 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             if let Some(Ok(first)) = records(&run).next() {
                 // Only this timer is read again, until it is delivered.
                 let position = first.header.position.get().saturating_sub(1);
-                (next, bytes) = (Some((first.header.deliver_ms.get(), position)), 1);
+                next = Some(TimerKey { due_ms: first.header.deliver_ms.get(), position });
+                bytes = 1;
                 self.report(0, "delayed messages that are due soon (move_timer_lead)").await?;
                 self.mover.link.sleep(TAIL_POLL_MS).await;
             }

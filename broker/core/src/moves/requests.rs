@@ -1,5 +1,6 @@
 //! The requests of one move, to its source and to its target.
 
+use crate::state::timer_key::TimerKey;
 use crate::topic_moves::QueueMove;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::Refusal;
@@ -13,6 +14,7 @@ use ringmq_schema::placement::{HOME_SHARD, shard_of_queue};
 use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::timer::ListTimersAnswer;
 use ringmq_schema::{frame, names};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Timeout of a request, including its retries.
@@ -149,7 +151,8 @@ impl<L: MoverTransport> RequestBackoff<'_, L> {
 impl<L: MoverTransport> MoveRpc<'_, L> {
     async fn call<T>(
         &self,
-        (broker, shard): (&str, u16),
+        broker: &str,
+        shard: u16,
         opcode: Opcode,
         run: &[u8],
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
@@ -198,7 +201,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
 
     /// Reads a move from the source. Returns `None` if it has ended.
     pub(super) async fn query_move(&self, topic: &str, id: u64) -> MoveResult<Option<MoveListing>> {
-        let response = self.call((self.source, HOME_SHARD), Opcode::ListMoves, &[], |fbb| {
+        let response = self.call(self.source, HOME_SHARD, Opcode::ListMoves, &[], |fbb| {
             let topic = Some(fbb.create_string(topic));
             wire::ListMoves::create(fbb, &wire::ListMovesArgs { after: 0, topic, id })
         });
@@ -229,7 +232,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         waits_for: Option<&str>,
         args: wire::ReportMoveArgs<'_>,
     ) -> MoveResult<()> {
-        let sent = self.call((self.source, HOME_SHARD), Opcode::ReportMove, &[], |fbb| {
+        let sent = self.call(self.source, HOME_SHARD, Opcode::ReportMove, &[], |fbb| {
             let waits_for = waits_for.map(|it| fbb.create_string(it));
             wire::ReportMove::create(fbb, &wire::ReportMoveArgs { waits_for, ..args })
         });
@@ -245,7 +248,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
     ) -> MoveResult<BrokerProfile> {
         let mut profile = BrokerProfile::new(broker);
         for shard in 0..shards {
-            let request = self.call((broker, shard), Opcode::QueryProfile, &[], |fbb| {
+            let request = self.call(broker, shard, Opcode::QueryProfile, &[], |fbb| {
                 BrokerProfile::build_query(fbb, &[topic])
             });
             match request.await {
@@ -264,7 +267,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         entry: &QueueMove,
         terms: MoveTerms,
     ) -> MoveResult<()> {
-        let sent = self.call((self.source, HOME_SHARD), Opcode::BeginMoves, &[], |fbb| {
+        let sent = self.call(self.source, HOME_SHARD, Opcode::BeginMoves, &[], |fbb| {
             let target = Some(fbb.create_string(&entry.peer));
             let args = wire::TargetTermsArgs { target, terms: Some(&terms) };
             let terms = wire::TargetTerms::create(fbb, &args);
@@ -287,7 +290,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
     ) -> MoveResult<()> {
         let QueueMove { id, stage, round, .. } = *entry;
         let (end, peer_number) = to.map_or((0, 0), |to| (to.cursor.next(), to.number));
-        let sent = self.call((self.source, HOME_SHARD), Opcode::StepMove, &[], |fbb| {
+        let sent = self.call(self.source, HOME_SHARD, Opcode::StepMove, &[], |fbb| {
             let topic = Some(fbb.create_string(topic));
             wire::StepMove::create(
                 fbb,
@@ -309,7 +312,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             true => Arc::clone(&entry.peer),
             false => places.place(&entry.name.0, entry.name.1).host,
         };
-        let response = self.call((&broker, HOME_SHARD), Opcode::AcceptMove, &[], |fbb| {
+        let response = self.call(&broker, HOME_SHARD, Opcode::AcceptMove, &[], |fbb| {
             let topic = Some(fbb.create_string(topic));
             let entry = Some(entry.write(fbb));
             let args =
@@ -333,7 +336,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             cursor: Cursor::default(),
             min: 0,
         };
-        self.import(listed, &mut target, Import::Probe, &[], (0, 0)).await?;
+        self.import(listed, &mut target, Import::Probe, &[], 0..0).await?;
         Ok(target)
     }
 
@@ -345,13 +348,14 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         to: &mut MoveTarget,
         kind: Import,
         bytes: &[u8],
-        (min, end): (u64, u64),
+        bounds: Range<u64>,
     ) -> MoveResult<()> {
+        let Range { start: min, end } = bounds;
         let is_state = matches!(kind, Import::Probe | Import::State);
         let MoveTarget { topic, number, .. } = &*to;
         let step = to.cursor.step();
         let run = if is_state { &[] } else { bytes };
-        let response = self.call((&to.broker, to.shard), Opcode::ImportRun, run, |fbb| {
+        let response = self.call(&to.broker, to.shard, Opcode::ImportRun, run, |fbb| {
             let id = listed.entry.id;
             let state = is_state.then(|| fbb.create_vector(bytes));
             let args = wire::ImportRunArgs {
@@ -383,7 +387,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
     ) -> MoveResult<wire::InspectMoveAnswerArgs> {
         let QueueMove { id, stage, round, .. } = listed.entry;
         let args = wire::InspectMoveArgs { topic: listed.topic, id, stage, round, offset };
-        let response = self.call((self.source, listed.shard()), Opcode::InspectMove, &[], |fbb| {
+        let response = self.call(self.source, listed.shard(), Opcode::InspectMove, &[], |fbb| {
             wire::InspectMove::create(fbb, &args)
         });
         let response = response.await?;
@@ -401,15 +405,16 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         })
     }
 
-    /// Returns the first messages of `from..to`. It skips what has expired or is corrupt, as
+    /// Returns the first messages of `offsets`. It skips what has expired or is corrupt, as
     /// consumers do.
     pub(super) async fn fetch(
         &self,
         listed: &MoveListing,
-        (from, to): (u64, u64),
+        offsets: Range<u64>,
         max_bytes: u32,
     ) -> MoveResult<ExportedBatch<u64>> {
-        let response = self.call((self.source, listed.shard()), Opcode::Fetch, &[], |fbb| {
+        let Range { start: from, end: to } = offsets;
+        let response = self.call(self.source, listed.shard(), Opcode::Fetch, &[], |fbb| {
             let queue = FetchQueue::new(listed.topic, listed.entry.number, from, 0, 0, 0);
             let args = FetchArgs {
                 queues: Some(fbb.create_vector(&[queue])),
@@ -450,7 +455,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             number: listed.entry.number,
             from: Some(&from),
         };
-        self.call((self.source, shard), Opcode::ExportState, &[], |fbb| {
+        self.call(self.source, shard, Opcode::ExportState, &[], |fbb| {
             wire::ExportState::create(fbb, &args)
         })
         .await
@@ -460,19 +465,22 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
     pub(super) async fn export_timers(
         &self,
         listed: &MoveListing,
-        (after_due_ms, after_position): (i64, u64),
+        after: TimerKey,
         max_bytes: u32,
-    ) -> MoveResult<ExportedBatch<Option<(i64, u64)>>> {
+    ) -> MoveResult<ExportedBatch<Option<TimerKey>>> {
+        let TimerKey { due_ms: after_due_ms, position: after_position } = after;
         let topic = listed.topic;
         let number = listed.entry.number;
         let args =
             wire::ExportTimersArgs { topic, number, after_due_ms, after_position, max_bytes };
-        let response = self.call((self.source, listed.shard()), Opcode::ExportTimers, &[], |fbb| {
+        let response = self.call(self.source, listed.shard(), Opcode::ExportTimers, &[], |fbb| {
             wire::ExportTimers::create(fbb, &args)
         });
         let response = response.await?;
         let page = response.read::<ListTimersAnswer<'_>>()?;
-        let next = page.more().then(|| (page.next_due_ms(), page.next_position()));
+        let next = page
+            .more()
+            .then(|| TimerKey { due_ms: page.next_due_ms(), position: page.next_position() });
         let lost = page.unreadable().into();
         Ok(ExportedBatch { run: response.run, next, lost })
     }

@@ -129,7 +129,7 @@ impl RegistryCoordinator {
         let request = parse_table::<wire::StepMove<'_>>(table)?;
         let (topic, mut moves) = self.moving_topic(cx, request.topic())?;
         let mut entry =
-            expect_move(Some(&moves), request.id(), (request.stage(), request.round()))?.clone();
+            expect_move(Some(&moves), request.id(), request.stage(), request.round())?.clone();
         let is_merged = names::is_per_shard(request.topic());
         match (entry.stage, request.next()) {
             (Stage::Copying, Stage::Copying) => {
@@ -308,10 +308,12 @@ fn reserve_queue_number<M: Memory>(
 pub(super) fn expect_move(
     moves: Option<&TopicMoves>,
     id: u64,
-    state: (Stage, u32),
+    stage: Stage,
+    round: u32,
 ) -> Result<&QueueMove, RequestError> {
-    let found =
-        moves.and_then(|moves| moves.move_by_id(id)).filter(|it| (it.stage, it.round) == state);
+    let found = moves
+        .and_then(|moves| moves.move_by_id(id))
+        .filter(|it| it.stage == stage && it.round == round);
     found.ok_or_else(|| request_error(Status::Fenced, "the move has ended, or is at another step"))
 }
 

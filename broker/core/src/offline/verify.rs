@@ -10,6 +10,7 @@ use crate::offline::walk::{LogCorruption, WalkEvent};
 use crate::state::snapshot::{self, SnapshotItem};
 use ringmq_schema::record::{FLAG_MOVED, RecordKind, RecordRef};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// Statistics of one segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -161,7 +162,7 @@ impl LogVerifier {
                         }
                     }
                     self.moved.extend(is_moved.then_some(queue));
-                    self.offset(queue, header.offset.get(), in_valid_unit, (position, to));
+                    self.offset(queue, header.offset.get(), in_valid_unit, position..to);
                 }
             }
             WalkEvent::Unit { header } => {
@@ -268,7 +269,7 @@ impl LogVerifier {
 
     /// Checks that a message has the next offset of its queue, and attributes a gap to earlier
     /// corruption.
-    fn offset(&mut self, queue: (u32, u32), offset: u64, in_valid_unit: bool, range: (u64, u64)) {
+    fn offset(&mut self, queue: (u32, u32), offset: u64, in_valid_unit: bool, range: Range<u64>) {
         let count = self.defects.len();
         if !in_valid_unit {
             if let Some(found) = self.defects.last_mut() {
@@ -304,7 +305,10 @@ impl LogVerifier {
         } else {
             "the queue offset of this record was already used"
         };
-        self.add_defect(LogCorruption { from: range.0, to: range.1, reason }, DefectKind::Offsets);
+        self.add_defect(
+            LogCorruption { from: range.start, to: range.end, reason },
+            DefectKind::Offsets,
+        );
         if let Some(found) = self.defects.last_mut() {
             add_affected_offsets(
                 &mut found.loss,

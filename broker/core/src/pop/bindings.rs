@@ -74,7 +74,8 @@ impl LaneBindings {
     pub(super) fn bind(
         &mut self,
         lane: OrderingLane,
-        (holder, offset): (ConnectionId, u64),
+        holder: ConnectionId,
+        offset: u64,
         now_ms: i64,
         max_bindings: usize,
     ) {

@@ -303,7 +303,7 @@ impl<B: Block> PendingPops<B> {
                 let is_behind =
                     lane != 0 && flights.is_some_and(|f| f.is_lane_busy_before(lane, offset));
                 if is_behind || !self.is_lane_open(queue_index, lane, collector) {
-                    self.hold_back(cx, queue_index, (offset, flight), collector);
+                    self.hold_back(cx, queue_index, offset, flight, collector);
                     continue;
                 }
                 if is_exhausted {
@@ -363,7 +363,8 @@ impl<B: Block> PendingPops<B> {
             self.update_binding(
                 cx,
                 collector.lane(queue_index, flight.lane),
-                (offset, &piece),
+                offset,
+                &piece,
                 collector,
             );
         }
@@ -488,7 +489,7 @@ pub(super) fn find_matching<M: Memory>(
         ..
     } = cx;
     let slot = collector.queue(queue_index).slot;
-    let (position, bytes) = match locate(queues, log, index_pages, scratch, (slot, offset), 1) {
+    let (position, bytes) = match locate(queues, log, index_pages, scratch, slot, offset, 1) {
         LocateResult::Found(_, entries)
             if filter.is_some_and(|filter| !filter.may_match(&entries[0])) =>
         {
@@ -517,7 +518,7 @@ pub(super) fn find_matching<M: Memory>(
     };
     match (load_record(cx, queue_index, offset, position, bytes, collector), filter) {
         (RecordLookup::Found(slice), Some(MessageFilter::Sql(sql))) => {
-            match matches_sql(cx, sql, &slice, (position, bytes), collector) {
+            match matches_sql(cx, sql, &slice, position, bytes, collector) {
                 Some(true) => RecordLookup::Found(slice),
                 Some(false) => RecordLookup::FilteredOut,
                 None => RecordLookup::Wait,
@@ -532,7 +533,8 @@ pub(super) fn matches_sql<M: Memory>(
     cx: &mut ShardContext<M>,
     sql: &SqlFilter,
     slice: &BlockSlice<M::Block>,
-    (position, bytes): (u64, u32),
+    position: u64,
+    bytes: u32,
     collector: &mut PopCollector<'_, M::Block>,
 ) -> Option<bool> {
     let is_from_disk = cx.log.tail.slice(position, bytes).is_none();

@@ -133,8 +133,8 @@ impl<B: Block> PendingPops<B> {
             cx.log.append_state(RecordKind::Pop, &ops.finish(), false, now, out);
         }
         match need {
-            Some(need) if pending.read_rounds < READ_ROUNDS_MAX => {
-                self.read_for_pop(cx, pop, pending, need, out)
+            Some((at, need)) if pending.read_rounds < READ_ROUNDS_MAX => {
+                self.read_for_pop(cx, pop, pending, at, need, out)
             }
             _ => self.finish_dead_lettering(cx, is_stuck && is_idle),
         }

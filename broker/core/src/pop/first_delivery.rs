@@ -131,7 +131,7 @@ impl<B: Block> PendingPops<B> {
                         collector.collected.is_cut_short = true;
                         return offset;
                     }
-                    let Some(matches) = matches_sql(cx, &sql, &slice, (position, bytes), collector)
+                    let Some(matches) = matches_sql(cx, &sql, &slice, position, bytes, collector)
                     else {
                         return offset;
                     };
@@ -149,7 +149,7 @@ impl<B: Block> PendingPops<B> {
                 let flight = InFlightMessage::held_back(lane);
                 if lane != 0 && !self.may_deliver_in_lane(cx, queue_index, lane, collector) {
                     collector.held_back += 1;
-                    self.hold_back(cx, queue_index, (offset, flight), collector);
+                    self.hold_back(cx, queue_index, offset, flight, collector);
                 } else if !self.deliver(
                     cx,
                     queue_index,
@@ -245,28 +245,28 @@ fn scan_candidates<M: Memory>(
             ahead.stop_reason = ScanStopReason::Enough;
             break;
         }
-        let place = (slot, ahead.end);
-        let (base, entries) = match locate(queues, log, index_pages, scratch, place, max_entries) {
-            LocateResult::Found(base, entries) => (base, entries),
-            LocateResult::NeedsPages(page) => {
-                ahead.stop_reason = ScanStopReason::NeedsRead(RequiredRead::Page(page));
-                break;
-            }
-            LocateResult::Lost(_) if cx.repairs.awaits_missing_rows(cx.now) => break,
-            LocateResult::Lost(next) => {
-                let end = next.min(limit);
-                figures.corrupt_reads += end - ahead.end;
-                let queue = collector.queue(queue_index).id.queue;
-                collector.pending.missed.add(queue, ahead.end..end, Status::Corrupt);
-                ahead.end = end;
-                continue;
-            }
-            LocateResult::Unreadable => {
-                ahead.stop_reason = ScanStopReason::Unreadable;
-                break;
-            }
-            LocateResult::NotFound => break,
-        };
+        let (base, entries) =
+            match locate(queues, log, index_pages, scratch, slot, ahead.end, max_entries) {
+                LocateResult::Found(base, entries) => (base, entries),
+                LocateResult::NeedsPages(page) => {
+                    ahead.stop_reason = ScanStopReason::NeedsRead(RequiredRead::Page(page));
+                    break;
+                }
+                LocateResult::Lost(_) if cx.repairs.awaits_missing_rows(cx.now) => break,
+                LocateResult::Lost(next) => {
+                    let end = next.min(limit);
+                    figures.corrupt_reads += end - ahead.end;
+                    let queue = collector.queue(queue_index).id.queue;
+                    collector.pending.missed.add(queue, ahead.end..end, Status::Corrupt);
+                    ahead.end = end;
+                    continue;
+                }
+                LocateResult::Unreadable => {
+                    ahead.stop_reason = ScanStopReason::Unreadable;
+                    break;
+                }
+                LocateResult::NotFound => break,
+            };
         for entry in entries {
             if ahead.end >= limit || ahead.found.len() >= capacity {
                 break;

@@ -100,7 +100,8 @@ impl<B: Block> PendingPops<B> {
         &mut self,
         cx: &mut ShardContext<M>,
         queue_index: usize,
-        (offset, flight): (u64, InFlightMessage),
+        offset: u64,
+        flight: InFlightMessage,
         collector: &mut PopCollector<'_, B>,
     ) {
         apply_op(cx, queue_index, PopOp::Out { offset, message: flight }, collector);
@@ -125,7 +126,8 @@ impl<B: Block> PendingPops<B> {
         &mut self,
         cx: &ShardContext<M>,
         lane: OrderingLane,
-        (offset, piece): (u64, &PoppedBytes<B>),
+        offset: u64,
+        piece: &PoppedBytes<B>,
         collector: &PopCollector<'_, B>,
     ) {
         if !matches!(piece, PoppedBytes::Ready(slice) if collector.bound_value(slice).is_some()) {
@@ -133,7 +135,7 @@ impl<B: Block> PendingPops<B> {
             return;
         }
         let connection = collector.pending.reply_to.connection;
-        self.bindings.bind(lane, (connection, offset), collector.now_ms, cx.config.pop_bindings);
+        self.bindings.bind(lane, connection, offset, collector.now_ms, cx.config.pop_bindings);
         let flights = cx.state.pops.get(lane.group, lane.queue);
         if flights.is_some_and(|flights| flights.first_in_lane(lane.hash, offset + 1).is_some()) {
             self.bindings.mark_waiting(lane, offset + 1);

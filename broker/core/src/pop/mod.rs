@@ -242,8 +242,8 @@ impl<B: Block> PendingPops<B> {
                 );
                 self.pending.insert(pop, pending);
             }
-            Some(need) if records.is_empty() && pending.max_records > 0 && !must_respond => {
-                self.read_for_pop(cx, pop, pending, need, out);
+            Some((at, need)) if records.is_empty() && pending.max_records > 0 && !must_respond => {
+                self.read_for_pop(cx, pop, pending, at, need, out);
             }
             _ if records.is_empty() && !has_expired && !must_respond && pending.max_records > 0 => {
                 self.park(cx, pop, pending);
@@ -317,7 +317,8 @@ impl<B: Block> PendingPops<B> {
         cx: &mut ShardContext<M>,
         pop: u64,
         mut pending: PendingPop<M::Block>,
-        (at, need): (usize, RequiredRead),
+        at: usize,
+        need: RequiredRead,
         out: &mut Outbox<M::Block>,
     ) {
         pending.read_rounds += 1;
@@ -329,7 +330,7 @@ impl<B: Block> PendingPops<B> {
         match need {
             RequiredRead::Page(page) => read_pages(cx, Some(waiter), page, out),
             RequiredRead::Record(position, bytes) => {
-                match find_record(cx, waiter, (position, bytes), alone, out) {
+                match find_record(cx, waiter, position, bytes, alone, out) {
                     RecordAvailability::Reading { .. } => {}
                     RecordAvailability::Cached(start, block) => {
                         self.complete_log_read(cx, pop, start, Ok(&block), out)

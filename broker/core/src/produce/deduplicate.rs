@@ -96,7 +96,8 @@ impl<M: Memory> ShardContext<M> {
         reply_to: ReplyTo,
         batch: StoredBatch,
         records: u32,
-        (durable, is_half): (bool, bool),
+        durable: bool,
+        is_half: bool,
     ) {
         if reply_to.one_way {
             return;
@@ -113,8 +114,14 @@ impl<M: Memory> ShardContext<M> {
         let ReplyTo { connection, correlation, .. } = reply_to;
         let StoredBatch { offset: base_offset, position, .. } = batch;
         let produced = PendingProduceAck { correlation, base_offset, position, records };
-        let ends = (self.log.open_position(), end);
-        self.deferred.defer_ack(ends, durable, connection, self.now, produced);
+        self.deferred.defer_ack(
+            self.log.open_position(),
+            end,
+            durable,
+            connection,
+            self.now,
+            produced,
+        );
     }
 
     /// Forgets producers that have sent nothing for a while.

@@ -138,9 +138,18 @@ impl<M: Memory> ShardContext<M> {
     }
 }
 
+/// Where a batch was appended, in its queue and in the log.
+struct AppendedBatch {
+    base_offset: u64,
+    records: u32,
+    position: u64,
+    end: u64,
+}
+
 pub(crate) fn produce<M: Memory>(
     cx: &mut ShardContext<M>,
-    deferred: (&mut TimerScheduler, &mut TransactionCoordinator),
+    timers: &mut TimerScheduler,
+    transactions: &mut TransactionCoordinator,
     reply_to: ReplyTo,
     frame: Frame<'_>,
     out: &mut Outbox<M::Block>,
@@ -192,7 +201,7 @@ pub(crate) fn produce<M: Memory>(
     if let Some(sequence) = sequence
         && let Some(batch) = cx.find_duplicate(id, sequence, frame.table)?
     {
-        cx.acknowledge_duplicate(reply_to, batch, records, (durable, delays.is_half()));
+        cx.acknowledge_duplicate(reply_to, batch, records, durable, delays.is_half());
         return Ok(());
     }
     if is_limited {
@@ -204,14 +213,15 @@ pub(crate) fn produce<M: Memory>(
         cx.charge_quota(id.topic, QuotaUsage { bytes: frame.run.len() as u64, delayed })?;
     }
     if is_delayed || delays.is_half() {
-        let (position, end) = append_deferred(cx, deferred, frame.run, (durable, &delays), out)?;
+        let (position, end) =
+            append_deferred(cx, timers, transactions, frame.run, durable, &delays, out)?;
         cx.record_sequence(id, sequence, record::NO_OFFSET, position);
         if delays.is_half() {
             cx.count_messages(records, frame.run.len());
             cx.acknowledge_half(reply_to, position, end);
             return Ok(());
         }
-        let stored = (record::NO_OFFSET, records, position, end);
+        let stored = AppendedBatch { base_offset: record::NO_OFFSET, records, position, end };
         finish_produce(cx, reply_to, stored, frame.run.len(), durable);
         return Ok(());
     }
@@ -234,7 +244,7 @@ pub(crate) fn produce<M: Memory>(
     if !keys.is_empty() {
         cx.update_compacted_keys(id.topic, position, frame.run, keys);
     }
-    let stored = (base_offset, records, position, end);
+    let stored = AppendedBatch { base_offset, records, position, end };
     finish_produce(cx, reply_to, stored, frame.run.len(), durable);
     Ok(())
 }
@@ -245,9 +255,11 @@ pub(crate) fn produce<M: Memory>(
 #[inline(never)] // The path of other messages stays short.
 fn append_deferred<M: Memory>(
     cx: &mut ShardContext<M>,
-    (timers, transacting): (&mut TimerScheduler, &mut TransactionCoordinator),
+    timers: &mut TimerScheduler,
+    transacting: &mut TransactionCoordinator,
     batch: &[u8],
-    (durable, delays): (bool, &BatchDelays),
+    durable: bool,
+    delays: &BatchDelays,
     out: &mut Outbox<M::Block>,
 ) -> Result<(u64, u64), RequestError> {
     if delays.is_half() {
@@ -265,18 +277,18 @@ fn append_deferred<M: Memory>(
 fn finish_produce<M: Memory>(
     cx: &mut ShardContext<M>,
     reply_to: ReplyTo,
-    (base_offset, records, position, end): (u64, u32, u64, u64),
+    stored: AppendedBatch,
     bytes: usize,
     durable: bool,
 ) {
+    let AppendedBatch { base_offset, records, position, end } = stored;
     let now = cx.now;
     cx.count_messages(records, bytes);
     if !reply_to.one_way {
         let ReplyTo { connection, correlation, .. } = reply_to;
         let produced = PendingProduceAck { correlation, base_offset, position, records };
-        let ends = (cx.log.open_position(), end);
         // promise: ack-is-durable
-        cx.deferred.defer_ack(ends, durable, connection, now, produced);
+        cx.deferred.defer_ack(cx.log.open_position(), end, durable, connection, now, produced);
     }
 }
 

@@ -72,7 +72,8 @@ pub(crate) fn locate<'a, M: Memory>(
     log: &Log<M>,
     pages: &mut IndexPageCache,
     scratch: &'a mut Vec<IndexEntry>,
-    (slot, offset): (u32, u64),
+    slot: u32,
+    offset: u64,
     max: u32,
 ) -> LocateResult<'a> {
     match queues.at(slot).find(offset) {
@@ -83,7 +84,7 @@ pub(crate) fn locate<'a, M: Memory>(
             None => LocateResult::NotFound,
         },
         Some(EntryLocation::Disk(stretch, at)) => match log.segment_by_number(stretch.segment) {
-            Some(segment) => locate_in_index(pages, scratch, segment, (stretch, at), max),
+            Some(segment) => locate_in_index(pages, scratch, segment, stretch, at, max),
             None => LocateResult::NotFound,
         },
     }
@@ -96,7 +97,8 @@ pub(crate) fn locate_one<'a, M: Memory>(
     log: &Log<M>,
     pages: &mut IndexPageCache,
     scratch: &mut Vec<IndexEntry>,
-    (slot, offset): (u32, u64),
+    slot: u32,
+    offset: u64,
     changes: u32,
 ) -> LocateResult<'a> {
     if queues.at(slot).cached_location(offset, changes).is_none() {
@@ -106,7 +108,7 @@ pub(crate) fn locate_one<'a, M: Memory>(
             Some(EntryLocation::Lost(next)) => return LocateResult::Lost(next),
             None => return LocateResult::NotFound,
         };
-        let entry = match locate(queues, log, pages, scratch, (slot, offset), 1) {
+        let entry = match locate(queues, log, pages, scratch, slot, offset, 1) {
             LocateResult::Found(_, entries) => entries[0],
             LocateResult::NeedsPages(pages) => return LocateResult::NeedsPages(pages),
             LocateResult::Lost(next) => return LocateResult::Lost(next),
@@ -130,7 +132,8 @@ fn locate_in_index<'a>(
     pages: &mut IndexPageCache,
     scratch: &'a mut Vec<IndexEntry>,
     Segment { base, index, .. }: Segment,
-    (stretch, at): (IndexStretch, u32),
+    stretch: IndexStretch,
+    at: u32,
     max: u32,
 ) -> LocateResult<'a> {
     // The stretch was made from the index, so there was one.
@@ -138,7 +141,7 @@ fn locate_in_index<'a>(
     let left = stretch.count - at;
     let spot = index.locate_entry(stretch.first_entry + at);
     let Some(page) = pages.get(base, spot.page) else {
-        return LocateResult::NeedsPages(entry_pages(base, &index, (stretch, at), PAGES_MAX));
+        return LocateResult::NeedsPages(entry_pages(base, &index, stretch, at, PAGES_MAX));
     };
     scratch.clear();
     let count = left.min(max) as usize;
@@ -158,7 +161,8 @@ pub(crate) fn record_position(base: u64, entry: &IndexEntry) -> u64 {
 pub(crate) fn entry_pages(
     base: u64,
     index: &IndexLayout,
-    (stretch, at): (IndexStretch, u32),
+    stretch: IndexStretch,
+    at: u32,
     max: u32,
 ) -> IndexPageRange {
     let spot = index.locate_entry(stretch.first_entry + at);

@@ -72,7 +72,8 @@ impl MasterPageWriter {
     /// last one.
     pub(super) fn checkpoint_watermark<B>(
         &mut self,
-        (watermark, is_last): (LogPosition, bool),
+        watermark: LogPosition,
+        is_last: bool,
         now_us: u64,
         out: &mut Outbox<B>,
     ) {

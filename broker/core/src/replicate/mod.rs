@@ -427,7 +427,8 @@ impl MasterReplication {
         self.slaves.insert(request.replica(), slave);
         let epochs = self.epochs.to_wire().collect::<Vec<_>>();
         let waits = cx.config.replication.is_sync_master;
-        let (from, end) = (from.0, send::send_end(cx).max(from).0);
+        let end = send::send_end(cx).max(from).0;
+        let from = from.0;
         cx.respond(reply_to, out, |fbb| {
             let epochs = Some(fbb.create_vector(&epochs));
             let args =
@@ -522,10 +523,11 @@ impl MasterReplication {
     /// Decides which slaves the master waits for.
     fn update_sync_states<M: Memory>(&mut self, cx: &ShardContext<M>) {
         let settings = &cx.config.replication;
-        let ends = (cx.log.progress().watermark(), self.epoch_end);
+        let watermark = cx.log.progress().watermark();
         let mut member_timed_out = false;
         for slave in self.slaves.values_mut() {
-            member_timed_out |= slave.update_sync_state(ends, cx.now, settings);
+            member_timed_out |=
+                slave.update_sync_state(watermark, self.epoch_end, cx.now, settings);
         }
         if let Some(members) = &mut self.members {
             self.slaves
@@ -590,7 +592,7 @@ impl MasterReplication {
         // Without a controller or an in-sync slave, the watermark is not persisted: an operator who
         // promotes another replica gives up what only this one has.
         if self.members.is_some() || self.in_sync_count() > 1 {
-            self.page.checkpoint_watermark((cx.replicated_end(), cx.stopping), cx.now.mono_us, out);
+            self.page.checkpoint_watermark(cx.replicated_end(), cx.stopping, cx.now.mono_us, out);
         }
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
         cx.metrics.leases_lost += u64::from(self.had_lease && !has_lease);
@@ -634,7 +636,7 @@ impl MasterReplication {
         self.next_read += 1;
         let segment_at = |position: LogPosition| cx.log.segment_of(position.0);
         let end = cx.log.progress().written();
-        self.repair_reads.start_read((self.next_read, reply_to), table, segment_at, end, out)
+        self.repair_reads.start_read(self.next_read, reply_to, table, segment_at, end, out)
     }
 
     /// Whether a stopping shard should still wait for in-sync slaves to catch up, or for the

@@ -24,7 +24,8 @@ impl RepairReads {
     /// a position, and the log ends at `end`.
     pub(crate) fn start_read<B>(
         &mut self,
-        (number, reply_to): (u64, ReplyTo),
+        number: u64,
+        reply_to: ReplyTo,
         table: &[u8],
         segment_at: impl Fn(LogPosition) -> Option<Segment>,
         end: LogPosition,

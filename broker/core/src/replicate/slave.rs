@@ -132,7 +132,8 @@ impl ConnectedSlave {
     /// timed out.
     pub(super) fn update_sync_state(
         &mut self,
-        (watermark, epoch_end): (LogPosition, LogPosition),
+        watermark: LogPosition,
+        epoch_end: LogPosition,
         now: Now,
         settings: &ReplicationConfig,
     ) -> bool {
@@ -166,7 +167,7 @@ mod tests {
         let settings = ReplicationConfig::default();
         let mut slave = ConnectedSlave::new(LogPosition::ZERO, at(0));
         let update = |slave: &mut ConnectedSlave, watermark, ms| {
-            slave.update_sync_state((LogPosition(watermark), LogPosition(8192)), at(ms), &settings);
+            slave.update_sync_state(LogPosition(watermark), LogPosition(8192), at(ms), &settings);
             slave.sync_state
         };
         slave.record_response(false, at(1));
@@ -193,11 +194,11 @@ mod tests {
         let mut slave = ConnectedSlave::new(LogPosition::ZERO, at(0));
         slave.record_response(true, at(1));
         slave.record_ack(LogPosition(4096), 1000, at(2));
-        slave.update_sync_state((LogPosition(4096), LogPosition(4096)), at(2), &settings);
+        slave.update_sync_state(LogPosition(4096), LogPosition(4096), at(2), &settings);
         assert_eq!(slave.sync_state, SlaveSyncState::InSync);
         let late = 2 + settings.lag_ms;
         slave.record_ack(LogPosition(8192), 1000, at(late));
-        slave.update_sync_state((LogPosition(8192), LogPosition(4096)), at(late), &settings);
+        slave.update_sync_state(LogPosition(8192), LogPosition(4096), at(late), &settings);
         assert_eq!(slave.sync_state, SlaveSyncState::OutOfSync);
     }
 }

@@ -19,7 +19,9 @@ use crate::scrub::scan::{SegmentScrub, ShardLogId};
 /// Repairs the corrupt ranges that any replica has intact. Returns how many bytes were written.
 pub(crate) fn repair_log(
     config: &ShardConfig,
-    (recovered, holes, epochs): (&RecoveredLog, &LogHoles, &EpochHistory),
+    recovered: &RecoveredLog,
+    holes: &LogHoles,
+    epochs: &EpochHistory,
     files: &mut dyn LogFiles,
     others: &mut dyn OtherReplicas,
 ) -> Result<u64, DiskError> {
@@ -28,7 +30,7 @@ pub(crate) fn repair_log(
         |from, to| recovered.corrupt_ranges.iter().any(|range| range.from < to && from < range.to);
     let mut remaining = Vec::new();
     for segment in recovered.segments.iter().filter(|s| is_corrupt(s.base, s.end())) {
-        remaining.extend(locate_corruption(log, (*segment, recovered.end), holes, files));
+        remaining.extend(locate_corruption(log, *segment, recovered.end, holes, files));
     }
     // The scrubber handles the rest of these segments.
     remaining.retain(|corruption| is_corrupt(corruption.range.from, corruption.range.to));
@@ -41,7 +43,7 @@ pub(crate) fn repair_log(
                 RangeRepair::new(log, rely_on_epochs(corruption, epochs), addresses.clone());
             let result = match addresses.is_empty() {
                 true => Err("no other replica is known".to_owned()),
-                false => run_repair(&mut repair, epochs, (files, others), &mut bytes)?,
+                false => run_repair(&mut repair, epochs, files, others, &mut bytes)?,
             };
             let CorruptRange { from, to, .. } = repair.corruption.range;
             match result {
@@ -71,7 +73,8 @@ pub(crate) fn repair_log(
 /// The corrupt ranges of a segment, with the units around them. The log ends at `end`.
 fn locate_corruption(
     log: ShardLogId,
-    (segment, end): (Segment, u64),
+    segment: Segment,
+    end: u64,
     holes: &LogHoles,
     files: &mut dyn LogFiles,
 ) -> Vec<TrackedCorruption> {
@@ -106,7 +109,8 @@ fn rely_on_epochs(mut corruption: TrackedCorruption, epochs: &EpochHistory) -> T
 fn run_repair(
     repair: &mut RangeRepair,
     epochs: &EpochHistory,
-    (files, others): (&mut dyn LogFiles, &mut dyn OtherReplicas),
+    files: &mut dyn LogFiles,
+    others: &mut dyn OtherReplicas,
     repaired_bytes: &mut u64,
 ) -> Result<Result<(), String>, DiskError> {
     let mut next = repair.begin();
@@ -124,7 +128,7 @@ fn run_repair(
                 };
                 // Logs that have the same epoch at a position are the same up to there.
                 let own = epochs.at(LogPosition(from + bytes as u64 - 1));
-                if own.is_some_and(|own| (own.number, own.id) != epoch) {
+                if own.is_some_and(|own| own.key() != epoch) {
                     repair.try_next_replica("has a different log there")
                 } else {
                     files.write_repair(from, units)?;

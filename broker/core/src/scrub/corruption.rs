@@ -4,6 +4,7 @@
 //! segment is read next, and what is found there replaces the hint.
 
 use crate::interface::{CorruptRange, CorruptionEvent, Now};
+use crate::log::epochs::EpochKey;
 use ringmq_schema::record::UnitHeader;
 
 /// Backoff before a range that could not be repaired is tried again. It doubles up to the maximum.
@@ -17,7 +18,7 @@ pub(super) struct TrackedCorruption {
     /// The range is not a hole: this is the master, or a part of a unit of this log is there.
     pub(super) is_confirmed: bool,
     /// Number and id of the epoch of the last intact unit before the range.
-    pub(super) epoch: (u32, u64),
+    pub(super) epoch: EpochKey,
     /// The next intact unit after the range; `None`: it reaches to the end of its segment, or to a
     /// hole.
     pub(super) after: Option<UnitHeader>,
@@ -36,7 +37,7 @@ impl TrackedCorruption {
     pub(super) fn located(
         range: CorruptRange,
         is_confirmed: bool,
-        epoch: (u32, u64),
+        epoch: EpochKey,
         after: Option<UnitHeader>,
     ) -> TrackedCorruption {
         TrackedCorruption {
@@ -69,7 +70,7 @@ impl CorruptionTracker {
             needs_replay: true,
             is_located: false,
             is_reported: true,
-            ..TrackedCorruption::located(range.clone(), true, (0, 0), None)
+            ..TrackedCorruption::located(range.clone(), true, EpochKey::default(), None)
         };
         self.0.extend(ranges.iter().map(from_recovery));
     }
@@ -174,7 +175,7 @@ impl CorruptionTracker {
 
     /// The range that begins at `from` is intact up to `to`, in epoch `epoch`. Returns whether all
     /// of it is.
-    pub(super) fn shorten(&mut self, from: u64, to: u64, epoch: (u32, u64)) -> bool {
+    pub(super) fn shorten(&mut self, from: u64, to: u64, epoch: EpochKey) -> bool {
         let Some(corruption) = self.starting_at(from) else { return true };
         (corruption.range.from, corruption.epoch) = (to, epoch);
         let is_repaired = to >= corruption.range.to;

@@ -5,6 +5,7 @@
 //! - nothing is taken from where the logs have diverged.
 
 use crate::interface::BLOCK_BYTES;
+use crate::log::epochs::EpochKey;
 use crate::log::header_matches;
 use crate::log::salvage::intact_records;
 use crate::scrub::scan::ShardLogId;
@@ -13,16 +14,15 @@ use ringmq_schema::zerocopy::IntoBytes as _;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-/// The number and id of an epoch.
-type EpochKey = (u32, u64);
-
 /// Copies into `own` what only `other` has intact. Both begin at `from`, after a unit of `epoch`. `fits` says
 /// whether a unit may follow one of an epoch. Returns the length of the blocks up to the last changed one, and
 /// the epoch there; `None`: nothing was gained.
 pub(super) fn merge_copies(
-    (log, from): (ShardLogId, u64),
+    log: ShardLogId,
+    from: u64,
     mut epoch: EpochKey,
-    (own, other): (&mut [u8], &[u8]),
+    own: &mut [u8],
+    other: &[u8],
     fits: impl Fn(&UnitHeader, EpochKey) -> bool,
 ) -> Option<(usize, EpochKey)> {
     let intact: BTreeSet<usize> = intact_records(from, own).map(|found| found.at).collect();
@@ -40,13 +40,13 @@ pub(super) fn merge_copies(
             (None, Some(header)) if !fits(&header, epoch) => break,
             (None, None) => {}
             (ours @ Some(header), _) | (ours @ None, Some(header)) => {
-                epoch = (header.epoch.get(), header.epoch_id.get());
+                epoch = EpochKey::of(&header);
                 unit = at..at + header.unit_bytes.get() as usize;
                 taken.extend(ours.is_none().then_some(at..at + UNIT_HEADER_BYTES));
             }
         }
         while let Some(found) = records.next_if(|found| found.at < at + BLOCK_BYTES) {
-            if found.header.epoch.get() == epoch.0 && !intact.contains(&found.at) {
+            if found.header.epoch.get() == epoch.number && !intact.contains(&found.at) {
                 taken.push(found.at..found.at + found.bytes.len());
             }
         }

@@ -319,7 +319,8 @@ impl Scrubber {
         &mut self,
         cx: &mut ShardContext<M>,
         replicas: &MasterReplication,
-        (read, result): (u64, Result<Rc<M::Block>, DiskError>),
+        read: u64,
+        result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
         if read != self.read {

@@ -9,7 +9,7 @@
 //! - of a unit that the replica has corrupt too, the intact records are taken (`merge`).
 
 use crate::interface::{BLOCK_BYTES, DiskError};
-use crate::log::epochs::EpochHistory;
+use crate::log::epochs::{EpochHistory, EpochKey};
 use crate::position::LogPosition;
 use crate::scrub::corruption::TrackedCorruption;
 use crate::scrub::merge::merge_copies;
@@ -24,7 +24,7 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 pub(super) const NOT_INTACT: &str = "has no intact copy either";
 
 /// The units that a repair wrote, where the corrupt range begins after them, and the epoch there.
-type RepairedUnits<'a> = (&'a [u8], u64, (u32, u64));
+type RepairedUnits<'a> = (&'a [u8], u64, EpochKey);
 
 /// What the caller must do next for a repair.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ enum RepairPhase {
     FetchUnits,
     /// This many bytes are being written. Then the log is intact up to `to`, which is in this
     /// epoch. If `to` is where they begin, they only have fewer corrupt records.
-    Writing { bytes: usize, to: u64, epoch: (u32, u64) },
+    Writing { bytes: usize, to: u64, epoch: EpochKey },
 }
 
 /// The state machine that repairs one corrupt range from other replicas.
@@ -187,11 +187,11 @@ impl RangeRepair {
             if is_full || position >= to {
                 break false;
             }
-            match inspect_unit(self.log, position, to, epoch.0, &self.received[at..]) {
+            match inspect_unit(self.log, position, to, epoch.number, &self.received[at..]) {
                 UnitInspection::Intact(header, is_last)
                     if self.unit_fits(&header, epoch, is_last) =>
                 {
-                    epoch = (header.epoch.get(), header.epoch_id.get());
+                    epoch = EpochKey::of(&header);
                     at += header.unit_bytes.get() as usize;
                     is_full = is_last;
                 }
@@ -222,7 +222,7 @@ impl RangeRepair {
     fn may_merge(&self) -> bool {
         let from = self.corruption.range.from;
         let to = self.corruption.range.to;
-        let found = inspect_unit(self.log, from, to, self.corruption.epoch.0, &self.received);
+        let found = inspect_unit(self.log, from, to, self.corruption.epoch.number, &self.received);
         let UnitInspection::Invalid { is_ours, .. } = found else { return false };
         // A power failure may bring back some blocks of a hole, and so the header of a unit.
         let length =
@@ -247,9 +247,9 @@ impl RangeRepair {
             let end = header.position.get() + u64::from(header.unit_bytes.get());
             end <= to && self.unit_fits(header, epoch, false)
         };
-        let gained = merge_copies((self.log, from), epoch, (&mut merged, &self.received), fits);
+        let gained = merge_copies(self.log, from, epoch, &mut merged, &self.received, fits);
         let is_intact = matches!(
-            inspect_unit(self.log, from, to, epoch.0, &merged),
+            inspect_unit(self.log, from, to, epoch.number, &merged),
             UnitInspection::Intact(header, is_last) if self.unit_fits(&header, epoch, is_last)
         );
         match gained {
@@ -278,15 +278,13 @@ impl RangeRepair {
 
     /// Whether an intact unit belongs between the units around the range. `epoch` is that of the
     /// unit before it.
-    fn unit_fits(&self, header: &UnitHeader, epoch: (u32, u64), is_last: bool) -> bool {
-        let epoch_of = |header: &UnitHeader| (header.epoch.get(), header.epoch_id.get());
-        let own = epoch_of(header);
-        let after = self.corruption.after.as_ref().map(epoch_of);
-        let is_after = own.0 > epoch.0 || own == epoch;
-        let is_before = after.is_none_or(|after| own.0 < after.0 || own == after);
+    fn unit_fits(&self, header: &UnitHeader, epoch: EpochKey, is_last: bool) -> bool {
+        let own = EpochKey::of(header);
+        let after = self.corruption.after.as_ref().map(EpochKey::of);
+        let is_after = own.number > epoch.number || own == epoch;
+        let is_before = after.is_none_or(|after| own.number < after.number || own == after);
         let written_by = || self.epochs.as_ref()?.at(LogPosition(header.position.get()));
-        let is_ours =
-            !self.is_unconfirmed || written_by().is_some_and(|it| (it.number, it.id) == own);
+        let is_ours = !self.is_unconfirmed || written_by().is_some_and(|it| it.key() == own);
         is_ours && is_after && is_before && !(is_last && after.is_some())
     }
 
@@ -309,7 +307,7 @@ impl RangeRepair {
     }
 
     /// Continues at `to`: the range before it is now intact, or is a hole.
-    pub(super) fn advance(&mut self, to: u64, epoch: (u32, u64)) -> RepairAction {
+    pub(super) fn advance(&mut self, to: u64, epoch: EpochKey) -> RepairAction {
         if to == self.corruption.range.from {
             // Records were gained, but no unit. The next replica may have the others.
             return self.try_next_replica(NOT_INTACT);

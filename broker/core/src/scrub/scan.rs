@@ -1,6 +1,7 @@
 //! Reads one segment from its beginning, and finds the ranges without intact units.
 
 use crate::interface::{BLOCK_BYTES, CorruptRange};
+use crate::log::epochs::EpochKey;
 use crate::log::{Segment, check_unit, header_matches};
 use crate::scrub::corruption::TrackedCorruption;
 use ringmq_schema::record::UnitHeader;
@@ -73,7 +74,7 @@ pub(super) struct SegmentScrub {
     position: u64,
     /// Bytes of the next read.
     bytes: u64,
-    epoch: (u32, u64),
+    epoch: EpochKey,
     open_range: Option<OpenCorruptRange>,
     pub(super) found: Vec<TrackedCorruption>,
 }
@@ -87,7 +88,7 @@ impl SegmentScrub {
             end: end.min(segment.end()),
             position: segment.base,
             bytes: READ_BYTES,
-            epoch: (0, 0),
+            epoch: EpochKey::default(),
             open_range: None,
             found: Vec::new(),
         }
@@ -124,7 +125,7 @@ impl SegmentScrub {
         self.bytes = READ_BYTES;
         while self.position < start + bytes.len() as u64 {
             let rest = &bytes[(self.position - start) as usize..];
-            match inspect_unit(self.log, self.position, self.end, self.epoch.0, rest) {
+            match inspect_unit(self.log, self.position, self.end, self.epoch.number, rest) {
                 // The rest of the unit could not be read before.
                 UnitInspection::NeedsBytes(_) if was_block => {
                     self.mark_corrupt("the disk does not return all of a write unit", true);
@@ -136,7 +137,7 @@ impl SegmentScrub {
                 }
                 UnitInspection::Intact(header, is_last) => {
                     self.close_corrupt_range(self.position, Some(header));
-                    self.epoch = (header.epoch.get(), header.epoch_id.get());
+                    self.epoch = EpochKey::of(&header);
                     self.position += u64::from(header.unit_bytes.get());
                     if is_last {
                         self.position = self.end;

@@ -23,7 +23,8 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 /// slaves are waited for until one has helped. Returns how many bytes were written.
 pub(crate) fn repair_tail(
     config: &ShardConfig,
-    (recovered, epochs): (&RecoveredLog, &EpochHistory),
+    recovered: &RecoveredLog,
+    epochs: &EpochHistory,
     waits: bool,
     files: &mut dyn LogFiles,
     others: &mut dyn OtherReplicas,
@@ -38,7 +39,7 @@ pub(crate) fn repair_tail(
         let mut end = recovered.end;
         let mut bytes = 0;
         while let Some(segment) = recovered.segments.iter().find(|s| s.base <= end && end < s.end())
-            && let Some((unit, is_last)) = tail.assemble_unit((end, segment.end()), files, others)
+            && let Some((unit, is_last)) = tail.assemble_unit(end, segment.end(), files, others)
         {
             files.write_repair(end, &unit)?;
             bytes += unit.len() as u64;
@@ -61,7 +62,8 @@ pub(crate) fn repair_tail(
 /// Fails if an online replica continues this log, with units that [`repair_tail`] cannot restore.
 pub(crate) fn check_not_behind(
     config: &ShardConfig,
-    (recovered, epochs): (&RecoveredLog, &EpochHistory),
+    recovered: &RecoveredLog,
+    epochs: &EpochHistory,
     others: &mut dyn OtherReplicas,
 ) -> Result<(), OpenError> {
     let end = recovered.end;
@@ -112,7 +114,8 @@ impl TailRepair {
     /// of its segment, which ends at `end`.
     fn assemble_unit(
         &mut self,
-        (position, end): (u64, u64),
+        position: u64,
+        end: u64,
         files: &mut dyn LogFiles,
         others: &mut dyn OtherReplicas,
     ) -> Option<(Vec<u8>, bool)> {
@@ -153,8 +156,8 @@ impl TailRepair {
             if check_intact(&copy).is_some() {
                 unit = copy;
             } else {
-                let before = (epoch.number, epoch.id);
-                merge_copies((log, position), before, (&mut unit, &copy), |header, _| {
+                let before = epoch.key();
+                merge_copies(log, position, before, &mut unit, &copy, |header, _| {
                     is_in_epoch(header, epoch)
                 });
             }

@@ -135,7 +135,7 @@ fn write_member(
         .subscriptions
         .iter()
         .map(|TopicSubscription { topic, kind, expression }| {
-            write_subscription(fbb, "", (topic, expression, *kind))
+            write_subscription(fbb, "", topic, expression, *kind)
         })
         .collect();
     let by_topic = state.queues.chunk_by(|(a, _), (b, _)| a.topic == b.topic);

@@ -20,6 +20,7 @@ mod settings;
 mod stalled;
 mod tail_readers;
 
+use crate::context::deferred::PendingStartReport;
 use crate::groups::dead_letters::{discard_dead_letters, list_handled, retry_dead_letter};
 pub use crate::groups::lag::GroupLag;
 use crate::moves::export::{export_state, inspect_move};
@@ -27,6 +28,7 @@ use crate::moves::import::import_run;
 use crate::moves::list::MoveReports;
 use crate::moves::profile::query_profile;
 use crate::topics::purge::purge_queue;
+use crate::transactions::check_backs::PendingCheckBack;
 pub use open::check_segment;
 
 use crate::clients::ClientRegistry;
@@ -112,7 +114,7 @@ impl<M: Memory> Shard<M> {
                 self.handle_queued_request(connection, frame, waited_us, out);
             }
             Input::GuardedRequest { connection, frame, waited_us, caller } => {
-                self.authorize_and_handle(connection, frame, (waited_us, caller), out);
+                self.authorize_and_handle(connection, frame, waited_us, caller, out);
             }
             Input::TurnEnd => {
                 self.handle_own_messages(out);
@@ -319,7 +321,8 @@ impl<M: Memory> Shard<M> {
         &mut self,
         connection: ConnectionId,
         frame: Frame<'_>,
-        (waited_us, caller): (u64, &Caller),
+        waited_us: u64,
+        caller: &Caller,
         out: &mut Outbox<M::Block>,
     ) {
         if let Err(rejection) = self.cx.authorize(caller, &frame) {
@@ -390,8 +393,14 @@ impl<M: Memory> Shard<M> {
         match opcode {
             Opcode::Produce => {
                 self.replicas.check_min_in_sync(&self.cx.config)?;
-                let subsystems = (&mut self.timers, &mut self.transactions);
-                produce(&mut self.cx, subsystems, reply_to, frame, out)
+                produce(
+                    &mut self.cx,
+                    &mut self.timers,
+                    &mut self.transactions,
+                    reply_to,
+                    frame,
+                    out,
+                )
             }
             Opcode::EndTransaction => self.transactions.end_transaction(
                 &mut self.cx,
@@ -591,7 +600,7 @@ impl<M: Memory> Shard<M> {
             }
             PeerMessage::Deletion(step) => self.handle_deletion_step(*step, out),
             PeerMessage::QueuesEmptied { topic, version } => {
-                self.changes.handle_queues_emptied(&mut self.cx, from, (topic, version), out);
+                self.changes.handle_queues_emptied(&mut self.cx, from, topic, version, out);
             }
             PeerMessage::EnsureGroup { name } => self.changes.ensure_group(&mut self.cx, name, out),
             PeerMessage::GroupStarted(start) => {
@@ -605,15 +614,8 @@ impl<M: Memory> Shard<M> {
             }
             PeerMessage::CheckBack { transaction, group, checks, record } => {
                 let cx = &mut self.cx;
-                let transaction = (transaction, checks);
-                self.transactions.enqueue_check_back(
-                    cx,
-                    &self.clients,
-                    transaction,
-                    group,
-                    record,
-                    out,
-                );
+                let check_back = PendingCheckBack { transaction, group, checks, record };
+                self.transactions.enqueue_check_back(cx, &self.clients, check_back, out);
             }
             PeerMessage::CheckedBack { position, checks } => {
                 self.transactions.record_check_back(&mut self.cx, position, checks);
@@ -629,14 +631,14 @@ impl<M: Memory> Shard<M> {
                 handle_start_step(
                     &mut self.cx,
                     &mut self.lookups,
-                    (from, number, group),
+                    PendingStartReport { to: from, number, group },
                     &topics,
                     write,
                     out,
                 );
             }
             PeerMessage::StartOffsetsDone { number, group, consumed } => {
-                self.groups.on_start_report(from, (number, group), &consumed);
+                self.groups.on_start_report(from, number, group, &consumed);
             }
             PeerMessage::Consumed(pairs) => self.lags.add_consumed_topics(&pairs),
             PeerMessage::TopicSizes(sizes) => self.maintenance.update_topic_sizes(from, &sizes),

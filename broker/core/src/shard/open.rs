@@ -86,11 +86,12 @@ pub(crate) struct ShardParts {
 fn replay_log(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
-    (page, tail): (&ReplicaPageFile, TornTailPolicy),
+    page: &ReplicaPageFile,
+    tail: TornTailPolicy,
     now: Now,
 ) -> Result<(LogReplayer, RecoveredLog), OpenError> {
     let mut tables = LogReplayer::new(config, config.shard == HOME_SHARD, now);
-    let mut recovered = recovery::recover(config, files, (&page.page, tail), &mut tables)?;
+    let mut recovered = recovery::recover(config, files, &page.page, tail, &mut tables)?;
     let corrupt_ranges = std::mem::take(&mut recovered.corrupt_ranges);
     recovered.corrupt_ranges =
         tables.finish(corrupt_ranges, &recovered.segments, recovered.snapshot);
@@ -102,7 +103,8 @@ fn replay_log(
 /// returns the number of repaired bytes.
 fn replay_and_repair_log(
     config: &ShardConfig,
-    (files, other_replicas): (&mut dyn LogFiles, &mut dyn OtherReplicas),
+    files: &mut dyn LogFiles,
+    other_replicas: &mut dyn OtherReplicas,
     page: &ReplicaPageFile,
     now: Now,
 ) -> Result<(LogReplayer, RecoveredLog, u64), OpenError> {
@@ -116,31 +118,37 @@ fn replay_and_repair_log(
     } else {
         TornTailPolicy::Truncate
     };
-    let (mut tables, mut recovered) = replay_log(config, files, (page, tail), now)?;
+    let (mut tables, mut recovered) = replay_log(config, files, page, tail, now)?;
     // Only the replay that truncates the torn tail sees it and its epochs.
     let torn_bytes = recovered.torn_bytes;
     let epoch = recovered.epoch;
-    if tables.remove_incomplete_indexes((&recovered.segments, &recovered.corrupt_ranges), files)? {
-        (tables, recovered) = replay_log(config, files, (page, tail), now)?;
+    if tables.remove_incomplete_indexes(&recovered.segments, &recovered.corrupt_ranges, files)? {
+        (tables, recovered) = replay_log(config, files, page, tail, now)?;
     }
     let mut repaired_bytes = 0;
     if page.exists && !recovered.corrupt_ranges.is_empty() {
-        let log = (&recovered, &tables.state.holes, &page.page.epochs);
-        repaired_bytes = repair_log(config, log, files, other_replicas)?;
+        repaired_bytes = repair_log(
+            config,
+            &recovered,
+            &tables.state.holes,
+            &page.page.epochs,
+            files,
+            other_replicas,
+        )?;
     }
     if recovered.has_torn_tail || resumes_as_master && page.exists && recovered.is_end_guessed {
         let waits = resumes_as_master && recovered.has_torn_tail;
         repaired_bytes +=
-            repair_tail(config, (&recovered, &page.page.epochs), waits, files, other_replicas)?;
+            repair_tail(config, &recovered, &page.page.epochs, waits, files, other_replicas)?;
     }
     if repaired_bytes > 0 || recovered.has_torn_tail {
-        (tables, recovered) = replay_log(config, files, (page, TornTailPolicy::Truncate), now)?;
+        (tables, recovered) = replay_log(config, files, page, TornTailPolicy::Truncate, now)?;
     }
     if resumes_as_master
         && config.replication.is_sync_master
         && !config.replication.skips_unrepaired
     {
-        check_not_behind(config, (&recovered, &page.page.epochs), other_replicas)?;
+        check_not_behind(config, &recovered, &page.page.epochs, other_replicas)?;
     }
     recovery::remove_clean_stop_index(config, files, &recovered.segments)?;
     recovered.torn_bytes = torn_bytes.max(recovered.torn_bytes);
@@ -159,7 +167,7 @@ impl<M: Memory> Shard<M> {
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> Result<Shard<M>, OpenError> {
-        Shard::open_in_replica_set(config, memory, (files, &mut NoReplicas), now, out)
+        Shard::open_in_replica_set(config, memory, files, &mut NoReplicas, now, out)
     }
 
     /// Like [`Shard::open`], for a master that has other replicas. Corruption that recovery finds
@@ -168,13 +176,13 @@ impl<M: Memory> Shard<M> {
     pub fn open_in_replica_set(
         config: ShardConfig,
         memory: M,
-        (files, other_replicas): (&mut dyn LogFiles, &mut dyn OtherReplicas),
+        files: &mut dyn LogFiles,
+        other_replicas: &mut dyn OtherReplicas,
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> Result<Shard<M>, OpenError> {
         check_config(&config)?;
-        let ids = (config.log_id, config.replication.replica_id);
-        let mut page = ReplicaPageFile::open(files, ids)?;
+        let mut page = ReplicaPageFile::open(files, config.log_id, config.replication.replica_id)?;
         let unreplayed_bytes = recovery::replay_ring(&config, files)?;
         match page.page.truncation {
             PendingTruncation::None => {}
@@ -187,7 +195,7 @@ impl<M: Memory> Shard<M> {
         }
         let is_home = config.shard == HOME_SHARD;
         let (tables, recovered, repaired_bytes) =
-            replay_and_repair_log(&config, (files, other_replicas), &page, now)?;
+            replay_and_repair_log(&config, files, other_replicas, &page, now)?;
         let RecoveredLog {
             mut segments,
             end,
@@ -264,7 +272,7 @@ impl<M: Memory> Shard<M> {
             metrics,
         };
         let home = is_home.then(|| HomeShardState::new(config.shards, &parts.state.registry));
-        let mut shard = Shard::assemble(config, memory, (epoch, resume), parts, home, now);
+        let mut shard = Shard::assemble(config, memory, epoch, resume, parts, home, now);
         shard.transactions.schedule_recovered(&shard.cx);
         shard.begin_epoch(&rewound, out);
         Ok(shard)
@@ -274,7 +282,8 @@ impl<M: Memory> Shard<M> {
     pub(crate) fn assemble(
         config: ShardConfig,
         memory: M,
-        (epoch, resume): (u32, ResumePoint),
+        epoch: u32,
+        resume: ResumePoint,
         parts: ShardParts,
         home: Option<HomeShardState>,
         now: Now,

@@ -31,7 +31,7 @@ impl<M: Memory> Shard<M> {
             ReadOwner::IndexRebuild => maintenance.complete_rebuild_read(cx, number, result, out),
             ReadOwner::Transactions => transactions.complete_read(cx, timers, number, result, out),
             ReadOwner::Replication => replicas.complete_read(cx, number, result, out),
-            ReadOwner::Scrubbing => scrubber.complete_read(cx, replicas, (number, result), out),
+            ReadOwner::Scrubbing => scrubber.complete_read(cx, replicas, number, result, out),
             ReadOwner::Compaction => maintenance.complete_compaction_read(cx, number, result, out),
             ReadOwner::HolePunching => {
                 maintenance.complete_punch_read(cx, timers, number, result, out)

@@ -15,7 +15,8 @@ impl LogReplayer {
     /// replayed again.
     pub(crate) fn remove_incomplete_indexes(
         &self,
-        (segments, corrupt_ranges): (&VecDeque<Segment>, &[CorruptRange]),
+        segments: &VecDeque<Segment>,
+        corrupt_ranges: &[CorruptRange],
         files: &mut dyn LogFiles,
     ) -> Result<bool, DiskError> {
         let incomplete = self.incomplete_indexes(segments, corrupt_ranges);

@@ -59,8 +59,10 @@ impl ConsumerOffsets {
     /// position.
     pub(crate) fn admit_fetch(
         &mut self,
-        (group, queue): (u32, QueueId),
-        (member, generation): (GroupMemberId, u32),
+        group: u32,
+        queue: QueueId,
+        member: GroupMemberId,
+        generation: u32,
         offset: u64,
     ) -> bool {
         let Some(progress) = self.entries.get_mut(&(group, queue)) else {

@@ -58,11 +58,8 @@ pub(crate) enum NextSegmentTimer {
 impl TimerIndexCursor {
     /// A cursor over the timers after a key in a segment's index.
     pub(crate) fn new(base: u64, pages: IndexLayout, after: TimerKey) -> TimerIndexCursor {
-        let state = TimerCursorState::Seeking(TimerSearch::new(
-            base,
-            &pages,
-            (after.due_ms, after.position),
-        ));
+        let state =
+            TimerCursorState::Seeking(TimerSearch::new(base, &pages, after.due_ms, after.position));
         TimerIndexCursor {
             base,
             pages,

@@ -132,7 +132,7 @@ impl TimerScheduler {
                 self.register_read(PendingTimerRead::Page { purpose, base, page, index_version });
             cx.metrics.index_reads += 1;
             let at = u64::from(page) * PAGE_BYTES as u64;
-            cx.read_index_at(read, base, (at, PAGE_BYTES as u32), out);
+            cx.read_index_at(read, base, at, PAGE_BYTES as u32, out);
         }
     }
 

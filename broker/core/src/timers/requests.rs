@@ -40,6 +40,14 @@ pub(crate) enum TimerJobKind {
     List(Box<TimerListing>),
 }
 
+/// Selects the timers of a listing.
+struct TimerQuery {
+    topic: u32,
+    after: TimerKey,
+    /// Number of results wanted, before the limit applies.
+    requested: usize,
+}
+
 /// A scan of pending timers for `ListTimers` or `ExportTimers`.
 #[derive(Debug)]
 pub(crate) struct TimerListing {
@@ -107,7 +115,8 @@ impl TimerScheduler {
             return Err(unknown_topic(request.topic()));
         }
         let after = TimerKey { due_ms: request.after_due_ms(), position: request.after_position() };
-        self.begin_list(cx, reply_to, (request.topic(), after, request.max() as usize), None, out)
+        let query = TimerQuery { topic: request.topic(), after, requested: request.max() as usize };
+        self.begin_list(cx, reply_to, query, None, out)
     }
 
     pub(crate) fn export_timers<M: Memory>(
@@ -129,17 +138,19 @@ impl TimerScheduler {
             bytes_left,
             is_incomplete: false,
         };
-        self.begin_list(cx, reply_to, (request.topic(), after, LIST_TIMERS_MAX), Some(export), out)
+        let query = TimerQuery { topic: request.topic(), after, requested: LIST_TIMERS_MAX };
+        self.begin_list(cx, reply_to, query, Some(export), out)
     }
 
     fn begin_list<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         reply_to: ReplyTo,
-        (topic, after, requested): (u32, TimerKey, usize),
+        query: TimerQuery,
         export: Option<TimerExport>,
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
+        let TimerQuery { topic, after, requested } = query;
         self.check_job_limit(cx)?;
         let relocating = self.relocation.iter().flat_map(|relocating| relocating.batch.timers());
         let extra =

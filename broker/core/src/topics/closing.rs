@@ -41,7 +41,8 @@ impl RegistryCoordinator {
         &mut self,
         cx: &mut ShardContext<M>,
         from: u16,
-        (id, version): (u32, u64),
+        id: u32,
+        version: u64,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(topic) = cx.state.registry.topic(id).filter(|topic| topic.version == version)

@@ -47,10 +47,10 @@ const RETRY_BACKOFF_US: u64 = 1_000_000;
 /// A check-back that waits to be sent to a producer of its group.
 #[derive(Debug, Clone)]
 pub(crate) struct PendingCheckBack {
-    transaction: u64,
-    group: Arc<str>,
-    checks: u32,
-    record: Arc<[u8]>,
+    pub(crate) transaction: u64,
+    pub(crate) group: Arc<str>,
+    pub(crate) checks: u32,
+    pub(crate) record: Arc<[u8]>,
 }
 
 /// A producer's long poll for check-backs.
@@ -244,14 +244,12 @@ impl TransactionCoordinator {
         &mut self,
         cx: &mut ShardContext<M>,
         clients: &ClientRegistry,
-        (transaction, checks): (u64, u32),
-        group: Arc<str>,
-        record: Arc<[u8]>,
+        check_back: PendingCheckBack,
         out: &mut Outbox<M::Block>,
     ) {
         let schedule = &mut self.check_backs;
-        schedule.pending.retain(|check_back| check_back.transaction != transaction);
-        schedule.pending.push_back(PendingCheckBack { transaction, group, checks, record });
+        schedule.pending.retain(|queued| queued.transaction != check_back.transaction);
+        schedule.pending.push_back(check_back);
         schedule.pending_bytes = schedule.pending.iter().map(|q| q.record.len()).sum();
         while schedule.pending.len() > PENDING_MAX
             || schedule.pending_bytes > PENDING_BYTES_MAX && schedule.pending.len() > 1

@@ -14,7 +14,7 @@
 //!   only when its segment is to be deleted.
 
 pub(crate) mod begin;
-mod check_backs;
+pub(crate) mod check_backs;
 mod list;
 mod resolve;
 

@@ -67,7 +67,7 @@ impl<M: Memory> ShardContext<M> {
             let text = format!("user {} was deleted", caller.user);
             return Err(request_error(Status::Unauthenticated, text));
         };
-        authorization::authorize((user, acl_cache), caller, opcode, frame.table, self)
+        authorization::authorize(user, acl_cache, caller, opcode, frame.table, self)
             .map_err(|denial| request_error(denial.status(), denial.to_string()))
     }
 

@@ -234,7 +234,7 @@ impl TestShard {
         let mut out = Outbox::default();
         let mut log_files = files.clone();
         let shard =
-            Shard::open_in_replica_set(config, SimMemory, (&mut log_files, others), now, &mut out)
+            Shard::open_in_replica_set(config, SimMemory, &mut log_files, others, now, &mut out)
                 .expect("opens");
         TestShard {
             core: shard,

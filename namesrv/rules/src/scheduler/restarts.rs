@@ -36,7 +36,8 @@ impl TestController {
 
     fn blocked_reason(&self) -> String {
         let candidates = ElectionCandidates::new(
-            ("s", self.set()),
+            "s",
+            self.set(),
             &self.liveness,
             ElectionPolicy::default(),
             self.now_ms,
@@ -63,7 +64,7 @@ impl TestController {
             id,
             add: false,
         };
-        review_in_sync_change(("s", &set), &mut self.liveness, (change, min_in_sync), self.now_ms)
+        review_in_sync_change("s", &set, &mut self.liveness, change, min_in_sync, self.now_ms)
     }
 }
 
@@ -358,9 +359,11 @@ fn a_name_server_that_has_not_seen_the_first_removal_does_not_pass_on_the_second
     let second = ControllerCommand::Change { epoch, version, number: 2, id: 12, add: false };
     assert_eq!(
         review_in_sync_change(
-            ("s", &lagging),
+            "s",
+            &lagging,
             &mut controller.liveness,
-            (second, 2),
+            second,
+            2,
             controller.now_ms
         ),
         None

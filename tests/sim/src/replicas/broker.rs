@@ -129,7 +129,8 @@ impl ReplicaSimulation {
             replica.config.clone(),
             is_slave,
             SimMemory,
-            (&mut files, &mut others),
+            &mut files,
+            &mut others,
             now,
             &mut replica.out,
         );

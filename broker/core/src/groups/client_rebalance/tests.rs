@@ -238,16 +238,21 @@ fn a_slow_gateway_delays_members_until_its_timeout_and_a_lock_for_longer() {
     };
     assert!(rebalance.update_gateway(1, gateway(&[queue(0)], 0)).0);
     rebalance.set_members(BTreeSet::from([7]));
-    let since = (5, rebalance.version);
-    assert!(!rebalance.has_released(queue(1), since, 5 + GATEWAY_TIMEOUT_US));
+    let since_us = 5;
+    let version = rebalance.version;
+    assert!(!rebalance.has_released(queue(1), since_us, version, 5 + GATEWAY_TIMEOUT_US));
     assert!(
-        rebalance.has_released(queue(1), since, 6 + GATEWAY_TIMEOUT_US),
+        rebalance.has_released(queue(1), since_us, version, 6 + GATEWAY_TIMEOUT_US),
         "it has not answered in time"
     );
-    assert!(!rebalance.has_released(queue(0), since, u64::MAX), "a client has locked it");
+    assert!(
+        !rebalance.has_released(queue(0), since_us, version, u64::MAX),
+        "a client has locked it"
+    );
     assert!(!rebalance.update_gateway(1, gateway(&[], rebalance.version)).0);
     assert!(
-        rebalance.has_released(queue(0), since, 5) && rebalance.has_released(queue(1), since, 5)
+        rebalance.has_released(queue(0), since_us, version, 5)
+            && rebalance.has_released(queue(1), since_us, version, 5)
     );
     assert!(
         !rebalance.expire(GATEWAY_TIMEOUT_US, GRACE_US)

@@ -149,7 +149,8 @@ impl UnitScanner {
     pub(crate) fn salvage(
         &mut self,
         files: &mut dyn LogFiles,
-        (segment, range): (Segment, &CorruptRange),
+        segment: Segment,
+        range: &CorruptRange,
         from: u64,
         replay: &mut dyn ReplayVisitor,
     ) -> Result<(), DiskError> {
@@ -161,7 +162,7 @@ impl UnitScanner {
             let end = needed.max(start + WINDOW_BYTES as u64).min(range.to);
             let bytes = self.window.get(files, segment, start, (end - start) as usize)?;
             needed = loop {
-                match salvage.next((start, bytes), range.to) {
+                match salvage.next(start, bytes, range.to) {
                     // A snapshot that is missing a slice would pass for a complete one.
                     SalvageStep::Record(found)
                         if found.header.prefix.kind == RecordKind::Snapshot as u8 => {}

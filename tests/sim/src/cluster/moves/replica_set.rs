@@ -169,7 +169,8 @@ impl SimReplicaSet {
             config.clone(),
             is_slave,
             SimMemory,
-            (&mut files, &mut NoReplicas),
+            &mut files,
+            &mut NoReplicas,
             now,
             &mut out,
         );

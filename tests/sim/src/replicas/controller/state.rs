@@ -77,9 +77,11 @@ impl SimController {
     ) -> Option<ControllerCommand> {
         let Some(entry) = self.table.sets.get(SET_NAME) else { return Some(command) };
         review_in_sync_change(
-            (SET_NAME, &entry.set),
+            SET_NAME,
+            &entry.set,
             &mut self.presence,
-            (command, min_in_sync),
+            command,
+            min_in_sync,
             now_ms,
         )
     }
