@@ -1,17 +1,16 @@
 //! `group`: lists, creates, describes, resets and deletes consumer groups.
 
+mod offsets;
+
 use std::collections::HashMap;
 use std::time::Duration;
 
 use ringmq::{
-    Admin, ConnectedClient, ErrorKind, GroupLag, GroupSettings, GroupSpec, LagBounds, Queue,
-    QueueLag, QueueReset, QueueStats, RetryPauses,
+    Admin, ConnectedClient, ErrorKind, GroupLag, GroupSettings, GroupSpec, LagBounds, QueueLag,
+    QueueStats, RetryPauses,
 };
-use ringmq_args::values::QueuePositionArg;
 use ringmq_args::values::format_utc;
-use ringmq_args::{
-    ConsumeSwitch, GlobalOptions, GroupResetArgs, GroupSettingsArgs, GroupVerb, OrderlySwitch,
-};
+use ringmq_args::{ConsumeSwitch, GlobalOptions, GroupSettingsArgs, GroupVerb, OrderlySwitch};
 use ringmq_inspect::lists::{self, GroupListEntry};
 use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
@@ -40,9 +39,9 @@ pub(super) async fn run(verb: &GroupVerb, global: &GlobalOptions) -> Result<(), 
             describe(group, (*at_most, *late_after), &admin, global).await
         }
         GroupVerb::Members { group } => show_members(group, &admin, global).await,
-        GroupVerb::Reset(args) => reset(args, &admin, global).await,
+        GroupVerb::Reset(args) => offsets::reset(args, &admin, global).await,
         GroupVerb::OffsetDelete { group, topic } => {
-            delete_offsets(group, topic, &admin, global).await
+            offsets::delete_offsets(group, topic, &admin, global).await
         }
         GroupVerb::Rm { group } => rm(group, &admin, global).await,
     }
@@ -655,193 +654,6 @@ async fn show_members(
     if let (Some(left), false) = (last_left, global.quiet) {
         let client = sanitize_line(&left.client, TEXT_MAX);
         eprintln!("the last member to leave, {client}, {} {} ago", left.how, age(left.ago));
-    }
-    Ok(())
-}
-
-#[derive(Serialize)]
-struct OffsetResetRow {
-    topic: String,
-    broker: String,
-    queue: u32,
-    /// The next offset that the group consumes after the reset, and before it.
-    offset: u64,
-    from_offset: Option<u64>,
-    again_messages: u64,
-    skipped_messages: u64,
-}
-
-const RESET_COLUMNS: &[ListColumn<OffsetResetRow>] = &[
-    ListColumn::text("TOPIC", |row: &OffsetResetRow| row.topic.clone()),
-    ListColumn::text("BROKER", |row: &OffsetResetRow| row.broker.clone()),
-    ListColumn::number("QUEUE", |row: &OffsetResetRow| row.queue.to_string()),
-    ListColumn::number("OFFSET", |row: &OffsetResetRow| row.offset.to_string()),
-    ListColumn::number("BEFORE", |row: &OffsetResetRow| {
-        row.from_offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string())
-    }),
-    ListColumn::number("AGAIN", |row: &OffsetResetRow| row.again_messages.to_string()),
-    ListColumn::number("SKIPPED", |row: &OffsetResetRow| row.skipped_messages.to_string()),
-];
-
-async fn reset(
-    args: &GroupResetArgs,
-    admin: &Admin,
-    global: &GlobalOptions,
-) -> Result<(), CommandError> {
-    let target = match args.to {
-        QueuePositionArg::First => "the first message that is stored".to_owned(),
-        QueuePositionArg::Last => "the end, and skips all messages that are stored".to_owned(),
-        QueuePositionArg::Ago(ago) => format!("the messages of the last {}", age(ago)),
-        QueuePositionArg::Time(time) => {
-            format!("the messages stored from {} on", format_utc(epoch_ms(time) as i64))
-        }
-        QueuePositionArg::Offset(offset) => format!("offset {offset} of each queue"),
-    };
-    let mut scope = args.topic.clone().unwrap_or_else(|| "every topic that it consumes".to_owned());
-    if !args.queues.is_empty() {
-        let numbers: Vec<String> = args.queues.iter().map(u32::to_string).collect();
-        scope = format!("{scope}, queue {}", numbers.join(", "));
-    }
-    if let Some(broker) = &args.broker {
-        scope = format!("{scope}, on {broker}");
-    }
-    let queues = match &args.topic {
-        Some(topic) if !args.queues.is_empty() || args.broker.is_some() => {
-            Some(selected_queues(args, topic, admin).await?)
-        }
-        _ => None,
-    };
-    let preview = admin.preview_reset(&args.group, args.topic.as_deref(), args.to.to_seek()).await;
-    // A failed preview does not prevent the reset.
-    let mut preview = if args.dry_run { preview? } else { preview.unwrap_or_default() };
-    preview.retain(|reset| queues.as_ref().is_none_or(|queues| queues.contains(&reset.queue)));
-    if let QueuePositionArg::Offset(offset) = args.to
-        && let Some(end) =
-            preview.iter().map(|reset| reset.max_offset).max().filter(|end| offset > *end)
-    {
-        print_note(&format!("{offset} is read as an offset, and no queue goes beyond {end}"));
-    }
-    let offline = offline_brokers_for(args, admin).await?;
-    offline.warn("the group's offsets there are unchanged by this reset");
-    if args.dry_run {
-        let row = |reset: &QueueReset| reset_row(&reset.queue, reset.to_offset, Some(reset));
-        let rows: Vec<OffsetResetRow> = preview.iter().map(row).collect();
-        return show_reset(&rows, &offline, global);
-    }
-    let sum = |field: fn(&QueueReset) -> u64| preview.iter().map(field).sum::<u64>();
-    let effect = format!(
-        "moves the group {} on {scope} to {target}: it gets {} again and skips {}",
-        args.group,
-        output::count(sum(QueueReset::again), "message"),
-        sum(QueueReset::skipped)
-    );
-    confirm::destructive(&effect, global.yes)?;
-    let moved = match (&args.topic, &queues) {
-        (None, _) => admin.reset_group(&args.group, args.to.to_seek()).await?,
-        (Some(topic), None) => admin.reset_offsets(&args.group, topic, args.to.to_seek()).await?,
-        (Some(_), Some(queues)) => {
-            admin.reset_queues(&args.group, queues, args.to.to_seek()).await?
-        }
-    };
-    if moved.is_empty() && args.topic.is_none() {
-        print_note(
-            "nothing was reset: the group has consumed no topic that you may see. Name one with --topic",
-        );
-    }
-    let before: HashMap<&Queue, &QueueReset> =
-        preview.iter().map(|reset| (&reset.queue, reset)).collect();
-    let row = |(queue, to): &(Queue, u64)| reset_row(queue, *to, before.get(queue).copied());
-    let rows: Vec<OffsetResetRow> = moved.iter().map(row).collect();
-    let afterwards = offline_brokers_for(args, admin).await?;
-    if afterwards.names() != offline.names() {
-        afterwards.warn("the group's offsets there are unchanged");
-    }
-    show_reset(&rows, &afterwards, global)
-}
-
-fn show_reset(
-    rows: &[OffsetResetRow],
-    offline: &OfflineBrokers,
-    global: &GlobalOptions,
-) -> Result<(), CommandError> {
-    match global.output {
-        OutputFormat::Json => output::json_with_offline("queues", &rows, offline.names(), None),
-        form => output::list(form, "queues", rows, RESET_COLUMNS),
-    }
-}
-
-/// The offline brokers that a reset concerns.
-async fn offline_brokers_for(
-    args: &GroupResetArgs,
-    admin: &Admin,
-) -> Result<OfflineBrokers, CommandError> {
-    let mut offline = match &args.topic {
-        Some(topic) => OfflineBrokers::with_topic(topic, admin).await?,
-        None => OfflineBrokers::in_cluster(admin).await?,
-    };
-    if let Some(broker) = &args.broker {
-        offline.retain_only(broker);
-    }
-    Ok(offline)
-}
-
-/// The row of a queue that is reset to offset `to`. `preview` has the group's previous offset.
-fn reset_row(queue: &Queue, to: u64, preview: Option<&QueueReset>) -> OffsetResetRow {
-    let before = preview.map(|reset| reset.from_offset);
-    let applied = preview.cloned().map(|mut reset| {
-        reset.to_offset = to;
-        reset
-    });
-    OffsetResetRow {
-        topic: queue.topic.to_string(),
-        broker: queue.broker.to_string(),
-        queue: queue.id,
-        offset: to,
-        from_offset: before,
-        again_messages: applied.as_ref().map_or(0, QueueReset::again),
-        skipped_messages: applied.as_ref().map_or(0, QueueReset::skipped),
-    }
-}
-
-/// Returns the queues that --queue and --broker choose.
-async fn selected_queues(
-    args: &GroupResetArgs,
-    topic: &str,
-    admin: &Admin,
-) -> Result<Vec<Queue>, CommandError> {
-    let stats = admin.topic_stats(topic).await?;
-    let mut queues: Vec<Queue> = stats.into_iter().map(|stats| stats.queue).collect();
-    queues.retain(|queue| {
-        (args.queues.is_empty() || args.queues.contains(&queue.id))
-            && args.broker.as_ref().is_none_or(|broker| **broker == *queue.broker)
-    });
-    let missing = args.queues.iter().find(|id| queues.iter().all(|queue| queue.id != **id));
-    if queues.is_empty() || missing.is_some() {
-        let what = missing.map_or_else(String::new, |id| format!("queue {id} of "));
-        let broker = args.broker.as_deref().unwrap_or("no broker");
-        let has = if args.broker.is_some() { "does not have" } else { "has" };
-        return Err(CommandError::not_found(
-            format!("{broker} {has} {what}the topic {topic}"),
-            format!("`ringmq topic route {}` shows its brokers and queues", shell_quote(topic)),
-        ));
-    }
-    Ok(queues)
-}
-
-async fn delete_offsets(
-    group: &str,
-    topic: &str,
-    admin: &Admin,
-    global: &GlobalOptions,
-) -> Result<(), CommandError> {
-    let positions = admin.positions(group, Some(topic)).await?;
-    let lag = positions.iter().map(|it| it.max_offset.saturating_sub(it.next_offset)).sum();
-    let offsets = format!("the offsets of the group {group} in {topic}");
-    let effect = format!("deletes {offsets}, where it lags by {}", output::count(lag, "message"));
-    confirm::destructive(&effect, global.yes)?;
-    admin.delete_offsets(group, topic).await?;
-    if !global.quiet {
-        eprintln!("deleted {offsets}");
     }
     Ok(())
 }

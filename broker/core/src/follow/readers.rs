@@ -17,29 +17,25 @@
 //!   is reopened. The master has what is missing;
 //! - what the slave does not have yet is waited for, and never reported as missing.
 
+mod tables;
+
 use crate::calls::runner::FunctionUsage;
 use crate::config::{ShardConfig, ShardMetrics};
 use crate::context::role::ReplicationRole;
-use crate::discard::DiscardPermit;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
-use crate::hole::SegmentHoles;
-use crate::index::IndexEntry;
 use crate::interface::{ConnectionId, CorruptRange, DiskError, LogFiles, Memory, Now, Outbox};
 use crate::log::epochs::Epoch;
 use crate::log::error::OpenError;
 use crate::log::recovery::{ReplayedSlaveLog, replay_slave_log};
 use crate::log::replica_page::{ReplicaPage, ReplicaPageFile};
 use crate::log::{ResumePoint, Segment};
-use crate::peer::{QueueId, RegistryOp};
-use crate::position::{LogPosition, QueueOffset};
+use crate::position::LogPosition;
 use crate::reads::ReadId;
 use crate::replicate::MasterReplication;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::shard::Shard;
 use crate::shard::open::ShardParts;
 use crate::state::replay::LogReplayer;
-use crate::state::snapshot::{self, SnapshotItem};
-use crate::state::{ApplyContext, records as state};
 use crate::timers::TimerScheduler;
 use crate::topics::changes::HomeShardState;
 use ringmq_access::{Caller, User};
@@ -47,10 +43,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::HOME_SHARD;
-use ringmq_schema::record::{
-    self, FLAG_DELAYED, RecordKind, RecordRef, UNIT_HEADER_BYTES, UnitHeader,
-};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -275,211 +268,6 @@ impl<M: Memory> ReadOnlyShard<M> {
             None if cx.log.tail.bytes() > 0 => cx.log.tail.clear(),
             None => {}
         }
-    }
-
-    /// Applies the records of a unit that was verified and is durable here and on all replicas.
-    /// After it the log continues at `next`. Returns the holes that the master has punched.
-    pub(crate) fn apply_unit(
-        &mut self,
-        segment: Segment,
-        unit: &[u8],
-        next: LogPosition,
-    ) -> Vec<SegmentHoles> {
-        let mut at = UNIT_HEADER_BYTES;
-        let mut holes = Vec::new();
-        let (position, epoch) = UnitHeader::read(unit)
-            .map_or((u64::MAX, 0), |header| (header.position.get(), header.epoch.get()));
-        if position == 0 {
-            (self.has_state, self.is_complete) = (true, true);
-        }
-        self.shard.cx.log.begin_replicated_unit(segment);
-        while at < unit.len()
-            && let Ok((after, found)) = record::read_at(unit, at)
-        {
-            if let Some(found) = found {
-                self.apply_record(segment, &found, &mut holes);
-            }
-            at = after;
-        }
-        self.shard.cx.log.finish_replicated_unit(next, epoch);
-        holes
-    }
-
-    fn apply_record(
-        &mut self,
-        segment: Segment,
-        found: &RecordRef<'_>,
-        holes: &mut Vec<SegmentHoles>,
-    ) {
-        let header = found.header;
-        let kind = RecordKind::from_code(header.prefix.kind);
-        if kind == Some(RecordKind::Message) {
-            return self.apply_message(segment, found);
-        }
-        let cx = &mut self.shard.cx;
-        cx.log.index_replicated(None, found);
-        let Some(kind) = kind else {
-            self.fault = Some(WRITTEN_BY_NEWER_VERSION);
-            return;
-        };
-        let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
-        match kind {
-            RecordKind::Snapshot => self.apply_snapshot_slice(found.payload),
-            RecordKind::Epoch | RecordKind::Half | RecordKind::TransactionEnd => {}
-            _ if !self.has_state => {}
-            RecordKind::Timer if header.offset.get() == 0 => {
-                cx.state.delayed.increment(queue, header.store_ms.get());
-            }
-            RecordKind::Timer => {}
-            RecordKind::TimerEnd => {
-                let ended = state::read_timer_end(found.payload);
-                ended.into_iter().for_each(|(_, queue)| cx.state.delayed.decrement(queue));
-            }
-            kind => self.apply_state_record(kind, found, holes),
-        }
-    }
-
-    fn apply_message(&mut self, segment: Segment, found: &RecordRef<'_>) {
-        let cx = &mut self.shard.cx;
-        let header = found.header;
-        let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
-        let slot = match cx.state.queues.slot(id) {
-            Some(slot) => slot,
-            // It was appended before the deletion of its topic took effect.
-            None if self.is_complete && cx.state.registry.is_deleted(id.topic) => {
-                cx.log.index_replicated(None, found);
-                return;
-            }
-            None => cx.state.queues.slot_or_new(id),
-        };
-        let put = cx.log.index_replicated(Some(slot), found);
-        if header.flags.get() & (FLAG_DELAYED | record::FLAG_MOVED) == FLAG_DELAYED {
-            cx.state.delayed.decrement(id);
-        }
-        let queue = cx.state.queues.at_mut(slot);
-        let offset = QueueOffset(header.offset.get());
-        if queue.next == 0 && queue.chunks.is_empty() && queue.stretches.is_empty() {
-            queue.begin_at(offset);
-        }
-        if offset < queue.next_offset() {
-            self.fault = Some("its queue offset was given before");
-            return;
-        }
-        // The skipped messages were in a hole.
-        queue.skip_to(offset);
-        let entry = IndexEntry {
-            place: put.place,
-            row: put.row,
-            bytes: header.prefix.length.get(),
-            tag_hash: header.tag_hash.get(),
-            latest_ms: header.store_ms.get(),
-        };
-        if queue.push(segment.number, entry) {
-            cx.sealing.touch(segment.number, slot);
-        }
-        queue.visible = queue.next;
-        cx.woken.append(&mut queue.waiting);
-    }
-
-    /// Applies a slice of a snapshot. The tables of a new replica begin with one. Later slices may
-    /// bring topics and groups that this shard was missing at the master.
-    fn apply_snapshot_slice(&mut self, payload: &[u8]) {
-        let ReadOnlyShard { shard, has_state, is_complete, fault, .. } = self;
-        let state = &mut shard.cx.state;
-        let was_complete = *is_complete;
-        let read = snapshot::read_slice(payload, |item| {
-            let is_needed = match &item {
-                SnapshotItem::Begin { .. } => {
-                    *has_state = true;
-                    return;
-                }
-                SnapshotItem::End { .. } => {
-                    *is_complete = *has_state;
-                    return;
-                }
-                SnapshotItem::Registry { .. }
-                | SnapshotItem::Change(_)
-                | SnapshotItem::Trashed(_)
-                | SnapshotItem::Freed(_) => true,
-                SnapshotItem::Recalled(_)
-                | SnapshotItem::Fired(_)
-                | SnapshotItem::Relocated(..)
-                | SnapshotItem::Straggler(..) => false,
-                SnapshotItem::Half(..)
-                | SnapshotItem::Resolved(..)
-                | SnapshotItem::Producer(..)
-                | SnapshotItem::CompactedKey(..) => false,
-                _ => !was_complete,
-            };
-            if is_needed && *has_state {
-                state.restore(item);
-            }
-        });
-        if read.is_none() {
-            *fault = Some(WRITTEN_BY_NEWER_VERSION);
-        }
-        if *is_complete && !was_complete {
-            let topics = state.queues.topics();
-            let gone = topics.filter(|topic| state.registry.is_deleted(*topic));
-            for topic in gone.collect::<BTreeSet<u32>>() {
-                shard.cx.woken.extend(state.forget_topic(topic, &mut DiscardPermit::replay()));
-            }
-            let slots = 0..state.queues.slot_count();
-            slots.for_each(|slot| state.queues.at_mut(slot).begin_at_first());
-            let holes: Vec<SegmentHoles> = state.holes.iter().cloned().collect();
-            holes.iter().for_each(|hole| self.expire_hole(hole));
-        }
-    }
-
-    fn apply_state_record(
-        &mut self,
-        kind: RecordKind,
-        found: &RecordRef<'_>,
-        holes: &mut Vec<SegmentHoles>,
-    ) {
-        let cx = &mut self.shard.cx;
-        // Wake the requests that wait on the affected queues.
-        let changed: Vec<u32> = match kind {
-            RecordKind::Owner => {
-                let owner = state::read_owner(found.payload);
-                owner.and_then(|owner| cx.state.queues.slot(owner.queue)).into_iter().collect()
-            }
-            RecordKind::Topic => {
-                match state::read_change(found.payload).map(|change| change.change) {
-                    Some(RegistryOp::Topic { id, .. } | RegistryOp::TopicDeleted { id }) => {
-                        cx.state.queues.slots_of(id).to_vec()
-                    }
-                    _ => Vec::new(),
-                }
-            }
-            _ => Vec::new(),
-        };
-        for slot in changed {
-            cx.woken.append(&mut cx.state.queues.at_mut(slot).waiting);
-        }
-        let segments = &BTreeMap::new();
-        let is_corrupt = !self.corrupt_ranges.is_empty();
-        if let Err(fault) = cx.state.apply(kind, found, ApplyContext { segments, is_corrupt }) {
-            self.fault = Some(fault);
-        }
-        if kind == RecordKind::Hole
-            && let Some(hole) = SegmentHoles::decode(found.payload)
-        {
-            self.expire_hole(&hole);
-            holes.push(hole);
-        }
-    }
-
-    /// Expires the messages in a hole that is about to be punched.
-    fn expire_hole(&mut self, hole: &SegmentHoles) {
-        let cx = &mut self.shard.cx;
-        if let Some(segment) = cx.log.segment_of(hole.base) {
-            hole.topics.iter().for_each(|topic| {
-                cx.state.expire_through(*topic, segment.number, &mut DiscardPermit::replay());
-            });
-        }
-        let holes = &cx.state.holes;
-        self.corrupt_ranges.retain(|range| !holes.covers(range.from, range.to));
     }
 
     /// Retires the first segment once it is applied, and its index is written or not needed.

@@ -14,13 +14,13 @@ mod function_calls;
 mod lifecycle;
 mod metrics;
 pub(crate) mod open;
+mod peer_messages;
 mod queued_requests;
 mod read_completion;
 mod settings;
 mod stalled;
 mod tail_readers;
 
-use crate::context::deferred::PendingStartReport;
 use crate::groups::dead_letters::{discard_dead_letters, list_handled, retry_dead_letter};
 pub use crate::groups::lag::GroupLag;
 use crate::moves::export::{export_state, inspect_move};
@@ -28,7 +28,6 @@ use crate::moves::import::import_run;
 use crate::moves::list::MoveReports;
 use crate::moves::profile::query_profile;
 use crate::topics::purge::purge_queue;
-use crate::transactions::check_backs::PendingCheckBack;
 pub use open::check_segment;
 
 use crate::clients::ClientRegistry;
@@ -43,11 +42,10 @@ use crate::groups::heartbeat::GroupCoordinator;
 use crate::groups::lag::{LagTracker, query_lag};
 use crate::groups::progress::list_progress;
 use crate::groups::retry::retry_later;
-use crate::groups::start_offsets::{handle_start_step, store_start_offsets};
+use crate::groups::start_offsets::store_start_offsets;
 use crate::interface::{Action, ConnectionId, CorruptRange, DiskError, Input, Memory, Now, Outbox};
 use crate::lookup::{ActiveLookups, SearchPurpose};
 use crate::maintenance::LogMaintenance;
-use crate::peer::PeerMessage;
 use crate::pop::pending::PendingPops;
 use crate::pop::receipts::ack;
 use crate::produce::produce;
@@ -56,12 +54,9 @@ use crate::replicate::MasterReplication;
 use crate::replies::ReplyRouter;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::scrub::Scrubber;
-use crate::state::quota_usage::QuotaUsage;
 use crate::timers::TimerScheduler;
 use crate::topics::admin::query_queues;
-use crate::topics::changes::{
-    HomeShardState, RegistryCoordinator, handle_full_registry, handle_registry_change,
-};
+use crate::topics::changes::{HomeShardState, RegistryCoordinator};
 use crate::topics::storage_stats::list_stored;
 use crate::topics::trash::{empty_trash, list_trash};
 use crate::transactions::TransactionCoordinator;
@@ -579,84 +574,6 @@ impl<M: Memory> Shard<M> {
                 let text = format!("{} is not served by this broker", other.name());
                 Err(request_error(Status::Unsupported, text))
             }
-        }
-    }
-
-    fn handle_peer_message(&mut self, from: u16, message: PeerMessage, out: &mut Outbox<M::Block>) {
-        match message {
-            PeerMessage::Registry(change) => handle_registry_change(&mut self.cx, change, out),
-            PeerMessage::RegistryDone { version } => {
-                self.changes.handle_registry_ack(&mut self.cx, from, version, out)
-            }
-            PeerMessage::RegistryStatus { version, digest } => {
-                self.changes.handle_registry_report(&mut self.cx, from, version, digest, out);
-            }
-            PeerMessage::RegistryRequest => {
-                let registry = self.cx.state.registry.full_copy().into();
-                self.cx.send_to_shard(from, PeerMessage::RegistryFull(registry), out);
-            }
-            PeerMessage::RegistryFull(registry) => {
-                handle_full_registry(&mut self.cx, registry, out)
-            }
-            PeerMessage::Deletion(step) => self.handle_deletion_step(*step, out),
-            PeerMessage::QueuesEmptied { topic, version } => {
-                self.changes.handle_queues_emptied(&mut self.cx, from, topic, version, out);
-            }
-            PeerMessage::EnsureGroup { name } => self.changes.ensure_group(&mut self.cx, name, out),
-            PeerMessage::GroupStarted(start) => {
-                self.changes.handle_group_started(&mut self.cx, start, out)
-            }
-            PeerMessage::AdoptGroup { name, life } => {
-                self.changes.adopt_group(&mut self.cx, name, life, out)
-            }
-            PeerMessage::EnsureGroupTopic { group, dead_letters } => {
-                self.changes.ensure_group_topic(&mut self.cx, group, dead_letters, out);
-            }
-            PeerMessage::CheckBack { transaction, group, checks, record } => {
-                let cx = &mut self.cx;
-                let check_back = PendingCheckBack { transaction, group, checks, record };
-                self.transactions.enqueue_check_back(cx, &self.clients, check_back, out);
-            }
-            PeerMessage::CheckedBack { position, checks } => {
-                self.transactions.record_check_back(&mut self.cx, position, checks);
-            }
-            PeerMessage::EnsureGivenUpTopic => {
-                self.changes.ensure_abandoned_topic(&mut self.cx, out);
-            }
-            PeerMessage::Assign(ownership) => self.assign_queue(from, ownership, out),
-            PeerMessage::Assigned { ownership, accepted } => {
-                self.groups.on_assigned(&self.cx, &ownership, accepted);
-            }
-            PeerMessage::StartOffsets { number, group, topics, write } => {
-                handle_start_step(
-                    &mut self.cx,
-                    &mut self.lookups,
-                    PendingStartReport { to: from, number, group },
-                    &topics,
-                    write,
-                    out,
-                );
-            }
-            PeerMessage::StartOffsetsDone { number, group, consumed } => {
-                self.groups.on_start_report(from, number, group, &consumed);
-            }
-            PeerMessage::Consumed(pairs) => self.lags.add_consumed_topics(&pairs),
-            PeerMessage::TopicSizes(sizes) => self.maintenance.update_topic_sizes(from, &sizes),
-            PeerMessage::QuotaUsage { user, bytes, delayed } => {
-                self.cx.quota_usage.update(user, from, QuotaUsage { bytes, delayed });
-            }
-            PeerMessage::Finalized => {
-                self.cx.config.format_max = crate::format::DataFormat::NEWEST;
-                self.cx.expect_starts();
-            }
-            PeerMessage::Owned(ownership) => self.groups.restore_owner(&mut self.cx, &ownership),
-        }
-    }
-
-    /// Handles the peer messages that this shard has sent to itself.
-    fn handle_own_messages(&mut self, out: &mut Outbox<M::Block>) {
-        while let Some(message) = self.cx.loopback.pop_front() {
-            self.handle_peer_message(self.cx.config.shard, message, out);
         }
     }
 

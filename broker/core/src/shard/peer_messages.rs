@@ -1,0 +1,95 @@
+//! Dispatches messages between the shards of a broker to the subsystems.
+
+use crate::context::deferred::PendingStartReport;
+use crate::groups::start_offsets::handle_start_step;
+use crate::interface::{Memory, Outbox};
+use crate::peer::PeerMessage;
+use crate::shard::Shard;
+use crate::state::quota_usage::QuotaUsage;
+use crate::topics::changes::{handle_full_registry, handle_registry_change};
+use crate::transactions::check_backs::PendingCheckBack;
+
+impl<M: Memory> Shard<M> {
+    pub(super) fn handle_peer_message(
+        &mut self,
+        from: u16,
+        message: PeerMessage,
+        out: &mut Outbox<M::Block>,
+    ) {
+        match message {
+            PeerMessage::Registry(change) => handle_registry_change(&mut self.cx, change, out),
+            PeerMessage::RegistryDone { version } => {
+                self.changes.handle_registry_ack(&mut self.cx, from, version, out)
+            }
+            PeerMessage::RegistryStatus { version, digest } => {
+                self.changes.handle_registry_report(&mut self.cx, from, version, digest, out);
+            }
+            PeerMessage::RegistryRequest => {
+                let registry = self.cx.state.registry.full_copy().into();
+                self.cx.send_to_shard(from, PeerMessage::RegistryFull(registry), out);
+            }
+            PeerMessage::RegistryFull(registry) => {
+                handle_full_registry(&mut self.cx, registry, out)
+            }
+            PeerMessage::Deletion(step) => self.handle_deletion_step(*step, out),
+            PeerMessage::QueuesEmptied { topic, version } => {
+                self.changes.handle_queues_emptied(&mut self.cx, from, topic, version, out);
+            }
+            PeerMessage::EnsureGroup { name } => self.changes.ensure_group(&mut self.cx, name, out),
+            PeerMessage::GroupStarted(start) => {
+                self.changes.handle_group_started(&mut self.cx, start, out)
+            }
+            PeerMessage::AdoptGroup { name, life } => {
+                self.changes.adopt_group(&mut self.cx, name, life, out)
+            }
+            PeerMessage::EnsureGroupTopic { group, dead_letters } => {
+                self.changes.ensure_group_topic(&mut self.cx, group, dead_letters, out);
+            }
+            PeerMessage::CheckBack { transaction, group, checks, record } => {
+                let cx = &mut self.cx;
+                let check_back = PendingCheckBack { transaction, group, checks, record };
+                self.transactions.enqueue_check_back(cx, &self.clients, check_back, out);
+            }
+            PeerMessage::CheckedBack { position, checks } => {
+                self.transactions.record_check_back(&mut self.cx, position, checks);
+            }
+            PeerMessage::EnsureGivenUpTopic => {
+                self.changes.ensure_abandoned_topic(&mut self.cx, out);
+            }
+            PeerMessage::Assign(ownership) => self.assign_queue(from, ownership, out),
+            PeerMessage::Assigned { ownership, accepted } => {
+                self.groups.on_assigned(&self.cx, &ownership, accepted);
+            }
+            PeerMessage::StartOffsets { number, group, topics, write } => {
+                handle_start_step(
+                    &mut self.cx,
+                    &mut self.lookups,
+                    PendingStartReport { to: from, number, group },
+                    &topics,
+                    write,
+                    out,
+                );
+            }
+            PeerMessage::StartOffsetsDone { number, group, consumed } => {
+                self.groups.on_start_report(from, number, group, &consumed);
+            }
+            PeerMessage::Consumed(pairs) => self.lags.add_consumed_topics(&pairs),
+            PeerMessage::TopicSizes(sizes) => self.maintenance.update_topic_sizes(from, &sizes),
+            PeerMessage::QuotaUsage { user, bytes, delayed } => {
+                self.cx.quota_usage.update(user, from, QuotaUsage { bytes, delayed });
+            }
+            PeerMessage::Finalized => {
+                self.cx.config.format_max = crate::format::DataFormat::NEWEST;
+                self.cx.expect_starts();
+            }
+            PeerMessage::Owned(ownership) => self.groups.restore_owner(&mut self.cx, &ownership),
+        }
+    }
+
+    /// Handles the peer messages that this shard has sent to itself.
+    pub(super) fn handle_own_messages(&mut self, out: &mut Outbox<M::Block>) {
+        while let Some(message) = self.cx.loopback.pop_front() {
+            self.handle_peer_message(self.cx.config.shard, message, out);
+        }
+    }
+}
