@@ -124,7 +124,12 @@ impl Authenticator {
         let request = request.map_err(|_| ScramError::Malformed)?;
         let message = request.message().bytes();
         let second = now_ms / 1000;
-        if let Some((user, challenge)) = login.0.take() {
+        let begun = login.0.take();
+        // Proofs are limited too: many logins can begin before the first one fails.
+        if self.failure_count(from, second) >= FAILURES_MAX {
+            return Err(AuthenticationError::TooManyFailures(from));
+        }
+        if let Some((user, challenge)) = begun {
             return match challenge.finish(message) {
                 Ok(last) => Ok((last, Some(user))),
                 Err(error) => {
@@ -135,9 +140,6 @@ impl Authenticator {
         }
         if let Some(other) = request.mechanism().filter(|name| *name != MECHANISM) {
             return Err(AuthenticationError::Mechanism(other.chars().take(64).collect()));
-        }
-        if self.failure_count(from, second) >= FAILURES_MAX {
-            return Err(AuthenticationError::TooManyFailures(from));
         }
         let name = scram::parse_user_name(message)?;
         let decoy_keys = ScramKeys::decoy(&self.secret, name);

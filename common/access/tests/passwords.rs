@@ -99,10 +99,16 @@ fn an_unknown_name_looks_like_a_wrong_password() {
 fn failed_attempts_are_rate_limited() {
     let guard = Authenticator::new(None);
     let keys = ScramKeys::new("secret");
+    let mut begun = LoginState::default();
+    let mut send = |message: &str| {
+        guard.handle_authenticate(&mut begun, &request(message), LOCALHOST, 5_000, |_| None)
+    };
+    send(&AuthExchange::begin(&Credentials::new("ann", "guess")).1).unwrap();
     for _ in 0..FAILURES_MAX {
         let result = authenticate(&guard, "ann", "guess", Some(&keys), 5_000).1;
         assert_eq!(result, Err(AuthenticationError::Scram(ScramError::WrongCredentials)));
     }
+    assert_eq!(send("a proof"), Err(AuthenticationError::TooManyFailures(LOCALHOST)));
     let rejected = authenticate(&guard, "ann", "secret", Some(&keys), 5_999).1;
     assert_eq!(rejected, Err(AuthenticationError::TooManyFailures(LOCALHOST)));
     assert_eq!(authenticate(&guard, "ann", "secret", Some(&keys), 6_000).1, Ok("ann".to_owned()));
