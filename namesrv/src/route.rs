@@ -369,8 +369,11 @@ impl RouteTable {
         if from_version != table.version {
             return Ok(RouteUpdateResult::need_full());
         }
-        let upserts = topics.iter().filter(|(_, topic)| topic.is_some()).count();
-        check_topic_limit(&self.limits, &table.broker, table.topics.len() + upserts)?;
+        let added = topics
+            .iter()
+            .filter(|(name, topic)| topic.is_some() && !table.topics.contains_key(name))
+            .count();
+        check_topic_limit(&self.limits, &table.broker, table.topics.len() + added)?;
         let mut changed = Vec::with_capacity(topics.len());
         let mut deleted = Vec::new();
         for (name, topic) in topics {

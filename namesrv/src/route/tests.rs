@@ -297,3 +297,14 @@ fn the_layout_of_a_route_is_the_greatest_that_a_connected_broker_has() {
     table.expire_offline(0);
     assert_eq!(route_layout(&table), large, "it outlives the brokers that it names");
 }
+
+#[test]
+fn a_broker_at_the_topic_limit_can_change_a_topic() {
+    let mut table = RouteTable::new(0, LIMITS);
+    let mut topics =
+        [("a", topic(1, 1)), ("b", topic(2, 1)), ("c", topic(3, 1)), ("d", topic(4, 1))];
+    register(&mut table, 1, broker("a", 1), &topics);
+    topics[0].1 = topic(1, 2);
+    let outcome = table.apply_changes(1, 1, 2, hash(&topics), entries(&topics[..1])).unwrap();
+    assert_eq!(sorted(&outcome.changed), ["a"]);
+}
