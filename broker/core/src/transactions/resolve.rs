@@ -86,10 +86,11 @@ impl TransactionCoordinator {
         purpose: HalfReadPurpose,
         out: &mut Outbox<M::Block>,
     ) {
-        let (HalfReadPurpose::Commit(reply_to, _) | HalfReadPurpose::Show(reply_to)) = purpose
-        else {
-            return;
-        };
+        if let HalfReadPurpose::Show(reply_to) = purpose {
+            let error = request_error(Status::NotFound, "no such transaction is open");
+            return cx.reject(reply_to, &error, out);
+        }
+        let HalfReadPurpose::Commit(reply_to, _) = purpose else { return };
         match (check_not_failed(cx), cx.state.transactions.resolution(transaction_id)) {
             (Err(failed), _) => cx.reject(reply_to, &failed, out),
             (Ok(()), Some(end)) => respond_with_known_outcome(cx, reply_to, end),
