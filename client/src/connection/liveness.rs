@@ -152,10 +152,17 @@ impl PipelinedSocket {
     /// Whether the server responds to a ping on a new connection to the same shard. The handshake
     /// is not enough: a server completes it even when it reads no more requests.
     pub(crate) async fn probe_new_connection(&self, options: &ConnectOptions) -> Result<()> {
-        let other = PipelinedSocket::open_any(&self.address, options).await?;
-        let result = other.ping(PROBE_TIMEOUT).await;
-        other.close(Error::closed("ping"));
-        result
+        let other = ProbeConnection(PipelinedSocket::open_any(&self.address, options).await?);
+        other.0.ping(PROBE_TIMEOUT).await
+    }
+}
+
+/// Closes the connection of a probe, even if the probe is cancelled.
+struct ProbeConnection(Arc<PipelinedSocket>);
+
+impl Drop for ProbeConnection {
+    fn drop(&mut self) {
+        self.0.close(Error::closed("ping"));
     }
 }
 
