@@ -129,21 +129,57 @@ async fn show(
     output::list(global.output, "settings", &rows, SHOW_COLUMNS)
 }
 
-/// Whether a change reduces retention so much that most stored messages would be deleted, which may
-/// be a mistake.
-fn cuts_retention_sharply(setting: &BrokerSetting) -> bool {
-    let parse = |text: &str| match &*setting.key {
+/// Parses the value of a retention setting, in which 0 means unlimited.
+fn parse_retention(key: &str, text: &str) -> Option<u128> {
+    match key {
         "retention" => ringmq_units::parse_duration(text).ok().map(|time| time.as_millis()),
-        // 0: there is no limit.
-        "retention_bytes" => {
-            ringmq_units::parse_bytes(text).ok().map(u128::from).filter(|n| *n > 0)
-        }
+        "retention_bytes" => ringmq_units::parse_bytes(text).ok().map(u128::from),
         _ => None,
-    };
-    let before = setting.before.as_deref().and_then(parse);
-    before.zip(parse(&setting.value)).is_some_and(|(before, value)| {
-        value < before / u128::from(confirm::SUSPICIOUS_REDUCTION_FACTOR)
-    })
+    }
+}
+
+/// A reduction of retention that may be a mistake.
+#[derive(Debug, PartialEq, Eq)]
+enum RetentionCut {
+    /// Most stored messages would be deleted.
+    Sharp,
+    /// There was no limit, so it is unknown whether any message would be deleted.
+    FromUnlimited,
+}
+
+fn retention_cut(key: &str, before: &str, after: &str) -> Option<RetentionCut> {
+    let factor = u128::from(confirm::SUSPICIOUS_REDUCTION_FACTOR);
+    match (parse_retention(key, before)?, parse_retention(key, after)?) {
+        (_, 0) => None,
+        (0, _) => Some(RetentionCut::FromUnlimited),
+        (before, after) => (after < before / factor).then_some(RetentionCut::Sharp),
+    }
+}
+
+/// Asks once for confirmation if these changes cut the retention of a broker.
+fn confirm_retention(
+    name: &str,
+    changes: &[&BrokerSetting],
+    yes: bool,
+) -> Result<(), CommandError> {
+    let mut possible_effect = None;
+    for BrokerSetting { key, value, before, .. } in changes {
+        let before = before.as_deref().unwrap_or_default();
+        match retention_cut(key, before, value) {
+            Some(RetentionCut::Sharp) => {
+                let effect =
+                    format!("deletes messages of {name}: {key} falls from {before} to {value}");
+                return confirm::destructive(&effect, yes);
+            }
+            Some(RetentionCut::FromUnlimited) => {
+                possible_effect = Some(format!(
+                    "may delete messages of {name}: {key} falls from unlimited to {value}"
+                ));
+            }
+            None => {}
+        }
+    }
+    possible_effect.map_or(Ok(()), |effect| confirm::if_interactive(&effect, yes))
 }
 
 async fn change_settings(
@@ -183,14 +219,9 @@ async fn change_settings(
             Err(error) => return Err(rejected(error)),
         }
     }
-    let mut all = planned.iter().flat_map(|(_, changed)| changed);
-    if !dry_run && let Some(reduced) = all.find(|setting| cuts_retention_sharply(setting)) {
-        let before = reduced.before.as_deref().unwrap_or_default();
-        let effect = format!(
-            "deletes messages of {name}: {} falls from {before} to {}",
-            reduced.key, reduced.value
-        );
-        confirm::destructive(&effect, global.yes)?;
+    if !dry_run {
+        let changes: Vec<_> = planned.iter().flat_map(|(_, changed)| changed).collect();
+        confirm_retention(name, &changes, global.yes)?;
     }
     let mut rows = Vec::new();
     for (broker, mut changed) in planned {
@@ -228,4 +259,17 @@ fn warn_unconfirmed(slave: &BrokerStatus, error: &ringmq::Error) {
         slave.broker_id - 1,
         error_chain(error)
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_retention_of_zero_is_unlimited() {
+        assert_eq!(retention_cut("retention", "72h", "0s"), None);
+        assert_eq!(retention_cut("retention", "0s", "72h"), Some(RetentionCut::FromUnlimited));
+        assert_eq!(retention_cut("retention", "24h", "10m"), Some(RetentionCut::Sharp));
+        assert_eq!(retention_cut("retention", "72h", "24h"), None);
+    }
 }

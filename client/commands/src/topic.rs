@@ -122,6 +122,8 @@ async fn change_settings(
         let before = current.retention.unwrap_or(DEFAULT_RETENTION);
         args.settings
             .retention
+            // Zero stands for `--retention broker`.
+            .map(|requested| if requested.is_zero() { DEFAULT_RETENTION } else { requested })
             .filter(|requested| *requested < before / confirm::SUSPICIOUS_REDUCTION_FACTOR)
             .zip(Some(before))
     };
