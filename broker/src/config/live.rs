@@ -315,7 +315,8 @@ pub(crate) fn layers_from_config(config: &BrokerConfig) -> Layers {
 
 /// Redacts passwords, secrets and tokens, which are recognised by the setting's name.
 fn redact_secret(key: &str, value: String) -> String {
-    let is_secret = ["password", "secret", "token"].iter().any(|word| key.contains(word));
+    let is_secret = !key.ends_with("_file")
+        && ["password", "secret", "token"].iter().any(|word| key.contains(word));
     match value.split_once('?') {
         _ if is_secret && !value.is_empty() => "(hidden)".to_owned(),
         // The query of the name server URL may contain a key.
@@ -460,6 +461,7 @@ mod tests {
         assert!(LIVE_KEYS.iter().all(|name| KEYS.iter().any(|key| key.name == *name)));
         let hidden = |key, value: &str| redact_secret(key, value.to_owned());
         assert_eq!(hidden("some_password", "x"), "(hidden)");
+        assert_eq!(hidden("metrics_token_file", "/etc/token"), "/etc/token");
         assert_eq!(hidden("namesrv_url", "http://a/b?key=x"), "http://a/b?(hidden)");
         assert_eq!(hidden("broker", "what?"), "what?");
     }
