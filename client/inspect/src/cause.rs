@@ -528,7 +528,7 @@ pub async fn explain(
             return Ok(None);
         };
         if is_last {
-            let offline = admin.brokers_away().await?.into_iter();
+            let offline = admin.brokers_away().await?.into_iter().filter(|b| b.broker_id == 0);
             let offline: Vec<_> = offline.map(|b| (b.broker, SystemTime::now() - b.idle)).collect();
             return Ok(Some(diagnose(admin, &row, &offline, lag_threshold).await));
         }
