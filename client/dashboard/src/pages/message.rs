@@ -174,8 +174,14 @@ async fn build_trace(
     let mut pager = Pager::paginate_by(context, "page", GROUPS_MAX, &mut readers);
     for group in readers {
         // A client's trace report is more precise than the group's offsets.
-        if reports.iter().any(|report| report.name == *group.name) {
-            finished += 1;
+        let of_group = reports.iter().filter(|report| report.name == *group.name);
+        let mut reported = of_group.filter_map(step_from_report).peekable();
+        if reported.peek().is_some() {
+            if reported.any(|step| step.class == "done") {
+                finished += 1;
+            } else {
+                waiting += 1;
+            }
             continue;
         }
         let Some(step) = step_from_offsets(admin, record, group).await else { continue };
