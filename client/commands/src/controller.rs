@@ -203,8 +203,9 @@ const REPLICA_COLUMNS: &[ListColumn<ReplicaTableRow>] = &[
 
 pub(super) async fn show(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
     let status = admin.controller().await.map_err(controller_failure)?;
-    let are_all_named =
-        resolve_name_servers(global)?.addresses.split(';').count() >= status.servers.len();
+    let named = resolve_name_servers(global)?;
+    let are_all_named = ringmq_addresses::is_url(&named.addresses)
+        || ringmq_addresses::split(&named.addresses).count() >= status.servers.len();
     let name_server = |server| ControllerNodeRow::new(server, status.leader, are_all_named);
     let row = ControllerRow {
         leader: status.leader,
