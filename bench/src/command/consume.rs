@@ -166,6 +166,11 @@ async fn consume_by_pop(
     while let Some(ended) = workers.join_next().await {
         ended.context("a worker panicked")?.context("receiving")?;
     }
+    // Without --count, the report lists the missing messages.
+    let arrived = arrived_count(run);
+    if args.count.is_some() && arrived < expected {
+        bail!("{arrived} of {expected} messages came, then none for {IDLE_TIMEOUT:?}");
+    }
     consumer.close(CLOSE_TIMEOUT).await.context("closing the consumer")
 }
 
