@@ -378,9 +378,9 @@ impl ProgressDisplay {
                 every.tick().await;
                 let progress = run.progress();
                 shown.set_position(progress.received);
-                let durable = group_digits(progress.acknowledged);
+                let acked = group_digits(progress.acknowledged);
                 let received = group_digits(progress.received);
-                shown.set_message(format!("{durable} durable, {received} received"));
+                shown.set_message(format!("{acked} acked, {received} received"));
             }
         });
         ProgressDisplay { bar, task }
