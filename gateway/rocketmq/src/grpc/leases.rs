@@ -38,8 +38,24 @@ const DEAD_LETTER_REASON: &str = "a RocketMQ client gave it up";
 /// The newest receipt of a message; `None` once it is used up, or others have the message.
 type CurrentReceipt = Arc<tokio::sync::Mutex<Option<ReceiptHandle>>>;
 
+/// A push consumer. Clients choose their ids, so those of two users can be equal.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct LeaseOwner {
+    id: String,
+    user: String,
+}
+
+impl GrpcCall {
+    pub(super) fn lease_owner(&self) -> Result<LeaseOwner, GrpcError> {
+        Ok(LeaseOwner {
+            id: self.client_id()?.to_owned(),
+            user: self.sender.user_name().to_owned(),
+        })
+    }
+}
+
 struct LeasedMessage {
-    client: String,
+    client: LeaseOwner,
     group: String,
     /// Number of this delivery, from 1 on.
     attempt: u32,
@@ -53,9 +69,9 @@ struct LeaseTable {
     /// Keyed by the receipt handles that clients have.
     messages: HashMap<String, LeasedMessage>,
     /// The time of each client's last request.
-    last_seen: HashMap<String, Instant>,
+    last_seen: HashMap<LeaseOwner, Instant>,
     /// The limit of attempts that each connected push consumer was told.
-    attempts_max: HashMap<String, u32>,
+    attempts_max: HashMap<LeaseOwner, u32>,
 }
 
 /// The unacknowledged messages of gRPC push consumers, whose invisible time the gateway renews.
@@ -74,16 +90,16 @@ impl PushConsumerLeases {
     }
 
     /// Postpones the time at which a client counts as gone.
-    pub(super) fn touch(&self, client: &str) {
+    pub(super) fn touch(&self, client: &LeaseOwner) {
         if let Some(seen) = self.lock().last_seen.get_mut(client) {
             *seen = Instant::now();
         }
     }
 
-    pub(super) fn set_attempts_max(&self, client: &str, attempts: u32) {
+    pub(super) fn set_attempts_max(&self, client: &LeaseOwner, attempts: u32) {
         let mut table = self.lock();
-        table.attempts_max.insert(client.to_owned(), attempts);
-        table.last_seen.insert(client.to_owned(), Instant::now());
+        table.attempts_max.insert(client.clone(), attempts);
+        table.last_seen.insert(client.clone(), Instant::now());
     }
 
     /// Whether a push consumer holds this receipt, and the message will not be delivered again.
@@ -98,14 +114,14 @@ impl PushConsumerLeases {
     /// Starts renewing the invisible time of a message that a client has received.
     pub(super) fn add(
         &self,
-        client: &str,
+        client: &LeaseOwner,
         group: &str,
         handle: ReceiptHandle,
         received: &Received,
     ) {
         let receipt_text = handle.to_string();
         let message = LeasedMessage {
-            client: client.to_owned(),
+            client: client.clone(),
             group: group.to_owned(),
             attempt: received.record().delivery_attempt(),
             delivered_at: Instant::now(),
@@ -114,7 +130,7 @@ impl PushConsumerLeases {
         };
         let mut table = self.lock();
         table.messages.insert(receipt_text, message);
-        table.last_seen.insert(client.to_owned(), Instant::now());
+        table.last_seen.insert(client.clone(), Instant::now());
     }
 
     /// Ends the renewal of a message, and returns its current receipt.
@@ -144,8 +160,8 @@ impl PushConsumerLeases {
     }
 
     /// Releases all messages of a client that has left, for redelivery.
-    pub(super) fn release_client(&self, rocketmq: &Arc<RocketMqGateway>, client: &str) {
-        let is_of_client = |_: &String, message: &mut LeasedMessage| message.client == client;
+    pub(super) fn release_client(&self, rocketmq: &Arc<RocketMqGateway>, client: &LeaseOwner) {
+        let is_of_client = |_: &String, message: &mut LeasedMessage| message.client == *client;
         let released: Vec<_> = self.lock().messages.extract_if(is_of_client).collect();
         let rocketmq = Arc::clone(rocketmq);
         tokio::spawn(async move {
@@ -174,7 +190,7 @@ impl PushConsumerLeases {
         let config = &rocketmq.config;
         let LeaseTable { messages, last_seen, attempts_max } = &mut *self.lock();
         attempts_max.retain(|client, _| {
-            last_seen.contains_key(client) || rocketmq.clients.is_connected(client)
+            last_seen.contains_key(client) || rocketmq.clients.is_connected(&client.id)
         });
         last_seen.retain(|_, at| at.elapsed() < CLIENT_TIMEOUT.min(config.client_expiry));
         messages.retain(|receipt_text, message| {
@@ -186,12 +202,12 @@ impl PushConsumerLeases {
             if is_timed_out {
                 tracing::warn!(
                     text = receipt_text,
-                    client,
+                    client = client.id.as_str(),
                     "a client loses a message after consume_timeout"
                 );
             }
             let is_lost = is_timed_out
-                || !last_seen.contains_key(client) && !rocketmq.clients.is_connected(client);
+                || !last_seen.contains_key(client) && !rocketmq.clients.is_connected(&client.id);
             let left = message.invisible_until.saturating_duration_since(Instant::now());
             if is_lost || left < AUTO_RENEW_INVISIBLE_TIME * 2 / 3 {
                 let group = message.group.clone();

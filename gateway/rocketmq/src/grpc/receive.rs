@@ -126,7 +126,7 @@ async fn receive(
     let requested = request.long_polling_timeout.map_or(Duration::MAX, |time| to_duration(&time));
     let wait = requested.min(left).min(config.poll_max);
     if request.auto_renew {
-        rocketmq.leases.touch(call.client_id()?);
+        rocketmq.leases.touch(&call.lease_owner()?);
         if rocketmq.leases.is_full(config.held_max) {
             let text = format!("consumers have {} messages, which is the limit", config.held_max);
             return Err(GrpcError::new(Code::TooManyRequests, text));
@@ -159,7 +159,7 @@ async fn receive(
             });
         }
         if request.auto_renew {
-            rocketmq.leases.add(call.client_id()?, &subscription.group, handle, &one);
+            rocketmq.leases.add(&call.lease_owner()?, &subscription.group, handle, &one);
         }
         receipts.push(text);
         bytes += message.body.len();

@@ -185,7 +185,7 @@ async fn handle_settings(
     );
     registered.map_err(|error| GrpcError::new(Code::TooManyRequests, error))?;
     if is_push && let Some(policy) = &settings.backoff_policy {
-        call.rocketmq.leases.set_attempts_max(call.client_id()?, policy.max_attempts as u32);
+        call.rocketmq.leases.set_attempts_max(&call.lease_owner()?, policy.max_attempts as u32);
     }
     Ok(settings)
 }
@@ -248,7 +248,7 @@ pub(super) async fn handle_heartbeat(
 ) -> Result<HeartbeatResponse, GrpcError> {
     // A client that is not known yet sends its settings soon.
     call.rocketmq.clients.touch((call.client_id()?, &call.sender));
-    call.rocketmq.leases.touch(call.client_id()?);
+    call.rocketmq.leases.touch(&call.lease_owner()?);
     Ok(HeartbeatResponse { status: Some(ok()) })
 }
 
@@ -263,6 +263,6 @@ pub(super) async fn handle_termination(
             rocketmq.receivers.close_group(&group);
         }
     }
-    rocketmq.leases.release_client(rocketmq, client);
+    rocketmq.leases.release_client(rocketmq, &call.lease_owner()?);
     Ok(NotifyClientTerminationResponse { status: Some(ok()) })
 }
