@@ -119,7 +119,9 @@ impl RawConnection {
 
     /// Whether the broker closes the connection.
     pub fn is_closed(&mut self) -> bool {
-        self.receive().is_none()
+        use std::io::ErrorKind::{TimedOut, WouldBlock};
+        let read = self.stream.read_exact(&mut [0; HEADER_BYTES]);
+        read.is_err_and(|error| !matches!(error.kind(), TimedOut | WouldBlock))
     }
 
     /// Creates a topic. Returns its id.
