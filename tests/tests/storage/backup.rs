@@ -11,6 +11,15 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+/// Stops the load even if an assertion fails, because `thread::scope` waits for it.
+struct StopLoadGuard<'a>(&'a AtomicBool);
+
+impl Drop for StopLoadGuard<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+}
+
 const FLAGS: &[&str] =
     &["--snapshot-bytes=256 KiB", "--snapshot-pause=50ms", "--hole-bytes-min=64 KiB"];
 
@@ -58,6 +67,7 @@ fn a_log_in_use_is_verified_and_copied_without_false_corruption() {
         client.admin().create_topic(TopicSpec::new("long").queues(1)).await.unwrap();
     });
     let stored = std::thread::scope(|scope| {
+        let _stop = StopLoadGuard(&should_stop);
         scope.spawn(|| {
             cluster.run(async |client| {
                 generate_load(&client, &retained, &sends_retained, &should_stop).await
@@ -77,7 +87,6 @@ fn a_log_in_use_is_verified_and_copied_without_false_corruption() {
         assert!(set.arg(cluster.namesrv()).status().unwrap().success());
         let (copied, is_ok) = run_log_command(&["copy".as_ref(), &data, &copy]);
         assert!(is_ok && copied["copy"]["damages"].as_array().unwrap().is_empty(), "{copied}");
-        should_stop.store(true, Ordering::SeqCst);
         stored
     });
     cluster.shut_down();
