@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use iggy::prelude::*;
 use load::{QUEUES, TIMEOUT};
-use protocol::{CALLERS, Request, Response};
+use protocol::{CALLERS, GeneratorRequest, GeneratorResponse};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -28,9 +28,10 @@ fn main() -> Result<()> {
     let server = Arc::new(runtime.block_on(Server::connect(&argument(1)?, argument(2)?.parse()?))?);
     for line in std::io::stdin().lines() {
         let line = line?;
-        let (name, request) = Request::parse(&line).with_context(|| format!("parsing {line:?}"))?;
+        let (name, request) =
+            GeneratorRequest::parse(&line).with_context(|| format!("parsing {line:?}"))?;
         let topic = IggyTopic { server: Arc::clone(&server), id: name.try_into()? };
-        let Response { messages, elapsed_ns, percentiles_ns: [p50, p99, p999] } =
+        let GeneratorResponse { messages, elapsed_ns, percentiles_ns: [p50, p99, p999] } =
             runtime.block_on(load::execute(topic, request))?;
         println!("RESULT {messages} {elapsed_ns} {p50} {p99} {p999}");
     }

@@ -7,14 +7,14 @@ use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use tokio::net::TcpStream;
 
-pub(crate) type Connector = Infallible;
+pub(crate) type TlsConnector = Infallible;
 
 pub(super) enum SharedTlsSession {}
 
 impl SharedTlsSession {
     pub(super) async fn handshake(
         _: TcpStream,
-        connector: &Connector,
+        connector: &TlsConnector,
         _: &str,
     ) -> io::Result<(TcpStream, Option<SharedTlsSession>)> {
         match *connector {}

@@ -3,16 +3,16 @@
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! [`FilterExpression::parse`] checks an expression and turns it into a flat program. [`evaluate`] runs
-//! the program on the [`MessageProperties`] of a message. `Display` of an [`FilterExpression`] is its canonical
+//! the program on the [`MessageProperties`] of a message. `Display` of a [`FilterExpression`] is its canonical
 //! text, which is the same for all spellings of an expression.
 //!
 //! ```
-//! use ringmq_filter::{Expression, evaluate};
-//! let wanted = Expression::parse("region='eu' and amount > 1e2").unwrap();
+//! use ringmq_filter::{FilterExpression, evaluate};
+//! let wanted = FilterExpression::parse("region='eu' and amount > 1e2").unwrap();
 //! assert_eq!(wanted.to_string(), "region = 'eu' AND amount > 100");
 //! let message = [("region", "eu"), ("amount", "120.50")];
 //! assert_eq!(evaluate(&wanted, &message), Some(true));
-//! let wrong = Expression::parse("region = 'eu' AND").unwrap_err();
+//! let wrong = FilterExpression::parse("region = 'eu' AND").unwrap_err();
 //! assert_eq!(wrong.caret(), "region = 'eu' AND\n                 ^");
 //! ```
 //!

@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|text: &str| {
-    let _ = ringmq_filter::Expression::parse(text);
+    let _ = ringmq_filter::FilterExpression::parse(text);
 });

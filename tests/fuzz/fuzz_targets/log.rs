@@ -1,7 +1,7 @@
 //! A segment of a log, and a staging ring.
 #![no_main]
 
-use ringmq_core::offline::{Check, Walk};
+use ringmq_core::offline::{LogWalker, VerifyLevel};
 use ringmq_core::{RingLayout, SegmentFile, StagedUnits};
 use std::ops::ControlFlow;
 
@@ -18,7 +18,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
             true
         })
     };
-    let mut walk = Walk::new(None, Check::Everything);
+    let mut walk = LogWalker::new(None, VerifyLevel::Everything);
     let _ = walk.segment(file, &mut read, &mut |_| ControlFlow::Continue(()));
 
     let _ = StagedUnits::read(bytes, None);
