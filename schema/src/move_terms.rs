@@ -2,7 +2,7 @@
 //! call [`objections`], with what the brokers' shards report at that moment.
 //!
 //! Invariants:
-//! - terms are only relaxed, and only by what an [`MoveObjection`] named. A risk that arises later stops
+//! - terms are only relaxed, and only by what a [`MoveObjection`] named. A risk that arises later stops
 //!   the move again;
 //! - a broker that cannot report is a risk itself.
 

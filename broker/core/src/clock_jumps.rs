@@ -2,7 +2,7 @@
 //!
 //! A message has the time that the wall clock showed when it was stored. If the clock is set later,
 //! the difference to the new time is not the age of the message, and after a restart nothing else
-//! tells its age. So the shard records each jump ([`Kind::Leap`]) and converts old times to what
+//! tells its age. So the shard records each jump ([`RecordKind::Leap`]) and converts old times to what
 //! the clock would have shown if it had been set before.
 //!
 //! Invariant: if a segment does not tell whether a message was stored before or after a jump, the
@@ -14,7 +14,7 @@
 //!
 //! An empty record has no effect: it is written to seal the segment before it.
 //!
-//! [`Kind::Leap`]: ringmq_schema::record::Kind::Leap
+//! [`RecordKind::Leap`]: ringmq_schema::record::RecordKind::Leap
 
 use crate::clock::offset_ms;
 use crate::interface::Now;

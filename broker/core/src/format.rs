@@ -8,7 +8,8 @@
 //!   on a slave ([`Action::RaiseFormat`](crate::Action::RaiseFormat));
 //! - a slave gets nothing of a log whose format it cannot read.
 //!
-//! [`Change::format`](crate::peer::Change::format) says which format a change needs.
+//! [`RegistryOp::required_format`](crate::peer::RegistryOp::required_format) says which format a
+//! change needs.
 
 /// The version of a data directory's on-disk format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,7 +1,7 @@
 //! Holes: ranges of a sealed segment whose space was returned to the file system, because no record
 //! there was needed any more.
 //!
-//! The record of a hole ([`Kind::Hole`]) is durable before anything is punched. So recovery and
+//! The record of a hole ([`RecordKind::Hole`]) is durable before anything is punched. So recovery and
 //! verification know that zeros there are not corruption, and that the messages there have expired
 //! for good.
 //!
@@ -9,7 +9,7 @@
 //! u8 version, u64 segment's base, u32 ranges, (u64 position, u64 bytes)*, u32 topics, u32 topic*
 //! ```
 //!
-//! [`Kind::Hole`]: ringmq_schema::record::Kind::Hole
+//! [`RecordKind::Hole`]: ringmq_schema::record::RecordKind::Hole
 
 use crate::reader::ByteReader;
 use std::collections::btree_map::Entry;

@@ -17,7 +17,7 @@ pub use poll::EndpointPoller;
 
 use std::net::Ipv6Addr;
 
-/// Whether this text is the URL of an [`DiscoveryEndpoint`] and not a list of addresses.
+/// Whether this text is the URL of a [`DiscoveryEndpoint`] and not a list of addresses.
 pub fn is_url(text: &str) -> bool {
     let scheme = text.trim_start().split_once("://").map(|(scheme, _)| scheme);
     scheme.is_some_and(|scheme| scheme.chars().all(|c| c.is_ascii_alphanumeric()))

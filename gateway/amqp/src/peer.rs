@@ -81,7 +81,7 @@ pub(crate) enum ClusterRequest {
     /// Release a link's resources, then call [`ConnectionMachine::complete_detach`]. `true`: the link is closed, not
     /// only detached.
     Detach(LinkId, bool),
-    /// Once the session's links are released, call [`ConnectionMachine::ended`].
+    /// Once the session's links are released, call [`ConnectionMachine::complete_end`].
     End(u16),
     /// Once all links are released, call [`ConnectionMachine::complete_close`].
     Close,

@@ -1,7 +1,7 @@
 //! Random histories of operators' commands, and an oracle that knows only the commands and their
 //! results.
 //!
-//! A seed gives a [`OperatorHistory`]. [`run_history`] performs it through a [`ClusterDriver`], heals the cluster and
+//! A seed gives an [`OperatorHistory`]. [`run_history`] performs it through a [`ClusterDriver`], heals the cluster and
 //! checks it, and [`shrink`] drops the steps that a failure does not need. Nothing here has I/O or
 //! a clock, so real processes and the simulation share it.
 

@@ -20,7 +20,7 @@ use std::collections::VecDeque;
 impl<M: Memory> SlaveShard<M> {
     /// Recovers the log from its files. Nothing is replicated before [`Input::MasterConnected`].
     ///
-    /// [`Input::MasterConnected`]: crate::Input::Linked
+    /// [`Input::MasterConnected`]: crate::Input::MasterConnected
     #[inline(never)] // So that crates share one instance.
     pub fn open(
         config: ShardConfig,

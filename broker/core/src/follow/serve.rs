@@ -138,7 +138,7 @@ impl<M: Memory> SlaveShard<M> {
 
     /// Describes each reader that waits although nothing will wake it; see [`Shard::stalled_requests`].
     ///
-    /// [`Shard::stalled_requests`]: crate::Shard::stalled
+    /// [`Shard::stalled_requests`]: crate::Shard::stalled_requests
     pub fn stalled(&self) -> Vec<String> {
         self.readers.stalled()
     }

@@ -70,9 +70,9 @@ pub struct IndexHeader {
     pub snapshot: u64,
     /// Epoch of the last unit covered.
     pub epoch: u32,
-    /// Lowest [`super::Entry::latest_ms`]; 0 without messages.
+    /// Lowest [`super::IndexEntry::latest_ms`]; 0 without messages.
     pub oldest_ms: i64,
-    /// Highest [`super::Entry::latest_ms`]; 0 without messages.
+    /// Highest [`super::IndexEntry::latest_ms`]; 0 without messages.
     pub newest_ms: i64,
     /// Number of records, including those of the shard's own state.
     pub records: u32,

@@ -65,7 +65,7 @@ pub const PAGE_BYTES: usize = 4096;
 pub const PAGE_BODY_BYTES: usize = PAGE_BYTES - 4;
 /// The unit in which an index stores a record's position within its segment (its *place*).
 pub const PLACE_BYTES: u64 = 8;
-/// `queue` of an [`LogOrderRow`] for a record of the shard's own state.
+/// `queue` of a [`LogOrderRow`] for a record of the shard's own state.
 pub const NO_QUEUE: u32 = u32::MAX;
 
 /// Where a message is, and what filters need to know of it.

@@ -106,7 +106,7 @@ const SEGMENT_RETRY_US: u64 = 1_000_000;
 /// Location of a record in its segment and in the segment's index rows.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecordPlacement {
-    /// See [`crate::index::Entry`].
+    /// See [`crate::index::IndexEntry`].
     pub(crate) place: u32,
     pub(crate) row: u32,
 }
@@ -433,7 +433,7 @@ impl<M: Memory> Log<M> {
 
     /// As [`Log::append`], but for records that came from outside: their payloads are verified
     /// while they are copied. One corrupt record rejects the whole batch, and its index is the
-    /// error. `patch` may only change the fields of a [`AppendStamp`].
+    /// error. `patch` may only change the fields of an [`AppendStamp`].
     pub(crate) fn append_checked(
         &mut self,
         records: &[u8],

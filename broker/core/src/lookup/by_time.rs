@@ -1,6 +1,6 @@
 //! Finds offsets by time, for many queues at once.
 //!
-//! Times in a queue never decrease ([`crate::index::Entry::latest_ms`]). So a binary search over
+//! Times in a queue never decrease ([`crate::index::IndexEntry::latest_ms`]). So a binary search over
 //! the stretches of a queue, by the newest time that the directory has of each, finds one stretch,
 //! and a search of its entries finds the offset.
 //!

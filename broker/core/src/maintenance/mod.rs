@@ -8,7 +8,7 @@
 //! | `size_limit` | divides a topic's `retention_bytes` between the shards |
 //! | `compaction` | appends the newest messages of keys again before they expire |
 //! | `early_roll` | begins snapshots and segments early, so that expired segments can be deleted |
-//! | `punching` | frees the space of expired messages in segments that others still need |
+//! | `hole_punching` | frees the space of expired messages in segments that others still need |
 //! | `rebuild` | rebuilds corrupt indexes, and makes smaller ones for segments with holes |
 //! | `slave` | runs the maintenance that a slave needs |
 //! | `snapshots` | writes the tables into the log, so that recovery does not need its beginning |

@@ -62,7 +62,7 @@ pub enum WalkEvent<'a> {
         position: u64,
         /// Header and payload.
         record: RecordRef<'a>,
-        /// Whether the unit around it is valid too. If not, an [`WalkEvent::Corruption`] came before.
+        /// Whether the unit around it is valid too. If not, a [`WalkEvent::Corruption`] came before.
         in_valid_unit: bool,
     },
     /// Padding at the end of a unit.

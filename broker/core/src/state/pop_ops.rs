@@ -166,7 +166,7 @@ impl PopOpWriter {
     }
 }
 
-/// Reads what an [`PopOpWriter`] wrote, and calls `visit` for each change. Returns the time at which
+/// Reads what a [`PopOpWriter`] wrote, and calls `visit` for each change. Returns the time at which
 /// it was written, or `None` if it does not parse.
 pub(crate) fn read_pop_ops(
     payload: &[u8],

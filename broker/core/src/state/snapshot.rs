@@ -1,4 +1,4 @@
-//! Snapshots of a shard's state, in slices that are records of the log itself ([`Kind::Snapshot`]).
+//! Snapshots of a shard's state, in slices that are records of the log itself ([`RecordKind::Snapshot`]).
 //!
 //! A snapshot is *fuzzy*: requests are handled between its slices. Recovery applies every record
 //! from the snapshot's beginning on, in the order of the log. Records hold new values, not
@@ -30,7 +30,7 @@
 //! 30 Pops     as their record has them; messages in flight may continue in the next slice
 //! ```
 //!
-//! [`Kind::Snapshot`]: ringmq_schema::record::Kind::Snapshot
+//! [`RecordKind::Snapshot`]: ringmq_schema::record::RecordKind::Snapshot
 
 use crate::clock_jumps::{ClockJump, ClockJumpHistory};
 use crate::hole::SegmentHoles;

@@ -1,6 +1,6 @@
 //! Delayed messages of a shard: scheduling, delivery, relocation, recall and listing.
 //!
-//! A delayed message lies in the log as a [`Kind::Timer`] record. When it is due, it is appended
+//! A delayed message lies in the log as a [`RecordKind::Timer`] record. When it is due, it is appended
 //! again as a message of its queue, and that message names the position of the `Timer` record. So a
 //! single append delivers the message and records its delivery, and a crash leaves both or neither.
 //!
@@ -11,7 +11,7 @@
 //! - rows are in memory only for segments without an index. Pages and records in memory are bounded
 //!   by constants.
 //!
-//! [`Kind::Timer`]: ringmq_schema::record::Kind::Timer
+//! [`RecordKind::Timer`]: ringmq_schema::record::RecordKind::Timer
 
 mod batch;
 mod deliver;

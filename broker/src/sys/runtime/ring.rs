@@ -95,7 +95,7 @@ pub(crate) struct UringDriver {
     next_timer: Cell<Option<Instant>>,
     /// The queue of low-priority tasks.
     low_priority: TaskQueueHandle,
-    /// How long the executor may block in this ring. `None` until [`UringDriver::lingers`] is called.
+    /// How long the executor may block in this ring. `None` until [`UringDriver::set_linger`] is called.
     linger: Cell<Option<Duration>>,
     has_finished: Cell<bool>,
     tasks: Rc<TaskGroup>,

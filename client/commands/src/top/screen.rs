@@ -1,6 +1,6 @@
 //! The terminal while `top` runs: its alternate screen, and keys without Enter.
 //!
-//! Invariant: dropping a [`AlternateScreen`] restores the terminal, so `q`, a signal and an error all do.
+//! Invariant: dropping an [`AlternateScreen`] restores the terminal, so `q`, a signal and an error all do.
 
 use std::future::pending;
 use std::io::{self, IsTerminal as _};
