@@ -91,7 +91,8 @@ pub fn sql_note(expression: &str) -> Option<String> {
             && is_identifier(words[*at])
             && !is_arithmetic(word(Some(at + 1)))
     })?;
-    let (name, text) = (words[name], words[name].trim_matches('"').replace('\'', "''"));
+    let name = words[name];
+    let text = name.trim_matches('"').replace('\'', "''");
     Some(format!(
         "{name} is read as the name of a property: a string has single quotes, as in --sql \"... \
          '{text}'\""

@@ -387,7 +387,8 @@ mod tests {
             (split_filter("a/b"), plain_filter("a/b"), plain_filter("$share/x/a")),
             (None, "a/b", "a")
         );
-        let (billing, other) = (group_name("billing", "a"), group_name("billing", "b"));
+        let billing = group_name("billing", "a");
+        let other = group_name("billing", "b");
         assert!(billing.starts_with("MQTT-billing-") && billing != other, "{billing} {other}");
         for name in ["übung", "a b", &"x".repeat(200)] {
             let group = group_name(name, "a");
