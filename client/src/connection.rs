@@ -260,13 +260,14 @@ impl PipelinedSocket {
         records: &Bytes,
         build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
     ) -> Result<ResponseFrame> {
-        self.begin_call((request, acts_for), records, build)?.response_within(timeout).await
+        self.begin_call(request, acts_for, records, build)?.response_within(timeout).await
     }
 
     /// Sends a request. Dropping the returned call discards the response.
     fn begin_call<T>(
         &self,
-        (request, acts_for): (RequestHeader, Option<&Arc<ImpersonatedUser>>),
+        request: RequestHeader,
+        acts_for: Option<&Arc<ImpersonatedUser>>,
         records: &Bytes,
         build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
     ) -> Result<InFlightCall<'_>> {

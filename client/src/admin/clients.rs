@@ -273,7 +273,7 @@ fn merge_pages(broker: &str, pages: &[ResponseFrame], clients: &mut ClientsByKey
             let places = read_places(held.places(), &topic).ok();
             let host = broker.into();
             numbers.filter_map(move |number| {
-                Queue::from_host_number(places.as_ref()?, &topic, (&host, u32::MAX), number)
+                Queue::from_host_number(places.as_ref()?, &topic, &host, u32::MAX, number)
             })
         });
         match client.memberships.iter_mut().find(|known| known.member == id) {

@@ -59,7 +59,7 @@ impl Admin {
             let layout = current_layout(&route, to_move)?;
             self.check_feature(FIX, FEATURE_FIXED_TOPICS).await.map_err(|error| error.on(topic))?;
             let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
-            self.send_layout((Opcode::AlterTopic, FIX), topic, &layout, &brokers).await?;
+            self.send_layout(Opcode::AlterTopic, FIX, topic, &layout, &brokers).await?;
             self.wait_visible(FIX, topic, |route| route.layout.is_some()).await
         })
     }
@@ -99,7 +99,7 @@ impl Admin {
             TopicLayout::new(brokers.iter().map(|&broker| (broker.into(), queues)).collect());
         let layout = layout.map_err(|error| Error::invalid(CREATE, error).on(name))?;
         // Whoever may create the topic need not have the permission to alter it.
-        match self.send_layout((Opcode::CreateTopic, CREATE), name, &layout, brokers).await {
+        match self.send_layout(Opcode::CreateTopic, CREATE, name, &layout, brokers).await {
             // Another client created it at the same moment, and saw other brokers.
             Err(error) if error.kind() == ErrorKind::Exists => Ok(true),
             sent => sent.map(|()| true),
@@ -123,7 +123,8 @@ impl Admin {
 
     async fn send_layout(
         &self,
-        (opcode, operation): (Opcode, &'static str),
+        opcode: Opcode,
+        operation: &'static str,
         name: &str,
         layout: &TopicLayout,
         brokers: &[&str],

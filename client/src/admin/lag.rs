@@ -193,7 +193,8 @@ impl Admin {
                         let queue = Queue::from_host_number(
                             places,
                             topic,
-                            (&broker, u32::MAX),
+                            &broker,
+                            u32::MAX,
                             reported.queue(),
                         );
                         if let Some(queue) = queue.filter(|_| reported.status() == 0) {

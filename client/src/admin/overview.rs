@@ -138,7 +138,8 @@ impl Admin {
                         let place = Queue::from_host_number(
                             &places,
                             &topic,
-                            (&name, u32::MAX),
+                            &name,
+                            u32::MAX,
                             queue.queue(),
                         )?;
                         Some(read_progress(&group, place, queue))

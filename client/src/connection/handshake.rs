@@ -148,7 +148,7 @@ impl PipelinedSocket {
     async fn exchange_hello(&self, options: &ConnectOptions) -> Result<BrokerIdentity> {
         let request = RequestHeader::new(Opcode::Hello, "connect");
         let response = self
-            .begin_call((request, None), &Bytes::new(), |fbb| {
+            .begin_call(request, None, &Bytes::new(), |fbb| {
                 let args = HelloArgs {
                     features: ringmq_schema::frame::FEATURE_MOVES,
                     version: u16::from(frame::VERSION),
@@ -237,7 +237,7 @@ impl PipelinedSocket {
             let request = RequestHeader::new(Opcode::Authenticate, "connect");
             let build = |fbb: &mut TableBuilder| handshake::build_authenticate(fbb, &message);
             let response =
-                self.begin_call((request, None), &Bytes::new(), build)?.await_response().await?;
+                self.begin_call(request, None, &Bytes::new(), build)?.await_response().await?;
             let table = &response.frame[response.table.clone()];
             let next = exchange.handle_response(credentials, table);
             let denied =

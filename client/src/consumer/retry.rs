@@ -168,7 +168,7 @@ fn build_retry_record(
     let offset = failed.ticket.offset;
     match &failed.payload {
         BufferedPayload::Retry(record) => {
-            append_retry_record(&mut records, (topic_id, queue, offset), record, &failed.error)?;
+            append_retry_record(&mut records, topic_id, queue, offset, record, &failed.error)?;
         }
         // The message cannot be decoded, so its bytes become the body of a new one, which names the
         // original queue and offset.
@@ -237,7 +237,7 @@ pub(super) async fn return_record(
     let (built, offset, attempts) = match content {
         SendBackContent::Record(record) => {
             let built =
-                append_retry_record(&mut records, (topic, queue, record.offset()), record, error);
+                append_retry_record(&mut records, topic, queue, record.offset(), record, error);
             (built, record.offset(), record.delivery_attempt())
         }
         SendBackContent::Copy { message, attempts, offset, .. } => {
@@ -281,7 +281,9 @@ pub(super) async fn return_record(
 /// Builds the record of a message that is sent back from this queue (topic id, queue, offset).
 fn append_retry_record(
     records: &mut Vec<u8>,
-    (topic_id, queue, offset): (u32, &Queue, u64),
+    topic_id: u32,
+    queue: &Queue,
+    offset: u64,
     record: &Record,
     error: &str,
 ) -> Result<(), MessageError> {

@@ -225,7 +225,7 @@ impl ProducerState {
         let class = if one_way { LaneClass::OneWay } else { LaneClass::Plain };
         if topic.has_priorities {
             let priority = message.given_priority().unwrap_or(0);
-            return Ok(topic.next_lane(lanes, faults, (class, priority), None, now));
+            return Ok(topic.next_lane(lanes, faults, class, priority, None, now));
         }
         // Messages stay on one queue while a batch fills.
         if let Some(current) = topic.current[class as usize]
@@ -235,7 +235,7 @@ impl ProducerState {
         {
             return Ok(Some(current));
         }
-        let lane = topic.next_lane(lanes, faults, (class, 0), None, now);
+        let lane = topic.next_lane(lanes, faults, class, 0, None, now);
         topic.current[class as usize] = lane;
         Ok(lane)
     }
@@ -269,7 +269,7 @@ impl ProducerState {
         let ProducerState { topics, lanes, faults, .. } = self;
         let queue = Arc::clone(&lanes[lane].queue);
         let topic = topics.get_mut(&queue.topic)?;
-        topic.next_lane(lanes, faults, (lanes[lane].class, queue.id), Some(queue.host()), now)
+        topic.next_lane(lanes, faults, lanes[lane].class, queue.id, Some(queue.host()), now)
     }
 
     /// Returns a lane on another broker that works, or works at least better than this lane's. Or one on the
@@ -356,7 +356,8 @@ impl ProducerTopic {
         &mut self,
         lanes: &mut Vec<SendLane>,
         faults: &BrokerFaultTracker,
-        (class, priority): (LaneClass, u32),
+        class: LaneClass,
+        priority: u32,
         excluded: Option<&str>,
         now: Instant,
     ) -> Option<usize> {

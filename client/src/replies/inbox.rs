@@ -116,7 +116,7 @@ impl ReplyInbox {
             // The first poll does not wait: its response confirms that the inbox exists.
             let is_open = matches!(*self.phase.borrow(), InboxPhase::Open);
             let wait = if is_open { LONG_POLL_WAIT } else { Duration::ZERO };
-            let taken = self.poll_replies(&pool, timeout, wait, (received, unclaimed)).await;
+            let taken = self.poll_replies(&pool, timeout, wait, received, unclaimed).await;
             match taken.and_then(|response| self.dispatch_replies(&response)) {
                 Ok((last, late)) => {
                     (received, unclaimed, tries) = (last.max(received), late, 0);
@@ -140,7 +140,8 @@ impl ReplyInbox {
         pool: &ConnectionPool,
         timeout: Duration,
         wait: Duration,
-        (received, unclaimed): (u64, u32),
+        received: u64,
+        unclaimed: u32,
     ) -> Result<ResponseFrame> {
         let connection = pool
             .get(&ConnectionKey::broker(&self.broker, self.shard, ConnectionPurpose::Fetch))

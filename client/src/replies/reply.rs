@@ -104,14 +104,15 @@ impl Record {
             let text = "the record was not received by a consumer";
             return Err(Error::invalid(REPLY, text).on(self.topic()));
         };
-        send_reply_to(rpc, (&address, self.topic()), message).await
+        send_reply_to(rpc, &address, self.topic(), message).await
     }
 }
 
 /// Sends the reply to a request of this topic.
 pub(crate) async fn send_reply_to(
     rpc: &BrokerRpc,
-    (address, topic): (&ReplyAddress, &str),
+    address: &ReplyAddress,
+    topic: &str,
     mut message: Message,
 ) -> Result<()> {
     let Some((broker, shard, name)) = parse_inbox(&address.inbox) else {

@@ -64,6 +64,6 @@ pub fn send_reply<'a>(
         if let Some((broker, ..)) = parse_inbox(inbox) {
             admin.discover_broker(broker).await?;
         }
-        send_reply_to(&rpc, (&ReplyAddress::new(inbox, correlation), &topic), message).await
+        send_reply_to(&rpc, &ReplyAddress::new(inbox, correlation), &topic, message).await
     })
 }

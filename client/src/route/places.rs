@@ -50,7 +50,7 @@ impl TopicRoute {
         let on = self.master(host)?;
         // Until a topic is fixed, new numbers can only be the broker's own queues.
         let count = if self.layout.is_some() { on.read_queues } else { u32::MAX };
-        Queue::from_host_number(&self.places, &self.topic, (&on.broker, count), number)
+        Queue::from_host_number(&self.places, &self.topic, &on.broker, count, number)
     }
 
     /// Identifies the incarnation of a queue's topic. See [`Queue::topic_incarnation`].

@@ -70,7 +70,8 @@ impl Queue {
     pub(crate) fn from_host_number(
         places: &QueuePlaces,
         topic: &Arc<str>,
-        (host, count): (&Arc<str>, u32),
+        host: &Arc<str>,
+        count: u32,
         number: u32,
     ) -> Option<Queue> {
         Some(Queue::from_name(places, topic, places.queue_name(host, count, number)?))

@@ -118,7 +118,8 @@ impl UserClientPool {
     pub async fn client_for(
         &self,
         own_client: &Client,
-        (user, address): (&str, IpAddr),
+        user: &str,
+        address: IpAddr,
         is_mqtt: bool,
         config: &Config,
     ) -> Result<Arc<UserClient>> {
@@ -168,7 +169,7 @@ impl AuthenticatedClient {
             "" => Arc::clone(&base.own_client),
             user => {
                 base.user_clients
-                    .client_for(&base.client, (user, address), false, &base.config)
+                    .client_for(&base.client, user, address, false, &base.config)
                     .await?
             }
         };
@@ -186,7 +187,7 @@ impl AuthenticatedClient {
             return AuthenticatedClient::for_user(base, user, address).await;
         }
         let user_client =
-            base.user_clients.client_for(&base.client, (user, address), true, &base.config).await?;
+            base.user_clients.client_for(&base.client, user, address, true, &base.config).await?;
         Ok(AuthenticatedClient { user_client, user: user.into(), address })
     }
 }

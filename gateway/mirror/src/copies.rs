@@ -75,7 +75,8 @@ pub(super) async fn read_range(
 /// The source offset of the first copy of `from` at these offsets.
 pub(super) async fn first_original(
     admin: &Admin,
-    (from, to): (&Queue, &QueueMapping),
+    from: &Queue,
+    to: &QueueMapping,
     offsets: Range<u64>,
 ) -> ringmq::Result<Option<u64>> {
     let queue = to.target_queue(from);

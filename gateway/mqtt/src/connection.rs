@@ -70,7 +70,7 @@ pub(crate) async fn serve(
         }
         first => input.extend([first]),
     }
-    run_connection(mqtt, peer, (stream, input), first == websocket::FIRST_BYTE).await
+    run_connection(mqtt, peer, stream, input, first == websocket::FIRST_BYTE).await
 }
 
 /// The result of saving the session, and the QoS 2 step that waits for it.
@@ -128,7 +128,8 @@ struct MqttConnection {
 async fn run_connection(
     mqtt: Arc<MqttGateway>,
     peer: PeerIdentity,
-    (stream, input): (socket::ClientStream, BytesMut),
+    stream: socket::ClientStream,
+    input: BytesMut,
     is_websocket: bool,
 ) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);

@@ -225,7 +225,7 @@ impl ConnectionAuthenticator {
             return Ok(RequestPrincipal { user_client, user: Some(user), access_key, address });
         }
         let user_client =
-            base.user_clients.client_for(&base.client, (&user.name, address), false, &base.config);
+            base.user_clients.client_for(&base.client, &user.name, address, false, &base.config);
         let user_client = Box::pin(user_client).await?;
         if let Some((_, known)) = self.quota_slots().get_mut(&user.name) {
             *known = Some(Arc::clone(&user_client));

@@ -36,7 +36,7 @@ impl RocketMqGateway {
     ) -> Result<()> {
         let Some(commits) = self.resets.commit_state(&consumer.group, queue) else { return Ok(()) };
         commits.replace_pending(None);
-        self.send_commit(&commits, consumer, queue, (offset, Some(arrived))).await
+        self.send_commit(&commits, consumer, queue, offset, Some(arrived)).await
     }
 
     /// Commits an offset that came with a pull. Those of a short time are committed together.
@@ -57,7 +57,7 @@ impl RocketMqGateway {
             tokio::time::sleep(COMMIT_DELAY).await;
             let Some(offset) = commits.replace_pending(None) else { return };
             if let Err(error) =
-                rocketmq.send_commit(&commits, &consumer, &queue, (offset, None)).await
+                rocketmq.send_commit(&commits, &consumer, &queue, offset, None).await
             {
                 tracing::debug!(%error, "an offset was not committed");
             }
@@ -72,7 +72,7 @@ impl RocketMqGateway {
     ) -> Result<()> {
         let Some(commits) = self.resets.commit_state(&consumer.group, queue) else { return Ok(()) };
         let Some(waiting) = commits.replace_pending(None) else { return Ok(()) };
-        self.send_commit(&commits, consumer, queue, (waiting, None)).await
+        self.send_commit(&commits, consumer, queue, waiting, None).await
     }
 
     /// Sends a commit to the broker, and records if it was fenced. Only a commit with an arrival
@@ -82,7 +82,8 @@ impl RocketMqGateway {
         commits: &QueueCommitState,
         consumer: &GroupConsumer,
         queue: &Queue,
-        (offset, arrived): (u64, Option<Instant>),
+        offset: u64,
+        arrived: Option<Instant>,
     ) -> Result<()> {
         let GroupConsumer { group, access, foreign } = consumer;
         let mut last = commits.last.lock().await;
@@ -170,7 +171,7 @@ impl RocketMqGateway {
         };
         if is_starting
             && let Some(commits) = self.resets.commit_state(group, queue)
-            && let Err(error) = self.send_commit(&commits, consumer, queue, (offset, None)).await
+            && let Err(error) = self.send_commit(&commits, consumer, queue, offset, None).await
         {
             tracing::debug!(%error, "the beginning of a group was not committed");
         }

@@ -111,8 +111,7 @@ async fn compare_versions(
         calls_to_compare(admin, source).await?.into_iter().take(COMPARISONS_MAX)
     {
         let samples =
-            samples::read_topic(admin, (&topic, source.last), &arguments, limits.body_bytes)
-                .await?;
+            samples::read_topic(admin, &topic, source.last, &arguments, limits.body_bytes).await?;
         let mut it = VersionComparison { topic, arguments, ..VersionComparison::default() };
         for sample in samples {
             let [old, new] = [&mut old, &mut new].map(|version| sample.call(version).result.ok());

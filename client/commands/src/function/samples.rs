@@ -124,7 +124,8 @@ pub(super) fn read_file(
 /// Reads at most `last` messages from the ends of a topic's queues, about as many from each.
 pub(super) async fn read_topic(
     admin: &Admin,
-    (topic, last): (&str, u32),
+    topic: &str,
+    last: u32,
     arguments: &[String],
     body_max: usize,
 ) -> Result<Vec<SampleMessage>, CommandError> {

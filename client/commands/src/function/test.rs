@@ -69,7 +69,8 @@ pub(super) async fn run(
         Some(topic) => {
             samples::read_topic(
                 &connect_admin(global).await?,
-                (topic, source.last),
+                topic,
+                source.last,
                 arguments,
                 body_max,
             )

@@ -118,7 +118,7 @@ impl ClusterInspector {
                 group_topic_pairs(lists.iter().flatten().flat_map(|(progress, _)| progress));
             let mut requests = Vec::new();
             for (master, response) in masters.iter().zip(lists) {
-                requests.push(add_unread_topics(admin, master, response, (&everywhere, timeout)));
+                requests.push(add_unread_topics(admin, master, response, &everywhere, timeout));
             }
             let lists = join_all(requests).await;
             self.store_responses(&health, masters.into_iter().zip(lists).collect());
@@ -346,7 +346,8 @@ async fn add_unread_topics(
     admin: &Admin,
     master: &BrokerStatus,
     response: QueryResult<GroupsAndTopics>,
-    (everywhere, timeout): (&GroupTopicPairs, Option<Duration>),
+    everywhere: &GroupTopicPairs,
+    timeout: Option<Duration>,
 ) -> QueryResult<GroupsAndTopics> {
     let (mut progress, topics) = response?;
     let stored: HashSet<&str> =

@@ -130,8 +130,10 @@ pub(super) type InitialOffsets = HashMap<(String, Queue), u64>;
 /// Checks the offsets of a group in a topic.
 pub(super) async fn check_offsets(
     cx: &MirrorContext,
-    (name, topic): (&str, &CheckedTopic),
-    (offsets, initial_offsets): (&OffsetsByBroker<'_>, &mut InitialOffsets),
+    name: &str,
+    topic: &CheckedTopic,
+    offsets: &OffsetsByBroker<'_>,
+    initial_offsets: &mut InitialOffsets,
     row: &mut GroupComparison,
     out: &mut ClusterComparison,
 ) -> anyhow::Result<()> {
@@ -190,7 +192,7 @@ pub(super) async fn check_offsets(
         if translated == source_offset {
             // A message that was sent here, or copied from another queue, can hold the offset back.
             let end = topic.copies_ends.get(from).copied().unwrap_or(0).max(target_offset + 1);
-            let next = copies::first_original(&cx.admin, (from, to), target_offset..end).await?;
+            let next = copies::first_original(&cx.admin, from, to, target_offset..end).await?;
             behind += u64::from(next.is_some_and(|next| next < source_offset));
         }
         if topic.moves_keys {

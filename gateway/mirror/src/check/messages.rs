@@ -93,7 +93,7 @@ impl QueueComparison {
                 self.next
             );
             for original in &pulled.originals {
-                if !self.compare(cx, (from, to), original).await? {
+                if !self.compare(cx, from, to, original).await? {
                     return Ok(());
                 }
                 self.next = original.offset + 1;
@@ -111,7 +111,8 @@ impl QueueComparison {
     async fn compare(
         &mut self,
         cx: &MirrorContext,
-        (from, to): (&Queue, &QueueMapping),
+        from: &Queue,
+        to: &QueueMapping,
         original: &SourceMessage,
     ) -> anyhow::Result<bool> {
         if to.skipped.contains(&original.offset) {

@@ -148,7 +148,7 @@ impl MigrationCheck {
             );
             let delayed = waiting.values().filter_map(|it| it.arrivals.get(topic));
             let sent = delayed.copied().chain(compared.values().map(|it| it.arrivals)).sum::<u64>();
-            let is_used = is_recently_active(&mut self.activity, (false, topic), sent as i64);
+            let is_used = is_recently_active(&mut self.activity, false, topic, sent as i64);
             out.raise_verdict(places::PRODUCERS, PlaceVerdict::LeftBehind, is_used.into());
             out.add(
                 LATER_STEPS,
@@ -166,7 +166,8 @@ impl MigrationCheck {
                 .filter(|(offset_group, ..)| *offset_group == group);
             let mut is_in_source = is_recently_active(
                 &mut self.activity,
-                (true, group),
+                true,
+                group,
                 sums.fold(0, |all, (.., sum)| sum.wrapping_add(all)),
             );
             for (_, link) in &online {
@@ -190,8 +191,10 @@ impl MigrationCheck {
             for topic in topics {
                 groups::check_offsets(
                     cx,
-                    (topic, &found[topic]),
-                    (&offsets, &mut self.goals),
+                    topic,
+                    &found[topic],
+                    &offsets,
+                    &mut self.goals,
                     &mut row,
                     out,
                 )
@@ -203,7 +206,7 @@ impl MigrationCheck {
         if online.len() == cx.brokers().len() && cx.vanished_brokers().is_empty() {
             report_broadcast_groups(cx, &offsets, &rows, out);
         }
-        self.count_uncopied_failures((cx, &cluster, &chosen), &online, &mut rows, out).await?;
+        self.count_uncopied_failures(cx, &cluster, &chosen, &online, &mut rows, out).await?;
         out.groups = rows;
         if let Some((_, link)) = online.first() {
             let count = link.user_count().await;
@@ -268,7 +271,9 @@ impl MigrationCheck {
     /// Counts the retries and dead letters of each group that are only in the source.
     async fn count_uncopied_failures(
         &mut self,
-        (cx, cluster, chosen): (&MirrorContext, &SourceCluster, &BTreeSet<&str>),
+        cx: &MirrorContext,
+        cluster: &SourceCluster,
+        chosen: &BTreeSet<&str>,
         online: &[(SourceBroker, Rc<SourceConnection>)],
         rows: &mut [GroupComparison],
         out: &mut ClusterComparison,
@@ -305,7 +310,8 @@ impl MigrationCheck {
 /// [`QUIET_PERIOD`].
 fn is_recently_active(
     all: &mut HashMap<(bool, String), (i64, Option<Instant>)>,
-    (is_group, name): (bool, &str),
+    is_group: bool,
+    name: &str,
     counter: i64,
 ) -> bool {
     let (known, changed) = all.entry((is_group, name.to_owned())).or_insert((counter, None));

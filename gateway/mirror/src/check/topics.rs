@@ -109,7 +109,7 @@ pub(super) async fn check_topic(
         "{count} messages of topic {topic} are in light message queues too, which are not copied"
     );
     out.add_left_behind(places::LIGHT_QUEUES, "excluded", count, text);
-    report_hidden_queues((cx, cluster, topic), (route.as_ref(), waiting), out).await?;
+    report_hidden_queues(cx, cluster, topic, route.as_ref(), waiting, out).await?;
     report_losses(topic, &queues, compared, out);
     report_delayed(cx, waiting, route.is_some(), &mut row, out).await?;
     out.topics.push(row);
@@ -134,8 +134,11 @@ pub(super) async fn check_topic(
 /// Reports messages without a copy in queues that are not readable in the source, as after its
 /// queue count was reduced.
 async fn report_hidden_queues(
-    (cx, cluster, topic): (&MirrorContext, &SourceCluster, &str),
-    (route, waiting): (Option<&TopicRoute>, &BTreeMap<&str, &PendingMessages>),
+    cx: &MirrorContext,
+    cluster: &SourceCluster,
+    topic: &str,
+    route: Option<&TopicRoute>,
+    waiting: &BTreeMap<&str, &PendingMessages>,
     out: &mut ClusterComparison,
 ) -> anyhow::Result<()> {
     for (broker, config) in

@@ -95,7 +95,7 @@ impl<'a> SendHeader<'a> {
     ) -> Result<Message, RemotingError> {
         let body = decompress(self.flags()?, call.body.clone())
             .map_err(|error| RemotingError::new(response::MESSAGE_ILLEGAL, error))?;
-        Ok(base_message(call, queue, body, (self.user_flag()?, self.born_at()?)))
+        Ok(base_message(call, queue, body, self.user_flag()?, self.born_at()?))
     }
 
     /// Whether decompressing the body may take long.
@@ -204,7 +204,8 @@ fn base_message(
     call: &RemotingCall,
     queue: &Queue,
     body: Bytes,
-    (flag, born): (i32, SystemTime),
+    flag: i32,
+    born: SystemTime,
 ) -> Message {
     let message = Message::new(queue.topic.clone(), body).queue(queue.clone());
     unattended(lenient(message), call.header.is_one_way())
@@ -463,7 +464,7 @@ pub(super) async fn handle_batch(call: &RemotingCall) -> HandlerResult {
         })?;
         messages.push(with_properties(
             call,
-            base_message(call, &queue, body, (flag, born)),
+            base_message(call, &queue, body, flag, born),
             properties,
         )?);
     }

@@ -121,7 +121,7 @@ pub(super) async fn group_consume_stats(call: &RemotingCall) -> HandlerResult {
     unread.retain(|it| *it.queue.host() == broker);
     // Tools add up the rates.
     let hosted = Vec::from_iter(progress.iter().filter(|it| *it.queue.host() == broker).cloned());
-    let rate = rates::consume_rate(call, (group, topic), &hosted).await?.tps;
+    let rate = rates::consume_rate(call, group, topic, &hosted).await?.tps;
     Ok(format_consume_stats(call, &progress, &unread, rate).await.0.into())
 }
 

@@ -29,7 +29,8 @@ pub(super) async fn view_broker_stats(call: &RemotingCall) -> HandlerResult {
         "GROUP_GET_NUMS" | "GROUP_GET_SIZE" => {
             [consume_rate(
                 call,
-                (group, Some(topic)),
+                group,
+                Some(topic),
                 &group_positions(call, group, Some(topic)).await?,
             )
             .await?; 3]
@@ -92,7 +93,8 @@ async fn produce_rates(
 /// A group's consumption rate in these queues, of one topic or of all.
 pub(super) async fn consume_rate(
     call: &RemotingCall,
-    (group, topic): (&str, Option<&str>),
+    group: &str,
+    topic: Option<&str>,
     progress: &[QueuePosition],
 ) -> Result<CounterRate, RemotingError> {
     // A queue that comes or goes begins a new series: its offset is not consumption.
