@@ -249,13 +249,14 @@ impl PipelinedSocket {
         timeout: Duration,
         build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
     ) -> Result<ResponseFrame> {
-        self.call_with_records((request, None), timeout, &Bytes::new(), build).await
+        self.call_with_records(request, None, timeout, &Bytes::new(), build).await
     }
 
     /// Like [`PipelinedSocket::call`], with records after the table, and optionally on behalf of a user.
     async fn call_with_records<T>(
         &self,
-        (request, acts_for): (RequestHeader, Option<&Arc<ImpersonatedUser>>),
+        request: RequestHeader,
+        acts_for: Option<&Arc<ImpersonatedUser>>,
         timeout: Duration,
         records: &Bytes,
         build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,

@@ -199,8 +199,9 @@ impl Error {
     }
 
     /// Adds the corrupt offsets of a queue, and its first offset and end.
-    pub(crate) fn with_corrupt(mut self, offsets: Range<u64>, bounds: (u64, u64)) -> Error {
-        (self.inner.corrupt, self.inner.bounds) = (Some(offsets), Some(bounds));
+    pub(crate) fn with_corrupt(mut self, offsets: Range<u64>, bounds: Range<u64>) -> Error {
+        self.inner.corrupt = Some(offsets);
+        self.inner.bounds = Some((bounds.start, bounds.end));
         self
     }
 

@@ -141,7 +141,8 @@ impl ConnectionPool {
         cluster: Option<Arc<str>>,
         timeout: Duration,
         ping: PingInterval,
-        (tls, credentials): (Option<TlsConnector>, Option<Credentials>),
+        tls: Option<TlsConnector>,
+        credentials: Option<Credentials>,
     ) -> ConnectionPool {
         let shared = SharedPool {
             slots: Mutex::default(),

@@ -53,13 +53,14 @@ fn send_as_broker<T>(
 
 /// Registers a replica. `master_epoch` is the epoch in which it is master, or 0 if it is not.
 fn register_replica(address: SocketAddr, replica: u32, master_epoch: u32) {
-    register_replica_at(address, "127.0.0.1:10911", (replica, master_epoch), 6);
+    register_replica_at(address, "127.0.0.1:10911", replica, master_epoch, 6);
 }
 
 fn register_replica_at(
     address: SocketAddr,
     broker: &str,
-    (replica, master_epoch): (u32, u32),
+    replica: u32,
+    master_epoch: u32,
     incarnation: u64,
 ) {
     send_as_broker(address, Opcode::RegisterReplica, |fbb| {
@@ -144,7 +145,7 @@ fn controller_status_is_shown_and_failover_is_requested() {
     wait_for_error("its master is unreachable, and replica 1, which is in sync, is unreachable");
 
     // A master that has restarted must be elected again.
-    register_replica_at(address, "127.0.0.1:10911", (0, 0), 7);
+    register_replica_at(address, "127.0.0.1:10911", 0, 0, 7);
     let shown =
         parse_json(&text(&run_cluster_command(address, &["controller", "-o", "json"]).stdout));
     let set = &shown["controller"]["sets"][0];
@@ -190,7 +191,7 @@ fn offline_replicas_rejected_brokers_and_a_missing_quorum_are_named() {
     assert!(shown.contains("  offline  ") && !shown.contains("behind"), "{shown}");
     wait_for_text(address, &["doctor"], "already runs at 127.0.0.1:10911", &|| {
         master();
-        register_replica_at(address, "127.0.0.1:10912", (0, 0), 66);
+        register_replica_at(address, "127.0.0.1:10912", 0, 0, 66);
     });
     wait_for_text(address, &["doctor"], "broker-a: its master is unreachable", &|| {});
     server.stop().expect("it stops");

@@ -91,7 +91,7 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
             forget::forget_replica(broker, *number, &admin, global).await
         }
         ClusterVerb::Forget { broker, number: None, force, delete_topics } => {
-            forget::forget_replica_set(broker, (*force, *delete_topics), &admin, global).await
+            forget::forget_replica_set(broker, *force, *delete_topics, &admin, global).await
         }
     }
 }

@@ -64,7 +64,7 @@ impl Chart {
         at: &[u64],
         lines: Vec<ChartLine>,
     ) -> Chart {
-        Chart::new((id, title, ""), at, lines, ChartUnit::Rate, text::rate)
+        Chart::new(id, title, "", at, lines, ChartUnit::Rate, text::rate)
     }
 
     /// A chart of percentages.
@@ -74,9 +74,7 @@ impl Chart {
         at: &[u64],
         lines: Vec<ChartLine>,
     ) -> Chart {
-        Chart::new((id, title, "low"), at, lines, ChartUnit::Percent, |share| {
-            format!("{share:.0}%")
-        })
+        Chart::new(id, title, "low", at, lines, ChartUnit::Percent, |share| format!("{share:.0}%"))
     }
 
     /// A chart of message ages in seconds, with the lag threshold marked.
@@ -93,11 +91,13 @@ impl Chart {
             true => "under 1s".to_owned(),
             false => text::age(Duration::from_secs_f64(seconds)),
         };
-        Chart::new((id, title, size), at, lines, ChartUnit::Age(lag_threshold), format_value)
+        Chart::new(id, title, size, at, lines, ChartUnit::Age(lag_threshold), format_value)
     }
 
     fn new(
-        (id, title, size): (&'static str, &'static str, &'static str),
+        id: &'static str,
+        title: &'static str,
+        size: &'static str,
         at: &[u64],
         lines: Vec<ChartLine>,
         unit: ChartUnit,

@@ -380,7 +380,7 @@ impl Admin {
         let mut reset = BTreeMap::new();
         let mut deadline = None;
         loop {
-            let result = self.reset_remaining_queues((group, topic), to, &chosen, &mut reset).await;
+            let result = self.reset_remaining_queues(group, topic, to, &chosen, &mut reset).await;
             if !may_be_moving(&result)
                 || Instant::now()
                     >= *deadline.get_or_insert_with(|| Instant::now() + self.rpc().timeout)
@@ -408,7 +408,8 @@ impl Admin {
     /// switching brokers.
     async fn reset_remaining_queues(
         &self,
-        (group, topic): (&str, &str),
+        group: &str,
+        topic: &str,
         to: ResetTo,
         chosen: impl Fn(&str, u32) -> bool,
         reset: &mut BTreeMap<Queue, u64>,

@@ -193,14 +193,14 @@ impl ClientBuilder {
                 Some(credentials) => Some(credentials.clone()),
                 None => credentials_from_env()?,
             };
-            let secured = (tls, credentials);
             let cluster = (!self.cluster_name.is_empty()).then(|| Arc::from(&*self.cluster_name));
             let pool = Arc::new(ConnectionPool::new(
                 self.name.clone(),
                 cluster,
                 self.connect_timeout,
                 ping,
-                secured,
+                tls,
+                credentials,
             ));
             pool.close_with_runtime();
             let routes =

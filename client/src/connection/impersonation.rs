@@ -87,7 +87,7 @@ impl Connection {
         build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
     ) -> Result<ResponseFrame> {
         self.socket
-            .call_with_records((request, self.acts_for.as_ref()), timeout, records, build)
+            .call_with_records(request, self.acts_for.as_ref(), timeout, records, build)
             .await
     }
 

@@ -241,8 +241,9 @@ pub(super) async fn return_record(
             (built, record.offset(), record.delivery_attempt())
         }
         SendBackContent::Copy { message, attempts, offset, .. } => {
-            let from = (topic, queue, offset.unwrap_or(wire::NO_OFFSET));
-            (append_copy(&mut records, from, message, error), offset.unwrap_or(0), attempts)
+            let source_offset = offset.unwrap_or(wire::NO_OFFSET);
+            let built = append_copy(&mut records, topic, queue, source_offset, message, error);
+            (built, offset.unwrap_or(0), attempts)
         }
     };
     built.map_err(|error| Error::invalid(SEND_BACK, error))?;
@@ -305,7 +306,9 @@ fn append_retry_record(
 /// Builds the record of a copy that is sent back instead of the message at this queue and offset.
 fn append_copy(
     records: &mut Vec<u8>,
-    (topic_id, queue, offset): (u32, &Queue, u64),
+    topic_id: u32,
+    queue: &Queue,
+    offset: u64,
     message: &Message,
     error: &str,
 ) -> Result<(), MessageError> {

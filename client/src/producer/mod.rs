@@ -64,6 +64,13 @@ impl Drop for ProducerInner {
     }
 }
 
+/// The space that a send takes in a send window.
+#[derive(Clone, Copy)]
+struct SendSize {
+    messages: usize,
+    bytes: usize,
+}
+
 impl Producer {
     fn new(
         client: Client,
@@ -174,7 +181,7 @@ impl Producer {
         let mut deadline =
             (mode == SendMode::Awaited).then(|| Instant::now() + engine.settings.timeout);
         engine.settings.compression.compress_body(message);
-        let size = (1, estimate_record_bytes(message));
+        let size = SendSize { messages: 1, bytes: estimate_record_bytes(message) };
         let topic = message.topic();
         let mut permit =
             Some(self.reserve_space(&engine.window, size, deadline.as_mut(), topic).await?);
@@ -204,7 +211,7 @@ impl Producer {
     async fn reserve_space<'a>(
         &self,
         window: &'a SendWindow,
-        (messages, bytes): (usize, usize),
+        SendSize { messages, bytes }: SendSize,
         deadline: Option<&mut Instant>,
         topic: &str,
     ) -> Result<WindowPermit<'a>> {
@@ -232,7 +239,7 @@ impl Producer {
     async fn reserve_after_stall(
         &self,
         error: Error,
-        size: (usize, usize),
+        size: SendSize,
         mut deadline: Option<&mut Instant>,
         topic: &str,
     ) -> Result<WindowPermit<'_>> {
@@ -296,7 +303,7 @@ impl Producer {
         mut deadline: Instant,
     ) -> Result<Vec<Delivery>> {
         let engine = &self.inner.engine;
-        let size = (messages.len(), bytes);
+        let size = SendSize { messages: messages.len(), bytes };
         let topic = messages[0].topic();
         let mut permit =
             Some(self.reserve_space(&engine.window, size, Some(&mut deadline), topic).await?);

@@ -199,7 +199,7 @@ fn parse_pull_response(
                 let next = fetched.next_offset();
                 let mut error = Error::from_status("pull", Status::Corrupt).on(queue.to_string());
                 error.set_message(format!("offsets {offset} to {} are corrupt", next - 1));
-                return Err(error.with_corrupt(offset..next, (min, max)));
+                return Err(error.with_corrupt(offset..next, min..max));
             }
             status => return Err(Error::from_status("pull", status).on(queue.to_string())),
         };
@@ -224,7 +224,7 @@ fn parse_pull_response(
                 }
                 Err((reason, _)) => {
                     let error = corrupt(format!("offset {record_offset} is corrupt: {reason}"));
-                    let bounds = (pulled.min_offset, pulled.max_offset);
+                    let bounds = pulled.min_offset..pulled.max_offset;
                     return Err(
                         error.with_corrupt(record_offset..record_offset.saturating_add(1), bounds)
                     );

@@ -120,7 +120,7 @@ mod tests {
         let timeout = Duration::from_secs(1);
         let ping = PingInterval::new(PingInterval::DEFAULT).unwrap();
         let pool =
-            Arc::new(ConnectionPool::new("test".to_owned(), None, timeout, ping, (None, None)));
+            Arc::new(ConnectionPool::new("test".to_owned(), None, timeout, ping, None, None));
         let routes = RouteCache::new(vec!["first:1".into()], pool, timeout);
         let first = Arc::clone(&routes.servers()[0]);
         let second = routes.add_server("second:1".into());

@@ -41,7 +41,7 @@ pub(crate) async fn serve(
     needs_tls: bool,
 ) -> io::Result<()> {
     let timeout = amqp.config.amqp_connect_timeout;
-    let opened = socket::open((&amqp.tls, tls::ALPN_DEFAULT), (stream, needs_tls), timeout).await?;
+    let opened = socket::open(&amqp.tls, tls::ALPN_DEFAULT, stream, needs_tls, timeout).await?;
     let Some((stream, peer_identity)) = opened else { return Ok(()) };
     run_connection(amqp, peer_identity, stream).await
 }
@@ -296,8 +296,7 @@ impl AmqpConnection {
                     false => Ok(None),
                 };
                 if claimed.is_ok() {
-                    let protocol = ("amqp", "1.0");
-                    self.listing = amqp.listing.add(&open.container, &identity, protocol);
+                    self.listing = amqp.listing.add(&open.container, &identity, "amqp", "1.0");
                 }
                 let container = open.container.into();
                 let temporaries = Arc::default();

@@ -192,8 +192,9 @@ impl<T: TableValue> CompactedTable<T> {
             follower: OnceLock::new(),
             refreshed: tokio::sync::Mutex::default(),
         });
-        let loaded = table.load(client, location).await?;
-        let task = tokio::spawn(follow_topic(Arc::downgrade(&table), client.clone(), loaded));
+        let (location, consumer) = table.load(client, location).await?;
+        let task =
+            tokio::spawn(follow_topic(Arc::downgrade(&table), client.clone(), location, consumer));
         let _ = table.follower.set(task.abort_handle());
         Ok(table)
     }
@@ -270,7 +271,7 @@ impl<T: TableValue> CompactedTable<T> {
         max_keys: usize,
         filter: impl Fn(&str) -> bool,
     ) -> (Vec<TableRow<T>>, Option<Arc<str>>) {
-        self.search((prefix, after), max_keys, |key| match key.starts_with(prefix) {
+        self.search(prefix, after, max_keys, |key| match key.starts_with(prefix) {
             true if filter(key) => SeekDecision::Take,
             true => SeekDecision::Next,
             false => SeekDecision::End,
@@ -285,7 +286,8 @@ impl<T: TableValue> CompactedTable<T> {
     /// Like `page`, from `first` on, with a function `decide` that can rule out ranges of keys.
     pub fn search(
         &self,
-        (first, after): (&str, Option<&str>),
+        first: &str,
+        after: Option<&str>,
         max_keys: usize,
         decide: impl Fn(&str) -> SeekDecision,
     ) -> (Vec<TableRow<T>>, Option<Arc<str>>) {
@@ -563,9 +565,9 @@ impl<T: Clone> TableState<T> {
 async fn follow_topic<T: TableValue>(
     table: Weak<CompactedTable<T>>,
     client: Client,
-    opened: (TopicLocation, PullConsumer),
+    mut location: TopicLocation,
+    mut consumer: PullConsumer,
 ) {
-    let (mut location, mut consumer) = opened;
     let Some(topic) = table.upgrade().map(|table| Arc::clone(&table.topic)) else { return };
     let admin = client.admin();
     loop {

@@ -36,7 +36,8 @@ impl ClientListing {
         &self,
         id: &str,
         AuthenticatedClient { user, address, .. }: &AuthenticatedClient,
-        (protocol, version): (&str, &str),
+        protocol: &str,
+        version: &str,
     ) -> Option<Box<ListedClient>> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
         // Brokers know only the address of the gateway.

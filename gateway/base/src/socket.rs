@@ -71,8 +71,10 @@ pub fn idle_error() -> io::Error {
 /// Waits for the first byte of a client, and does the TLS handshake if that begins one.
 /// `needs_tls`: the port accepts only TLS. `None`: the client has left.
 pub async fn open(
-    (acceptor, protocols): (&GatewayTlsAcceptor, AlpnProtocols),
-    (stream, needs_tls): (TcpStream, bool),
+    acceptor: &GatewayTlsAcceptor,
+    protocols: AlpnProtocols,
+    stream: TcpStream,
+    needs_tls: bool,
     max_wait: Duration,
 ) -> io::Result<Option<(ClientStream, PeerIdentity)>> {
     let address = stream.peer_addr()?.ip();

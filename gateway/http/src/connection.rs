@@ -63,8 +63,7 @@ impl HttpApi {
         Box::pin(async move {
             let HttpApi { base, serving } = self;
             let max_wait = base.config.http_api_read_timeout;
-            let opened =
-                socket::open((&base.tls, tls::ALPN_HTTP), (stream, false), max_wait).await?;
+            let opened = socket::open(&base.tls, tls::ALPN_HTTP, stream, false, max_wait).await?;
             let Some((mut stream, peer)) = opened else { return Ok(()) };
             let serving = serving.subscribe();
             let connection = HttpConnection {

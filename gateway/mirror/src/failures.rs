@@ -150,7 +150,7 @@ impl FailureScanner {
         {
             for queue in group.broker.queues(topic) {
                 let committed = pending.offsets.get(group.name, &queue).unwrap_or(0);
-                self.scan(group, (queue, committed), kind, &mut visit).await?;
+                self.scan(group, queue, committed, kind, &mut visit).await?;
             }
         }
         Ok(())
@@ -163,7 +163,7 @@ impl FailureScanner {
         mut visit: impl FailureVisitor,
     ) -> anyhow::Result<()> {
         for queue in group.broker.queues(&dead_letter_topic(group.name)) {
-            self.scan(group, (queue, 0), FailureKind::DeadLetter, &mut visit).await?;
+            self.scan(group, queue, 0, FailureKind::DeadLetter, &mut visit).await?;
         }
         Ok(())
     }
@@ -171,7 +171,8 @@ impl FailureScanner {
     async fn scan(
         &mut self,
         group: SourceGroup<'_>,
-        (queue, from): (Queue, u64),
+        queue: Queue,
+        from: u64,
         kind: FailureKind,
         visit: &mut impl FailureVisitor,
     ) -> anyhow::Result<()> {

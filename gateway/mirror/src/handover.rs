@@ -73,8 +73,11 @@ pub(super) struct RetryHandover {
 impl RetryHandover {
     pub(super) async fn copy(
         &mut self,
-        (cx, board, translated): (&MirrorContext, &MirrorProgress, &GroupCopier),
-        (broker, link): (&SourceBroker, &SourceConnection),
+        cx: &MirrorContext,
+        board: &MirrorProgress,
+        translated: &GroupCopier,
+        broker: &SourceBroker,
+        link: &SourceConnection,
         pending: &mut PendingMessages,
     ) -> anyhow::Result<()> {
         let cluster = cx.cluster();

@@ -259,7 +259,7 @@ impl MirrorTasks<'_> {
             pending.update(&link, broker).await?;
             DelayedCopier { cx, producer, board, standbys }.copy(&link, pending, &topics).await?;
             let groups = self.groups.borrow().clone();
-            handover.copy((cx, board, &groups), (broker, &link), pending).await
+            handover.copy(cx, board, &groups, broker, &link, pending).await
         });
         join_all(copying).await.into_iter().for_each(|copied| _ = errors.record(copied));
         errors.into_result()

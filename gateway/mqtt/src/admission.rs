@@ -85,7 +85,7 @@ pub(crate) async fn admit(
     let opening = SessionStore::open(mqtt, identity, mailbox, &connect);
     let (opened, ()) = tokio::join!(opening, presence.claim(mqtt, connect.is_clean));
     let mut opened = opened?;
-    let listed = mqtt.listing.add(client, identity, ("mqtt", connect.version));
+    let listed = mqtt.listing.add(client, identity, "mqtt", connect.version);
     let identity = identity.clone();
     let mailbox = Arc::clone(mailbox);
     let presence = Arc::clone(presence);

@@ -58,7 +58,7 @@ pub(crate) async fn serve(
     needs_tls: bool,
 ) -> io::Result<()> {
     let timeout = mqtt.config.mqtt_connect_timeout;
-    let opened = socket::open((&mqtt.tls, tls::ALPN_MQTT), (stream, needs_tls), timeout).await?;
+    let opened = socket::open(&mqtt.tls, tls::ALPN_MQTT, stream, needs_tls, timeout).await?;
     let Some((mut stream, peer)) = opened else { return Ok(()) };
     let mut input = BytesMut::new();
     let first = socket::with_timeout(timeout, stream.read_u8()).await?;
@@ -500,7 +500,8 @@ impl MqttConnection {
                         &mqtt,
                         &identity,
                         client,
-                        (session_writer, turn),
+                        session_writer,
+                        turn,
                         publish,
                     );
                     ClusterResponse::Enqueued(sequence, enqueued.await)
@@ -687,7 +688,8 @@ async fn subscribe(
             }
             permissions::check_subscribe(
                 &mqtt,
-                (&identity, mailbox.client_id()),
+                &identity,
+                mailbox.client_id(),
                 &subscription.filter,
             )
             .await?;

@@ -91,7 +91,8 @@ impl CatchUpIndexes {
     pub(crate) async fn find(
         self: &Arc<Self>,
         mqtt: &MqttGateway,
-        (queue, offsets): (&Queue, Range<u64>),
+        queue: &Queue,
+        offsets: Range<u64>,
         filters: &[String],
     ) -> Option<PullRange> {
         let requested_at = Instant::now();

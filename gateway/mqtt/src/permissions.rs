@@ -82,7 +82,8 @@ fn authorize_subscription(
 /// may not subscribe to.
 async fn check_with_refresh(
     mqtt: &MqttGateway,
-    (identity, client_id): (&AuthenticatedClient, &str),
+    identity: &AuthenticatedClient,
+    client_id: &str,
     check: impl Fn(MqttPrincipal<'_>) -> Result<(), MqttRejection>,
 ) -> Result<(), MqttRejection> {
     let run_check = || {
@@ -102,7 +103,8 @@ async fn check_with_refresh(
 /// Checks that a client may subscribe with a filter.
 pub(crate) async fn check_subscribe(
     mqtt: &MqttGateway,
-    client: (&AuthenticatedClient, &str),
+    identity: &AuthenticatedClient,
+    client_id: &str,
     filter: &str,
 ) -> Result<(), MqttRejection> {
     let plain = shared::plain_filter(filter);
@@ -111,16 +113,20 @@ pub(crate) async fn check_subscribe(
             format!("{filter} would get nothing: of $ topics, only $SYS/broker/connection/# exist");
         return Err(MqttRejection::new(ReasonCode::NotAuthorized, text));
     }
-    check_with_refresh(mqtt, client, |device| authorize_subscription(mqtt, device, filter)).await
+    check_with_refresh(mqtt, identity, client_id, |device| {
+        authorize_subscription(mqtt, device, filter)
+    })
+    .await
 }
 
 /// Checks that a client may publish to this MQTT topic.
 pub(crate) async fn check_publish(
     mqtt: &MqttGateway,
-    client: (&AuthenticatedClient, &str),
+    identity: &AuthenticatedClient,
+    client_id: &str,
     name: &str,
 ) -> Result<(), MqttRejection> {
-    check_with_refresh(mqtt, client, |device| {
+    check_with_refresh(mqtt, identity, client_id, |device| {
         // Without a mapping, the message is rejected later for that reason.
         let Some(target) = mqtt.mappings.resolve(name) else { return Ok(()) };
         authorize(device, Action::Publish, name, std::slice::from_ref(target.topic))

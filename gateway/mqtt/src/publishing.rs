@@ -114,11 +114,12 @@ pub(crate) async fn submit_publish(
     mqtt: &MqttGateway,
     identity: &AuthenticatedClient,
     client: &str,
-    (writer, barrier): (Option<Arc<SessionWriter>>, PublishBarrier),
+    writer: Option<Arc<SessionWriter>>,
+    barrier: PublishBarrier,
     publish: PublishPacket,
 ) -> Result<(StoreFuture, PublishBarrier), MqttRejection> {
     if !identity.user.is_empty() {
-        permissions::check_publish(mqtt, (identity, client), &publish.name).await?;
+        permissions::check_publish(mqtt, identity, client, &publish.name).await?;
     }
     let qos = publish.qos;
     let is_duplicate = publish.is_duplicate;
@@ -221,7 +222,8 @@ pub(crate) async fn publish_will(
     is_due: &(dyn Fn() -> bool + Sync),
 ) {
     let published = loop {
-        let submitted = submit_publish(mqtt, identity, client, Default::default(), will.clone());
+        let submitted =
+            submit_publish(mqtt, identity, client, None, PublishBarrier::default(), will.clone());
         match async { submitted.await?.0.await }.await {
             Err(rejection)
                 if rejection.permanence == RejectionPermanence::Temporary && is_due() =>

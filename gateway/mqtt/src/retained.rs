@@ -214,8 +214,10 @@ impl RetainedReplay {
             let (page, last) = if topic_names::is_exact(filter) {
                 (table.find(filter).into_iter().collect(), None)
             } else {
-                let begin = (topic_names::literal_prefix(filter), after.as_deref());
-                table.search(begin, SEARCH_PAGE_SIZE, |name| topic_names::seek(filter, name))
+                let prefix = topic_names::literal_prefix(filter);
+                table.search(prefix, after.as_deref(), SEARCH_PAGE_SIZE, |name| {
+                    topic_names::seek(filter, name)
+                })
             };
             if !page.is_empty() || last.is_some() {
                 *choosing = None;

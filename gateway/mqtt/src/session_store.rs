@@ -484,7 +484,8 @@ async fn resume_session(
     for subscription in subscriptions {
         match permissions::check_subscribe(
             mqtt,
-            (identity, writer.mailbox.client_id()),
+            identity,
+            writer.mailbox.client_id(),
             &subscription.filter,
         )
         .await

@@ -525,7 +525,7 @@ impl MqttGateway {
         // A subscription that is added meanwhile begins here at the earliest.
         let shared = reader.next_offsets().get(queue).copied().filter(|shared| offset < *shared)?;
         let filters = mailbox.missed_filters(queue)?;
-        let pull = reader.indexes.find(self, (queue, offset..shared), &filters).await?;
+        let pull = reader.indexes.find(self, queue, offset..shared, &filters).await?;
         mailbox.skip_offsets(queue, offset..pull.offset);
         Some(pull)
     }
@@ -572,7 +572,7 @@ impl MqttGateway {
             return Ok(());
         }
         if count == 0 {
-            mqtt.deliver_backlog(mailbox, queue, Vec::new(), (offset, u64::MAX));
+            mqtt.deliver_backlog(mailbox, queue, Vec::new(), offset, u64::MAX);
             return Ok(());
         }
         // The semaphore is never closed.
@@ -608,7 +608,7 @@ impl MqttGateway {
         let mut delivery = mqtt.delivery_converter();
         let named = |record: &Record| Some(delivery(record, mqtt.mqtt_topic(record)?));
         let read = records.iter().filter_map(named).collect();
-        mqtt.deliver_backlog(mailbox, queue, read, (next_offset, end));
+        mqtt.deliver_backlog(mailbox, queue, read, next_offset, end);
         Ok(())
     }
 
@@ -618,7 +618,8 @@ impl MqttGateway {
         mailbox: &ClientMailbox,
         queue: &Queue,
         read: Vec<Arc<MqttDelivery>>,
-        (next_offset, end): (u64, u64),
+        next_offset: u64,
+        end: u64,
     ) {
         let Some(reader) = self.reader(&queue.topic) else {
             // The client has no subscription to the topic any more.

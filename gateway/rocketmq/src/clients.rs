@@ -113,7 +113,10 @@ impl ClientChannel {
 }
 
 /// The client id in a request, and the user who signed it.
-pub(crate) type ClientIdentity<'a> = (&'a str, &'a RequestPrincipal);
+pub(crate) struct ClientIdentity<'a> {
+    pub(crate) id: &'a str,
+    pub(crate) sender: &'a RequestPrincipal,
+}
 
 /// One connection of a client.
 struct ClientConnection {
@@ -236,10 +239,11 @@ impl ClientRegistry {
     /// Records a heartbeat. Fails if there are too many clients.
     pub(crate) fn handle_heartbeat(
         &self,
-        (id, sender): ClientIdentity<'_>,
+        ClientIdentity { id, sender }: ClientIdentity<'_>,
         channel: &ClientChannel,
         mut heartbeat: ClientHeartbeat,
-        (language, version): (&str, String),
+        language: &str,
+        version: String,
     ) -> Result<(), String> {
         let mut table = self.lock();
         if table.by_id.len() >= self.max && !table.by_id.contains_key(id) {
@@ -337,14 +341,18 @@ impl ClientRegistry {
     }
 
     /// Postpones a client's expiry.
-    pub(crate) fn touch(&self, (id, sender): ClientIdentity<'_>) {
+    pub(crate) fn touch(&self, ClientIdentity { id, sender }: ClientIdentity<'_>) {
         if let Some(known) = self.lock().by_id.get_mut(id) {
             known.user_connections(sender).for_each(|one| one.last_seen = Instant::now());
         }
     }
 
     /// Records that a client begins transactions for a producer group.
-    pub(crate) fn add_producer_group(&self, (id, sender): ClientIdentity<'_>, group: &str) {
+    pub(crate) fn add_producer_group(
+        &self,
+        ClientIdentity { id, sender }: ClientIdentity<'_>,
+        group: &str,
+    ) {
         let mut table = self.lock();
         let Some(known) = table.by_id.get_mut(id) else { return };
         let mut is_new = false;
@@ -358,7 +366,10 @@ impl ClientRegistry {
 
     /// Removes all connections of a client that terminates. Returns the groups for which it
     /// consumed.
-    pub(crate) fn remove_client(&self, (id, sender): ClientIdentity<'_>) -> BTreeSet<String> {
+    pub(crate) fn remove_client(
+        &self,
+        ClientIdentity { id, sender }: ClientIdentity<'_>,
+    ) -> BTreeSet<String> {
         let mut table = self.lock();
         if let Some(known) = table.by_id.get_mut(id) {
             known.connections.retain(|one| !one.sender.is_same_user(sender));
@@ -370,7 +381,7 @@ impl ClientRegistry {
     /// because it does not unregister at the port of an offline broker.
     pub(crate) fn leave_groups(
         &self,
-        (id, sender): ClientIdentity<'_>,
+        ClientIdentity { id, sender }: ClientIdentity<'_>,
         producer: Option<&str>,
         consumer: Option<&str>,
     ) {
@@ -504,7 +515,8 @@ impl ClientRegistry {
     pub(crate) fn pull_filter(
         &self,
         channel: &ClientChannel,
-        (group, topic): (&str, &str),
+        group: &str,
+        topic: &str,
         version: i64,
     ) -> Option<(Filter, i64)> {
         let table = self.lock();

@@ -46,7 +46,8 @@ impl TransactionProducers {
         &self,
         rocketmq: &Arc<RocketMqGateway>,
         user_client: &UserClient,
-        (group, is_untyped): (&str, bool),
+        group: &str,
+        is_untyped: bool,
     ) -> Result<Producer, RemotingError> {
         let mut producers = self.producers.lock().await;
         let group: Arc<str> = group.into();
@@ -90,7 +91,7 @@ impl TransactionProducers {
         self.producers.lock().await.retain(|(_, group, _), _| has_producer(rocketmq, group));
         for open in rocketmq.admin.open_transactions(OPEN_TRANSACTIONS_MAX).await? {
             if choose_resolver(rocketmq, &open.producer_group, &open.queue.topic).await.is_some() {
-                self.producer(rocketmq, &rocketmq.own_client, (&open.producer_group, true)).await?;
+                self.producer(rocketmq, &rocketmq.own_client, &open.producer_group, true).await?;
             }
         }
         Ok(())

@@ -45,7 +45,8 @@ pub(super) async fn forget_replica(
 /// Forgets a whole replica set.
 pub(super) async fn forget_replica_set(
     broker: &str,
-    (force, delete_topics): (bool, bool),
+    force: bool,
+    delete_topics: bool,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {

@@ -27,7 +27,7 @@ pub(super) async fn retry(
         return confirmation_page(
             context,
             &dead_letters,
-            ("Retry", "retry", "redelivered"),
+            ActionWords { button: "Retry", verb: "retry", done: "redelivered" },
             detail,
         )
         .respond(None, None);
@@ -49,8 +49,12 @@ pub(super) async fn discard(
     if form.is_none() {
         let detail =
             "The group never gets them. They stay in its dead-letter topic until they expire.";
-        let page =
-            confirmation_page(context, &dead_letters, ("Discard", "rm", "discarded"), detail);
+        let page = confirmation_page(
+            context,
+            &dead_letters,
+            ActionWords { button: "Discard", verb: "rm", done: "discarded" },
+            detail,
+        );
         return page.danger().respond(None, None);
     }
     let admin = context.admin()?;
@@ -71,12 +75,18 @@ fn parent_path(context: &PageContext<'_>) -> String {
     format!("dead-letters?group={}", text::url_encode(context.request.param("group")))
 }
 
-/// The confirmation page for handling dead letters. The three words are for the button, the CLI
-/// verb and the effect.
+/// What an action is called on its button, in the CLI, and once it is done.
+struct ActionWords {
+    button: &'static str,
+    verb: &'static str,
+    done: &'static str,
+}
+
+/// The confirmation page for handling dead letters.
 fn confirmation_page(
     context: &PageContext<'_>,
     dead_letters: &[Record],
-    (button, verb, done): (&str, &str, &str),
+    ActionWords { button, verb, done }: ActionWords,
     detail: &str,
 ) -> ChangeFormPage {
     let group = context.request.param("group");

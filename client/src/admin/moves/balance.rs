@@ -41,7 +41,7 @@ impl QueueBalancer {
             while let Some(at) = self.topics[topic].iter().position(|it| it.host == host) {
                 to = to.filter(|_| together(topic)).or_else(|| self.most_underloaded(topic));
                 let Some(to) = to else { return };
-                self.assign((topic, at), to);
+                self.assign(topic, at, to);
             }
         }
     }
@@ -58,7 +58,7 @@ impl QueueBalancer {
                 // The highest numbers leave first: then older clients find no gaps.
                 let last = self.topics[topic].iter().rposition(|it| it.host == from);
                 match last.filter(|_| excess[from] >= 1.0 || excess[to] <= -1.0) {
-                    Some(at) => self.assign((topic, at), to),
+                    Some(at) => self.assign(topic, at, to),
                     None => break,
                 }
             }
@@ -102,8 +102,8 @@ impl QueueBalancer {
             }
         }
         let (_, topic, at, back) = best?;
-        self.assign((topic, at), to);
-        back.into_iter().for_each(|back| self.assign((topic, back), from));
+        self.assign(topic, at, to);
+        back.into_iter().for_each(|back| self.assign(topic, back, from));
         Some(())
     }
 
@@ -137,7 +137,7 @@ impl QueueBalancer {
         })
     }
 
-    fn assign(&mut self, (topic, at): (usize, usize), host: usize) {
+    fn assign(&mut self, topic: usize, at: usize, host: usize) {
         let item = &mut self.topics[topic][at];
         self.loads[item.host] -= item.bytes + QUEUE_BASE_BYTES;
         self.loads[host] += item.bytes + QUEUE_BASE_BYTES;

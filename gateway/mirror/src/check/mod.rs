@@ -144,7 +144,7 @@ impl MigrationCheck {
             let compared = self.compared.entry(topic.to_owned()).or_default();
             found.insert(
                 topic,
-                topics::check_topic((cx, &cluster, topic), compared, &waiting, out).await?,
+                topics::check_topic(cx, &cluster, topic, compared, &waiting, out).await?,
             );
             let delayed = waiting.values().filter_map(|it| it.arrivals.get(topic));
             let sent = delayed.copied().chain(compared.values().map(|it| it.arrivals)).sum::<u64>();

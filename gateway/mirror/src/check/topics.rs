@@ -39,7 +39,9 @@ pub(super) struct CheckedTopic {
 
 /// Compares a topic. `compared` has the state of its queues, and `waiting` that of the brokers that respond.
 pub(super) async fn check_topic(
-    (cx, cluster, topic): (&MirrorContext, &SourceCluster, &str),
+    cx: &MirrorContext,
+    cluster: &SourceCluster,
+    topic: &str,
     compared: &mut BTreeMap<Queue, QueueComparison>,
     waiting: &BTreeMap<&str, &PendingMessages>,
     out: &mut ClusterComparison,

@@ -69,7 +69,8 @@ pub(crate) fn scan<'a>(frame: &RawFrame<'a>) -> Option<PlainSend<'a>> {
 pub(crate) fn write_response(
     out: &mut Vec<u8>,
     opaque: i32,
-    (queue, offset): (u32, u64),
+    queue: u32,
+    offset: u64,
     unique_key: &[u8],
     put_offset_id: impl FnOnce(&mut Vec<u8>),
 ) {

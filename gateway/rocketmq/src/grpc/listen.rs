@@ -32,7 +32,7 @@ pub(crate) async fn serve(rocketmq: Arc<RocketMqGateway>, stream: TcpStream) -> 
         .map(|ip| SocketAddr::new(ip, rocketmq.config.grpc_port.unwrap_or(0)));
     let host = host.unwrap_or(stream.local_addr()?);
     let Some((stream, peer_identity)) =
-        socket::open((&rocketmq.tls, tls::ALPN_DEFAULT), (stream, false), idle).await?
+        socket::open(&rocketmq.tls, tls::ALPN_DEFAULT, stream, false, idle).await?
     else {
         return Ok(());
     };

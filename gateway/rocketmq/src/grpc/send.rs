@@ -8,6 +8,7 @@ use super::wire::{
     RecallMessageRequest, RecallMessageResponse, SendMessageRequest, SendMessageResponse,
     SendResultEntry, TransactionResolution,
 };
+use crate::clients::ClientIdentity;
 use crate::recall;
 use ringmq::{MessageId, SendReceipt, StoredMessageId};
 use ringmq_gateway_base::stalls::LARGE_BYTES;
@@ -79,9 +80,11 @@ async fn begin_transaction(
 ) -> Result<SendResultEntry, GrpcError> {
     let rocketmq = &call.rocketmq;
     let group = sent.message.topic().to_owned();
-    rocketmq.clients.add_producer_group((call.client_id()?, &call.sender), &group);
+    rocketmq
+        .clients
+        .add_producer_group(ClientIdentity { id: call.client_id()?, sender: &call.sender }, &group);
     let producer =
-        rocketmq.transactions.producer(rocketmq, &call.sender.user_client, (&group, false)).await?;
+        rocketmq.transactions.producer(rocketmq, &call.sender.user_client, &group, false).await?;
     let begun = producer.begin(sent.message).await?;
     Ok(SendResultEntry {
         status: Some(ok()),

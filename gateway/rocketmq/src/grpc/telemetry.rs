@@ -11,7 +11,7 @@ use super::wire::{
     RecoverOrphanedTransactionCommand, Resource, RetryPolicy, Settings, Subscription,
     TelemetryCommand, retry_policy::Strategy, settings::PubSub,
 };
-use crate::clients::{ClientChannel, ClientHeartbeat};
+use crate::clients::{ClientChannel, ClientHeartbeat, ClientIdentity};
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, poll_fn};
 use prost_types::Duration as Time;
@@ -176,12 +176,14 @@ async fn handle_settings(
         }
     }
     settings.metric = Some(Metric::default());
-    let from = (&*call.language, format!("grpc {}", call.version));
+    let language = &*call.language;
+    let version = format!("grpc {}", call.version);
     let registered = call.rocketmq.clients.handle_heartbeat(
-        (call.client_id()?, &call.sender),
+        ClientIdentity { id: call.client_id()?, sender: &call.sender },
         channel,
         heartbeat,
-        from,
+        language,
+        version,
     );
     registered.map_err(|error| GrpcError::new(Code::TooManyRequests, error))?;
     if is_push && let Some(policy) = &settings.backoff_policy {
@@ -247,7 +249,7 @@ pub(super) async fn handle_heartbeat(
     _request: HeartbeatRequest,
 ) -> Result<HeartbeatResponse, GrpcError> {
     // A client that is not known yet sends its settings soon.
-    call.rocketmq.clients.touch((call.client_id()?, &call.sender));
+    call.rocketmq.clients.touch(ClientIdentity { id: call.client_id()?, sender: &call.sender });
     call.rocketmq.leases.touch(&call.lease_owner()?);
     Ok(HeartbeatResponse { status: Some(ok()) })
 }
@@ -258,7 +260,8 @@ pub(super) async fn handle_termination(
 ) -> Result<NotifyClientTerminationResponse, GrpcError> {
     let client = call.client_id()?;
     let rocketmq = &call.rocketmq;
-    for group in rocketmq.clients.remove_client((client, &call.sender)) {
+    for group in rocketmq.clients.remove_client(ClientIdentity { id: client, sender: &call.sender })
+    {
         if !rocketmq.clients.has_group(&group) {
             rocketmq.receivers.close_group(&group);
         }

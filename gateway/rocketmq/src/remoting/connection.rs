@@ -439,14 +439,15 @@ impl<'a> RequestTasks<'a> {
         };
         while self.polls.try_join_next().is_some() {}
         let code = frame.header.code;
-        let ticket = (self.commit_order.next_ticket(code), Instant::now());
+        let ticket = self.commit_order.next_ticket(code);
+        let arrived = Instant::now();
         let send_ticket =
             is_send(code).then(|| self.send_order.next_ticket(queue_key(&frame.header)));
         let rocketmq = Arc::clone(self.rocketmq);
         let link = Arc::clone(self.link);
         if is_short_send(&frame) {
             let send = Box::pin(async move {
-                handle_request(&rocketmq, link, frame, ticket, send_ticket).await;
+                handle_request(&rocketmq, link, frame, ticket, arrived, send_ticket).await;
                 drop(permits);
             });
             let rocketmq = self.rocketmq;
@@ -457,7 +458,8 @@ impl<'a> RequestTasks<'a> {
             return self.short_sends.add(send, spawn_watched).await;
         }
         let handling = async move {
-            let handling = pin!(handle_request(&rocketmq, link, frame, ticket, send_ticket));
+            let handling =
+                pin!(handle_request(&rocketmq, link, frame, ticket, arrived, send_ticket));
             rocketmq.metrics.stalls.measure(handling).await;
             drop(permits);
         };
@@ -504,7 +506,8 @@ async fn handle_request(
     rocketmq: &Arc<RocketMqGateway>,
     link: Arc<RemotingConnection>,
     frame: RemotingFrame,
-    (ticket, arrived): (CommitTicket, Instant),
+    ticket: CommitTicket,
+    arrived: Instant,
     send_ticket: Option<SendTicket>,
 ) {
     let running = link.admit(rocketmq.config.requests_max);

@@ -27,12 +27,7 @@ impl CounterSamples {
 
     /// Records a sample of one of at most `max` counters, and returns its rate. The first rate is
     /// 0.
-    pub(crate) fn rate(
-        &self,
-        name: String,
-        (now, value): (Instant, u64),
-        max: usize,
-    ) -> CounterRate {
+    pub(crate) fn rate(&self, name: String, now: Instant, value: u64, max: usize) -> CounterRate {
         let mut all = self.lock();
         if all.len() >= max && !all.contains_key(&name) {
             return CounterRate::default();
@@ -60,7 +55,7 @@ mod tests {
         let samples = CounterSamples::default();
         let start = Instant::now();
         let rate = |name: &str, seconds, value| {
-            samples.rate(name.to_owned(), (start + Duration::from_secs(seconds), value), 1).tps
+            samples.rate(name.to_owned(), start + Duration::from_secs(seconds), value, 1).tps
         };
         assert_eq!([rate("a", 0, 100), rate("a", 10, 150), rate("a", 60, 700)], [0.0, 5.0, 10.0]);
         assert_eq!([rate("a", 120, 760), rate("a", 180, 0)], [1.0, 0.0]);

@@ -82,13 +82,11 @@ fn diff_shard(a: &ShardDirectory, b: &ShardDirectory) -> Result<ShardDiffRow, Co
         else {
             continue;
         };
-        let sides = (
-            ReplicaSegment::reader(a, *file, path)?,
-            ReplicaSegment::reader(b, *other, other_path)?,
-        );
+        let segment_a = ReplicaSegment::reader(a, *file, path)?;
+        let segment_b = ReplicaSegment::reader(b, *other, other_path)?;
         let log_id = a.log.map(|log| log.id);
         if row.why.is_none() {
-            compare_segment(log_id, &sides, &mut row);
+            compare_segment(log_id, &segment_a, &segment_b, &mut row);
         }
     }
     Ok(row)
@@ -134,7 +132,8 @@ impl ReplicaSegment {
 /// Compares a segment that both have, up to the first difference.
 fn compare_segment(
     log_id: Option<u64>,
-    (a, b): &(ReplicaSegment, ReplicaSegment),
+    a: &ReplicaSegment,
+    b: &ReplicaSegment,
     row: &mut ShardDiffRow,
 ) {
     let end = a.file.base + a.file.bytes.min(b.file.bytes);

@@ -6,7 +6,7 @@
 //! - only corrupt ranges are written, and no broker may use the directory meanwhile.
 
 use std::fs::OpenOptions;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
@@ -43,7 +43,7 @@ pub(super) async fn run(
         let interior = losses.filter(|loss| loss.class == CorruptionClass::Interior);
         let ranges = interior.map(|loss| (loss.corruption.from, loss.corruption.to));
         for (begin, end) in merge_adjacent(shard_dir, ranges) {
-            match repair_range(&admin, from, shard_dir, (begin, end)).await {
+            match repair_range(&admin, from, shard_dir, begin..end).await {
                 Ok(()) => repaired += end - begin,
                 Err(error) => unrepaired.push(format!(
                     "shard {}, {begin} to {end}: {}",
@@ -86,7 +86,7 @@ async fn repair_range(
     admin: &Admin,
     from: &str,
     shard_dir: &ShardDirectory,
-    (begin, end): (u64, u64),
+    Range { start: begin, end }: Range<u64>,
 ) -> Result<(), CommandError> {
     let contains_begin = |&&(file, _): &&(SegmentFile, PathBuf)| {
         file.base <= begin && begin < file.base + file.bytes

@@ -2,8 +2,8 @@
 
 use super::{HandlerResult, RemotingCall, RemotingError};
 use crate::clients::{
-    BROADCASTING, ClientChannel, ClientHeartbeat, ConsumeMode, FROM_FIRST, GroupSubscriptions,
-    PULL_CONSUMER, REMOTING_VERSION_PREFIX,
+    BROADCASTING, ClientChannel, ClientHeartbeat, ClientIdentity, ConsumeMode, FROM_FIRST,
+    GroupSubscriptions, PULL_CONSUMER, REMOTING_VERSION_PREFIX,
 };
 use crate::codec::codes::response;
 use crate::filters::from_expression;
@@ -150,16 +150,15 @@ pub(super) fn handle_heartbeat(call: &RemotingCall) -> HandlerResult {
         call.link.consumer_state().set_holder(&consumer.group_name, holder);
         heartbeat.modes.insert(consumer.group_name.clone(), consumer.consume_mode()?);
     }
-    let from = (
-        call.header.language.as_str(),
-        format!("{REMOTING_VERSION_PREFIX}{}", call.header.version),
-    );
+    let language = call.header.language.as_str();
+    let version = format!("{REMOTING_VERSION_PREFIX}{}", call.header.version);
     let channel = ClientChannel::Remoting(Arc::clone(&call.link));
     let registered = call.rocketmq.clients.handle_heartbeat(
-        (&body.client_id, &call.sender),
+        ClientIdentity { id: &body.client_id, sender: &call.sender },
         &channel,
         heartbeat,
-        from,
+        language,
+        version,
     );
     registered.map_err(|error| RemotingError::new(response::SYSTEM_BUSY, error))?;
     Ok(Default::default())
@@ -171,7 +170,7 @@ pub(super) fn handle_unregister(call: &RemotingCall) -> HandlerResult {
     let consumer = fields.get("consumerGroup");
     consumer.map_or(Ok(()), |group| call.check_group(group))?;
     call.rocketmq.clients.leave_groups(
-        (fields.required("clientID")?, &call.sender),
+        ClientIdentity { id: fields.required("clientID")?, sender: &call.sender },
         producer,
         consumer,
     );

@@ -344,10 +344,11 @@ impl SendResponseContext {
             && first.status == SendStatus::SendOk
             && !json::needs_escapes(key)
         {
-            let position = (first.queue.id, first.offset().unwrap_or(0));
+            let queue_id = first.queue.id;
+            let queue_offset = first.offset().unwrap_or(0);
             let put_id = |out: &mut Vec<u8>| put_offset_id(out, host, number(&0));
             return frame::append_head_with(out, HeaderEncoding::Json, 0, |out| {
-                plain_send::write_response(out, self.opaque, position, key, put_id);
+                plain_send::write_response(out, self.opaque, queue_id, queue_offset, key, put_id);
             });
         }
         let key = key.and_then(|key| std::str::from_utf8(key).ok());

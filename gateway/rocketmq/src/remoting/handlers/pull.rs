@@ -9,6 +9,7 @@ use crate::filters::from_expression;
 use ringmq::gateway::Fetched;
 use ringmq::{ErrorKind, Filter, Pulled, Queue, Record};
 use ringmq_gateway_base::drops::Protocol;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -38,7 +39,7 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
     // The topic was deleted and created again: all of its messages are new.
     let reset_if_recreated = async || {
         let is_new = detect_recreated_topic(call, &consumer, &queue).await && offset > 0;
-        is_new.then(|| pull_response(response::PULL_OFFSET_MOVED, 0, (0, 0)))
+        is_new.then(|| pull_response(response::PULL_OFFSET_MOVED, 0, 0..0))
     };
     if let Some(moved) = reset_if_recreated().await {
         return Ok(moved);
@@ -52,7 +53,7 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
         let committed = consumer.access.committed(&queue).await?.unwrap_or(offset);
         rocketmq.clear_fenced(group, &queue);
         if committed > offset {
-            return Ok(pull_response(response::PULL_OFFSET_MOVED, committed, (0, 0)));
+            return Ok(pull_response(response::PULL_OFFSET_MOVED, committed, 0..0));
         }
     }
     // Backpressure: nothing is fetched for a client that does not read its responses.
@@ -79,7 +80,7 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
         let pulled = tokio::select! {
             biased;
             moved = rocketmq.resets.wait_for_reset(group, &queue) => {
-                return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, (0, 0)));
+                return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, 0..0));
             }
             pulled = pulling => pulled,
         };
@@ -89,7 +90,7 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
             Ok(Fetched::Reset(_)) if broadcasts() => is_broadcasting = true,
             Ok(Fetched::Reset(moved)) => {
                 rocketmq.resets.void_commits(group, &queue);
-                return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, (0, 0)));
+                return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, 0..0));
             }
             Err(error) if error.kind() == ErrorKind::Fenced && !is_broadcasting => {
                 is_broadcasting = broadcasts();
@@ -100,12 +101,12 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
             }
             Err(error) if error.kind() == ErrorKind::NotFound && may_be_absent(&queue) => {
                 if left.is_zero() {
-                    return Ok(pull_response(response::PULL_NOT_FOUND, offset, (0, 0)));
+                    return Ok(pull_response(response::PULL_NOT_FOUND, offset, 0..0));
                 }
                 tokio::time::sleep(ABSENT_TOPIC_POLL_INTERVAL.min(left)).await;
             }
             Err(error) => {
-                let range = error.readable_offsets().unwrap_or_default();
+                let range = error.readable_offsets().map_or(0..0, |(min, max)| min..max);
                 let next =
                     rocketmq.metrics.drops.skip_corrupt(Protocol::Remoting, &queue, error)?;
                 return Ok(pull_response(response::PULL_RETRY_IMMEDIATELY, next, range));
@@ -117,7 +118,7 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
         return Ok(moved);
     }
     let Pulled { records, next_offset, min_offset, max_offset, .. } = pulled;
-    let range = (min_offset, max_offset);
+    let range = min_offset..max_offset;
     if records.is_empty() {
         let code = match next_offset {
             next if next < offset => response::PULL_OFFSET_MOVED,
@@ -156,7 +157,7 @@ fn resolve_filter(
     let channel = ClientChannel::Remoting(Arc::clone(&call.link));
     let topic = &*queue.topic;
     let version = fields.number_or("subVersion", 0)?;
-    match call.rocketmq.clients.pull_filter(&channel, (group, topic), version) {
+    match call.rocketmq.clients.pull_filter(&channel, group, topic, version) {
         Some((filter, known)) if known >= version => Ok(filter),
         // The old filter would skip messages that the consumer wants.
         Some(_) => {
@@ -171,11 +172,11 @@ fn resolve_filter(
 }
 
 /// Clients need all of these fields, whatever the code is.
-fn pull_response(code: i32, next: u64, (min, max): (u64, u64)) -> RemotingResponse {
+fn pull_response(code: i32, next: u64, readable: Range<u64>) -> RemotingResponse {
     let fields = HeaderFields::default()
         .with("suggestWhichBrokerId", 0)
         .with("nextBeginOffset", next)
-        .with("minOffset", min)
-        .with("maxOffset", max);
+        .with("minOffset", readable.start)
+        .with("maxOffset", readable.end);
     RemotingResponse { code, fields, ..RemotingResponse::default() }
 }

@@ -512,7 +512,7 @@ async fn begin_transaction(
     let producer = call
         .rocketmq
         .transactions
-        .producer(&call.rocketmq, &call.sender.user_client, (group, true))
+        .producer(&call.rocketmq, &call.sender.user_client, group, true)
         .await?;
     let begun = producer.begin(message).await?;
     let id = begun.id();

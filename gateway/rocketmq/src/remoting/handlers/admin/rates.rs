@@ -121,5 +121,5 @@ async fn sample_rate(
 ) -> Result<CounterRate, RemotingError> {
     let name = format!("{} {name}", call.target_broker().await?);
     let rocketmq = &call.rocketmq;
-    Ok(rocketmq.samples.rate(name, (Instant::now(), value), rocketmq.config.groups_max))
+    Ok(rocketmq.samples.rate(name, Instant::now(), value, rocketmq.config.groups_max))
 }
