@@ -10,7 +10,7 @@ use crate::boxed::BoxFuture;
 use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
-use crate::queues::{MOVE_BACKOFF, may_be_moving};
+use crate::queues::may_be_moving;
 use crate::types::Queue;
 use ringmq_schema::admin as wire;
 use ringmq_schema::consume as offsets;
@@ -21,7 +21,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// A consumer group as one broker describes it.
 pub(super) struct GroupOnBroker {
@@ -381,13 +381,9 @@ impl Admin {
         let mut deadline = None;
         loop {
             let result = self.reset_remaining_queues(group, topic, to, &chosen, &mut reset).await;
-            if !may_be_moving(&result)
-                || Instant::now()
-                    >= *deadline.get_or_insert_with(|| Instant::now() + self.rpc().timeout)
-            {
+            if !may_be_moving(&result) || !self.rpc().back_off_for_move(&mut deadline).await {
                 return result.map(|()| reset.into_iter().collect());
             }
-            tokio::time::sleep(MOVE_BACKOFF).await;
         }
     }
 

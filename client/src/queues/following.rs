@@ -77,12 +77,21 @@ impl BrokerRpc {
             };
             if !may_be_moving(&result)
                 || !routes.cached(&queue.topic).is_some_and(|route| route.has_moves())
-                || Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + self.timeout)
+                || !self.back_off_for_move(&mut deadline).await
             {
                 return result;
             }
-            tokio::time::sleep(MOVE_BACKOFF).await;
         }
+    }
+
+    /// Waits before the retry of a request that a move has rejected. Returns `false` after the
+    /// deadline, which the first call sets.
+    pub(crate) async fn back_off_for_move(&self, deadline: &mut Option<Instant>) -> bool {
+        if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + self.timeout) {
+            return false;
+        }
+        tokio::time::sleep(MOVE_BACKOFF).await;
+        true
     }
 
     /// The first offset of a queue at a time.
