@@ -65,7 +65,8 @@ impl BrokerRpc {
                 };
                 match result {
                     Ok(response) => return Ok(response),
-                    // A drain lasts until an operator ends it.
+                    // A drain lasts until an operator ends it. `back_off` would retry, for a send
+                    // that creates its topic: that can succeed on another broker.
                     Err(error) if error.status() == Some(Status::NotWritable) => return Err(error),
                     Err(error) => retry.back_off(error).await?,
                 }
