@@ -15,6 +15,7 @@ use super::outgoing::OutgoingDelivery;
 use super::peer::LinkDemand;
 use super::sources::MessageSource;
 use super::unsettled::{FetchedMessage, UnsettledMessages};
+use ringmq_gateway_base::prefetch::wait_releasing_prefetch;
 use ringmq_gateway_base::time::now_ms;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +27,6 @@ const RECEIVE_BATCH: usize = 32;
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a message may be in flight from the broker to a subscriber without a group.
 const IN_FLIGHT_GRACE: Duration = Duration::from_millis(30);
-/// If a client accepts no message for this long, its prefetched messages are released.
-const PREFETCH_RELEASE_DELAY: Duration = Duration::from_millis(100);
 const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 /// With [`RECEIVE_BATCH`] messages that it has not settled, a client gets further ones only after this time: others
 /// may be quicker.
@@ -77,7 +76,8 @@ impl LinkFeeder {
         let demand = *self.demand.borrow_and_update();
         let LinkDemand { limit, drain, .. } = demand;
         if limit <= *delivered || self.drained == Some(demand) {
-            let changed = wait_releasing_prefetch(&self.source, self.demand.changed()).await;
+            let changed =
+                wait_releasing_prefetch(self.source.consumer(), self.demand.changed()).await;
             return changed.map_err(|_| LinkEnded);
         }
         if drain && self.unsettled.is_full() {
@@ -94,7 +94,8 @@ impl LinkFeeder {
         if self.demand.has_changed().map_err(|_| LinkEnded)? {
             return Ok(());
         }
-        let capacity = wait_releasing_prefetch(&self.source, self.unsettled.wait_for_capacity());
+        let capacity =
+            wait_releasing_prefetch(self.source.consumer(), self.unsettled.wait_for_capacity());
         let Some(capacity) = unless_drained(&mut self.demand, capacity).await? else {
             return Ok(());
         };
@@ -176,24 +177,6 @@ impl LinkFeeder {
                 changed = self.demand.changed() => changed.map_err(|_| LinkEnded)?,
             }
         }
-    }
-}
-
-/// Waits for the client. If that takes long, releases the prefetched messages to other consumers.
-fn wait_releasing_prefetch<T, F: Future<Output = T>>(
-    source: &MessageSource,
-    waiting: F,
-) -> impl Future<Output = T> + use<T, F> {
-    let consumer = source.consumer();
-    async move {
-        tokio::pin!(waiting);
-        if let Ok(done) = tokio::time::timeout(PREFETCH_RELEASE_DELAY, &mut waiting).await {
-            return done;
-        }
-        if let Some(consumer) = consumer {
-            consumer.rest().await;
-        }
-        waiting.await
     }
 }
 

@@ -180,9 +180,9 @@ impl MessageSource {
     }
 
     /// The pop consumer, if the source has one.
-    pub(super) fn consumer(&self) -> Option<SimpleConsumer> {
+    pub(super) fn consumer(&self) -> Option<&SimpleConsumer> {
         match self {
-            MessageSource::Pop(consumer) => Some(consumer.clone()),
+            MessageSource::Pop(consumer) => Some(consumer),
             MessageSource::AwaitingTopic(_) | MessageSource::Read(_) | MessageSource::Browse(_) => {
                 None
             }

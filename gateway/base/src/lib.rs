@@ -34,6 +34,7 @@ pub mod login;
 pub mod metrics;
 pub mod owners;
 pub mod passwords;
+pub mod prefetch;
 pub mod readiness;
 pub mod receivers;
 pub mod seek;

@@ -5,6 +5,7 @@
 //! another gateway, filter or invisible time.
 
 use crate::GatewayBase;
+use crate::prefetch::release_when_idle;
 use crate::users::UserClient;
 use ringmq::{
     ConsumeFrom, Error, ErrorKind, Filter, Queue, Received, Result, SeekTo, SimpleConsumer,
@@ -16,9 +17,6 @@ use tokio::sync::{OnceCell, watch};
 
 /// How long a consumer may take to release its prefetched messages when it closes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A consumer that is not polled for this long releases its prefetched messages.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The group, topic, filter and options with which a client receives.
 #[derive(Debug, Clone)]
@@ -90,22 +88,6 @@ impl SharedConsumer {
     /// Releases messages. Those for which that fails are redelivered after their invisible time.
     pub async fn release(&self, messages: Vec<Received>) {
         drop(self.consumer.give_back(messages).await);
-    }
-}
-
-/// Releases a consumer's prefetched messages whenever it is idle. Ends when all its handles are
-/// dropped.
-async fn release_when_idle(consumer: SimpleConsumer, mut calls: watch::Receiver<usize>) {
-    while calls.changed().await.is_ok() {
-        // A busy consumer wakes this task once per idle timeout, and not for each request.
-        tokio::time::sleep(IDLE_TIMEOUT).await;
-        if calls.has_changed().unwrap_or(true) || *calls.borrow() > 0 {
-            continue;
-        }
-        tokio::select! {
-            () = consumer.rest() => {}
-            _ = calls.changed() => calls.mark_changed(),
-        }
     }
 }
 

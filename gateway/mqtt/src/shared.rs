@@ -22,6 +22,7 @@ use ringmq::{
 use ringmq_gateway_base::GATEWAY_NAME;
 use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::invisible::{INVISIBLE_TIME, renew_until_settled};
+use ringmq_gateway_base::prefetch::wait_releasing_prefetch;
 use ringmq_gateway_base::users::AuthenticatedClient;
 use ringmq_schema::error::Status;
 use std::collections::HashMap;
@@ -40,8 +41,6 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a consumer may take to release what no client got.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// If a client accepts no message for this long, its prefetched messages are released to others.
-const PREFETCH_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of a subscription's messages in flight to one client.
 const IN_FLIGHT_MAX: usize = 32;
 /// The note of a group that keeps nothing for its next member.
@@ -290,11 +289,8 @@ async fn feed_mailbox(
     let receive_max = mailbox.upgrade().map_or(1, |mailbox| mailbox.limits.unacknowledged);
     let permits = Arc::new(Semaphore::new(receive_max.clamp(1, IN_FLIGHT_MAX)));
     loop {
-        if tokio::time::timeout(PREFETCH_RELEASE_TIMEOUT, permits.acquire()).await.is_err() {
-            consumer.0.rest().await;
-            // The semaphore is never closed.
-            drop(permits.acquire().await);
-        }
+        // The semaphore is never closed.
+        drop(wait_releasing_prefetch(Some(&consumer.0), permits.acquire()).await);
         let received = match consumer.0.receive(permits.available_permits(), POLL_TIMEOUT).await {
             Ok(received) => received,
             Err(error) => {
