@@ -165,14 +165,14 @@ mod types;
 mod wakeups;
 
 pub use admin::{
-    Admin, BrokerReport, BrokerSetStatus, BrokerSetting, BrokerStatus, ClientSubscription,
-    ConnectedClient, ControllerServer, ControllerStatus, DeadLetters, Departure, FoundMessages,
-    Function, FunctionFault, Gone, GroupDescription, GroupLag, GroupMember, GroupSettings,
-    GroupSpec, KeyQuery, LagBounds, LeftMember, Membership, MessageTrace, MessageType, MovePlan,
-    MoveStage, Obstacle, OpenTransaction, OwnedQueue, PendingMessage, PendingMessages, Permission,
-    PlannedMove, QueueLag, QueueMove, QueuePosition, QueueProgress, QueueReset, QueueStats,
-    ReplicaStatus, ResetTo, RetryPauses, RunningMessage, ShardStatus, SlaveStatus, Throttled,
-    TopicDescription, TopicFigures, TopicSpec, Trash, TrashEntry,
+    Admin, BrokerReport, BrokerSetStatus, BrokerSetting, ClientSubscription, ConnectedClient,
+    ControllerServer, ControllerStatus, DeadLetters, Departure, FoundMessages, Function,
+    FunctionFault, Gone, GroupDescription, GroupLag, GroupMember, GroupSettings, GroupSpec,
+    KeyQuery, LagBounds, LeftMember, Membership, MessageTrace, MovePlan, MoveStage, Obstacle,
+    OpenTransaction, OwnedQueue, PendingMessage, PendingMessages, PlannedMove, QueueLag, QueueMove,
+    QueuePosition, QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo, RetryPauses,
+    RunningMessage, ShardStatus, SlaveStatus, Throttled, TopicDescription, TopicFigures, Trash,
+    TrashEntry,
 };
 pub use client::Client;
 pub use compression::Compression;
@@ -185,7 +185,7 @@ pub use consumer::{
 pub use error::{Error, ErrorKind, Result};
 pub use filter::Filter;
 pub use identity::MessageRef;
-pub use message::{Flush, Message};
+pub use message::Message;
 pub use name_servers::NameServers;
 pub use producer::{Delivery, Producer, ProducerBuilder};
 pub use queues::{Pulled, SeekTo};
@@ -198,4 +198,7 @@ pub use route::{BrokerRoute, TopicRoute};
 pub use tls::Tls;
 pub use trace::{TraceReport, TraceResult};
 pub use transaction::{Resolution, Transaction};
-pub use types::{MessageId, Queue, RecallHandle, SendReceipt, SendStatus, StoredMessageId};
+pub use types::{
+    BrokerStatus, Flush, MessageId, MessageType, Permission, Queue, RecallHandle, SendReceipt,
+    SendStatus, StoredMessageId, TopicSpec,
+};

@@ -3,44 +3,13 @@
 //! A [`Message`] is checked against the protocol's limits when it is sent. The record builder of
 //! the schema does that.
 
-use crate::types::{ID_PROPERTY, MessageId, Queue, ReplyAddress, unix_ms};
+use crate::types::{Flush, ID_PROPERTY, MessageId, Queue, ReplyAddress, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::build::MessageSpec;
 use ringmq_schema::limits::{self, DELAY_LEVELS_MS};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-
-/// When a broker acknowledges a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Flush {
-    /// As the topic is set, or as the broker is set if the topic has no setting of its own.
-    #[default]
-    Default,
-    /// When the message survives a power loss.
-    Sync,
-    /// Before the message is flushed to disk. It survives a crash of the broker, but a power loss
-    /// may take the last 500 ms.
-    Async,
-}
-
-impl Flush {
-    pub(crate) fn code(self) -> u8 {
-        match self {
-            Flush::Default => 0,
-            Flush::Sync => 1,
-            Flush::Async => 2,
-        }
-    }
-
-    pub(crate) fn from_code(code: u8) -> Flush {
-        match code {
-            1 => Flush::Sync,
-            2 => Flush::Async,
-            _ => Flush::Default,
-        }
-    }
-}
 
 /// A message to send.
 ///

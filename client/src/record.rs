@@ -7,10 +7,10 @@
 
 use crate::compression;
 use crate::error::Error;
-use crate::message::{Flush, Message};
+use crate::message::Message;
 use crate::rpc::BrokerRpc;
 use crate::types::{
-    ID_PROPERTY, MessageId, Queue, ReplyAddress, StoredMessageId, from_unix_ms, unix_ms,
+    Flush, ID_PROPERTY, MessageId, Queue, ReplyAddress, StoredMessageId, from_unix_ms, unix_ms,
 };
 use bytes::Bytes;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};

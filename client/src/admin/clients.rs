@@ -7,11 +7,10 @@
 
 use super::Admin;
 use super::groups::{filter_text, format_member_id};
-use super::types::BrokerStatus;
 use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::read_places;
-use crate::types::Queue;
+use crate::types::{BrokerStatus, Queue};
 use ringmq_schema::client as wire;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;

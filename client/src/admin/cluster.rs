@@ -1,11 +1,12 @@
 //! Lists, inspects and drains brokers and their shards.
 
 use super::Admin;
-use super::types::{BrokerStatus, ShardStatus, SlaveStatus};
+use super::types::{ShardStatus, SlaveStatus};
 use crate::boxed::BoxFuture;
 use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::no_master_message;
+use crate::types::BrokerStatus;
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{

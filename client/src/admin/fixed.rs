@@ -7,11 +7,11 @@
 
 use super::Admin;
 use super::fan_out::FanOutRequest;
-use super::types::TopicSpec;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::RetryDeadline;
 use crate::route::{TopicRoute, no_master_message};
+use crate::types::TopicSpec;
 use ringmq_schema::admin as wire;
 use ringmq_schema::frame::FEATURE_FIXED_TOPICS;
 use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};

@@ -2,12 +2,11 @@
 
 use super::Admin;
 use super::fan_out::{FanOutRequest, is_no_response, new_change_id, time_of_change};
-use super::types::BrokerStatus;
 use crate::boxed::BoxFuture;
 use crate::connection::{RequestHeader, ResponseFrame, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
-use crate::types::Queue;
+use crate::types::{BrokerStatus, Queue};
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_schema::frame::FEATURE_FUNCTIONS;

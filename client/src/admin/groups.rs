@@ -2,8 +2,8 @@
 
 use super::fan_out::{FanOutRequest, new_change_id};
 use super::types::{
-    BrokerStatus, Departure, GroupDescription, GroupMember, LeftMember, OwnedQueue, ResetTo,
-    RunningMessage, Throttled,
+    Departure, GroupDescription, GroupMember, LeftMember, OwnedQueue, ResetTo, RunningMessage,
+    Throttled,
 };
 use super::{Admin, GroupSettings, GroupSpec};
 use crate::boxed::BoxFuture;
@@ -11,7 +11,7 @@ use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::queues::may_be_moving;
-use crate::types::Queue;
+use crate::types::{BrokerStatus, Queue};
 use ringmq_schema::admin as wire;
 use ringmq_schema::consume as offsets;
 use ringmq_schema::consume::FilterKind;

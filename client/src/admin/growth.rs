@@ -3,12 +3,13 @@
 //! Invariant: the layout grows only when the route has a place for each new queue, so no producer
 //! sends to a queue that consumers cannot find.
 
+use super::Admin;
 use super::fan_out::FanOutRequest;
 use super::fixed::hosts_of;
-use super::{Admin, MessageType};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
+use crate::types::{MessageType, Permission};
 use ringmq_schema::frame::FEATURE_METADATA;
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::moves::{GrowTopic, GrowTopicArgs};
@@ -83,7 +84,7 @@ impl Admin {
             let text = format!("the message groups of a FIFO topic change their queues, so {need}");
             Err(Error::invalid(GROW, text).on(topic))
         };
-        if described.iter().any(|it| it.permission != super::Permission::Read) {
+        if described.iter().any(|it| it.permission != Permission::Read) {
             return reject("make it read-only first: `ringmq topic alter --permission read`");
         }
         let mut masters = self.masters(GROW).await?;

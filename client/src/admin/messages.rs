@@ -1,6 +1,6 @@
 //! Looking up messages by key, unique id or stored id.
 
-use super::{Admin, BrokerStatus};
+use super::Admin;
 use crate::connection::{RequestHeader, ResponseFrame};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
@@ -8,7 +8,7 @@ use crate::identity::MessageRef;
 use crate::queues::{PullRequest, Pulled, SeekTo};
 use crate::record::Record;
 use crate::route::TopicRoute;
-use crate::types::{Queue, StoredMessageId, unix_ms};
+use crate::types::{BrokerStatus, Queue, StoredMessageId, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::consume as wire;
 use ringmq_schema::error::Status;

@@ -45,14 +45,13 @@ pub use positions::QueuePosition;
 pub use preview::QueueReset;
 pub use settings::{BrokerReport, BrokerSetting};
 pub use timers::{PendingMessage, PendingMessages};
-pub(crate) use topics::AutoCreateQueues;
 pub use trace::MessageTrace;
 pub use transactions::OpenTransaction;
 pub use trash::{Trash, TrashEntry};
 pub use types::{
-    BrokerStatus, Departure, GroupDescription, GroupLag, GroupMember, LagBounds, LeftMember,
-    MessageType, OwnedQueue, Permission, QueueLag, QueueStats, ResetTo, RunningMessage,
-    ShardStatus, SlaveStatus, Throttled, TopicDescription, TopicSpec,
+    Departure, GroupDescription, GroupLag, GroupMember, LagBounds, LeftMember, OwnedQueue,
+    QueueLag, QueueStats, ResetTo, RunningMessage, ShardStatus, SlaveStatus, Throttled,
+    TopicDescription,
 };
 pub use users::ChangedUsers;
 

@@ -2,11 +2,10 @@
 //! further one for every few thousand queues.
 
 use super::Admin;
-use super::types::{BrokerStatus, MessageType};
 use crate::connection::RequestHeader;
 use crate::error::Result;
 use crate::route::read_places;
-use crate::types::{Queue, from_unix_ms};
+use crate::types::{BrokerStatus, MessageType, Queue, from_unix_ms};
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeMap;

@@ -5,9 +5,9 @@
 
 use super::Admin;
 use super::settings::{BrokerReport, SYNC_TIME_PER_BROKER};
-use super::types::BrokerStatus;
 use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
+use crate::types::BrokerStatus;
 use futures_util::future::join_all;
 use ringmq_schema::admin as wire;
 use ringmq_schema::frame::FEATURE_METADATA;

@@ -1,9 +1,9 @@
 //! Manual role changes in a replica set: demoting the master, and promoting a slave.
 
 use super::Admin;
-use super::types::BrokerStatus;
 use crate::connection::{BrokerIdentity, Connection, RequestHeader};
 use crate::error::{Error, ErrorKind, Result};
+use crate::types::BrokerStatus;
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::replicate::{ReplicateRead, ReplicateReadArgs};

@@ -1,9 +1,9 @@
 //! Queries a single broker's version, clock, settings and metrics, and changes its settings.
 
 use super::Admin;
-use super::types::BrokerStatus;
 use crate::connection::RequestHeader;
 use crate::error::{Error, Result};
+use crate::types::BrokerStatus;
 use ringmq_schema::admin as wire;
 use ringmq_schema::opcode::Opcode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -6,10 +6,11 @@
 use super::Admin;
 use super::fan_out::{FanOutRequest, new_change_id};
 use super::topics::{check_queues, encode_topic};
-use super::types::{TopicDescription, TopicSpec};
+use super::types::TopicDescription;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
+use crate::types::TopicSpec;
 use ringmq_schema::admin as wire;
 use ringmq_schema::field_ids::topic as field;
 use ringmq_schema::frame::FEATURE_METADATA;

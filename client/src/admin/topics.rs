@@ -1,15 +1,16 @@
 //! Creates, deletes, lists and describes topics.
 
+use super::Admin;
 use super::fan_out::{FanOutRequest, new_change_id};
 use super::fixed::{hosts_of, restrict_to_layout};
-use super::types::{MessageType, Permission, QueueStats, TopicDescription, TopicSpec};
-use super::{Admin, BrokerStatus};
+use super::types::{QueueStats, TopicDescription};
 use crate::boxed::BoxFuture;
 use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::Flush;
 use crate::route::{TopicRoute, unknown_topic};
-use crate::types::from_unix_ms;
+use crate::types::{
+    AutoCreateQueues, BrokerStatus, Flush, MessageType, Permission, TopicSpec, from_unix_ms,
+};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringmq_schema::admin as wire;
@@ -31,14 +32,6 @@ const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 const DELETE: &str = "delete topic";
-
-/// Number and placement of the queues of a topic that is created automatically by a send.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum AutoCreateQueues {
-    OnEachBroker(u32),
-    /// All queues are on one broker, and the topic is fixed.
-    OnOneBroker(u32),
-}
 
 impl Admin {
     /// Creates a topic on the brokers that it names, by default on all, and waits until the name

@@ -1,10 +1,10 @@
 //! The trash of the brokers: what a move or another broker's deletion has removed there.
 
-use super::{Admin, BrokerStatus};
+use super::Admin;
 use crate::boxed::BoxFuture;
 use crate::connection::RequestHeader;
 use crate::error::Result;
-use crate::types::from_unix_ms;
+use crate::types::{BrokerStatus, from_unix_ms};
 use futures_util::future::try_join_all;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;

@@ -1,277 +1,13 @@
 //! Types that administration takes and returns.
 
 use super::GroupSettings;
-use crate::message::Flush;
 use crate::queues::SeekTo;
-use crate::types::Queue;
-use ringmq_schema::field_ids::{FieldSet, topic as field};
+use crate::types::{Flush, MessageType, Permission, Queue};
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
 /// The position that offsets are reset to.
 pub type ResetTo = SeekTo;
-
-/// Type of the messages that a topic accepts. The broker rejects others with an error of kind
-/// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
-pub enum MessageType {
-    /// Messages of every type.
-    Unspecified,
-    /// Messages without a delivery time. They may have a message group.
-    #[default]
-    Normal,
-    /// Messages with a message group, and without a delivery time.
-    Fifo,
-    /// Messages with a delivery time; see
-    /// [`Message::deliver_after`](crate::Message::deliver_after).
-    Delay,
-    /// Messages of transactions, without a delivery time.
-    Transaction,
-    /// Messages without a delivery time, in one queue for each [priority](crate::Message::priority).
-    /// Simple consumers get those with the highest priority first.
-    Priority,
-}
-
-impl MessageType {
-    pub(crate) fn from_code(code: u8) -> MessageType {
-        match code {
-            1 => MessageType::Normal,
-            2 => MessageType::Fifo,
-            3 => MessageType::Delay,
-            4 => MessageType::Transaction,
-            5 => MessageType::Priority,
-            _ => MessageType::Unspecified,
-        }
-    }
-
-    pub(crate) fn code(self) -> u8 {
-        match self {
-            MessageType::Unspecified => 0,
-            MessageType::Normal => 1,
-            MessageType::Fifo => 2,
-            MessageType::Delay => 3,
-            MessageType::Transaction => 4,
-            MessageType::Priority => 5,
-        }
-    }
-}
-
-impl fmt::Display for MessageType {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            MessageType::Unspecified => "unspecified",
-            MessageType::Normal => "normal",
-            MessageType::Fifo => "fifo",
-            MessageType::Delay => "delay",
-            MessageType::Transaction => "transaction",
-            MessageType::Priority => "priority",
-        })
-    }
-}
-
-/// Permissions of clients on a topic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Permission {
-    /// Neither read nor write.
-    None,
-    /// Write only.
-    Write,
-    /// Read only.
-    Read,
-    /// Read and write.
-    #[default]
-    ReadWrite,
-}
-
-impl Permission {
-    pub(crate) fn from_code(code: u8) -> Permission {
-        match (code & 4 != 0, code & 2 != 0) {
-            (true, true) => Permission::ReadWrite,
-            (true, false) => Permission::Read,
-            (false, true) => Permission::Write,
-            (false, false) => Permission::None,
-        }
-    }
-
-    pub(crate) fn code(self) -> u8 {
-        match self {
-            Permission::None => 0,
-            Permission::Write => 2,
-            Permission::Read => 4,
-            Permission::ReadWrite => 6,
-        }
-    }
-}
-
-impl fmt::Display for Permission {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Permission::None => "-",
-            Permission::Write => "W",
-            Permission::Read => "R",
-            Permission::ReadWrite => "RW",
-        })
-    }
-}
-
-/// Settings of a topic. Those whose method you call are *named*: see
-/// [`update_topic`](super::Admin::update_topic).
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[must_use]
-pub struct TopicSpec {
-    pub(crate) name: String,
-    pub(crate) read_queues: u32,
-    pub(crate) write_queues: u32,
-    pub(crate) permission: Permission,
-    pub(crate) message_type: MessageType,
-    pub(crate) retention: Option<Duration>,
-    pub(crate) retention_bytes: u64,
-    pub(crate) flush: Flush,
-    pub(crate) closes_from: u32,
-    pub(crate) latest_per_key: bool,
-    pub(crate) max_send_rate: Option<u32>,
-    pub(crate) max_consume_rate: Option<u32>,
-    pub(crate) brokers: Vec<String>,
-    pub(crate) named: FieldSet,
-}
-
-impl TopicSpec {
-    /// A topic with 8 queues on every broker.
-    pub fn new(name: impl Into<String>) -> TopicSpec {
-        TopicSpec {
-            name: name.into(),
-            read_queues: ringmq_schema::limits::QUEUES_DEFAULT,
-            write_queues: ringmq_schema::limits::QUEUES_DEFAULT,
-            permission: Permission::default(),
-            message_type: MessageType::default(),
-            retention: None,
-            retention_bytes: 0,
-            flush: Flush::Default,
-            closes_from: 0,
-            latest_per_key: false,
-            max_send_rate: None,
-            max_consume_rate: None,
-            brokers: Vec::new(),
-            named: FieldSet::default(),
-        }
-    }
-
-    /// Reduces the topic to this many queues on each broker. The other queues accept no more
-    /// messages from now on. They can be read until their messages have expired.
-    pub fn shrink_to(mut self, queues: u32) -> TopicSpec {
-        self.write_queues = queues;
-        self.closes_from = queues;
-        self.named.add(field::RESIZE);
-        self
-    }
-
-    /// Number of queues on each broker.
-    pub fn queues(mut self, queues: u32) -> TopicSpec {
-        self.read_queues = queues;
-        self.write_queues = queues;
-        self.named.add(field::RESIZE);
-        self
-    }
-
-    /// Number of readable queues on each broker.
-    pub fn read_queues(mut self, queues: u32) -> TopicSpec {
-        self.read_queues = queues;
-        self.mark_count_named(field::READ_QUEUES)
-    }
-
-    /// Number of queues on each broker that accept messages.
-    pub fn write_queues(mut self, queues: u32) -> TopicSpec {
-        self.write_queues = queues;
-        self.mark_count_named(field::QUEUES)
-    }
-
-    /// Marks a queue count as named. After [`TopicSpec::queues`], a single count makes both counts
-    /// exact.
-    fn mark_count_named(mut self, count: u8) -> TopicSpec {
-        if self.named.has(field::RESIZE) && self.closes_from == 0 {
-            self.named = self.named.with(field::RESIZE, false);
-            self.named.add(field::QUEUES);
-            self.named.add(field::READ_QUEUES);
-        }
-        self.named.add(count);
-        self
-    }
-
-    /// Permissions of clients.
-    pub fn permission(mut self, permission: Permission) -> TopicSpec {
-        self.permission = permission;
-        self.named.add(field::PERMISSION);
-        self
-    }
-
-    /// Type of the messages that the topic accepts.
-    pub fn message_type(mut self, message_type: MessageType) -> TopicSpec {
-        self.message_type = message_type;
-        self.named.add(field::MESSAGE_TYPE);
-        self
-    }
-
-    /// How long messages are kept. Default, or zero: the broker's setting.
-    pub fn retention(mut self, retention: Duration) -> TopicSpec {
-        self.retention = Some(retention);
-        self.named.add(field::RETENTION);
-        self
-    }
-
-    /// How many bytes of messages are kept. Default: the broker's setting.
-    pub fn retention_bytes(mut self, bytes: u64) -> TopicSpec {
-        self.retention_bytes = bytes;
-        self.named.add(field::RETENTION_BYTES);
-        self
-    }
-
-    /// The flush mode of messages that have no [`flush`](crate::Message::flush) of their own.
-    /// Default: the broker's setting.
-    pub fn flush(mut self, flush: Flush) -> TopicSpec {
-        self.flush = flush;
-        self.named.add(field::FLUSH);
-        self
-    }
-
-    /// Makes this a compacted topic, which keeps the newest message of each key indefinitely: a
-    /// consumer that reads it from the beginning gets the newest message of every key. A message's
-    /// key is its first [`key`](crate::Message::key), and a message without a key is rejected. A
-    /// message with an empty body is a tombstone, which deletes its key.
-    ///
-    /// All messages of a key are in one queue, unless the application names a queue or a
-    /// [`Message::group`](crate::Message::group). [`alter_topic`](super::Admin::alter_topic) cannot
-    /// change this setting.
-    pub fn latest_per_key(mut self) -> TopicSpec {
-        self.latest_per_key = true;
-        self
-    }
-
-    /// Maximum messages per second that each broker accepts for the topic; 0 removes the limit.
-    /// Beyond it, sends wait until their timeout. Default: an existing topic keeps its limit.
-    pub fn max_send_rate(mut self, messages: u32) -> TopicSpec {
-        self.max_send_rate = Some(messages);
-        self
-    }
-
-    /// Maximum messages per second that each broker delivers from the topic, to all consumers
-    /// together; 0 removes the limit. Default: an existing topic keeps its limit.
-    pub fn max_consume_rate(mut self, messages: u32) -> TopicSpec {
-        self.max_consume_rate = Some(messages);
-        self
-    }
-
-    pub(super) fn has_flow_control(&self) -> bool {
-        self.message_type == MessageType::Priority
-            || self.max_send_rate.max(self.max_consume_rate) > Some(0)
-    }
-
-    /// Places the topic only on this broker, and on others that you name like this.
-    pub fn on_broker(mut self, broker: impl Into<String>) -> TopicSpec {
-        self.brokers.push(broker.into());
-        self
-    }
-}
 
 /// A topic's settings on one broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -300,13 +36,13 @@ pub struct TopicDescription {
     /// The flush mode of messages that have no [`flush`](crate::Message::flush) of their own.
     pub flush: Flush,
     /// Whether the topic is compacted: the newest message of each key is kept for ever. See
-    /// [`TopicSpec::latest_per_key`].
+    /// [`TopicSpec::latest_per_key`](crate::TopicSpec::latest_per_key).
     pub latest_per_key: bool,
     /// Message groups and keys keep their queues. See [`Admin::fix_topic`](super::Admin::fix_topic).
     pub fixed: bool,
-    /// See [`TopicSpec::max_send_rate`]. `None`: no limit.
+    /// See [`TopicSpec::max_send_rate`](crate::TopicSpec::max_send_rate). `None`: no limit.
     pub max_send_rate: Option<u32>,
-    /// See [`TopicSpec::max_consume_rate`]. `None`: no limit.
+    /// See [`TopicSpec::max_consume_rate`](crate::TopicSpec::max_consume_rate). `None`: no limit.
     pub max_consume_rate: Option<u32>,
 }
 
@@ -568,33 +304,6 @@ impl LagBounds {
         self.messages = messages;
         self
     }
-}
-
-/// A broker as the name servers know it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct BrokerStatus {
-    /// Name of the broker's cluster.
-    pub cluster: String,
-    /// The broker name, which a master shares with its slaves.
-    pub broker: String,
-    /// 0: master, above: slave.
-    pub broker_id: u32,
-    /// `host:port`.
-    pub address: String,
-    /// A number that is new at every start of the broker.
-    pub instance: u64,
-    /// Number of the broker's shards.
-    pub shards: u16,
-    /// Number of the broker's topics.
-    pub topics: u32,
-    /// Version of the broker's topic metadata.
-    pub version: u64,
-    /// Time since the broker's last heartbeat.
-    pub idle: Duration,
-    /// If not 0, the broker returned with another data directory than before, and is missing the
-    /// messages of this many topics.
-    pub topics_lost: u32,
 }
 
 /// Statistics of a shard.

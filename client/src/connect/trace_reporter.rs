@@ -2,12 +2,11 @@
 //! and no send window with the application's messages.
 
 use super::ClientBuilder;
-use crate::admin::{MessageType, TopicSpec};
 use crate::client::Client;
 use crate::error::{ErrorKind, Result};
-use crate::message::Flush;
 use crate::producer::Producer;
 use crate::trace::{TraceCounters, TraceEntry, TraceReport};
+use crate::types::{Flush, MessageType, TopicSpec};
 use ringmq_schema::names::TRACE_TOPIC;
 use ringmq_schema::trace::{QUEUES, RETENTION_BYTES};
 use std::future::Future;

@@ -2,10 +2,9 @@
 //! client side, as RocketMQ's clients do.
 
 use super::access::GroupAccess;
-use crate::admin::BrokerStatus;
 use crate::connection::RequestHeader;
 use crate::error::Result;
-use crate::types::Queue;
+use crate::types::{BrokerStatus, Queue};
 use ringmq_schema::consume as wire;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_group;

@@ -78,7 +78,7 @@ pub fn any_type(producer: ProducerBuilder, any_type: bool) -> ProducerBuilder {
 
 /// The topics that this producer creates are fixed, and have this many queues on one broker.
 pub fn ordered_topics(producer: ProducerBuilder, queues: u32) -> ProducerBuilder {
-    producer.new_queues(crate::admin::AutoCreateQueues::OnOneBroker(queues))
+    producer.new_queues(crate::types::AutoCreateQueues::OnOneBroker(queues))
 }
 
 /// Chooses the queue of a message by this text instead of its message group, except in FIFO and

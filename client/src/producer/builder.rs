@@ -2,14 +2,13 @@
 
 use super::check_backs::CheckBackHandler;
 use super::{Producer, create};
-use crate::admin::AutoCreateQueues;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::compression::Compression;
 use crate::error::Result;
-use crate::message::Flush;
 use crate::record::Record;
 use crate::transaction::Resolution;
+use crate::types::{AutoCreateQueues, Flush};
 use ringmq_schema::limits::BODY_BYTES_MAX;
 use std::future::Future;
 use std::sync::Arc;

@@ -5,11 +5,11 @@
 //!   offline that may have it;
 //! - a client never recreates a topic that was deleted while it ran.
 
-use crate::admin::AutoCreateQueues;
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::retry::RetryDeadline;
+use crate::types::AutoCreateQueues;
 use ringmq_schema::names;
 use std::pin::Pin;
 use std::time::Instant;

@@ -363,7 +363,7 @@ impl Producer {
         create::resolve_topic(
             &self.inner.client,
             topic,
-            crate::admin::AutoCreateQueues::OnEachBroker(queues),
+            crate::types::AutoCreateQueues::OnEachBroker(queues),
             deadline,
         )
         .await

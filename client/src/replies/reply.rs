@@ -3,12 +3,12 @@
 use crate::compression::Compression;
 use crate::connection::RequestHeader;
 use crate::error::{Error, Result};
-use crate::message::{Flush, Message};
+use crate::message::Message;
 use crate::pool::{ConnectionKey, ConnectionPurpose};
 use crate::record::Record;
 use crate::retry::RetryDeadline;
 use crate::rpc::BrokerRpc;
-use crate::types::{MessageId, ReplyAddress, unix_ms};
+use crate::types::{Flush, MessageId, ReplyAddress, unix_ms};
 use bytes::Bytes;
 use ringmq_schema::build::RecordBuilder;
 use ringmq_schema::error::Status;

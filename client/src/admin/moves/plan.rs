@@ -3,10 +3,10 @@
 use super::QueueMove;
 use super::balance::{MovableQueue, QueueBalancer};
 use super::terms::PlanTerms;
-use crate::admin::{Admin, BrokerStatus, QueueStats, TopicDescription};
+use crate::admin::{Admin, QueueStats, TopicDescription};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
-use crate::types::Queue;
+use crate::types::{BrokerStatus, Queue};
 use ringmq_schema::client::ListClientsAnswer;
 use ringmq_schema::frame::FEATURE_MOVES;
 use ringmq_schema::limits::MOVED_QUEUES_MAX;

@@ -1,0 +1,30 @@
+//! A broker's registration at the name servers.
+
+use std::time::Duration;
+
+/// A broker as the name servers know it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BrokerStatus {
+    /// Name of the broker's cluster.
+    pub cluster: String,
+    /// The broker name, which a master shares with its slaves.
+    pub broker: String,
+    /// 0: master, above: slave.
+    pub broker_id: u32,
+    /// `host:port`.
+    pub address: String,
+    /// A number that is new at every start of the broker.
+    pub instance: u64,
+    /// Number of the broker's shards.
+    pub shards: u16,
+    /// Number of the broker's topics.
+    pub topics: u32,
+    /// Version of the broker's topic metadata.
+    pub version: u64,
+    /// Time since the broker's last heartbeat.
+    pub idle: Duration,
+    /// If not 0, the broker returned with another data directory than before, and is missing the
+    /// messages of this many topics.
+    pub topics_lost: u32,
+}
