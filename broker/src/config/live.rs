@@ -16,7 +16,7 @@ use super::{BrokerConfig, KEYS, Layers, SettingSource};
 use crate::directory::replace_file;
 use ringmq_core::ShardConfig;
 use ringmq_core::settings::SharedSettings;
-use ringmq_service::settings::{ConfigError, SettingKey, nearest_key};
+use ringmq_service::settings::{ConfigError, SettingKey, find_key, nearest_key};
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -276,7 +276,7 @@ impl LiveConfig {
 
 fn find_live_key(name: &str) -> Result<&'static SettingKey<BrokerConfig>, String> {
     let requested = name.replace('-', "_");
-    let Some(key) = KEYS.iter().find(|key| key.name == requested) else {
+    let Some(key) = find_key::<BrokerConfig>(&requested) else {
         let near =
             nearest_key::<BrokerConfig>(&requested).map(|near| format!(": did you mean {near}?"));
         return Err(format!("there is no setting {name:?}{}", near.unwrap_or_default()));
@@ -410,6 +410,16 @@ mod tests {
             assert!(error.contains(reason), "{key}: {error}");
         }
         assert_eq!((live.version(), live.config().retention.as_secs()), (0, 72 * 3600));
+    }
+
+    #[test]
+    fn a_synonym_is_stored_under_the_name_that_older_releases_know() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_, live) = live(dir.path(), Layers::default());
+        live.change(&[("connections-max", "7")], false).unwrap();
+        assert_eq!(live.config().max_connections, 7);
+        let stored = fs::read_to_string(dir.path().join(OVERRIDES_FILE)).unwrap();
+        assert!(stored.contains("max_connections = "), "{stored}");
     }
 
     fn shown(live: &LiveConfig, key: &str) -> (String, String) {

@@ -61,6 +61,13 @@ const SPELLINGS: &[(&str, &str, &str, &str)] = &[
     ("gateway", "send-timeout", "2.5ms", "2 ms"),
     ("gateway", "poll-max", "1h", "3600 s"),
     ("gateway", "mqtt-order", " publisher ", "publisher"),
+    ("broker", "connections-max", "700", "700"),
+    ("broker", "max-unacked-per-queue", "700", "700"),
+    ("broker", "max-unacked-per-shard", "700", "700"),
+    ("namesrv", "max-connections", "700", "700"),
+    ("gateway", "max-connections", "700", "700"),
+    ("gateway", "unsent-bytes-max", "3MiB", "3 MiB"),
+    ("gateway", "fetch-bytes-max", "3MiB", "3 MiB"),
 ];
 
 fn run_for_stdout(arguments: &[&str]) -> String {

@@ -115,6 +115,8 @@ impl ServerSettings for NamesrvConfig {
         "RINGMQ_NAMESRV_URL_TIMEOUT",
         "RINGMQ_NAMESRV_LOOKUP",
     ];
+    const SYNONYMS: &'static [(&'static str, &'static str)] =
+        &[("max_connections", "connections_max")];
 
     fn check(&self) -> Result<(), ConfigError> {
         let guards = PortProtection { tls: self.tls_cert.is_some(), access_control: self.access };

@@ -16,7 +16,11 @@ fn settings_section<C: ServerSettings>(heading: &str) -> String {
             shown if shown.is_empty() => "none".to_owned(),
             shown => to_markdown_line(&format!("`{shown}`")),
         };
-        text += &format!("| `{}` | {default} | {} |\n", key.name, to_markdown_line(key.about));
+        text += &format!("| `{}` | {default} | {}", key.name, to_markdown_line(key.about));
+        for (synonym, _) in C::SYNONYMS.iter().filter(|(_, target)| *target == key.name) {
+            text += &format!(" (synonym: `{synonym}`)");
+        }
+        text += " |\n";
     }
     text
 }

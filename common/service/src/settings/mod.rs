@@ -296,9 +296,7 @@ impl<C: ServerSettings> SettingLayers<C> {
         source: SettingSource,
     ) -> Result<(), ConfigError> {
         let normalized = name.replace('-', "_");
-        let synonym = C::SYNONYMS.iter().find(|(synonym, _)| *synonym == normalized);
-        let canonical = synonym.map_or(&*normalized, |(_, key)| key);
-        let Some(key) = C::KEYS.iter().find(|key| key.name == canonical) else {
+        let Some(key) = find_key::<C>(&normalized) else {
             let suggestion = nearest_key::<C>(&normalized);
             return Err(ConfigError::Unknown { at: source, key: name.to_owned(), suggestion });
         };
@@ -421,6 +419,13 @@ fn toml_to_text(value: &toml::Value) -> Result<String, String> {
         toml::Value::Table(_) => Err("a table is not a value for a setting".to_owned()),
         other => Ok(other.to_string()),
     }
+}
+
+/// Returns the key with this name or synonym.
+pub fn find_key<C: ServerSettings>(name: &str) -> Option<&'static SettingKey<C>> {
+    let synonym = C::SYNONYMS.iter().find(|(synonym, _)| *synonym == name);
+    let canonical = synonym.map_or(name, |(_, key)| key);
+    C::KEYS.iter().find(|key| key.name == canonical)
 }
 
 /// Returns the key with the smallest edit distance, if it is close enough to suggest.

@@ -300,7 +300,12 @@ impl Config {
 impl settings::ServerSettings for Config {
     const KEYS: &'static [SettingKey<Config>] = KEYS;
     const ENV_PREFIX: &'static str = "RINGMQ_GATEWAY_";
-    const SYNONYMS: &'static [(&'static str, &'static str)] = &[("tls_cert", "tls_certificate")];
+    const SYNONYMS: &'static [(&'static str, &'static str)] = &[
+        ("tls_cert", "tls_certificate"),
+        ("max_connections", "connections_max"),
+        ("unsent_bytes_max", "answer_bytes_max"),
+        ("fetch_bytes_max", "response_bytes_max"),
+    ];
 
     fn check(&self) -> Result<(), ConfigError> {
         self.check_exposure()?;
