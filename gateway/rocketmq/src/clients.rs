@@ -548,9 +548,10 @@ impl ClientRegistry {
         subscribed.flat_map(|topics| topics.keys().cloned()).collect()
     }
 
-    /// Whether the client with this id is connected.
-    pub(crate) fn is_connected(&self, id: &str) -> bool {
-        self.lock().by_id.contains_key(id)
+    /// Whether this user's client with this id is connected.
+    pub(crate) fn is_connected(&self, id: &str, user: &str) -> bool {
+        let is_of_user = |one: &ClientConnection| one.sender.user_name() == user;
+        self.lock().by_id.get(id).is_some_and(|known| known.connections.iter().any(is_of_user))
     }
 
     /// A remoting connection to the client with this id, of this user or of any.

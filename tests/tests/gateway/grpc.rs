@@ -1,12 +1,16 @@
 //! `docs/internals/guarantees.md`, "RocketMQ's clients": the gateway as gRPC clients see it.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use super::signatures::secured_gateway;
+use crate::access::users::{SecuredCluster, password};
+use ringmq::access::{AccessKey, Action, Rule, UserSpec};
 use ringmq::{Message, Queue, TopicSpec};
 use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
 use ringmq_tests::remoting::{RemotingTestClient, start_gateway};
 use ringmq_tests::server::ServerProcess;
+use ringmq_tests::signatures::grpc_headers;
 use ringmq_tests::test_cluster::TestCluster;
-use ringmq_tests::wait::eventually;
+use ringmq_tests::wait::{eventually, until_ok};
 use std::io::Read;
 use std::net::TcpStream;
 
@@ -100,6 +104,43 @@ fn the_messages_of_a_killed_push_consumer_go_to_others() {
     });
     assert_eq!(gateway.terminate(), Some(0));
     site.shut_down();
+}
+
+#[test]
+fn a_client_that_leaves_releases_no_messages_of_another_user_with_its_id() {
+    let cluster = SecuredCluster::start();
+    let _broker = cluster.broker_options("a").start();
+    cluster.create_first_user();
+    let users = ["shop", "billing"];
+    cluster.servers.runtime().block_on(async {
+        let root = until_ok("a login", async || cluster.client("root").await).await;
+        let admin = root.admin();
+        admin.create_topic(TopicSpec::new("t").queues(1)).await.unwrap();
+        for name in users {
+            let user = UserSpec::new(name)
+                .password(password(name))
+                .rule(Rule::allow([Action::Subscribe]).topics("t"))
+                .rule(Rule::allow([Action::Subscribe]).groups("*"));
+            admin.create_user(user).await.unwrap();
+            let key = AccessKey::new(format!("key-of-{name}"), password(name));
+            admin.create_access_key(name, &key).await.unwrap();
+        }
+        let producer = root.producer("p").build().await.unwrap();
+        let _ = producer.send(Message::new("t", "0")).await.unwrap();
+    });
+    // The limit shows at once whether the gateway still has the lease.
+    let gateway = secured_gateway(&cluster, &["--held-max=1"]);
+    let [mut holder, mut other] = users.map(|name| {
+        let mut client = connect(&gateway, "same");
+        client.headers = grpc_headers(&(format!("key-of-{name}"), password(name)));
+        client
+    });
+    eventually("a message comes", || try_receive(&mut holder, "g").is_ok());
+    let response = other.call_unary("NotifyClientTermination", &ProtoMessage::new());
+    assert_eq!(response.nested_at(1).number_at(1), OK);
+    assert_eq!(try_receive(&mut holder, "g"), Err(TOO_MANY_REQUESTS));
+    holder.call_unary("NotifyClientTermination", &ProtoMessage::new());
+    assert_eq!(wait_for_message(&mut holder, "g"), Ok(("0".to_owned(), 2)));
 }
 
 #[test]

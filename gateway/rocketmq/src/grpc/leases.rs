@@ -190,7 +190,8 @@ impl PushConsumerLeases {
         let config = &rocketmq.config;
         let LeaseTable { messages, last_seen, attempts_max } = &mut *self.lock();
         attempts_max.retain(|client, _| {
-            last_seen.contains_key(client) || rocketmq.clients.is_connected(&client.id)
+            last_seen.contains_key(client)
+                || rocketmq.clients.is_connected(&client.id, &client.user)
         });
         last_seen.retain(|_, at| at.elapsed() < CLIENT_TIMEOUT.min(config.client_expiry));
         messages.retain(|receipt_text, message| {
@@ -207,7 +208,8 @@ impl PushConsumerLeases {
                 );
             }
             let is_lost = is_timed_out
-                || !last_seen.contains_key(client) && !rocketmq.clients.is_connected(&client.id);
+                || !last_seen.contains_key(client)
+                    && !rocketmq.clients.is_connected(&client.id, &client.user);
             let left = message.invisible_until.saturating_duration_since(Instant::now());
             if is_lost || left < AUTO_RENEW_INVISIBLE_TIME * 2 / 3 {
                 let group = message.group.clone();
