@@ -481,6 +481,26 @@ fn a_failed_shard_still_responds_to_check_back_polls() {
     assert_eq!(decode_checks(&shard.take_response(waiting).expect("its time is over")), []);
 }
 
+#[test]
+fn a_transaction_that_ends_while_it_is_read_for_display_is_not_found() {
+    let mut shard = TestShard::open(config(), MemoryFiles::default());
+    let topic = shard.create_topic("orders", 1);
+    let transaction = send_half(&mut shard, topic, 1);
+    for number in 10..500 {
+        send(&mut shard, &record(topic, number, None, 0), topic);
+    }
+    shard.hold_reads = true;
+    let args = ListTransactionsArgs { only: transaction, ..Default::default() };
+    let sent =
+        shard.send(Opcode::ListTransactions, &[], |fbb| ListTransactions::create(fbb, &args));
+    assert_eq!(shard.held_reads.len(), 1, "the half message is no longer in memory");
+    resolve(&mut shard, transaction, Outcome::RolledBack).unwrap();
+    shard.hold_reads = false;
+    shard.out.actions.append(&mut shard.held_reads);
+    shard.run_actions();
+    assert_eq!(shard.take_response(sent).map(|response| response.status), Some(Status::NotFound));
+}
+
 /// The half message is read while the shard fails or stops: its producer still gets a response.
 #[test]
 fn a_failed_or_stopping_shard_rejects_commits() {
