@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{
-    Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, OpenTransaction, Producer,
+    Client, ConsumeFrom, ErrorKind, Filter, Message, MessageType, OpenTransaction, Producer, Queue,
     Record, Resolution, TopicSpec,
 };
 use ringmq_tests::server::WAIT_TIMEOUT;
@@ -84,6 +84,15 @@ fn a_message_is_delivered_only_after_its_commit() {
         assert_eq!((&listed[0].id, &*listed[0].producer_group), (&unresolved.id(), "shop"));
         let (_, half) = client.admin().open_transaction(&unresolved.id()).await.unwrap();
         assert_eq!(half.body(), b"waits");
+
+        // Adjacent queues are on different shards, and the topic's statistics sum them.
+        for id in [0, 1] {
+            let queue = Queue::new("orders", "broker-a", id);
+            let _open = producer.begin(message("waits").queue(queue)).await.unwrap();
+        }
+        let brokers = client.admin().brokers().await.unwrap();
+        let topics = client.admin().topic_figures(&brokers[0]).await.unwrap();
+        assert_eq!(topics.iter().find(|stats| stats.topic == "orders").unwrap().pending, 3);
     });
     cluster.shut_down();
 }
