@@ -85,20 +85,21 @@ async fn forward(
 }
 
 /// A producer that has sent one message through the proxy and is idle now.
-async fn idle_producer(fake: &FakeCluster) -> (FirewallProxy, Producer) {
+async fn idle_producer(fake: &FakeCluster) -> (FirewallProxy, Client, Producer) {
     fake.create_topic("t", 1);
     let proxy = FirewallProxy::start(fake.with_broker(0, |broker| broker.address.clone())).await;
     fake.with_broker(0, |broker| broker.address = proxy.address.clone());
     let client = Client::builder(&*fake.name_server).ping_interval(Duration::from_millis(100));
-    let producer = client.connect().await.unwrap().producer("p").build().await.unwrap();
+    let client = client.connect().await.unwrap();
+    let producer = client.producer("p").build().await.unwrap();
     producer.send(Message::new("t", "x")).await.unwrap();
-    (proxy, producer)
+    (proxy, client, producer)
 }
 
 #[tokio::test]
 async fn dead_connections_are_closed_before_the_next_message() {
     let fake = FakeCluster::start(&["a"]).await;
-    let (proxy, producer) = idle_producer(&fake).await;
+    let (proxy, _, producer) = idle_producer(&fake).await;
     proxy.blackhole();
     eventually("no dead connection is left", || {
         !proxy.states().contains(&ProxiedState::Blackholed)
@@ -111,7 +112,7 @@ async fn dead_connections_are_closed_before_the_next_message() {
 #[tokio::test]
 async fn a_paused_broker_keeps_idle_connections() {
     let fake = FakeCluster::start(&["a"]).await;
-    let (proxy, producer) = idle_producer(&fake).await;
+    let (proxy, _, producer) = idle_producer(&fake).await;
     let before = proxy.states().len();
     fake.with_broker(0, |broker| broker.is_frozen = true);
     eventually("another connection is tried", || proxy.states().len() > before).await;
@@ -122,4 +123,20 @@ async fn a_paused_broker_keeps_idle_connections() {
     assert!(proxy.states()[..before].iter().all(|state| *state == ProxiedState::Open));
     producer.send(Message::new("t", "y")).await.unwrap();
     assert_eq!(fake.stored_count("t"), 2);
+}
+
+#[tokio::test]
+async fn a_cancelled_probe_closes_its_connection() {
+    let fake = FakeCluster::start(&["a"]).await;
+    let (proxy, client, _producer) = idle_producer(&fake).await;
+    let before = proxy.states().len();
+    fake.with_broker(0, |broker| broker.ignored_pings = Some(0));
+    // Each connection sends one ping, so any further ping is a probe's.
+    eventually("a probe waits", || {
+        fake.with_broker(0, |broker| broker.ignored_pings > Some(before))
+    })
+    .await;
+    client.shutdown(Duration::from_secs(5)).await.unwrap();
+    eventually("all connections are closed", || !proxy.states().contains(&ProxiedState::Open))
+        .await;
 }

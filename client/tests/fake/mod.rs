@@ -74,6 +74,8 @@ pub struct FakeBroker {
     pub connections: usize,
     /// The broker sends no responses, like a stopped process.
     pub is_frozen: bool,
+    /// If set, the broker counts pings here instead of responding.
+    pub ignored_pings: Option<usize>,
     /// Minimum offset of each queue, if it is not 0.
     pub min_offsets: HashMap<QueueKey, u64>,
     /// Offsets of corrupt messages.
@@ -161,6 +163,7 @@ impl FakeCluster {
                 short_polls: 0,
                 connections: 0,
                 is_frozen: false,
+                ignored_pings: None,
                 min_offsets: HashMap::new(),
                 corrupt: HashMap::new(),
                 heartbeat_errors: VecDeque::new(),

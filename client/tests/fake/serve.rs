@@ -115,6 +115,12 @@ impl FakeServer {
                 });
             }
             Opcode::Ping => {
+                if let Some(at) = self.broker
+                    && let Some(count) = &mut self.state.lock().unwrap().brokers[at].ignored_pings
+                {
+                    *count += 1;
+                    return;
+                }
                 responder.respond(&[], |fbb| PingAnswer::create(fbb, &PingAnswerArgs::default()));
             }
             Opcode::QueryRoute => {
