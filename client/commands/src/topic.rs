@@ -17,9 +17,6 @@ use super::offline::{self, OfflineBrokers};
 use super::queues::{self, TopicQueueTable};
 use super::{connect_admin, consume, produce, request};
 
-/// The brokers' default retention time.
-const DEFAULT_RETENTION: Duration = Duration::from_hours(72);
-
 pub(super) async fn run(verb: &TopicVerb, global: &GlobalOptions) -> Result<(), CommandError> {
     match verb {
         TopicVerb::Create(args) => create(args, &connect_admin(global).await?, global).await,
@@ -118,28 +115,61 @@ async fn change_settings(
             format!("`ringmq topic route {}` shows its brokers", args.topic),
         ));
     }
-    let retention_cut = |current: &TopicDescription| {
-        let before = current.retention.unwrap_or(DEFAULT_RETENTION);
-        args.settings
-            .retention
-            // Zero stands for `--retention broker`.
-            .map(|requested| if requested.is_zero() { DEFAULT_RETENTION } else { requested })
-            .filter(|requested| *requested < before / confirm::SUSPICIOUS_REDUCTION_FACTOR)
-            .zip(Some(before))
-    };
     present.retain(|d| requested.is_empty() || requested.contains(&d.broker));
-    if let Some((after, before)) = present.iter().find_map(retention_cut) {
-        let after = output::age(after);
-        let before = output::age(before);
-        let effect = format!(
-            "deletes messages of {}: they are kept for {after} instead of {before}",
-            args.topic
-        );
+    // Without a prompt, there is no reason to query the brokers' settings.
+    if let Some(retention) = args.settings.retention
+        && !global.yes
+        && confirm::has_terminal()
+        && let Some(effect) = describe_retention_cut(admin, &present, retention).await
+    {
         confirm::if_interactive(&effect, global.yes)?;
     }
     let readable = present.iter().map(|d| d.read_queues).max().unwrap_or(0);
     let spec = with_settings(TopicSpec::new(args.topic.as_str()), &args.settings, readable);
     Ok(admin.update_topic(spec).await?)
+}
+
+/// The effect of a new retention time, if it may be a mistake. Zero means the broker's setting.
+async fn describe_retention_cut(
+    admin: &Admin,
+    present: &[TopicDescription],
+    requested: Duration,
+) -> Option<String> {
+    let requested = (!requested.is_zero()).then_some(requested);
+    for TopicDescription { name, broker, retention, .. } in present {
+        if *retention == requested {
+            continue;
+        }
+        let inherited = match retention.and(requested) {
+            Some(_) => None,
+            None => broker_retention(admin, broker).await,
+        };
+        let Some((before, after)) = retention.or(inherited).zip(requested.or(inherited)) else {
+            return Some(format!(
+                "may delete messages of {name}: the retention of {broker} is unknown"
+            ));
+        };
+        if after < before / confirm::SUSPICIOUS_REDUCTION_FACTOR {
+            let after = output::age(after);
+            let before =
+                if before == Duration::MAX { "forever".to_owned() } else { output::age(before) };
+            return Some(format!(
+                "deletes messages of {name}: they are kept for {after} instead of {before}"
+            ));
+        }
+    }
+    None
+}
+
+/// A master's retention time, with `Duration::MAX` for unlimited. `None` if it is unknown: not every
+/// user who may alter a topic may read the broker's settings.
+async fn broker_retention(admin: &Admin, name: &str) -> Option<Duration> {
+    let brokers = admin.brokers().await.ok()?;
+    let master = brokers.iter().find(|it| it.broker == name && it.broker_id == 0)?;
+    let settings = admin.broker_report(master).await.ok()?.settings;
+    let setting = settings.iter().find(|setting| setting.key == "retention")?;
+    let retention = ringmq_units::parse_duration(&setting.value).ok()?;
+    Some(if retention.is_zero() { Duration::MAX } else { retention })
 }
 
 /// Applies the command's settings to `spec`. `read_queues` is the current number of readable

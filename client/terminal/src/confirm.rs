@@ -18,7 +18,8 @@ pub fn destructive(effect: &str, yes: bool) -> Result<(), CommandError> {
     if_interactive(effect, yes)
 }
 
-fn has_terminal() -> bool {
+/// Whether the user can be prompted.
+pub fn has_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 

@@ -1,5 +1,5 @@
 //! `cluster forget` warns of data that may remain on a broker, and prompts for confirmation at a
-//! terminal.
+//! terminal, as do commands that cut retention.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::health::OperatorCli;
@@ -77,4 +77,26 @@ fn forgetting_a_replica_needs_confirmation_only_while_there_is_no_master() {
     operator.wait_for_output("cluster status", 5, "(slave 1) is offline");
     let (succeeded, screen) = run_in_terminal(&operator, &forget, "n");
     assert!(!succeeded && screen.contains("may have the only copy"), "{screen}");
+}
+
+#[test]
+fn a_cut_of_retention_is_judged_by_the_brokers_actual_setting() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = TestCluster::new(dir.path(), &[]);
+    let operator = OperatorCli(cluster.namesrv());
+    cluster.run(async |client| client.admin().create_topic(TopicSpec::new("t")).await.unwrap());
+    for (line, prompts) in [
+        ("config set broker-a retention=1h", true),
+        ("topic alter t --retention 30m", false),
+        ("topic alter t --retention 24h", false),
+        ("topic alter t --retention broker", true),
+        ("config set broker-a retention=0s", false),
+        ("topic alter t --retention 365d", true),
+        ("topic alter t --retention broker", false),
+        ("config set broker-a retention=72h", true),
+    ] {
+        let (succeeded, screen) = run_in_terminal(&operator, line, "y");
+        assert!(succeeded, "{line}: {screen}");
+        assert_eq!(screen.contains("Continue? [y/N]"), prompts, "{line}: {screen}");
+    }
 }
