@@ -570,3 +570,32 @@ fn a_group_with_many_topics_does_not_widen_every_row_of_the_list() {
     let groups: Value = serde_json::from_str(&operator.run("group ls -o json").1).unwrap();
     assert_eq!(groups["groups"][0]["topics"].as_array().unwrap().len(), 12, "{groups}");
 }
+
+#[test]
+fn an_offline_slave_is_not_blamed_for_a_groups_lag() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = start_replica_set(dir.path(), "async_master");
+    let operator = OperatorCli(cluster.namesrv());
+    cluster.run(async |client| {
+        wait_until_in_sync(&client).await;
+        client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
+        let producer = client.producer("p").build().await.unwrap();
+        let _ = producer.send(Message::new("orders", "waits")).await.unwrap();
+        client.admin().create_group("g").await.unwrap();
+        client.admin().reset_offsets("g", "orders", ResetTo::First).await.unwrap();
+    });
+    cluster.kill(1);
+    operator.wait_for_output("cluster status", 5, "(slave 1) is offline");
+    cluster.run(async |client| {
+        let idle = client.pull_consumer("g").subscribe("orders", Filter::all());
+        let idle = idle.from(ConsumeFrom::First).build().await.unwrap();
+        tokio::task::block_in_place(|| {
+            eventually("the lag has a cause", || {
+                let (_, out, _) = operator.run("group describe g --late-after 1ms -o json");
+                assert!(!out.contains("has not responded"), "{out}");
+                serde_json::from_str::<Value>(&out).is_ok_and(|json| json["cause"].is_string())
+            });
+        });
+        idle.close(WAIT_TIMEOUT).await.unwrap();
+    });
+}
