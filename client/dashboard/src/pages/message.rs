@@ -175,9 +175,8 @@ async fn build_trace(
     for group in readers {
         // A client's trace report is more precise than the group's offsets.
         let of_group = reports.iter().filter(|report| report.name == *group.name);
-        let mut reported = of_group.filter_map(step_from_report).peekable();
-        if reported.peek().is_some() {
-            if reported.any(|step| step.class == "done") {
+        if let Some(is_finished) = has_finished(of_group.map(|report| report.result)) {
+            if is_finished {
                 finished += 1;
             } else {
                 waiting += 1;
@@ -213,15 +212,25 @@ fn format_group_count(count: u64) -> String {
     text::pluralize(count, "group")
 }
 
+/// Whether one of a group's reported deliveries succeeded; `None` if it reported none.
+fn has_finished(results: impl Iterator<Item = TraceResult>) -> Option<bool> {
+    results.filter_map(delivery_outcome).map(|(class, _)| class == "done").max()
+}
+
+/// The CSS class and the text for the result of a delivery; `None` for that of a send.
+fn delivery_outcome(result: TraceResult) -> Option<(&'static str, &'static str)> {
+    match result {
+        TraceResult::Stored | TraceResult::OneWay | TraceResult::NotSent => None,
+        TraceResult::Consumed => Some(("done", "finished it")),
+        TraceResult::HandedOut => Some(("done", "received it")),
+        TraceResult::DeadLetter | TraceResult::LeftOut => Some(("held", "gave it up")),
+        _ => Some(("", "failed, and gets it again")),
+    }
+}
+
 /// The trace step for a delivery that a client reported.
 fn step_from_report(report: &TraceReport) -> Option<TraceStep> {
-    let (class, outcome) = match report.result {
-        TraceResult::Stored | TraceResult::OneWay | TraceResult::NotSent => return None,
-        TraceResult::Consumed => ("done", "finished it"),
-        TraceResult::HandedOut => ("done", "received it"),
-        TraceResult::DeadLetter | TraceResult::LeftOut => ("held", "gave it up"),
-        _ => ("", "failed, and gets it again"),
-    };
+    let (class, outcome) = delivery_outcome(report.result)?;
     let mut detail = report.client.clone();
     if report.attempt > 1 {
         detail += &format!(", attempt {}", report.attempt);
@@ -275,4 +284,18 @@ async fn step_from_offsets(admin: &Admin, record: &Record, group: &GroupRow) -> 
         None => String::new(),
     };
     step("done", format!("{name} finished it"), detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::has_finished;
+    use ringmq::TraceResult::{Consumed, DeadLetter, RetriedLater, Stored};
+
+    #[test]
+    fn only_a_successful_delivery_finishes_a_message() {
+        assert_eq!(has_finished([RetriedLater, Consumed].into_iter()), Some(true));
+        assert_eq!(has_finished([RetriedLater, DeadLetter].into_iter()), Some(false));
+        // A producer may have the name of a consumer group.
+        assert_eq!(has_finished([Stored].into_iter()), None);
+    }
 }
