@@ -203,9 +203,8 @@ const REPLICA_COLUMNS: &[ListColumn<ReplicaTableRow>] = &[
 
 pub(super) async fn show(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
     let status = admin.controller().await.map_err(controller_failure)?;
-    let named = resolve_name_servers(global)?;
-    let are_all_named = ringmq_addresses::is_url(&named.addresses)
-        || ringmq_addresses::split(&named.addresses).count() >= status.servers.len();
+    let are_all_named =
+        names_at_least(&resolve_name_servers(global)?.addresses, status.servers.len());
     let name_server = |server| ControllerNodeRow::new(server, status.leader, are_all_named);
     let row = ControllerRow {
         leader: status.leader,
@@ -233,6 +232,11 @@ pub(super) async fn show(admin: &Admin, global: &GlobalOptions) -> Result<(), Co
             ..CommandError::new(format!("{name}: {fault}"), advice)
         })
     })
+}
+
+/// Whether a value of `--namesrv` names this many name servers. A URL is taken to list all of them.
+fn names_at_least(addresses: &str, count: usize) -> bool {
+    ringmq_addresses::is_url(addresses) || ringmq_addresses::split(addresses).count() >= count
 }
 
 pub(super) fn check_quorum(status: &ControllerStatus) -> Result<(), CommandError> {
@@ -300,4 +304,16 @@ pub(super) fn controller_failure(error: ringmq::Error) -> CommandError {
     let mut failure = CommandError::from(error);
     failure.advice = advice.map_or(failure.advice, str::to_owned);
     failure
+}
+
+#[cfg(test)]
+mod tests {
+    use super::names_at_least;
+
+    #[test]
+    fn name_servers_are_counted_as_the_client_does() {
+        assert!(names_at_least("a:1,b:1;c:1", 3));
+        assert!(names_at_least("http://names.example/list", 3));
+        assert!(!names_at_least("a:1;b:1;", 3));
+    }
 }
