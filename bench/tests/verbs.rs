@@ -135,6 +135,8 @@ fn consume_finds_planted_faults() {
         let report = cluster.run(&[0], &["consume", "--topic", "kept", "--mode", mode]);
         assert_eq!(report["correctness"]["received"], 3_000, "{mode}");
     }
+    let report = cluster.run(&[0], &["consume", "--topic=kept", "--mode=pull", "--count=1"]);
+    assert_eq!(report["correctness"]["received"], 1);
 
     let mut template = BodyGenerator::new(1, 1, 100);
     let first = template.next(0).1;

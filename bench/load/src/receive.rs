@@ -150,19 +150,21 @@ pub async fn read_topic_between(
         consumer.seek(queue, SeekTo::Offset(*start)).await.context("going to the run's start")?;
     }
     let ends = ranges.iter().map(|(queue, _, end)| ((*queue).clone(), *end)).collect();
-    let read = read_topic_to(&mut consumer, run, topic, ends).await;
+    let read = read_topic_to(&mut consumer, run, topic, ends, u64::MAX).await;
     consumer.close(CLOSE_TIMEOUT).await.context("closing the checking consumer")?;
     client.admin().delete_group(&group).await.context("removing the checking consumer's group")?;
     read
 }
 
-/// Passes records to `run` until every queue has reached its end.
+/// Passes records to `run` until every queue has reached its end, or polls have returned at least
+/// `count` records.
 pub async fn read_to_offsets(
     consumer: &mut PullConsumer,
     run: &LoadRun,
     end_offsets: HashMap<Queue, u64>,
+    count: u64,
 ) -> anyhow::Result<()> {
-    read_topic_to(consumer, run, 0, end_offsets).await
+    read_topic_to(consumer, run, 0, end_offsets, count).await
 }
 
 async fn read_topic_to(
@@ -170,10 +172,12 @@ async fn read_topic_to(
     run: &LoadRun,
     topic: usize,
     mut end_offsets: HashMap<Queue, u64>,
+    count: u64,
 ) -> anyhow::Result<()> {
     let mut last = Instant::now();
     end_offsets.retain(|_, end| *end > 0);
-    while !end_offsets.is_empty() {
+    let mut polled = 0;
+    while !end_offsets.is_empty() && polled < count {
         let records = consumer.poll(POLL_TIMEOUT).await.context("reading what was stored")?;
         if records.is_empty() {
             if last.elapsed() > IDLE_TIMEOUT {
@@ -185,6 +189,7 @@ async fn read_topic_to(
         last = Instant::now();
         for record in &records {
             run.record_received_by(topic, 0, record);
+            polled += 1;
         }
         // Only the last record of a queue can reach its end, and a poll may have records of many
         // queues.

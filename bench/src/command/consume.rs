@@ -51,7 +51,7 @@ pub(super) async fn run(args: &ConsumeArgs) -> anyhow::Result<u8> {
     let start_ns = run.clock.now_ns();
     match args.mode {
         ConsumerMode::Push => consume_by_push(args, &session, &run, &group, expected).await?,
-        ConsumerMode::Pull => consume_by_pull(&session, &run, &group, &queues).await?,
+        ConsumerMode::Pull => consume_by_pull(args, &session, &run, &group, &queues).await?,
         ConsumerMode::Pop => consume_by_pop(args, &session, &run, &group, expected).await?,
     }
     let end_ns = run.progress().last_arrival_ns;
@@ -62,6 +62,7 @@ pub(super) async fn run(args: &ConsumeArgs) -> anyhow::Result<u8> {
     }
     drop(progress_display);
     session.close().await?;
+    check_count(args.count, stored, arrived_count(&run))?;
 
     let measured = FinishedRun {
         run,
@@ -83,6 +84,16 @@ pub(super) async fn run(args: &ConsumeArgs) -> anyhow::Result<u8> {
         outcome.report.correctness.expect_stored(stored);
     }
     report_results(&outcome, out)
+}
+
+/// Fails if fewer stored messages arrived than `--count` asks for. Without it, the report lists the
+/// missing messages.
+fn check_count(count: Option<u64>, stored: u64, arrived: u64) -> anyhow::Result<()> {
+    let expected = count.unwrap_or(0).min(stored);
+    if arrived < expected {
+        bail!("only {arrived} of {expected} messages came");
+    }
+    Ok(())
 }
 
 /// Number of stored messages received, including foreign, duplicated and corrupt ones.
@@ -166,27 +177,24 @@ async fn consume_by_pop(
     while let Some(ended) = workers.join_next().await {
         ended.context("a worker panicked")?.context("receiving")?;
     }
-    // Without --count, the report lists the missing messages.
-    let arrived = arrived_count(run);
-    if args.count.is_some() && arrived < expected {
-        bail!("{arrived} of {expected} messages came, then none for {IDLE_TIMEOUT:?}");
-    }
     consumer.close(CLOSE_TIMEOUT).await.context("closing the consumer")
 }
 
 async fn consume_by_pull(
+    args: &ConsumeArgs,
     session: &BenchSession,
     run: &LoadRun,
     group: &str,
     queues: &[QueueStats],
 ) -> anyhow::Result<()> {
+    let count = args.count.unwrap_or(u64::MAX);
     let mut builder = session.client(0).pull_consumer(group);
     for queue in queues {
         builder = builder.assign(queue.queue.clone(), Filter::all());
     }
     let mut consumer = builder
         .from(ConsumeFrom::First)
-        .max_records(RECORDS_PER_POLL)
+        .max_records(count.min(RECORDS_PER_POLL as u64) as usize)
         .max_waiting(BUFFERED_PER_QUEUE)
         .build()
         .await
@@ -196,6 +204,19 @@ async fn consume_by_pull(
         .filter(|q| q.max_offset > q.min_offset)
         .map(|q| (q.queue.clone(), q.max_offset))
         .collect();
-    read_to_offsets(&mut consumer, run, ends).await?;
+    read_to_offsets(&mut consumer, run, ends, count).await?;
     consumer.close(CLOSE_TIMEOUT).await.context("closing the consumer")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::check_count;
+
+    #[test]
+    fn a_run_fails_if_stored_messages_are_missing_from_its_count() {
+        assert!(check_count(Some(10), 20, 9).is_err());
+        assert!(check_count(Some(10), 20, 10).is_ok());
+        assert!(check_count(Some(30), 20, 20).is_ok());
+        assert!(check_count(None, 20, 9).is_ok());
+    }
 }
