@@ -611,6 +611,8 @@ pub struct ShardMetrics {
     pub replayed: u64,
     /// Bytes of a torn tail that were truncated at startup.
     pub torn_bytes: u64,
+    /// The part of `torn_bytes` that was in a staging ring which begins after the end of the log.
+    pub unreplayed_bytes: u64,
     /// Bytes in corrupt ranges of the log. Their records are lost; everything around them is kept.
     pub corrupt_bytes: u64,
     /// Corrupt bytes that are known and not repaired yet.

@@ -280,7 +280,8 @@ fn a_ring_that_is_newer_than_its_segments_is_a_torn_tail() {
         assert!(fixture.send_with(Flush::Sync, 16_000) && fixture.send(10));
         copy.3.replace(Some(fixture.ring_bytes()));
         assert_eq!(fixture.count_recovered(copy.deep_copy()), 1);
-        assert!(TestShard::open(small_config(), copy.deep_copy()).core.metrics().torn_bytes > 0);
+        let metrics = TestShard::open(small_config(), copy.deep_copy()).core.metrics();
+        assert!(metrics.unreplayed_bytes > 0 && metrics.torn_bytes >= metrics.unreplayed_bytes);
     }
 }
 

@@ -195,10 +195,18 @@ fn open_shards(
         // A slave may have removed segments.
         let disk = ShardDisk::new(dir, files.segment_files(), spares, limits, runtime);
         let stats = shard.metrics();
-        if stats.torn_bytes > 0 {
+        if stats.unreplayed_bytes > 0 {
             tracing::warn!(
                 shard = number,
-                bytes = stats.torn_bytes,
+                bytes = stats.unreplayed_bytes,
+                "discarded a staging ring that does not continue the log: acknowledged messages \
+                 may be lost. The segments are an older copy, or the disk has lost flushed writes"
+            );
+        }
+        if stats.torn_bytes > stats.unreplayed_bytes {
+            tracing::warn!(
+                shard = number,
+                bytes = stats.torn_bytes - stats.unreplayed_bytes,
                 "truncated an incomplete write at the end of the log"
             );
         }

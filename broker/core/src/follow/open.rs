@@ -58,7 +58,12 @@ impl<M: Memory> SlaveShard<M> {
             readers.await_master();
         }
         let torn_bytes = torn_bytes + unreplayed_bytes;
-        let metrics = ShardMetrics { torn_bytes, truncated_bytes, ..ShardMetrics::default() };
+        let metrics = ShardMetrics {
+            torn_bytes,
+            unreplayed_bytes,
+            truncated_bytes,
+            ..ShardMetrics::default()
+        };
         Ok(SlaveShard {
             config,
             now,

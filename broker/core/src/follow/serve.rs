@@ -172,6 +172,7 @@ impl<M: Memory> SlaveShard<M> {
             replicated_bytes: own.replicated_bytes,
             segments_retired: own.segments_retired,
             torn_bytes: own.torn_bytes,
+            unreplayed_bytes: own.unreplayed_bytes,
             truncated_bytes: own.truncated_bytes,
             host: own.host,
             ..read

@@ -238,6 +238,7 @@ impl<M: Memory> Shard<M> {
         let metrics = ShardMetrics {
             replayed: records,
             torn_bytes,
+            unreplayed_bytes,
             corrupt_bytes: fenced_bytes + repaired_bytes,
             repaired_bytes,
             queues_rewound: queues_set_back,
