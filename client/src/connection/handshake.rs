@@ -250,8 +250,8 @@ impl PipelinedSocket {
     }
 }
 
-/// Closes a connection if opening it is cancelled or fails.
-struct CloseOnDropGuard<'a>(Option<&'a PipelinedSocket>);
+/// Closes a connection unless it is disarmed, so that a cancelled handshake or probe leaks none.
+pub(super) struct CloseOnDropGuard<'a>(pub(super) Option<&'a PipelinedSocket>);
 
 impl CloseOnDropGuard<'_> {
     fn disarm(mut self) {

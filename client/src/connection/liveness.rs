@@ -9,6 +9,7 @@
 //! closed only if the server responds on the new one while the old one stays silent. So a frozen
 //! server gets at most one more connection for each that it has, and no request twice.
 
+use super::handshake::CloseOnDropGuard;
 use super::{ConnectOptions, PipelinedSocket};
 use crate::error::{Error, ErrorKind, Result};
 use ringmq_schema::opcode::Opcode;
@@ -152,17 +153,9 @@ impl PipelinedSocket {
     /// Whether the server responds to a ping on a new connection to the same shard. The handshake
     /// is not enough: a server completes it even when it reads no more requests.
     pub(crate) async fn probe_new_connection(&self, options: &ConnectOptions) -> Result<()> {
-        let other = ProbeConnection(PipelinedSocket::open_any(&self.address, options).await?);
-        other.0.ping(PROBE_TIMEOUT).await
-    }
-}
-
-/// Closes the connection of a probe, even if the probe is cancelled.
-struct ProbeConnection(Arc<PipelinedSocket>);
-
-impl Drop for ProbeConnection {
-    fn drop(&mut self) {
-        self.0.close(Error::closed("ping"));
+        let other = PipelinedSocket::open_any(&self.address, options).await?;
+        let _guard = CloseOnDropGuard(Some(&other));
+        other.ping(PROBE_TIMEOUT).await
     }
 }
 
