@@ -260,7 +260,7 @@ async fn take_snapshot(admin: &Admin) -> Result<LoadSnapshot, CommandError> {
 fn shard_rows(broker: &ReportedBroker) -> Vec<ShardLoadRow> {
     let counter = |name: &str, shard: u16| {
         let shard = shard.to_string();
-        let mut samples = broker.metrics.all(name);
+        let mut samples = broker.metrics.samples(name);
         samples.find(|sample| sample.label("shard") == shard).map_or(0, |found| found.value as u64)
     };
     let is_master = broker.status.broker_id == 0;
@@ -355,7 +355,7 @@ fn add_topic_stats(
 
 async fn group_rows(admin: &Admin, brokers: &[ReportedBroker]) -> Vec<GroupLoadRow> {
     let mut lags: BTreeMap<&str, u64> = BTreeMap::new();
-    for sample in brokers.iter().flat_map(|b| b.metrics.all("rocketmq_consumer_lag_messages")) {
+    for sample in brokers.iter().flat_map(|b| b.metrics.samples("rocketmq_consumer_lag_messages")) {
         *lags.entry(sample.label("consumer_group")).or_default() += sample.value as u64;
     }
     let mut lags: Vec<_> = lags.into_iter().collect();

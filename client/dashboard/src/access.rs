@@ -109,7 +109,7 @@ pub(crate) fn anonymous_user(app: &DashboardState) -> DashboardUser {
 
 impl DashboardUser {
     /// Checks that a form comes from a page that this user opened.
-    pub(crate) fn check(&self, form: &SubmittedForm) -> Result<(), PageError> {
+    pub(crate) fn check_csrf_token(&self, form: &SubmittedForm) -> Result<(), PageError> {
         if form.untrimmed("token") == &*self.token {
             return Ok(());
         }

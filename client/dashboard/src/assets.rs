@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 /// An embedded file, plain and gzip-compressed.
 struct StaticAsset {
     name: &'static str,
-    kind: &'static str,
+    content_type: &'static str,
     text: &'static str,
     compressed: Vec<u8>,
 }
@@ -35,7 +35,7 @@ static ASSETS: LazyLock<Vec<StaticAsset>> = LazyLock::new(|| {
     ];
     let read = |(name, content_type, text): (_, _, &'static str)| {
         let compressed = compress(text.as_bytes(), Compression::best());
-        StaticAsset { name, kind: content_type, text, compressed }
+        StaticAsset { name, content_type, text, compressed }
     };
     files.into_iter().map(read).collect()
 });
@@ -52,8 +52,10 @@ pub(crate) fn serve(name: &str, accepts_gzip: bool) -> Response {
     let Some(asset) = ASSETS.iter().find(|asset| asset.name == name) else {
         return (StatusCode::NOT_FOUND, "there is no such file\n").into_response();
     };
-    let headers =
-        [(CONTENT_TYPE, asset.kind), (CACHE_CONTROL, "public, max-age=31536000, immutable")];
+    let headers = [
+        (CONTENT_TYPE, asset.content_type),
+        (CACHE_CONTROL, "public, max-age=31536000, immutable"),
+    ];
     if accepts_gzip {
         (headers, [(CONTENT_ENCODING, "gzip")], asset.compressed.clone()).into_response()
     } else {

@@ -38,7 +38,7 @@ impl Default for SearchLimits {
 }
 
 impl SearchLimits {
-    pub(crate) fn check(&self) -> anyhow::Result<()> {
+    pub(crate) fn validate(&self) -> anyhow::Result<()> {
         for (flag, is_zero) in [
             ("browse-messages", self.browse_messages == 0),
             ("browse-bytes", self.browse_bytes == 0),

@@ -87,7 +87,7 @@ impl PageRequest {
     }
 
     /// All values of a parameter.
-    pub(crate) fn all(&self, name: &str) -> Vec<String> {
+    pub(crate) fn param_values(&self, name: &str) -> Vec<String> {
         let parsed = form_urlencoded::parse(self.query.as_bytes());
         parsed.filter(|(key, _)| key == name).map(|(_, value)| value.into_owned()).collect()
     }

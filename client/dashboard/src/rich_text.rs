@@ -8,7 +8,7 @@ use askama::Template;
 
 /// Escaped text, in which commands are `<code>`. One made from a `String` has no commands.
 #[derive(Debug, Default, Template)]
-#[template(path = "prose.html")]
+#[template(path = "rich-text.html")]
 pub(crate) struct RichText {
     spans: Vec<TextSpan>,
 }
@@ -22,7 +22,7 @@ struct TextSpan {
 impl RichText {
     /// Parses RingMQ's own text, with commands between backticks. It may contain names of topics
     /// and groups, which cannot have backticks.
-    pub(crate) fn advice(text: &str) -> RichText {
+    pub(crate) fn with_commands(text: &str) -> RichText {
         if text.matches('`').count() % 2 == 1 {
             return RichText::from(text.to_owned());
         }
@@ -38,13 +38,13 @@ impl RichText {
         if input.contains('`') || input.contains("%60") {
             return RichText::from(text.to_owned());
         }
-        RichText::advice(text)
+        RichText::with_commands(text)
     }
 
     /// The detail of a cause of lag.
     pub(crate) fn from_cause(cause: &LagCause) -> RichText {
         if cause.has_command {
-            RichText::advice(&cause.detail)
+            RichText::with_commands(&cause.detail)
         } else {
             cause.detail.clone().into()
         }
@@ -72,8 +72,11 @@ mod tests {
 
     #[test]
     fn only_paired_backticks_of_our_own_become_code() {
-        assert_eq!(RichText::advice("<`a > b`.").to_string(), "&#60;<code>a &#62; b</code>.");
-        assert_eq!(RichText::advice("`a` `b").to_string(), "`a` `b");
+        assert_eq!(
+            RichText::with_commands("<`a > b`.").to_string(),
+            "&#60;<code>a &#62; b</code>."
+        );
+        assert_eq!(RichText::with_commands("`a` `b").to_string(), "`a` `b");
         assert_eq!(RichText::from_error("no `a`", "`a`").to_string(), "no `a`");
     }
 }

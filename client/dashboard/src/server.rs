@@ -183,7 +183,7 @@ pub fn start(mut config: DashboardConfig) -> BoxFuture<'static, anyhow::Result<D
         ensure!(!config.lag_threshold.is_zero(), "--late-after must be greater than 0");
         ensure!(!config.idle_timeout.is_zero(), "--idle must be greater than 0");
         ensure!(config.sessions_max > 0, "--sessions must be at least 1");
-        config.limits.check()?;
+        config.limits.validate()?;
         config.base_path = match config.base_path.trim_matches('/') {
             "" => String::new(),
             path => format!("/{path}"),
@@ -280,11 +280,13 @@ async fn handle_request(app: &DashboardState, request: Request, accepts_gzip: bo
         }
         (Err(AccessRejection::SignInRequired), _) => (None, Ok(sign_in::redirect(&request))),
         (Ok(viewer), ["sign-out"]) if is_post => {
-            let response =
-                match SubmittedForm::read(body).await.and_then(|form| viewer.check(&form)) {
-                    Ok(()) => Ok(sign_in::handle_sign_out(app, &request, &parts.headers)),
-                    Err(error) => Err(error),
-                };
+            let response = match SubmittedForm::read(body)
+                .await
+                .and_then(|form| viewer.check_csrf_token(&form))
+            {
+                Ok(()) => Ok(sign_in::handle_sign_out(app, &request, &parts.headers)),
+                Err(error) => Err(error),
+            };
             (Some(viewer), response)
         }
         (Ok(viewer), _) if is_post && !viewer.may_change => {
@@ -310,9 +312,9 @@ async fn handle_request(app: &DashboardState, request: Request, accepts_gzip: bo
         Ok(PageResponse::Cookie { to, cookie }) => {
             (StatusCode::SEE_OTHER, [(LOCATION, to), (SET_COOKIE, cookie)]).into_response()
         }
-        Ok(PageResponse::File { name, kind, body }) => {
+        Ok(PageResponse::File { name, content_type, body }) => {
             let headers = [
-                (CONTENT_TYPE, kind.to_owned()),
+                (CONTENT_TYPE, content_type.to_owned()),
                 (CONTENT_DISPOSITION, format!("attachment; filename=\"{name}\"")),
                 (CACHE_CONTROL, "no-store".to_owned()),
             ];
@@ -337,7 +339,7 @@ async fn handle_post(
     body: Body,
 ) -> pages::Result<PageResponse> {
     let form = SubmittedForm::read(body).await?;
-    viewer.check(&form)?;
+    viewer.check_csrf_token(&form)?;
     let context = pages::context(app, request, viewer).await?;
     let response = changes::submit_form(&context, &form).await;
     // Poll whatever the outcome, so that the next page shows the current state.
@@ -364,7 +366,7 @@ impl From<ringmq::Error> for PageError {
         use ringmq::ErrorKind as K;
         let text = error.to_string();
         match error.kind() {
-            K::NotFound => PageError::missing(text, "It may have been deleted, or have expired."),
+            K::NotFound => PageError::not_found(text, "It may have been deleted, or have expired."),
             K::Invalid | K::Exists | K::BadFilter | K::OutOfRange => {
                 PageError::new(StatusCode::BAD_REQUEST, text, "Check what you typed.")
             }

@@ -24,7 +24,7 @@ struct SignInPage {
     back_link: String,
     token: String,
     user: String,
-    trouble: String,
+    error: String,
     /// Explains why anonymous access, which normally works, is unavailable.
     note: String,
 }
@@ -50,7 +50,7 @@ pub(crate) fn show_form(
         back_link: local_url(&request.root, request.param("back")),
         token: app.token.to_string(),
         user: user.to_owned(),
-        trouble: error.to_owned(),
+        error: error.to_owned(),
         note: rejected_login_note(app),
     });
     match error {

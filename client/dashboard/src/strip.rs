@@ -11,7 +11,7 @@ const BARS_MAX: usize = 32;
 /// An SVG with one bar per queue, which shows its consumer delay on a logarithmic scale.
 #[derive(Debug, Clone, Template)]
 #[template(
-    source = r#"<svg class="strip" viewBox="0 0 {{width}} {{height}}" width="{{width}}" height="{{height}}" preserveAspectRatio="xMinYMax" role="img" aria-label="{{label}}"><path d="{{other}}"/>{% if !late.is_empty() %}<path class="late" d="{{late}}"/>{% endif %}</svg>"#,
+    source = r#"<svg class="strip" viewBox="0 0 {{width}} {{height}}" width="{{width}}" height="{{height}}" preserveAspectRatio="xMinYMax" role="img" aria-label="{{label}}"><path d="{{other}}"/>{% if !lagging.is_empty() %}<path class="late" d="{{lagging}}"/>{% endif %}</svg>"#,
     ext = "html"
 )]
 pub(crate) struct QueueLagStrip {
@@ -19,7 +19,7 @@ pub(crate) struct QueueLagStrip {
     height: usize,
     label: String,
     other: String,
-    late: String,
+    lagging: String,
 }
 
 impl QueueLagStrip {
@@ -47,12 +47,12 @@ impl QueueLagStrip {
         }
         let full = (lag_threshold.as_millis() as f64).ln_1p();
         let mut other = String::new();
-        let mut late = String::new();
+        let mut lagging = String::new();
         for (at, (_, delay)) in shown.iter().enumerate() {
             let share = (delay.as_millis() as f64).ln_1p() / full;
             let bar = (share * height as f64).round().clamp(1.0, height as f64);
             let x = (at * step) as f64 + step as f64 / 2.0;
-            let path = if *delay > lag_threshold { &mut late } else { &mut other };
+            let path = if *delay > lag_threshold { &mut lagging } else { &mut other };
             // Writing to a string cannot fail.
             let _ = write!(path, "M{x} {height}v-{bar}");
         }
@@ -63,7 +63,7 @@ impl QueueLagStrip {
             (0, _) => format!("{all} queues keeping up"),
             _ => format!("{count} of {all} queues lagging"),
         };
-        QueueLagStrip { width: shown.len().max(1) * step, height, label, other, late }
+        QueueLagStrip { width: shown.len().max(1) * step, height, label, other, lagging }
     }
 }
 

@@ -37,7 +37,7 @@ pub struct LagCause {
     /// The message that holds up its queue: the queue and the offset.
     pub message: Option<(Queue, u64)>,
     /// Link to the dashboard page that helps.
-    pub step: Option<RemedyLink>,
+    pub remedy: Option<RemedyLink>,
 }
 
 /// A link to the dashboard page for investigating or fixing a cause of lag.
@@ -46,7 +46,7 @@ pub struct RemedyLink {
     /// Text of the link.
     pub text: &'static str,
     /// Path relative to the dashboard's root.
-    pub place: String,
+    pub path: String,
     /// Whether the page requires permission to make changes.
     pub needs_write_access: bool,
 }
@@ -54,7 +54,7 @@ pub struct RemedyLink {
 /// The facts from which a group's lag is diagnosed.
 struct LagEvidence<'a> {
     group: &'a GroupRow,
-    limit: Duration,
+    lag_threshold: Duration,
     consume_enabled: bool,
     /// The rate limit that throttles the group, and its topic unless it is the group's own limit.
     throttled: Option<(u32, Option<String>)>,
@@ -83,7 +83,7 @@ impl LagCause {
     fn new(title: String, summary: impl Into<String>, detail: impl Into<String>) -> LagCause {
         let summary = summary.into();
         let detail = detail.into();
-        LagCause { title, summary, detail, has_command: false, message: None, step: None }
+        LagCause { title, summary, detail, has_command: false, message: None, remedy: None }
     }
 
     fn with_command(self) -> LagCause {
@@ -92,13 +92,13 @@ impl LagCause {
 
     /// Adds a link to a page for further investigation.
     fn with_link(mut self, text: &'static str, path: impl Into<String>) -> LagCause {
-        self.step = Some(RemedyLink { text, place: path.into(), needs_write_access: false });
+        self.remedy = Some(RemedyLink { text, path: path.into(), needs_write_access: false });
         self
     }
 
     /// Adds a link to the page that applies the fix.
     fn with_fix_link(mut self, text: &'static str, path: impl Into<String>) -> LagCause {
-        self.step = Some(RemedyLink { text, place: path.into(), needs_write_access: true });
+        self.remedy = Some(RemedyLink { text, path: path.into(), needs_write_access: true });
         self
     }
 }
@@ -121,7 +121,7 @@ fn members_path(evidence: &LagEvidence<'_>) -> String {
 /// The first cause that fits.
 fn find_cause(evidence: &LagEvidence<'_>) -> LagCause {
     if evidence.group.is_failing()
-        && evidence.group.oldest <= evidence.limit
+        && evidence.group.oldest <= evidence.lag_threshold
         && let Some(cause) = check_failure_rate(evidence)
     {
         return cause;
@@ -252,7 +252,9 @@ fn check_rate_limit(evidence: &LagEvidence<'_>) -> Option<LagCause> {
 fn check_broker_offline(evidence: &LagEvidence<'_>) -> Option<LagCause> {
     let waits_for = |name: &str| {
         let queues = evidence.group.queues.iter();
-        queues.filter(|queue| **queue.queue.host() == *name && queue.delay > evidence.limit).count()
+        queues
+            .filter(|queue| **queue.queue.host() == *name && queue.delay > evidence.lag_threshold)
+            .count()
     };
     let (broker, since) = evidence.offline.iter().find(|(name, _)| waits_for(name) > 0)?;
     let title = format!("{broker} has not responded since {}", text::time(*since));
@@ -436,7 +438,7 @@ fn check_consume_rate(evidence: &LagEvidence<'_>) -> Option<LagCause> {
 
 /// The queue with the longest delay, if it is lagging.
 fn slowest_queue<'a>(evidence: &LagEvidence<'a>) -> Option<&'a GroupQueueRow> {
-    let queues = evidence.group.queues.iter().filter(|queue| queue.delay > evidence.limit);
+    let queues = evidence.group.queues.iter().filter(|queue| queue.delay > evidence.lag_threshold);
     queues.max_by_key(|queue| queue.delay)
 }
 
@@ -462,7 +464,7 @@ pub async fn diagnose(
     let functions = called_functions(admin, group).await.unwrap_or_default();
     find_cause(&LagEvidence {
         group,
-        limit: lag_threshold,
+        lag_threshold,
         consume_enabled,
         throttled,
         members,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// Tracks whether a group is lagging, with hysteresis.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LagDetector {
-    is_late: bool,
+    is_lagging: bool,
     /// Since when the age of the oldest message has contradicted `is_lagging`.
     since: Option<Instant>,
 }
@@ -16,19 +16,19 @@ const HYSTERESIS_DIVISOR: u32 = 4;
 
 impl LagDetector {
     /// Records the age of the oldest message, and returns whether the group is lagging.
-    pub(crate) fn note(&mut self, oldest: Duration, threshold: Duration, now: Instant) -> bool {
-        if (oldest > threshold) == self.is_late {
+    pub(crate) fn update(&mut self, oldest: Duration, threshold: Duration, now: Instant) -> bool {
+        if (oldest > threshold) == self.is_lagging {
             self.since = None;
-            return self.is_late;
+            return self.is_lagging;
         }
         let since = *self.since.get_or_insert(now);
         // A message this old has been above the threshold for long enough.
         if now.duration_since(since) >= threshold / HYSTERESIS_DIVISOR
             || oldest > threshold + threshold / HYSTERESIS_DIVISOR
         {
-            *self = LagDetector { is_late: !self.is_late, since: None };
+            *self = LagDetector { is_lagging: !self.is_lagging, since: None };
         }
-        self.is_late
+        self.is_lagging
     }
 }
 
@@ -43,16 +43,19 @@ mod tests {
         let after = |seconds| begin + Duration::from_secs(seconds);
         let old = Duration::from_secs(65);
         let mut detector = LagDetector::default();
-        assert!(!detector.note(old, threshold, after(0)));
+        assert!(!detector.update(old, threshold, after(0)));
         assert!(
-            !detector.note(Duration::ZERO, threshold, after(10)),
+            !detector.update(Duration::ZERO, threshold, after(10)),
             "it was above it for a moment"
         );
-        assert!(!detector.note(old, threshold, after(11)));
-        assert!(!detector.note(old, threshold, after(25)));
-        assert!(detector.note(old, threshold, after(26)));
-        assert!(detector.note(Duration::ZERO, threshold, after(30)));
-        assert!(!detector.note(Duration::ZERO, threshold, after(45)));
-        assert!(detector.note(Duration::from_secs(76), threshold, after(46)), "it began 16 s ago");
+        assert!(!detector.update(old, threshold, after(11)));
+        assert!(!detector.update(old, threshold, after(25)));
+        assert!(detector.update(old, threshold, after(26)));
+        assert!(detector.update(Duration::ZERO, threshold, after(30)));
+        assert!(!detector.update(Duration::ZERO, threshold, after(45)));
+        assert!(
+            detector.update(Duration::from_secs(76), threshold, after(46)),
+            "it began 16 s ago"
+        );
     }
 }

@@ -31,23 +31,23 @@ impl MetricsScrape {
     }
 
     /// All samples of a metric.
-    pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a MetricSample> {
+    pub fn samples<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a MetricSample> {
         self.0.iter().filter(move |sample| sample.name == name)
     }
 
     /// The sum of a metric over its labels; 0 if there is none.
     pub fn sum(&self, name: &str) -> f64 {
-        self.all(name).map(|sample| sample.value).sum()
+        self.samples(name).map(|sample| sample.value).sum()
     }
 
     /// The largest value of a metric; 0 if there is none.
     pub fn max(&self, name: &str) -> f64 {
-        self.all(name).map(|sample| sample.value).fold(0.0, f64::max)
+        self.samples(name).map(|sample| sample.value).fold(0.0, f64::max)
     }
 
     /// The smallest value of a metric.
     pub fn min(&self, name: &str) -> Option<f64> {
-        self.all(name).map(|sample| sample.value).reduce(f64::min)
+        self.samples(name).map(|sample| sample.value).reduce(f64::min)
     }
 }
 
@@ -99,7 +99,7 @@ mod tests {
                     a{shard=\"1\"} 2\nb 1 1700000000\nc{} 3\nwrong{x=\"\nd{a=\"b\"\n\n";
         let metrics = MetricsScrape::parse(text);
         assert_eq!((metrics.sum("a"), metrics.max("a"), metrics.min("a")), (9.5, 7.5, Some(2.0)));
-        let first = metrics.all("a").next().unwrap();
+        let first = metrics.samples("a").next().unwrap();
         assert_eq!((first.label("topic"), first.label("none")), ("x, \"y\"=}", ""));
         assert_eq!((metrics.sum("b"), metrics.sum("c"), metrics.sum("d")), (1.0, 3.0, 0.0));
         assert_eq!(metrics.min("none"), None);

@@ -9,7 +9,7 @@ pub struct MessageResender {
     admin: Admin,
     producer: Producer,
     /// For each topic seen so far, whether it accepts only messages with a delivery time.
-    delays: HashMap<String, bool>,
+    is_delay_topic: HashMap<String, bool>,
 }
 
 impl std::fmt::Debug for MessageResender {
@@ -26,19 +26,19 @@ impl MessageResender {
         timeout: Duration,
     ) -> ringmq::Result<MessageResender> {
         let producer = client.producer(name).timeout(timeout).build().await?;
-        Ok(MessageResender { admin: client.admin(), producer, delays: HashMap::new() })
+        Ok(MessageResender { admin: client.admin(), producer, is_delay_topic: HashMap::new() })
     }
 
     /// Resends a message. Every consumer group of the topic gets it again.
     pub async fn send(&mut self, record: &Record) -> ringmq::Result<SendReceipt> {
         let mut message = Message::again(record);
         let topic = message.topic().to_owned();
-        if !self.delays.contains_key(&topic) {
+        if !self.is_delay_topic.contains_key(&topic) {
             let descriptions = self.admin.describe_topic(&topic).await?;
             let is_delay = descriptions.iter().any(|on| on.message_type == MessageType::Delay);
-            self.delays.insert(topic.clone(), is_delay);
+            self.is_delay_topic.insert(topic.clone(), is_delay);
         }
-        if self.delays[&topic] {
+        if self.is_delay_topic[&topic] {
             message = message.deliver_at(SystemTime::now());
         }
         self.producer.send(message).await

@@ -12,7 +12,7 @@ pub(super) async fn drain(
 ) -> Result<PageResponse> {
     if !context.cluster.brokers.iter().any(|broker| broker.name == name) {
         let title = format!("There is no broker {name}");
-        return Err(PageError::missing(title, "The Brokers page lists them."));
+        return Err(PageError::not_found(title, "The Brokers page lists them."));
     }
     let crumb = ("brokers", "Brokers");
     let change = match drains {

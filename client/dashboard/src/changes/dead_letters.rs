@@ -107,7 +107,7 @@ fn confirmation_page(
 }
 
 async fn selected_dead_letters(context: &PageContext<'_>) -> Result<Vec<Record>> {
-    let dead_letters = find_by_stored_ids(context, &context.request.all("id")).await?;
+    let dead_letters = find_by_stored_ids(context, &context.request.param_values("id")).await?;
     if dead_letters.is_empty() {
         return Err(invalid_input("No dead letters were chosen, or they have expired"));
     }
@@ -208,7 +208,7 @@ fn results_page(
             },
             HtmlCell::muted,
         );
-        let name = HtmlCell::link(records::display_name(dead_letter), context.message(&id));
+        let name = HtmlCell::link(records::display_name(dead_letter), context.message_link(&id));
         table.push(id, vec![name, result]);
     }
     let attempted = dead_letters.len() as u64 - skipped;
@@ -217,7 +217,7 @@ fn results_page(
         _ => format!("{failed} of {} were not {done}", text::pluralize(attempted, "message")),
     };
     let title = if attempted == 1 { title.replace(" were ", " was ") } else { title };
-    let f = context.frame(&title, "dlq ls").without_refresh();
+    let f = context.layout(&title, "dlq ls").without_refresh();
     let note = "Dead letters stay readable in their topic until they expire.".to_owned();
     listed(f, note, table, Some(&parent_path(context)))
 }

@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Link to a message that was just stored.
 fn stored_message_link(context: &PageContext<'_>, receipt: &SendReceipt) -> String {
     let Some(offset) = receipt.offset() else { return format!("{}delayed", context.request.root) };
-    context.place(&receipt.queue, offset)
+    context.offset_link(&receipt.queue, offset)
 }
 
 async fn topic_message_type(client: &Client, topic: &str) -> ringmq::Result<MessageType> {

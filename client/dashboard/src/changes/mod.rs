@@ -118,7 +118,7 @@ pub(super) struct ChangeFormPage {
     button: String,
     is_danger: bool,
     /// The error that prevented the change.
-    trouble: RichText,
+    error: RichText,
 }
 
 /// An input field of a form.
@@ -186,7 +186,7 @@ impl ChangeFormPage {
     ) -> ChangeFormPage {
         let title = title.into();
         ChangeFormPage {
-            f: context.frame(&title, command).without_refresh(),
+            f: context.layout(&title, command).without_refresh(),
             crumb: (format!("{}{}", context.request.root, crumb.0), crumb.1.into()),
             title,
             lead: "",
@@ -196,7 +196,7 @@ impl ChangeFormPage {
             detail: String::new(),
             button: button.into(),
             is_danger: false,
-            trouble: RichText::default(),
+            error: RichText::default(),
         }
     }
 
@@ -248,7 +248,7 @@ impl ChangeFormPage {
                     }
                 }
                 let input: String = self.fields.iter().map(|field| field.value.as_str()).collect();
-                self.trouble = RichText::from_error(&error.title, &input);
+                self.error = RichText::from_error(&error.title, &input);
                 Ok(PageResponse::Rejected(StatusCode::BAD_REQUEST, render(&self)))
             }
             (Some(Err(error)), _) => Err(error),

@@ -24,7 +24,7 @@ pub(super) async fn recall(
     let result: Option<Result<String>> = match form {
         Some(_) => Some(match context.admin()?.recall(&handle).await {
             Ok(()) => Ok(format!("{}delayed", context.request.root)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Err(PageError::missing(
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(PageError::not_found(
                 "This message is no longer pending",
                 "It was already delivered or recalled.",
             )),
@@ -45,7 +45,7 @@ pub(super) async fn resolve_transaction(
     let to = match form.get("end") {
         "commit" => {
             let (queue, offset) = admin.commit_transaction(&open.id).await?;
-            context.place(&queue, offset)
+            context.offset_link(&queue, offset)
         }
         "rollback" => {
             admin.rollback_transaction(&open.id).await?;

@@ -27,7 +27,7 @@ struct OffsetResetPage {
     back: String,
     title: String,
     /// The editable target; `None` if it is predetermined.
-    choice: Option<Choice>,
+    choice: Option<ResetTargetForm>,
     /// Hidden fields with the chosen target, for the form that applies the reset.
     hidden: Vec<(&'static str, String)>,
     about: String,
@@ -37,11 +37,11 @@ struct OffsetResetPage {
     effect: String,
     detail: String,
     button: String,
-    trouble: String,
+    error: String,
 }
 
 /// The target of an offset reset, as the user typed it.
-pub(super) struct Choice {
+pub(super) struct ResetTargetForm {
     topics: Vec<String>,
     topic: String,
     /// `time`, `first`, `last` or `offset`.
@@ -89,14 +89,14 @@ impl ResetPreview {
     }
 }
 
-impl Choice {
+impl ResetTargetForm {
     /// Reads the target from the query string or from the submitted form.
-    fn from_params(topics: Vec<String>, get: impl Fn(&str) -> String) -> Choice {
+    fn from_params(topics: Vec<String>, get: impl Fn(&str) -> String) -> ResetTargetForm {
         let or = |name: &str, default: &str| match get(name) {
             text if text.is_empty() => default.to_owned(),
             text => text,
         };
-        Choice {
+        ResetTargetForm {
             topic: get("topic"),
             topics,
             to: or("to", "time"),
@@ -108,7 +108,7 @@ impl Choice {
     }
 
     /// Validates and returns the target in the client's terms, and the only queue if one is named.
-    fn place(&self) -> Result<(ResetTo, Option<(String, u32)>)> {
+    fn parse_target(&self) -> Result<(ResetTo, Option<(String, u32)>)> {
         if !self.topic.is_empty() && !self.topics.contains(&self.topic) {
             return Err(invalid_input(format!("This group reads no topic {}", self.topic)));
         }
@@ -182,13 +182,13 @@ pub(super) async fn reset(
         Some(form) => form.get(key).to_owned(),
         None => context.request.param(key).to_owned(),
     };
-    let mut choice = Choice::from_params(topics, get);
-    let (to, only_queue) = match choice.place() {
+    let mut choice = ResetTargetForm::from_params(topics, get);
+    let (to, only_queue) = match choice.parse_target() {
         Ok(target) => target,
         Err(error) => {
             let mut page =
                 build_page(context, name, "Reset offsets".to_owned(), Some(choice), None);
-            page.trouble = error.title;
+            page.error = error.title;
             return Ok(PageResponse::Rejected(error.status, render(&page)));
         }
     };
@@ -230,7 +230,7 @@ pub(super) async fn show_preview(
     context: &PageContext<'_>,
     name: &str,
     title: String,
-    choice: Option<Choice>,
+    choice: Option<ResetTargetForm>,
     preview: ResetPreview,
     has_changed: bool,
 ) -> Result<PageResponse> {
@@ -238,7 +238,7 @@ pub(super) async fn show_preview(
     if !has_changed {
         return page_response(&page);
     }
-    page.trouble = "Nothing was changed: the numbers are more than 1% different by now.".to_owned();
+    page.error = "Nothing was changed: the numbers are more than 1% different by now.".to_owned();
     Ok(PageResponse::Rejected(StatusCode::CONFLICT, render(&page)))
 }
 
@@ -246,7 +246,7 @@ fn build_page(
     context: &PageContext<'_>,
     name: &str,
     title: String,
-    choice: Option<Choice>,
+    choice: Option<ResetTargetForm>,
     preview: Option<ResetPreview>,
 ) -> OffsetResetPage {
     let is_known = preview.is_some();
@@ -297,18 +297,20 @@ fn build_page(
         }
     };
     let mut hidden = vec![("seen", preview.fingerprint())];
-    if let Some(Choice { topic, to, time, absolute_time: exact, queue, offset, .. }) = &choice {
+    if let Some(ResetTargetForm { topic, to, time, absolute_time: exact, queue, offset, .. }) =
+        &choice
+    {
         let time = exact.as_ref().unwrap_or(time);
         let chosen =
             [("topic", topic), ("to", to), ("time", time), ("queue", queue), ("offset", offset)];
         hidden.extend(chosen.map(|(name, value)| (name, value.clone())));
     }
     OffsetResetPage {
-        f: context.frame(&format!("{title} of {name}"), &command).without_refresh(),
+        f: context.layout(&format!("{title} of {name}"), &command).without_refresh(),
         name: name.to_owned(),
         back: format!("{}{}", context.request.root, group_path(name)),
         title,
-        about: match choice.as_ref().and_then(Choice::topic) {
+        about: match choice.as_ref().and_then(ResetTargetForm::topic) {
             Some(topic) => format!("{topic}, {}", text::pluralize(count as u64, "queue")),
             None => text::pluralize(count as u64, "queue"),
         },
@@ -326,7 +328,7 @@ fn build_page(
         effect,
         detail: format!("{consequence}{running}{undo}"),
         button,
-        trouble: String::new(),
+        error: String::new(),
     }
 }
 

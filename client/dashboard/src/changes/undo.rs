@@ -61,7 +61,7 @@ pub(super) async fn undo_reset(
     form: Option<&SubmittedForm>,
 ) -> Result<PageResponse> {
     let Some(undo) = context.app.undos.last_reset(name) else {
-        return Err(PageError::missing(
+        return Err(PageError::not_found(
             format!("No reset of {name} can be undone"),
             "This dashboard remembers its own resets for 24 hours, as long as it runs.",
         ));

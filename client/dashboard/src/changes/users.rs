@@ -14,7 +14,7 @@ use ringmq::Admin;
 use ringmq::access::{Action, Rule, User, UserSpec};
 
 #[derive(Template)]
-#[template(path = "rules.html")]
+#[template(path = "user-acls.html")]
 struct UserAclPage {
     f: PageLayout,
     name: String,
@@ -23,13 +23,13 @@ struct UserAclPage {
     is_administrator: bool,
     rules: HtmlTable,
     actions: Vec<&'static str>,
-    trouble: String,
+    error: String,
 }
 
 async fn find_user(admin: &Admin, name: &str) -> Result<User> {
     let users = admin.users(name).await?;
     users.into_iter().find(|user| user.name == name).ok_or_else(|| {
-        PageError::missing(format!("There is no user {name}"), "The Access page lists them.")
+        PageError::not_found(format!("There is no user {name}"), "The Access page lists them.")
     })
 }
 
@@ -200,12 +200,12 @@ fn parse_acl_rule(form: &SubmittedForm) -> Result<Rule> {
 fn acl_page(context: &PageContext<'_>, user: &User, error: &str) -> UserAclPage {
     let command = format!("acl ls {}", text::shell_quote(&user.name));
     UserAclPage {
-        f: context.frame(&user.name, &command).without_refresh(),
+        f: context.layout(&user.name, &command).without_refresh(),
         name: user.name.clone(),
         name_link: context.link("access", &user.name),
         is_administrator: user.is_administrator,
         rules: access::acl_table(context, user, true),
         actions: Action::ALL.map(Action::name).to_vec(),
-        trouble: error.to_owned(),
+        error: error.to_owned(),
     }
 }

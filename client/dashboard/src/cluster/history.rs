@@ -115,13 +115,13 @@ impl MetricsHistory {
     }
 
     /// Timestamps, and a topic's incoming messages per second.
-    pub(super) fn topic(&self, name: &str) -> (Vec<u64>, Vec<f64>) {
+    pub(super) fn topic_rates(&self, name: &str) -> (Vec<u64>, Vec<f64>) {
         let rate = |point: &HistorySample| point.topics.get(name).copied().unwrap_or(0.0);
         self.samples().iter().map(|point| (point.at, rate(point))).unzip()
     }
 
     /// Timestamps, and the utilization of each shard in percent.
-    pub(super) fn busy(&self) -> (Vec<u64>, BTreeMap<ShardKey, Vec<f64>>) {
+    pub(super) fn shard_utilization(&self) -> (Vec<u64>, BTreeMap<ShardKey, Vec<f64>>) {
         let points = self.samples();
         let mut lines: BTreeMap<ShardKey, Vec<f64>> = BTreeMap::new();
         for (index, point) in points.iter().enumerate() {
@@ -134,7 +134,7 @@ impl MetricsHistory {
     }
 
     /// Delays of each queue of a group that was ever delayed, in seconds, by the queue's name.
-    pub(super) fn delays(&self, group: &str) -> TimeSeries {
+    pub(super) fn queue_delays(&self, group: &str) -> TimeSeries {
         let points = self.samples();
         let mut series = TimeSeries {
             at: points.iter().map(|point| point.at).collect(),
@@ -207,11 +207,14 @@ mod tests {
         let (at, arrived, sent) = history.rates();
         assert!((350..=361).contains(&at.len()), "{}", at.len());
         assert_eq!((arrived[9], sent[9]), (5.0, 7.0));
-        assert_eq!((history.topic("orders").1[9], history.topic("none").1[9]), (3.0, 0.0));
-        assert_eq!(history.busy().1[&("broker-a".to_owned(), 2)][9], 81.0);
-        let delays = history.delays("billing");
+        assert_eq!(
+            (history.topic_rates("orders").1[9], history.topic_rates("none").1[9]),
+            (3.0, 0.0)
+        );
+        assert_eq!(history.shard_utilization().1[&("broker-a".to_owned(), 2)][9], 81.0);
+        let delays = history.queue_delays("billing");
         let line = delays.lines.values().next().expect("one queue was delayed");
         assert_eq!(line.iter().filter(|delay| **delay == 70.0).count(), 1);
-        assert!(history.delays("other").lines.is_empty());
+        assert!(history.queue_delays("other").lines.is_empty());
     }
 }

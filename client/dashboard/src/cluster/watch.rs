@@ -43,7 +43,7 @@ pub(crate) struct ClusterPollResult {
     /// `None` before the first successful poll, and after an authentication failure.
     pub(crate) snapshot: Option<Arc<ClusterSnapshot>>,
     /// Since when no name server has responded, and why.
-    pub(crate) lost: Option<(SystemTime, String)>,
+    pub(crate) unreachable: Option<(SystemTime, String)>,
     /// Since when authentication has failed: the client's user is unknown, or it has none.
     pub(crate) rejected_since: Option<SystemTime>,
 }
@@ -96,7 +96,7 @@ impl ClusterPoller {
         }
         let mut last = self.last.subscribe();
         let first = last.wait_for(|seen| {
-            seen.snapshot.is_some() || seen.lost.is_some() || seen.rejected_since.is_some()
+            seen.snapshot.is_some() || seen.unreachable.is_some() || seen.rejected_since.is_some()
         });
         let first = tokio::time::timeout(FIRST_POLL_TIMEOUT, first).await;
         first.ok().and_then(Result::ok).map(|seen| seen.clone()).unwrap_or_default()
@@ -113,18 +113,18 @@ impl ClusterPoller {
     }
 
     /// History of a topic's incoming messages per second.
-    pub(crate) fn topic(&self, name: &str) -> (Vec<u64>, Vec<f64>) {
-        lock(&self.history).topic(name)
+    pub(crate) fn topic_rates(&self, name: &str) -> (Vec<u64>, Vec<f64>) {
+        lock(&self.history).topic_rates(name)
     }
 
     /// History of each shard's utilization, in percent.
-    pub(crate) fn busy(&self) -> (Vec<u64>, BTreeMap<ShardKey, Vec<f64>>) {
-        lock(&self.history).busy()
+    pub(crate) fn shard_utilization(&self) -> (Vec<u64>, BTreeMap<ShardKey, Vec<f64>>) {
+        lock(&self.history).shard_utilization()
     }
 
     /// History of the consumer delay in each of a group's queues.
-    pub(crate) fn delays(&self, group: &str) -> TimeSeries {
-        lock(&self.history).delays(group)
+    pub(crate) fn queue_delays(&self, group: &str) -> TimeSeries {
+        lock(&self.history).queue_delays(group)
     }
 
     /// Polls the cluster until the future is dropped.
@@ -159,8 +159,9 @@ impl ClusterPoller {
                 Err(error) => {
                     tracing::debug!(%error, "the cluster is unreachable");
                     self.last.send_modify(|last| {
-                        let since = last.lost.as_ref().map_or_else(SystemTime::now, |(at, _)| *at);
-                        last.lost = Some((since, error.to_string()));
+                        let since =
+                            last.unreachable.as_ref().map_or_else(SystemTime::now, |(at, _)| *at);
+                        last.unreachable = Some((since, error.to_string()));
                     });
                 }
             }
@@ -213,7 +214,8 @@ impl ClusterPoller {
         let has_user = client.user().is_some();
         let mut snapshot = inspector.snapshot(&admin, has_user, lag_threshold).await?;
         let offline = snapshot.offline_masters();
-        let lagging = snapshot.groups.iter_mut().filter(|group| group.is_late()).take(CAUSES_MAX);
+        let lagging =
+            snapshot.groups.iter_mut().filter(|group| group.is_lagging()).take(CAUSES_MAX);
         let causes = lagging.map(async |group| {
             group.cause = Some(cause::diagnose(&admin, group, &offline, lag_threshold).await);
         });

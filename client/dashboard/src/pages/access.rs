@@ -52,20 +52,20 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     }
     let program = &context.app.config.command;
     table.empty = "No users yet.".to_owned();
-    table.hint = RichText::advice(&format!(
+    table.hint = RichText::with_commands(&format!(
         "`{program} user create ann --administrator yes` makes the first one."
     ));
     let action = ("new-user", "Create a user…");
-    delayed::table_page(context.frame("Access", "user ls"), summary, table, pager, Some(action))
+    delayed::table_page(context.layout("Access", "user ls"), summary, table, pager, Some(action))
 }
 
 /// Shows a user's ACL rules on a read-only dashboard.
 pub(super) async fn show_user(context: &PageContext<'_>, name: &str) -> Result<PageResponse> {
     let users = context.admin()?.users(name).await?;
     let user = users.into_iter().find(|user| user.name == name).ok_or_else(|| {
-        PageError::missing(format!("There is no user {name}"), "The Access page lists them.")
+        PageError::not_found(format!("There is no user {name}"), "The Access page lists them.")
     })?;
-    let f = context.frame(name, &format!("acl ls {}", text::shell_quote(name)));
+    let f = context.layout(name, &format!("acl ls {}", text::shell_quote(name)));
     listed(f, permission_summary(&user), acl_table(context, &user, false), Some("access"))
 }
 

@@ -39,7 +39,7 @@ pub(super) fn notes(context: &PageContext<'_>) -> Vec<FindingNote> {
     if let Some(next) = found.get(NOTES_MAX) {
         notes.push(FindingNote {
             title: format!("and {} more", found.len() - NOTES_MAX),
-            detail: RichText::advice("`ringmq doctor` lists all findings"),
+            detail: RichText::with_commands("`ringmq doctor` lists all findings"),
             ..finding_note(context, next)
         });
     }
@@ -56,5 +56,5 @@ fn finding_note(context: &PageContext<'_>, finding: &Finding) -> FindingNote {
         _ => format!("{root}brokers"),
     };
     let title = format!("{}: {}", finding.subject, finding.found);
-    FindingNote { title, detail: RichText::advice(&finding.advice), link }
+    FindingNote { title, detail: RichText::with_commands(&finding.advice), link }
 }

@@ -23,7 +23,7 @@ struct BrokerSection {
     link: String,
     is_drained: bool,
     detail: String,
-    is_away: bool,
+    is_offline: bool,
     disk: Option<(UsageBar, String)>,
     table: HtmlTable,
     replicas: Option<HtmlTable>,
@@ -39,7 +39,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     }
     let brokers: Vec<BrokerSection> =
         context.cluster.brokers.iter().map(|row| broker_section(context, row)).collect();
-    let offline_masters = brokers.iter().filter(|broker| broker.is_away).count();
+    let offline_masters = brokers.iter().filter(|broker| broker.is_offline).count();
     let masters = text::pluralize(brokers.len() as u64, "master");
     let mut summary = match offline_masters {
         0 if brokers.len() == 1 => format!("{masters}, online."),
@@ -51,14 +51,14 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     if offline_replicas > 0 {
         summary.push_str(&format!(" {} offline.", text::pluralize(offline_replicas, "replica")));
     }
-    let f = context.frame("Brokers", "cluster brokers").with_charts();
+    let f = context.layout("Brokers", "cluster brokers").with_charts();
     page_response(&BrokersPage { f, summary, busy: utilization_chart(context), brokers })
 }
 
 /// Charts shard utilization. An outlier gets its own line; the others are merged into their
 /// maximum.
 fn utilization_chart(context: &PageContext<'_>) -> Chart {
-    let (at, mut lines) = context.viewer.watch.busy();
+    let (at, mut lines) = context.viewer.watch.shard_utilization();
     let outlier = context.cluster.hot_shard();
     let named = outlier.and_then(|(broker, shard, ..)| {
         let values = lines.remove(&(broker.to_owned(), shard))?;
@@ -148,7 +148,7 @@ fn broker_section(context: &PageContext<'_>, broker: &BrokerRow) -> BrokerSectio
         link: context.link("brokers", &broker.name),
         is_drained: broker.shards.iter().any(|shard| shard.status.drained),
         detail,
-        is_away: broker.unresponsive_since.is_some(),
+        is_offline: broker.unresponsive_since.is_some(),
         disk,
         table,
         replicas: (!replica_table.rows.is_empty()).then_some(replica_table),

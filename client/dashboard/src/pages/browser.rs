@@ -110,7 +110,7 @@ pub(super) async fn show(context: &PageContext<'_>, search: SearchForm) -> Resul
     // With the `open` parameter, redirect straight to the message.
     let found = if plan.is_oldest_first() { batch.messages.first() } else { batch.messages.last() };
     if let Some(message) = found.filter(|_| !context.request.param("open").is_empty()) {
-        return Ok(PageResponse::Redirect(context.message(&message.id)));
+        return Ok(PageResponse::Redirect(context.message_link(&message.id)));
     }
     let paging = build_controls(&search, &plan, &batch, part, &number);
     let empty = empty_text(context, &search, &plan, batch.is_cut_short, !gaps.is_empty());
@@ -122,7 +122,7 @@ pub(super) async fn show(context: &PageContext<'_>, search: SearchForm) -> Resul
     // Other pages do not change, or cost too much to be read every few seconds.
     table.grows =
         plan.cursor.is_new() && plan.from.or(plan.until).is_none() && plan.filter.matches_all();
-    let mut f = context.frame("Messages", &cli_command(&search, &plan));
+    let mut f = context.layout("Messages", &cli_command(&search, &plan));
     f.is_live = table.grows || plan.is_tail;
     page_response(&MessageSearchPage {
         found: Some(table),

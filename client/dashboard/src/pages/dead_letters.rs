@@ -73,7 +73,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         count: text::count(group.dead_letters),
         link: format!("?group={}", text::url_encode(&group.name)),
         is_here: chosen.is_some_and(|chosen| chosen.name == group.name),
-        is_late: false,
+        is_lagging: false,
     };
     let command = match chosen {
         Some(group) => format!("dlq show {}", group.name),
@@ -116,7 +116,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         ),
         shown: matching.len(),
         group,
-        f: context.frame("Dead letters", &command),
+        f: context.layout("Dead letters", &command),
         tabs: groups.iter().map(tab).collect(),
         errors: error_table(context, &found, pattern),
         title,
@@ -208,7 +208,7 @@ fn message_table(context: &PageContext<'_>, dead_letters: &[&Record]) -> HtmlTab
         let choice = HtmlCell { choice: Some(("resend", id.clone())), ..HtmlCell::default() };
         let mut cells = if may_change { vec![choice] } else { Vec::new() };
         cells.extend([
-            HtmlCell::link(records::display_name(record), context.message(&id)),
+            HtmlCell::link(records::display_name(record), context.message_link(&id)),
             HtmlCell::muted(origin.unwrap_or_else(|| "–".to_owned())),
             delivery_attempts(record).to_string().into(),
             text::age(tried).into(),
@@ -250,7 +250,11 @@ pub(super) async fn export(context: &PageContext<'_>) -> Result<PageResponse> {
     });
     // Group names have no quotes or line breaks, so they are safe in the header.
     let name = format!("dead-letters-{group}.jsonl");
-    Ok(PageResponse::File { name, kind: "application/jsonl", body: Body::from_stream(lines) })
+    Ok(PageResponse::File {
+        name,
+        content_type: "application/jsonl",
+        body: Body::from_stream(lines),
+    })
 }
 
 #[cfg(test)]

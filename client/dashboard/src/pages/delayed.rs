@@ -89,7 +89,7 @@ pub(super) async fn show_delayed_messages(context: &PageContext<'_>) -> Result<P
             format!("{} pending, in order of delivery time.", text::pluralize(total, "message"))
         }
     };
-    let f = context.frame("Delayed", "timer ls");
+    let f = context.layout("Delayed", "timer ls");
     table_page(f, summary, table, pager, None)
 }
 
@@ -131,7 +131,7 @@ pub(super) async fn show_transactions(context: &PageContext<'_>) -> Result<PageR
         table.push(id, cells);
     }
     table.empty = "No transaction is open.".to_owned();
-    let f = context.frame("Transactions", "tx ls");
+    let f = context.layout("Transactions", "tx ls");
     table_page(f, summary, table, pager, None)
 }
 
@@ -164,7 +164,7 @@ pub(super) async fn show_clients(context: &PageContext<'_>) -> Result<PageRespon
         table.push(client.id.clone().unwrap_or_else(|| format!("{}-{at}", client.name)), cells);
     }
     table.empty = "No client is connected.".to_owned();
-    table_page(context.frame("Clients", "cluster clients"), summary, table, pager, None)
+    table_page(context.layout("Clients", "cluster clients"), summary, table, pager, None)
 }
 
 fn subscription_labels(client: &ConnectedClient) -> BTreeSet<String> {

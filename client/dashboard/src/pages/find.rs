@@ -8,7 +8,7 @@ use crate::text;
 use askama::Template;
 
 /// Maximum number of matching topics, and of matching groups.
-const NAMES: usize = 20;
+const NAMES_MAX: usize = 20;
 
 #[derive(Template)]
 #[template(path = "find.html")]
@@ -31,7 +31,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let filter = q.to_lowercase();
     let links = |section: &str, names: Vec<&str>| -> Vec<(String, String)> {
         let found = names.into_iter().filter(|name| name.to_lowercase().contains(&filter));
-        found.take(NAMES).map(|name| (name.to_owned(), context.link(section, name))).collect()
+        found.take(NAMES_MAX).map(|name| (name.to_owned(), context.link(section, name))).collect()
     };
     let cluster = &context.cluster;
     let topics = cluster.topics.iter().filter(|topic| !topic.is_system());
@@ -47,14 +47,14 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         Some(_) => (Vec::new(), Vec::new()),
         None => {
             if let Some(id) = find_stored_id(&admin, q, context.app.config.limits).await {
-                return Ok(PageResponse::Redirect(context.message(&id)));
+                return Ok(PageResponse::Redirect(context.message_link(&id)));
             }
             find_by_key(&admin, &cluster.topics, q, context.app.config.limits).await
         }
     };
     let only = match (all().count(), records.as_slice()) {
         (1, []) => all().next().map(|(_, link)| link.clone()),
-        (0, [message]) => Some(context.message(&message.id)),
+        (0, [message]) => Some(context.message_link(&message.id)),
         _ => None,
     };
     if let Some(link) = only {
@@ -63,7 +63,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let kinds = [("Groups", groups), ("Topics", topics)];
     let command = format!("topic ls | grep -i -e {} || true", text::shell_quote(q));
     let page = SearchResultsPage {
-        f: context.frame(&format!("“{q}”"), &command),
+        f: context.layout(&format!("“{q}”"), &command),
         kinds: kinds.into_iter().filter(|(_, names)| !names.is_empty()).collect(),
         messages: (!records.is_empty()).then(|| records::message_table(context, records)),
         gaps,

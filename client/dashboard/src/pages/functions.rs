@@ -36,7 +36,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
             ))
             .tone("warn"),
             Some(fault) => {
-                let link = fault.message.map(|(queue, offset)| context.place(&queue, offset));
+                let link = fault.message.map(|(queue, offset)| context.offset_link(&queue, offset));
                 HtmlCell { link, ..HtmlCell::from(fault.reason) }.tone("warn")
             }
             None if !function.throttled_on.is_empty() => HtmlCell::from(format!(
@@ -59,5 +59,5 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         table.push(function.name, cells);
     }
     table.empty = "No filter functions are deployed.".to_owned();
-    delayed::table_page(context.frame("Functions", "function ls"), summary, table, pager, None)
+    delayed::table_page(context.layout("Functions", "function ls"), summary, table, pager, None)
 }

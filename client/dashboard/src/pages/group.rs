@@ -33,9 +33,9 @@ struct GroupPage {
     detail: RichText,
     message: Option<String>,
     /// Text and URL of the link to the remedy.
-    step: Option<(&'static str, String)>,
+    remedy: Option<(&'static str, String)>,
     needs_attention: bool,
-    figures: LagSummary,
+    lag: LagSummary,
     strip: QueueLagStrip,
     has_queues: bool,
     delays: Chart,
@@ -66,7 +66,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
                 let title = format!("No broker that is online has the group {name}");
                 return Err(PageError::unavailable(title, "An offline one may have it."));
             }
-            return Err(PageError::missing(
+            return Err(PageError::not_found(
                 format!("There is no group {name}"),
                 "It may have been deleted. A consumer creates its group when it connects.",
             ));
@@ -77,7 +77,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
     };
     let description = description.ok();
     let lag_threshold = context.app.config.lag_threshold;
-    let needs_attention = group.is_late() || group.is_failing();
+    let needs_attention = group.is_lagging() || group.is_failing();
     // The snapshot has the causes of only a few groups.
     let cause = match group.cause.clone() {
         None if needs_attention => Some(
@@ -89,7 +89,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
     let cause = cause.as_ref();
     let (topics, pager) = topic_sections(context, &group, description.as_ref());
     let page = GroupPage {
-        f: context.frame(name, &format!("group describe {name}")).with_charts(),
+        f: context.layout(name, &format!("group describe {name}")).with_charts(),
         name: name.to_owned(),
         link: context.link("groups", name),
         undo: context.app.undos.last_reset(name).filter(|_| context.viewer.may_change).map(
@@ -104,10 +104,10 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
         detail: cause.map(RichText::from_cause).unwrap_or_default(),
         message: cause
             .and_then(|cause| cause.message.as_ref())
-            .map(|(queue, offset)| context.place(queue, *offset)),
-        step: context.step(cause),
+            .map(|(queue, offset)| context.offset_link(queue, *offset)),
+        remedy: context.remedy(cause),
         needs_attention,
-        figures: LagSummary::from_group(&group),
+        lag: LagSummary::from_group(&group),
         strip: QueueLagStrip::large(&group.delays(), lag_threshold),
         has_queues: !group.queues.is_empty(),
         delays: delay_chart(context, &group),
@@ -127,7 +127,7 @@ fn brokers_unavailable() -> PageError {
 /// their maximum.
 fn delay_chart(context: &PageContext<'_>, group: &GroupRow) -> Chart {
     let lag_threshold = context.app.config.lag_threshold;
-    let series = context.viewer.watch.delays(&group.name);
+    let series = context.viewer.watch.queue_delays(&group.name);
     let last = |values: &[f64]| values.last().copied().unwrap_or(0.0);
     let is_lagging = |values: &[f64]| last(values) > lag_threshold.as_secs_f64();
     let mut lines: Vec<(String, Vec<f64>)> = series.lines.into_iter().collect();
@@ -197,7 +197,7 @@ fn topic_sections(
                 text::count(queue.waiting).into(),
                 text::rate(queue.consume_rate).into(),
                 queue.committed.to_string().into(),
-                queue.next.to_string().into(),
+                queue.max_offset.to_string().into(),
                 owner,
             ];
             table.push(format!("{name}/{label}"), row);
@@ -274,9 +274,9 @@ fn consumer_table(
         let owns = |queue: &&GroupQueueRow| owned.contains(&queue.queue);
         let own = || group.queues.iter().filter(owns);
         let longest = member.longest_running.as_ref().map_or_else(none, |running| {
-            let tone = if group.is_late() { "late" } else { "" };
+            let tone = if group.is_lagging() { "late" } else { "" };
             let text = text::age(running.lasts + member.idle);
-            let link = context.place(&running.queue, running.offset);
+            let link = context.offset_link(&running.queue, running.offset);
             HtmlCell::link(text, link).tone(tone)
         });
         let [address, client] = client_cells(clients.iter().find(is_member));

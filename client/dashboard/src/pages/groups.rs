@@ -14,12 +14,12 @@ pub(super) use super::Pager;
 #[template(path = "list.html")]
 pub(super) struct ListPage {
     pub(super) f: PageLayout,
-    pub(super) place: &'static str,
+    pub(super) section: &'static str,
     /// Hint in the filter box, naming what is matched.
     pub(super) hint: &'static str,
     pub(super) q: String,
     /// Query parameters that are preserved when the filter changes.
-    pub(super) kept: Vec<(&'static str, String)>,
+    pub(super) preserved_params: Vec<(&'static str, String)>,
     pub(super) tabs: Vec<ListTab>,
     pub(super) table: HtmlTable,
     pub(super) pager: Pager,
@@ -30,7 +30,7 @@ pub(super) struct ListTab {
     pub(super) count: String,
     pub(super) link: String,
     pub(super) is_here: bool,
-    pub(super) is_late: bool,
+    pub(super) is_lagging: bool,
 }
 
 /// Maximum number of tabs on each side of the chosen one.
@@ -78,7 +78,7 @@ pub(super) fn topics_summary(group: &GroupRow) -> String {
 
 /// A cell with the age of the group's oldest unconsumed message.
 pub(super) fn delay_cell(group: &GroupRow) -> HtmlCell {
-    let tone = if group.is_late() { "late" } else { "" };
+    let tone = if group.is_lagging() { "late" } else { "" };
     HtmlCell { trend: group.trend, ..HtmlCell::from(text::age(group.oldest)).tone(tone) }
 }
 
@@ -120,7 +120,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
             count: text::count(count as u64),
             link: request.link_with_param("show", value),
             is_here: state == chosen,
-            is_late: state == Some(GroupLagState::Lagging) && count > 0,
+            is_lagging: state == Some(GroupLagState::Lagging) && count > 0,
         }
     };
     let tabs = [
@@ -174,11 +174,11 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     };
     let command = filtered_command("group ls", q);
     let page = ListPage {
-        f: context.frame("Groups", &command),
-        place: "groups",
+        f: context.layout("Groups", &command),
+        section: "groups",
         hint: "Filter by group or topic",
         q: q.to_owned(),
-        kept: preserved_params(context, &["show", "sort"]),
+        preserved_params: preserved_params(context, &["show", "sort"]),
         tabs,
         table,
         pager,

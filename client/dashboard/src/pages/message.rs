@@ -26,7 +26,7 @@ struct MessagePage {
     topic: String,
     search: String,
     summary: String,
-    way: Vec<TraceStep>,
+    trace: Vec<TraceStep>,
     pager: Pager,
     /// Link that browses the message's queue from this message on.
     onwards: String,
@@ -55,7 +55,7 @@ async fn find_message(context: &PageContext<'_>) -> Result<(Admin, Record)> {
     let id: MessageRef = context.request.param("id").parse()?;
     match admin.message(None, id).await {
         Ok(record) => Ok((admin, record)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(PageError::missing(
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(PageError::not_found(
             "This message has expired, or never existed",
             "A topic keeps messages for its retention time. The page of the topic shows it.",
         )),
@@ -75,7 +75,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let onwards =
         format!("q={}&queue={place}&from={}", text::url_encode(&queue.topic), record.offset());
     let mut page = MessagePage {
-        f: context.frame(
+        f: context.layout(
             &records::display_name(&record),
             &format!("message get {}", text::shell_quote(&id)),
         ),
@@ -83,7 +83,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         topic: topic.to_owned(),
         search: format!("{}messages?q={}", context.request.root, text::url_encode(topic)),
         summary,
-        way: trace,
+        trace,
         pager,
         onwards: format!("{}messages?{onwards}", context.request.root),
         facts: message_properties(&record),
@@ -104,7 +104,7 @@ pub(super) async fn download(context: &PageContext<'_>) -> Result<PageResponse> 
     // The id of a message has only letters, digits and hyphens.
     let name = format!("{}.bin", record.message_id());
     let body = record.body().to_vec().into();
-    Ok(PageResponse::File { name, kind: "application/octet-stream", body })
+    Ok(PageResponse::File { name, content_type: "application/octet-stream", body })
 }
 
 pub(super) fn message_properties(record: &Record) -> Vec<(String, String)> {
@@ -162,7 +162,7 @@ async fn build_trace(
     if deliveries.len() > REPORTS_MAX {
         let title = format!("{} more deliveries", deliveries.len() - REPORTS_MAX);
         deliveries.truncate(REPORTS_MAX);
-        let hint = RichText::advice("`ringmq message trace` lists all.");
+        let hint = RichText::with_commands("`ringmq message trace` lists all.");
         deliveries.push(TraceStep { title, hint, ..TraceStep::default() });
     }
     steps.append(&mut deliveries);

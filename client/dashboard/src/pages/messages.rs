@@ -26,7 +26,7 @@ pub(super) struct MessageSearchPage {
     pub(super) f: PageLayout,
     pub(super) search: SearchForm,
     /// What is wrong with the search.
-    pub(super) trouble: String,
+    pub(super) error: String,
     pub(super) found: Option<HtmlTable>,
     /// Warnings about what was not searched.
     pub(super) gaps: Vec<String>,
@@ -38,7 +38,7 @@ impl MessageSearchPage {
         MessageSearchPage {
             f,
             search,
-            trouble: String::new(),
+            error: String::new(),
             found: None,
             gaps: Vec::new(),
             paging: None,
@@ -49,12 +49,12 @@ impl MessageSearchPage {
     pub(super) fn reject(
         context: &PageContext<'_>,
         search: SearchForm,
-        trouble: String,
+        error: String,
     ) -> Result<PageResponse> {
         let page = MessageSearchPage {
-            trouble,
+            error,
             ..MessageSearchPage::new(
-                context.frame("Messages", HELP_COMMAND).without_refresh(),
+                context.layout("Messages", HELP_COMMAND).without_refresh(),
                 search,
             )
         };
@@ -66,7 +66,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let mut search = SearchForm::from_request(context.request);
     if search.q.is_empty() && !search.has_filters() {
         return page_response(&MessageSearchPage::new(
-            context.frame("Messages", HELP_COMMAND),
+            context.layout("Messages", HELP_COMMAND),
             search,
         ));
     }
@@ -77,7 +77,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let mut is_topic = context.cluster.topic(first).is_some();
     if !is_topic {
         if let Some(id) = find_stored_id(&admin, q, limits).await {
-            return Ok(PageResponse::Redirect(context.message(&id)));
+            return Ok(PageResponse::Redirect(context.message_link(&id)));
         }
         // The topic may be new, or only on brokers that are offline.
         is_topic = match admin.route(first).await {
@@ -95,7 +95,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     }
     let (messages, gaps) = find_by_key(&admin, &context.cluster.topics, q, limits).await;
     if let Some(message) = messages.first().filter(|_| !context.request.param("open").is_empty()) {
-        return Ok(PageResponse::Redirect(context.message(&message.id)));
+        return Ok(PageResponse::Redirect(context.message_link(&message.id)));
     }
     let mut table = records::message_table(context, messages);
     table.empty = match gaps.is_empty() {
@@ -105,7 +105,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         false => format!("“{q}” is no topic, and no id or key of the messages that were searched."),
     };
     let f = context
-        .frame("Messages", &format!("message get {}", text::shell_quote(q)))
+        .layout("Messages", &format!("message get {}", text::shell_quote(q)))
         .without_refresh();
     page_response(&MessageSearchPage {
         found: Some(table),

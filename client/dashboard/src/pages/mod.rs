@@ -1,4 +1,4 @@
-//! The dashboard's pages, one per module. `frame.html` is their common layout.
+//! The dashboard's pages, one per module. `layout.html` is their common layout.
 
 pub(crate) mod access;
 mod attention;
@@ -53,7 +53,7 @@ pub(crate) enum PageResponse {
     },
     File {
         name: String,
-        kind: &'static str,
+        content_type: &'static str,
         body: Body,
     },
 }
@@ -77,7 +77,7 @@ impl PageError {
         PageError { status, title: title.into(), advice: advice.into() }
     }
 
-    pub(crate) fn missing(title: impl Into<String>, advice: impl Into<String>) -> PageError {
+    pub(crate) fn not_found(title: impl Into<String>, advice: impl Into<String>) -> PageError {
         PageError::new(StatusCode::NOT_FOUND, title, advice)
     }
 
@@ -97,11 +97,11 @@ pub(crate) struct PageLayout {
     pub(crate) version: &'static str,
     pub(crate) title: String,
     pub(crate) cluster: String,
-    pub(crate) places: Vec<NavLink>,
+    pub(crate) nav_links: Vec<NavLink>,
     /// Time of the last cluster snapshot.
     pub(crate) at: String,
     /// Since when the cluster has been unreachable. Empty if it responds.
-    pub(crate) lost: String,
+    pub(crate) unreachable_since: String,
     /// Warning that names the offline brokers. Empty if there are none.
     pub(crate) missing: String,
     /// The CLI command equivalent to the page.
@@ -127,9 +127,9 @@ pub(crate) struct NavLink {
     pub(crate) link: &'static str,
     pub(crate) is_here: bool,
     pub(crate) count: String,
-    pub(crate) is_late: bool,
+    pub(crate) is_lagging: bool,
     /// Whether the link ends a section of the sidebar.
-    pub(crate) ends: bool,
+    pub(crate) ends_section: bool,
 }
 
 const NAV_LINKS: [(&str, &str); 12] = [
@@ -163,7 +163,7 @@ fn may_view(link: &str, permissions: ViewPermissions) -> bool {
 
 /// A list of labelled values on a page.
 #[derive(Template)]
-#[template(path = "facts.html")]
+#[template(path = "property-list.html")]
 struct PropertyList(Vec<(&'static str, String)>);
 
 /// The inputs of a page handler: the request, its user, and the cluster snapshot.
@@ -177,7 +177,7 @@ pub(crate) struct PageContext<'a> {
 
 impl PageContext<'_> {
     /// Builds the layout of a page. `command` has the arguments of the equivalent CLI command.
-    pub(crate) fn frame(&self, title: &str, command: &str) -> PageLayout {
+    pub(crate) fn layout(&self, title: &str, command: &str) -> PageLayout {
         build_layout(self.app, self.request, Some(self.viewer), &self.polled, title, command)
     }
 
@@ -197,21 +197,21 @@ impl PageContext<'_> {
     }
 
     /// A link to the message at this queue offset.
-    pub(crate) fn place(&self, queue: &Queue, offset: u64) -> String {
+    pub(crate) fn offset_link(&self, queue: &Queue, offset: u64) -> String {
         let Queue { topic, broker, id, .. } = queue;
         let query = text::url_encode(&format!("{topic} {broker}/{id}@{offset}"));
         format!("{}messages?q={query}&open=1", self.request.root)
     }
 
     /// Text and URL of the link to the remedy for a lagging group, if the user may apply it.
-    pub(crate) fn step(&self, cause: Option<&LagCause>) -> Option<(&'static str, String)> {
-        let step = cause?.step.as_ref()?;
-        let is_allowed = !step.needs_write_access || self.viewer.may_change;
-        is_allowed.then(|| (step.text, format!("{}{}", self.request.root, step.place)))
+    pub(crate) fn remedy(&self, cause: Option<&LagCause>) -> Option<(&'static str, String)> {
+        let remedy = cause?.remedy.as_ref()?;
+        let is_allowed = !remedy.needs_write_access || self.viewer.may_change;
+        is_allowed.then(|| (remedy.text, format!("{}{}", self.request.root, remedy.path)))
     }
 
     /// A link to a message, by its stored id.
-    pub(crate) fn message(&self, id: &str) -> String {
+    pub(crate) fn message_link(&self, id: &str) -> String {
         format!("{}message?id={}", self.request.root, text::url_encode(id))
     }
 }
@@ -228,12 +228,12 @@ fn build_layout(
     let cluster = polled.snapshot.as_deref().unwrap_or(&empty);
     let here = request.path.first().map_or("", String::as_str);
     let here = if here == "message" { "messages" } else { here };
-    let lagging = cluster.late().count();
+    let lagging = cluster.lagging_groups().count();
     let user = viewer.and_then(|viewer| viewer.user.clone());
     // The command asks for the password.
     let user_flag = user.as_ref().map_or_else(String::new, |user| format!(" --user {user}"));
-    let places = NAV_LINKS.into_iter().enumerate();
-    let places = places.filter(|(_, (_, link))| may_view(link, cluster.may_view));
+    let nav_links = NAV_LINKS.into_iter().enumerate();
+    let nav_links = nav_links.filter(|(_, (_, link))| may_view(link, cluster.may_view));
     let nav_link = |(at, (name, link)): (usize, (&'static str, &'static str))| NavLink {
         name,
         link,
@@ -243,8 +243,8 @@ fn build_layout(
             "dead-letters" if cluster.dead_letters > 0 => text::count(cluster.dead_letters),
             _ => String::new(),
         },
-        is_late: link == "groups",
-        ends: at + 1 == PRIMARY_NAV_LINKS,
+        is_lagging: link == "groups",
+        ends_section: at + 1 == PRIMARY_NAV_LINKS,
     };
     PageLayout {
         root: request.root.clone(),
@@ -252,9 +252,13 @@ fn build_layout(
         version: VERSION,
         title: title.to_owned(),
         cluster: cluster.cluster.clone(),
-        places: places.map(nav_link).collect(),
+        nav_links: nav_links.map(nav_link).collect(),
         at: cluster.at.map(text::time).unwrap_or_default(),
-        lost: polled.lost.as_ref().map(|(since, _)| text::time(*since)).unwrap_or_default(),
+        unreachable_since: polled
+            .unreachable
+            .as_ref()
+            .map(|(since, _)| text::time(*since))
+            .unwrap_or_default(),
         missing: offline_warning(cluster),
         command: format!("{}{user_flag} {command}", app.config.command),
         themes: [Theme::System, Theme::Light, Theme::Dark]
@@ -296,7 +300,7 @@ impl PageLayout {
 }
 
 fn unreachable_error(polled: &ClusterPollResult) -> PageError {
-    let (title, advice) = match &polled.lost {
+    let (title, advice) = match &polled.unreachable {
         Some((since, error)) => (
             format!("No name server has responded since {}", text::time(*since)),
             format!("{error}. This page works as soon as one responds."),
@@ -359,7 +363,7 @@ pub(crate) async fn route_page(
 pub(crate) use delayed::table_subpage as listed;
 
 pub(crate) fn page_not_found() -> PageError {
-    PageError::missing("There is no such page", "Choose a page from the sidebar.")
+    PageError::not_found("There is no such page", "Choose a page from the sidebar.")
 }
 
 /// Builds a redirect target within this dashboard. A path with a host or scheme yields the root.
@@ -378,7 +382,7 @@ fn set_theme(request: &PageRequest) -> PageResponse {
 }
 
 #[derive(Template)]
-#[template(path = "trouble.html")]
+#[template(path = "error.html")]
 struct ErrorPage {
     f: PageLayout,
     title: RichText,

@@ -49,5 +49,5 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         table.push(format!("{queue}/{}", queue_move.from), cells);
     }
     table.empty = "No queue is moving.".to_owned();
-    table_page(context.frame("Moves", "cluster moves"), summary, table, pager, None)
+    table_page(context.layout("Moves", "cluster moves"), summary, table, pager, None)
 }

@@ -22,7 +22,7 @@ struct OverviewPage {
     f: PageLayout,
     headline: String,
     detail: String,
-    late: Vec<LaggingGroupPanel>,
+    lagging: Vec<LaggingGroupPanel>,
     more: usize,
     is_empty: bool,
     program: String,
@@ -41,15 +41,15 @@ pub(super) struct LaggingGroupPanel {
     pub(super) link: String,
     pub(super) name: String,
     /// Text and URL of the link to the remedy, or to the blocking message.
-    pub(super) step: Option<(&'static str, String)>,
-    pub(super) figures: LagSummary,
+    pub(super) remedy: Option<(&'static str, String)>,
+    pub(super) lag: LagSummary,
     pub(super) chart: Chart,
 }
 
 /// A group's lag for display: the age of its oldest unconsumed message, its backlog, and the
 /// backlog's growth rate.
 #[derive(Template)]
-#[template(path = "figures.html")]
+#[template(path = "lag-summary.html")]
 pub(super) struct LagSummary {
     key: String,
     pub(super) oldest: String,
@@ -73,7 +73,7 @@ impl LagSummary {
 
 /// The longest delay of a group over time.
 fn delay_chart(context: &PageContext<'_>, group: &GroupRow) -> Chart {
-    let series = context.viewer.watch.delays(&group.name);
+    let series = context.viewer.watch.queue_delays(&group.name);
     let mut values = vec![0.0_f64; series.at.len()];
     for line in series.lines.values() {
         values.iter_mut().zip(line).for_each(|(max, value)| *max = max.max(*value));
@@ -119,7 +119,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         1 => detail += " 1 has had no consumer for a day.",
         _ => detail += &format!(" {unused} have had no consumer for a day."),
     }
-    let panels = cluster.late().take(LAGGING_MAX).map(|group| {
+    let panels = cluster.lagging_groups().take(LAGGING_MAX).map(|group| {
         let cause = group.cause.as_ref();
         LaggingGroupPanel {
             title: match cause {
@@ -129,11 +129,13 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
             detail: cause.map(RichText::from_cause).unwrap_or_default(),
             link: context.link("groups", &group.name),
             name: group.name.to_string(),
-            step: match cause.and_then(|cause| cause.message.as_ref()) {
-                Some((queue, offset)) => Some(("Open the message", context.place(queue, *offset))),
-                None => context.step(cause),
+            remedy: match cause.and_then(|cause| cause.message.as_ref()) {
+                Some((queue, offset)) => {
+                    Some(("Open the message", context.offset_link(queue, *offset)))
+                }
+                None => context.remedy(cause),
             },
-            figures: LagSummary::from_group(group),
+            lag: LagSummary::from_group(group),
             chart: delay_chart(context, group),
         }
     });
@@ -141,10 +143,10 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let line = |name: &str, tone, values| ChartLine { name: name.to_owned(), tone, values };
     let lines = vec![line("in", "first", in_rate), line("out", "second", out_rate)];
     let page = OverviewPage {
-        f: context.frame(&headline, "cluster status").with_charts(),
+        f: context.layout(&headline, "cluster status").with_charts(),
         headline,
         detail: detail.trim().to_owned(),
-        late: panels.collect(),
+        lagging: panels.collect(),
         more: lagging.saturating_sub(LAGGING_MAX),
         is_empty: is_empty && !is_partial,
         program: context.app.config.command.clone(),

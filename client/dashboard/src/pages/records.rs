@@ -15,7 +15,7 @@ const NAME_CHARACTERS: usize = 120;
 pub(super) struct MessageSummary {
     pub(super) id: String,
     stored_at: SystemTime,
-    place: String,
+    location: String,
     name: String,
     tag: String,
     body: String,
@@ -26,7 +26,12 @@ impl MessageSummary {
         MessageSummary {
             id: record.stored_id().to_string(),
             stored_at: record.stored_at(),
-            place: format!("{}/{}@{}", record.queue().broker, record.queue().id, record.offset()),
+            location: format!(
+                "{}/{}@{}",
+                record.queue().broker,
+                record.queue().id,
+                record.offset()
+            ),
             name: display_name(record),
             tag: ellipsize(record.tag().unwrap_or_default(), NAME_CHARACTERS),
             body: body_preview(record),
@@ -96,11 +101,11 @@ pub(super) fn message_table(context: &PageContext<'_>, messages: Vec<MessageSumm
     let heads =
         [("Stored at", ""), ("Queue@offset", "opt"), ("Key", ""), ("Tag", "opt"), ("Body", "")];
     let mut table = HtmlTable::new("records", &heads);
-    for MessageSummary { id, stored_at, place: location, name, tag, body } in messages {
+    for MessageSummary { id, stored_at, location, name, tag, body } in messages {
         let row = vec![
             HtmlCell::time(stored_at).tone("quiet"),
             HtmlCell::muted(location),
-            HtmlCell::link(name, context.message(&id)),
+            HtmlCell::link(name, context.message_link(&id)),
             HtmlCell::from(tag),
             HtmlCell::from(body).tone("wide mono"),
         ];

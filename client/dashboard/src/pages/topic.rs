@@ -37,7 +37,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
     let row = context.cluster.topic(name).cloned();
     if let (Err(error), None) = (&descriptions, &row) {
         return Err(match error.kind() {
-            ringmq::ErrorKind::NotFound => PageError::missing(
+            ringmq::ErrorKind::NotFound => PageError::not_found(
                 format!("There is no topic {name}"),
                 "It may have been deleted. The list of topics shows what exists.",
             ),
@@ -61,10 +61,11 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
     if gaps.is_empty() {
         let program = &context.app.config.command;
         messages.empty = "No messages.".to_owned();
-        messages.hint =
-            RichText::advice(&format!("`echo hello | {program} topic produce {name}` sends one."));
+        messages.hint = RichText::with_commands(&format!(
+            "`echo hello | {program} topic produce {name}` sends one."
+        ));
     }
-    let (at, values) = context.viewer.watch.topic(name);
+    let (at, values) = context.viewer.watch.topic_rates(name);
     let line = ChartLine { name: "in".to_owned(), tone: "first", values };
     let mut facts = Vec::new();
     if let Some(first) = descriptions.first() {
@@ -99,7 +100,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
         stored.push(("Last message", format!("{} UTC", text::time(last))));
     }
     let page = TopicPage {
-        f: context.frame(name, &format!("topic describe {name}")).with_charts(),
+        f: context.layout(name, &format!("topic describe {name}")).with_charts(),
         name: name.to_owned(),
         link: context.link("topics", name),
         rates: Chart::rates("rates", "Messages per second", &at, vec![line]),
@@ -132,7 +133,7 @@ fn group_table(context: &PageContext<'_>, topic: &str) -> HtmlTable {
         let queues = || group.queues.iter().filter(|queue| *queue.queue.topic == *topic);
         let delays: Vec<Duration> = queues().map(|queue| queue.delay).collect();
         let oldest = delays.iter().max().copied().unwrap_or_default();
-        let is_lagging = group.is_late() && oldest > lag_threshold;
+        let is_lagging = group.is_lagging() && oldest > lag_threshold;
         let row = vec![
             HtmlCell::link(&*group.name, context.link("groups", &group.name)),
             if delays.is_empty() {

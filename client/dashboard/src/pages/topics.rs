@@ -22,7 +22,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         count: text::count(rows.len() as u64),
         link: request.link_with_param("show", value),
         is_here: wants_system != value.is_empty(),
-        is_late: false,
+        is_lagging: false,
     };
     let tabs = vec![tab("Topics", "", &own), tab("System", "system", &system)];
     let mut rows = if wants_system { system } else { own };
@@ -70,17 +70,18 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     if q.is_empty() {
         let program = &context.app.config.command;
         table.empty = "No topics yet.".to_owned();
-        table.hint = RichText::advice(&format!("`{program} topic create demo` creates one."));
+        table.hint =
+            RichText::with_commands(&format!("`{program} topic create demo` creates one."));
     } else {
         table.empty = format!("No topic contains “{q}”.");
     }
     let command = filtered_command("topic ls", q);
     let page = ListPage {
-        f: context.frame("Topics", &command),
-        place: "topics",
+        f: context.layout("Topics", &command),
+        section: "topics",
         hint: "Filter by name",
         q: q.to_owned(),
-        kept: preserved_params(context, &["show", "sort"]),
+        preserved_params: preserved_params(context, &["show", "sort"]),
         tabs,
         table,
         pager,

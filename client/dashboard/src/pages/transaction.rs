@@ -28,7 +28,7 @@ pub(crate) async fn find_transaction(
     context: &PageContext<'_>,
 ) -> Result<(OpenTransaction, Record)> {
     let missing = || {
-        PageError::missing(
+        PageError::not_found(
             "This transaction is no longer open",
             "It was already committed or rolled back. The Transactions page lists the open ones.",
         )
@@ -58,7 +58,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let topic = transaction.queue.topic.to_string();
     let mut page = TransactionPage {
         f: context
-            .frame(
+            .layout(
                 "Transaction",
                 &format!("tx show {}", text::shell_quote(context.request.param("id"))),
             )

@@ -12,7 +12,7 @@ fn queue(id: u32, delay: u64) -> GroupQueueRow {
         waiting: 11,
         in_flight: 1,
         committed: 5,
-        next: 16,
+        max_offset: 16,
         in_rate: 10.0,
         consume_rate: 10.0,
     }
@@ -41,7 +41,7 @@ fn evidence_for(group: &GroupRow) -> LagEvidence<'_> {
     };
     LagEvidence {
         group,
-        limit: LAG_THRESHOLD,
+        lag_threshold: LAG_THRESHOLD,
         consume_enabled: true,
         throttled: None,
         members: Some(vec![member("a@1"), member("b@2")]),

@@ -26,7 +26,7 @@ pub(super) struct DiskFullForecast(VecDeque<(Instant, u64)>);
 impl DiskFullForecast {
     /// Records the free space, and returns the time until the broker rejects writes. `None`: free
     /// space is not shrinking, or the history is too short.
-    pub(super) fn note(&mut self, status: &ShardStatus, now: Instant) -> Option<Duration> {
+    pub(super) fn record(&mut self, status: &ShardStatus, now: Instant) -> Option<Duration> {
         self.time_until_full(status.disk_free_bytes, status.disk_reserve_bytes, now)
     }
 

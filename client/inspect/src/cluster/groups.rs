@@ -44,7 +44,7 @@ pub struct GroupQueueRow {
     /// The group has consumed everything before this offset.
     pub committed: u64,
     /// Offset that the next stored message will get.
-    pub next: u64,
+    pub max_offset: u64,
     /// Messages per second that arrive in the queue.
     pub in_rate: f64,
     /// Messages per second that the group consumes.
@@ -110,7 +110,7 @@ pub struct UnreadExpiry {
     /// Time until the first unread messages expire.
     pub time_left: Duration,
     /// The topic's retention.
-    pub kept: Duration,
+    pub retention: Duration,
     /// Age of the oldest unread message.
     pub oldest: Duration,
 }
@@ -121,18 +121,13 @@ impl UnreadExpiry {
         let time_left = retention.saturating_sub(oldest);
         let is_soon =
             oldest > EXPIRY_WARNING_MIN_AGE && time_left < retention / EXPIRY_WARNING_DIVISOR;
-        is_soon.then(|| UnreadExpiry {
-            topic: topic.to_owned(),
-            time_left,
-            kept: retention,
-            oldest,
-        })
+        is_soon.then(|| UnreadExpiry { topic: topic.to_owned(), time_left, retention, oldest })
     }
 }
 
 impl GroupRow {
     /// Whether the group is lagging.
-    pub fn is_late(&self) -> bool {
+    pub fn is_lagging(&self) -> bool {
         self.state == GroupLagState::Lagging
     }
 
@@ -202,8 +197,8 @@ impl GroupTracker {
             }
             let rates =
                 self.queues.entry((Arc::clone(&report.group), report.queue.clone())).or_default();
-            let in_rate = rates.incoming.note(report.max_offset, now);
-            let consume_rate = rates.consumed.note(report.max_offset - report.messages, now);
+            let in_rate = rates.incoming.sample(report.max_offset, now);
+            let consume_rate = rates.consumed.sample(report.max_offset - report.messages, now);
             if report.queue.topic.strip_prefix("%RETRY%") == Some(&*report.group) {
                 row.retrying += report.messages + report.delayed;
                 row.failure_rate += in_rate;
@@ -227,7 +222,7 @@ impl GroupTracker {
                 waiting: report.messages,
                 in_flight: report.in_flight,
                 committed: report.committed,
-                next: report.max_offset,
+                max_offset: report.max_offset,
                 in_rate,
                 consume_rate,
             });
@@ -237,7 +232,7 @@ impl GroupTracker {
         let mut rows: Vec<GroupRow> = rows.into_values().collect();
         for row in &mut rows {
             let history = self.groups.entry(Arc::clone(&row.name)).or_default();
-            let is_lagging = history.lag_detector.note(row.oldest, lag_threshold, now);
+            let is_lagging = history.lag_detector.update(row.oldest, lag_threshold, now);
             row.state = if is_lagging { GroupLagState::Lagging } else { GroupLagState::KeepingUp };
             row.reassignments = history
                 .recent_reassignments(reassignments.get(&row.name).copied().unwrap_or(0), now);

@@ -247,9 +247,9 @@ impl ClusterInspector {
                 let busy_us = u64::try_from(status.busy.as_micros()).unwrap_or(u64::MAX);
                 ShardRow {
                     status: status.clone(),
-                    in_rate: rates.incoming.note(status.messages_in, now),
-                    out_rate: rates.outgoing.note(status.messages_out, now),
-                    busy: (rates.busy_us.note(busy_us, now) / 1e6).min(1.0),
+                    in_rate: rates.incoming.sample(status.messages_in, now),
+                    out_rate: rates.outgoing.sample(status.messages_out, now),
+                    busy: (rates.busy_us.sample(busy_us, now) / 1e6).min(1.0),
                 }
             });
             rows.push(BrokerRow {
@@ -260,7 +260,7 @@ impl ClusterInspector {
                 full_in: shard_with_fullest_disk(&cached.shards)
                     .filter(|_| cached.unresponsive_since.is_none())
                     .and_then(|status| {
-                        self.disks.entry(name.clone()).or_default().note(status, now)
+                        self.disks.entry(name.clone()).or_default().record(status, now)
                     }),
                 retention: cached.retention,
                 failure: cached.failure.clone(),
@@ -290,7 +290,7 @@ impl ClusterInspector {
         }
         let rows = topics.into_iter().map(|(name, (topic, stored))| {
             let rate = self.topics.entry(name.clone()).or_default();
-            TopicRow { in_rate: rate.note(stored, now), name, ..topic }
+            TopicRow { in_rate: rate.sample(stored, now), name, ..topic }
         });
         let rows = rows.collect();
         self.topics.retain(|_, rate| rate.was_sampled_at(now));

@@ -14,7 +14,7 @@ pub(super) struct SmoothedRate {
 
 impl SmoothedRate {
     /// Samples the counter, and returns its smoothed rate per second.
-    pub(super) fn note(&mut self, total: u64, now: Instant) -> f64 {
+    pub(super) fn sample(&mut self, total: u64, now: Instant) -> f64 {
         if let Some((before, previous)) = self.last {
             let seconds = now.duration_since(before).as_secs_f64();
             if seconds <= 0.0 {
@@ -46,10 +46,10 @@ mod tests {
         let begin = Instant::now();
         let mut rate = SmoothedRate::default();
         let after = |seconds| begin + Duration::from_secs(seconds);
-        assert_eq!(rate.note(1000, after(0)), 0.0);
-        assert_eq!(rate.note(1200, after(2)), 100.0);
-        let slower = rate.note(1200, after(4));
+        assert_eq!(rate.sample(1000, after(0)), 0.0);
+        assert_eq!(rate.sample(1200, after(2)), 100.0);
+        let slower = rate.sample(1200, after(4));
         assert!(slower > 0.0 && slower < 100.0, "{slower}");
-        assert!(rate.note(0, after(6)) < slower, "the counter began again");
+        assert!(rate.sample(0, after(6)) < slower, "the counter began again");
     }
 }

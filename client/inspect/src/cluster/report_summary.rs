@@ -52,7 +52,7 @@ impl BrokerReportSummary {
         let metrics = MetricsScrape::parse(&report.metrics);
         let sum = |name| metrics.sum(name) as u64;
         let trashed = |reason: &str| {
-            let samples = metrics.all("ringmq_trash_messages");
+            let samples = metrics.samples("ringmq_trash_messages");
             samples.filter(|it| it.label("reason") == reason).map(|it| it.value).sum::<f64>() as u64
         };
         let seconds = |name| Duration::try_from_secs_f64(metrics.max(name)).unwrap_or_default();
@@ -68,7 +68,7 @@ impl BrokerReportSummary {
             release: release_of(report).to_owned(),
             is_finalized: report.is_finalized,
             awaited_peers: metrics
-                .all(PEER_WAIT_METRIC)
+                .samples(PEER_WAIT_METRIC)
                 .map(|it| it.label("peer").to_owned())
                 .collect(),
             waited: seconds(PEER_WAIT_METRIC),

@@ -119,8 +119,8 @@ pub struct TopicRow {
 
 impl ClusterSnapshot {
     /// The lagging groups.
-    pub fn late(&self) -> impl Iterator<Item = &GroupRow> {
-        self.groups.iter().filter(|group| group.is_late())
+    pub fn lagging_groups(&self) -> impl Iterator<Item = &GroupRow> {
+        self.groups.iter().filter(|group| group.is_lagging())
     }
 
     /// The shard that is much busier than the others: its broker, number and utilization, and the

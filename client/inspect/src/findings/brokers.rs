@@ -23,18 +23,18 @@ const FORMAT_1_ONLY: &str = "0.2.0";
 struct BrokerChecker<'a> {
     health: &'a ClusterHealth,
     probe: &'a BrokerProbe,
-    found: &'a mut Vec<Finding>,
+    findings: &'a mut Vec<Finding>,
 }
 
 pub(super) fn check(health: &ClusterHealth, findings: &mut Vec<Finding>) {
     for probe in &health.probes {
-        let mut check = BrokerChecker { health, probe, found: &mut *findings };
+        let mut check = BrokerChecker { health, probe, findings: &mut *findings };
         check.check_responses();
         check.check_writes();
         check.check_data_loss();
         check.check_truncation();
         check.check_moves();
-        check.disk();
+        check.check_disk();
         match probe.status.broker_id.checked_sub(1) {
             Some(number) => check.check_replication(number),
             None => check.check_min_in_sync(),
@@ -68,7 +68,7 @@ impl BrokerChecker<'_> {
     fn add(&mut self, kind: FindingKind, urgency: Urgency, text: &str, advice: &str) {
         let status = &self.probe.status;
         let name = broker_name(&status.broker, status.broker_id.checked_sub(1));
-        self.found.push(Finding::new(kind, urgency, &name, text, advice));
+        self.findings.push(Finding::new(kind, urgency, &name, text, advice));
     }
 
     /// The name of the broker's replica set, quoted for a shell.
@@ -196,7 +196,7 @@ impl BrokerChecker<'_> {
         );
     }
 
-    fn disk(&mut self) {
+    fn check_disk(&mut self) {
         if let Some(text) = slave_disk_full_reason(self.probe) {
             let advice = "free disk space there: it resumes automatically. Until then it cannot \
                           become the master";

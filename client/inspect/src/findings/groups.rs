@@ -18,7 +18,7 @@ pub(super) fn check(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
                 false => (Warning, format!(" in {}", rough_duration(expiry.time_left))),
             };
             let topic = &expiry.topic;
-            let retention = span(expiry.kept);
+            let retention = span(expiry.retention);
             let oldest = age(expiry.oldest);
             let text = format!(
                 "this group loses unread messages{when}: {topic} keeps them for {retention}, and the \

@@ -79,13 +79,13 @@ pub(super) struct ScannedPage<T> {
 struct ScanBudget {
     messages: usize,
     bytes: u64,
-    ends: Instant,
+    deadline: Instant,
 }
 
 impl ScanBudget {
     fn new(limits: SearchLimits) -> ScanBudget {
         let deadline = Instant::now() + limits.browse_time;
-        ScanBudget { messages: limits.browse_messages, bytes: limits.browse_bytes, ends: deadline }
+        ScanBudget { messages: limits.browse_messages, bytes: limits.browse_bytes, deadline }
     }
 
     fn spend(&mut self, messages: usize, bytes: usize) {
@@ -94,7 +94,7 @@ impl ScanBudget {
     }
 
     fn is_spent(&self) -> bool {
-        self.messages == 0 || self.bytes == 0 || Instant::now() >= self.ends
+        self.messages == 0 || self.bytes == 0 || Instant::now() >= self.deadline
     }
 }
 
@@ -219,7 +219,7 @@ impl<T> TopicScan<'_, T> {
             if let Some(entry) = readers[at].pop(self.direction) {
                 merged.first_ms.get_or_insert(entry.stored_ms);
                 merged.last_ms = Some(entry.stored_ms);
-                merged.messages.extend(entry.kept);
+                merged.messages.extend(entry.extracted);
             }
         }
         merged

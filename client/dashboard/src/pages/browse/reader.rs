@@ -34,7 +34,7 @@ pub(super) struct ScannedMessage<T> {
     offset: u64,
     pub(super) stored_ms: u64,
     /// What the page needs of the message; `None` if it does not match the filter.
-    pub(super) kept: Option<T>,
+    pub(super) extracted: Option<T>,
 }
 
 /// The number of messages and of bytes that were read.
@@ -66,7 +66,7 @@ impl<T> ScannedMessage<T> {
         ScannedMessage {
             offset: record.offset(),
             stored_ms: unix_ms(record.stored_at()),
-            kept: extracted,
+            extracted,
         }
     }
 }
