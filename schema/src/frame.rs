@@ -4,11 +4,11 @@
 //!  0  u32 magic         "RMQ1"; all numbers are little-endian
 //!  4  u32 length        bytes of the whole frame, including this header
 //!  8  u8  version       of the protocol
-//!  9  u8  flags         ANSWER, ONE_WAY
-//! 10  u16 opcode        of the request; an answer repeats it
+//!  9  u8  flags         RESPONSE, ONE_WAY
+//! 10  u16 opcode        of the request; a response repeats it
 //! 12  u16 shard         that the request is for; 0xFFFF: the one of the connection
-//! 14  u16 status        of an answer. Of a request: the number of the user for whom a server acts, or 0
-//! 16  u64 correlation   chosen by the requester, returned in the answer
+//! 14  u16 status        of a response. Of a request: the number of the user for whom a server acts, or 0
+//! 16  u64 correlation   chosen by the requester, returned in the response
 //! 24  u32 table_bytes   length of the flatbuffers table after the header
 //! 28  u32 checksum      CRC-32 of bytes 0..28
 //! 32  table, zero-padded to a multiple of 8, then the run of records

@@ -2,7 +2,7 @@
 //!
 //! It begins transactions numbered from FIRST on, and prints `begun N`, `committed N` or `rolled N` when the broker has said
 //! so. How the local transaction of a number ends follows from the number, so each producer of the group knows it. With
-//! TASKS 0 it only answers brokers. It ends when stdin does.
+//! TASKS 0 it only responds to check-backs. It ends when stdin does.
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use ringmq::{Client, Message, Resolution};

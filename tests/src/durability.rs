@@ -278,7 +278,7 @@ fn body(number: u64) -> Vec<u8> {
     body
 }
 
-/// Sends until the broker dies; journals what it acknowledged.
+/// Sends until the broker crashes; journals what it acknowledged.
 fn run_producer(
     address: SocketAddr,
     QueueTarget { topic, queue, shard }: QueueTarget,

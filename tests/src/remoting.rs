@@ -208,11 +208,11 @@ impl RemotingTestClient {
         loop {
             let (header, request) = self.read().expect("the connection is open");
             if request.code == code {
-                let answer = json!({
+                let response = json!({
                     "code": 0, "flag": 1, "language": "JAVA", "opaque": header["opaque"],
                     "serializeTypeCurrentRPC": "JSON", "version": 479,
                 });
-                self.send_raw(&RemotingTestClient::encode_frame(&answer, body));
+                self.send_raw(&RemotingTestClient::encode_frame(&response, body));
                 return request;
             }
         }

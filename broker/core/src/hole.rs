@@ -3,7 +3,7 @@
 //!
 //! The record of a hole ([`RecordKind::Hole`]) is durable before anything is punched. So recovery and
 //! verification know that zeros there are not corruption, and that the messages there have expired
-//! for good.
+//! permanently.
 //!
 //! ```text
 //! u8 version, u64 segment's base, u32 ranges, (u64 position, u64 bytes)*, u32 topics, u32 topic*

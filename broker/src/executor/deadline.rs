@@ -25,9 +25,9 @@ pub(crate) enum DiskOperation {
     Read(u64),
     IndexRead(u64),
     /// Repairing a corrupt range.
-    Mend,
+    Repair,
     /// Reading the records for a response to this connection.
-    Answer(ConnectionId),
+    Response(ConnectionId),
 }
 
 /// Tracks one shard's disk operations in flight, to time them out.

@@ -338,7 +338,7 @@ impl Executor {
         let executor = Rc::clone(self);
         let ticket = self.slots[slot_index]
             .deadlines
-            .begin(Instant::now(), DiskOperation::Answer(connection));
+            .begin(Instant::now(), DiskOperation::Response(connection));
         self.tasks.spawn_low_priority(async move {
             let slot = &executor.slots[slot_index];
             let (from, length, range) = enclosing_blocks(position, bytes);
@@ -429,10 +429,10 @@ fn timeout_input(
         DiskOperation::IndexRead(read) => {
             Input::IndexRead { read, result: Err(error("a read of an index")) }
         }
-        DiskOperation::Mend => {
+        DiskOperation::Repair => {
             Input::RepairWritten { result: Err(error("a write over a corrupt range")) }
         }
-        DiskOperation::Answer(connection) => return Err(connection),
+        DiskOperation::Response(connection) => return Err(connection),
     })
 }
 

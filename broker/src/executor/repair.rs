@@ -165,7 +165,7 @@ impl Executor {
         block: Rc<LogBlock>,
     ) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::Mend);
+        let ticket = self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::Repair);
         self.tasks.spawn(async move {
             let result = executor.slots[slot_index].disk.repair(position, &block).await;
             executor.finish_operation(slot_index, ticket, Input::RepairWritten { result });

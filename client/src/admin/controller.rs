@@ -94,11 +94,11 @@ impl Admin {
         let routes = self.routes();
         let acts_for = self.acts_for();
         let started = Instant::now();
-        let answers = loop {
-            let answers = routes.call_each(acts_for.as_ref(), request, build).await?;
+        let responses = loop {
+            let responses = routes.call_each(acts_for.as_ref(), request, build).await?;
             // Connections to the other name servers may still be opening.
-            if answers.len() >= routes.server_count() || started.elapsed() > CONNECT_GRACE {
-                break answers;
+            if responses.len() >= routes.server_count() || started.elapsed() > CONNECT_GRACE {
+                break responses;
             }
             sleep(POLL_INTERVAL).await;
         };
@@ -112,7 +112,7 @@ impl Admin {
             let fault = None;
             ControllerServer { number, address, answers, fault }
         };
-        for response in &answers {
+        for response in &responses {
             let table = response.read::<QueryControllerAnswer<'_>>(operation)?;
             leaders.insert(table.node(), table.leader());
             rejected.extend(table.rejected().into_iter().flatten().map(str::to_owned));

@@ -168,7 +168,7 @@ impl PullConsumerBuilder {
     }
 
     /// Commits automatically, this often and on close. What a poll returned counts as consumed when
-    /// the next poll begins, so messages in processing are not lost when the process dies. Default:
+    /// the next poll begins, so a crash does not lose messages that are in processing. Default:
     /// only [`commit`](PullConsumer::commit) commits.
     ///
     /// [`close`](PullConsumer::close) commits the last poll. [`Client::shutdown`] does not: in the

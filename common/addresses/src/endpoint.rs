@@ -90,7 +90,7 @@ impl DiscoveryEndpoint {
             std::future::pending().await
         };
         tokio::select! {
-            answer = exchange => answer,
+            response = exchange => response,
             never = driver => never,
         }
     }

@@ -1,5 +1,5 @@
 //! Commit decisions of transactions. A single record decides: once it is stored, all parts of the
-//! transaction are committed, even if the gateway dies first.
+//! transaction are committed, even if the gateway crashes first.
 //!
 //! Invariants:
 //! - a decision is durable before any part of its transaction is committed;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
-/// Invisible time of a consumed message while its transaction commits. If the gateway dies
+/// Invisible time of a consumed message while its transaction commits. If the gateway crashes
 /// meanwhile, another one has this long to finish.
 const COMMIT_INVISIBLE_TIME: Duration = Duration::from_secs(60);
 /// How long releases are collected. A client releases messages together, but each has its own task.
@@ -217,7 +217,7 @@ impl UnsettledMessages {
     fn settle_without_group(&self, record: Record, attempts: u32, settlement: Settlement) {
         let attempts = match settlement {
             Settlement::Accepted | Settlement::Rejected | Settlement::UndeliverableHere => return,
-            // No receipt is needed: if the gateway dies, the client's connection and this
+            // No receipt is needed: if the gateway crashes, the client's connection and this
             // subscription end with it.
             Settlement::Enlisted(receipt_tx) => return drop(receipt_tx.send(None)),
             Settlement::Released => attempts,

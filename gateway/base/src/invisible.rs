@@ -4,7 +4,7 @@ use ringmq::{GroupAccess, ReceiptHandle, Received, Result};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// If a gateway dies, its messages are redelivered after this time.
+/// If a gateway crashes, its messages are redelivered after this time.
 pub const INVISIBLE_TIME: Duration = Duration::from_secs(30);
 /// How often the invisible time is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);

@@ -73,7 +73,7 @@ impl MirrorContext {
         Ok(())
     }
 
-    /// The brokers of the source, without those that are gone for good.
+    /// The brokers of the source, without those that were removed permanently.
     pub(super) fn brokers(&self) -> Vec<SourceBroker> {
         let cluster = self.cluster();
         let is_gone = |on: &SourceBroker| {

@@ -59,7 +59,7 @@ pub struct MirrorOptions {
     pub source: SourceConfig,
     /// The topics to copy; empty: all but RocketMQ's system topics.
     pub topics: Vec<String>,
-    /// Brokers that were removed from the source for good.
+    /// Brokers that were removed from the source permanently.
     pub removed_brokers: Vec<String>,
     /// Ends when everything is copied that was there at the start.
     pub until_end: bool,

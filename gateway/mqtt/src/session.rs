@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - a packet is read only when everything before it was decided: a client may send without waiting for
-//!   answers, and the order of its packets counts. Only a PINGREQ may overtake ([`MqttSession::take_pings`]);
+//!   responses, and the order of its packets matters. Only a PINGREQ may overtake
+//!   ([`MqttSession::take_pings`]);
 //! - messages are acknowledged in the order in which they came, each after it is stored;
 //! - each step of a QoS 2 handshake ([`Qos2Step`]) is persisted for other gateways before the
 //!   client gets the response;

@@ -1,4 +1,4 @@
-//! promise: at-least-once, ack-is-durable, fifo. A cluster of processes, of which one of each kind dies.
+//! promise: at-least-once, ack-is-durable, fifo. One process of each kind in a cluster crashes.
 //!
 //! 2 name servers, 2 brokers with 2 shards each, 3 producers, 4 push consumers in one group and 2 in another. A
 //! consumer, a name server and a broker are killed; the broker comes back on its data. Every acknowledged

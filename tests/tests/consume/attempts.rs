@@ -33,7 +33,7 @@ async fn start_member(client: &Client, backoff: Duration, seen: &AttemptLog) -> 
 }
 
 /// A message that always fails is a dead letter after the group's attempts, however often its queue
-/// gets another owner and its broker dies meanwhile.
+/// gets another owner and its broker crashes meanwhile.
 #[test]
 fn orderly_result_attempts_carry_over_to_the_next_owner() {
     let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! promise: at-least-once, one-owner, fifo. Members come and go every second, and a broker dies.
+//! promise: at-least-once, one-owner, fifo. Members come and go every second, and a broker crashes.
 //!
 //! 3 brokers, two groups of 8 members each, one of them orderly and one concurrent, every member a
 //! process. For 20 seconds, or two minutes in a full run (`RINGMQ_CHAOS_SECONDS`), a member of each
@@ -100,7 +100,7 @@ async fn produce(client: Client, sent: AckedBodies, stop: Arc<AtomicBool>) {
 }
 
 #[test]
-fn members_come_and_go_and_a_broker_dies_and_nothing_is_lost_or_owned_twice() {
+fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice() {
     let seconds = ringmq_tests::rounds("RINGMQ_CHAOS_SECONDS", 20, 120);
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::without_brokers(directory.path(), &["namesrv"])

@@ -99,7 +99,7 @@ fn a_request_without_a_reply_times_out_and_the_late_reply_is_counted() {
 }
 
 #[test]
-fn a_reply_arrives_although_the_broker_dies_after_the_request() {
+fn a_reply_arrives_although_the_broker_crashes_after_the_request() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]);
     let runtime = TestRuntime::new();

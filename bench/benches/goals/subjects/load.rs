@@ -145,7 +145,7 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<SubjectRes
     server.finish()?;
     let at =
         |scenario: usize, percent| measured[scenario].latencies.percentile_ns(percent) as f64 / 1e3;
-    // If a server falls behind for good, latencies only say how long the load lasted.
+    // If a server never catches up, latencies only say how long the load lasted.
     let kept_up = |scenario: usize| at(scenario, 50.0) < OVERLOAD_P50_US;
     for (scenario, name) in SCENARIOS.into_iter().enumerate() {
         let pair = RatioTerms { value: at(scenario, 99.9), baseline: at(scenario, 50.0) };

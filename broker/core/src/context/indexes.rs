@@ -116,8 +116,9 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn has_all_rows(&self, segment: &Segment) -> bool {
         let mut sealed = self.log.sealed_segments();
         let is_sealed = sealed.any(|sealed| sealed.base == segment.base);
-        let IndexMaintenance { to_rebuild: damaged, incomplete: lacking, .. } = &self.indexes;
-        let needs_rebuild = damaged.contains(&segment.base) || lacking.contains(&segment.base);
+        let IndexMaintenance { to_rebuild, incomplete, .. } = &self.indexes;
+        let needs_rebuild =
+            to_rebuild.contains(&segment.base) || incomplete.contains(&segment.base);
         !is_sealed || segment.index.is_some() && !needs_rebuild
     }
 

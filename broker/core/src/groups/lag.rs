@@ -266,7 +266,7 @@ impl LagTracker {
         self.end_round(cx, timers);
     }
 
-    /// Returns the number of messages left to consume. When a drained broker is stopped for good,
+    /// Returns the number of messages left to consume. When a drained broker is decommissioned,
     /// messages that no group reads are lost too, so they count. Until a round has counted them,
     /// every message counts.
     pub(crate) fn left_to_consume<M: Memory>(&self, cx: &ShardContext<M>) -> u64 {

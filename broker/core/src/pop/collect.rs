@@ -481,12 +481,7 @@ pub(super) fn find_matching<M: Memory>(
         return RecordLookup::Wait;
     }
     let ShardContext {
-        log,
-        index_pages,
-        scratch,
-        metrics: figures,
-        state: ShardState { queues, .. },
-        ..
+        log, index_pages, scratch, metrics, state: ShardState { queues, .. }, ..
     } = cx;
     let slot = collector.queue(queue_index).slot;
     let (position, bytes) = match locate(queues, log, index_pages, scratch, slot, offset, 1) {
@@ -507,7 +502,7 @@ pub(super) fn find_matching<M: Memory>(
             return RecordLookup::Wait;
         }
         LocateResult::Lost(_) => {
-            figures.corrupt_reads += 1;
+            metrics.corrupt_reads += 1;
             return RecordLookup::Gone;
         }
         LocateResult::NotFound => return RecordLookup::Gone,

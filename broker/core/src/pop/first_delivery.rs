@@ -226,12 +226,7 @@ fn scan_candidates<M: Memory>(
     let unmatched_max =
         unmatched_capacity(cx, collector.pending.group, collector.queue(queue_index).id);
     let ShardContext {
-        log,
-        index_pages,
-        scratch,
-        metrics: figures,
-        state: ShardState { queues, .. },
-        ..
+        log, index_pages, scratch, metrics, state: ShardState { queues, .. }, ..
     } = cx;
     let slot = collector.queue(queue_index).slot;
     let queue = queues.at(slot);
@@ -255,7 +250,7 @@ fn scan_candidates<M: Memory>(
                 LocateResult::Lost(_) if cx.repairs.awaits_missing_rows(cx.now) => break,
                 LocateResult::Lost(next) => {
                     let end = next.min(limit);
-                    figures.corrupt_reads += end - ahead.end;
+                    metrics.corrupt_reads += end - ahead.end;
                     let queue = collector.queue(queue_index).id.queue;
                     collector.pending.missed.add(queue, ahead.end..end, Status::Corrupt);
                     ahead.end = end;

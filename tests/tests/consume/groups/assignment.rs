@@ -45,7 +45,7 @@ fn two_hundred_members_settle_and_few_queues_move() {
 }
 
 #[test]
-fn queues_stay_with_a_member_that_reconnects_and_move_from_one_that_leaves_or_dies() {
+fn queues_stay_with_a_member_that_reconnects_and_move_from_one_that_leaves_or_crashes() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = TestCluster::new(directory.path(), &[]);
     cluster.run(async |client| {

@@ -168,10 +168,10 @@ impl<W: io::Write> DumpWriter<W> {
             WalkEvent::Record { position, record, in_valid_unit: sound } => {
                 Some(record_line(position, &record, sound))
             }
-            WalkEvent::Corruption(damage) => Some(DumpLine {
+            WalkEvent::Corruption(corruption) => Some(DumpLine {
                 epoch: None,
-                damage: Some(damage.reason),
-                ..control(damage.from, "damage", damage.to - damage.from)
+                damage: Some(corruption.reason),
+                ..control(corruption.from, "damage", corruption.to - corruption.from)
             }),
             WalkEvent::Unit { header } if wide => Some(DumpLine {
                 unit: Some(DumpUnitFields {

@@ -240,8 +240,8 @@ impl ShardCopy {
         let survey = &mut self.survey;
         let mut corrupt_positions = Vec::new();
         let _ = self.walk.segment(file, &mut read, &mut |event| {
-            if let WalkEvent::Corruption(damage) = event {
-                corrupt_positions.push(damage.from);
+            if let WalkEvent::Corruption(corruption) = event {
+                corrupt_positions.push(corruption.from);
             }
             survey.handle_event(&event);
             ControlFlow::Continue(())
