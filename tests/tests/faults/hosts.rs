@@ -111,7 +111,6 @@ fn the_executor_count_is_reduced_to_fit_the_memlock_limit() {
     assert!(stderr.contains("executors instead of 48"), "{stderr}");
 }
 
-/// promise: bounded. Writes stop before the disk is full, reads go on, writes resume by themselves.
 /// A name server that has just joined the others behind a DNS name knows no broker yet.
 #[test]
 fn a_topic_is_found_whichever_address_of_a_dns_name_responds_first() {
@@ -142,6 +141,7 @@ fn a_topic_is_found_whichever_address_of_a_dns_name_responds_first() {
     ringmq(&named, &["topic", "route", "orders"]);
 }
 
+/// promise: bounded. Writes stop before the disk is full, reads go on, writes resume by themselves.
 #[test]
 fn a_filling_disk_rejects_writes_until_space_is_freed() {
     let dir = tempfile::tempdir().unwrap();
