@@ -36,7 +36,7 @@ pub(super) async fn run(verb: &GroupVerb, global: &GlobalOptions) -> Result<(), 
         GroupVerb::Alter(args) => alter(args, &admin, global).await,
         GroupVerb::Settings { group } => show_settings(group, &admin, global).await,
         GroupVerb::Describe { group, at_most, late_after } => {
-            describe(group, (*at_most, *late_after), &admin, global).await
+            describe(group, *at_most, *late_after, &admin, global).await
         }
         GroupVerb::Members { group } => show_members(group, &admin, global).await,
         GroupVerb::Reset(args) => offsets::reset(args, &admin, global).await,
@@ -388,7 +388,8 @@ struct LagTotalRow {
 
 async fn describe(
     group: &str,
-    (at_most, late_after): (Option<u64>, Duration),
+    at_most: Option<u64>,
+    late_after: Duration,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {

@@ -137,11 +137,13 @@ pub(super) async fn run(args: &TopArgs, global: &GlobalOptions) -> Result<(), Co
         // Keys are handled even while a slow broker is queried.
         let mut now = loop {
             if let Some(screen) = &screen {
+                let (height, width) = screen.size();
                 screen.draw(&layout::render_lines(
                     shown.as_ref(),
                     args,
                     global.output,
-                    screen.size(),
+                    height,
+                    width,
                 ))?;
             }
             tokio::select! {

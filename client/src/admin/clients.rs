@@ -265,7 +265,7 @@ fn merge_pages(broker: &str, pages: &[ResponseFrame], clients: &mut ClientsByKey
         let subscriptions = member.subscriptions().into_iter().flatten();
         let subscriptions = subscriptions.filter(|one| *one.topic() != *retry_topic);
         client.subscriptions.extend(subscriptions.map(|one| read_subscription(Some(group), &one)));
-        let id = format_member_id((member.member_high(), member.member_low()));
+        let id = format_member_id(member.member_high(), member.member_low());
         let queues = member.held().into_iter().flatten().flat_map(|held| {
             let topic: Arc<str> = held.topic().unwrap_or_default().into();
             let numbers = held.queues().into_iter().flatten();

@@ -94,7 +94,7 @@ impl Admin {
                 let queues = self.owned_queues(&on.broker, &member).await;
                 let MemberOnBroker { id, client, subscriptions, idle, running, .. } = member;
                 let known = members.entry(id).or_insert_with(|| GroupMember {
-                    id: format_member_id(id),
+                    id: format_member_id(id.0, id.1),
                     client,
                     subscriptions: subscriptions
                         .into_iter()
@@ -497,8 +497,8 @@ impl Admin {
 }
 
 /// Id of a member as text.
-pub(super) fn format_member_id(id: (u64, u64)) -> String {
-    uuid::Uuid::from_u64_pair(id.0, id.1).hyphenated().to_string()
+pub(super) fn format_member_id(high: u64, low: u64) -> String {
+    uuid::Uuid::from_u64_pair(high, low).hyphenated().to_string()
 }
 
 fn read_filter(kind: u8, expression: Option<&str>) -> Filter {

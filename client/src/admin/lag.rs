@@ -275,8 +275,8 @@ impl Admin {
 }
 
 fn read_lag(queue: Queue, reported: &offsets::QueueLag) -> QueueLag {
-    let owner = (reported.owner().high(), reported.owner().low());
-    let id = u128::from(owner.0) << 64 | u128::from(owner.1);
+    let owner = reported.owner();
+    let id = u128::from(owner.high()) << 64 | u128::from(owner.low());
     QueueLag {
         queue,
         committed: u64::try_from(reported.committed()).ok(),
@@ -291,6 +291,7 @@ fn read_lag(queue: Queue, reported: &offsets::QueueLag) -> QueueLag {
         filter: None,
         age: None,
         committed_at: (reported.committed_ms() > 0).then(|| from_unix_ms(reported.committed_ms())),
-        owner: (id != 0 && id != placement::PAUSED_OWNER).then(|| format_member_id(owner)),
+        owner: (id != 0 && id != placement::PAUSED_OWNER)
+            .then(|| format_member_id(owner.high(), owner.low())),
     }
 }

@@ -44,6 +44,14 @@ pub struct GroupAccess {
     receipts: Arc<AckSender>,
 }
 
+/// A gateway's consumer for which an offset is committed.
+#[derive(Clone, Copy, Default)]
+pub(super) struct CommittingMember {
+    pub(super) id: wire::MemberId,
+    /// Whether the commit may move the offset back.
+    pub(super) rewinds: bool,
+}
+
 impl GroupAccess {
     pub(crate) fn new(client: Client, group: Arc<str>) -> GroupAccess {
         let pool = client.inner.pool();
@@ -129,7 +137,7 @@ impl GroupAccess {
     pub async fn committed(&self, queue: &Queue) -> Result<Option<u64>> {
         let rpc = &self.client.admin().rpc();
         let offsets = self.call_queue(rpc, queue, |at, group| async move {
-            rpc.group_queue_offsets(&at.place, group, at.ids()).await
+            rpc.group_queue_offsets(&at.place, group, at.topic_id, at.queue.number()).await
         });
         let offsets = offsets.await.map_err(|error| error.on(queue.to_string()))?;
         if offsets.is_owned {
@@ -145,13 +153,12 @@ impl GroupAccess {
         self.commit_as(queue, offset, None).await
     }
 
-    /// Commits anonymously, or for a gateway's consumer: `by` is its member id, and whether the
-    /// commit may rewind.
+    /// Commits anonymously, or for a gateway's consumer.
     pub(super) async fn commit_as(
         &self,
         queue: &Queue,
         offset: u64,
-        by: Option<(wire::MemberId, bool)>,
+        by: Option<CommittingMember>,
     ) -> Result<()> {
         let rpc = &self.client.admin().rpc();
         let committed = self.call_queue(rpc, queue, |at, group| async move {
@@ -337,15 +344,15 @@ async fn commit(
     at: &BrokerShard,
     group: u32,
     entry: wire::CommitEntry,
-    by: Option<(wire::MemberId, bool)>,
+    by: Option<CommittingMember>,
 ) -> Result<()> {
     let operation = "commit";
     let request = RequestHeader::new(Opcode::CommitOffsets, operation).shard(at.shard);
     let response = rpc.call(&at.broker, request, |fbb| {
         let entries = Some(fbb.create_vector(&[entry]));
-        let (member, rewinds) = by.unwrap_or_default();
+        let CommittingMember { id, rewinds } = by.unwrap_or_default();
         let follows_resets = by.is_some();
-        let member = Some(&member);
+        let member = Some(&id);
         let args = wire::CommitOffsetsArgs { group, member, entries, follows_resets, rewinds };
         wire::CommitOffsets::create(fbb, &args)
     });

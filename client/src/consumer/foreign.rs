@@ -4,7 +4,7 @@
 //! between gateways. Brokers of 0.2.0 do neither: see [`Foreign::has_state_at`].
 
 use super::ConsumeFrom;
-use super::access::GroupAccess;
+use super::access::{CommittingMember, GroupAccess};
 use super::group_start::GroupStartTracker;
 use super::retry::{SendBackContent, SendBackRequest};
 use super::simple::{ReceiptHandle, SettleAction};
@@ -115,7 +115,9 @@ impl Foreign {
                     Error::new(ErrorKind::Unreachable, "begin group", "the broker is offline")
                 })?;
                 let has_begun = group_starts.start_on_broker(master, &queue.topic, group).await?;
-                let offsets = rpc.group_queue_offsets(&at.place, group, at.ids()).await?;
+                let offsets = rpc
+                    .group_queue_offsets(&at.place, group, at.topic_id, at.queue.number())
+                    .await?;
                 let is_new = has_begun && offsets.end_at_group_start.unwrap_or(0) <= offsets.min;
                 Ok(is_new.then_some(offsets.min))
             });
@@ -153,7 +155,8 @@ impl Foreign {
         rewinds: bool,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            match self.access.commit_as(queue, offset, Some((self.holder.0, rewinds))).await {
+            let member = CommittingMember { id: self.holder.0, rewinds };
+            match self.access.commit_as(queue, offset, Some(member)).await {
                 Err(error) if error.status() == Some(Status::WasReset) => Ok(()),
                 committed => committed,
             }

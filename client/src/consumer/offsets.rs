@@ -44,12 +44,14 @@ impl BrokerRpc {
         &'a self,
         place: &'a BrokerShard,
         group: u32,
-        queue: (u32, u32),
+        topic_id: u32,
+        queue: u32,
     ) -> BoxFuture<'a, Result<GroupQueueOffsets>> {
         Box::pin(async move {
             let operation = "query offsets";
-            let response =
-                self.send_query_offsets(&place.broker, place.shard, group, &[queue]).await?;
+            let response = self
+                .send_query_offsets(&place.broker, place.shard, group, &[(topic_id, queue)])
+                .await?;
             let table = response.read::<wire::QueryOffsetsAnswer<'_>>(operation)?;
             let Some(found) = table.queues().and_then(|queues| queues.into_iter().next()) else {
                 return Err(Error::protocol(operation, "the response names no queue"));

@@ -69,7 +69,7 @@ impl QueueConsumer {
         }
         let offsets = self
             .background_rpc
-            .group_queue_offsets(place, *group_id, (*topic_id, queue.number()))
+            .group_queue_offsets(place, *group_id, *topic_id, queue.number())
             .await;
         let offsets = offsets.map_err(|error| error.on(queue.to_string()))?;
         if let Some(committed) = offsets.committed {
@@ -120,7 +120,7 @@ impl QueueConsumer {
         if let Some(read_to) = local.find(queue, assignment.topic_incarnation()) {
             let offsets = self
                 .background_rpc
-                .group_queue_offsets(place, 0, (*topic_id, queue.number()))
+                .group_queue_offsets(place, 0, *topic_id, queue.number())
                 .await?;
             if read_to <= offsets.max {
                 return Ok(ConsumePosition::new(read_to));

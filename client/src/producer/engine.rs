@@ -227,11 +227,19 @@ impl ProducerEngine {
         let (message_id, born_ms) = state.id_and_born_ms(message, unix_ms(SystemTime::now()));
         let target =
             state.lanes[lane].target.as_ref().expect("the route has lanes that are chosen");
-        let destination = (target.topic_id, target.queue.number());
+        let topic_id = target.topic_id;
+        let queue_number = target.queue.number();
         let spare = &mut state.spare;
         let open = state.lanes[lane].open_batch(slot).get_or_insert_with(|| {
             let deadline = now + self.settings.timeout;
-            ProducerBatch::new(spare.pop().unwrap_or_default(), flush, destination, now, deadline)
+            ProducerBatch::new(
+                spare.pop().unwrap_or_default(),
+                flush,
+                topic_id,
+                queue_number,
+                now,
+                deadline,
+            )
         });
         let (topic_id, queue) = open.destination;
         (open.delayed, open.relative) = (message.deliver_ms != 0, message.is_relative_delay);
@@ -312,12 +320,13 @@ impl ProducerEngine {
         let stalled = self.reserve_stalled(state, lane, messages, now)?;
         let target =
             state.lanes[lane].target.as_ref().expect("the route has lanes that are chosen");
-        let destination = (target.topic_id, target.queue.number());
+        let topic_id = target.topic_id;
+        let queue_number = target.queue.number();
         let flush = self.flush_mode_of(first);
         let mut buffer = state.spare.pop().unwrap_or_default();
         // Growing would copy the records that are already in it.
         buffer.reserve(messages.iter().map(estimate_record_bytes).sum());
-        let mut batch = ProducerBatch::new(buffer, flush, destination, now, deadline);
+        let mut batch = ProducerBatch::new(buffer, flush, topic_id, queue_number, now, deadline);
         batch.delayed = first.deliver_ms != 0;
         batch.relative = messages.iter().all(|message| message.is_relative_delay);
         batch.unattended = messages.iter().any(|message| message.unattended);
@@ -330,7 +339,7 @@ impl ProducerEngine {
             let builder = &mut state.builder;
             let building = &mut batch.building;
             let built = message.with_spec(message_id, born_ms, flush, |spec| {
-                builder.append(building, destination.0, destination.1, spec)
+                builder.append(building, topic_id, queue_number, spec)
             });
             built.map_err(|error| Error::invalid("send", error).on(message.topic()))?;
             deliveries.push(Delivery {

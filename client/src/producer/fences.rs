@@ -58,7 +58,7 @@ impl ProducerEngine {
             it.records == 0 && it.sequenced_by.is_none() && it.fences.len() < FENCES_MAX
         };
         let at = sealed.iter().rposition(|it| has_space(it)).unwrap_or_else(|| {
-            let mut batch = ProducerBatch::new(Vec::new(), Flush::Sync, (0, 0), now, deadline);
+            let mut batch = ProducerBatch::new(Vec::new(), Flush::Sync, 0, 0, now, deadline);
             batch.sequence = ledger.add();
             sealed.push_back(batch);
             sealed.len() - 1

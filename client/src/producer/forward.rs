@@ -56,7 +56,8 @@ pub fn forward(
         return None;
     }
     let target = state.lanes[lane].target.as_ref()?;
-    let destination = (target.topic_id, target.queue.number());
+    let topic_id = target.topic_id;
+    let queue_number = target.queue.number();
     let fits = state.lanes[lane].open_batch(BatchSlot::Now).as_ref().is_none_or(|open| {
         open.building.len() + encoded.len() <= engine.settings.batch_bytes
             && open.flush == flush
@@ -69,7 +70,14 @@ pub fn forward(
     }
     let open = state.lanes[lane].open_batch(BatchSlot::Now).get_or_insert_with(|| {
         let buffer = state.spare.pop().unwrap_or_default();
-        ProducerBatch::new(buffer, flush, destination, now, now + engine.settings.timeout)
+        ProducerBatch::new(
+            buffer,
+            flush,
+            topic_id,
+            queue_number,
+            now,
+            now + engine.settings.timeout,
+        )
     });
     let delivery = Delivery {
         message_id: MessageId([0; 16]),

@@ -104,7 +104,8 @@ impl ProducerBatch {
     pub(super) fn new(
         building: Vec<u8>,
         flush: Flush,
-        destination: (u32, u32),
+        topic_id: u32,
+        queue: u32,
         opened: Instant,
         deadline: Instant,
     ) -> Box<ProducerBatch> {
@@ -127,7 +128,7 @@ impl ProducerBatch {
             ahead_ms: 0,
             opened_at: opened,
             deadline,
-            destination,
+            destination: (topic_id, queue),
             counted_attempts: 0,
             tries: 0,
             last_error: None,
@@ -366,8 +367,7 @@ mod tests {
     #[test]
     fn only_the_records_of_revoked_fences_leave_a_batch() {
         let now = Instant::now();
-        let mut batch =
-            ProducerBatch::new(b"aa-bbba=b".into(), Flush::Sync, (1, 0), now, now).seal();
+        let mut batch = ProducerBatch::new(b"aa-bbba=b".into(), Flush::Sync, 1, 0, now, now).seal();
         let [a, b] = [2, 4].map(|sender| Arc::new(Fence::new(sender, 1)));
         let fences = [(&a, 0..2), (&b, 3..6), (&a, 6..7), (&b, 8..9)];
         (batch.records, batch.fences) = (6, fences.map(|(it, at)| (Arc::clone(it), at)).into());

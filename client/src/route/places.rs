@@ -42,7 +42,7 @@ impl TopicRoute {
 
     /// The queue with this name, at its present place.
     pub(crate) fn queue(&self, broker: &Arc<str>, id: u32) -> Queue {
-        Queue::from_name(&self.places, &self.topic, (Arc::clone(broker), id))
+        Queue::from_name(&self.places, &self.topic, Arc::clone(broker), id)
     }
 
     /// The queue with this number on a broker. `None`: it has left, or the route does not have it yet.

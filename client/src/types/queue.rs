@@ -1,6 +1,6 @@
 //! The name of a queue.
 
-use ringmq_schema::places::{QueueName, QueuePlace, QueuePlaces};
+use ringmq_schema::places::{QueuePlace, QueuePlaces};
 use std::cmp::Ordering;
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -59,7 +59,8 @@ impl Queue {
     pub(crate) fn from_name(
         places: &QueuePlaces,
         topic: &Arc<str>,
-        (broker, id): QueueName,
+        broker: Arc<str>,
+        id: u32,
     ) -> Queue {
         let moved = places.topic_id(&broker).map(|topic_id| (places.place(&broker, id), topic_id));
         let moved = moved.filter(|(place, _)| place.host != broker || place.number != id);
@@ -74,7 +75,8 @@ impl Queue {
         count: u32,
         number: u32,
     ) -> Option<Queue> {
-        Some(Queue::from_name(places, topic, places.queue_name(host, count, number)?))
+        let (broker, id) = places.queue_name(host, count, number)?;
+        Some(Queue::from_name(places, topic, broker, id))
     }
 
     fn name(&self) -> (&Arc<str>, &Arc<str>, u32) {

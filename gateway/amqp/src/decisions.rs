@@ -117,7 +117,11 @@ impl CommitDecision {
         while let Some(committed) = messages.next().await {
             committed?;
         }
-        let receipts = self.receipts.clone().into_iter().map(|it| acknowledge(amqp, it));
+        let receipts = self
+            .receipts
+            .clone()
+            .into_iter()
+            .map(|(group, handle)| acknowledge(amqp, group, handle));
         let mut receipts = stream::iter(receipts).buffer_unordered(COMMIT_CONCURRENCY);
         while let Some(acknowledged) = receipts.next().await {
             acknowledged?;
@@ -158,7 +162,7 @@ fn without_nonce(handle: &str) -> &str {
     handle.rsplit_once('/').map_or(handle, |(place, _)| place)
 }
 
-async fn acknowledge(amqp: &AmqpState, (group, handle): (String, String)) -> Result<()> {
+async fn acknowledge(amqp: &AmqpState, group: String, handle: String) -> Result<()> {
     let handle: ReceiptHandle = handle.parse()?;
     match amqp.group_access(&amqp.own_client, &group).ack(&handle).await {
         // The message was already acknowledged.

@@ -295,7 +295,7 @@ impl<T: TableValue> CompactedTable<T> {
         let mut found = Vec::new();
         let begin = after.map_or(Bound::Included(first), Bound::Excluded);
         let take = |key, entry| found.push(state.row(key, entry));
-        let last = seek(&state.entries, (begin, max_keys), decide, take);
+        let last = seek(&state.entries, begin, max_keys, decide, take);
         (found, last)
     }
 

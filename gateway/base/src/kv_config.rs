@@ -121,7 +121,7 @@ impl KvConfigCache {
     }
 
     /// Sets a value with the permissions of the user of `admin`.
-    pub async fn put(&self, (own_admin, admin): (&Admin, &Admin), entry: [&str; 3]) -> Result<()> {
+    pub async fn put(&self, own_admin: &Admin, admin: &Admin, entry: [&str; 3]) -> Result<()> {
         put(admin, entry).await?;
         self.refresh(own_admin).await
     }
@@ -129,7 +129,8 @@ impl KvConfigCache {
     /// Deletes a key, if it is there.
     pub async fn delete(
         &self,
-        (own_admin, admin): (&Admin, &Admin),
+        own_admin: &Admin,
+        admin: &Admin,
         [namespace, key]: [&str; 2],
     ) -> Result<()> {
         delete(admin, [namespace, key]).await?;

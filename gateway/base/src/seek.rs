@@ -21,7 +21,8 @@ pub enum SeekDecision {
 /// there are more, returns the last one examined.
 pub fn seek<'a, T>(
     map: &'a BTreeMap<Arc<str>, T>,
-    (begin, max_keys): (Bound<&str>, usize),
+    begin: Bound<&str>,
+    max_keys: usize,
     decide: impl Fn(&str) -> SeekDecision,
     mut on_match: impl FnMut(&'a Arc<str>, &'a T),
 ) -> Option<Arc<str>> {

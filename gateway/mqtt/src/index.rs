@@ -180,7 +180,7 @@ impl CatchUpIndex {
                 }
             };
             let begin = Bound::Included(topic_names::literal_prefix(filter));
-            if seek(&self.offsets_by_topic, (begin, max), matcher, take).is_some() {
+            if seek(&self.offsets_by_topic, begin, max, matcher, take).is_some() {
                 return None;
             }
         }

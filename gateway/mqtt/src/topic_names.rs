@@ -286,8 +286,10 @@ mod tests {
                 comparisons.set(comparisons.get() + 1);
                 seek(filter, name)
             };
-            let begin = (Bound::Included(literal_prefix(filter)), usize::MAX);
-            ringmq_gateway_base::seek::seek(&names, begin, matcher, |name, ()| found.push(name));
+            let begin = Bound::Included(literal_prefix(filter));
+            ringmq_gateway_base::seek::seek(&names, begin, usize::MAX, matcher, |name, ()| {
+                found.push(name)
+            });
             assert!(
                 found.iter().copied().eq(names.keys().filter(|name| matches(filter, name))),
                 "{filter}"

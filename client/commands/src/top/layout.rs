@@ -17,7 +17,8 @@ pub(super) fn render_lines(
     snapshot: Option<&LoadSnapshot>,
     args: &TopArgs,
     form: OutputFormat,
-    (height, width): (usize, usize),
+    height: usize,
+    width: usize,
 ) -> Vec<String> {
     let title = format!("ringmq top, every {}, q quits", age(args.every));
     let mut lines = match snapshot {

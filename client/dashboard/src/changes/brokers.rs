@@ -1,6 +1,6 @@
 //! Pages that drain a broker and return it to service.
 
-use super::ChangeFormPage;
+use super::{Breadcrumb, ChangeFormPage};
 use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageError, PageResponse, Result};
 
@@ -14,7 +14,7 @@ pub(super) async fn drain(
         let title = format!("There is no broker {name}");
         return Err(PageError::not_found(title, "The Brokers page lists them."));
     }
-    let crumb = ("brokers", "Brokers");
+    let crumb = Breadcrumb::new("brokers", "Brokers");
     let change = match drains {
         true => ChangeFormPage::new(context, format!("Drain {name}"), crumb, "cluster status", format!("Drain {name}"))
             .effect(

@@ -1,7 +1,7 @@
 //! Retries dead letters, discards them, or resends them to their topics, with a result for each.
 
 use super::messages::resend_records;
-use super::{ChangeFormPage, invalid_input};
+use super::{Breadcrumb, ChangeFormPage, invalid_input};
 use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageResponse, Result, listed, records};
 use crate::table::{HtmlCell, HtmlTable};
@@ -95,11 +95,11 @@ fn confirmation_page(
         dead_letters.iter().map(|dead_letter| dead_letter.message_id().to_string()).collect();
     let command = format!("dlq {verb} {} {}", text::shell_quote(group), ids.join(" "));
     let title = format!("{button} {counted}");
-    let crumb = parent_path(context);
+    let parent = parent_path(context);
     ChangeFormPage::new(
         context,
         &title,
-        (&crumb, format!("Dead letters / {group}")),
+        Breadcrumb::new(parent, format!("Dead letters / {group}")),
         &command,
         &title,
     )
@@ -119,7 +119,7 @@ pub(super) async fn resend(
     form: Option<&SubmittedForm>,
 ) -> Result<PageResponse> {
     let group = context.request.param("group");
-    let crumb = parent_path(context);
+    let parent = parent_path(context);
     let dead_letters = selected_dead_letters(context).await?;
     let messages = text::pluralize(dead_letters.len() as u64, "message");
     if form.is_some() {
@@ -144,7 +144,7 @@ pub(super) async fn resend(
     ChangeFormPage::new(
         context,
         title,
-        (&crumb, format!("Dead letters / {group}")),
+        Breadcrumb::new(parent, format!("Dead letters / {group}")),
         &command,
         button,
     )

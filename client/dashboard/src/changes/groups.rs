@@ -1,6 +1,6 @@
 //! Switches consuming on and off, and deletes groups.
 
-use super::{ChangeFormPage, check_typed_name};
+use super::{Breadcrumb, ChangeFormPage, check_typed_name};
 use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageResponse, Result};
 use crate::text;
@@ -36,7 +36,7 @@ pub(super) async fn toggle_consumption(
         }
     };
     let command = format!("group settings {}", text::shell_quote(name));
-    let crumb = (&*group_path(name), format!("Groups / {name}"));
+    let crumb = Breadcrumb::new(group_path(name), format!("Groups / {name}"));
     let change =
         ChangeFormPage::new(context, title, crumb, &command, button).effect(effect, detail);
     let change = if is_on { change.danger() } else { change };
@@ -69,7 +69,7 @@ pub(super) async fn delete(
         0 => String::new(),
         count => format!(" Its {} get an error.", text::pluralize(count as u64, "consumer")),
     };
-    let crumb = (&*group_path(name), format!("Groups / {name}"));
+    let crumb = Breadcrumb::new(group_path(name), format!("Groups / {name}"));
     let change = ChangeFormPage::new(
         context,
         format!("Delete {name}"),

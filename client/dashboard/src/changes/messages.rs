@@ -1,6 +1,6 @@
 //! Pages that send a test message and resend a stored one.
 
-use super::{ChangeFormPage, FormField, invalid_input};
+use super::{Breadcrumb, ChangeFormPage, FormField, invalid_input};
 use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageResponse, Result, records};
 use crate::text;
@@ -33,7 +33,8 @@ pub(super) async fn send(
         0 => "No group reads it at the moment.".to_owned(),
         groups => format!("{} it.", text::pluralize_with_verb(groups, "group", "get")),
     };
-    let crumb = (&*format!("topics/{}", text::url_encode(name)), format!("Topics / {name}"));
+    let crumb =
+        Breadcrumb::new(format!("topics/{}", text::url_encode(name)), format!("Topics / {name}"));
     let command = format!("topic describe {}", text::shell_quote(name));
     let mut change =
         ChangeFormPage::new(context, "Send a test message", crumb, &command, "Send the message")
@@ -104,13 +105,18 @@ pub(super) async fn resend(
             text::pluralize_with_verb(groups, "group", "get")
         ),
     };
-    let crumb = format!("message?id={}", text::url_encode(&stored_id));
+    let parent = format!("message?id={}", text::url_encode(&stored_id));
     let name = records::display_name(&record);
     let command = format!("message get {}", text::shell_quote(&stored_id));
-    let change =
-        ChangeFormPage::new(context, "Send it again", (&crumb, name), &command, "Send it again")
-            .effect(format!("{topic} gets this message once more, under the same id."), detail)
-            .danger();
+    let change = ChangeFormPage::new(
+        context,
+        "Send it again",
+        Breadcrumb::new(parent, name),
+        &command,
+        "Send it again",
+    )
+    .effect(format!("{topic} gets this message once more, under the same id."), detail)
+    .danger();
     let result = match form {
         Some(_) => {
             let sent = resend_records(&client, std::slice::from_ref(&record)).await?.pop();

@@ -105,8 +105,8 @@ async fn route_change(
 #[template(path = "change.html")]
 pub(super) struct ChangeFormPage {
     f: PageLayout,
-    /// The breadcrumb: link and name of the parent page. Cancel leads there too.
-    crumb: (String, String),
+    /// The parent page. Cancel leads there too.
+    crumb: Breadcrumb,
     title: String,
     lead: &'static str,
     fields: Vec<FormField>,
@@ -119,6 +119,19 @@ pub(super) struct ChangeFormPage {
     is_danger: bool,
     /// The error that prevented the change.
     error: RichText,
+}
+
+/// A link to the parent page.
+pub(super) struct Breadcrumb {
+    /// Relative to the dashboard's root.
+    path: String,
+    name: String,
+}
+
+impl Breadcrumb {
+    fn new(path: impl Into<String>, name: impl Into<String>) -> Breadcrumb {
+        Breadcrumb { path: path.into(), name: name.into() }
+    }
 }
 
 /// An input field of a form.
@@ -175,19 +188,18 @@ impl FormField {
 }
 
 impl ChangeFormPage {
-    /// `command` is the related CLI command. `crumb` is the parent page's path from the root, and
-    /// its name.
+    /// `command` is the related CLI command.
     pub(super) fn new(
         context: &PageContext<'_>,
         title: impl Into<String>,
-        crumb: (&str, impl Into<String>),
+        crumb: Breadcrumb,
         command: &str,
         button: impl Into<String>,
     ) -> ChangeFormPage {
         let title = title.into();
         ChangeFormPage {
             f: context.layout(&title, command).without_refresh(),
-            crumb: (format!("{}{}", context.request.root, crumb.0), crumb.1.into()),
+            crumb,
             title,
             lead: "",
             fields: Vec::new(),

@@ -1,6 +1,6 @@
 //! Recalls delayed messages, and commits or rolls back transactions on behalf of their producers.
 
-use super::{ChangeFormPage, invalid_input};
+use super::{Breadcrumb, ChangeFormPage, invalid_input};
 use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageError, PageResponse, Result, transaction};
 use crate::text;
@@ -13,7 +13,7 @@ pub(super) async fn recall(
     let handle: RecallHandle = context.request.param("handle").parse()?;
     let topic = &handle.queue().topic;
     let due = text::time(handle.deliver_at());
-    let crumb = ("delayed", "Delayed");
+    let crumb = Breadcrumb::new("delayed", "Delayed");
     let change =
         ChangeFormPage::new(context, "Recall a delayed message", crumb, "timer ls", "Recall it")
             .effect(

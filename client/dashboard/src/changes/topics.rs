@@ -1,6 +1,6 @@
 //! Creates, changes and deletes topics.
 
-use super::{ChangeFormPage, FormField, check_typed_name, invalid_input};
+use super::{Breadcrumb, ChangeFormPage, FormField, check_typed_name, invalid_input};
 use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageError, PageResponse, Result};
 use crate::text;
@@ -66,7 +66,7 @@ pub(super) async fn create(
     let change = ChangeFormPage::new(
         context,
         "Create a topic",
-        ("topics", "Topics"),
+        Breadcrumb::new("topics", "Topics"),
         "topic create --help",
         "Create the topic",
     )
@@ -126,12 +126,12 @@ pub(super) async fn alter(
 ) -> Result<PageResponse> {
     let admin = context.admin()?;
     let current = uniform_settings(&admin, name).await?;
-    let crumb = format!("topics/{}", text::url_encode(name));
+    let parent = format!("topics/{}", text::url_encode(name));
     let command = format!("topic describe {}", text::shell_quote(name));
     let change = ChangeFormPage::new(
         context,
         "Change settings",
-        (&crumb, format!("Topics / {name}")),
+        Breadcrumb::new(parent, format!("Topics / {name}")),
         &command,
         format!("Change {name}"),
     )
@@ -201,7 +201,7 @@ pub(super) async fn delete(
     let admin = context.admin()?;
     admin.describe_topic(name).await?;
     let topic = context.cluster.topic(name).cloned().unwrap_or_default();
-    let crumb = format!("topics/{}", text::url_encode(name));
+    let parent = format!("topics/{}", text::url_encode(name));
     let groups = match topic.groups {
         0 => "No group reads it.".to_owned(),
         groups => format!("{} what is unread.", text::pluralize_with_verb(groups, "group", "lose")),
@@ -210,7 +210,7 @@ pub(super) async fn delete(
     let change = ChangeFormPage::new(
         context,
         format!("Delete {name}"),
-        (&crumb, format!("Topics / {name}")),
+        Breadcrumb::new(parent, format!("Topics / {name}")),
         &format!("topic describe {}", text::shell_quote(name)),
         if topic.messages == 0 { format!("Delete {name}") } else { format!("Delete {messages}") },
     )

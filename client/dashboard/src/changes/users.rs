@@ -1,7 +1,7 @@
 //! Creates and deletes users, and changes their passwords and ACLs. No page ever contains a
 //! password.
 
-use super::{ChangeFormPage, FormField, check_typed_name, invalid_input};
+use super::{Breadcrumb, ChangeFormPage, FormField, check_typed_name, invalid_input};
 use crate::form::SubmittedForm;
 use crate::pages::{
     PageContext, PageError, PageLayout, PageResponse, Result, access, page_response, render,
@@ -46,7 +46,7 @@ pub(super) async fn create(
     context: &PageContext<'_>,
     form: Option<&SubmittedForm>,
 ) -> Result<PageResponse> {
-    let crumb = ("access", "Access");
+    let crumb = Breadcrumb::new("access", "Access");
     let change = ChangeFormPage::new(context, "Create a user", crumb, "user ls", "Create the user")
         .field(FormField::text("user", "Name", ""))
         .field(FormField::password("password", "Password"))
@@ -81,7 +81,8 @@ pub(super) async fn set_password(
 ) -> Result<PageResponse> {
     let admin = context.admin()?;
     let user = find_user(&admin, name).await?;
-    let crumb = (&*format!("access/{}", text::url_encode(name)), format!("Access / {name}"));
+    let crumb =
+        Breadcrumb::new(format!("access/{}", text::url_encode(name)), format!("Access / {name}"));
     let change =
         ChangeFormPage::new(context, "Set a new password", crumb, "user ls", "Set the password")
             .field(FormField::password("password", "New password"))
@@ -107,7 +108,8 @@ pub(super) async fn delete(
 ) -> Result<PageResponse> {
     let admin = context.admin()?;
     let user = find_user(&admin, name).await?;
-    let crumb = (&*format!("access/{}", text::url_encode(name)), format!("Access / {name}"));
+    let crumb =
+        Breadcrumb::new(format!("access/{}", text::url_encode(name)), format!("Access / {name}"));
     let title = format!("Delete {name}");
     let change = ChangeFormPage::new(context, title.clone(), crumb, "user ls", title)
         .effect(

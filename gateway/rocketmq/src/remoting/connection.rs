@@ -67,7 +67,10 @@ const SLOW_CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 type EncodedFrame = [Bytes; 2];
 
 /// Both directions of a connection, with or without TLS.
-type SocketHalves = (Box<dyn AsyncRead + Unpin + Send>, SocketWriter);
+struct SocketHalves {
+    reader: Box<dyn AsyncRead + Unpin + Send>,
+    writer: SocketWriter,
+}
 type SocketWriter = Box<dyn AsyncWrite + Unpin + Send>;
 
 /// What a connection's requests share: its addresses, send queue and per-connection state.
@@ -209,15 +212,15 @@ pub(crate) async fn serve(
         return Ok(());
     }
     let (reader, writer) = stream.into_split();
-    let (halves, certified): (SocketHalves, _) = if rocketmq.tls.is_encrypted(input[0], false)? {
+    let (halves, certified) = if rocketmq.tls.is_encrypted(input[0], false)? {
         // The bytes that were already read are the start of the TLS stream.
         let rejoined = sockets::join(Cursor::new(input.split().freeze()).chain(reader), writer);
         let (stream, certified) =
             with_timeout(idle, rocketmq.tls.accept(rejoined, tls::ALPN_DEFAULT)).await?;
         let (reader, writer) = sockets::split(stream);
-        ((Box::new(reader), Box::new(writer)), certified)
+        (SocketHalves { reader: Box::new(reader), writer: Box::new(writer) }, certified)
     } else {
-        ((Box::new(reader), Box::new(writer)), None)
+        (SocketHalves { reader: Box::new(reader), writer: Box::new(writer) }, None)
     };
     let (out, frames) = mpsc::unbounded_channel();
     let (unsent_bytes, in_flight, next_opaque, pending_requests) = Default::default();
@@ -249,7 +252,7 @@ pub(crate) async fn serve(
 async fn run_io_loops(
     rocketmq: &Arc<RocketMqGateway>,
     link: &Arc<RemotingConnection>,
-    (reader, writer): SocketHalves,
+    SocketHalves { reader, writer }: SocketHalves,
     input: BytesMut,
     frames: mpsc::UnboundedReceiver<EncodedFrame>,
 ) -> io::Result<()> {

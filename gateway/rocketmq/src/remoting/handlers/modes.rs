@@ -49,9 +49,8 @@ pub(super) async fn set(call: &RemotingCall) -> HandlerResult {
         return Err(RemotingError::invalid("retry topics have no mode of their own"));
     }
     let value = serde_json::to_string(&mode).expect("it has a word and a number");
-    let admins = (&call.rocketmq.admin, &call.user_client().admin);
     let entry = [NAMESPACE, &key(&topic, &consumer_group), &value];
-    call.rocketmq.kv_config.put(admins, entry).await?;
+    call.rocketmq.kv_config.put(&call.rocketmq.admin, &call.user_client().admin, entry).await?;
     Ok(Default::default())
 }
 

@@ -61,7 +61,8 @@ impl AwaitedReply {
         call: &RemotingCall,
         header: &SendHeader<'_>,
         queue: &Queue,
-        (id, ttl): (&str, Duration),
+        id: &str,
+        ttl: Duration,
     ) -> Result<AwaitedReply, RemotingError> {
         let config = &call.rocketmq.config;
         let running = call.link.admit(config.requests_max)?;

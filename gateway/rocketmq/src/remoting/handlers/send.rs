@@ -293,8 +293,8 @@ pub(super) async fn handle_send(call: &RemotingCall) -> HandlerResult {
     };
     let message = header.single_message(call, &queue)?;
     let message = match reply::request_of(header.properties(), &call.header.language) {
-        Some(request) => {
-            let awaited = Box::pin(AwaitedReply::open(call, &header, &queue, request)).await?;
+        Some((id, ttl)) => {
+            let awaited = Box::pin(AwaitedReply::open(call, &header, &queue, id, ttl)).await?;
             let message = with_properties(call, message, &awaited.properties)?;
             // Also if the send fails: the request may be stored.
             awaited.spawn_delivery(call);

@@ -44,14 +44,14 @@ fn writable_namespace(call: &RemotingCall) -> Result<&str, RemotingError> {
 pub(super) async fn put_kv_config(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
     let entry = [writable_namespace(call)?, fields.required("key")?, fields.required("value")?];
-    call.rocketmq.kv_config.put((&call.rocketmq.admin, &call.user_client().admin), entry).await?;
+    call.rocketmq.kv_config.put(&call.rocketmq.admin, &call.user_client().admin, entry).await?;
     Ok(RemotingResponse::default())
 }
 
 pub(super) async fn delete_kv_config(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
     let key = [writable_namespace(call)?, fields.required("key")?];
-    call.rocketmq.kv_config.delete((&call.rocketmq.admin, &call.user_client().admin), key).await?;
+    call.rocketmq.kv_config.delete(&call.rocketmq.admin, &call.user_client().admin, key).await?;
     Ok(RemotingResponse::default())
 }
 
