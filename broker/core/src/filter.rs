@@ -13,7 +13,7 @@ use crate::index::IndexEntry;
 use crate::interface::Block;
 use crate::log::tail_cache::TailCache;
 use crate::peer::{FunctionModule, QueueId};
-use crate::reads::record_slices::is_expected_record;
+use crate::reads::record_slices::{LogBlock, is_expected_record};
 use crate::reads::windows::WindowCache;
 use crate::request::{RequestError, request_error};
 use ringmq_filter::{
@@ -284,7 +284,7 @@ impl MessageProperties for FilterMessageView<'_> {
 pub(crate) struct CachedRecordEvaluator<'a, B> {
     tail: &'a TailCache<B>,
     windows: &'a mut WindowCache<B>,
-    last: Option<(u64, Rc<B>)>,
+    last: Option<LogBlock<B>>,
 }
 
 impl<'a, B: Block> CachedRecordEvaluator<'a, B> {

@@ -6,8 +6,8 @@
 //!   times out. Its group keeps its position, so no group starves.
 
 use crate::interface::ConnectionId;
+use crate::reads::record_slices::LogBlock;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::rc::Rc;
 
 const WAIT_TIMEOUT_US: u64 = 1_000_000;
 /// How often a fetch or pop is queued before it completes with the messages found so far. The
@@ -39,7 +39,7 @@ pub(crate) struct QueuedCaller<B> {
     pub(crate) caller: FunctionCaller,
     pub(crate) since_us: u64,
     /// The log position and buffer of the data that was read for the request.
-    pub(crate) block: Option<(u64, Rc<B>)>,
+    pub(crate) block: Option<LogBlock<B>>,
     key: FairnessKey,
 }
 
@@ -76,7 +76,7 @@ impl<B> FunctionWaitQueue<B> {
         &mut self,
         key: FairnessKey,
         caller: FunctionCaller,
-        block: Option<(u64, Rc<B>)>,
+        block: Option<LogBlock<B>>,
         since_us: u64,
     ) {
         let ticket = self.queued.last_key_value().map_or(0, |(last, _)| last + 1);

@@ -5,6 +5,7 @@ use crate::context::ShardContext;
 use crate::interface::{Action, BLOCK_BYTES, BlockSlice, Memory, Outbox};
 use crate::log::Segment;
 use crate::queue::ConsumerWaiter;
+use crate::reads::record_slices::LogBlock;
 use crate::reads::windows::{READ_AHEAD_PER_READER, ReadRange, WINDOW_BYTES, WindowRead};
 use std::rc::Rc;
 
@@ -58,7 +59,7 @@ pub(crate) fn cached_record<M: Memory>(
     cx: &mut ShardContext<M>,
     position: u64,
     bytes: u32,
-    last_window: &mut Option<(u64, Rc<M::Block>)>,
+    last_window: &mut Option<LogBlock<M::Block>>,
 ) -> Option<BlockSlice<M::Block>> {
     let segment = cx.log.segment_of(position)?;
     cx.reads.windows.cached_record(last_window, segment.base, position, bytes)

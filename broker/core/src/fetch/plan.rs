@@ -144,8 +144,10 @@ impl PendingFetches {
             else {
                 return FetchPlan::FromMemory(rotation);
             };
-            if let Some(first_row) = first_row.filter(|row| comes_first(cx, *row, &pages, lowest)) {
-                let scan = self.begin_scan(cx, first_row.0, first_row.1);
+            if let Some((segment, row)) = first_row
+                && comes_first(cx, segment, row, &pages, lowest)
+            {
+                let scan = self.begin_scan(cx, segment, row);
                 pending.is_exact = true;
                 // These pages are of later segments: they are read when the run is sent.
                 pending.prefetch_pages = pages;
@@ -346,7 +348,8 @@ impl<M: Memory> FetchPlanner<'_, M> {
 /// else that is requested.
 fn comes_first<M: Memory>(
     cx: &ShardContext<M>,
-    (segment, row): (u32, u32),
+    segment: u32,
+    row: u32,
     pages: &BTreeSet<IndexPageRange>,
     lowest: Option<FetchDiskRead>,
 ) -> bool {

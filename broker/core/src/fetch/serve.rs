@@ -12,6 +12,7 @@ use crate::fetch::response::{GatherOutcome, RecordSource, gather_records, send_f
 use crate::interface::{DiskError, Memory, Outbox};
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::{IndexPageRange, merge_adjacent};
+use crate::reads::record_slices::LogBlock;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -23,6 +24,12 @@ pub(crate) enum FetchStep<B> {
     Read(FetchDiskRead),
     /// Respond with the records that were read.
     Respond(FetchDiskRead, Rc<B>),
+}
+
+/// A disk read of a fetch, with its result.
+struct CompletedRead<B> {
+    reading: FetchDiskRead,
+    block: Rc<B>,
 }
 
 /// The outcome of an attempt to respond to a fetch.
@@ -116,7 +123,7 @@ impl PendingFetches {
                                 cx,
                                 fetch_id,
                                 pending,
-                                Some((reading, block)),
+                                Some(CompletedRead { reading, block }),
                             );
                         }
                         outcome => outcome,
@@ -141,17 +148,17 @@ impl PendingFetches {
         cx: &mut ShardContext<M>,
         fetch_id: u64,
         mut pending: PendingFetch,
-        read: Option<(FetchDiskRead, Rc<M::Block>)>,
+        read: Option<CompletedRead<M::Block>>,
     ) {
         self.read_slots.release(&mut pending);
         (pending.read_slot, pending.work) = (ReadSlotState::AwaitsFunctions, 0);
         pending.times_queued += 1;
-        pending.deferred = read.as_ref().map(|(reading, _)| *reading);
+        pending.deferred = read.as_ref().map(|read| read.reading);
         let key = match pending.group {
             0 => FairnessKey::Connection(pending.connection),
             group => FairnessKey::Group(group),
         };
-        let block = read.map(|(reading, block)| (reading.start, block));
+        let block = read.map(|read| LogBlock { start: read.reading.start, block: read.block });
         cx.function_queue.enqueue(key, FunctionCaller::Fetch(fetch_id), block, cx.now.mono_us);
         self.pending.insert(fetch_id, pending);
     }
@@ -161,14 +168,14 @@ impl PendingFetches {
         &mut self,
         cx: &mut ShardContext<M>,
         fetch_id: u64,
-        block: Option<(u64, Rc<M::Block>)>,
+        block: Option<LogBlock<M::Block>>,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
         pending.read_slot = ReadSlotState::None;
         let read = pending.deferred.take().zip(block);
         let step = read
-            .map_or(FetchStep::Plan, |(reading, (_, block))| FetchStep::Respond(reading, block));
+            .map_or(FetchStep::Plan, |(reading, cached)| FetchStep::Respond(reading, cached.block));
         let expired = is_due(cx, &pending);
         self.serve(cx, fetch_id, pending, step, expired, out);
     }

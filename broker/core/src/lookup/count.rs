@@ -19,7 +19,7 @@ use crate::lookup::count_requests::{reject_count, respond_to_count};
 use crate::peer::QueueId;
 use crate::queue::locate::{IndexPageRange, record_position};
 use crate::queue::{EntryLocation, IndexStretch};
-use crate::reads::record_slices::{is_expected_record, slice_record};
+use crate::reads::record_slices::{LogBlock, is_expected_record, slice_record};
 use crate::request::ReplyTo;
 use crate::state::ShardState;
 use std::ops::Range;
@@ -57,7 +57,7 @@ pub(crate) struct CountLookup<B> {
     pub(super) is_complete: bool,
     is_index_unreadable: bool,
     pages: Option<EntryPages>,
-    block: Option<(u64, Rc<B>)>,
+    block: Option<LogBlock<B>>,
     is_reading: bool,
     /// The offset of a record that is read by itself, because a longer read failed.
     isolated_offset: Option<u64>,
@@ -145,7 +145,7 @@ impl<B: Block> CountLookup<B> {
     pub(super) fn complete_log_read(&mut self, start: u64, block: Option<Rc<B>>) {
         self.is_reading = false;
         match block {
-            Some(block) => self.block = Some((start, block)),
+            Some(block) => self.block = Some(LogBlock { start, block }),
             None if self.isolated_offset == Some(self.next_offset) => self.skip_unreadable(),
             None => self.isolated_offset = Some(self.next_offset),
         }
@@ -350,7 +350,7 @@ fn count_entries<M: Memory>(
                 let at = record_position(segment.base, entry);
                 let tail = log.tail.slice(at, entry.bytes);
                 let from_block = || {
-                    let (start, block) = count.block.as_ref()?;
+                    let LogBlock { start, block } = count.block.as_ref()?;
                     slice_record(*start, block, at, entry.bytes)
                 };
                 let is_from_disk = tail.is_none();

@@ -16,13 +16,12 @@ use crate::pop::missed::record_missed;
 use crate::pop::pending::{PendingPop, PendingPops, PopQueue};
 use crate::pop::receipts::wake_if_held_back;
 use crate::queue::locate::{IndexPageRange, LocateResult, locate, record_position};
-use crate::reads::record_slices::{is_intact, slice_from_cached};
+use crate::reads::record_slices::{LogBlock, is_intact, slice_from_cached};
 use crate::state::ShardState;
 use crate::state::in_flight::{InFlightMessage, QueuePopState};
 use crate::state::pop_ops::{PopOp, PopOpWriter};
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::pop::Popped;
-use std::rc::Rc;
 
 /// Maximum messages that one step moves to the dead letters.
 pub(super) const DEAD_LETTERS_PER_STEP: usize = 64;
@@ -74,7 +73,7 @@ pub(crate) struct PopCollector<'a, B> {
     pub(crate) dead_lettered: usize,
     pub(super) collected: CollectedMessages<B>,
     /// The window that had the last record from disk, with its position.
-    window: Option<(u64, Rc<B>)>,
+    window: Option<LogBlock<B>>,
     /// The read that the last served queue needs.
     last_need: Option<RequiredRead>,
 }
@@ -204,7 +203,7 @@ impl<B: Block> PendingPops<B> {
                 break;
             }
         }
-        if let Some((start, _)) = collector.window {
+        if let Some(LogBlock { start, .. }) = collector.window {
             read_ahead_from(cx, start, out);
         }
         if is_limited {

@@ -39,7 +39,7 @@ use crate::peer::QueueId;
 use crate::pop::before_flush::resolve_response_bytes;
 use crate::pop::collect::{CollectedMessages, RequiredRead};
 use crate::pop::missed::MissedRanges;
-use crate::pop::pending::{PendingPop, PendingPops, PopQueue};
+use crate::pop::pending::{PendingPop, PendingPops, PopConsumer, PopQueue};
 use crate::queue::ConsumerWaiter;
 use crate::request::{
     ReplyTo, RequestError, RequestResult, check_queue_count, parse_table, request_error,
@@ -111,7 +111,8 @@ impl<B: Block> PendingPops<B> {
         let topic = request.topic();
         cx.check_group(group)?;
         if request.end_waiting() {
-            self.end_long_polls(cx, Some((reply_to.connection, group)), out);
+            let consumer = PopConsumer { connection: reply_to.connection, group };
+            self.end_long_polls(cx, Some(consumer), out);
         }
         cx.check_can_write()?;
         // Fetches have a limit of their own, so that push consumers keep nobody from popping.

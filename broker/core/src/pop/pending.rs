@@ -11,6 +11,7 @@ use crate::pop::expiry::InFlightSweeper;
 use crate::pop::filters::{FilterMix, PopFilters};
 use crate::pop::missed::MissedRanges;
 use crate::queue::ConsumerWaiter;
+use crate::reads::record_slices::LogBlock;
 use crate::request::ReplyTo;
 use crate::state::in_flight::QueuePopState;
 use std::collections::BTreeSet;
@@ -28,6 +29,13 @@ pub(crate) struct PopQueue {
     pub(crate) start: i64,
     /// The queue's next message could not be read.
     pub(crate) failed: bool,
+}
+
+/// A connection that pops for a consumer group.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PopConsumer {
+    pub(crate) connection: ConnectionId,
+    pub(crate) group: u32,
 }
 
 /// A pop request that has no response yet.
@@ -55,7 +63,7 @@ pub(crate) struct PendingPop<B> {
     /// The pop's queues have messages that wait for `resume_us`.
     pub(super) is_throttled: bool,
     /// The block that was read last for the pop, with its position.
-    pub(crate) block: Option<(u64, Rc<B>)>,
+    pub(crate) block: Option<LogBlock<B>>,
     /// Index of the queue for which a read is in flight.
     pub(crate) reading: Option<usize>,
     /// Index of the queue for which something was read last. It is served first, so that the read
@@ -243,7 +251,7 @@ impl<B: Block> PendingPops<B> {
         &mut self,
         cx: &mut ShardContext<M>,
         pop: u64,
-        block: Option<(u64, Rc<B>)>,
+        block: Option<LogBlock<B>>,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(mut pending) = self.pending.remove(&pop) else { return };
@@ -277,12 +285,14 @@ impl<B: Block> PendingPops<B> {
     pub(crate) fn end_long_polls<M: Memory<Block = B>>(
         &mut self,
         cx: &mut ShardContext<M>,
-        only: Option<(ConnectionId, u32)>,
+        only: Option<PopConsumer>,
         out: &mut Outbox<M::Block>,
     ) {
         let is_selected = |pending: &PendingPop<B>| {
             !pending.is_dead_lettering
-                && only.is_none_or(|it| it == (pending.reply_to.connection, pending.group))
+                && only.is_none_or(|it| {
+                    it.connection == pending.reply_to.connection && it.group == pending.group
+                })
         };
         for pop in self.sorted_pops(is_selected) {
             if let Some(pending) = self.pending.get_mut(&pop) {
@@ -402,7 +412,7 @@ impl<B: Block> PendingPops<B> {
         pending.last_read_queue = reading;
         let was_isolated = std::mem::take(&mut pending.is_read_isolated);
         match (result, reading) {
-            (Ok(block), _) => pending.block = Some((start, Rc::clone(block))),
+            (Ok(block), _) => pending.block = Some(LogBlock { start, block: Rc::clone(block) }),
             // Another part of the range may be the corrupt one: read only the record.
             (Err(_), _) if !was_isolated => pending.is_read_isolated = true,
             (Err(_), Some(at)) => {

@@ -5,6 +5,14 @@ use crate::peer::QueueId;
 use ringmq_schema::record;
 use std::rc::Rc;
 
+/// A range of the log that was read from disk.
+#[derive(Debug)]
+pub(crate) struct LogBlock<B> {
+    /// The log position of the first byte.
+    pub(crate) start: u64,
+    pub(crate) block: Rc<B>,
+}
+
 /// The bytes of a record, if the block has all of them. `start` is the position of the block.
 pub(crate) fn slice_record<B: Block>(
     start: u64,
@@ -18,13 +26,13 @@ pub(crate) fn slice_record<B: Block>(
         .then(|| BlockSlice { block: Rc::clone(block), range: from as u32..end as u32 })
 }
 
-/// Like [`slice_record`], for an optional block with its position.
+/// Like [`slice_record`], for an optional block.
 pub(crate) fn slice_from_cached<B: Block>(
-    cached: Option<&(u64, Rc<B>)>,
+    cached: Option<&LogBlock<B>>,
     position: u64,
     bytes: u32,
 ) -> Option<BlockSlice<B>> {
-    cached.and_then(|(start, block)| slice_record(*start, block, position, bytes))
+    cached.and_then(|LogBlock { start, block }| slice_record(*start, block, position, bytes))
 }
 
 /// Whether the bytes that were read are the record that the index names (promise: prefix). The

@@ -10,7 +10,7 @@
 use crate::hash_map::IntMap;
 use crate::interface::{BLOCK_BYTES, Block, BlockSlice};
 use crate::queue::ConsumerWaiter;
-use crate::reads::record_slices::{slice_from_cached, slice_record};
+use crate::reads::record_slices::{LogBlock, slice_from_cached, slice_record};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
@@ -109,7 +109,7 @@ impl<B: Block> WindowCache<B> {
     /// used last, with its position.
     pub(crate) fn cached_record(
         &mut self,
-        used: &mut Option<(u64, Rc<B>)>,
+        used: &mut Option<LogBlock<B>>,
         base: u64,
         position: u64,
         bytes: u32,
@@ -120,7 +120,7 @@ impl<B: Block> WindowCache<B> {
         let start = window_start(base, position);
         let block = self.get(start, position + u64::from(bytes))?;
         let slice = slice_record(start, &block, position, bytes);
-        *used = Some((start, block));
+        *used = Some(LogBlock { start, block });
         slice
     }
 

@@ -26,7 +26,9 @@ impl<M: Memory> Shard<M> {
         if self.cx.log.appended() != appended {
             self.cx.log.group_commit(self.cx.now, out);
         }
-        self.wake_moved_queues(moves, out);
+        if let Some((topic, closed)) = moves {
+            self.wake_moved_queues(topic, &closed, out);
+        }
         match &change.change {
             RegistryOp::Topic { settings, .. } => self.groups.on_topic_changed(&settings.name),
             RegistryOp::TopicDeleted { id } => {
@@ -72,10 +74,10 @@ impl<M: Memory> Shard<M> {
     /// Wakes the waiters of this shard's queues that a move has closed or opened.
     fn wake_moved_queues(
         &mut self,
-        before: Option<(u32, BTreeSet<u32>)>,
+        topic: u32,
+        before: &BTreeSet<u32>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some((topic, before)) = before else { return };
         for queue in before.symmetric_difference(&self.closed_queues(topic)).copied() {
             let cx = &mut self.cx;
             let id = QueueId { topic, queue };
@@ -120,14 +122,16 @@ impl<M: Memory> Shard<M> {
         let missing: Vec<RegistryChange> =
             self.cx.state.registry.missing_changes(full_registry).cloned().collect();
         let moves: Vec<_> =
-            missing.iter().map(|change| self.closed_queues_before(change)).collect();
+            missing.iter().filter_map(|change| self.closed_queues_before(change)).collect();
         for change in &missing {
             let (state, mut permit) = self.cx.discard_for_change(change, out);
             state.forget_queues_moved_by(&change.change, &mut permit);
         }
         self.cx.state.registry.finish_restoring(full_registry, &missing);
         self.cx.update_send_restrictions();
-        moves.into_iter().for_each(|moves| self.wake_moved_queues(moves, out));
+        for (topic, closed) in moves {
+            self.wake_moved_queues(topic, &closed, out);
+        }
         for change in &missing {
             match &change.change {
                 RegistryOp::Topic { settings, .. } => self.groups.on_topic_changed(&settings.name),
