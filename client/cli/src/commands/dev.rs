@@ -59,7 +59,6 @@ pub(super) fn run(args: &DevClusterArgs, global: &GlobalOptions) -> Result<(), C
         let servers = flatten_join_result(started.await).map_err(with_dev_flags)?;
         let gateway = start_gateway(args, servers.namesrv_address()).await;
         let dashboard = start_dashboard(args, servers.namesrv_address()).await;
-        let services = (gateway.as_ref(), dashboard.as_ref());
         let printed = output::print(&if global.output == OutputFormat::Json {
             let brokers = [servers.broker_address().to_string()];
             addresses_json(
@@ -69,7 +68,12 @@ pub(super) fn run(args: &DevClusterArgs, global: &GlobalOptions) -> Result<(), C
                 dashboard.as_ref(),
             )
         } else {
-            startup_banner(&servers, services, &data.display().to_string())
+            startup_banner(
+                &servers,
+                gateway.as_ref(),
+                dashboard.as_ref(),
+                &data.display().to_string(),
+            )
         });
         if printed.is_ok() {
             interrupt.wait().await;
@@ -238,10 +242,8 @@ pub(super) fn addresses_json(
 
 fn startup_banner(
     servers: &EmbeddedServers,
-    (gateway, dashboard): (
-        Option<&ringmq_gateway::RunningGateway>,
-        Option<&ringmq_dashboard::DashboardServer>,
-    ),
+    gateway: Option<&ringmq_gateway::RunningGateway>,
+    dashboard: Option<&ringmq_dashboard::DashboardServer>,
     data: &str,
 ) -> String {
     let dashboard = dashboard_line(dashboard);
