@@ -86,13 +86,27 @@ pub(super) async fn first_original(
     let mut step = 1;
     while at < offsets.end {
         let pulled = admin.pull(&queue, at, step.min(offsets.end - at) as usize).await?;
-        let first = pulled.records.iter().find_map(|record| mark_if_copy_of(record, &name, to));
+        let first = first_mark_before(&pulled.records, offsets.end, &name, to);
         if first.is_some() || pulled.next_offset <= at {
             return Ok(first.map(|mark| mark.offset));
         }
         (at, step) = (pulled.next_offset, PAGE_MESSAGES);
     }
     Ok(None)
+}
+
+/// The mark of the first copy of `from` before offset `end`. A pull is limited by count, so after a
+/// gap in the offsets it can return later records.
+fn first_mark_before<'a>(
+    records: &'a [Record],
+    end: u64,
+    from: &str,
+    to: &QueueMapping,
+) -> Option<OriginMark<'a>> {
+    records
+        .iter()
+        .take_while(|record| record.offset() < end)
+        .find_map(|record| mark_if_copy_of(record, from, to))
 }
 
 /// Reads a queue backwards.
@@ -210,6 +224,16 @@ pub(super) async fn translate_offset(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_copy_at_the_end_offset_is_outside_the_range() {
+        let copy = ringmq::Message::new("t", "x").property(MIRRORED, "a/0/12");
+        let records = [Record::from_message(copy).unwrap()];
+        let to = QueueMapping::default();
+        let original = |end| first_mark_before(&records, end, "a/0", &to).map(|mark| mark.offset);
+        assert_eq!(original(records[0].offset()), None);
+        assert_eq!(original(records[0].offset() + 1), Some(12));
+    }
 
     #[test]
     fn a_copy_names_its_original() {
