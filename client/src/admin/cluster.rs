@@ -308,7 +308,7 @@ pub(super) fn needs_one_cluster(opcode: Opcode) -> bool {
     )
 }
 
-fn is_master(broker: &BrokerStatus) -> bool {
+pub(super) fn is_master(broker: &BrokerStatus) -> bool {
     broker.broker_id == 0 && broker.shards > 0
 }
 

@@ -3,6 +3,7 @@
 use super::QueueMove;
 use super::balance::{MovableQueue, QueueBalancer};
 use super::terms::PlanTerms;
+use crate::admin::cluster::is_master;
 use crate::admin::{Admin, QueueStats, TopicDescription};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
@@ -222,8 +223,9 @@ impl Admin {
     fn survey_cluster(&self) -> BoxFuture<'_, Result<ClusterSurvey>> {
         Box::pin(async move {
             self.check_feature(PLAN, FEATURE_MOVES).await?;
-            let masters = self.masters(PLAN).await?;
-            let (online, away) = self.query_cluster().await?;
+            let (online, away) = self.await_cluster(PLAN).await?;
+            let mut masters = online.clone();
+            masters.retain(is_master);
             let offline =
                 away.iter().filter(|it| it.broker_id == 0).map(|it| it.broker.clone()).collect();
             let mut survey = ClusterSurvey {
