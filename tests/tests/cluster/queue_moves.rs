@@ -512,6 +512,29 @@ fn a_plan_is_rejected_if_a_slave_of_the_target_has_too_little_space() {
 }
 
 #[test]
+fn a_plan_does_not_wait_for_a_frozen_slave_of_the_source() {
+    let mut cluster = start_move_cluster(&[]);
+    let namesrv = cluster.namesrv();
+    let master = format!("--master={}", cluster.broker().address());
+    let mut slave = cluster.broker_options("a", &["--role=slave", "--broker-id=1", &master]);
+    slave.data_dir = cluster.directory().join("slave");
+    cluster.add_broker(slave);
+    cluster.runtime().block_on(async {
+        let patient = Client::builder(&namesrv).connect_timeout(HOUR).request_timeout(HOUR);
+        let client = patient.connect().await.unwrap();
+        let admin = client.admin();
+        until("the slave registers", async || {
+            admin.brokers().await.is_ok_and(|all| all.len() == 3)
+        })
+        .await;
+        cluster.broker_at(2).freeze();
+        let plan = tokio::time::timeout(WAIT_TIMEOUT, admin.plan_moves(&order_queues(), "b")).await;
+        cluster.broker_at(2).thaw();
+        assert_eq!(plan.unwrap().unwrap().moves.len(), 2);
+    });
+}
+
+#[test]
 fn no_acknowledgement_waits_for_a_retired_broker_that_has_stopped() {
     let mut cluster = start_move_cluster(&[]);
     let namesrv = cluster.namesrv();

@@ -71,8 +71,9 @@ pub(super) struct SurveyedBroker {
     is_finalized: bool,
     /// Number of replicas including offline ones, and number of in-sync replicas.
     pub(super) replicas: (usize, usize),
-    /// Usable free space of each online replica, by broker id.
-    free_bytes: BTreeMap<u32, Option<u64>>,
+    /// Usable free space of the master.
+    free_bytes: Option<u64>,
+    online_slaves: Vec<BrokerStatus>,
     /// The broker's name servers, with the features of those that it has reached.
     name_servers: Vec<(String, Option<u64>)>,
     topics: BTreeMap<String, TopicDescription>,
@@ -122,7 +123,7 @@ impl Admin {
             chosen.extend(balancer.topics);
         }
         survey.require_online();
-        let plan = survey.build_plan(&queues, &chosen);
+        let plan = survey.build_plan(self, &queues, &chosen).await;
         let is_selected = |it: &QueueMove| topics.is_empty() || topics.contains(&&*it.queue.topic);
         self.with_terms(plan.with_running(&survey.moving, is_selected), &survey.hosts).await
     }
@@ -187,7 +188,7 @@ impl Admin {
         }
         let plan = MovePlan {
             retires: Some(broker.to_owned()),
-            ..survey.build_plan(&queues, &balancer.topics)
+            ..survey.build_plan(self, &queues, &balancer.topics).await
         };
         let mut plan = plan.with_running(&survey.moving, |it| it.from == broker);
         if let Some(progress) = at_risk {
@@ -215,7 +216,7 @@ impl Admin {
             let missing = || Error::new(ErrorKind::NotFound, PLAN, text).on(queue.to_string());
             items.find(|(it, _)| it.queue == *queue).ok_or_else(missing)?.1.host = host;
         }
-        let plan = survey.build_plan(&all, &balancer.topics);
+        let plan = survey.build_plan(self, &all, &balancer.topics).await;
         let plan = plan.with_running(&survey.moving, |it| queues.contains(&it.queue));
         self.with_terms(plan, &survey.hosts).await
     }
@@ -276,11 +277,8 @@ impl Admin {
     ) -> Result<SurveyedBroker> {
         let shards = self.shards(&status.broker).await?;
         let report = self.broker_report(&status).await?;
-        let mut free_bytes = BTreeMap::from([(0, report.free_bytes)]);
-        for slave in online.iter().filter(|it| it.broker == status.broker && it.broker_id > 0) {
-            let report = self.broker_report(slave).await;
-            free_bytes.insert(slave.broker_id, report.ok().and_then(|it| it.free_bytes));
-        }
+        let mut online_slaves = online.to_vec();
+        online_slaves.retain(|it| it.broker == status.broker && it.broker_id > 0);
         let slaves = shards.iter().map(|it| it.slaves.len()).max().unwrap_or(0);
         let in_sync =
             shards.iter().map(|it| it.slaves.iter().filter(|slave| slave.is_in_sync).count()).min();
@@ -297,7 +295,8 @@ impl Admin {
                 1 + in_sync.unwrap_or(0),
             ),
             is_finalized: report.is_finalized == Some(true),
-            free_bytes,
+            free_bytes: report.free_bytes,
+            online_slaves,
             name_servers: report.name_servers,
             pending: used
                 .clone()
@@ -366,14 +365,19 @@ impl SurveyedBroker {
     }
 
     /// Why the broker's replicas may not have space for `needed` bytes, and whether that can be
-    /// forced.
-    fn check_free_space(&self, needed: u64) -> impl Iterator<Item = (String, bool)> {
-        self.free_bytes.iter().filter_map(move |(id, free)| {
+    /// forced. Slaves are queried only here, so that a frozen one delays only plans that target it.
+    async fn check_free_space(&self, admin: &Admin, needed: u64) -> Vec<(String, bool)> {
+        let mut free_bytes = vec![(0, self.free_bytes)];
+        for slave in &self.online_slaves {
+            let report = admin.broker_report(slave).await;
+            free_bytes.push((slave.broker_id, report.ok().and_then(|it| it.free_bytes)));
+        }
+        let obstacles = free_bytes.into_iter().filter_map(|(id, free)| {
             let replica = match id {
                 0 => format!("broker {}", self.name()),
                 _ => format!("slave {} of broker {}", id - 1, self.name()),
             };
-            let Some(free) = *free else {
+            let Some(free) = free else {
                 return Some((format!("{replica} does not report its free space"), true));
             };
             let gets = format_size(needed);
@@ -381,7 +385,8 @@ impl SurveyedBroker {
             let reason =
                 format!("{replica} would get {gets}, and has {has} above its minimum free space");
             (needed >= free).then_some((reason, false))
-        })
+        });
+        obstacles.collect()
     }
 }
 
@@ -470,7 +475,12 @@ impl ClusterSurvey {
         Ok(QueueBalancer::new(shards, topics.collect::<Result<_>>()?))
     }
 
-    fn build_plan(&mut self, queues: &[Vec<QueueStats>], chosen: &[Vec<MovableQueue>]) -> MovePlan {
+    async fn build_plan(
+        &mut self,
+        admin: &Admin,
+        queues: &[Vec<QueueStats>],
+        chosen: &[Vec<MovableQueue>],
+    ) -> MovePlan {
         let mut plan = MovePlan::default();
         let mut found = Vec::new();
         for (topic, items) in queues.iter().zip(chosen) {
@@ -500,14 +510,18 @@ impl ClusterSurvey {
                 plan.moves.push(PlannedMove { queue: queue.clone(), from, to, bytes: *bytes });
             }
         }
-        for host in
-            self.hosts.iter().filter(|host| plan.moves.iter().any(|it| it.to == host.name()))
-        {
-            let planned = plan.moves.iter().filter(|it| it.to == host.name()).map(|it| it.bytes);
-            let coming =
-                self.moving.iter().filter(|it| it.to == host.name()).map(|it| it.bytes_left);
-            let needed = planned.chain(coming).fold(0, u64::saturating_add);
-            found.extend(host.check_free_space(needed));
+        for host in &self.hosts {
+            if plan.moves.iter().all(|it| it.to != host.name()) {
+                continue;
+            }
+            let needed = {
+                let planned =
+                    plan.moves.iter().filter(|it| it.to == host.name()).map(|it| it.bytes);
+                let coming =
+                    self.moving.iter().filter(|it| it.to == host.name()).map(|it| it.bytes_left);
+                planned.chain(coming).fold(0, u64::saturating_add)
+            };
+            found.extend(host.check_free_space(admin, needed).await);
         }
         found
             .into_iter()
