@@ -214,6 +214,8 @@ fn a_retirement_keeps_retries_dead_letters_and_the_start_offset_of_an_idle_group
         let dead_letter = &stored_records(&client, "%DLQ%billing").await[0];
         admin.discard_dead_letters(dead_letter.queue(), &[0..1; 1]).await.unwrap();
     });
+    let planned = json(&cluster.namesrv(), "cluster retire a --dry-run");
+    assert_eq!(planned["plan"]["brokers"], serde_json::json!(["a", "b"]));
     let unconfirmed = ringmq(&cluster.namesrv(), "cluster retire a");
     assert!(unconfirmed.stderr.contains("fixes the number of queues of orders"), "{unconfirmed:?}");
     assert!(unconfirmed.stderr.contains("has the brokers a, b;"), "{unconfirmed:?}");

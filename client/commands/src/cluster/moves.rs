@@ -156,6 +156,7 @@ pub(super) async fn retire(
             break;
         }
         if !plan.fixes.is_empty() {
+            print_brokers(&plan, global);
             confirm::destructive(&format!("also {}", describe_topic_fixes(&plan)), global.yes)?;
         }
         with_retries(global, async || admin.begin_moves(&plan).await).await?;
@@ -230,7 +231,12 @@ fn show_and_confirm(
         let obstacles: Vec<&str> = plan.obstacles.iter().map(|it| &*it.reason).collect();
         output::json(
             "plan",
-            &serde_json::json!({ "moves": rows, "fixes": plan.fixes, "obstacles": obstacles }),
+            &serde_json::json!({
+                "moves": rows,
+                "fixes": plan.fixes,
+                "brokers": plan.brokers,
+                "obstacles": obstacles,
+            }),
         )?;
     } else if !rows.is_empty() {
         output::list(global.output, "moves", &rows, PLAN_COLUMNS)?;
@@ -240,11 +246,7 @@ fn show_and_confirm(
     let mut effect = format!("moves {} with {size}", count(rows.len() as u64, "queue"));
     if !plan.fixes.is_empty() {
         effect += &format!(", and {}", describe_topic_fixes(plan));
-        let advice = "if one is missing, start it first, or topics become fixed without its queues";
-        print_status(
-            global,
-            &format!("the cluster has the brokers {}; {advice}", plan.brokers.join(", ")),
-        );
+        print_brokers(plan, global);
     }
     match options.dry_run {
         _ if rows.is_empty() => print_status(global, "no more queues have to move"),
@@ -253,6 +255,12 @@ fn show_and_confirm(
         false => confirm::destructive(&effect, global.yes)?,
     }
     Ok(())
+}
+
+fn print_brokers(plan: &MovePlan, global: &GlobalOptions) {
+    let brokers = plan.brokers.join(", ");
+    let advice = "if one is missing, start it first, or topics become fixed without its queues";
+    print_status(global, &format!("the cluster has the brokers {brokers}; {advice}"));
 }
 
 fn describe_topic_fixes(plan: &MovePlan) -> String {
