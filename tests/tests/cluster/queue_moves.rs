@@ -219,6 +219,7 @@ fn a_retirement_keeps_retries_dead_letters_and_the_start_offset_of_an_idle_group
     let unconfirmed = ringmq(&cluster.namesrv(), "cluster retire a");
     assert!(unconfirmed.stderr.contains("fixes the number of queues of orders"), "{unconfirmed:?}");
     assert!(unconfirmed.stderr.contains("has the brokers a, b;"), "{unconfirmed:?}");
+    assert!(unconfirmed.stderr.contains("one-way sends can be lost"), "{unconfirmed:?}");
     let output = ringmq(&cluster.namesrv(), "cluster retire a --yes");
     assert!(output.code == Some(0) && output.stderr.contains("a holds nothing"), "{output:?}");
     cluster.stop(0);

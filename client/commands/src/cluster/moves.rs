@@ -248,6 +248,9 @@ fn show_and_confirm(
         effect += &format!(", and {}", describe_topic_fixes(plan));
         print_brokers(plan, global);
     }
+    if !rows.is_empty() {
+        print_status(global, "one-way sends can be lost while a queue switches to its new broker");
+    }
     match options.dry_run {
         _ if rows.is_empty() => print_status(global, "no more queues have to move"),
         true => print_status(global, &format!("the plan {effect}; nothing was changed")),
