@@ -8,6 +8,10 @@
 use crate::error::{Error, ErrorKind, Result};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+/// Shortest time between two warnings of a producer about one-way messages.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The unreported failures of a producer or a client.
 #[derive(Default)]
@@ -79,5 +83,39 @@ impl SendFailures {
             _ => format!("{messages} messages failed, for example: {}", error.message()),
         });
         Err(error.during(operation))
+    }
+}
+
+/// Counts a producer's failed one-way messages, and limits the rate of warnings about them.
+#[derive(Default)]
+pub(crate) struct OneWayFailures {
+    total: u64,
+    warned_at: Option<Instant>,
+}
+
+impl OneWayFailures {
+    /// Returns the total if a warning is due.
+    pub(crate) fn count(&mut self, messages: u64, now: Instant) -> Option<u64> {
+        self.total += messages;
+        if messages == 0 || self.warned_at.is_some_and(|at| now < at + WARNING_INTERVAL) {
+            return None;
+        }
+        self.warned_at = Some(now);
+        Some(self.total)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_way_failures_are_all_counted_and_logged_once_per_interval() {
+        let mut failures = OneWayFailures::default();
+        let start = Instant::now();
+        assert_eq!(failures.count(0, start), None);
+        assert_eq!(failures.count(2, start), Some(2));
+        assert_eq!(failures.count(3, start + WARNING_INTERVAL / 2), None);
+        assert_eq!(failures.count(1, start + WARNING_INTERVAL), Some(6));
     }
 }

@@ -17,7 +17,7 @@ use super::window::{SendWindow, WindowPermit};
 use crate::client::ClientInner;
 use crate::connection::{Connection, RequestHeader, ResponseCallback};
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::SendFailures;
+use crate::failures::{OneWayFailures, SendFailures};
 use crate::message::Message;
 use crate::pacing::TIME_SLICE;
 use crate::pool::{ConnectionKey, ConnectionPool, ConnectionPurpose};
@@ -81,6 +81,7 @@ pub(crate) struct ProducerEngine {
     /// The limit of admission, readable without the lock.
     pub(super) backlog_bytes_max: AtomicUsize,
     pub(super) failures: Arc<SendFailures>,
+    one_way_failures: Mutex<OneWayFailures>,
     trace: Option<Arc<MessageTracer>>,
     state: Mutex<ProducerState>,
 }
@@ -102,6 +103,7 @@ impl ProducerEngine {
             admitted: Notify::new(),
             backlog_bytes_max: AtomicUsize::new(BACKLOG_BYTES_MIN),
             failures: client.failures.child(),
+            one_way_failures: Mutex::default(),
             trace: client.trace().cloned(),
             state,
         }
@@ -156,9 +158,21 @@ impl ProducerEngine {
             }
             Ok(stored) => (batch.enqueued, &stored.durability_error()),
             Err(error) if is_closing => (batch.enqueued + batch.one_way, error),
-            Err(error) => (batch.enqueued, error),
+            Err(error) => {
+                self.warn_of_one_way(batch.one_way.into(), error);
+                (batch.enqueued, error)
+            }
         };
         batch.outcome.count_failures(&self.failures, messages, error);
+    }
+
+    /// Logs failed one-way messages, which have no result that could report them.
+    #[cold]
+    pub(super) fn warn_of_one_way(&self, messages: u64, error: &Error) {
+        let mut failures = self.one_way_failures.lock().expect("nothing panics with it locked");
+        let Some(total) = failures.count(messages, Instant::now()) else { return };
+        drop(failures);
+        tracing::warn!(%error, total, "one-way messages failed");
     }
 
     /// Reserves space for messages that can only go to a broker that does not respond. Without

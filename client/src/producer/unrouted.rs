@@ -92,7 +92,7 @@ impl ProducerEngine {
     }
 
     fn record_dropped(&self, state: &ProducerState, messages: u64, error: &Error) {
-        tracing::debug!(%error, messages, "one-way messages were dropped");
+        self.warn_of_one_way(messages, error);
         if state.closed.is_some() {
             self.failures.add(messages, error);
         }
