@@ -59,12 +59,7 @@ impl Admin {
     ) -> Result<HashMap<String, u32>> {
         let operation = "list topics";
         self.check_online(operation, broker).await?;
-        let response =
-            self.call_broker(broker, RequestHeader::new(Opcode::ListTopics, operation), |fbb| {
-                let prefix = Some(fbb.create_string(prefix));
-                wire::ListTopics::create(fbb, &wire::ListTopicsArgs { prefix })
-            });
-        let response = response.await?;
+        let response = self.list_topics(operation, broker, prefix).await?;
         let topics = response.read::<wire::ListTopicsAnswer<'_>>(operation)?.topics();
         Ok(topics.into_iter().flatten().map(|it| (it.name().to_owned(), it.id())).collect())
     }

@@ -6,7 +6,6 @@ use super::groups::{GroupOnBroker, format_member_id};
 use super::types::{LagBounds, QueueLag};
 use crate::boxed::BoxFuture;
 use crate::clock::ServerClock;
-use crate::connection::RequestHeader;
 use crate::error::Result;
 use crate::filter::Filter;
 use crate::route::read_places;
@@ -17,7 +16,6 @@ use ringmq_schema::consume as offsets;
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
 use ringmq_schema::names;
-use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -132,13 +130,7 @@ impl Admin {
         Box::pin(async move {
             let operation = "query lag";
             let broker: Arc<str> = on.broker.broker.as_str().into();
-            let request = RequestHeader::new(Opcode::ListTopics, operation);
-            let response = self
-                .call_broker(&broker, request, |fbb| {
-                    let prefix = Some(fbb.create_string(topic.unwrap_or_default()));
-                    wire::ListTopics::create(fbb, &wire::ListTopicsArgs { prefix })
-                })
-                .await?;
+            let response = self.list_topics(operation, &broker, topic.unwrap_or_default()).await?;
             let table = response.read::<wire::ListTopicsAnswer<'_>>(operation)?;
             let mut variants: Vec<_> = on.members.iter().map(|it| &it.subscriptions).collect();
             variants.dedup();

@@ -5,7 +5,7 @@ use crate::connection::RequestHeader;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::{BrokerRoute, TopicRoute};
 use crate::types::{MessageId, Queue, RecallHandle, from_unix_ms};
-use ringmq_schema::admin::{ListTopics, ListTopicsAnswer, ListTopicsArgs};
+use ringmq_schema::admin::ListTopicsAnswer;
 use ringmq_schema::limits::LIST_TIMERS_MAX;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::timer as wire;
@@ -172,11 +172,7 @@ impl Admin {
             return Ok(shards);
         }
         for broker in self.masters(LIST).await? {
-            let request = RequestHeader::new(Opcode::ListTopics, LIST);
-            let response = self.call_broker(&broker.broker, request, |fbb| {
-                ListTopics::create(fbb, &ListTopicsArgs::default())
-            });
-            let response = response.await?;
+            let response = self.list_topics(LIST, &broker.broker, "").await?;
             let table = response.read::<ListTopicsAnswer<'_>>(LIST)?;
             let topics = table.topics().into_iter().flatten();
             let names: BTreeMap<u32, String> =

@@ -5,7 +5,7 @@ use super::fan_out::{FanOutRequest, new_change_id};
 use super::fixed::{hosts_of, restrict_to_layout};
 use super::types::{QueueStats, TopicDescription};
 use crate::boxed::BoxFuture;
-use crate::connection::{RequestHeader, TableBuilder};
+use crate::connection::{RequestHeader, ResponseFrame, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::{TopicRoute, unknown_topic};
 use crate::types::{
@@ -334,17 +334,30 @@ impl Admin {
             let text = "no broker with this name is connected to the name servers";
             return Err(Error::new(ErrorKind::NotFound, operation, text).on(broker));
         }
-        let request = RequestHeader::new(Opcode::ListTopics, operation);
-        let response = self.call_broker(broker, request, |fbb| {
-            let prefix = Some(fbb.create_string(""));
-            wire::ListTopics::create(fbb, &wire::ListTopicsArgs { prefix })
-        });
+        let response = self.list_topics(operation, broker, "");
         let response = response.await.map_err(|error| error.on(broker))?;
         let table = response.read::<wire::ListTopicsAnswer<'_>>(operation)?;
         let topics = table.topics().into_iter().flatten();
         let mut topics: Vec<_> = topics.map(|topic| read_topic(&topic, broker)).collect();
         topics.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(topics)
+    }
+
+    /// Queries a broker for its topics with this prefix. The response is a `ListTopicsAnswer`.
+    pub(super) fn list_topics<'a>(
+        &'a self,
+        operation: &'static str,
+        broker: &'a str,
+        prefix: &'a str,
+    ) -> BoxFuture<'a, Result<ResponseFrame>> {
+        Box::pin(async move {
+            let request = RequestHeader::new(Opcode::ListTopics, operation);
+            let response = self.call_broker(broker, request, |fbb| {
+                let prefix = Some(fbb.create_string(prefix));
+                wire::ListTopics::create(fbb, &wire::ListTopicsArgs { prefix })
+            });
+            response.await
+        })
     }
 
     /// Returns a topic's route, as the name servers know it at the moment.
