@@ -11,15 +11,13 @@
 //! digits, which are the message id. With IPv6 it has 56, and is hashed with SHA-1.
 #![allow(clippy::unwrap_used, clippy::expect_used)] // A failure here is the benchmark's.
 
-#[path = "../../broker/core/benches/counting/mod.rs"]
-mod counting;
-
 use bytes::BufMut as _;
 use ringmq::{Client, TopicSpec};
 use ringmq_broker::{Broker, BrokerConfig};
 use ringmq_gateway::Config;
 use ringmq_namesrv::{NameServer, NamesrvConfig};
 use ringmq_service::settings::SettingLayers;
+use ringmq_test_support::counting;
 use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};

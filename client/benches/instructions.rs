@@ -9,8 +9,6 @@
 //! counted. `-- serve` only starts them, and prints how to run a path, for a profiler.
 #![allow(clippy::unwrap_used, clippy::expect_used)] // A failure here is a bug in the benchmark.
 
-#[path = "../../broker/core/benches/counting/mod.rs"]
-mod counting;
 #[path = "../tests/fake/mod.rs"]
 mod fake;
 
@@ -20,6 +18,7 @@ use ringmq::{Client, Compression, ConsumeFrom, Delivery, Filter, Message, Produc
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::record::{self, RecordHeader};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
+use ringmq_test_support::counting;
 use std::collections::VecDeque;
 use std::process::ExitCode;
 use std::sync::Arc;

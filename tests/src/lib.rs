@@ -25,9 +25,6 @@ pub mod modules;
 pub mod mqtt;
 mod programs;
 pub mod proxy;
-// The simulation's random number generator, without the core that its crate would bring along.
-#[path = "../sim/src/random.rs"]
-pub mod random;
 pub mod remoting;
 pub mod replica_set;
 pub mod runtime;
@@ -38,6 +35,8 @@ pub mod transactions;
 pub mod tunnel;
 pub mod wait;
 pub mod wire;
+
+pub use ringmq_test_support::random;
 
 /// Prints to stderr even if the test passes: the test harness captures only the print macros.
 pub fn print_uncaptured(text: impl std::fmt::Display) {

@@ -5,10 +5,10 @@
 //! beside this file, and fails if a path takes over a tenth more; `-- --write` writes a new file.
 #![allow(clippy::unwrap_used, clippy::expect_used)] // A failure here is the benchmark's.
 
-mod counting;
 mod paths;
 
 use paths::PATHS;
+use ringmq_test_support::counting;
 use std::process::ExitCode;
 
 /// Rounds of the shorter count. The longer one has twice as many.

@@ -2,13 +2,8 @@
 //! they deliver.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-#[allow(unreachable_pub)]
-#[path = "../../../tests/sim/src/modules.rs"]
-mod modules;
-
 use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, config};
 use crate::pop::{PopSpec, create_group, parse_popped};
-use modules::{FAULT_BYTES, filter_wasm};
 use ringmq_core::{DataFormat, FunctionConfig, Input};
 use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
@@ -19,6 +14,7 @@ use ringmq_schema::limits::FUNCTION_BYTES_MAX;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::FLAG_COMPRESSION_LZ4;
+use ringmq_sim::modules::{FAULT_BYTES, filter_wasm};
 
 /// A shard with the function `f`, and a topic.
 fn open(change: impl FnOnce(&mut FunctionConfig)) -> (TestShard, u32) {

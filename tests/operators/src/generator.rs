@@ -5,12 +5,12 @@
 
 use crate::driver::{ClusterSetup, MAX_BROKERS, StepStatus};
 use crate::history::OperatorHistory;
-use crate::random::SeededRng;
 use crate::step::{
     FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,
     MessageNumber, MetadataObject, ObjectField, SHORT_RETENTION_S,
 };
 use crate::topology::{ClusterTopology, HistoryBrokers};
+use ringmq_test_support::random::SeededRng;
 
 const MIN_STEPS: u64 = 14;
 const MAX_STEPS: u64 = 26;

@@ -9,8 +9,6 @@ mod driver;
 mod generator;
 mod history;
 mod oracle;
-#[path = "../../sim/src/random.rs"]
-pub mod random;
 mod runner;
 mod script;
 mod step;

@@ -29,9 +29,10 @@ pub mod oracle;
 pub mod plan;
 pub mod planted;
 pub mod protocol;
-pub mod random;
 pub mod replicas;
 pub mod world;
+
+pub use ringmq_test_support::random;
 
 use crate::planted::RuntimeBug;
 use std::any::Any;

@@ -6,13 +6,11 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)] // A panic fails the test.
 
 mod amqp;
-#[allow(dead_code, reason = "the benchmarks use the rest")]
-#[path = "../../../../broker/core/benches/counting/mod.rs"]
-mod counting;
 mod mqtt;
 mod rocketmq;
 mod websocket;
 
+use ringmq_test_support::counting;
 use std::hint::black_box;
 
 const SIZE_FACTOR: usize = 10;

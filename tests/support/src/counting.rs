@@ -1,6 +1,5 @@
 //! Counts instructions with valgrind, and compares them with a file of earlier counts. The count is
 //! the same on a busy and on a quiet machine, so a change that costs more can fail.
-#![allow(unreachable_pub)] // Each user is a program of its own.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -18,7 +17,6 @@ pub fn count(args: &[&str]) -> u64 {
 
 /// Like [`count`], for each call of a function that is not inlined. It saves a start of valgrind
 /// for each count.
-#[allow(dead_code, reason = "only the tests of the gateway's decoders need it")]
 pub fn count_calls(function: &str, args: &[&str], folder: &Path) -> Vec<u64> {
     let file = folder.join("callgrind").display().to_string();
     let options = [
@@ -37,7 +35,7 @@ pub fn count_calls(function: &str, args: &[&str], folder: &Path) -> Vec<u64> {
 fn callgrind(options: &[&str], args: &[&str]) -> String {
     let mut valgrind = Command::new("valgrind");
     valgrind.arg("--tool=callgrind").args(options);
-    let output = valgrind.arg(std::env::current_exe().unwrap()).args(args).output();
+    let output = valgrind.arg(std::env::current_exe().expect("it is running")).args(args).output();
     let output = output.expect("valgrind is needed, Debian package valgrind");
     let text = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
@@ -69,7 +67,7 @@ pub fn compare(file: &str, paths: impl Iterator<Item = (&'static str, f64)>) -> 
         println!("{per_message:>8.0} instructions a message  {name}  ({verdict})");
     }
     if std::env::args().any(|arg| arg == "--write") {
-        std::fs::write(file, written).unwrap();
+        std::fs::write(file, written).expect("the baseline is writable");
         return ExitCode::SUCCESS;
     }
     if has_regressed { ExitCode::FAILURE } else { ExitCode::SUCCESS }

@@ -1,0 +1,4 @@
+//! Code that tests and benchmarks share. It has no dependencies, so every crate's tests can use it.
+
+pub mod counting;
+pub mod random;
