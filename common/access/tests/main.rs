@@ -4,5 +4,4 @@ mod handshake;
 mod merging;
 mod passwords;
 mod policies;
-mod random;
 mod server_topics;

@@ -1,11 +1,11 @@
 //! Merging changes to a user that were made on different servers.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::random::Random;
 use ringmq_access::scram::ScramKeys;
 use ringmq_access::user::RULES_MAX;
 use ringmq_access::{AclRule, ActionSet, ResourcePattern, User, UserDefinition, UserEdit};
 use ringmq_schema::field_ids::{FieldSet, user as field};
+use ringmq_test_support::random::SmallRng;
 use std::sync::Arc;
 
 fn new_user() -> User {
@@ -26,7 +26,7 @@ fn sorted(mut user: User) -> User {
 #[test]
 fn users_end_as_if_one_server_had_got_all_commands() {
     for seed in 0..200 {
-        let mut random = Random::new(seed);
+        let mut random = SmallRng::splitmix(seed);
         let mut expected = Some(new_user());
         let mut servers =
             vec![UserDefinition::without_entries(expected.clone().map(Arc::new), 100); 3];

@@ -2,13 +2,13 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use crate::random::Random;
 use ringmq_access::SERVER;
 use ringmq_access::authenticator::{AuthenticationError, Authenticator, FAILURES_MAX, LoginState};
 use ringmq_access::handshake::{self, AuthExchange, AuthStep, Credentials};
 use ringmq_access::scram::{ITERATIONS, ScramError, ScramKeys};
 use ringmq_schema::connection::{AuthenticateAnswer, AuthenticateAnswerArgs};
 use ringmq_schema::flatbuffers::FlatBufferBuilder;
+use ringmq_test_support::random::SmallRng;
 use std::net::IpAddr;
 
 const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
@@ -134,7 +134,7 @@ fn a_server_with_a_wrong_signature_is_rejected() {
 fn mutated_messages_never_panic_or_authenticate() {
     let guard = Authenticator::new(None);
     let keys = ScramKeys::new("secret");
-    let mut random = Random::new(9);
+    let mut random = SmallRng::splitmix(9);
     let credentials = Credentials::new("ann", "secret");
     let texts = [
         "n,,n=ann,r=0123456789abcdef0123456789abcdef",

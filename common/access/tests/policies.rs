@@ -3,9 +3,9 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use crate::random::Random;
 use ringmq_access::scram::ScramKeys;
 use ringmq_access::{AclResource, AclRule, Action, ActionSet, ResourcePattern, User, UserQuotas};
+use ringmq_test_support::random::SmallRng;
 use std::net::IpAddr;
 
 const NAMES: [&str; 6] = ["a", "ab", "abc", "b", "ba", "orders"];
@@ -73,7 +73,7 @@ fn to_acl_rule(rule: &ModelRule) -> AclRule {
 
 #[test]
 fn a_hundred_thousand_policies_agree_with_the_model() {
-    let mut random = Random::new(7);
+    let mut random = SmallRng::splitmix(7);
     let keys = ScramKeys::decoy(b"", "ann");
     let mut allowed = 0;
     let mut denied = 0;
@@ -151,7 +151,7 @@ fn networks_have_their_addresses_and_no_others() {
 
 #[test]
 fn users_round_trip_and_corruption_does_not_panic() {
-    let mut random = Random::new(8);
+    let mut random = SmallRng::splitmix(8);
     let rule = AclRule {
         denies: true,
         subject: ResourcePattern::Topic("orders-".to_owned(), true),

@@ -173,7 +173,7 @@ impl WriteHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::Random;
+    use ringmq_test_support::random::SmallRng;
 
     /// A gateway, which reads the log at its own pace.
     #[derive(Default)]
@@ -207,7 +207,7 @@ mod tests {
     }
 
     fn interleave(seed: u64) {
-        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = SmallRng::xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let mut gateways: [ModelGateway; 4] = Default::default();
         let mut reader = ModelGateway::default();
         let mut log = Vec::new();

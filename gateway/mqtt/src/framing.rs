@@ -258,7 +258,7 @@ fn assemble_packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
 mod tests {
     use super::*;
     use crate::fuzzing::read_mqtt;
-    use crate::tests::Random;
+    use ringmq_test_support::random::SmallRng;
 
     const USER_PROPERTY: &[u8] = b"\x26\0\x01k\0\0";
 
@@ -340,7 +340,7 @@ mod tests {
         ]
         .concat();
         for seed in 1..3_000 {
-            let mut random = Random(seed);
+            let mut random = SmallRng::xorshift(seed);
             let mut bytes = [&connects[random.below(2)][..], &rest].concat();
             for _ in 0..random.below(6) {
                 bytes[random.below(56)] = random.below(256) as u8;

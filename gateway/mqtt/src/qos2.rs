@@ -159,11 +159,12 @@ pub(crate) fn fence(session: &str, generation: u64) -> Fence {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringmq_test_support::random::SmallRng;
     use std::collections::BTreeMap;
 
     /// A client, its gateways and the log, of which any may stop at each step. Numbers are drawn from a seed.
     struct Qos2Model {
-        random: u64,
+        random: SmallRng,
         durable: Qos2State,
         live: Qos2State,
         /// Ids in the log, with the message of the client.
@@ -176,13 +177,6 @@ mod tests {
     }
 
     impl Qos2Model {
-        fn random_below(&mut self, end: u64) -> u64 {
-            self.random ^= self.random << 13;
-            self.random ^= self.random >> 7;
-            self.random ^= self.random << 17;
-            self.random % end
-        }
-
         fn store(&mut self, id: u16, number: u64, message: u64) {
             self.log.insert((id, number), message);
             *self.copies.entry(message).or_default() += 1;
@@ -201,15 +195,15 @@ mod tests {
                         return true;
                     }
                     self.live.record_lookup_miss(id, number);
-                    if self.random_below(60) == 0 {
+                    if self.random.below(60) == 0 {
                         return false;
                     }
                 }
             }
             let number = self.live.handle_publish(id, is_duplicate);
-            if self.random_below(8) > 0 {
+            if self.random.below(8) > 0 {
                 self.store(id, number, message);
-                if self.random_below(8) > 0 {
+                if self.random.below(8) > 0 {
                     self.sending.insert(id, (message, true));
                 }
             }
@@ -219,8 +213,8 @@ mod tests {
         /// Writes a record. Returns whether the gateway knows that it is durable.
         fn write(&mut self) -> bool {
             let written = self.live.begin_record();
-            let is_durable = self.random_below(8) > 0;
-            let is_known = self.random_below(8) > 0;
+            let is_durable = self.random.below(8) > 0;
+            let is_known = self.random.below(8) > 0;
             if is_durable {
                 self.durable = written.clone();
                 self.live.mark_durable(&written);
@@ -231,11 +225,11 @@ mod tests {
         fn restart(&mut self) {
             self.live = self.durable.clone().resume();
             // The new gateway claims the session, and may stop before the client sends anything.
-            while !self.write() || self.random_below(4) == 0 {
+            while !self.write() || self.random.below(4) == 0 {
                 self.live = self.durable.clone().resume();
             }
             let unfinished = Vec::from_iter(self.sending.keys().copied());
-            let new = self.random_below(6) as u16;
+            let new = self.random.below(6) as u16;
             if new < 3 && !unfinished.contains(&new) {
                 self.next += 1;
                 self.sending.insert(new, (self.next, false));
@@ -255,7 +249,7 @@ mod tests {
         for seed in 1..2_000 {
             let state = Qos2State::default();
             let mut model = Qos2Model {
-                random: seed,
+                random: SmallRng::xorshift(seed),
                 durable: state.clone(),
                 live: state,
                 log: BTreeMap::new(),
@@ -264,10 +258,10 @@ mod tests {
                 next: 0,
             };
             for _ in 0..200 {
-                let id = model.random_below(3) as u16;
+                let id = model.random.below(3) as u16;
                 match model.sending.get(&id).copied() {
                     // The message is rejected, so its packet id is free at once.
-                    None if model.random_below(6) == 0 => _ = model.live.handle_publish(id, false),
+                    None if model.random.below(6) == 0 => _ = model.live.handle_publish(id, false),
                     None => {
                         model.next += 1;
                         model.sending.insert(id, (model.next, false));
@@ -286,7 +280,7 @@ mod tests {
                         }
                     }
                 }
-                if model.random_below(10) == 0 {
+                if model.random.below(10) == 0 {
                     model.restart();
                 }
             }

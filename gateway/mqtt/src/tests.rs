@@ -20,6 +20,7 @@ use mqtt_protocol_core::mqtt::result_code::{
 use mqtt_protocol_core::mqtt::{Connection, Version, role};
 use ringmq::Queue;
 use ringmq_gateway_base::Config;
+use ringmq_test_support::random::SmallRng;
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -518,18 +519,6 @@ fn a_client_gets_no_larger_packets_and_no_more_messages_than_it_wants() {
     consumed.try_recv().unwrap();
 }
 
-/// Pseudo-random numbers (xorshift).
-pub(crate) struct Random(pub(crate) u64);
-
-impl Random {
-    pub(crate) fn below(&mut self, end: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 % end as u64) as usize
-    }
-}
-
 /// The bytes of a client that connects, publishes, subscribes and disconnects.
 fn sample_traffic(version: Version) -> Vec<u8> {
     let mut pair = SessionFixture::new(version, &Config::default());
@@ -578,7 +567,7 @@ fn mutated_packets_never_panic() {
         assert!(intact.len() > 60, "{intact:?}");
         converse(&intact);
         for seed in 1..20_000 {
-            let mut random = Random(seed);
+            let mut random = SmallRng::xorshift(seed);
             let mut bytes = intact.clone();
             for _ in 0..=random.below(4) {
                 let at = random.below(bytes.len());

@@ -1,6 +1,6 @@
-//! All randomness of a run comes from its seed through this generator (xoshiro256**, seeded by splitmix64).
+//! Seeded random numbers. Tests pin seeds and assert counts, so no sequence may change.
 
-/// A deterministic pseudo-random number generator.
+/// A deterministic pseudo-random number generator (xoshiro256**, seeded by splitmix64).
 #[derive(Debug, Clone)]
 pub struct SeededRng {
     state: [u64; 4],
@@ -8,15 +8,8 @@ pub struct SeededRng {
 
 impl SeededRng {
     /// Creates a generator from `seed`.
-    pub fn new(seed: u64) -> SeededRng {
-        let mut at = seed;
-        let state = [0; 4].map(|_: u64| {
-            at = at.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mixed = (at ^ (at >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            mixed ^ (mixed >> 31)
-        });
-        SeededRng { state }
+    pub fn new(mut seed: u64) -> SeededRng {
+        SeededRng { state: [(); 4].map(|()| splitmix64(&mut seed)) }
     }
 
     /// Splits off an independent generator, so that one component's draws do not shift another's.
@@ -85,6 +78,43 @@ impl SeededRng {
             chunk.copy_from_slice(&bytes[..chunk.len()]);
         }
     }
+}
+
+/// A generator for tests whose seeds assume another sequence than that of [`SeededRng`].
+pub struct SmallRng {
+    state: u64,
+    step: fn(&mut u64) -> u64,
+}
+
+impl SmallRng {
+    /// The sequence of splitmix64.
+    pub fn splitmix(seed: u64) -> SmallRng {
+        SmallRng { state: seed, step: splitmix64 }
+    }
+
+    /// The sequence of xorshift64. Seed 0 gives only zeros.
+    pub fn xorshift(seed: u64) -> SmallRng {
+        SmallRng { state: seed, step: xorshift64 }
+    }
+
+    /// A random number below `end`, which must not be 0.
+    pub fn below(&mut self, end: usize) -> usize {
+        ((self.step)(&mut self.state) % end as u64) as usize
+    }
+}
+
+fn splitmix64(state: &mut u64) -> u64 {
+    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let mixed = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}
+
+fn xorshift64(state: &mut u64) -> u64 {
+    *state ^= *state << 13;
+    *state ^= *state >> 7;
+    *state ^= *state << 17;
+    *state
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 use ringmq::{Client, Compression, Message, Tls, TopicSpec};
 use ringmq_tests::certificates::{TestCertificates, assert_denied, connect};
 use ringmq_tests::elections::free_address;
+use ringmq_tests::random::SmallRng;
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::{BrokerOptions, ServerProcess, binary, start_namesrv};
 use ringmq_tests::test_cluster::{read_topic, send_all, wait_for_brokers};
@@ -284,26 +285,19 @@ fn half_a_handshake_and_hostile_bytes_disturb_nobody() {
         stream
     };
     let waiting = [half(broker.address()), half(name_server.address())];
-    // Xorshift with a fixed seed: the same bytes in each run.
-    let mut state = 0x9e37_79b9_7f4a_7c15u64;
-    let mut random = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state
-    };
+    let mut random = SmallRng::xorshift(0x9e37_79b9_7f4a_7c15);
     for round in 0..300 {
         let address = if round % 3 == 0 { name_server.address() } else { broker.address() };
         let mut bytes = hello.clone();
         if round % 2 == 0 {
-            for _ in 0..1 + random() % 8 {
-                let at = random() as usize % bytes.len();
-                bytes[at] = random() as u8;
+            for _ in 0..1 + random.below(8) {
+                let at = random.below(bytes.len());
+                bytes[at] = random.below(256) as u8;
             }
         } else {
             // A valid TLS record header, followed by random bytes.
             bytes.truncate(5);
-            bytes.extend((0..random() % 2000).map(|_| random() as u8));
+            bytes.extend((0..random.below(2000)).map(|_| random.below(256) as u8));
         }
         let mut stream = TcpStream::connect(address).unwrap();
         // The server may have closed the connection already.

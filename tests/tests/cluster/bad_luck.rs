@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
+use ringmq_tests::random::SmallRng;
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT};
 use ringmq_tests::test_cluster::{wait_for_brokers, wait_for_topic};
@@ -23,19 +24,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Extra time that is allowed for a busy machine.
 const MARGIN: Duration = Duration::from_secs(10);
 const MESSAGE_GROUPS: u64 = 6;
-
-/// A seeded random number generator.
-struct SplitMix64(u64);
-
-impl SplitMix64 {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut x = self.0;
-        x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (x ^ (x >> 31)) % end
-    }
-}
 
 /// A server, and how it is started again.
 struct RestartableServer {
@@ -70,7 +58,7 @@ impl RestartableServer {
 
     /// Takes the server offline for `time`: stopped, killed, frozen, or restarted at another port.
     /// Returns a description.
-    fn inject_outage(&mut self, random: &mut SplitMix64, time: Duration) -> String {
+    fn inject_outage(&mut self, random: &mut SmallRng, time: Duration) -> String {
         let process = self.process.take().unwrap();
         let moves = self.program == "ringmq-broker";
         let (outage, restarts) = match random.below(if moves { 4 } else { 3 }) {
@@ -312,13 +300,13 @@ fn random_outages_lose_no_acknowledged_message() {
     // The half-hour run has an outage of up to 12 s every 20 s.
     let between = Duration::from_secs((seconds / 8).clamp(2, 20));
     let started = Instant::now();
-    let mut random = SplitMix64(seed);
+    let mut random = SmallRng::splitmix(seed);
     let mut outages = Vec::new();
     while started.elapsed() < Duration::from_secs(seconds) {
         let next = Instant::now() + between;
         let time = between.mul_f64(0.6);
         let time = time.mul_f64(random.below(100) as f64 / 100.0);
-        let host = random.below(hosts.len() as u64) as usize;
+        let host = random.below(hosts.len());
         outages.push(hosts[host].inject_outage(&mut random, time));
         std::thread::sleep(next.saturating_duration_since(Instant::now()));
     }

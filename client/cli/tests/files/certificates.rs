@@ -9,7 +9,7 @@ use ringmq_tls::files::{self, TlsIdentity};
 use ringmq_tls::rustls::{ServerConfig, ServerConnection};
 
 use super::{assert_contains_all, encoding_variants, run_in};
-use crate::dev::temp_dir;
+use crate::dev::{seeded_random, temp_dir};
 
 /// An X.509 version 1 certificate, from `openssl x509 -req` of OpenSSL 3.0, without `-extfile`.
 const X509_V1_PEM: &str = "\
@@ -193,11 +193,7 @@ fn corrupt_files_are_read_or_rejected() {
     let key = leaf.key().serialize_pem();
     let originals =
         [[pem.into_bytes(), key.into_bytes()], [leaf.der().to_vec(), leaf.key().serialize_der()]];
-    let mut seed = 1_u64;
-    let mut random_below = |limit: usize| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) as usize % limit
-    };
+    let mut random_below = seeded_random(1);
     for _ in 0..400 {
         let mut pair = originals[random_below(2)].clone();
         let corrupt = &mut pair[random_below(2)];

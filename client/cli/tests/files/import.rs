@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::{assert_contains_all, encoding_variants, run_in};
-use crate::dev::{parse_json, temp_dir};
+use crate::dev::{parse_json, seeded_random, temp_dir};
 
 fn import(conf: impl AsRef<[u8]>, extra_args: &[&str]) -> Result<(String, String), String> {
     let dir = temp_dir();
@@ -64,11 +64,7 @@ fn lines_are_read_as_java_reads_them() {
 
 #[test]
 fn random_properties_are_read_back() {
-    let mut seed = 1_u64;
-    let mut random_below = |limit: usize| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) as usize % limit
-    };
+    let mut random_below = seeded_random(1);
     let alphabet = ['a', 'u', '=', ':', ' ', '#', '!', '\\', '\n', '\t', 'ä', '😀'];
     let mut conf = String::new();
     let mut expected = Vec::new();

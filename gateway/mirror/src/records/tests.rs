@@ -3,6 +3,7 @@
 
 use super::*;
 use bytes::{BufMut, BytesMut};
+use ringmq_test_support::random::SmallRng;
 
 /// Writes a record as RocketMQ does.
 fn encode_record(topic: &str, body: &[u8], properties: &str, flags: i32) -> Vec<u8> {
@@ -77,20 +78,14 @@ fn corrupt_records_are_rejected_within_their_bounds() {
             "{length} bytes"
         );
     }
-    let mut random = 88_172_645_463_325_252_u64;
-    let mut below = |end: usize| {
-        random ^= random << 13;
-        random ^= random >> 7;
-        random ^= random << 17;
-        (random % end as u64) as usize
-    };
+    let mut random = SmallRng::xorshift(88_172_645_463_325_252);
     let mut read = 0;
     let mut rejected = 0;
     for _ in 0..50_000 {
         let mut bytes = good.clone();
-        for _ in 0..=below(3) {
-            let at = below(bytes.len());
-            bytes[at] = below(256) as u8;
+        for _ in 0..=random.below(3) {
+            let at = random.below(bytes.len());
+            bytes[at] = random.below(256) as u8;
         }
         match next_record(&mut Bytes::from(bytes)) {
             Ok(_) => read += 1,

@@ -8,6 +8,7 @@ use super::frame::{
 };
 use super::{java_header, json, plain_send, properties};
 use bytes::{Bytes, BytesMut};
+use ringmq_test_support::random::SmallRng;
 use std::io::Write;
 
 const LIMITS: FrameLimits = FrameLimits { frame_bytes: 1 << 20, header_bytes: 4096 };
@@ -19,21 +20,9 @@ const SENDS: [(&[u8], HeaderEncoding, i32); 3] = [
     (include_bytes!("../../tests/frames/send-5.3.3-binary.bin"), HeaderEncoding::Binary, 479),
 ];
 
-/// Numbers that look random, the same in each run.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, end: usize) -> usize {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 % end as u64) as usize
-    }
-
-    fn text(&mut self) -> String {
-        const CHARACTERS: [char; 8] = ['a', 'Z', '"', '\\', '\u{1}', '\u{2}', 'ä', '😀'];
-        (0..self.below(12)).map(|_| CHARACTERS[self.below(CHARACTERS.len())]).collect()
-    }
+fn random_text(random: &mut SmallRng) -> String {
+    const CHARACTERS: [char; 8] = ['a', 'Z', '"', '\\', '\u{1}', '\u{2}', 'ä', '😀'];
+    (0..random.below(12)).map(|_| CHARACTERS[random.below(CHARACTERS.len())]).collect()
 }
 
 #[test]
@@ -66,10 +55,10 @@ fn a_frame_waits_until_all_of_it_is_there() {
 
 #[test]
 fn any_header_is_read_as_it_was_written() {
-    let mut random = Random(42);
+    let mut random = SmallRng::xorshift(42);
     for round in 0..5_000 {
-        let fields =
-            (0..random.below(6)).map(|at| (format!("{at}{}", random.text()), random.text()));
+        let fields = (0..random.below(6))
+            .map(|at| (format!("{at}{}", random_text(&mut random)), random_text(&mut random)));
         let fields = fields.collect();
         let header = RemotingHeader {
             encoding: if round % 2 == 0 { HeaderEncoding::Json } else { HeaderEncoding::Binary },
@@ -78,7 +67,7 @@ fn any_header_is_read_as_it_was_written() {
             flag: random.below(4) as i32,
             version: random.below(600) as i32,
             language: "GO".into(),
-            remark: Some(random.text()).filter(|text| !text.is_empty()),
+            remark: Some(random_text(&mut random)).filter(|text| !text.is_empty()),
             fields,
         };
         let body: Vec<u8> = (0..random.below(50)).map(|_| random.below(256) as u8).collect();
@@ -90,7 +79,7 @@ fn any_header_is_read_as_it_was_written() {
 
 #[test]
 fn mutated_frames_are_rejected_or_read_and_never_panic() {
-    let mut random = Random(7);
+    let mut random = SmallRng::xorshift(7);
     let mut rejected = 0;
     let mut decoded = 0;
     for round in 0..60_000 {
@@ -135,7 +124,7 @@ fn the_scanner_reads_a_header_as_the_json_parser_does_or_not_at_all() {
         "\",\"\":\"",
         "}",
     ];
-    let mut random = Random(3);
+    let mut random = SmallRng::xorshift(3);
     let mut scanned = 0;
     let mut sends = 0;
     for (frame, ..) in &SENDS[..2] {

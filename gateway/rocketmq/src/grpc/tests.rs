@@ -12,6 +12,7 @@ use prost::Message as _;
 use prost_types::Timestamp;
 use ringmq_gateway_base::Config;
 use ringmq_gateway_base::tls::GatewayTlsAcceptor;
+use ringmq_test_support::random::SmallRng;
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
@@ -22,32 +23,16 @@ use tokio::sync::Semaphore;
 
 const PEER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// Numbers that look random, the same in each run.
-struct Random(u64);
+fn random_text(random: &mut SmallRng) -> String {
+    const PARTS: [&str; 8] = ["a", "paid", " ", "|", "\u{1}", "ä", "😀", "RMQ_SYS_"];
+    (0..random.below(4)).map(|_| PARTS[random.below(PARTS.len())]).collect()
+}
 
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0
-    }
-
-    fn below(&mut self, end: usize) -> usize {
-        (self.next() % end as u64) as usize
-    }
-
-    fn text(&mut self) -> String {
-        const PARTS: [&str; 8] = ["a", "paid", " ", "|", "\u{1}", "ä", "😀", "RMQ_SYS_"];
-        (0..self.below(4)).map(|_| PARTS[self.below(PARTS.len())]).collect()
-    }
-
-    /// A timestamp that is possible on the wire, but usually extreme.
-    fn time(&mut self) -> Option<Timestamp> {
-        let seconds = [i64::MIN, -1, 0, 1_790_000_000, i64::MAX][self.below(5)];
-        let nanos = [i32::MIN, 0, i32::MAX][self.below(3)];
-        (self.below(3) > 0).then_some(Timestamp { seconds, nanos })
-    }
+/// A timestamp that is possible on the wire, but usually extreme.
+fn random_time(random: &mut SmallRng) -> Option<Timestamp> {
+    let seconds = [i64::MIN, -1, 0, 1_790_000_000, i64::MAX][random.below(5)];
+    let nanos = [i32::MIN, 0, i32::MAX][random.below(3)];
+    (random.below(3) > 0).then_some(Timestamp { seconds, nanos })
 }
 
 fn message() -> Message {
@@ -114,27 +99,31 @@ fn each_invalid_field_has_its_error_code() {
 
 #[test]
 fn odd_messages_are_accepted_or_rejected_and_never_panic() {
-    let mut random = Random(42);
+    let mut random = SmallRng::xorshift(42);
     let mut accepted = 0;
     let mut rejected = 0;
     for _ in 0..20_000 {
         let mut message = message();
         let system = message.system_properties.as_mut().unwrap();
         match random.below(8) {
-            0 => system.tag = Some(random.text()),
-            1 => system.keys = (0..random.below(3)).map(|_| random.text()).collect(),
-            2 => system.message_id = random.text(),
-            3 => _ = message.user_properties.insert(random.text(), random.text()),
-            4 => message.topic.as_mut().unwrap().resource_namespace = random.text(),
-            5 => message.body = Bytes::from(random.text()),
+            0 => system.tag = Some(random_text(&mut random)),
+            1 => system.keys = (0..random.below(3)).map(|_| random_text(&mut random)).collect(),
+            2 => system.message_id = random_text(&mut random),
+            3 => {
+                _ = message
+                    .user_properties
+                    .insert(random_text(&mut random), random_text(&mut random))
+            }
+            4 => message.topic.as_mut().unwrap().resource_namespace = random_text(&mut random),
+            5 => message.body = Bytes::from(random_text(&mut random)),
             _ => {}
         }
         let system = message.system_properties.as_mut().unwrap();
-        system.born_timestamp = random.time();
-        system.delivery_timestamp = random.time();
+        system.born_timestamp = random_time(&mut random);
+        system.delivery_timestamp = random_time(&mut random);
         system.message_type = random.below(7) as i32 - 1;
         system.body_encoding = random.below(4) as i32 - 1;
-        system.message_group = Some(random.text());
+        system.message_group = Some(random_text(&mut random));
         match from_proto(message, PEER) {
             Ok(_) => accepted += 1,
             Err(GrpcError { text, .. }) => {
@@ -148,7 +137,7 @@ fn odd_messages_are_accepted_or_rejected_and_never_panic() {
 
 #[test]
 fn mutated_bytes_are_rejected_or_read_and_never_panic() {
-    let mut random = Random(7);
+    let mut random = SmallRng::xorshift(7);
     let intact = message().encode_to_vec();
     let mut unreadable = 0;
     let mut read_again = 0;
@@ -156,7 +145,7 @@ fn mutated_bytes_are_rejected_or_read_and_never_panic() {
         let mut bytes = intact.clone();
         for _ in 0..=random.below(3) {
             let at = random.below(bytes.len());
-            bytes[at] = random.next() as u8;
+            bytes[at] = random.below(256) as u8;
         }
         match Message::decode(&*bytes) {
             Ok(message) => {
