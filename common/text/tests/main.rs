@@ -1,6 +1,7 @@
 //! Files as editors and shells save them.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq_test_support::random::SeededRng;
 use ringmq_text::{DecodedText, TextDecodeError, secret};
 
 fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
@@ -11,22 +12,15 @@ fn strict(bytes: &[u8]) -> Result<String, TextDecodeError> {
     DecodedText::decode(bytes)?.strict()
 }
 
-/// Returns the next pseudo-random number (splitmix64).
-fn next_random(seed: &mut u64) -> usize {
-    *seed = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mixed = (*seed ^ (*seed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    (mixed >> 33) as usize
-}
-
 #[test]
 fn every_encoding_and_line_end_gives_the_same_text() {
     // In UTF-16, the fifth and sixth characters contain the bytes of a line feed and a carriage
     // return.
     let alphabet = ['a', ' ', '\n', 'ä', '\u{4e0a}', '\u{d0a}', '😀', '\u{fffd}'];
-    for mut seed in 0..500 {
-        let length = next_random(&mut seed) % 20;
-        let text: String = (0..length).map(|_| alphabet[next_random(&mut seed) % 8]).collect();
+    for seed in 0..500 {
+        let mut random = SeededRng::new(seed);
+        let length = random.below(20);
+        let text: String = (0..length).map(|_| *random.pick(&alphabet)).collect();
         for end in ["\n", "\r\n", "\r"] {
             let saved = text.replace('\n', end);
             let marked = format!("\u{feff}{saved}").into_bytes();
@@ -46,9 +40,10 @@ fn every_encoding_and_line_end_gives_the_same_text() {
 #[test]
 fn any_bytes_are_decoded_or_rejected() {
     let alphabet = [0, b'a', b'#', b'\n', b'\r', 0xff, 0xfe, 0xef, 0xbb, 0xbf, 0xd8, 0xc3];
-    for mut seed in 0..5000 {
-        let length = next_random(&mut seed) % 12;
-        let bytes: Vec<u8> = (0..length).map(|_| alphabet[next_random(&mut seed) % 12]).collect();
+    for seed in 0..5000 {
+        let mut random = SeededRng::new(seed);
+        let length = random.below(12);
+        let bytes: Vec<u8> = (0..length).map(|_| *random.pick(&alphabet)).collect();
         if let Ok(utf8) = str::from_utf8(&bytes) {
             assert_eq!(secret::decode_exact(&bytes).as_deref(), Ok(utf8));
         }
