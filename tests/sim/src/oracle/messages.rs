@@ -75,6 +75,9 @@ pub(super) struct MessageHistory {
     /// The message may have been lost in a power failure although its offset is below the queue's
     /// end, which corruption may have moved.
     pub(super) doubtful: bool,
+    /// The audit that did not find the message could not read the offsets below this one, which
+    /// had expired. A response that was in flight may still have it there.
+    unaudited_below: u64,
     /// Log position of a delayed message, from its acknowledgement.
     pub(super) timer: Option<u64>,
     /// A half message whose commit nobody has sent, or that was rolled back.
@@ -198,6 +201,7 @@ impl MessageJournal {
             acknowledged_us: None,
             sure: false,
             doubtful: false,
+            unaudited_below: 0,
             timer: None,
             repeats: false,
             recalls: 0,
@@ -315,6 +319,9 @@ impl MessageJournal {
             && sent.born_ms == record.born_ms;
         if !same {
             return violation(format!("message {index} came back changed: {record:?}, {sent:?}"));
+        }
+        if message.fate == MessageState::Gone && record.offset < message.unaudited_below {
+            message.fate = MessageState::Open;
         }
         if matches!(message.fate, MessageState::Refused | MessageState::Gone) {
             return violation(format!("message {index} is visible: {message:?}"));
@@ -687,6 +694,9 @@ impl MessageJournal {
                 && message.fate == MessageState::Open
             {
                 message.fate = MessageState::Gone;
+                let key = &message.sent.queue;
+                let min_offset = self.queues.get(key).map_or(0, |queue| queue.min_offset);
+                message.unaudited_below = min_offset.min(ends[key]);
             }
         }
         for (key, end) in ends {

@@ -7,6 +7,7 @@ use super::{
 use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
+use ringmq_schema::opcode::Opcode;
 use ringmq_schema::{admin, consume, pop, produce, record};
 use std::collections::BTreeMap;
 
@@ -37,15 +38,19 @@ pub fn parse_response(frame: &Frame<'_>, intent: &RequestIntent) -> CheckResult<
             maybe_stored: rejection.maybe_stored(),
         });
     }
-    if !matches!(
-        intent,
-        RequestIntent::Fetch { .. }
-            | RequestIntent::ReadTable
-            | RequestIntent::Pop(_)
-            | RequestIntent::CheckBack
-    ) && !frame.run.is_empty()
+    // Random bytes can form a valid request of another broker.
+    let opcode = frame.header.opcode();
+    if opcode != Some(Opcode::ExportTimers)
+        && !matches!(
+            intent,
+            RequestIntent::Fetch { .. }
+                | RequestIntent::ReadTable
+                | RequestIntent::Pop(_)
+                | RequestIntent::CheckBack
+        )
+        && !frame.run.is_empty()
     {
-        return violation("an answer with a run that has none");
+        return violation(format!("the response to {opcode:?} has records"));
     }
     Ok(match intent {
         RequestIntent::Produce { .. }
