@@ -82,7 +82,7 @@ impl BodyFillers {
     pub fn random(seed: u64, size: usize, ratio: f64, number: usize) -> BodyFillers {
         let size = size.max(STAMP_BYTES);
         let noise = ((size as f64 * ratio.clamp(0.0, 1.0)).round() as usize).min(size);
-        // xorshift64*: it does not compress, and is the same for the same seed.
+        // xorshift64: it does not compress, and is the same for the same seed.
         let mut state = seed ^ 0x9e37_79b9_7f4a_7c15;
         let filler = |_| {
             let mut bytes = vec![0; size];

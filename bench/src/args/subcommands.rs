@@ -30,7 +30,7 @@ pub struct ProduceArgs {
     /// Measure raw disk and loopback interleaved with the load, and print the ratios
     #[arg(long)]
     pub with_limits: bool,
-    /// What is measured besides.
+    /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
     pub watch: MonitorArgs,
@@ -55,7 +55,7 @@ pub struct ConsumeArgs {
     /// Stop after this many messages [default: at the end of the topic]
     #[arg(long)]
     pub count: Option<u64>,
-    /// What is measured besides.
+    /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
     pub watch: MonitorArgs,
@@ -81,7 +81,7 @@ pub struct EndToEndArgs {
     /// Measure raw disk and loopback interleaved with the load, and print the ratios
     #[arg(long)]
     pub with_limits: bool,
-    /// What is measured besides.
+    /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
     pub watch: MonitorArgs,
@@ -139,7 +139,7 @@ pub struct SweepArgs {
     /// Members of the consuming group (--of e2e)
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     pub consumers: u32,
-    /// What is measured besides.
+    /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
     pub watch: MonitorArgs,
@@ -222,7 +222,7 @@ pub struct WorkloadArgs {
     #[arg(skip)]
     #[serde(skip)]
     pub tls: Option<Tls>,
-    /// What is measured besides.
+    /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
     pub watch: MonitorArgs,

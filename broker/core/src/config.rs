@@ -73,9 +73,9 @@ pub struct ElectedEpoch {
 /// A slave that the master waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct InSyncMember {
-    /// Its number in the replica set.
+    /// The slave's replica number.
     pub replica: u32,
-    /// Its replica id. 0: that disk is gone.
+    /// The replica id, which identifies the slave's disk. 0: that disk is gone.
     pub id: u64,
     /// Whether the controller has confirmed it as in sync. If not, the request is about to be sent,
     /// or its response may be lost.

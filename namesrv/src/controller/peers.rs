@@ -64,7 +64,7 @@ pub(super) struct PeerCall {
     pub(super) ask: PeerRequest,
 }
 
-/// Response to [`PeerRequest::Heard`].
+/// Whether a name server considers a master alive: the response to [`PeerRequest::Heard`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct MasterLiveness {
     pub(super) opinion: LivenessVerdict,

@@ -7,6 +7,8 @@ use crate::text::shell_quote;
 use crate::thresholds::PEER_WAIT;
 use std::collections::BTreeSet;
 
+/// Reports brokers that wait for the definitions of others, clusters that share name servers, and
+/// an unfinalized upgrade.
 pub(super) fn check(health: &ClusterHealth, findings: &mut Vec<Finding>) {
     for probe in &health.probes {
         check_awaited_peers(health, probe, findings);
