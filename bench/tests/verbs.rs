@@ -127,7 +127,7 @@ fn end_to_end_receives_everything() {
 }
 
 #[test]
-fn consume_finds_planted_faults() {
+fn consume_finds_duplicated_reordered_and_corrupt_messages() {
     let cluster = BenchCluster::start();
     let produce = "produce --topic kept --queues 2 --count 3000 --batch 50";
     cluster.run(&[0], &produce.split(' ').collect::<Vec<_>>());

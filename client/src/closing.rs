@@ -42,7 +42,7 @@ pub(crate) trait Closeable: Send + Sync {
 pub(crate) enum CloseMode {
     Graceful,
     /// Neither drains nor reports. A gateway's clients have their own results, and have disconnected.
-    Detached,
+    WithoutDrain,
 }
 
 /// Runs the closing sequence, in the caller's task.

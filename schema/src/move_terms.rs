@@ -46,7 +46,7 @@ pub struct BrokerProfile {
     pub min_in_sync: u32,
     defaults: StoragePolicy,
     topics: BTreeMap<String, TopicProfile>,
-    users: BTreeMap<String, UserProfile>,
+    users: BTreeMap<String, UserStorageQuota>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -64,7 +64,7 @@ struct TopicProfile {
 }
 
 #[derive(Debug, Clone, Default)]
-struct UserProfile {
+struct UserStorageQuota {
     topics: BTreeSet<String>,
     limit: MessageVolume,
     by_shard: BTreeMap<u16, MessageVolume>,
@@ -269,7 +269,7 @@ pub fn objections(
     found
 }
 
-impl UserProfile {
+impl UserStorageQuota {
     fn reached_limits(&self, arriving: &BTreeMap<&str, MessageVolume>) -> Vec<&'static str> {
         let more = self.topics.iter().filter_map(|name| arriving.get(name.as_str()));
         let sum = more
@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     fn profile() -> BrokerProfile {
-        let user = UserProfile {
+        let user = UserStorageQuota {
             topics: BTreeSet::from(["t".to_owned()]),
             limit: MessageVolume { bytes: 31, delayed: 6 },
             by_shard: BTreeMap::from([(0, MessageVolume { bytes: 10, delayed: 0 })]),

@@ -145,7 +145,7 @@ mod subjects {
         /// MQTT sessions that reconnect at once, and retained publishes, against mosquitto
         Fleet(fleet::FleetBenchArgs),
         /// A gateway with ten times the topics or clients of another
-        Scale(scale::ScaleArgs),
+        Scale(scale::GatewayScaleArgs),
     }
 
     impl GoalBenchmark {

@@ -102,7 +102,7 @@ struct TransferQueue {
 
 /// The executors' end of one transfer thread's queue.
 #[derive(Debug)]
-struct TransferInbox {
+struct TransferThreadInbox {
     queue: Arc<Mutex<TransferQueue>>,
     waker: UnixStream,
 }
@@ -119,7 +119,7 @@ pub(crate) struct TransferWorker {
 #[derive(Debug)]
 pub(crate) struct TransferPool {
     /// The threads of the first disk, then those of the next.
-    inboxes: Vec<TransferInbox>,
+    inboxes: Vec<TransferThreadInbox>,
     /// Number of threads for each disk.
     threads: usize,
     /// By shard: the index of its disk.
@@ -154,7 +154,7 @@ impl TransferPool {
             waker.set_nonblocking(true)?;
             wake_socket.set_nonblocking(true)?;
             let queue = Arc::new(Mutex::default());
-            inboxes.push(TransferInbox { queue: Arc::clone(&queue), waker });
+            inboxes.push(TransferThreadInbox { queue: Arc::clone(&queue), waker });
             let throttle = ReadThrottle::new(Arc::clone(&writes), shards, pause_max);
             workers.push(TransferWorker { queue, wake_socket, throttle });
         }
@@ -193,7 +193,7 @@ impl TransferPool {
     }
 }
 
-impl TransferInbox {
+impl TransferThreadInbox {
     fn wake(&self) {
         // A full socket already has a wake-up pending.
         let _ = (&self.waker).write(&[1]);

@@ -32,13 +32,13 @@ pub(super) struct RunningCallGuard<'a>(&'a WorkerSlot);
 
 impl Drop for RunningCallGuard<'_> {
     fn drop(&mut self) {
-        self.0.bump_counter();
+        self.0.mark_call_start_or_end();
     }
 }
 
 impl WorkerSlot {
     /// Only the worker itself writes its counter, so no atomic increment is needed.
-    fn bump_counter(&self) {
+    fn mark_call_start_or_end(&self) {
         self.calls.store(self.calls.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 }
@@ -54,7 +54,7 @@ impl RunningCalls {
         let worker = &self.workers[worker];
         worker.assignment_id.store(ticket.id, Ordering::Relaxed);
         worker.offset.store(ticket.offset, Ordering::Relaxed);
-        worker.bump_counter();
+        worker.mark_call_start_or_end();
         RunningCallGuard(worker)
     }
 

@@ -48,7 +48,7 @@ pub fn unattended(message: Message, unattended: bool) -> Message {
 /// As [`Client::shutdown`], but neither waits for unacknowledged messages, nor reports them or failed
 /// sends. A gateway has promised its clients nothing about either.
 pub fn shutdown(client: &Client, timeout: std::time::Duration) -> BoxFuture<'_, Result<()>> {
-    Box::pin(client.close(timeout, crate::closing::CloseMode::Detached))
+    Box::pin(client.close(timeout, crate::closing::CloseMode::WithoutDrain))
 }
 
 /// As [`Admin::pull`] for a subscriber, to whom the topic's rate limit applies. Returns `None`
@@ -89,7 +89,7 @@ pub fn placed_by(message: Message, text: impl Into<Arc<str>>) -> Message {
 
 /// Messages with the same value of this property stay with the consumer that got the first of them.
 pub fn binds_by(consumer: SimpleConsumerBuilder, property: &'static str) -> SimpleConsumerBuilder {
-    consumer.binds_by(property)
+    consumer.sticky_by_property(property)
 }
 
 /// Receives without waiting for new messages. Unlike [`SimpleConsumer::receive`] it waits for slow

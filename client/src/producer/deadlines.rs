@@ -8,7 +8,7 @@
 
 use super::engine::ProducerEngine;
 use super::lane::ProducerBatch;
-use super::state::{InFlightBatch, IoPollState, ProducerState};
+use super::state::{InFlightBatch, ProducerState, SocketPollAfterStall};
 use crate::deadline::{self, STALL_CHECKS};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,9 +26,9 @@ impl ProducerEngine {
         // Part of a stall counts against the timeout, so that sends to a dead broker fail even if
         // one stall follows another. Stalls without a poll of the sockets between them are one: no
         // response could be read.
-        let is_new = state.io_poll == IoPollState::Done;
+        let is_new = state.io_poll == SocketPollAfterStall::Done;
         if is_new {
-            state.io_poll = IoPollState::Needed;
+            state.io_poll = SocketPollAfterStall::Needed;
         }
         let counted = self.settings.timeout / STALL_CHECKS * u32::from(is_new);
         let postpone = |batch: &mut ProducerBatch| {

@@ -6,7 +6,7 @@
 
 use super::completion::SLOW_THRESHOLD;
 use super::engine::ProducerEngine;
-use super::state::{IoPollState, ProducerState};
+use super::state::{ProducerState, SocketPollAfterStall};
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::error::Result;
@@ -61,7 +61,7 @@ impl ProducerEngine {
                 let engine = Arc::clone(&self);
                 jobs.spawn(async move {
                     tokio::task::yield_now().await;
-                    engine.lock().io_poll = IoPollState::Done;
+                    engine.lock().io_poll = SocketPollAfterStall::Done;
                 });
             }
             if actions.done {
@@ -108,8 +108,8 @@ impl ProducerEngine {
         actions.refresh = std::mem::take(&mut state.to_refresh);
         actions.refresh.dedup();
         actions.route = std::mem::take(&mut state.to_route);
-        if state.io_poll == IoPollState::Needed {
-            state.io_poll = IoPollState::Awaited;
+        if state.io_poll == SocketPollAfterStall::Needed {
+            state.io_poll = SocketPollAfterStall::Awaited;
             actions.await_io_poll = true;
         }
         let drained = state.is_drained();

@@ -96,7 +96,7 @@ pub(super) struct ProducerState {
     pub(super) linger_ended: Option<Instant>,
     /// The driver runs again by then, unless it is idle or stalled.
     pub(super) driver_due: Instant,
-    pub(super) io_poll: IoPollState,
+    pub(super) io_poll: SocketPollAfterStall,
     /// From then on `enqueue` yields, because the driver has not run for a time slice.
     pub(super) yield_at: Instant,
     /// The driver sleeps until it is woken, so nothing checks the deadlines.
@@ -107,7 +107,7 @@ pub(super) struct ProducerState {
 
 /// The runtime's first poll of its sockets after a stall.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum IoPollState {
+pub(super) enum SocketPollAfterStall {
     Done,
     /// The driver has yet to start the task that notices it.
     Needed,
@@ -144,7 +144,7 @@ impl ProducerState {
             to_route: Vec::new(),
             linger_ended: None,
             driver_due: Instant::now(),
-            io_poll: IoPollState::Done,
+            io_poll: SocketPollAfterStall::Done,
             yield_at: Instant::now(),
             driver_sleeps: false,
             batches_swept: 0,

@@ -195,7 +195,7 @@ impl FailureCopier<'_> {
         let queue =
             original.as_ref().map_or_else(|| to.target_queue(from), |it| it.queue().clone());
         match self.store_and_track(failure, &queue, original.as_ref()).await {
-            Err(error) if error.downcast_ref::<InvalidMessage>().is_some() => {
+            Err(error) if error.downcast_ref::<UncopyableMessage>().is_some() => {
                 let text = format!("message {id} cannot be copied: {error:#}");
                 if !cx.options.skip_invalid {
                     return Err(PermanentError(format!(
@@ -282,14 +282,14 @@ impl FailureCopier<'_> {
             }
         };
         let copy =
-            failure.original.to_message(queue, &DELIVERY_PROPERTIES).map_err(InvalidMessage)?;
+            failure.original.to_message(queue, &DELIVERY_PROPERTIES).map_err(UncopyableMessage)?;
         let how = Return { pause: delay, is_dead: Some(delay.is_none()), error: LAST_ERROR };
         match foreign
             .return_copy((&copy, failure.attempts), (queue, original.map(Record::offset)), how)
             .await
         {
             Err(error) if error.kind() == ErrorKind::Invalid => {
-                Err(InvalidMessage(error.to_string()).into())
+                Err(UncopyableMessage(error.to_string()).into())
             }
             returned => Ok(returned.map(drop)?),
         }
@@ -309,10 +309,10 @@ impl FailureCopier<'_> {
     }
 }
 
-/// A message that exceeds the limits of this cluster.
+/// A source message that cannot be unpacked, or that exceeds the limits of this cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct InvalidMessage(String);
+struct UncopyableMessage(String);
 
 /// The message in a target topic with the ID and the body of a failed message.
 async fn find_copy(

@@ -84,7 +84,7 @@ impl RequestPrincipal {
 
     /// Whether the sender may respond to check-backs for a producer group, in some topic or in this
     /// one.
-    pub(crate) fn may_resolve(&self, group: &str, topic: Option<&str>) -> bool {
+    pub(crate) fn may_resolve_transactions(&self, group: &str, topic: Option<&str>) -> bool {
         self.may(Action::Publish, AclResource::Group(group))
             && topic.is_none_or(|topic| self.may(Action::Publish, AclResource::for_topic(topic)))
     }

@@ -99,7 +99,11 @@ impl TransactionProducers {
 }
 
 fn has_producer(rocketmq: &RocketMqGateway, group: &str) -> bool {
-    rocketmq.clients.producers(group).iter().any(|(_, sender)| sender.may_resolve(group, None))
+    rocketmq
+        .clients
+        .producers(group)
+        .iter()
+        .any(|(_, sender)| sender.may_resolve_transactions(group, None))
 }
 
 /// A client that may get a check-back for this group and topic.
@@ -115,7 +119,7 @@ async fn choose_resolver(
     producers.rotate_left(first);
     for (channel, sender) in producers {
         let sender = sender.with_current_rights(rocketmq);
-        if sender.is_some_and(|sender| sender.may_resolve(group, Some(topic))) {
+        if sender.is_some_and(|sender| sender.may_resolve_transactions(group, Some(topic))) {
             return Some(channel);
         }
     }

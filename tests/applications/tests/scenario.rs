@@ -25,7 +25,7 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct ScenarioResult {
     pub(crate) violations: Vec<AppViolation>,
     /// Whether the machine stalled during the run.
-    pub(crate) has_stalled: bool,
+    pub(crate) has_host_stalled: bool,
     pub(crate) journal: String,
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
     let stalls = scenario.journal.events().filter(|event| **event == AppEvent::Stalled).count();
     ScenarioResult {
         violations: scenario.violations(),
-        has_stalled: stalls > usize::from(plan.fault == InstanceFault::Freeze)
+        has_host_stalled: stalls > usize::from(plan.fault == InstanceFault::Freeze)
             || shared.has_stalled_since(started),
         journal: std::fs::read_to_string(path).unwrap(),
     }

@@ -58,7 +58,9 @@ fn run_until_conclusive(mut run: impl FnMut() -> ScenarioResult) -> PlanVerdict 
         if verdict.violations.is_empty() {
             return PlanVerdict::Clean;
         }
-        if !verdict.has_stalled || verdict.violations.iter().any(|it| !it.rule.assumes_no_stall()) {
+        if !verdict.has_host_stalled
+            || verdict.violations.iter().any(|it| !it.rule.assumes_no_stall())
+        {
             return PlanVerdict::Failed(verdict);
         }
     }
@@ -123,7 +125,7 @@ mod tests {
                 let violations = vec![AppViolation { rule, detail: String::new() }];
                 ScenarioResult {
                     violations,
-                    has_stalled: attempts <= stalls,
+                    has_host_stalled: attempts <= stalls,
                     journal: String::new(),
                 }
             })

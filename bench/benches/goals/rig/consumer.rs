@@ -20,7 +20,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum ConsumeMode {
     Push,
     /// Pop, with this many concurrent receive loops.
-    Pop(usize),
+    Pop {
+        loops: usize,
+    },
 }
 
 /// A running push or pop consumer.
@@ -48,7 +50,7 @@ impl BenchConsumer {
                 let consumer = start_push_consumer(session.client(0), run, &settings, 0).await?;
                 return Ok(BenchConsumer::Push(consumer));
             }
-            ConsumeMode::Pop(loops) => loops,
+            ConsumeMode::Pop { loops } => loops,
         };
         let builder = session.client(0).simple_consumer(group).subscribe(topic, Filter::all());
         let consumer = builder.from(from).build().await.context("starting the simple consumer")?;

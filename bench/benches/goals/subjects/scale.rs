@@ -26,7 +26,7 @@ const SPARE_FILES: usize = 1_000;
 const CPU_GROWTH_GOAL: GoalBound = GoalBound::AtMost(1.25);
 
 #[derive(Debug, clap::Args)]
-pub struct ScaleArgs {
+pub struct GatewayScaleArgs {
     /// Topics, and clients, of the smaller gateway
     #[arg(long, default_value_t = 1_000)]
     few: usize,
@@ -94,7 +94,7 @@ impl GatewayUnderLoad {
     }
 }
 
-pub fn run(place: &BenchEnv, options: &ScaleArgs) -> anyhow::Result<SubjectResults> {
+pub fn run(place: &BenchEnv, options: &GatewayScaleArgs) -> anyhow::Result<SubjectResults> {
     let mut results = SubjectResults::new("scale");
     let few = options.few;
     let many = options.few * FACTOR;

@@ -52,8 +52,10 @@ async fn measure(place: &BenchEnv, options: &ThroughputArgs) -> anyhow::Result<S
             LoadGenerator::new(&run, &producers, session.topic(), &load, count, Duration::ZERO);
         sending.send_for(Duration::from_secs(3600)).await?;
         session.wait_for_messages(&before, count).await?;
-        let both =
-            [(ConsumeMode::Push, &mut pushed), (ConsumeMode::Pop(options.loops), &mut popped)];
+        let both = [
+            (ConsumeMode::Push, &mut pushed),
+            (ConsumeMode::Pop { loops: options.loops }, &mut popped),
+        ];
         for (mode, rates) in both {
             // The same messages again, for another group.
             let replay = Arc::new(LoadRun::start(0, |_| {

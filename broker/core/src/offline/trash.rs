@@ -16,7 +16,7 @@ pub struct TrashScan {
     confirmed: BTreeSet<TrashKey>,
     /// Positions of delayed and half messages that are still pending, by the position that
     /// identifies them.
-    pending: BTreeMap<u64, u64>,
+    pending_messages: BTreeMap<u64, u64>,
 }
 
 impl TrashScan {
@@ -31,7 +31,7 @@ impl TrashScan {
                 None
             }
             Some(kind @ (RecordKind::Timer | RecordKind::Half)) => {
-                self.pending.insert(identifying_position(record), header.position.get());
+                self.pending_messages.insert(identifying_position(record), header.position.get());
                 let committed = (flags & FLAG_TRANSACTION != 0).then(|| header.producer_id.get());
                 committed
                     .or(header.offset.get().checked_sub(1))
@@ -48,7 +48,7 @@ impl TrashScan {
             _ => None,
         };
         if let Some(position) = ended {
-            self.pending.remove(&position);
+            self.pending_messages.remove(&position);
         }
     }
 
@@ -87,7 +87,8 @@ impl TrashScan {
             Some(RecordKind::Message) if is_open => offset >= queue.offsets.start,
             Some(RecordKind::Message) => queue.offsets.contains(&offset),
             Some(RecordKind::Timer | RecordKind::Half) if queue.pending > 0 => {
-                self.pending.get(&identifying_position(record)) == Some(&header.position.get())
+                self.pending_messages.get(&identifying_position(record))
+                    == Some(&header.position.get())
             }
             _ => false,
         })

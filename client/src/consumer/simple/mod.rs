@@ -118,8 +118,8 @@ impl SimpleConsumerBuilder {
         self
     }
 
-    /// See [`crate::gateway::binds_by`].
-    pub(crate) fn binds_by(self, property: &'static str) -> SimpleConsumerBuilder {
+    /// Messages with the same value of this property stay with the consumer that got the first.
+    pub(crate) fn sticky_by_property(self, property: &'static str) -> SimpleConsumerBuilder {
         SimpleConsumerBuilder { binds_by: Some(property), ..self }
     }
 
