@@ -30,7 +30,7 @@ pub enum AmqpValue {
     Symbols(&'static [&'static str]),
     /// AMQP `binary`.
     Bytes(Vec<u8>),
-    /// AMQP `described_list`.
+    /// AMQP `list`.
     List(Vec<AmqpValue>),
     /// AMQP `map`, as alternating keys and values.
     Map(Vec<AmqpValue>),

@@ -118,7 +118,7 @@ fn sync_master_config(epoch_id: u64) -> ShardConfig {
     ShardConfig { replication, ..config() }
 }
 
-/// Sets up a slave that has a message whose write is still in flight on the `sync_master_config`. Also
+/// Sets up a slave that has a message whose write is still in flight on the `sync_master`. Also
 /// returns the master's files without that write, and the send's correlation ID.
 fn slave_ahead_of_master() -> (TestShard, TestSlave, MemoryFiles, u64) {
     let mut master =

@@ -55,7 +55,7 @@ pub(crate) struct HtmlRow {
 pub(crate) struct HtmlCell {
     pub(crate) text: String,
     pub(crate) link: Option<String>,
-    /// CSS classes: `late`, `warn`, `muted`, `mono wide`, or empty.
+    /// CSS classes: `late`, `warn`, `quiet`, `mono wide`, or empty.
     pub(crate) tone: &'static str,
     pub(crate) strip: Option<QueueLagStrip>,
     pub(crate) bar: Option<UsageBar>,

@@ -112,7 +112,7 @@ impl Admin {
         location.resolve(&self.rpc(), wire::Outcome::RolledBack).await.map(drop)
     }
 
-    /// See [`crate::gateway::resolve_transaction`].
+    /// See [`crate::gateway::end_transaction`].
     pub(crate) async fn resolve_transaction(
         &self,
         id: &StoredMessageId,

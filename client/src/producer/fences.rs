@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl Producer {
-    /// See [`crate::gateway::raise_fence`].
+    /// See [`crate::gateway::raise`].
     pub(crate) async fn raise_fence(&self, fence: &Arc<Fence>, message: &Message) -> Result<()> {
         let engine = &self.inner.engine;
         let mut deadline = Instant::now() + engine.settings.timeout;

@@ -1,5 +1,5 @@
 //! Runs unmodified Apache Qpid JMS and Proton clients against the gateway. The programs are in
-//! `tests/interop/jms` and `amqp_url`.
+//! `tests/interop/jms` and `amqp`.
 
 use super::{
     InteropCluster, SecuredInteropCluster, is_grpc, java_clients, run_restart_scenario,

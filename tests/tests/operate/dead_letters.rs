@@ -20,7 +20,7 @@ async fn unhandled_dead_letters(client: &Client, group: &str) -> Option<u64> {
     Some(client.admin().dead_letters(group).await.ok()?.iter().map(DeadLetters::count).sum())
 }
 
-/// Creates the topic `send_orders` and the group `shipping`, sends `count` messages, and returns their
+/// Creates the topic `orders` and the group `shipping`, sends `count` messages, and returns their
 /// ids.
 async fn send_orders(client: &Client, count: usize) -> Vec<String> {
     client.admin().create_topic(TopicSpec::new("orders").queues(2)).await.unwrap();

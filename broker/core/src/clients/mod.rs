@@ -1,6 +1,6 @@
-//! Tracks the open connections with their `ConnectionHello`, and the clients registered on them.
+//! Tracks the open connections with their `Hello`, and the clients registered on them.
 //!
-//! `ConnectionHello` reaches the shard that it names, and clients register on the home shard. A connection
+//! `Hello` reaches the shard that it names, and clients register on the home shard. A connection
 //! may carry many clients, as that of a gateway does. Nothing of this is in the log: clients
 //! register again after a restart.
 //!
@@ -281,7 +281,7 @@ fn read_registration(
     Ok((id.into(), client))
 }
 
-/// Truncates a string of a `ConnectionHello` to the maximum length of a client id.
+/// Truncates a string of a `Hello` to the maximum length of a client id.
 fn truncate_name(text: &str) -> &str {
     &text[..text.floor_char_boundary(CLIENT_ID_BYTES_MAX)]
 }

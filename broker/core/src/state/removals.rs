@@ -20,7 +20,7 @@ use std::ops::Range;
 
 const VERSION: u8 = 1;
 
-/// One entry of a `MessageRemoval` record: a purge, or a range of handled dead letters.
+/// One entry of a `Removal` record: a purge, or a range of handled dead letters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MessageRemoval {
     /// Messages before this offset cannot be read.
@@ -72,7 +72,7 @@ impl MessageRemoval {
         }
     }
 
-    /// Payload of a `MessageRemoval` record.
+    /// Payload of a `Removal` record.
     pub(crate) fn write_all(all: &[MessageRemoval]) -> Vec<u8> {
         let mut out = vec![VERSION];
         all.iter().for_each(|removal| removal.write(&mut out));

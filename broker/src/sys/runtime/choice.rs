@@ -30,7 +30,7 @@ const RINGS_BYTES: u64 = 192 << 10;
 /// The value of the `runtime` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RuntimePreference {
-    /// `try_io_uring` if the host allows it, otherwise `portable`.
+    /// `io_uring` if the host allows it, otherwise `portable`.
     Auto,
     /// Only io_uring: a broker does not start where it is denied.
     IoUring,

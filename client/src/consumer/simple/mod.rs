@@ -227,7 +227,7 @@ impl SimpleConsumer {
         self.shared.engine.drain(max.clamp(1, POP_RECORDS_MAX)).await
     }
 
-    /// See [`crate::gateway::unresponsive_brokers`].
+    /// See [`crate::gateway::silent_brokers`].
     pub(crate) fn unresponsive_brokers(&self) -> Vec<Arc<str>> {
         self.shared.engine.unresponsive_brokers().into_iter().collect()
     }
