@@ -99,10 +99,11 @@ async fn pop_loop(
     Ok(())
 }
 
-/// Leaves a consumer group at the start of a topic. The broker then keeps the backlog in memory.
+/// Leaves a consumer group in an empty topic. The broker then keeps the backlog in memory.
 pub async fn subscribe(client: &Client, group: &str, topic: &str) -> anyhow::Result<()> {
     let builder = client.pull_consumer(group).subscribe(topic, Filter::all());
-    let mut consumer = builder.from(ConsumeFrom::First).build().await?;
+    // With `First`, the broker records nothing until the group commits.
+    let mut consumer = builder.from(ConsumeFrom::Last).build().await?;
     consumer.poll(POLL_TIMEOUT).await?;
     Ok(consumer.close(CLOSE_TIMEOUT).await?)
 }
