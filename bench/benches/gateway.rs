@@ -34,7 +34,7 @@ const IPV6: &str = "send, IPv6";
 const PULL_MESSAGES: usize = 32;
 /// The measured code paths, each with its messages per request. The pull reads the first messages
 /// that were sent, so it runs while the broker has them in memory.
-const PATHS: [(&str, usize); 5] = [
+const MEASURED_CODE_PATHS: [(&str, usize); 5] = [
     ("send", 1),
     ("pull", PULL_MESSAGES),
     ("batch", BATCH_MESSAGES),
@@ -74,11 +74,13 @@ fn main() -> ExitCode {
         // The first gateway of a cluster stores its ports.
         exercise_gateway("send", 1, &namesrv).await;
     });
-    let counted = PATHS.into_iter().map(|(path, messages)| {
-        let count = |times: usize| counting::count(&["run", path, &times.to_string(), &namesrv]);
+    let counted = MEASURED_CODE_PATHS.into_iter().map(|(path, messages)| {
+        let count = |times: usize| {
+            counting::count_instructions(&["run", path, &times.to_string(), &namesrv])
+        };
         (path, (count(2 * REQUESTS) - count(REQUESTS)) as f64 / (REQUESTS * messages) as f64)
     });
-    let verdict = counting::compare(BASELINE_PATH, counted);
+    let verdict = counting::compare_with_baseline(BASELINE_PATH, counted);
     broker.stop().unwrap();
     verdict
 }

@@ -24,7 +24,7 @@ use ringmq_load::record::{IntervalHistogram, LatencyHistogram};
 
 const NS_PER_MS: f64 = 1e6;
 /// Lines of a `.hgrm` for each halving of the distance to 100 %, as in other implementations.
-const LINES_PER_HALF: u32 = 5;
+const TICKS_PER_HALF_DISTANCE: u32 = 5;
 
 /// Writes the intervals of each tag in order of time. The run's clock was 0 at `started_at_ms`.
 pub fn write_log(
@@ -111,7 +111,7 @@ fn format_percentiles(latencies: &LatencyHistogram) -> Vec<u8> {
     writeln!(text, "{:>12} {:>14} {:>10} {:>14}\n", head[0], head[1], head[2], head[3])
         .expect(INFALLIBLE);
     let mut total = 0;
-    for step in histogram.iter_quantiles(LINES_PER_HALF) {
+    for step in histogram.iter_quantiles(TICKS_PER_HALF_DISTANCE) {
         total += step.count_since_last_iteration();
         let value = step.value_iterated_to() as f64 / NS_PER_MS;
         let quantile = step.quantile_iterated_to();

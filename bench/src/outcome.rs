@@ -51,9 +51,9 @@ impl LatencySeries {
     ) -> LatencySeries {
         LatencySeries {
             direction,
-            response: recorder.response.clone(),
-            service: with_service.then(|| recorder.service.clone()),
-            intervals: recorder.intervals().to_vec(),
+            response: recorder.response_times.clone(),
+            service: with_service.then(|| recorder.service_times.clone()),
+            intervals: recorder.per_second_histograms().to_vec(),
         }
     }
 }

@@ -62,16 +62,16 @@ pub fn show(run: &Arc<LoadRun>, target: ProgressTarget, title: &str) -> Option<P
 struct ProgressSnapshot {
     at_ns: u64,
     progress: RunProgress,
-    produced: Option<SecondStats>,
-    received: Option<SecondStats>,
+    last_send_second: Option<SecondStats>,
+    last_receive_second: Option<SecondStats>,
 }
 
 fn snapshot(run: &LoadRun) -> ProgressSnapshot {
     ProgressSnapshot {
         at_ns: run.clock.now_ns(),
         progress: run.progress(),
-        produced: run.produced().last_second().cloned(),
-        received: run.received().last_second().cloned(),
+        last_send_second: run.send_recorder().last_second().cloned(),
+        last_receive_second: run.receive_recorder().last_second().cloned(),
     }
 }
 
@@ -88,7 +88,7 @@ fn format_line(
     let sent = rate(|p| p.acknowledged);
     let received = rate(|p| p.received);
     let mut parts = vec![format!("in {}/s  out {}/s", group_digits(sent), group_digits(received))];
-    if let Some(second) = now.produced.as_ref().or(now.received.as_ref()) {
+    if let Some(second) = now.last_send_second.as_ref().or(now.last_receive_second.as_ref()) {
         parts.push(format!("p50 {}  p99 {}", format_us(second.p50_us), format_us(second.p99_us)));
     }
     parts.push(match now.progress.failed {
@@ -138,7 +138,12 @@ mod tests {
             max_us: 2_000.0,
         };
         let at_ns = second * 1_000_000_000;
-        ProgressSnapshot { at_ns, progress, produced: Some(stats), received: None }
+        ProgressSnapshot {
+            at_ns,
+            progress,
+            last_send_second: Some(stats),
+            last_receive_second: None,
+        }
     }
 
     #[test]

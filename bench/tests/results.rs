@@ -230,7 +230,7 @@ fn results_are_compared_where_they_are_comparable() {
 }
 
 /// The same run, with every latency 1.5 times as long.
-fn slower(outcome: &RunResult) -> RunResult {
+fn with_inflated_latencies(outcome: &RunResult) -> RunResult {
     let mut slower = outcome.clone();
     for track in &mut slower.series {
         for interval in &mut track.intervals {
@@ -256,7 +256,7 @@ fn a_regression_exits_with_one_and_an_improvement_with_zero() {
         fast.write(&cluster.path(name)).expect("a copy");
     }
     for name in ["slow/1", "slow/2", "slow/3"] {
-        slower(&fast).write(&cluster.path(name)).expect("a result");
+        with_inflated_latencies(&fast).write(&cluster.path(name)).expect("a result");
     }
     let text = cluster.expect_exit(&[1], "compare fast slow");
     assert!(text.contains("regression: produce p50, produce p99"), "{text}");

@@ -9,13 +9,13 @@
 use crate::advertise::advertised_address;
 use crate::config::live::{self, LiveConfig};
 use crate::config::{BrokerConfig, BrokerRole, Layers, SettingValue as _};
-use crate::control::{ControlConfig, ControlPlane, ControlState, replica_set};
-use crate::data_dir::{DataDir, DataDirOwner, new_logs, random_id};
+use crate::control::{ControlPlane, ControlPlaneConfig, ControlPlaneState, replica_set};
+use crate::data_dir::{DataDir, DataDirOwner, random_id, random_log_ids};
 use crate::disk;
 use crate::disk::blocking_pool::{self, BlockingPool, FileJob};
 use crate::disk::recovery::{check_shard_dir, read_replica_page};
 use crate::disk::removal::{RemovalQueue, RemovalWorker};
-use crate::executor::accept::surplus_max;
+use crate::executor::accept::max_accepted_only_to_reject;
 use crate::executor::audit::AuditLog;
 use crate::executor::mesh::{ExecutorMesh, MeshMessage};
 use crate::executor::state::{
@@ -31,7 +31,7 @@ use crate::{preflight, sys};
 use anyhow::{Context, bail};
 use ringmq_access::authenticator::Authenticator;
 use ringmq_access::handshake::Credentials;
-use ringmq_core::election::{LocalReplica, NextRole};
+use ringmq_core::election::{LocalReplica, RestartRole};
 use ringmq_service::MetricsToken;
 use ringmq_service::tls::{PeerDialer, ServerTls};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -87,12 +87,12 @@ impl Broker {
         let own_address = advertised_address(&config, SocketAddr::new(config.listen, config.port));
         let configured_role = config.role;
         let dialer = PeerDialer::new(ServerTls::load(config.tls_files())?)
-            .with_credentials(config.credentials()?);
+            .with_credentials(config.cluster_key_credentials()?);
         let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
         config.role = replica_set::startup_role(&config, &dialer, page.as_ref(), &own_address)?;
         let mut term = RoleState::new(configured_role, config.role, page.as_ref());
         // A controller that knows only slaves adopts this log.
-        term.claims_master |= configured_role != BrokerRole::Slave
+        term.is_master_without_controller |= configured_role != BrokerRole::Slave
             && page.is_none()
             && DataDir::exists(&config.data_dir);
         Broker::start_in_role(config, &live, term, dialer, metrics_token)
@@ -121,8 +121,8 @@ impl Broker {
         let shards = config.shards.unwrap_or(default_shards);
         let is_slave = config.role == BrokerRole::Slave;
         let logs = match is_slave && !DataDir::exists(&config.data_dir) {
-            true => replica_set::wait_for_master_logs(&config, &dialer)?,
-            false => new_logs(shards),
+            true => replica_set::wait_for_master_log_ids(&config, &dialer)?,
+            false => random_log_ids(shards),
         };
         let extra = &config.extra_data_dirs;
         let data_dir = DataDir::open_with(&config.data_dir, extra, owner, logs, config.shards)?;
@@ -130,20 +130,24 @@ impl Broker {
         // All shard directories are checked before the first shard is opened, because opening one
         // may write.
         for shard in 0..shards {
-            let shard_config = config.shard(shard, shards, data_dir.log_id(shard));
+            let shard_config = config.to_shard_config(shard, shards, data_dir.log_id(shard));
             check_shard_dir(&shard_config, &data_dir.shard_path(shard))?;
         }
         let executors =
             config.cores.map_or(machine.cpu_quota, usize::from).min(usize::from(shards));
         let files = required_fds(&config, usize::from(shards), executors);
-        let capabilities =
-            preflight::check(&data_dir.probe_path(), config.runtime, executors, files as u64)?;
+        let capabilities = preflight::check_host_and_choose_runtime(
+            &data_dir.disk_probe_file(),
+            config.runtime,
+            executors,
+            files as u64,
+        )?;
         preflight::check_extra_dirs(&config.extra_data_dirs);
         // Any earlier, the allocator would keep the ring memory of the preflight check's executor.
-        sys::keep_freed_blocks();
+        sys::make_malloc_keep_freed_memory();
         let executors = capabilities.executors;
         let max_connections =
-            connection_limit(preflight::files_max(), usize::from(shards), executors);
+            max_connections_for_fd_limit(preflight::files_max(), usize::from(shards), executors);
         if max_connections < config.max_connections {
             tracing::warn!(
                 "at most {max_connections} connections are accepted: the log needs the other files that may be open"
@@ -152,8 +156,8 @@ impl Broker {
         }
         config.fit_memory(machine.memory, shards, executors);
         let disk_spaces = data_dir.disk_spaces(&config)?;
-        if let Some((disk, shards)) = disk_spaces.tightest_disk() {
-            config.fit_disk(disk, shards);
+        if let Some((disk, shards)) = disk_spaces.smallest_disk_per_shard() {
+            config.fit_segment_size_to_disk(disk, shards);
         }
         let why = match config.shards {
             Some(_) => "set explicitly",
@@ -174,27 +178,27 @@ impl Broker {
         let audit = AuditLog::start(config.audit_file.as_deref())?;
         let (listener, port) = listen::bind(SocketAddr::new(config.listen, config.port))?;
         let address = port.address;
-        let shared = Arc::new(ControlState::new(shards));
+        let shared = Arc::new(ControlPlaneState::new(shards));
         let instance = new_instance_id();
         let advertise = advertised_address(&config, address);
         warn_if_no_name_server(&config);
         config.advertise = Some(advertise.clone());
-        let control = ControlConfig {
+        let control = ControlPlaneConfig {
             cluster: config.cluster.clone(),
             broker: config.broker.clone(),
             // Clients look for the master under ID 0, whatever its configured ID.
             broker_id: if is_slave { config.broker_id + 1 } else { 0 },
             identity: LocalReplica {
-                replica: config.broker_id,
+                replica_number: config.broker_id,
                 incarnation: term.incarnation,
-                claims_master: term.claims_master,
+                is_configured_master: term.is_master_without_controller,
                 is_master: !is_slave,
-                is_confirmed: term.is_confirmed,
+                has_had_complete_log: term.has_had_complete_log,
             },
             elected: term.elected.clone(),
-            lease_ms: config.shard(0, 1, 0).replication.lease_ms,
+            lease_ms: config.to_shard_config(0, 1, 0).replication.lease_ms,
             advertise: advertise.clone(),
-            instance,
+            incarnation_id: instance,
             shards,
             data_dir_id: data_dir.log_id(0),
             peers_file: Some(data_dir.peers_path()),
@@ -202,7 +206,7 @@ impl Broker {
             namesrv: config.name_servers().to_vec(),
             endpoint: config.namesrv_endpoint()?,
             namesrv_poll: config.namesrv_poll,
-            namesrv_lookup: config.namesrv_lookup,
+            namesrv_dns_interval: config.namesrv_lookup,
             http_listen: config.http_listen,
             metrics_token,
             runtime: capabilities.kind.name(),
@@ -224,7 +228,7 @@ impl Broker {
             config,
             live,
             role_state: term,
-            access: AccessServices { guard, audit },
+            access: AccessServices { authenticator: guard, audit },
             data_dir,
             disk_spaces,
             executors,
@@ -252,13 +256,13 @@ impl Broker {
         handle.start_executors(listener, wake_sockets, &machine, capabilities.kind)?;
         handle.disk_monitor = Some(spawn_disk_monitor(Arc::clone(&handle.state))?);
         handle.wait_until_ready()?;
-        if let Err(error) = handle.state.data_dir.mark_complete() {
+        if let Err(error) = handle.state.data_dir.mark_all_shard_logs_created() {
             // A full disk must not keep the broker from starting.
             tracing::warn!("{error:#}");
         }
         handle.state.control.set_ready(handle.state.all_ready());
         // This comes last, because applications that wait for the broker need the CPU more.
-        ringmq_blocks::keep_ready(executors * ready_bytes);
+        ringmq_blocks::keep_memory_prefaulted(executors * ready_bytes);
         Ok(handle)
     }
 }
@@ -280,7 +284,7 @@ impl BrokerHandle {
     }
 
     /// Returns the address that is advertised to clients.
-    pub fn advertised(&self) -> &str {
+    pub fn advertised_address(&self) -> &str {
         &self.advertised
     }
 
@@ -306,24 +310,24 @@ impl BrokerHandle {
 
     /// Whether every executor has run its event loop since the last call, or since the start. They
     /// do so at least once a second.
-    pub fn is_alive(&self) -> bool {
-        self.state.check_liveness()
+    pub fn have_executors_progressed(&self) -> bool {
+        self.state.take_all_executors_alive()
     }
 
     /// Whether the broker must restart in another role: call [`BrokerHandle::restart`].
-    pub fn wants_restart(&self) -> bool {
+    pub fn needs_restart_in_new_role(&self) -> bool {
         if self.state.control.pending_role().is_some() {
             return true;
         }
         // An elected master learns of its replacement from the controller, because the routes may
         // still name the previous master.
         let is_elected = self.state.role_state.elected.is_some();
-        let is_replaced = || !is_elected && self.state.control.is_replaced();
+        let is_replaced = || !is_elected && self.state.control.is_replaced_as_master();
         if self.state.next_role().is_none() && is_replaced() {
             tracing::warn!(
                 "another broker is now the master of the replica set: this broker becomes its slave"
             );
-            self.state.change_role(BrokerRole::Slave);
+            self.state.request_restart_in_role(BrokerRole::Slave);
         }
         self.state.next_role().is_some()
     }
@@ -332,7 +336,7 @@ impl BrokerHandle {
     /// called between stop and start.
     pub fn restart(self, on_stopped: impl FnOnce()) -> anyhow::Result<BrokerHandle> {
         // The rest of the state must be dropped: it holds the lock of the data directory.
-        let live = Arc::clone(&self.state.live);
+        let live = Arc::clone(&self.state.live_config);
         let port = self.address().port();
         let http_port = self.http_address.map(|http| http.port());
         let mut term = self.state.role_state.clone();
@@ -341,18 +345,18 @@ impl BrokerHandle {
         let dialer = self.state.dial.clone();
         let metrics_token = self.metrics_token;
         term.elected = None;
-        term.is_confirmed |= self.state.control.is_confirmed();
+        term.has_had_complete_log |= self.state.control.has_had_complete_log();
         let clock = self.state.clock;
         let mut lead_from_us = 0;
         // A role change that began in the log takes precedence. The controller may elect this
         // broker again afterwards.
         let next = match (self.state.next_role(), self.state.control.pending_role()) {
             (Some(role), _) => role,
-            (None, Some(NextRole::Master(elected, from_us))) => {
+            (None, Some(RestartRole::Master(elected, from_us))) => {
                 (term.elected, lead_from_us) = (Some(elected), from_us);
                 BrokerRole::AsyncMaster
             }
-            (None, Some(NextRole::Slave)) => BrokerRole::Slave,
+            (None, Some(RestartRole::Slave)) => BrokerRole::Slave,
             (None, None) => self.state.config.role,
         };
         if term.elected.is_none() {
@@ -374,7 +378,7 @@ impl BrokerHandle {
                 replica_set::master_role(term.configured_role, page.as_ref())
             }
         };
-        term.claims_master = config.role != BrokerRole::Slave;
+        term.is_master_without_controller = config.role != BrokerRole::Slave;
         let epoch = term.elected.as_ref().map(|elected| elected.epoch);
         tracing::info!(role = config.role.show(), epoch, "starting again");
         Broker::start_in_role(config, &live, term, dialer, metrics_token)
@@ -552,16 +556,17 @@ fn reserved_fds(shards: usize) -> usize {
 
 /// Returns the connection limit that leaves the log its file descriptors when only `files` may be
 /// open. If that is very few, the log gets two thirds.
-fn connection_limit(files: usize, shards: usize, executors: usize) -> usize {
+fn max_connections_for_fd_limit(files: usize, shards: usize, executors: usize) -> usize {
     let rest = files - reserved_fds(shards).min(files / 3 * 2);
     let rest = rest.saturating_sub(executors);
-    rest.saturating_sub(surplus_max(rest)).max(1)
+    rest.saturating_sub(max_accepted_only_to_reject(rest)).max(1)
 }
 
 /// Returns the number of files and sockets that may be open at once with these settings.
 fn required_fds(config: &BrokerConfig, shards: usize, executors: usize) -> usize {
     // A connection that moves to another executor has two descriptors for a moment.
-    let connections = config.max_connections + surplus_max(config.max_connections) + executors;
+    let connections =
+        config.max_connections + max_accepted_only_to_reject(config.max_connections) + executors;
     let transfers = match config.transfer_threads {
         0 => 0,
         _ => executors * transfers_max(config.transfer_bytes.as_usize()),
@@ -597,10 +602,10 @@ fn spawn_disk_monitor(state: Arc<BrokerState>) -> anyhow::Result<(Sender<()>, Jo
         if state.data_dir_error().is_some() {
             return;
         }
-        if let Err(error) = state.data_dir.check_present() {
+        if let Err(error) = state.data_dir.check_not_removed() {
             return state.mark_data_dir_lost(error);
         }
-        let truncated = disk::truncated::count_files(&state.data_dir.truncated_path());
+        let truncated = disk::truncated::count_files(&state.data_dir.truncated_messages_dir());
         state.control.truncated_files.store(truncated as i64, Ordering::Relaxed);
         let found = state.disk_spaces.all().iter().zip(&mut is_readable).filter_map(
             |(space, is_readable)| {
@@ -652,15 +657,15 @@ mod tests {
     fn connections_leave_the_log_its_files() {
         let log = reserved_fds(2);
         for files in [4096, 20_000] {
-            let max_connections = connection_limit(files, 2, 2);
+            let max_connections = max_connections_for_fd_limit(files, 2, 2);
             assert!(
-                max_connections + surplus_max(max_connections) + 2 + log <= files,
+                max_connections + max_accepted_only_to_reject(max_connections) + 2 + log <= files,
                 "{max_connections} of {files}"
             );
             assert!(max_connections > files - log - 100, "{max_connections} of {files}");
         }
-        let max_connections = connection_limit(128, 2, 2);
+        let max_connections = max_connections_for_fd_limit(128, 2, 2);
         assert!((30..=42).contains(&max_connections), "{max_connections}");
-        assert_eq!(connection_limit(3, 2, 2), 1);
+        assert_eq!(max_connections_for_fd_limit(3, 2, 2), 1);
     }
 }

@@ -5,7 +5,7 @@ use rustix::time::{ClockId, clock_gettime};
 /// Monotonic time since the broker's start. It advances while the machine is suspended, because
 /// another broker may be the master by the time it resumes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct BrokerClock {
+pub(crate) struct BrokerUptimeClock {
     started_us: u64,
 }
 
@@ -14,10 +14,10 @@ fn now_us() -> u64 {
     now.tv_sec as u64 * 1_000_000 + now.tv_nsec as u64 / 1000
 }
 
-impl BrokerClock {
+impl BrokerUptimeClock {
     /// Starts a clock at 0.
-    pub(crate) fn start() -> BrokerClock {
-        BrokerClock { started_us: now_us() }
+    pub(crate) fn start() -> BrokerUptimeClock {
+        BrokerUptimeClock { started_us: now_us() }
     }
 
     /// Time since the start, as in `Now::mono_us`.

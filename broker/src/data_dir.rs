@@ -23,7 +23,7 @@ pub(crate) mod salvage;
 use crate::config::BrokerConfig;
 use crate::directory::{create_private_dir, replace_file, sync_ancestors, sync_directory};
 use crate::disk::file_check::{check_same_file, missing_file_error};
-use crate::disk::free_space::DiskSpaces;
+use crate::disk::free_space::FreeSpaceByDisk;
 use crate::shard_dirs::{self, ShardPlacement};
 use anyhow::{Context, bail};
 use ringmq_core::{DataFormat, DiskError};
@@ -88,11 +88,11 @@ pub(crate) struct DataDirOwner<'a> {
 
 /// The logs with which a new data directory is created.
 #[derive(Debug)]
-pub(crate) struct InitialLogs {
+pub(crate) struct InitialLogIds {
     /// The log ID of each shard.
     pub(crate) ids: Vec<u64>,
     /// False for the slave of a master whose upgrade can still be rolled back.
-    pub(crate) is_finalized: bool,
+    pub(crate) is_upgrade_finalized: bool,
 }
 
 impl DataDir {
@@ -104,7 +104,7 @@ impl DataDir {
         shards: u16,
         explicit_shards: Option<u16>,
     ) -> anyhow::Result<DataDir> {
-        DataDir::open_with(path, &[], owner, new_logs(shards), explicit_shards)
+        DataDir::open_with(path, &[], owner, random_log_ids(shards), explicit_shards)
     }
 
     /// As [`DataDir::open`], but a new directory is created with these logs, which are spread over
@@ -113,7 +113,7 @@ impl DataDir {
         path: &Path,
         extra: &[PathBuf],
         owner: DataDirOwner<'_>,
-        logs: InitialLogs,
+        logs: InitialLogIds,
         explicit_shards: Option<u16>,
     ) -> anyhow::Result<DataDir> {
         create_private_dir(path)?;
@@ -126,7 +126,7 @@ impl DataDir {
         let identity = match fs::read_to_string(&file) {
             Ok(text) => parse_identity(&text, &file)?,
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                places.check_unused()?;
+                places.check_no_leftover_shards()?;
                 initialize(path, owner, &logs)?
             }
             Err(error) => {
@@ -167,7 +167,7 @@ impl DataDir {
     }
 
     /// Returns the newest format that the directory may get before an operator finalizes an upgrade.
-    pub(crate) fn format_max(&self) -> DataFormat {
+    pub(crate) fn max_format_before_finalize(&self) -> DataFormat {
         self.format_max.max(self.format()).clamp(DataFormat::UNFINALIZED_MAX, DataFormat::NEWEST)
     }
 
@@ -195,7 +195,7 @@ impl DataDir {
 
     /// Returns an error if a restart would not find the directory, or another broker could use it
     /// meanwhile.
-    pub(crate) fn check_present(&self) -> Result<(), DiskError> {
+    pub(crate) fn check_not_removed(&self) -> Result<(), DiskError> {
         check_same_file(&self.path.join(LOCK), &self.lock)?;
         let identity = self.path.join(IDENTITY);
         match fs::metadata(&identity) {
@@ -211,9 +211,9 @@ impl DataDir {
 
     /// Records that every shard has a log. From now on, a shard without files prevents startup, and
     /// the others can be salvaged.
-    pub(crate) fn mark_complete(&self) -> anyhow::Result<()> {
-        shard_dirs::mark_complete(&self.path, self.shards())?;
-        self.copy_identity()
+    pub(crate) fn mark_all_shard_logs_created(&self) -> anyhow::Result<()> {
+        shard_dirs::mark_all_shard_logs_created(&self.path, self.shards())?;
+        self.copy_identity_to_extra_disks()
     }
 
     /// Returns the device ID of each shard's disk.
@@ -226,13 +226,13 @@ impl DataDir {
     }
 
     /// Returns the free space trackers of the shards' disks.
-    pub(crate) fn disk_spaces(&self, config: &BrokerConfig) -> anyhow::Result<DiskSpaces> {
+    pub(crate) fn disk_spaces(&self, config: &BrokerConfig) -> anyhow::Result<FreeSpaceByDisk> {
         let dirs = (0..self.shards()).map(|shard| self.shard_path(shard));
-        Ok(DiskSpaces::new(config, dirs.zip(self.device_ids()?)))
+        Ok(FreeSpaceByDisk::new(config, dirs.zip(self.device_ids()?)))
     }
 
     /// Returns the directory for the messages that shards truncate.
-    pub(crate) fn truncated_path(&self) -> PathBuf {
+    pub(crate) fn truncated_messages_dir(&self) -> PathBuf {
         self.path.join(TRUNCATED)
     }
 
@@ -242,7 +242,7 @@ impl DataDir {
     }
 
     /// Returns the path of the non-empty file with which executors probe the device.
-    pub(crate) fn probe_path(&self) -> PathBuf {
+    pub(crate) fn disk_probe_file(&self) -> PathBuf {
         self.path.join("probe")
     }
 }
@@ -295,7 +295,7 @@ fn parse_identity(text: &str, file: &Path) -> anyhow::Result<DataDirIdentity> {
 fn initialize(
     path: &Path,
     owner: DataDirOwner<'_>,
-    logs: &InitialLogs,
+    logs: &InitialLogIds,
 ) -> anyhow::Result<DataDirIdentity> {
     if let Some(found) = first_shard_dir(path)? {
         bail!(
@@ -307,7 +307,7 @@ fn initialize(
     // Otherwise a power loss could lose the directory's entry, and so the whole directory.
     sync_ancestors(path)?;
     let format_max =
-        if logs.is_finalized { DataFormat::NEWEST } else { DataFormat::UNFINALIZED_MAX };
+        if logs.is_upgrade_finalized { DataFormat::NEWEST } else { DataFormat::UNFINALIZED_MAX };
     replace_file(&path.join(FORMAT_MAX), &format!("{}\n", format_max.0))?;
     let log_ids = logs.ids.iter().map(|id| format!("{id:016x}")).collect();
     let identity = DataDirIdentity {
@@ -394,8 +394,8 @@ fn parse_log_ids(identity: &DataDirIdentity, file: &Path) -> anyhow::Result<Vec<
 }
 
 /// Generates random log IDs for a new broker.
-pub(crate) fn new_logs(shards: u16) -> InitialLogs {
-    InitialLogs { ids: (0..shards).map(|_| random_id()).collect(), is_finalized: true }
+pub(crate) fn random_log_ids(shards: u16) -> InitialLogIds {
+    InitialLogIds { ids: (0..shards).map(|_| random_id()).collect(), is_upgrade_finalized: true }
 }
 
 /// 64 random bits.

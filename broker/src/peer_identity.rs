@@ -22,13 +22,13 @@ pub(crate) struct PeerIdentity {
     /// The user's password keys at the time of authentication.
     pub(crate) keys: RefCell<Option<ScramKeys>>,
     /// Users on whose behalf the peer acts, if it is a server.
-    pub(crate) actors: RefCell<ImpersonatedUsers>,
+    pub(crate) impersonated_users: RefCell<ImpersonatedUsers>,
     /// By correlation ID: the user on whose behalf each request in flight was sent.
-    pub(crate) delegated: RefCell<HashMap<u64, Arc<Caller>>>,
+    pub(crate) impersonated_by_correlation: RefCell<HashMap<u64, Arc<Caller>>>,
     /// Counts the connection against its user's quota. Servers and anonymous clients have none.
     pub(crate) quota_slot: RefCell<Option<UserConnectionPermit>>,
     /// Quota usage of the users on whose behalf the peer acts.
-    pub(crate) usages: RefCell<BTreeMap<Arc<str>, Arc<UserUsage>>>,
+    pub(crate) impersonated_quota_usages: RefCell<BTreeMap<Arc<str>, Arc<UserUsage>>>,
     /// One-way messages have exceeded the user's quota, so reading must pause.
     pub(crate) is_throttled: Cell<bool>,
     /// Audit entries that wait for their responses.

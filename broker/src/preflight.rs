@@ -13,7 +13,7 @@ const PROBE_BYTES: usize = 4096;
 
 /// Checks the machine and the data directory, where it leaves the probe file. Returns the runtime
 /// and the number of executors that are possible.
-pub(crate) fn check(
+pub(crate) fn check_host_and_choose_runtime(
     probe: &Path,
     runtime: RuntimePreference,
     executors: usize,
@@ -21,7 +21,7 @@ pub(crate) fn check(
 ) -> anyhow::Result<RuntimeChoice> {
     let choice = choose(runtime, executors)
         .map_err(|denial| anyhow!("{denial}. Or run without io_uring: `--runtime auto`"))?;
-    if let Some(IoUringDenial { cause, .. }) = &choice.denial {
+    if let Some(IoUringDenial { cause, .. }) = &choice.io_uring_denial {
         tracing::info!(
             "io_uring is denied here ({cause}), so the portable runtime is used: same files, same guarantees, a little \
              slower. `ringmq tune check` says how to allow it."
@@ -51,7 +51,7 @@ pub struct DetectedRuntime {
 /// Finds the runtime that a broker gets on this host.
 pub fn detect_runtime() -> DetectedRuntime {
     match choose(RuntimePreference::Auto, 1) {
-        Ok(RuntimeChoice { kind, denial, .. }) => DetectedRuntime {
+        Ok(RuntimeChoice { kind, io_uring_denial: denial, .. }) => DetectedRuntime {
             name: kind.name(),
             fallback_reason: denial.map(|denial| denial.to_string()),
         },
@@ -139,7 +139,8 @@ mod tests {
     #[test]
     fn a_disk_passes_and_an_unwritable_directory_is_rejected() {
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let check = |path: &Path| check(path, RuntimePreference::Auto, 1, 64);
+        let check =
+            |path: &Path| check_host_and_choose_runtime(path, RuntimePreference::Auto, 1, 64);
         assert_eq!(check(&dir.path().join("probe")).unwrap().executors, 1);
         let error = check(Path::new("/proc/probe")).unwrap_err();
         assert!(error.to_string().contains("cannot write in the data directory"), "{error}");

@@ -6,7 +6,7 @@ use crate::config::{ConfigError, Layers, command};
 use crate::{Broker, BrokerConfig, ShutdownSignals};
 use anyhow::Context;
 use ringmq_service::SystemdNotifier;
-use ringmq_service::program::{CHECK_CONFIG, PRINT_CONFIG, announce_ready, report_valid};
+use ringmq_service::program::{CHECK_CONFIG, PRINT_CONFIG, announce_ready, print_config_is_valid};
 use std::ffi::OsString;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -38,10 +38,10 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     if matches.get_flag(CHECK_CONFIG) {
-        if let Err(error) = config.check_files() {
+        if let Err(error) = config.check_credential_files() {
             return report_bad_settings(&error);
         }
-        report_valid("ringmq-broker", &layers.warnings());
+        print_config_is_valid("ringmq-broker", &layers.warnings());
         return ExitCode::SUCCESS;
     }
     for warning in layers.warnings() {
@@ -90,7 +90,7 @@ fn run(config: BrokerConfig, base_layers: Layers) -> anyhow::Result<()> {
         }
         // Start the shutdown timer on this thread, because the main thread may be stuck in a
         // restart.
-        let _ = signal_sender.send(exit_after(stop_timeout).and(signal));
+        let _ = signal_sender.send(force_exit_after(stop_timeout).and(signal));
     })?;
     let name = config.broker.clone();
     let mut broker = Broker::start_with_layers(config, base_layers)?;
@@ -98,7 +98,7 @@ fn run(config: BrokerConfig, base_layers: Layers) -> anyhow::Result<()> {
     let http =
         broker.http_address().map_or_else(|| "off".to_owned(), |address| address.to_string());
     let listen = broker.address();
-    let advertise = broker.advertised();
+    let advertise = broker.advertised_address();
     let runtime = broker.runtime();
     announce_ready(&format!(
         "ready broker={name} listen={listen} http={http} advertise={advertise} runtime={runtime}"
@@ -107,7 +107,7 @@ fn run(config: BrokerConfig, base_layers: Layers) -> anyhow::Result<()> {
     let signal = loop {
         match signal_receiver.recv_timeout(ROLE_POLL_INTERVAL) {
             Ok(signal) => break signal?,
-            Err(RecvTimeoutError::Timeout) if broker.wants_restart() => {
+            Err(RecvTimeoutError::Timeout) if broker.needs_restart_in_new_role() => {
                 // A restart may wait for other replicas indefinitely, so a signal exits at once, as
                 // during the first start.
                 let on_stopped = || {
@@ -119,7 +119,9 @@ fn run(config: BrokerConfig, base_layers: Layers) -> anyhow::Result<()> {
                 broker = supervisor.with_extended_watchdog(|| broker.restart(on_stopped))?;
                 is_serving.store(true, Ordering::Release);
             }
-            Err(RecvTimeoutError::Timeout) => supervisor.heartbeat_if_due(|| broker.is_alive()),
+            Err(RecvTimeoutError::Timeout) => {
+                supervisor.heartbeat_if_due(|| broker.have_executors_progressed())
+            }
             Err(error) => return Err(error).context("the thread that waits for signals has ended"),
         }
     };
@@ -132,7 +134,7 @@ fn run(config: BrokerConfig, base_layers: Layers) -> anyhow::Result<()> {
 
 /// Exits the process if the broker has not stopped within `timeout`: a hung disk can block its
 /// threads indefinitely. Everything that was acknowledged is durable.
-fn exit_after(timeout: Duration) -> std::io::Result<()> {
+fn force_exit_after(timeout: Duration) -> std::io::Result<()> {
     let end = move || {
         std::thread::sleep(timeout);
         eprintln!(

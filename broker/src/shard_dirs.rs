@@ -25,7 +25,7 @@ pub(crate) const IDENTITY_COPY: &str = "identity.toml";
 
 /// Creates the [`COMPLETE`] marker if every shard has files. Their directories are synced first, so
 /// that the marker holds after a power loss.
-pub(crate) fn mark_complete(data_dir: &Path, shards: u16) -> anyhow::Result<()> {
+pub(crate) fn mark_all_shard_logs_created(data_dir: &Path, shards: u16) -> anyhow::Result<()> {
     let mut dirs = (0..shards).map(|shard| data_dir.join(shard_dir_name(shard)));
     if data_dir.join(COMPLETE).exists() || !dirs.clone().all(|dir| has_files(&dir)) {
         return Ok(());
@@ -73,7 +73,7 @@ impl<'a> ShardPlacement<'a> {
     }
 
     /// Returns an error if a new data directory would ignore the shards of an earlier one.
-    pub(crate) fn check_unused(&self) -> anyhow::Result<()> {
+    pub(crate) fn check_no_leftover_shards(&self) -> anyhow::Result<()> {
         let Some(found) = self.extra.iter().flat_map(|path| shard_dirs_in(path)).next() else {
             return Ok(());
         };
@@ -112,7 +112,7 @@ impl<'a> ShardPlacement<'a> {
         let entries = (0..shards).map(|shard| self.data_dir.join(shard_dir_name(shard)));
         let dirs: Result<Vec<PathBuf>, _> = entries.map(fs::canonicalize).collect();
         let dirs = dirs.with_context(|| format!("cannot read {}", self.data_dir.display()))?;
-        self.warn_unused(&dirs);
+        self.warn_about_unused_dirs(&dirs);
         let outside = dirs.iter().filter(|dir| !dir.starts_with(self.data_dir));
         outside.map(|dir| lock(dir)).collect()
     }
@@ -163,7 +163,7 @@ impl<'a> ShardPlacement<'a> {
         Ok(())
     }
 
-    fn warn_unused(&self, used: &[PathBuf]) {
+    fn warn_about_unused_dirs(&self, used: &[PathBuf]) {
         for path in &self.extra {
             if !used.iter().any(|dir| dir.starts_with(path)) {
                 tracing::warn!(
@@ -276,10 +276,10 @@ mod tests {
         let host = test_disks();
         let file = host.data_dir.join(shard_dir_name(1)).join("file");
         fs::remove_file(&file).unwrap();
-        mark_complete(&host.data_dir, 5).unwrap();
+        mark_all_shard_logs_created(&host.data_dir, 5).unwrap();
         host.open().unwrap();
         fs::write(&file, "").unwrap();
-        mark_complete(&host.data_dir, 5).unwrap();
+        mark_all_shard_logs_created(&host.data_dir, 5).unwrap();
         fs::remove_file(&file).unwrap();
         assert!(host.open().unwrap_err().contains("shard 1 has lost its log"));
     }
@@ -288,7 +288,10 @@ mod tests {
     fn shards_of_another_data_directory_are_neither_taken_nor_shared() {
         let host = test_disks();
         let other = host.data_dir.with_file_name("other");
-        let error = ShardPlacement::new(&other, &host.extra).unwrap().check_unused().unwrap_err();
+        let error = ShardPlacement::new(&other, &host.extra)
+            .unwrap()
+            .check_no_leftover_shards()
+            .unwrap_err();
         assert!(error.to_string().contains("is a shard, but"), "{error}");
         let _locks = host.open().unwrap();
         assert!(host.open().unwrap_err().contains("in use by another broker"));

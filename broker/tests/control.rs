@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use ringmq_broker::control::{ControlConfig, ControlPlane, ControlState, METRICS};
+use ringmq_broker::control::{ControlPlane, ControlPlaneConfig, ControlPlaneState, METRICS};
 use ringmq_core::election::LocalReplica;
 use ringmq_core::peer::TopicSettings;
 use ringmq_core::route::{TopicChange, TopicRoutes};
@@ -19,8 +19,8 @@ fn start_name_server(listen: &str) -> NameServerHandle {
     NameServer::start(NamesrvConfig { listen, ..NamesrvConfig::default() }).unwrap()
 }
 
-fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlConfig {
-    ControlConfig {
+fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlPlaneConfig {
+    ControlPlaneConfig {
         local_address: None,
         peers_file: None,
         data_dir_id: 1,
@@ -28,19 +28,19 @@ fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlConfig {
         broker: broker.to_owned(),
         broker_id: 0,
         identity: LocalReplica {
-            replica: 0,
+            replica_number: 0,
             incarnation: 1,
-            claims_master: true,
+            is_configured_master: true,
             is_master: true,
-            is_confirmed: true,
+            has_had_complete_log: true,
         },
         elected: None,
         lease_ms: 1_000,
         advertise: "127.0.0.1:10911".to_owned(),
-        instance: 7,
+        incarnation_id: 7,
         shards: 2,
         namesrv: name_servers.iter().map(ToString::to_string).collect(),
-        namesrv_lookup: Duration::from_secs(5),
+        namesrv_dns_interval: Duration::from_secs(5),
         endpoint: None,
         namesrv_poll: Duration::from_secs(120),
         http_listen: None,
@@ -50,8 +50,8 @@ fn config(broker: &str, name_servers: &[SocketAddr]) -> ControlConfig {
     }
 }
 
-fn ready_shared_state() -> Arc<ControlState> {
-    let shared = Arc::new(ControlState::new(2));
+fn ready_shared_state() -> Arc<ControlPlaneState> {
+    let shared = Arc::new(ControlPlaneState::new(2));
     shared.set_ready(true);
     shared
 }
@@ -67,7 +67,7 @@ fn topic_change(name: &str, id: u32, version: u64, deleted: bool) -> TopicChange
         retention_ms: 0,
         retention_bytes: 0,
         flush: 0,
-        closes_from: 0,
+        first_closing_queue: 0,
         latest_per_key: false,
         layout: None,
         send_rate: 0,
@@ -78,7 +78,7 @@ fn topic_change(name: &str, id: u32, version: u64, deleted: bool) -> TopicChange
 
 /// Polls the shard's route updates until one satisfies `predicate`.
 fn wait_for_routes(
-    shared: &ControlState,
+    shared: &ControlPlaneState,
     shard: u16,
     what: &str,
     predicate: impl Fn(&TopicRoutes) -> bool,
@@ -223,9 +223,9 @@ fn unreachable_name_servers_do_not_block_shutdown() {
 
 #[test]
 fn health_readiness_and_metrics_over_http() {
-    let shared = Arc::new(ControlState::new(2));
+    let shared = Arc::new(ControlPlaneState::new(2));
     let http_listen = Some("127.0.0.1:0".parse().unwrap());
-    let alone = ControlConfig { http_listen, ..config("a", &[]) };
+    let alone = ControlPlaneConfig { http_listen, ..config("a", &[]) };
     let control = ControlPlane::start(alone.clone(), shared.clone()).unwrap();
     let address = control.http_address().unwrap();
     assert_eq!(http_get(address, "/healthz").0, 200);
@@ -244,7 +244,7 @@ fn health_readiness_and_metrics_over_http() {
         assert!(text.contains(metric.name), "{} is not in\n{text}", metric.name);
     }
     assert_eq!(http_get(address, "/nothing").0, 404);
-    let taken = ControlConfig { http_listen: Some(address), ..alone };
+    let taken = ControlPlaneConfig { http_listen: Some(address), ..alone };
     let error = ControlPlane::start(taken, shared).unwrap_err();
     assert!(format!("{error:#}").contains(&address.to_string()), "{error:#}");
     control.stop().unwrap();

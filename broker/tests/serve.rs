@@ -93,7 +93,7 @@ fn assert_cache_grows_and_shrinks(body_bytes: usize) {
     let mut wire = RawConnection::connect(&broker.address, 0);
     let topic = wire.create_topic("orders", 1);
     let body = vec![7; body_bytes];
-    wire.subscribe("billing", topic);
+    wire.create_group_at_offset_zero("billing", topic);
     let before = used_mib();
     let mut sent = 0;
     while used_mib() < before + 64 {

@@ -47,7 +47,7 @@ fn main() -> ExitCode {
         let messages: u64 = messages.parse().unwrap();
         // With one thread, tasks are scheduled in the same order in every run.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(run_path(path, messages, servers.clone()));
+        runtime.block_on(run_benchmark_case(path, messages, servers.clone()));
         return ExitCode::SUCCESS;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
@@ -68,12 +68,12 @@ fn main() -> ExitCode {
             fill_topic(&servers, WARM_UP_MESSAGES + messages);
             let path = path.to_string();
             let messages = (WARM_UP_MESSAGES + messages).to_string();
-            counting::count(&["run", &path, &messages, &servers.name_server])
+            counting::count_instructions(&["run", &path, &messages, &servers.name_server])
         };
         let difference = count(2 * MESSAGES) - count(MESSAGES);
         (*name, difference as f64 / MESSAGES as f64)
     });
-    counting::compare(BASELINE_FILE, counted)
+    counting::compare_with_baseline(BASELINE_FILE, counted)
 }
 
 /// Empties the broker, and fills the topic `full` with this many messages.
@@ -92,7 +92,7 @@ fn fill_topic(servers: &FakeCluster, messages: u64) {
             let (mut header, _) = RecordHeader::read_from_prefix(&built).unwrap();
             let record = |offset: u64| {
                 header.offset = offset.into();
-                header.seal();
+                header.update_checksum();
                 built[..record::HEADER_BYTES].copy_from_slice(header.as_bytes());
                 built.clone()
             };
@@ -103,7 +103,7 @@ fn fill_topic(servers: &FakeCluster, messages: u64) {
 }
 
 /// Sends or receives this many messages.
-async fn run_path(path: usize, messages: u64, servers: String) {
+async fn run_benchmark_case(path: usize, messages: u64, servers: String) {
     let client = Client::connect(servers).await.unwrap();
     match path {
         0 => send_batches(&producer(&client).await, messages).await,

@@ -41,7 +41,12 @@ impl Rule {
     pub fn allow(actions: impl IntoIterator<Item = Action>) -> Rule {
         let subject = rules::ResourcePattern::Cluster;
         let actions = actions.into_iter().collect();
-        Rule(rules::AclRule { denies: false, subject, actions, sources: Vec::new() })
+        Rule(rules::AclRule {
+            denies: false,
+            resource_pattern: subject,
+            actions,
+            sources: Vec::new(),
+        })
     }
 
     /// An ACL rule that denies these actions.
@@ -52,22 +57,22 @@ impl Rule {
 
     /// Applies the rule to this topic. A trailing `*` matches any suffix.
     pub fn topics(mut self, pattern: &str) -> Rule {
-        let (name, is_prefix) = parse_pattern(pattern);
-        self.0.subject = rules::ResourcePattern::Topic(name, is_prefix);
+        let (name, is_prefix) = strip_trailing_wildcard(pattern);
+        self.0.resource_pattern = rules::ResourcePattern::Topic(name, is_prefix);
         self
     }
 
     /// Applies the rule to this consumer group. A trailing `*` matches any suffix.
     pub fn groups(mut self, pattern: &str) -> Rule {
-        let (name, is_prefix) = parse_pattern(pattern);
-        self.0.subject = rules::ResourcePattern::Group(name, is_prefix);
+        let (name, is_prefix) = strip_trailing_wildcard(pattern);
+        self.0.resource_pattern = rules::ResourcePattern::Group(name, is_prefix);
         self
     }
 
     /// Applies the rule to the MQTT topics that this filter matches, for MQTT clients only. `${username}`
     /// and `${clientid}` stand for those of the client. The actions are publish and subscribe.
     pub fn mqtt_topics(mut self, filter: &str) -> Rule {
-        self.0.subject = rules::ResourcePattern::MqttTopic(filter.to_owned());
+        self.0.resource_pattern = rules::ResourcePattern::MqttTopic(filter.to_owned());
         self
     }
 
@@ -91,7 +96,7 @@ impl Rule {
 
     /// The resource type: `cluster`, `topic`, `group` or `mqtt-topic`.
     pub fn resource(&self) -> &'static str {
-        match self.0.subject {
+        match self.0.resource_pattern {
             rules::ResourcePattern::Cluster => "cluster",
             rules::ResourcePattern::Topic(..) => "topic",
             rules::ResourcePattern::Group(..) => "group",
@@ -102,7 +107,7 @@ impl Rule {
     /// The name of the topic or group. A trailing `*` matches any suffix. For MQTT topics, their
     /// filter.
     pub fn pattern(&self) -> String {
-        match &self.0.subject {
+        match &self.0.resource_pattern {
             rules::ResourcePattern::Cluster => String::new(),
             rules::ResourcePattern::MqttTopic(filter) => filter.clone(),
             rules::ResourcePattern::Topic(name, is_prefix)
@@ -122,7 +127,7 @@ impl Rule {
     }
 }
 
-fn parse_pattern(pattern: &str) -> (String, bool) {
+fn strip_trailing_wildcard(pattern: &str) -> (String, bool) {
     let prefix = pattern.strip_suffix('*');
     (prefix.unwrap_or(pattern).to_owned(), prefix.is_some())
 }
@@ -162,7 +167,8 @@ impl User {
         let access_keys = user.access_keys.into_iter().map(|key| key.name).collect();
         let rules = user.rules.into_iter().map(Rule).collect();
         let rules::UserQuotas { connections, bytes_in, bytes_out } = user.quotas;
-        let rules::UserLimits { topics, groups, stored_bytes, delayed } = user.limits;
+        let rules::UserLimits { topics, groups, stored_bytes, delayed_messages: delayed } =
+            user.limits;
         User {
             name: user.name,
             is_administrator: user.is_administrator,
@@ -195,8 +201,8 @@ impl User {
 
     /// Whether the user's clients at this address may respond to transaction check-backs for a
     /// producer group.
-    pub fn may_produce(&self, group: &str, from: IpAddr) -> bool {
-        self.is_allowed(Action::Publish, rules::AclResource::Group(group), from)
+    pub fn may_produce(&self, producer_group: &str, client_address: IpAddr) -> bool {
+        self.is_allowed(Action::Publish, rules::AclResource::Group(producer_group), client_address)
     }
 
     fn is_allowed(&self, action: Action, resource: rules::AclResource<'_>, from: IpAddr) -> bool {
@@ -280,7 +286,7 @@ pub struct UserSpec {
     pub(crate) rules: Vec<Rule>,
     pub(crate) quotas: rules::UserQuotas,
     pub(crate) limits: rules::UserLimits,
-    pub(crate) named: FieldSet,
+    pub(crate) explicit_fields: FieldSet,
     pub(crate) removed_rules: Vec<Rule>,
 }
 
@@ -294,7 +300,7 @@ impl UserSpec {
             rules: Vec::new(),
             quotas: rules::UserQuotas::default(),
             limits: rules::UserLimits::default(),
-            named: FieldSet::default(),
+            explicit_fields: FieldSet::default(),
             removed_rules: Vec::new(),
         }
     }
@@ -309,7 +315,7 @@ impl UserSpec {
     /// Whether the user may do everything.
     pub fn administrator(mut self, is_administrator: bool) -> UserSpec {
         self.is_administrator = is_administrator;
-        self.named.add(field::ADMINISTRATOR);
+        self.explicit_fields.add(field::ADMINISTRATOR);
         self
     }
 
@@ -332,7 +338,7 @@ impl UserSpec {
     /// of them seems dead.
     pub fn max_connections(mut self, max: impl Into<Option<u32>>) -> UserSpec {
         self.quotas.connections = max.into().unwrap_or(0);
-        self.named.add(field::CONNECTIONS);
+        self.explicit_fields.add(field::CONNECTIONS);
         self
     }
 
@@ -340,7 +346,7 @@ impl UserSpec {
     /// limit. Clients wait when they reach it.
     pub fn max_bytes_in(mut self, max: impl Into<Option<u64>>) -> UserSpec {
         self.quotas.bytes_in = max.into().unwrap_or(0);
-        self.named.add(field::BYTES_IN);
+        self.explicit_fields.add(field::BYTES_IN);
         self
     }
 
@@ -348,7 +354,7 @@ impl UserSpec {
     /// limit. Clients wait when they reach it.
     pub fn max_bytes_out(mut self, max: impl Into<Option<u64>>) -> UserSpec {
         self.quotas.bytes_out = max.into().unwrap_or(0);
-        self.named.add(field::BYTES_OUT);
+        self.explicit_fields.add(field::BYTES_OUT);
         self
     }
 
@@ -356,7 +362,7 @@ impl UserSpec {
     /// whoever created it. `None`: no limit.
     pub fn max_topics(mut self, max: impl Into<Option<u32>>) -> UserSpec {
         self.limits.topics = max.into().unwrap_or(0);
-        self.named.add(field::TOPICS);
+        self.explicit_fields.add(field::TOPICS);
         self
     }
 
@@ -364,7 +370,7 @@ impl UserSpec {
     /// consume as counts. `None`: no limit.
     pub fn max_groups(mut self, max: impl Into<Option<u32>>) -> UserSpec {
         self.limits.groups = max.into().unwrap_or(0);
-        self.named.add(field::GROUPS);
+        self.explicit_fields.add(field::GROUPS);
         self
     }
 
@@ -372,15 +378,15 @@ impl UserSpec {
     /// limit, its sends fail with [`ErrorKind::Busy`]. `None`: no limit.
     pub fn max_stored_bytes(mut self, max: impl Into<Option<u64>>) -> UserSpec {
         self.limits.stored_bytes = max.into().unwrap_or(0);
-        self.named.add(field::STORED_BYTES);
+        self.explicit_fields.add(field::STORED_BYTES);
         self
     }
 
     /// Maximum number of pending delayed messages on each broker, for all topics that the user may
     /// publish to. At the limit, its delayed sends fail with [`ErrorKind::Busy`]. `None`: no limit.
     pub fn max_delayed(mut self, max: impl Into<Option<u64>>) -> UserSpec {
-        self.limits.delayed = max.into().unwrap_or(0);
-        self.named.add(field::DELAYED);
+        self.limits.delayed_messages = max.into().unwrap_or(0);
+        self.explicit_fields.add(field::DELAYED);
         self
     }
 }
@@ -428,14 +434,14 @@ pub(crate) fn credentials_from_env() -> Result<Option<Credentials>> {
             return Err(invalid_variable(USER_VAR, reason));
         }
     };
-    Ok(Some(credentials(user.into(), &password)))
+    Ok(Some(bom_tolerant_credentials(user.into(), &password)))
 }
 
 /// A password that begins with a byte order mark is tried with and without it: release 0.2.0 made
 /// the mark of a file a part of a new password, and later ones do not.
-pub(crate) fn credentials(user: Arc<str>, password: &str) -> Credentials {
+pub(crate) fn bom_tolerant_credentials(user: Arc<str>, password: &str) -> Credentials {
     // The cluster key also encrypts access keys, so it must be exactly that of the servers.
-    let is_user = *user != *rules::SERVER;
+    let is_user = *user != *rules::SERVER_USER;
     let credentials = Credentials::new(user, password);
     if let Some(unmarked) = password.strip_prefix(BOM).filter(|_| is_user) {
         credentials.add_next_password(unmarked);

@@ -45,14 +45,14 @@ pub(crate) fn thread_start_error(cause: std::io::Error) -> Error {
     Error::new(ErrorKind::Server, "start the client's thread", cause.to_string())
 }
 
-/// Spawns a task that nobody aborts, on the current runtime. Calls `ended` if the runtime ends
+/// Spawns a task that nobody aborts, on the current runtime. Calls `on_runtime_shutdown` if the runtime ends
 /// before the task, so that nobody waits for the task in vain.
-pub(crate) fn spawn_guarded(
+pub(crate) fn spawn_with_shutdown_hook(
     task: impl Future<Output = ()> + Send + 'static,
-    ended: impl FnOnce() + Send + 'static,
+    on_runtime_shutdown: impl FnOnce() + Send + 'static,
 ) {
     // Created outside the task, which may be dropped before its first poll.
-    let guard = DropGuard::new(ended);
-    // A task that panics may have poisoned the locks that `ended` needs.
+    let guard = DropGuard::new(on_runtime_shutdown);
+    // A task that panics may have poisoned the locks that `on_runtime_shutdown` needs.
     tokio::spawn(AssertUnwindSafe(task).catch_unwind().map(move |_| guard.disarm()));
 }

@@ -30,13 +30,13 @@ pub(crate) struct ClientInner {
     /// Background tasks. They end when this is dropped.
     tasks: Mutex<JoinSet<()>>,
     components: OpenComponents,
-    pub(crate) failures: Arc<SendFailures>,
-    inboxes: ReplyInboxes,
+    pub(crate) send_failures: Arc<SendFailures>,
+    reply_inboxes: ReplyInboxes,
     /// Held while a topic is created automatically by a send.
     pub(crate) auto_create_lock: tokio::sync::Mutex<()>,
     trace: Option<Arc<MessageTracer>>,
     /// For a client that acts for a user: the client whose connections it uses.
-    owner: Option<Client>,
+    parent_client: Option<Client>,
 }
 
 impl ClientInner {
@@ -49,17 +49,21 @@ impl ClientInner {
         tasks: JoinSet<()>,
     ) -> ClientInner {
         ClientInner {
-            inboxes: ReplyInboxes::new(Arc::clone(&pool), Arc::clone(&routes), request_timeout),
+            reply_inboxes: ReplyInboxes::new(
+                Arc::clone(&pool),
+                Arc::clone(&routes),
+                request_timeout,
+            ),
             name,
             request_timeout,
             pool,
             routes,
             tasks: Mutex::new(tasks),
             components: OpenComponents::default(),
-            failures: Arc::default(),
+            send_failures: Arc::default(),
             auto_create_lock: Default::default(),
             trace,
-            owner: None,
+            parent_client: None,
         }
     }
 
@@ -73,7 +77,7 @@ impl ClientInner {
 
     /// The inboxes that receive the replies of request-reply.
     pub(crate) fn inboxes(&self) -> &ReplyInboxes {
-        &self.inboxes
+        &self.reply_inboxes
     }
 
     /// Where sends and deliveries are reported, if messages are traced.
@@ -110,13 +114,15 @@ impl Closeable for ClientInner {
     fn close_within(self: Arc<Self>, timeout: Duration) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
             let closed = self.components.close_within(timeout).await;
-            self.inboxes.close();
+            self.reply_inboxes.close();
             closed
         })
     }
 
     fn report_failures(&self) -> Result<()> {
-        self.components.report_failures().and(self.failures.report("shut down"))
+        self.components
+            .report_failures()
+            .and(self.send_failures.take_unreported_as_error("shut down"))
     }
 }
 
@@ -166,20 +172,21 @@ impl Client {
     /// For servers with clients of their own, such as gateways. They connect as user `$server`,
     /// with the cluster key as password; brokers reject such requests from everybody else.
     pub fn acting_for(&self, user: impl Into<Arc<str>>, address: IpAddr) -> Client {
-        self.with_actor(ImpersonatedUser {
+        self.with_impersonated_user(ImpersonatedUser {
             user: user.into(),
             address: address.to_canonical(),
             is_mqtt: false,
         })
     }
 
-    pub(crate) fn with_actor(&self, actor: ImpersonatedUser) -> Client {
-        let owner = self.inner.owner.as_ref().unwrap_or(self);
+    pub(crate) fn with_impersonated_user(&self, actor: ImpersonatedUser) -> Client {
+        let owner = self.inner.parent_client.as_ref().unwrap_or(self);
         let pool = Arc::new(owner.inner.pool.acting_for(actor));
-        let ClientInner { name, request_timeout, routes, trace, failures, .. } = &*owner.inner;
+        let ClientInner { name, request_timeout, routes, trace, send_failures: failures, .. } =
+            &*owner.inner;
         let inner = Arc::new(ClientInner {
-            failures: failures.child(),
-            owner: Some(owner.clone()),
+            send_failures: failures.child(),
+            parent_client: Some(owner.clone()),
             ..ClientInner::new(
                 name.clone(),
                 *request_timeout,
@@ -208,10 +215,10 @@ impl Client {
     pub(crate) async fn close(&self, timeout: Duration, mode: CloseMode) -> Result<()> {
         let started = Instant::now();
         // A component that the application drops meanwhile must still report its result.
-        let components = self.inner.components.snapshot();
+        let components = self.inner.components.live_components();
         let closed = closing::close(Arc::<ClientInner>::clone(&self.inner), timeout, mode).await;
         drop(components);
-        if self.inner.owner.is_some() {
+        if self.inner.parent_client.is_some() {
             return closed;
         }
         // Close the trace last, so that it sends the final reports of producers and consumers.

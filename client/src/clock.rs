@@ -17,9 +17,9 @@ const ENCODED_INSTANT_END: i64 = ENCODED_INSTANT_BASE / 2;
 /// A response with a server's time is at most this old when it arrives.
 const RESPONSE_DELAY_MAX_MS: i64 = 250;
 
-/// Encodes an instant as a timestamp, which [`ServerClock::resolve_ms`] converts.
+/// Encodes an instant as a timestamp, which [`ServerClock::to_server_timestamp_ms`] converts.
 pub(crate) fn encode_instant(at: Instant) -> i64 {
-    ENCODED_INSTANT_BASE + since_origin(at)
+    ENCODED_INSTANT_BASE + ms_since_origin(at)
 }
 
 /// Encodes an instant as a time long before 1970, which no message has.
@@ -36,7 +36,7 @@ pub(crate) fn to_ms_or_encoded_instant(time: SystemTime) -> i64 {
     }
 }
 
-fn since_origin(at: Instant) -> i64 {
+fn ms_since_origin(at: Instant) -> i64 {
     let ms = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX / 8);
     match at.checked_duration_since(*ORIGIN) {
         Some(after) => ms(after),
@@ -54,17 +54,17 @@ pub(crate) struct ServerClock {
 impl ServerClock {
     /// Creates the clock from the server's current time.
     pub(crate) fn from_now_ms(ms: i64) -> ServerClock {
-        ServerClock { at_origin_ms: ms - since_origin(Instant::now()) }
+        ServerClock { at_origin_ms: ms - ms_since_origin(Instant::now()) }
     }
 
     /// The server's current time, in ms since 1970.
     pub(crate) fn now_ms(self) -> i64 {
-        self.at_origin_ms + since_origin(Instant::now())
+        self.at_origin_ms + ms_since_origin(Instant::now())
     }
 
     /// Converts an encoded instant to the server's time at that instant. Returns real timestamps
     /// unchanged.
-    pub(crate) fn resolve_ms(self, at_ms: i64) -> i64 {
+    pub(crate) fn to_server_timestamp_ms(self, at_ms: i64) -> i64 {
         match at_ms {
             ..ENCODED_INSTANT_END => (at_ms - ENCODED_INSTANT_BASE + self.at_origin_ms).max(0),
             _ => at_ms,
@@ -96,17 +96,17 @@ mod tests {
         let minute_ago = encode_instant(now - Duration::from_secs(60));
         for server_ms in [1_769_860_805_250, 1_769_860_505_250] {
             let clock = ServerClock::from_now_ms(server_ms);
-            let converted = clock.resolve_ms(minute_ago);
+            let converted = clock.to_server_timestamp_ms(minute_ago);
             assert!((server_ms - 61_000..=server_ms - 59_000).contains(&converted), "{converted}");
             let as_a_time = encode_instant_as_time(now - Duration::from_secs(60));
             assert_eq!(to_ms_or_encoded_instant(as_a_time), minute_ago);
             assert!(clock.age(server_ms - 5_000) >= Duration::from_secs(5));
             for unchanged in [server_ms, 0, -1, -2] {
-                assert_eq!(clock.resolve_ms(unchanged), unchanged);
+                assert_eq!(clock.to_server_timestamp_ms(unchanged), unchanged);
             }
         }
         assert_eq!(
-            ServerClock::from_now_ms(0).resolve_ms(minute_ago),
+            ServerClock::from_now_ms(0).to_server_timestamp_ms(minute_ago),
             0,
             "before 1970 there was nothing"
         );

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// The last stage has a fifth of the timeout reserved, and at most this.
-const RESERVE_MAX: Duration = Duration::from_secs(1);
+const LAST_STAGE_RESERVE_MAX: Duration = Duration::from_secs(1);
 
 /// A component of a client that has work to finish when it closes. Each stage may be repeated.
 pub(crate) trait Closeable: Send + Sync {
@@ -68,7 +68,7 @@ pub(crate) fn drain_deadline(timeout: Duration) -> Instant {
 }
 
 fn last_stage_reserve(timeout: Duration) -> Duration {
-    (timeout / 5).min(RESERVE_MAX)
+    (timeout / 5).min(LAST_STAGE_RESERVE_MAX)
 }
 
 /// The open components of a client, which go through each closing stage together.
@@ -86,29 +86,30 @@ impl OpenComponents {
 
     /// The components that still exist. Called again for each stage, because a draining listener
     /// may build a producer.
-    pub(crate) fn snapshot(&self) -> Vec<Arc<dyn Closeable>> {
+    pub(crate) fn live_components(&self) -> Vec<Arc<dyn Closeable>> {
         let open = self.open.lock().expect("nothing panics with it locked");
         open.iter().filter_map(Weak::upgrade).collect()
     }
 
     pub(crate) async fn drain(&self, until: Instant) {
-        join_all(self.snapshot().iter().map(|component| component.drain(until))).await;
+        join_all(self.live_components().iter().map(|component| component.drain(until))).await;
     }
 
     pub(crate) async fn flush(&self, until: Instant) {
-        join_all(self.snapshot().iter().map(|component| component.flush(until))).await;
+        join_all(self.live_components().iter().map(|component| component.flush(until))).await;
     }
 
     /// Closes all components concurrently, and returns the first failure.
     pub(crate) async fn close_within(&self, timeout: Duration) -> Result<()> {
-        let closing = self.snapshot().into_iter().map(|component| component.close_within(timeout));
+        let closing =
+            self.live_components().into_iter().map(|component| component.close_within(timeout));
         join_all(closing).await.into_iter().collect()
     }
 
     /// Collects the reports of all components, and returns the first failure.
     pub(crate) fn report_failures(&self) -> Result<()> {
         let reports: Vec<_> =
-            self.snapshot().iter().map(|component| component.report_failures()).collect();
+            self.live_components().iter().map(|component| component.report_failures()).collect();
         reports.into_iter().collect()
     }
 }
@@ -120,7 +121,7 @@ mod tests {
     #[test]
     fn every_timeout_leaves_time_for_the_last_stage() {
         assert_eq!(last_stage_reserve(Duration::from_secs(1)), Duration::from_millis(200));
-        assert_eq!(last_stage_reserve(Duration::MAX), RESERVE_MAX);
+        assert_eq!(last_stage_reserve(Duration::MAX), LAST_STAGE_RESERVE_MAX);
         for timeout in [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(60)] {
             assert!(
                 drain_deadline(timeout) + last_stage_reserve(timeout) <= deadline::after(timeout)

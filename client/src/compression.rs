@@ -11,7 +11,7 @@ use ringmq_schema::limits::BODY_BYTES_MAX;
 use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, FLAG_COMPRESSION_ZSTD};
 
 /// Shorter bodies are not worth the time. RocketMQ calls this limit `compressMsgBodyOverHowmuch`.
-pub(crate) const BYTES_MIN: usize = 4 << 10;
+pub(crate) const COMPRESS_THRESHOLD_BYTES: usize = 4 << 10;
 
 /// How a producer compresses message bodies of 4 KiB and more, if they shrink by at least an eighth.
 /// Consumers receive them decompressed.
@@ -34,7 +34,7 @@ impl Compression {
     /// Compresses the body if it shrinks enough. A body beyond the limit stays as it is, and is
     /// rejected later.
     pub(crate) fn compress_body(self, message: &mut Message) {
-        if !(BYTES_MIN..=BODY_BYTES_MAX).contains(&message.body.len()) {
+        if !(COMPRESS_THRESHOLD_BYTES..=BODY_BYTES_MAX).contains(&message.body.len()) {
             return;
         }
         let (compressed, flag) = match self {
@@ -49,7 +49,7 @@ impl Compression {
         };
         if compressed.len() <= message.body.len() / 8 * 7 {
             message.body = compressed.into();
-            message.compression = flag;
+            message.compression_flag = flag;
         }
     }
 }
@@ -91,16 +91,17 @@ mod tests {
         for compression in CODECS {
             let compressed = compressed_message(compression, text.as_bytes());
             assert!(compressed.body.len() < text.len() / 20);
-            let back = decompress_body(compressed.compression, &compressed.body).unwrap();
+            let back = decompress_body(compressed.compression_flag, &compressed.body).unwrap();
             assert_eq!(back.as_deref(), Some(text.as_bytes()));
             let noise: Vec<u8> = random().map(|number| number as u8).take(8192).collect();
-            for body in [noise, vec![7; BYTES_MIN - 1], vec![0; BODY_BYTES_MAX + 1]] {
+            for body in [noise, vec![7; COMPRESS_THRESHOLD_BYTES - 1], vec![0; BODY_BYTES_MAX + 1]]
+            {
                 let sent = compressed_message(compression, &body);
-                assert!(sent.body == body && sent.compression == 0);
+                assert!(sent.body == body && sent.compression_flag == 0);
                 assert_eq!(decompress_body(0, &sent.body), Ok(None));
             }
         }
-        assert_eq!(compressed_message(Compression::None, &[7; 1 << 20]).compression, 0);
+        assert_eq!(compressed_message(Compression::None, &[7; 1 << 20]).compression_flag, 0);
     }
 
     #[test]
@@ -109,7 +110,7 @@ mod tests {
         let mut next = |below: usize| numbers.next().unwrap() as usize % below;
         for round in 0..400 {
             // Repeated pieces of a few letters: each body shrinks by another factor.
-            let length = BYTES_MIN + next(60_000);
+            let length = COMPRESS_THRESHOLD_BYTES + next(60_000);
             let letters = 2 + next(6);
             let mut body: Vec<u8> = Vec::new();
             while body.len() < length {
@@ -117,19 +118,22 @@ mod tests {
                 body.extend(piece.repeat(1 + next(9)));
             }
             let compressed = compressed_message(CODECS[round % 2], &body);
-            assert_ne!(compressed.compression, 0);
-            let back = decompress_body(compressed.compression, &compressed.body).unwrap().unwrap();
+            assert_ne!(compressed.compression_flag, 0);
+            let back =
+                decompress_body(compressed.compression_flag, &compressed.body).unwrap().unwrap();
             assert!(back == body, "round {round}");
             let mut corrupt = compressed.body.to_vec();
             for _ in 0..20 {
                 let at = next(corrupt.len());
                 corrupt[at] = next(256) as u8;
-                if let Ok(read) = decompress_body(compressed.compression, &corrupt) {
+                if let Ok(read) = decompress_body(compressed.compression_flag, &corrupt) {
                     assert!(read.unwrap().len() <= BODY_BYTES_MAX);
                 }
             }
             let cut = &compressed.body[..1 + next(compressed.body.len() - 1)];
-            assert!(decompress_body(compressed.compression, cut).unwrap_err().contains("corrupt"));
+            assert!(
+                decompress_body(compressed.compression_flag, cut).unwrap_err().contains("corrupt")
+            );
         }
     }
 

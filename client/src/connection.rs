@@ -28,11 +28,11 @@ pub(crate) use liveness::PingInterval;
 pub(crate) use secured::TlsConnector;
 
 use crate::clock::ServerClock;
-use crate::counter_map::CounterMap;
+use crate::counter_map::CounterKeyedMap;
 use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
 use bytes::Bytes;
-use impersonation::UserNumbers;
+use impersonation::ImpersonatedUserNumbers;
 use ringmq_access::handshake::Credentials;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{Ping, PingAnswer, PingArgs};
@@ -151,7 +151,7 @@ impl fmt::Display for BrokerIdentity {
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectOptions {
     pub(crate) shard: u16,
-    pub(crate) client: String,
+    pub(crate) client_name: String,
     pub(crate) client_id: Arc<str>,
     pub(crate) timeout: Duration,
     /// The only cluster that the client uses.
@@ -171,7 +171,7 @@ pub(crate) struct ConnectOptions {
     /// Credentials with which the connection authenticates.
     pub(crate) credentials: Option<Credentials>,
     /// The user on whose behalf requests are sent, if not the authenticated one.
-    pub(crate) acts_for: Option<Arc<ImpersonatedUser>>,
+    pub(crate) impersonated_user: Option<Arc<ImpersonatedUser>>,
 }
 
 /// A TCP connection with its requests in flight. Each [`Connection`] uses one, for one user.
@@ -183,9 +183,9 @@ pub(crate) struct PipelinedSocket {
     /// The address that `address` was resolved to.
     peer: SocketAddr,
     /// The server's clock, as last reported.
-    clock: Mutex<ServerClock>,
+    server_clock: Mutex<ServerClock>,
     /// Identifies the server's incarnation: it changes with each restart.
-    instance: AtomicU64,
+    server_incarnation: AtomicU64,
     /// Feature bits from the server's `HelloAnswer`.
     features: AtomicU64,
     state: Mutex<SocketState>,
@@ -201,23 +201,23 @@ pub(crate) struct PipelinedSocket {
 #[derive(Default)]
 struct SocketState {
     frames: FrameBuilder,
-    user_numbers: UserNumbers,
-    head: Vec<u8>,
-    out: VecDeque<Bytes>,
-    out_bytes: usize,
-    /// Bytes that have left `out` so far.
-    out_written: u64,
-    /// Whether [`PipelinedSocket::limit_unsent`] has set the socket option.
-    limits_unsent: bool,
-    waiters: CounterMap<ResponseWaiter>,
-    correlation: u64,
+    user_numbers: ImpersonatedUserNumbers,
+    frame_head: Vec<u8>,
+    write_queue: VecDeque<Bytes>,
+    write_queue_bytes: usize,
+    /// Bytes that have left `write_queue` so far.
+    total_dequeued_bytes: u64,
+    /// Whether [`PipelinedSocket::limit_kernel_unsent_bytes`] has set the socket option.
+    is_unsent_limit_set: bool,
+    waiters: CounterKeyedMap<ResponseWaiter>,
+    last_correlation_id: u64,
     /// The liveness watcher will soon check for overdue responses, so it needs no wake-up.
-    is_watched: bool,
+    is_liveness_check_scheduled: bool,
     /// A request other than a ping was sent since the liveness watcher's last check.
-    is_used: bool,
+    used_since_liveness_check: bool,
     /// Why writing failed. The writer then closes the connection.
     write_error: Option<Error>,
-    closed: Option<Error>,
+    close_reason: Option<Error>,
 }
 
 /// A request that waits for its response.
@@ -231,14 +231,14 @@ struct ResponseWaiter {
 impl PipelinedSocket {
     /// The server's wall clock.
     pub(crate) fn clock(&self) -> ServerClock {
-        *self.clock.lock().expect("nothing panics with it locked")
+        *self.server_clock.lock().expect("nothing panics with it locked")
     }
 
     fn set_clock(&self, server_ms: i64) {
         // Older servers send no time. Their clock is taken to be the same as ours.
         if server_ms > 0 {
             let clock = ServerClock::from_now_ms(server_ms);
-            *self.clock.lock().expect("nothing panics with it locked") = clock;
+            *self.server_clock.lock().expect("nothing panics with it locked") = clock;
         }
     }
 
@@ -308,22 +308,30 @@ impl PipelinedSocket {
     ) -> Result<u64> {
         let mut guard = self.lock();
         let state = &mut *guard;
-        if let Some(error) = state.closed.as_ref().or(state.write_error.as_ref()) {
+        if let Some(error) = state.close_reason.as_ref().or(state.write_error.as_ref()) {
             return Err(error.clone().during(request.operation));
         }
-        state.correlation += 1;
-        let correlation = state.correlation;
+        state.last_correlation_id += 1;
+        let correlation = state.last_correlation_id;
         let flags = if request.one_way { FLAG_ONE_WAY } else { 0 };
         let RequestHeader { opcode, shard, operation, .. } = request;
-        state.head.clear();
+        state.frame_head.clear();
         let sender = match acts_for {
-            Some(actor) => self.announce_user(state, actor, operation)?,
+            Some(actor) => self.announce_user_number(state, actor, operation)?,
             None => 0,
         };
-        let head = &mut state.head;
+        let head = &mut state.frame_head;
         let record_bytes = records.len();
         let begin = head.len();
-        state.frames.request_head(head, opcode, flags, shard, correlation, record_bytes, build);
+        state.frames.request_without_records(
+            head,
+            opcode,
+            flags,
+            shard,
+            correlation,
+            record_bytes,
+            build,
+        );
         if sender > 0 {
             FrameHeader::set_acting_user(&mut head[begin..], sender);
         }
@@ -332,19 +340,19 @@ impl PipelinedSocket {
                 .waiters
                 .insert(correlation, ResponseWaiter { opcode, operation, record_bytes, callback });
             if liveness::expects_prompt_response(opcode)
-                && !std::mem::replace(&mut state.is_watched, true)
+                && !std::mem::replace(&mut state.is_liveness_check_scheduled, true)
             {
                 self.response_due.notify_one();
             }
         }
-        state.is_used |= opcode != Opcode::Ping;
-        self.limit_unsent(state, record_bytes);
+        state.used_since_liveness_check |= opcode != Opcode::Ping;
+        self.limit_kernel_unsent_bytes(state, record_bytes);
         let mut written = 0;
-        if state.out.is_empty() && !corked {
+        if state.write_queue.is_empty() && !corked {
             written = self.write_now(state, records);
         }
-        state.queue_rest(written, records);
-        if !state.out.is_empty() && !corked {
+        state.queue_unwritten_part(written, records);
+        if !state.write_queue.is_empty() && !corked {
             self.wake_writer.notify_one();
         }
         Ok(correlation)
@@ -357,13 +365,13 @@ impl PipelinedSocket {
 
     /// Number of bytes that wait to be written.
     pub(crate) fn unwritten_bytes(&self) -> usize {
-        self.lock().out_bytes
+        self.lock().write_queue_bytes
     }
 
     /// Range of the unwritten bytes within the stream of all bytes ever queued.
-    pub(crate) fn queued_range(&self) -> Range<u64> {
+    pub(crate) fn unwritten_stream_range(&self) -> Range<u64> {
         let state = self.lock();
-        state.out_written..state.out_written + state.out_bytes as u64
+        state.total_dequeued_bytes..state.total_dequeued_bytes + state.write_queue_bytes as u64
     }
 
     /// Stops waiting for a response.
@@ -383,8 +391,8 @@ impl PipelinedSocket {
     }
 
     /// Identifies the server's incarnation: it changes with each restart.
-    pub(crate) fn instance(&self) -> u64 {
-        self.instance.load(Ordering::Relaxed)
+    pub(crate) fn server_incarnation(&self) -> u64 {
+        self.server_incarnation.load(Ordering::Relaxed)
     }
 
     /// Whether the broker wants producers to create topics that no broker has.
@@ -393,28 +401,28 @@ impl PipelinedSocket {
     }
 
     /// Whether the broker can end pending pop long polls on request.
-    pub(crate) fn supports_end_pops(&self) -> bool {
+    pub(crate) fn can_end_pop_long_polls(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_END_POPS != 0
     }
 
     /// Whether the broker can keep non-matching messages for other filters of a consumer group.
-    pub(crate) fn keeps_unmatched(&self) -> bool {
+    pub(crate) fn can_keep_unmatched_messages(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_KEEP_UNWANTED != 0
     }
 
     /// Whether the broker holds the locks and resets of gateways' consumers.
-    pub(crate) fn has_gateway_state(&self) -> bool {
+    pub(crate) fn supports_gateway_state(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_GATEWAY_STATE != 0
     }
 
     /// Whether the broker has compacted topics. They have no feature of their own, and came in the
     /// same release as this one.
-    pub(crate) fn has_compacted_topics(&self) -> bool {
+    pub(crate) fn supports_compacted_topics(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_AUTHENTICATE != 0
     }
 
     /// Whether the name server passes on the features of brokers. That came with fixed topics.
-    pub(crate) fn reports_features(&self) -> bool {
+    pub(crate) fn reports_broker_features(&self) -> bool {
         self.features.load(Ordering::Relaxed) & frame::FEATURE_FIXED_TOPICS != 0
     }
 
@@ -426,7 +434,7 @@ impl PipelinedSocket {
     /// Whether requests can no longer be sent.
     pub(crate) fn is_closed(&self) -> bool {
         let state = self.lock();
-        state.closed.is_some() || state.write_error.is_some()
+        state.close_reason.is_some() || state.write_error.is_some()
     }
 
     /// Waits until either side has closed the connection.
@@ -440,12 +448,12 @@ impl PipelinedSocket {
     pub(crate) fn close(&self, error: Error) {
         let waiters = {
             let mut state = self.lock();
-            if state.closed.is_some() {
+            if state.close_reason.is_some() {
                 return;
             }
-            state.closed = Some(error.clone());
-            state.out.clear();
-            state.out_bytes = 0;
+            state.close_reason = Some(error.clone());
+            state.write_queue.clear();
+            state.write_queue_bytes = 0;
             std::mem::take(&mut state.waiters)
         };
         self.closed.send_replace(true);
@@ -475,10 +483,10 @@ impl PipelinedSocket {
 
 impl SocketState {
     /// Returns whether a response is due. If none is, the next request wakes the liveness watcher.
-    fn update_watched(&mut self) -> bool {
-        self.is_watched =
+    fn refresh_is_response_due(&mut self) -> bool {
+        self.is_liveness_check_scheduled =
             self.waiters.values().any(|waiter| liveness::expects_prompt_response(waiter.opcode));
-        self.is_watched
+        self.is_liveness_check_scheduled
     }
 
     /// Total size of the records in requests that await a response.
@@ -514,7 +522,9 @@ impl InFlightCall<'_> {
         let response = pin!(self.await_response());
         // Checks for stalls would wake every idle long poll.
         let result = match liveness::expects_prompt_response(opcode) {
-            true => deadline::within(&mut deadline::after(timeout), response).await,
+            true => {
+                deadline::timeout_excluding_stalls(&mut deadline::after(timeout), response).await
+            }
             false => tokio::time::timeout(timeout, response).await,
         };
         result.unwrap_or_else(|cause| {

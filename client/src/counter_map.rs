@@ -4,19 +4,19 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
-pub(crate) type CounterMap<V> = HashMap<u64, V, BuildHasherDefault<CounterHasher>>;
+pub(crate) type CounterKeyedMap<V> = HashMap<u64, V, BuildHasherDefault<CounterKeyHasher>>;
 
 #[derive(Default)]
-pub(crate) struct CounterHasher(u64);
+pub(crate) struct CounterKeyHasher(u64);
 
-impl Hasher for CounterHasher {
+impl Hasher for CounterKeyHasher {
     fn write(&mut self, bytes: &[u8]) {
         bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
     }
 
     #[inline]
     fn write_u64(&mut self, key: u64) {
-        self.0 = ringmq_schema::placement::mix(self.0 ^ key);
+        self.0 = ringmq_schema::placement::mix_bits(self.0 ^ key);
     }
 
     #[inline]

@@ -27,12 +27,12 @@ pub(crate) fn after(timeout: Duration) -> Instant {
 }
 
 /// Returns the length of the stall, if a task that was due at `due` had one.
-pub(crate) fn stall(due: Instant, now: Instant) -> Option<Duration> {
+pub(crate) fn runtime_stall_duration(due: Instant, now: Instant) -> Option<Duration> {
     (now > due).then(|| now - due).filter(|delay| *delay > STALL_MIN)
 }
 
 /// Waits for a future until the deadline, and postpones the deadline by every stall.
-pub(crate) async fn within<F: Future>(
+pub(crate) async fn timeout_excluding_stalls<F: Future>(
     deadline: &mut Instant,
     mut future: Pin<&mut F>,
 ) -> Result<F::Output, tokio::time::error::Elapsed> {
@@ -42,7 +42,7 @@ pub(crate) async fn within<F: Future>(
         let due = (now + step).min(*deadline).max(now);
         let result = tokio::time::timeout_at(due.into(), future.as_mut()).await;
         now = Instant::now();
-        *deadline += stall(due, now).unwrap_or_default();
+        *deadline += runtime_stall_duration(due, now).unwrap_or_default();
         if result.is_ok() || now >= *deadline {
             return result;
         }
@@ -68,7 +68,11 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        assert!(within(&mut after(timeout), pin!(blocking)).await.is_ok());
-        assert!(within(&mut after(timeout), pin!(std::future::pending::<()>())).await.is_err());
+        assert!(timeout_excluding_stalls(&mut after(timeout), pin!(blocking)).await.is_ok());
+        assert!(
+            timeout_excluding_stalls(&mut after(timeout), pin!(std::future::pending::<()>()))
+                .await
+                .is_err()
+        );
     }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Makes the error for an operation on something that is closed.
-pub(crate) type CloseReason = fn(&'static str) -> Error;
+pub(crate) type ClosedErrorFactory = fn(&'static str) -> Error;
 
 /// Kind of an error. Applications decide by the kind; the text of the error is for people.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -172,7 +172,7 @@ impl Error {
     }
 
     /// The same error for a request that was never sent, and so had no effect.
-    pub(crate) fn unsent(mut self) -> Error {
+    pub(crate) fn mark_never_sent(mut self) -> Error {
         if self.inner.kind == ErrorKind::Unknown {
             self.inner.kind = ErrorKind::Unreachable;
         }
@@ -180,7 +180,7 @@ impl Error {
     }
 
     /// The index of the fence for which a batch was rejected.
-    pub(crate) fn outdated_fence(&self) -> Option<usize> {
+    pub(crate) fn outdated_fence_index(&self) -> Option<usize> {
         (self.inner.status == Some(Status::Fenced)).then_some(self.inner.fence as usize)
     }
 
@@ -199,9 +199,13 @@ impl Error {
     }
 
     /// Adds the corrupt offsets of a queue, and its first offset and end.
-    pub(crate) fn with_corrupt(mut self, offsets: Range<u64>, bounds: Range<u64>) -> Error {
+    pub(crate) fn with_corrupt(
+        mut self,
+        offsets: Range<u64>,
+        readable_offsets: Range<u64>,
+    ) -> Error {
         self.inner.corrupt = Some(offsets);
-        self.inner.bounds = Some((bounds.start, bounds.end));
+        self.inner.bounds = Some((readable_offsets.start, readable_offsets.end));
         self
     }
 

@@ -18,7 +18,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct SendFailures {
     parent: Option<Arc<SendFailures>>,
     unreported: Mutex<Option<UnreportedFailures>>,
-    errors_returned: AtomicU32,
+    delivery_error_count: AtomicU32,
 }
 
 struct UnreportedFailures {
@@ -37,12 +37,12 @@ impl SendFailures {
     }
 
     /// Changes whenever a `Delivery` returns an error.
-    pub(crate) fn errors_returned(&self) -> u32 {
-        self.errors_returned.load(Ordering::Relaxed)
+    pub(crate) fn delivery_error_count(&self) -> u32 {
+        self.delivery_error_count.load(Ordering::Relaxed)
     }
 
     pub(crate) fn count_error_returned(&self) {
-        self.errors_returned.fetch_add(1, Ordering::Relaxed);
+        self.delivery_error_count.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn add(&self, messages: u64, error: &Error) {
@@ -59,24 +59,24 @@ impl SendFailures {
     }
 
     /// Subtracts failures that have been reported to the application.
-    pub(crate) fn remove(&self, messages: u64) {
+    pub(crate) fn subtract_reported(&self, messages: u64) {
         let mut guard = self.lock();
         let Some(known) = &mut *guard else { return };
         let messages = messages.min(known.messages);
         known.messages -= messages;
         guard.take_if(|known| known.messages == 0);
         if let Some(parent) = &self.parent {
-            parent.remove(messages);
+            parent.subtract_reported(messages);
         }
     }
 
     /// Returns all unreported failures as one error, and clears them.
-    pub(crate) fn report(&self, operation: &'static str) -> Result<()> {
+    pub(crate) fn take_unreported_as_error(&self, operation: &'static str) -> Result<()> {
         let Some(UnreportedFailures { messages, mut error }) = self.lock().take() else {
             return Ok(());
         };
         if let Some(parent) = &self.parent {
-            parent.remove(messages);
+            parent.subtract_reported(messages);
         }
         error.set_message(match messages {
             1 => format!("1 message failed: {}", error.message()),
@@ -95,7 +95,11 @@ pub(crate) struct OneWayFailures {
 
 impl OneWayFailures {
     /// Returns the total if a warning is due.
-    pub(crate) fn count(&mut self, messages: u64, now: Instant) -> Option<u64> {
+    pub(crate) fn add_and_total_if_warning_due(
+        &mut self,
+        messages: u64,
+        now: Instant,
+    ) -> Option<u64> {
         self.total += messages;
         if messages == 0 || self.warned_at.is_some_and(|at| now < at + WARNING_INTERVAL) {
             return None;
@@ -113,9 +117,9 @@ mod tests {
     fn one_way_failures_are_all_counted_and_logged_once_per_interval() {
         let mut failures = OneWayFailures::default();
         let start = Instant::now();
-        assert_eq!(failures.count(0, start), None);
-        assert_eq!(failures.count(2, start), Some(2));
-        assert_eq!(failures.count(3, start + WARNING_INTERVAL / 2), None);
-        assert_eq!(failures.count(1, start + WARNING_INTERVAL), Some(6));
+        assert_eq!(failures.add_and_total_if_warning_due(0, start), None);
+        assert_eq!(failures.add_and_total_if_warning_due(2, start), Some(2));
+        assert_eq!(failures.add_and_total_if_warning_due(3, start + WARNING_INTERVAL / 2), None);
+        assert_eq!(failures.add_and_total_if_warning_due(1, start + WARNING_INTERVAL), Some(6));
     }
 }

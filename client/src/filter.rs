@@ -90,7 +90,7 @@ impl Filter {
         match FilterExpression::parse(text) {
             Ok(parsed) => Filter {
                 selector: FilterSelector::Sql(parsed.to_string()),
-                bare_names: parsed.bare_names().into(),
+                bare_names: parsed.bare_boolean_properties().into(),
             },
             Err(error) => Filter {
                 selector: FilterSelector::Invalid(text.to_owned(), error),
@@ -117,7 +117,7 @@ impl Filter {
 
     /// An equivalent filter that the broker evaluates exactly. For a tag filter it only compares
     /// hashes, so tags become an SQL expression.
-    pub(crate) fn to_exact(&self) -> Filter {
+    pub(crate) fn tags_as_sql(&self) -> Filter {
         match &self.selector {
             FilterSelector::Tags(tags) if !tags.is_empty() => {
                 let quoted = |tag: &String| format!("'{}'", tag.replace('\'', "''"));
@@ -176,7 +176,7 @@ impl Filter {
                 Err(Error::invalid("subscribe", text))
             }
             FilterSelector::Invalid(_, error) => {
-                let text = format!("{error}\n{}", error.caret());
+                let text = format!("{error}\n{}", error.excerpt_with_caret());
                 Err(Error::new(ErrorKind::BadFilter, "subscribe", text))
             }
             FilterSelector::Tags(_) | FilterSelector::Sql(_) => Ok(()),

@@ -24,13 +24,13 @@ pub struct Message {
     pub(crate) topic: Arc<str>,
     pub(crate) body: Bytes,
     /// How the body is compressed, as a flag of the record.
-    pub(crate) compression: u16,
+    pub(crate) compression_flag: u16,
     pub(crate) tag: Option<String>,
     pub(crate) keys: Vec<String>,
     pub(crate) properties: Vec<(String, String)>,
     pub(crate) group: Option<String>,
     /// Chooses the queue instead of `group`, unless the topic depends on that.
-    pub(crate) placed_by: Option<Arc<str>>,
+    pub(crate) queue_selection_key: Option<Arc<str>>,
     pub(crate) fence: Option<Arc<crate::fence::Fence>>,
     pub(crate) flag: i32,
     pub(crate) deliver_ms: i64,
@@ -49,12 +49,12 @@ pub struct Message {
     /// The host that the sender named.
     pub(crate) born_host: Option<String>,
     /// For a request, where its reply goes. For a reply, its destination.
-    pub(crate) reply: Option<Arc<ReplyAddress>>,
+    pub(crate) reply_address: Option<Arc<ReplyAddress>>,
     /// The message has the higher limits of keys and properties that messages from RocketMQ's
     /// clients have.
-    pub(crate) lenient: bool,
+    pub(crate) has_rocketmq_limits: bool,
     /// The message's producer would not learn of an error, so no rate limit may reject it.
-    pub(crate) unattended: bool,
+    pub(crate) skips_rate_limit_rejection: bool,
 }
 
 impl Message {
@@ -66,12 +66,12 @@ impl Message {
         Message {
             topic: topic.into(),
             body: body.into(),
-            compression: 0,
+            compression_flag: 0,
             tag: None,
             keys: Vec::new(),
             properties: Vec::new(),
             group: None,
-            placed_by: None,
+            queue_selection_key: None,
             fence: None,
             flag: 0,
             deliver_ms: 0,
@@ -83,9 +83,9 @@ impl Message {
             id: None,
             born_ms: None,
             born_host: None,
-            reply: None,
-            lenient: false,
-            unattended: false,
+            reply_address: None,
+            has_rocketmq_limits: false,
+            skips_rate_limit_rejection: false,
         }
     }
 
@@ -250,11 +250,11 @@ impl Message {
             self.properties.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
         use_spec(&MessageSpec {
             body: &self.body,
-            compression: self.compression,
+            compression: self.compression_flag,
             tag: self.tag.as_deref(),
             keys: &keys,
             properties: &properties,
-            group: self.group.as_deref(),
+            message_group: self.group.as_deref(),
             flag: self.flag,
             born_host: self.born_host.as_deref(),
             born_ms,
@@ -262,8 +262,8 @@ impl Message {
             message_id,
             flush: flush.code(),
             producer_group: self.transaction_group.as_deref(),
-            reply: self.reply.as_deref().map(ReplyAddress::as_reply_to),
-            lenient: self.lenient,
+            reply: self.reply_address.as_deref().map(ReplyAddress::as_reply_to),
+            has_lenient_limits: self.has_rocketmq_limits,
             ..MessageSpec::default()
         })
     }

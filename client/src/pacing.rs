@@ -41,22 +41,24 @@ impl YieldPacer {
 pub(crate) async fn yield_to_io() {
     for _ in 0..YIELDS {
         // Without budget, the other futures of this task wait too, and do not overtake this one.
-        spend_budget();
+        exhaust_coop_budget();
         tokio::task::yield_now().await;
     }
 }
 
 /// Counts against Tokio's budget of the task, and never yields.
 #[inline]
-pub(crate) fn spend_one_operation() {
+pub(crate) fn consume_coop_budget_unit() {
     let mut context = Context::from_waker(Waker::noop());
     let _ = coop::poll_proceed(&mut context).map(|operation| operation.made_progress());
 }
 
 /// Uses up the operations that Tokio allows the task before it must yield. Returns whether there is
 /// such a budget, which Tokio counts in a byte.
-fn spend_budget() -> bool {
-    (0..u8::MAX).take_while(|_| coop::has_budget_remaining()).for_each(|_| spend_one_operation());
+fn exhaust_coop_budget() -> bool {
+    (0..u8::MAX)
+        .take_while(|_| coop::has_budget_remaining())
+        .for_each(|_| consume_coop_budget_unit());
     !coop::has_budget_remaining()
 }
 
@@ -68,5 +70,5 @@ pub(crate) fn is_in_async_code() -> bool {
         return false;
     }
     let _restores_budget = coop::poll_proceed(&mut Context::from_waker(Waker::noop()));
-    spend_budget()
+    exhaust_coop_budget()
 }

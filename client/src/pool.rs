@@ -15,12 +15,12 @@
 //!   there;
 //! - connections of the background thread are opened and read there, whoever asks for them.
 
-use crate::background::{BackgroundThread, spawn_guarded};
+use crate::background::{BackgroundThread, spawn_with_shutdown_hook};
 use crate::boxed::BoxFuture;
 use crate::connection::{
     BrokerIdentity, ConnectOptions, Connection, ImpersonatedUser, PingInterval, TlsConnector,
 };
-use crate::error::{CloseReason, Error, ErrorKind, Result};
+use crate::error::{ClosedErrorFactory, Error, ErrorKind, Result};
 use crate::registration::ClientRegistrations;
 use ringmq_access::handshake::Credentials;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -47,7 +47,7 @@ pub(crate) struct ConnectionKey {
     pub(crate) shard: u16,
     pub(crate) purpose: ConnectionPurpose,
     /// 0: the master. Otherwise this slave of its replica set, as name servers number it.
-    slave: u32,
+    broker_id: u32,
     /// The connection belongs to the background thread. The pool sets this.
     is_background: bool,
 }
@@ -58,12 +58,21 @@ impl ConnectionKey {
         shard: u16,
         purpose: ConnectionPurpose,
     ) -> ConnectionKey {
-        ConnectionKey { broker: Arc::clone(broker), shard, purpose, slave: 0, is_background: false }
+        ConnectionKey {
+            broker: Arc::clone(broker),
+            shard,
+            purpose,
+            broker_id: 0,
+            is_background: false,
+        }
     }
 
     /// For fetches from a slave.
     pub(crate) fn slave(broker: &Arc<str>, slave: u32, shard: u16) -> ConnectionKey {
-        ConnectionKey { slave, ..ConnectionKey::broker(broker, shard, ConnectionPurpose::Fetch) }
+        ConnectionKey {
+            broker_id: slave,
+            ..ConnectionKey::broker(broker, shard, ConnectionPurpose::Fetch)
+        }
     }
 }
 
@@ -81,7 +90,7 @@ type SlaveAddresses = HashMap<Arc<str>, BTreeMap<u32, BrokerAddress>>;
 /// or on behalf of one user.
 pub(crate) struct ConnectionPool {
     shared: Arc<SharedPool>,
-    acts_for: Option<Arc<ImpersonatedUser>>,
+    impersonated_user: Option<Arc<ImpersonatedUser>>,
     /// This handle returns the connections of the background thread.
     is_background: bool,
 }
@@ -96,18 +105,18 @@ pub(crate) struct BackgroundContext {
 /// The connections, broker addresses and settings that all handles of a pool share.
 pub(crate) struct SharedPool {
     slots: Mutex<HashMap<ConnectionKey, Arc<ConnectionSlot>>>,
-    brokers: Mutex<HashMap<Arc<str>, BrokerAddress>>,
+    master_addresses: Mutex<HashMap<Arc<str>, BrokerAddress>>,
     /// The slaves of each broker, by their numbers.
     slaves: Mutex<SlaveAddresses>,
     /// Grows when a broker gets another address.
     address_changes: watch::Sender<u64>,
     /// Notified when a broker was not found at its address.
-    pub(crate) not_found: Notify,
+    pub(crate) broker_not_at_address: Notify,
     /// Grows when a connection was opened.
-    pub(crate) opened: watch::Sender<u64>,
+    pub(crate) connections_opened: watch::Sender<u64>,
     /// What this client registers with brokers.
     pub(crate) registrations: Arc<ClientRegistrations>,
-    client: String,
+    client_name: String,
     cluster: Option<Arc<str>>,
     connect_timeout: Duration,
     ping: PingInterval,
@@ -115,7 +124,7 @@ pub(crate) struct SharedPool {
     credentials: Option<Credentials>,
     /// The background thread, started on first use.
     thread: Mutex<Option<BackgroundThread>>,
-    closed: OnceLock<CloseReason>,
+    close_reason: OnceLock<ClosedErrorFactory>,
     /// Ends the task of [`ConnectionPool::close_with_runtime`].
     closing: Arc<Notify>,
 }
@@ -125,11 +134,11 @@ struct ConnectionSlot {
     current: Mutex<Option<Arc<Connection>>>,
     /// When and how the last attempt to connect failed. Locked during an attempt, so that everyone
     /// who needs the connection waits for the same one.
-    connecting: tokio::sync::Mutex<Option<(Instant, Error)>>,
+    last_failure_connect_lock: tokio::sync::Mutex<Option<(Instant, Error)>>,
 }
 
 impl ConnectionSlot {
-    fn ready(&self) -> Option<Arc<Connection>> {
+    fn connection_if_open(&self) -> Option<Arc<Connection>> {
         let current = self.current.lock().expect("nothing panics with it locked");
         current.as_ref().filter(|connection| !connection.is_closed()).cloned()
     }
@@ -146,30 +155,30 @@ impl ConnectionPool {
     ) -> ConnectionPool {
         let shared = SharedPool {
             slots: Mutex::default(),
-            brokers: Mutex::default(),
+            master_addresses: Mutex::default(),
             slaves: Mutex::default(),
             address_changes: watch::Sender::new(0),
-            not_found: Notify::new(),
-            opened: watch::Sender::new(0),
+            broker_not_at_address: Notify::new(),
+            connections_opened: watch::Sender::new(0),
             registrations: ClientRegistrations::new(&client),
-            client,
+            client_name: client,
             cluster,
             connect_timeout: timeout,
             ping,
             tls,
             credentials,
             thread: Mutex::default(),
-            closed: OnceLock::new(),
+            close_reason: OnceLock::new(),
             closing: Arc::default(),
         };
-        ConnectionPool { shared: Arc::new(shared), acts_for: None, is_background: false }
+        ConnectionPool { shared: Arc::new(shared), impersonated_user: None, is_background: false }
     }
 
     /// Closes the pool when the current runtime ends, because routes are followed there.
     pub(crate) fn close_with_runtime(&self) {
         let closing = Arc::clone(&self.closing);
         let shared = Arc::downgrade(&self.shared);
-        spawn_guarded(async move { closing.notified().await }, move || {
+        spawn_with_shutdown_hook(async move { closing.notified().await }, move || {
             if let Some(shared) = shared.upgrade() {
                 shared.close_because(Error::runtime_ended);
             }
@@ -177,13 +186,17 @@ impl ConnectionPool {
     }
 
     /// Starts the background thread if necessary. Its pool sends requests for the same user.
-    pub(crate) fn background(&self) -> Result<BackgroundContext> {
+    pub(crate) fn background_context(&self) -> Result<BackgroundContext> {
         let shared = Arc::clone(&self.shared);
-        let pool = ConnectionPool { shared, acts_for: self.acts_for.clone(), is_background: true };
+        let pool = ConnectionPool {
+            shared,
+            impersonated_user: self.impersonated_user.clone(),
+            is_background: true,
+        };
         Ok(BackgroundContext { runtime: self.background_runtime()?, pool: Arc::new(pool) })
     }
 
-    fn own_key(&self, key: &ConnectionKey) -> ConnectionKey {
+    fn key_for_own_runtime(&self, key: &ConnectionKey) -> ConnectionKey {
         ConnectionKey { is_background: self.is_background, ..key.clone() }
     }
 
@@ -194,13 +207,13 @@ impl ConnectionPool {
     ) -> Result<Arc<Connection>> {
         self.check_open("connect")?;
         if !self.is_background {
-            return Ok(attempt.await?.on_behalf_of(self.acts_for()));
+            return Ok(attempt.await?.on_behalf_of(self.impersonated_user()));
         }
         // Cancels the attempt when it is dropped.
         let mut task = JoinSet::new();
         task.spawn_on(attempt, &self.background_runtime()?);
         match task.join_next().await {
-            Some(Ok(opened)) => Ok(opened?.on_behalf_of(self.acts_for())),
+            Some(Ok(opened)) => Ok(opened?.on_behalf_of(self.impersonated_user())),
             _ => self.check_open("connect").and(Err(Error::closed("connect"))),
         }
     }
@@ -209,30 +222,34 @@ impl ConnectionPool {
     pub(crate) fn acting_for(&self, actor: ImpersonatedUser) -> ConnectionPool {
         ConnectionPool {
             shared: Arc::clone(&self.shared),
-            acts_for: Some(Arc::new(actor)),
+            impersonated_user: Some(Arc::new(actor)),
             ..*self
         }
     }
 
     /// The user on whose behalf requests are sent, if not for the client itself.
-    pub(crate) fn acts_for(&self) -> Option<&Arc<ImpersonatedUser>> {
-        self.acts_for.as_ref()
+    pub(crate) fn impersonated_user(&self) -> Option<&Arc<ImpersonatedUser>> {
+        self.impersonated_user.as_ref()
     }
 
     /// The user whose permissions requests have, if there is one.
     pub(crate) fn user(&self) -> Option<&str> {
         let own = || self.shared.credentials.as_ref().map(Credentials::user);
-        self.acts_for().map(|actor| &*actor.user).or_else(own)
+        self.impersonated_user().map(|actor| &*actor.user).or_else(own)
     }
 
     /// Returns the connection if it is open.
     pub(crate) fn connected(&self, key: &ConnectionKey) -> Option<Arc<Connection>> {
-        Some(self.shared.connected(&self.own_key(key))?.on_behalf_of(self.acts_for()))
+        Some(
+            self.shared
+                .connected(&self.key_for_own_runtime(key))?
+                .on_behalf_of(self.impersonated_user()),
+        )
     }
 
     /// Returns an open connection to a broker: one for control, if there is any.
     pub(crate) fn any_connected(&self, broker: &str) -> Option<Arc<Connection>> {
-        Some(self.shared.any_connected(broker)?.on_behalf_of(self.acts_for()))
+        Some(self.shared.any_connected(broker)?.on_behalf_of(self.impersonated_user()))
     }
 
     /// Returns the connection. Opens it first if necessary.
@@ -241,20 +258,27 @@ impl ConnectionPool {
             return Ok(connection);
         }
         let shared = Arc::clone(&self.shared);
-        let key = self.own_key(key);
+        let key = self.key_for_own_runtime(key);
         self.connect(Box::pin(async move { shared.get(&key).await })).await
     }
 
     /// Opens a connection that the pool does not keep.
-    pub(crate) async fn open(&self, broker: &Arc<str>, shard: u16) -> Result<Arc<Connection>> {
+    pub(crate) async fn open_unpooled(
+        &self,
+        broker: &Arc<str>,
+        shard: u16,
+    ) -> Result<Arc<Connection>> {
         let shared = Arc::clone(&self.shared);
         let broker = Arc::clone(broker);
-        self.connect(Box::pin(async move { shared.open(&broker, shard).await })).await
+        self.connect(Box::pin(async move { shared.open_unpooled(&broker, shard).await })).await
     }
 
     /// Settings for a connection to any server.
     pub(crate) fn connect_options(&self, shard: u16) -> ConnectOptions {
-        ConnectOptions { acts_for: self.acts_for.clone(), ..self.shared.connect_options(shard) }
+        ConnectOptions {
+            impersonated_user: self.impersonated_user.clone(),
+            ..self.shared.connect_options(shard)
+        }
     }
 
     /// Records the address of a master broker, from a name server. See [`SharedPool::set_master_address`].
@@ -275,7 +299,7 @@ impl Deref for ConnectionPool {
 impl SharedPool {
     /// Fails if the client was shut down, or its runtime has ended.
     pub(crate) fn check_open(&self, operation: &'static str) -> Result<()> {
-        self.closed.get().map_or(Ok(()), |reason| Err(reason(operation)))
+        self.close_reason.get().map_or(Ok(()), |reason| Err(reason(operation)))
     }
 
     fn background_runtime(&self) -> Result<Handle> {
@@ -294,7 +318,12 @@ impl SharedPool {
 
     fn address_of(&self, broker: &str, slave: u32) -> Option<BrokerAddress> {
         match slave {
-            0 => self.brokers.lock().expect("nothing panics with it locked").get(broker).cloned(),
+            0 => self
+                .master_addresses
+                .lock()
+                .expect("nothing panics with it locked")
+                .get(broker)
+                .cloned(),
             _ => self.known_slaves().get(broker)?.get(&slave).cloned(),
         }
     }
@@ -323,7 +352,7 @@ impl SharedPool {
 
     /// Returns the connection if it is open.
     fn connected(&self, key: &ConnectionKey) -> Option<Arc<Connection>> {
-        self.slots().get(key).and_then(|slot| slot.ready())
+        self.slots().get(key).and_then(|slot| slot.connection_if_open())
     }
 
     /// Returns the brokers to which connections were opened.
@@ -334,8 +363,9 @@ impl SharedPool {
     /// Returns an open connection to a broker: one for control, if there is any.
     fn any_connected(&self, broker: &str) -> Option<Arc<Connection>> {
         let slots = self.slots();
-        let of_broker = slots.iter().filter(|(key, _)| *key.broker == *broker && key.slave == 0);
-        let ready = of_broker.filter_map(|(key, slot)| Some((key, slot.ready()?)));
+        let of_broker =
+            slots.iter().filter(|(key, _)| *key.broker == *broker && key.broker_id == 0);
+        let ready = of_broker.filter_map(|(key, slot)| Some((key, slot.connection_if_open()?)));
         let best = ready.min_by_key(|(key, _)| key.purpose != ConnectionPurpose::Control);
         best.map(|(_, connection)| connection)
     }
@@ -343,12 +373,12 @@ impl SharedPool {
     /// Returns the connection. Opens it first if necessary.
     async fn get(&self, key: &ConnectionKey) -> Result<Arc<Connection>> {
         let slot = Arc::clone(self.slots().entry(key.clone()).or_default());
-        if let Some(connection) = slot.ready() {
+        if let Some(connection) = slot.connection_if_open() {
             return Ok(connection);
         }
         let requested_at = Instant::now();
-        let mut failed = slot.connecting.lock().await;
-        if let Some(connection) = slot.ready() {
+        let mut failed = slot.last_failure_connect_lock.lock().await;
+        if let Some(connection) = slot.connection_if_open() {
             return Ok(connection);
         }
         // All requests that waited for this attempt share its failure. Otherwise each of them would
@@ -358,7 +388,7 @@ impl SharedPool {
         {
             return Err(error.clone());
         }
-        match self.open_at(&key.broker, key.slave, key.shard).await {
+        match self.open_to_replica(&key.broker, key.broker_id, key.shard).await {
             Ok(connection) => self.install_connection(&slot, connection),
             Err(error) => {
                 *failed = Some((Instant::now(), error.clone()));
@@ -381,7 +411,7 @@ impl SharedPool {
         }
         let earlier = current.replace(Arc::clone(&connection));
         drop(current);
-        self.opened.send_modify(|opened| *opened += 1);
+        self.connections_opened.send_modify(|opened| *opened += 1);
         if let Some(earlier) = earlier {
             let text = format!("the broker has moved to {}", connection.address());
             let error = Error::new(ErrorKind::Unknown, "wait for an answer", text);
@@ -391,8 +421,8 @@ impl SharedPool {
     }
 
     /// Opens a connection that the pool does not keep.
-    async fn open(&self, broker: &Arc<str>, shard: u16) -> Result<Arc<Connection>> {
-        self.open_at(broker, 0, shard).await
+    async fn open_unpooled(&self, broker: &Arc<str>, shard: u16) -> Result<Arc<Connection>> {
+        self.open_to_replica(broker, 0, shard).await
     }
 
     /// Whether a broker accepts these credentials.
@@ -408,7 +438,12 @@ impl SharedPool {
         checked
     }
 
-    async fn open_at(&self, broker: &Arc<str>, slave: u32, shard: u16) -> Result<Arc<Connection>> {
+    async fn open_to_replica(
+        &self,
+        broker: &Arc<str>,
+        slave: u32,
+        shard: u16,
+    ) -> Result<Arc<Connection>> {
         self.open_with(broker, slave, self.connect_options(shard)).await
     }
 
@@ -431,7 +466,7 @@ impl SharedPool {
                 tokio::select! {
                     opened = Connection::open(Arc::clone(&address), options) => {
                         if opened.is_err() {
-                            self.not_found.notify_one();
+                            self.broker_not_at_address.notify_one();
                         }
                         return opened;
                     }
@@ -451,7 +486,7 @@ impl SharedPool {
     }
 
     /// Whether a connection leads to the known address of its broker.
-    pub(crate) fn is_current(&self, broker: &str, connection: &Connection) -> bool {
+    pub(crate) fn is_at_current_address(&self, broker: &str, connection: &Connection) -> bool {
         self.address_of(broker, 0).is_none_or(|location| location.address == connection.address())
     }
 
@@ -465,7 +500,7 @@ impl SharedPool {
     /// them fail then, and are retried, because the process there is no longer this broker.
     fn set_master_address(self: &Arc<Self>, broker: &str, cluster: &str, address: &str) {
         {
-            let mut brokers = self.brokers.lock().expect("nothing panics with it locked");
+            let mut brokers = self.master_addresses.lock().expect("nothing panics with it locked");
             let known = brokers.get(broker);
             if known.is_some_and(|known| *known.cluster == *cluster && *known.address == *address) {
                 return;
@@ -476,8 +511,10 @@ impl SharedPool {
         self.address_changes.send_modify(|moves| *moves += 1);
         let is_stale = |key: &ConnectionKey, slot: &ConnectionSlot| {
             *key.broker == *broker
-                && key.slave == 0
-                && slot.ready().is_some_and(|connection| *connection.address() != *address)
+                && key.broker_id == 0
+                && slot
+                    .connection_if_open()
+                    .is_some_and(|connection| *connection.address() != *address)
         };
         let slots = self.slots();
         for (key, slot) in slots.iter().filter(|(key, slot)| is_stale(key, slot)) {
@@ -492,11 +529,14 @@ impl SharedPool {
 
     async fn replace_connection(self: Arc<Self>, key: ConnectionKey, slot: Arc<ConnectionSlot>) {
         let broker = &key.broker;
-        let _one_at_a_time = slot.connecting.lock().await;
-        if slot.ready().is_none_or(|connection| self.is_current(broker, &connection)) {
+        let _one_at_a_time = slot.last_failure_connect_lock.lock().await;
+        if slot
+            .connection_if_open()
+            .is_none_or(|connection| self.is_at_current_address(broker, &connection))
+        {
             return;
         }
-        let replaced = self.open(&key.broker, key.shard).await;
+        let replaced = self.open_unpooled(&key.broker, key.shard).await;
         if let Err(error) =
             replaced.and_then(|connection| self.install_connection(&slot, connection))
         {
@@ -507,7 +547,7 @@ impl SharedPool {
     fn connect_options(&self, shard: u16) -> ConnectOptions {
         ConnectOptions {
             shard,
-            client: self.client.clone(),
+            client_name: self.client_name.clone(),
             client_id: Arc::clone(&self.registrations.id),
             timeout: self.connect_timeout,
             cluster: self.cluster.clone(),
@@ -518,19 +558,19 @@ impl SharedPool {
             tls: self.tls.clone(),
             tls_name: None,
             credentials: self.credentials.clone(),
-            acts_for: None,
+            impersonated_user: None,
         }
     }
 
     /// The cluster key, if the client is a server of the cluster.
     pub(crate) fn cluster_key(&self) -> Option<&str> {
         let server =
-            self.credentials.as_ref().filter(|known| known.user() == ringmq_access::SERVER);
+            self.credentials.as_ref().filter(|known| known.user() == ringmq_access::SERVER_USER);
         server.map(Credentials::password)
     }
 
     /// Registers a user's upcoming password, if the client authenticates as that user.
-    pub(crate) fn expect_password(&self, user: &str, password: &str) {
+    pub(crate) fn add_upcoming_password(&self, user: &str, password: &str) {
         if let Some(own) = self.credentials.as_ref().filter(|own| own.user() == user) {
             own.add_next_password(password);
         }
@@ -547,8 +587,8 @@ impl SharedPool {
         self.close_because(Error::closed);
     }
 
-    fn close_because(&self, reason: CloseReason) {
-        let reason = self.closed.get_or_init(|| reason);
+    fn close_because(&self, reason: ClosedErrorFactory) {
+        let reason = self.close_reason.get_or_init(|| reason);
         self.closing.notify_one();
         let slots = std::mem::take(&mut *self.slots());
         for slot in slots.into_values() {

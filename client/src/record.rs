@@ -43,7 +43,7 @@ pub struct Record {
     /// For a half message in a check-back: the number of check-backs so far.
     pub(crate) check_backs: u8,
     /// Used to send a reply. Set only in request messages that a consumer received.
-    rpc: Option<Arc<BrokerRpc>>,
+    reply_rpc: Option<Arc<BrokerRpc>>,
 }
 
 /// Where a message was stored before it first failed and went to another topic.
@@ -82,7 +82,7 @@ impl Record {
         built.map_err(|error| invalid(error.to_string()))?;
         let (header, _) = RecordHeader::mut_from_prefix(&mut bytes).expect("it was just built");
         header.store_ms = now_ms.into();
-        header.seal();
+        header.update_checksum();
         Record::verify(&Arc::new(queue), 0, bytes.into()).map_err(invalid)
     }
 
@@ -114,7 +114,7 @@ impl Record {
                     attempt,
                     wants_reply,
                     check_backs: 0,
-                    rpc: None,
+                    reply_rpc: None,
                 })
             }
             Err(reason) => Err((reason, bytes)),
@@ -124,14 +124,14 @@ impl Record {
     /// Attaches the means to send a reply, if the record expects one.
     #[inline]
     pub(crate) fn with_reply_rpc(mut self, rpc: &BrokerRpc) -> Record {
-        if self.wants_reply && self.rpc.is_none() {
-            self.rpc = Some(Arc::new(rpc.clone()));
+        if self.wants_reply && self.reply_rpc.is_none() {
+            self.reply_rpc = Some(Arc::new(rpc.clone()));
         }
         self
     }
 
-    pub(crate) fn rpc(&self) -> Option<&BrokerRpc> {
-        self.rpc.as_deref()
+    pub(crate) fn reply_rpc(&self) -> Option<&BrokerRpc> {
+        self.reply_rpc.as_deref()
     }
 
     /// Where a reply goes.
@@ -335,14 +335,14 @@ impl Record {
             tag: self.tag(),
             keys: &keys,
             properties: &properties,
-            group: self.group(),
+            message_group: self.group(),
             flag: self.flag(),
             born_host: self.born_host(),
             born_ms: self.header().born_ms.get(),
             message_id: self.header().message_id,
             reply: reply.as_ref().map(ReplyAddress::as_reply_to),
             // A broker has already accepted the message, so the higher limits apply.
-            lenient: true,
+            has_lenient_limits: true,
             ..MessageSpec::default()
         })
     }
@@ -368,7 +368,7 @@ impl ParsedPayload {
         let (_, found) = record::read_at(bytes, 0).map_err(|error| error.to_string())?;
         let Some(found) = found else { return Err("a control record".to_owned()) };
         found.check_payload().map_err(|error| error.to_string())?;
-        let (stored, tag, origin, wants_reply) = match found.only_body() {
+        let (stored, tag, origin, wants_reply) = match found.body_if_only_field() {
             Some(body) => (body, None, None, false),
             None => {
                 let message = found.message().map_err(|error| error.to_string())?;

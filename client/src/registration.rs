@@ -30,9 +30,9 @@ const REJECTED_BACKOFF: Duration = Duration::from_secs(60);
 /// Maximum number of subscriptions that are reported for one client.
 const SUBSCRIPTIONS_MAX: usize = 1_000;
 /// Maximum number of FlatBuffers tables in one request. One client always fits.
-const TABLES_MAX: usize = 2_000;
+const TABLES_PER_REQUEST_MAX: usize = 2_000;
 /// Size limit of one request. One client always fits.
-const BYTES_MAX: usize = 256 << 10;
+const REQUEST_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct RegisteredSubscription {
@@ -40,7 +40,7 @@ struct RegisteredSubscription {
     group: String,
     topic: String,
     expression: String,
-    kind: u8,
+    filter_kind: u8,
 }
 
 /// A client that this one represents: a device behind a gateway, for example. See
@@ -99,7 +99,7 @@ impl ClientInfo {
             group: group.into(),
             topic: topic.into(),
             expression: filter.expression(),
-            kind: filter.kind().0,
+            filter_kind: filter.kind().0,
         });
         self
     }
@@ -123,7 +123,7 @@ impl ClientInfo {
             .subscriptions
             .iter()
             .take(SUBSCRIPTIONS_MAX)
-            .map(|RegisteredSubscription { group, topic, expression, kind }| {
+            .map(|RegisteredSubscription { group, topic, expression, filter_kind: kind }| {
                 let args = wire::SubscribedArgs {
                     group: (!group.is_empty()).then(|| fbb.create_string(group)),
                     topic: Some(fbb.create_string(topic)),
@@ -191,15 +191,15 @@ impl ClientRegistrations {
 
 /// Keeps a producer or consumer in this client's registration until it is dropped.
 #[derive(Debug)]
-pub(crate) struct RoleRegistration {
+pub(crate) struct ProducerOrConsumerRegistration {
     registrations: Arc<ClientRegistrations>,
     number: u64,
 }
 
-impl Drop for RoleRegistration {
+impl Drop for ProducerOrConsumerRegistration {
     fn drop(&mut self) {
         let mut state = self.registrations.lock();
-        state.roles.remove(&self.number);
+        state.producers_and_consumers.remove(&self.number);
         self.registrations.update_own_entry(state);
     }
 }
@@ -217,11 +217,11 @@ pub(crate) struct ClientRegistrations {
 #[derive(Debug, Default)]
 struct RegistrationState {
     /// Producers and consumers of this client.
-    roles: BTreeMap<u64, ClientInfo>,
+    producers_and_consumers: BTreeMap<u64, ClientInfo>,
     /// All clients that are registered with brokers, each with the number of its last change.
     clients: BTreeMap<Arc<str>, (u64, Arc<ClientInfo>)>,
-    /// The unsent changes of each [`BrokerAnnouncer`].
-    backlogs: BTreeMap<u64, RegistrationBacklog>,
+    /// The unsent changes of each [`RegistrationAnnouncer`].
+    backlog_by_announcer: BTreeMap<u64, RegistrationBacklog>,
     last_number: u64,
 }
 
@@ -237,7 +237,7 @@ struct RegistrationBacklog {
 impl RegistrationState {
     fn put(&mut self, id: Arc<str>, client: ClientInfo) -> u64 {
         self.last_number += 1;
-        for backlog in self.backlogs.values_mut() {
+        for backlog in self.backlog_by_announcer.values_mut() {
             backlog.changed.insert(Arc::clone(&id));
         }
         self.clients.insert(id, (self.last_number, Arc::new(client)));
@@ -246,7 +246,7 @@ impl RegistrationState {
 
     fn remove(&mut self, id: &Arc<str>) {
         self.clients.remove(id);
-        for RegistrationBacklog { changed, announced } in self.backlogs.values_mut() {
+        for RegistrationBacklog { changed, announced } in self.backlog_by_announcer.values_mut() {
             if announced.contains(id) {
                 changed.insert(Arc::clone(id));
             } else {
@@ -259,19 +259,19 @@ impl RegistrationState {
 /// The new, changed and removed clients in one `RegisterClients` request.
 #[derive(Debug, Default)]
 struct RegistrationDelta {
-    new: Vec<Arc<ClientInfo>>,
-    gone: Vec<Arc<str>>,
+    new_or_changed: Vec<Arc<ClientInfo>>,
+    removed_ids: Vec<Arc<str>>,
 }
 
 /// Announces registrations on one broker connection. Changes are queued for it until it is dropped.
-struct BrokerAnnouncer<'a> {
+struct RegistrationAnnouncer<'a> {
     registrations: &'a ClientRegistrations,
-    number: u64,
+    backlog_id: u64,
 }
 
-impl Drop for BrokerAnnouncer<'_> {
+impl Drop for RegistrationAnnouncer<'_> {
     fn drop(&mut self) {
-        self.registrations.lock().backlogs.remove(&self.number);
+        self.registrations.lock().backlog_by_announcer.remove(&self.backlog_id);
     }
 }
 
@@ -295,7 +295,10 @@ impl ClientRegistrations {
     }
 
     /// Registers a producer of this client.
-    pub(crate) fn register_producer(self: &Arc<Self>, name: &str) -> RoleRegistration {
+    pub(crate) fn register_producer(
+        self: &Arc<Self>,
+        name: &str,
+    ) -> ProducerOrConsumerRegistration {
         self.add_role(ClientInfo::default().producer_group(name))
     }
 
@@ -304,7 +307,7 @@ impl ClientRegistrations {
         self: &Arc<Self>,
         group: &str,
         subscriptions: impl Iterator<Item = (&'a str, &'a Filter)>,
-    ) -> RoleRegistration {
+    ) -> ProducerOrConsumerRegistration {
         let consumer = ClientInfo::default();
         self.add_role(
             subscriptions.fold(consumer, |consumer, (topic, filter)| {
@@ -313,13 +316,13 @@ impl ClientRegistrations {
         )
     }
 
-    fn add_role(self: &Arc<Self>, role: ClientInfo) -> RoleRegistration {
+    fn add_role(self: &Arc<Self>, role: ClientInfo) -> ProducerOrConsumerRegistration {
         let mut state = self.lock();
         state.last_number += 1;
         let number = state.last_number;
-        state.roles.insert(number, role);
+        state.producers_and_consumers.insert(number, role);
         self.update_own_entry(state);
-        RoleRegistration { registrations: Arc::clone(self), number }
+        ProducerOrConsumerRegistration { registrations: Arc::clone(self), number }
     }
 
     /// Merges all roles into this client's registration. A client without any is not registered: it
@@ -327,12 +330,12 @@ impl ClientRegistrations {
     fn update_own_entry(&self, mut state: MutexGuard<'_, RegistrationState>) {
         let mut own =
             ClientInfo::new(&*self.id).language("rust").version(env!("CARGO_PKG_VERSION"));
-        for role in state.roles.values() {
+        for role in state.producers_and_consumers.values() {
             own.producer_groups.extend(role.producer_groups.iter().cloned());
             own.subscriptions.extend(role.subscriptions.iter().cloned());
         }
         let known = state.clients.get(&self.id).map(|(_, known)| &**known);
-        if state.roles.is_empty() {
+        if state.producers_and_consumers.is_empty() {
             state.remove(&self.id);
         } else if known != Some(&own) {
             state.put(Arc::clone(&self.id), own);
@@ -377,21 +380,25 @@ impl ClientRegistrations {
     }
 
     /// Creates the announcer for a broker that knows none of the clients yet.
-    fn new_announcer(&self) -> BrokerAnnouncer<'_> {
+    fn new_announcer(&self) -> RegistrationAnnouncer<'_> {
         let mut state = self.lock();
         state.last_number += 1;
         let number = state.last_number;
         let changed = state.clients.keys().cloned().collect();
-        state.backlogs.insert(number, RegistrationBacklog { changed, announced: HashSet::new() });
-        BrokerAnnouncer { registrations: self, number }
+        state
+            .backlog_by_announcer
+            .insert(number, RegistrationBacklog { changed, announced: HashSet::new() });
+        RegistrationAnnouncer { registrations: self, backlog_id: number }
     }
 }
 
-impl BrokerAnnouncer<'_> {
+impl RegistrationAnnouncer<'_> {
     /// Takes as many changes out of the backlog as fit one request.
     fn take_delta(&self) -> RegistrationDelta {
-        let RegistrationState { clients, backlogs, .. } = &mut *self.registrations.lock();
-        let RegistrationBacklog { changed, announced } = backlogs.entry(self.number).or_default();
+        let RegistrationState { clients, backlog_by_announcer: backlogs, .. } =
+            &mut *self.registrations.lock();
+        let RegistrationBacklog { changed, announced } =
+            backlogs.entry(self.backlog_id).or_default();
         let mut delta = RegistrationDelta::default();
         let mut tables = 0;
         let mut bytes = 0;
@@ -400,17 +407,17 @@ impl BrokerAnnouncer<'_> {
             let is_first = tables == 0;
             tables += client.map_or(1, |client| client.table_count());
             bytes += client.map_or(id.len(), |client| client.estimated_bytes());
-            if !is_first && (tables > TABLES_MAX || bytes > BYTES_MAX) {
+            if !is_first && (tables > TABLES_PER_REQUEST_MAX || bytes > REQUEST_BYTES_MAX) {
                 break;
             }
             match client {
                 Some(client) => {
                     announced.insert(Arc::clone(id));
-                    delta.new.push(Arc::clone(client));
+                    delta.new_or_changed.push(Arc::clone(client));
                 }
                 None => {
                     announced.remove(id);
-                    delta.gone.push(Arc::clone(id));
+                    delta.removed_ids.push(Arc::clone(id));
                 }
             }
             changed.pop_first();
@@ -419,10 +426,13 @@ impl BrokerAnnouncer<'_> {
     }
 
     /// Requeues changes that the broker may not have received.
-    fn requeue(&self, RegistrationDelta { new, gone }: RegistrationDelta) {
+    fn requeue(
+        &self,
+        RegistrationDelta { new_or_changed: new, removed_ids: gone }: RegistrationDelta,
+    ) {
         let mut state = self.registrations.lock();
         let RegistrationBacklog { changed, announced } =
-            state.backlogs.entry(self.number).or_default();
+            state.backlog_by_announcer.entry(self.backlog_id).or_default();
         announced.extend(gone.iter().cloned());
         changed.extend(new.iter().map(|client| client.id.as_str().into()).chain(gone));
     }
@@ -430,15 +440,17 @@ impl BrokerAnnouncer<'_> {
     /// Sends the next changes to the broker. Returns whether there were any.
     async fn send_delta(&self, connection: &Connection, timeout: Duration) -> Result<bool> {
         let delta = self.take_delta();
-        if delta.new.is_empty() && delta.gone.is_empty() {
+        if delta.new_or_changed.is_empty() && delta.removed_ids.is_empty() {
             return Ok(false);
         }
         let call = connection.call(
             RequestHeader::new(Opcode::RegisterClients, REGISTER),
             timeout,
             |fbb| {
-                let clients: Vec<_> = delta.new.iter().map(|client| client.encode(fbb)).collect();
-                let left: Vec<_> = delta.gone.iter().map(|id| fbb.create_string(id)).collect();
+                let clients: Vec<_> =
+                    delta.new_or_changed.iter().map(|client| client.encode(fbb)).collect();
+                let left: Vec<_> =
+                    delta.removed_ids.iter().map(|id| fbb.create_string(id)).collect();
                 let clients = fbb.create_vector(&clients);
                 let gone = fbb.create_vector(&left);
                 let args = wire::RegisterClientsArgs { clients: Some(clients), gone: Some(gone) };
@@ -460,8 +472,8 @@ mod tests {
 
     /// Takes the next delta. Returns the ids of its new or changed clients, and the number of
     /// removed ones.
-    fn next_delta(announcer: &BrokerAnnouncer<'_>) -> (Vec<String>, usize) {
-        let RegistrationDelta { new, gone } = announcer.take_delta();
+    fn next_delta(announcer: &RegistrationAnnouncer<'_>) -> (Vec<String>, usize) {
+        let RegistrationDelta { new_or_changed: new, removed_ids: gone } = announcer.take_delta();
         (new.iter().map(|client| client.id.clone()).collect(), gone.len())
     }
 
@@ -484,7 +496,7 @@ mod tests {
         assert_eq!(next_delta(&announcer), (vec![], 0));
         assert_eq!(next_delta(&offline), (vec!["late".into()], 0));
         drop((announcer, offline));
-        assert!(known.lock().backlogs.is_empty());
+        assert!(known.lock().backlog_by_announcer.is_empty());
     }
 
     #[test]
@@ -524,7 +536,7 @@ mod tests {
             }
         }
         assert_eq!(counts, [2_000, 2_000, 1_000]);
-        let long = "x".repeat(BYTES_MAX);
+        let long = "x".repeat(REQUEST_BYTES_MAX);
         let all = Filter::all();
         known.lock().put("long".into(), ClientInfo::new("long").subscribe("", long, &all));
         assert_eq!(next_delta(&announcer).0, ["long"], "one always fits");

@@ -20,7 +20,7 @@ impl Message {
             flag: record.flag(),
             id: Some(record.message_id()),
             born_ms: Some(unix_ms(record.born_at())),
-            lenient: record.keys().len() > limits::KEYS_MAX
+            has_rocketmq_limits: record.keys().len() > limits::KEYS_MAX
                 || record.properties().len() > limits::PROPERTIES_MAX,
             ..Message::new(topic, record.body_bytes())
         }

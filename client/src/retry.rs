@@ -110,7 +110,7 @@ mod tests {
     }
 
     /// A first attempt, and a second one that lasts until the deadline.
-    async fn cut_short(timeout: Duration) -> Result<()> {
+    async fn fail_twice_until_deadline(timeout: Duration) -> Result<()> {
         let mut retry = RetryDeadline::new(timeout);
         retry.back_off(offline()).await?;
         retry.deadline = Instant::now();
@@ -119,9 +119,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_attempt_that_the_deadline_cut_short_does_not_hide_the_reason() {
-        let error = cut_short(SHORT_ATTEMPT).await.unwrap_err();
+        let error = fail_twice_until_deadline(SHORT_ATTEMPT).await.unwrap_err();
         assert!(error.to_string().contains("broker-b"), "{error}");
-        let error = cut_short(Duration::from_secs(600)).await.unwrap_err();
+        let error = fail_twice_until_deadline(Duration::from_secs(600)).await.unwrap_err();
         assert!(error.to_string().contains("no response"), "the attempt had enough time: {error}");
 
         let mut retry = RetryDeadline {

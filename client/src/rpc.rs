@@ -75,7 +75,11 @@ impl BrokerRpc {
     }
 
     /// Returns the group's id on a broker. Creates the group if it does not exist there.
-    pub(crate) async fn group_id(&self, broker: &Arc<str>, group: &str) -> Result<u32> {
+    pub(crate) async fn get_or_create_group_id(
+        &self,
+        broker: &Arc<str>,
+        group: &str,
+    ) -> Result<u32> {
         let request = RequestHeader::new(Opcode::CreateGroup, "create group");
         let response = self
             .control_connection(broker)
@@ -93,12 +97,12 @@ impl BrokerRpc {
         }
     }
 
-    /// Like `group_id`, but retries while another request creates the group, or the broker takes it
+    /// Like `get_or_create_group_id`, but retries while another request creates the group, or the broker takes it
     /// over from another broker.
     pub(crate) async fn group_id_with_retry(&self, broker: &Arc<str>, group: &str) -> Result<u32> {
         let mut retry = RetryDeadline::new(self.timeout);
         loop {
-            match self.group_id(broker, group).await {
+            match self.get_or_create_group_id(broker, group).await {
                 Ok(id) => return Ok(id),
                 Err(error) => retry.back_off(error).await?,
             }

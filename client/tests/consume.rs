@@ -15,9 +15,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The messages that a listener received: queue, offset and delivery attempt.
 #[derive(Clone, Default)]
-struct DeliveryLog(Arc<Mutex<Vec<(Queue, u64, u32)>>>);
+struct ListenerDeliveryLog(Arc<Mutex<Vec<(Queue, u64, u32)>>>);
 
-impl DeliveryLog {
+impl ListenerDeliveryLog {
     fn add(&self, record: &Record) {
         let seen = (record.queue().clone(), record.offset(), record.delivery_attempt());
         self.0.lock().unwrap().push(seen);
@@ -49,7 +49,7 @@ async fn a_group_gets_every_message_once_in_order_per_queue() {
     fake.create_topic("t", 4);
     let client = fake.client().await;
     send(&client, "t", 5000).await;
-    let seen = DeliveryLog::default();
+    let seen = ListenerDeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -74,7 +74,7 @@ async fn a_group_gets_every_message_once_in_order_per_queue() {
     consumer.close(TIMEOUT).await.unwrap();
     for broker in 0..2 {
         fake.with_broker(broker, |broker| {
-            assert_eq!(broker.leaves, 1);
+            assert_eq!(broker.leave_requests, 1);
             let group = &broker.groups["g"];
             let committed: u64 = group.committed.values().sum();
             let stored: usize = broker.queues.values().map(Vec::len).sum();
@@ -91,7 +91,7 @@ async fn offsets_are_resumed_and_a_new_group_starts_at_the_tail() {
     let client = fake.client().await;
     send(&client, "t", 10).await;
     for round in 0..2u64 {
-        let seen = DeliveryLog::default();
+        let seen = ListenerDeliveryLog::default();
         let listener = seen.clone();
         let consumer = client
             .push_consumer("g")
@@ -123,7 +123,7 @@ async fn a_failed_message_goes_to_the_retry_topic_and_is_committed_past_only_the
     fake.with_broker(0, |b| b.send_back_errors.extend([Status::NotReady; 3]));
     let client = fake.client().await;
     send(&client, "t", 10).await;
-    let seen = DeliveryLog::default();
+    let seen = ListenerDeliveryLog::default();
     let cured = Arc::new(AtomicBool::new(false));
     let listener = seen.clone();
     let cure = Arc::clone(&cured);
@@ -161,7 +161,7 @@ async fn orderly_listeners_wait_for_a_failed_message() {
     fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 6).await;
-    let seen = DeliveryLog::default();
+    let seen = ListenerDeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -187,9 +187,9 @@ async fn queues_move_to_a_member_that_joins_and_back_when_it_leaves() {
     let fake = FakeCluster::start(&["a"]).await;
     fake.create_topic("t", 4);
     let client = fake.client().await;
-    let first_seen = DeliveryLog::default();
-    let second_seen = DeliveryLog::default();
-    let start = |seen: DeliveryLog| {
+    let first_seen = ListenerDeliveryLog::default();
+    let second_seen = ListenerDeliveryLog::default();
+    let start = |seen: ListenerDeliveryLog| {
         let consumer = client.push_consumer("g").subscribe("t", Filter::all());
         consumer.from(ConsumeFrom::First).listen(move |record| {
             seen.add(&record);
@@ -224,7 +224,7 @@ async fn a_fenced_queue_is_dropped_and_nothing_of_it_committed() {
     fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 5).await;
-    let seen = DeliveryLog::default();
+    let seen = ListenerDeliveryLog::default();
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let listener = seen.clone();
     let wait = Arc::clone(&gate);
@@ -330,7 +330,7 @@ async fn a_consumer_survives_broken_connections() {
     let fake = FakeCluster::start(&["a"]).await;
     fake.create_topic("t", 2);
     let client = fake.client().await;
-    let seen = DeliveryLog::default();
+    let seen = ListenerDeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -355,7 +355,7 @@ async fn a_long_poll_on_a_connection_that_a_firewall_dropped_is_retried() {
     let fake = FakeCluster::start(&["a"]).await;
     fake.create_topic("t", 1);
     let client = fake.client().await;
-    let seen = DeliveryLog::default();
+    let seen = ListenerDeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -394,7 +394,7 @@ async fn close_respects_its_timeout_while_a_commit_gets_no_response() {
     let fake = FakeCluster::start(&["a"]).await;
     fake.create_topic("t", 1);
     let client = fake.client().await;
-    let seen = DeliveryLog::default();
+    let seen = ListenerDeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")
@@ -464,7 +464,7 @@ async fn a_minute_ago_is_calculated_by_each_brokers_own_clock() {
     }
     for broker in &fake.lock().brokers {
         let expected = broker.clock_ms() - 60_000;
-        let searched = *broker.searched_ms.last().unwrap();
+        let searched = *broker.offset_lookup_timestamps_ms.last().unwrap();
         assert!(
             (expected - 30_000..=expected + 1_000).contains(&searched),
             "{expected}: {searched}"
@@ -501,7 +501,7 @@ async fn an_orderly_listener_gets_one_message_at_a_time_even_across_an_offset_re
     fake.create_topic("t", 1);
     let client = fake.client().await;
     send(&client, "t", 5).await;
-    let seen = DeliveryLog::default();
+    let seen = ListenerDeliveryLog::default();
     let gate = Arc::new(tokio::sync::Semaphore::new(0));
     let running = Arc::new(AtomicUsize::new(0));
     let peak = Arc::new(AtomicUsize::new(0));
@@ -618,7 +618,7 @@ async fn a_pull_consumer_learns_once_of_each_missed_range() {
 async fn a_push_consumer_learns_once_of_each_missed_range() {
     let (_fake, client) = cluster_with_losses().await;
     let losses = MissedRanges::default();
-    let seen = DeliveryLog::default();
+    let seen = ListenerDeliveryLog::default();
     let listener = seen.clone();
     let consumer = client
         .push_consumer("g")

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 /// The state of a connection through the proxy.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ProxiedState {
+enum ProxiedConnectionState {
     Open,
     Blackholed,
     /// The client has closed the connection.
@@ -22,7 +22,7 @@ enum ProxiedState {
 /// A TCP proxy that can silently drop its connections' traffic.
 struct FirewallProxy {
     address: String,
-    states: Arc<Mutex<Vec<ProxiedState>>>,
+    states: Arc<Mutex<Vec<ProxiedConnectionState>>>,
     _serving: JoinSet<()>,
 }
 
@@ -30,7 +30,7 @@ impl FirewallProxy {
     async fn start(server: String) -> FirewallProxy {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let states = Arc::<Mutex<Vec<ProxiedState>>>::default();
+        let states = Arc::<Mutex<Vec<ProxiedConnectionState>>>::default();
         let all = Arc::clone(&states);
         let mut serving = JoinSet::new();
         serving.spawn(async move {
@@ -38,29 +38,29 @@ impl FirewallProxy {
             loop {
                 let (client, _) = listener.accept().await.unwrap();
                 let number = all.lock().unwrap().len();
-                all.lock().unwrap().push(ProxiedState::Open);
+                all.lock().unwrap().push(ProxiedConnectionState::Open);
                 connections.spawn(forward(client, server.clone(), Arc::clone(&all), number));
             }
         });
         FirewallProxy { address, states, _serving: serving }
     }
 
-    fn states(&self) -> Vec<ProxiedState> {
+    fn states(&self) -> Vec<ProxiedConnectionState> {
         self.states.lock().unwrap().clone()
     }
 
     /// Stops forwarding on all open connections, without closing them.
     fn blackhole(&self) {
         let mut states = self.states.lock().unwrap();
-        let open = states.iter_mut().filter(|state| **state == ProxiedState::Open);
-        open.for_each(|state| *state = ProxiedState::Blackholed);
+        let open = states.iter_mut().filter(|state| **state == ProxiedConnectionState::Open);
+        open.for_each(|state| *state = ProxiedConnectionState::Blackholed);
     }
 }
 
 async fn forward(
     mut client: TcpStream,
     to: String,
-    states: Arc<Mutex<Vec<ProxiedState>>>,
+    states: Arc<Mutex<Vec<ProxiedConnectionState>>>,
     number: usize,
 ) {
     let mut server = TcpStream::connect(to).await.unwrap();
@@ -69,12 +69,12 @@ async fn forward(
     loop {
         tokio::select! {
             read = client.read_buf(&mut requests) => if !matches!(read, Ok(1..)) {
-                states.lock().unwrap()[number] = ProxiedState::Closed;
+                states.lock().unwrap()[number] = ProxiedConnectionState::Closed;
                 return;
             },
             read = server.read_buf(&mut responses) => if !matches!(read, Ok(1..)) { return },
         }
-        if states.lock().unwrap()[number] == ProxiedState::Open {
+        if states.lock().unwrap()[number] == ProxiedConnectionState::Open {
             // Either side may just have closed; the next read notices.
             let _ = server.write_all(&requests).await;
             let _ = client.write_all(&responses).await;
@@ -102,7 +102,7 @@ async fn dead_connections_are_closed_before_the_next_message() {
     let (proxy, _, producer) = idle_producer(&fake).await;
     proxy.blackhole();
     eventually("no dead connection is left", || {
-        !proxy.states().contains(&ProxiedState::Blackholed)
+        !proxy.states().contains(&ProxiedConnectionState::Blackholed)
     })
     .await;
     producer.send(Message::new("t", "y")).await.unwrap();
@@ -117,10 +117,10 @@ async fn a_paused_broker_keeps_idle_connections() {
     fake.with_broker(0, |broker| broker.is_frozen = true);
     eventually("another connection is tried", || proxy.states().len() > before).await;
     fake.with_broker(0, |broker| broker.is_frozen = false);
-    eventually("it is closed", || proxy.states()[before] == ProxiedState::Closed).await;
+    eventually("it is closed", || proxy.states()[before] == ProxiedConnectionState::Closed).await;
     // Give the client time to close the original connections by mistake.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(proxy.states()[..before].iter().all(|state| *state == ProxiedState::Open));
+    assert!(proxy.states()[..before].iter().all(|state| *state == ProxiedConnectionState::Open));
     producer.send(Message::new("t", "y")).await.unwrap();
     assert_eq!(fake.stored_count("t"), 2);
 }
@@ -137,6 +137,8 @@ async fn a_cancelled_probe_closes_its_connection() {
     })
     .await;
     client.shutdown(Duration::from_secs(5)).await.unwrap();
-    eventually("all connections are closed", || !proxy.states().contains(&ProxiedState::Open))
-        .await;
+    eventually("all connections are closed", || {
+        !proxy.states().contains(&ProxiedConnectionState::Open)
+    })
+    .await;
 }

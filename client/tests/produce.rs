@@ -50,7 +50,7 @@ async fn waiting_messages_are_sent_together_and_in_order() {
         ids.push(receipt.message_id);
     }
     assert!(ids.windows(2).all(|pair| pair[0] < pair[1]), "ids sort as they were made");
-    let frames = fake.with_broker(0, |broker| broker.produced.len());
+    let frames = fake.with_broker(0, |broker| broker.produce_batch_sizes.len());
     assert!(frames < 1000, "{frames} requests for 10 000 messages");
     assert_eq!(producer.in_flight(), (0, 0));
 }
@@ -91,7 +91,7 @@ async fn retryable_errors_are_retried_on_another_broker() {
         let receipt = producer.send(Message::new("t", "x")).await.unwrap();
         assert_eq!(receipt.broker(), "b");
     }
-    let tried = fake.with_broker(0, |broker| broker.produced.len());
+    let tried = fake.with_broker(0, |broker| broker.produce_batch_sizes.len());
     assert_eq!(tried, 1, "the broker that failed is left alone for a while");
 }
 
@@ -342,7 +342,7 @@ async fn a_batch_waits_for_more_messages_for_the_linger_time_or_until_it_is_larg
         let producer = client.producer("p").timeout(2 * HOUR).linger(linger).batch_bytes(100_000);
         producer.compression(Compression::None).build().await.unwrap()
     };
-    let requests = || fake.with_broker(0, |broker| std::mem::take(&mut broker.produced));
+    let requests = || fake.with_broker(0, |broker| std::mem::take(&mut broker.produce_batch_sizes));
     let lingering = build(Duration::from_secs(2)).await;
     let mut deliveries = Vec::new();
     for _ in 0..50 {
@@ -468,7 +468,7 @@ async fn a_transient_error_is_retried_until_the_timeout() {
     let error = short_timeout.send(Message::new("t", "x")).await.unwrap_err();
     assert_eq!((error.kind(), error.status()), (ErrorKind::Busy, Some(Status::DiskFull)));
     let requests: usize =
-        (0..2).map(|at| fake.with_broker(at, |broker| broker.produced.len())).sum();
+        (0..2).map(|at| fake.with_broker(at, |broker| broker.produce_batch_sizes.len())).sum();
     assert!(requests < 40, "{requests} requests: it pauses between them");
     let once = client.producer("o").retries(0).build().await.unwrap();
     let before = fake.with_broker(0, |a| a.produce_errors.len())
@@ -488,7 +488,7 @@ async fn interleaved_plain_and_delayed_messages_are_batched_separately() {
         let before = fake.with_broker(0, |broker| {
             // Later messages accumulate in batches until the first requests get responses.
             broker.stalls_produce = true;
-            broker.produced.len()
+            broker.produce_batch_sizes.len()
         });
         let mut deliveries = Vec::new();
         for n in 0..2000u32 {
@@ -508,7 +508,7 @@ async fn interleaved_plain_and_delayed_messages_are_batched_separately() {
             assert!(last[n % 2] < Some(offset), "messages of a kind keep their order");
             last[n % 2] = Some(offset);
         }
-        let requests = fake.with_broker(0, |broker| broker.produced.len()) - before;
+        let requests = fake.with_broker(0, |broker| broker.produce_batch_sizes.len()) - before;
         assert!(requests < 100, "{requests} requests for 2000 messages");
     }
 }

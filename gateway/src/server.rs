@@ -56,13 +56,13 @@ struct ProtocolStates {
 
 /// A handle to a running gateway, which stops when this is dropped.
 pub struct RunningGateway {
-    address: SocketAddr,
+    name_server_address: SocketAddr,
     grpc_address: Option<SocketAddr>,
     mqtt_address: Option<SocketAddr>,
     amqp_address: Option<SocketAddr>,
     http_api_address: Option<SocketAddr>,
-    tls_addresses: [Option<SocketAddr>; 2],
-    http_address: Option<SocketAddr>,
+    mqtt_amqp_tls_addresses: [Option<SocketAddr>; 2],
+    metrics_address: Option<SocketAddr>,
     protocols: ProtocolStates,
     tasks: JoinSet<()>,
 }
@@ -70,7 +70,7 @@ pub struct RunningGateway {
 impl RunningGateway {
     /// The address for name server requests: RocketMQ's clients can be given it as `namesrvAddr`.
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.name_server_address
     }
 
     /// The gRPC address; `None` if its port is disabled or already in use.
@@ -90,12 +90,12 @@ impl RunningGateway {
 
     /// The TLS-only MQTT address; `None` also without a certificate.
     pub fn mqtt_tls_address(&self) -> Option<SocketAddr> {
-        self.tls_addresses[0]
+        self.mqtt_amqp_tls_addresses[0]
     }
 
     /// The TLS-only AMQP address; `None` also without a certificate.
     pub fn amqp_tls_address(&self) -> Option<SocketAddr> {
-        self.tls_addresses[1]
+        self.mqtt_amqp_tls_addresses[1]
     }
 
     /// The address of the HTTP API; `None` if its port is disabled or already in use.
@@ -105,7 +105,7 @@ impl RunningGateway {
 
     /// The address of metrics and health checks; `None` if they are switched off.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.http_address
+        self.metrics_address
     }
 
     /// Closes all connections. Messages that clients sent before are stored.
@@ -162,7 +162,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<RunningGateway
             base.config;
         if amqp_port.is_some() {
             // This comes first, so that clients see no partly applied transaction.
-            finish_transactions(&protocols.amqp).await;
+            resolve_orphaned_transactions(&protocols.amqp).await;
         }
         let has_certificate = !base.config.tls_certificate.is_empty();
         let with_tls = |plain: Option<u16>, port| plain.filter(|_| has_certificate).and(port);
@@ -202,10 +202,10 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<RunningGateway
         let mut tasks = JoinSet::new();
         tasks.spawn(accept_all(protocols.clone(), listeners, broker_listeners));
         tasks.spawn(run_maintenance(protocols.clone()));
-        protocols.rocketmq.spawn(&mut tasks);
-        amqp::spawn(&protocols.amqp, &mut tasks);
+        protocols.rocketmq.spawn_background_tasks(&mut tasks);
+        amqp::spawn_quota_ledger_task(&protocols.amqp, &mut tasks);
         if mqtt_port.is_some() {
-            mqtt::spawn(&protocols.mqtt, &mut tasks);
+            mqtt::spawn_background_tasks(&protocols.mqtt, &mut tasks);
         }
         if base.config.access || mqtt_port.is_some() {
             let base = Arc::clone(&base);
@@ -226,18 +226,18 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<RunningGateway
         }
         let http_address = http.as_ref().map(|(_, address)| *address);
         if let Some((listener, _)) = http {
-            let (checked, is_ready) = watch::channel(readiness::without_master());
+            let (checked, is_ready) = watch::channel(readiness::not_ready_without_master());
             tasks.spawn(readiness::monitor(base.admin.clone(), checked));
             tasks.spawn(metrics::serve(listener, Arc::clone(&base), is_ready));
         }
         Ok(RunningGateway {
-            address,
+            name_server_address: address,
             grpc_address,
             mqtt_address,
             amqp_address,
             http_api_address,
-            tls_addresses,
-            http_address,
+            mqtt_amqp_tls_addresses: tls_addresses,
+            metrics_address: http_address,
             protocols,
             tasks,
         })
@@ -313,11 +313,11 @@ async fn serve_connection(
     let peer = stream.peer_addr().ok().map(tracing::field::display);
     let ProtocolStates { base, rocketmq, mqtt, amqp, http_api } = protocols;
     let _counted = base.metrics.count_connection(match port {
-        ListenerProtocol::Remoting(_) => |metrics| &metrics.remoting,
-        ListenerProtocol::Grpc => |metrics| &metrics.grpc,
-        ListenerProtocol::HttpApi => |metrics| &metrics.http,
-        ListenerProtocol::Mqtt { .. } => |metrics| &metrics.mqtt,
-        ListenerProtocol::Amqp { .. } => |metrics| &metrics.amqp,
+        ListenerProtocol::Remoting(_) => |metrics| &metrics.remoting_connections,
+        ListenerProtocol::Grpc => |metrics| &metrics.grpc_connections,
+        ListenerProtocol::HttpApi => |metrics| &metrics.http_connections,
+        ListenerProtocol::Mqtt { .. } => |metrics| &metrics.mqtt_connections,
+        ListenerProtocol::Amqp { .. } => |metrics| &metrics.amqp_connections,
     });
     let served = match port {
         ListenerProtocol::Remoting(broker) => rocketmq::serve_remoting(rocketmq, stream, broker),
@@ -326,14 +326,14 @@ async fn serve_connection(
         ListenerProtocol::Mqtt { needs_tls } => mqtt::serve(mqtt, stream, needs_tls),
         ListenerProtocol::Amqp { needs_tls } => amqp::serve(amqp, stream, needs_tls),
     };
-    match base.metrics.stalls.measure(served).await {
+    match base.metrics.stalls.run_measuring_polls(served).await {
         Ok(()) => tracing::debug!(peer, "connection closed"),
         Err(error) => tracing::info!(peer, %error, "connection closed"),
     }
 }
 
 /// Finishes transactions of JMS clients whose gateway died.
-async fn finish_transactions(amqp: &Arc<AmqpState>) {
+async fn resolve_orphaned_transactions(amqp: &Arc<AmqpState>) {
     match tokio::time::timeout(TRANSACTION_RECOVERY_TIMEOUT, amqp::take_over_transactions(amqp))
         .await
     {
@@ -348,11 +348,11 @@ async fn finish_transactions(amqp: &Arc<AmqpState>) {
 async fn run_maintenance(ProtocolStates { base, rocketmq, amqp, .. }: ProtocolStates) {
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
-        base.user_clients.expire(base.config.client_expiry).await;
-        base.receivers.expire(base.config.client_expiry);
+        base.user_clients.evict_idle(base.config.client_expiry).await;
+        base.consumer_pool.close_idle(base.config.client_expiry);
         rocketmq::expire(&rocketmq).await;
         if base.config.amqp_port.is_some() {
-            finish_transactions(&amqp).await;
+            resolve_orphaned_transactions(&amqp).await;
         }
     }
 }

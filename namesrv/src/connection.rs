@@ -51,7 +51,7 @@ pub(crate) struct NamesrvConnection {
     input: BytesMut,
     out: Vec<u8>,
     /// Deadline for the peer's next bytes.
-    deadline: Instant,
+    read_deadline: Instant,
     /// Set if the peer has registered as a gateway.
     gateway: Option<GatewayRegistration>,
     /// Controller requests in flight. They are aborted when the connection closes.
@@ -87,7 +87,7 @@ impl NamesrvConnection {
             session,
             hello_done: false,
             features: 0,
-            cluster: None,
+            cluster_filter: None,
             identity: PeerIdentity::new(from.ip()),
         };
         let input = BytesMut::new();
@@ -102,7 +102,7 @@ impl NamesrvConnection {
             shared,
             input,
             out,
-            deadline,
+            read_deadline: deadline,
             gateway,
             controller_tasks,
         }
@@ -138,14 +138,16 @@ impl NamesrvConnection {
                 }
                 // A gateway that registers this way is not authenticated, and would receive what
                 // clients send. See `RegisterGateway`.
-                DetectedProtocol::Gateway(_) if self.shared.config.access => return Ok(()),
-                DetectedProtocol::Gateway(port) => {
-                    return gateways.register(&mut self.stream, self.from.ip(), port).await;
+                DetectedProtocol::GatewayWithPort(_) if self.shared.config.access => return Ok(()),
+                DetectedProtocol::GatewayWithPort(port) => {
+                    return gateways
+                        .register_until_closed(&mut self.stream, self.from.ip(), port)
+                        .await;
                 }
                 DetectedProtocol::Incomplete => Ok(false),
                 DetectedProtocol::Native | DetectedProtocol::RocketMq => self.handle_frames(),
             };
-            let pushed = self.peer.hello_done && self.queue_pushes();
+            let pushed = self.peer.hello_done && self.queue_route_pushes();
             self.flush().await?;
             if let Err(()) = more {
                 return linger(&mut self.stream).await;
@@ -155,7 +157,7 @@ impl NamesrvConnection {
             }
             self.input.reserve(READ_BYTES);
             tokio::select! {
-                read = timeout_at(self.deadline, self.stream.read_buf(&mut self.input)) => {
+                read = timeout_at(self.read_deadline, self.stream.read_buf(&mut self.input)) => {
                     match read {
                         Ok(Ok(0)) => return Ok(()),
                         Ok(Ok(_)) => {}
@@ -213,7 +215,7 @@ impl NamesrvConnection {
                     let length = parsed.header.length.get() as usize;
                     if self.peer.hello_done
                         && self.shared.lock().service.is_authorized(&self.peer, &parsed)
-                        && dispatch_to_controller(
+                        && try_dispatch_to_controller(
                             &self.shared,
                             &parsed,
                             &mut self.controller_tasks,
@@ -237,7 +239,7 @@ impl NamesrvConnection {
                                 Some(GatewayRegistration::new(&self.shared.gateways, address));
                         }
                         self.gateway.iter().for_each(GatewayRegistration::record_heartbeat);
-                        respond_to_gateway(&parsed, registered, &mut self.out);
+                        respond_to_register_gateway(&parsed, registered, &mut self.out);
                         self.input.advance(length);
                         handled = true;
                         continue;
@@ -278,16 +280,16 @@ impl NamesrvConnection {
         }
         if self.input.is_empty() {
             if handled {
-                self.deadline = Instant::now() + config.idle_timeout;
+                self.read_deadline = Instant::now() + config.idle_timeout;
             }
             return;
         }
         let rest = Instant::now() + config.frame_timeout;
         // This counts from the frame's first byte, however slowly the others arrive.
-        self.deadline = if handled { rest } else { self.deadline.min(rest) };
+        self.read_deadline = if handled { rest } else { self.read_deadline.min(rest) };
     }
 
-    fn queue_pushes(&mut self) -> bool {
+    fn queue_route_pushes(&mut self) -> bool {
         let mut pushed = false;
         let mut state = self.shared.lock();
         while self.out.len() < OUTPUT_BYTES_MAX
@@ -342,7 +344,11 @@ fn gateway_address(from: SocketAddr, request: &Frame<'_>) -> Result<SocketAddr, 
     if port == 0 { Err("a gateway has a port") } else { Ok(SocketAddr::new(from.ip(), port)) }
 }
 
-fn respond_to_gateway(request: &Frame<'_>, result: Result<SocketAddr, &str>, out: &mut Vec<u8>) {
+fn respond_to_register_gateway(
+    request: &Frame<'_>,
+    result: Result<SocketAddr, &str>,
+    out: &mut Vec<u8>,
+) {
     let header = request.header;
     let opcode = header.opcode.get();
     let correlation = header.correlation.get();
@@ -362,7 +368,7 @@ fn respond_to_gateway(request: &Frame<'_>, result: Result<SocketAddr, &str>, out
 }
 
 /// Hands a request to the controller, if it is for the controller and there is one here.
-fn dispatch_to_controller(
+fn try_dispatch_to_controller(
     shared: &NamesrvContext,
     frame: &Frame<'_>,
     controller_tasks: &mut JoinSet<Vec<u8>>,

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 /// Prefix of a gateway's registration line. The port at which it accepts RocketMQ's clients
 /// follows.
-const LINE_PREFIX: &[u8] = b"GATEWAY ";
+const REGISTRATION_PREFIX: &[u8] = b"GATEWAY ";
 /// Maximum length of a registration line.
 const LINE_BYTES_MAX: usize = 32;
 /// The response to a registration line.
@@ -69,7 +69,7 @@ pub(crate) enum DetectedProtocol {
     /// A client of RocketMQ.
     RocketMq,
     /// A gateway, with its port.
-    Gateway(u16),
+    GatewayWithPort(u16),
     /// More bytes are needed.
     Incomplete,
 }
@@ -79,8 +79,8 @@ impl DetectedProtocol {
         if input.first() == Some(&0) {
             return DetectedProtocol::RocketMq;
         }
-        let prefix_len = input.len().min(LINE_PREFIX.len());
-        if input[..prefix_len] != LINE_PREFIX[..prefix_len] {
+        let prefix_len = input.len().min(REGISTRATION_PREFIX.len());
+        if input[..prefix_len] != REGISTRATION_PREFIX[..prefix_len] {
             return DetectedProtocol::Native;
         }
         let Some(end) = input.iter().position(|byte| *byte == b'\n') else {
@@ -90,9 +90,10 @@ impl DetectedProtocol {
                 DetectedProtocol::Native
             };
         };
-        let port =
-            std::str::from_utf8(&input[LINE_PREFIX.len()..end]).ok().and_then(|p| p.parse().ok());
-        port.map_or(DetectedProtocol::Native, DetectedProtocol::Gateway)
+        let port = std::str::from_utf8(&input[REGISTRATION_PREFIX.len()..end])
+            .ok()
+            .and_then(|p| p.parse().ok());
+        port.map_or(DetectedProtocol::Native, DetectedProtocol::GatewayWithPort)
     }
 }
 
@@ -114,7 +115,7 @@ impl GatewayRegistry {
     }
 
     /// Keeps a gateway registered until its connection ends.
-    pub(crate) async fn register(
+    pub(crate) async fn register_until_closed(
         self: &Arc<Self>,
         stream: &mut MaybeTlsStream,
         ip: IpAddr,
@@ -241,7 +242,7 @@ mod tests {
             (b"RMQ1", DetectedProtocol::Native),
             (b"\0", DetectedProtocol::RocketMq),
             (b"GATE", DetectedProtocol::Incomplete),
-            (b"GATEWAY 10920\n", DetectedProtocol::Gateway(10920)),
+            (b"GATEWAY 10920\n", DetectedProtocol::GatewayWithPort(10920)),
             (b"GATEWAY 10920", DetectedProtocol::Incomplete),
             (b"GATEWAY 70000\n", DetectedProtocol::Native),
             (b"GATEWAY \xff\n", DetectedProtocol::Native),

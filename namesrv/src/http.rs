@@ -25,10 +25,14 @@ impl Collector for NamesrvMetrics {
             let state = self.0.lock();
             (state.service.counters, state.service.sizes())
         };
-        let expiry = self.0.dial.tls().map_or(0, |tls| tls.expiry());
+        let expiry = self.0.peer_dialer.tls().map_or(0, |tls| tls.certificate_expiry_unix_s());
         let gauges: [(&str, &str, usize); 6] = [
             ("ringmq_namesrv_brokers", "Registered brokers, including slaves.", sizes.brokers),
-            ("ringmq_namesrv_brokers_away", "Known brokers that are offline.", sizes.offline),
+            (
+                "ringmq_namesrv_brokers_away",
+                "Known brokers that are offline.",
+                sizes.offline_brokers,
+            ),
             ("ringmq_namesrv_topics", "Topics that at least one broker has.", sizes.topics),
             (
                 "ringmq_namesrv_subscriptions",
@@ -47,7 +51,7 @@ impl Collector for NamesrvMetrics {
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
         if let Some(controller) = &self.0.controller {
-            let is_leader = controller.working_leader() == Some(controller.node_id());
+            let is_leader = controller.leader_if_committing() == Some(controller.node_id());
             let gauge = ConstGauge::new(i64::from(is_leader));
             let name = "ringmq_controller_is_leader";
             let help = "1 if this name server is the controller leader. Without a leader, no \
@@ -65,12 +69,12 @@ impl Collector for NamesrvMetrics {
         }
         let counts: [(&str, &str, u64); 4] = [
             ("ringmq_namesrv_requests", "Requests received.", counters.requests),
-            ("ringmq_namesrv_requests_refused", "Requests rejected.", counters.rejected),
-            ("ringmq_namesrv_routes_pushed", "Routes sent to subscribers.", counters.pushed),
+            ("ringmq_namesrv_requests_refused", "Requests rejected.", counters.rejected_requests),
+            ("ringmq_namesrv_routes_pushed", "Routes sent to subscribers.", counters.pushed_routes),
             (
                 "ringmq_namesrv_brokers_expired",
                 "Brokers marked offline after a heartbeat timeout.",
-                counters.expired,
+                counters.expired_brokers,
             ),
         ];
         for (name, help, value) in counts {

@@ -1,7 +1,7 @@
 //! When each broker was last seen, so that silent ones can be dropped.
 //!
 //! The time is a parameter, in ms since some start, so this needs no clock. The server calls
-//! [`SessionLiveness::remove_expired`] no later than [`SessionLiveness::next_expiry`].
+//! [`SessionLiveness::remove_expired`] no later than [`SessionLiveness::next_expiry_ms`].
 
 use crate::route::SessionId;
 use std::collections::HashMap;
@@ -52,7 +52,7 @@ impl SessionLiveness {
     }
 
     /// Returns when the next session expires, if it stays silent.
-    pub fn next_expiry(&self) -> Option<u64> {
+    pub fn next_expiry_ms(&self) -> Option<u64> {
         self.last_seen_ms.values().min().map(|seen_ms| seen_ms + self.expiry_ms)
     }
 }
@@ -64,10 +64,10 @@ mod tests {
     #[test]
     fn only_silent_sessions_expire() {
         let mut liveness = SessionLiveness::new(10_000);
-        assert_eq!(liveness.next_expiry(), None);
+        assert_eq!(liveness.next_expiry_ms(), None);
         liveness.mark_alive(1, 0);
         liveness.mark_alive(2, 4_000);
-        assert_eq!(liveness.next_expiry(), Some(10_000));
+        assert_eq!(liveness.next_expiry_ms(), Some(10_000));
         assert!(liveness.remove_expired(9_999).is_empty());
         liveness.mark_alive(1, 9_999);
         assert_eq!(liveness.remove_expired(14_000), [2]);

@@ -32,7 +32,7 @@ pub struct RegisteredBroker {
     /// host:port for clients.
     pub address: String,
     /// The incarnation: a different number at every start.
-    pub instance: u64,
+    pub incarnation: u64,
     /// The broker's number of shards.
     pub shards: u16,
     /// Identity of the broker's data directory; 0: unknown.
@@ -69,7 +69,7 @@ pub struct BrokerTopic {
     /// The queues of a fixed topic, on all brokers. `version` covers it in the hash.
     pub layout: Option<TopicLayout>,
     /// The brokers that host the topic's moved queues.
-    pub places: QueuePlaces,
+    pub moved_queue_places: QueuePlaces,
 }
 
 impl BrokerTopic {
@@ -84,11 +84,11 @@ impl BrokerTopic {
 }
 
 /// A topic of a registration or of a change. `None`: it was deleted.
-pub type TopicEntry = (Arc<str>, Option<BrokerTopic>);
+pub type TopicUpdate = (Arc<str>, Option<BrokerTopic>);
 
 /// All brokers that have a topic, at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TopicSnapshot {
+pub struct TopicRouteSnapshot {
     /// The topic's name.
     pub topic: Arc<str>,
     /// Grows with each change.
@@ -99,9 +99,9 @@ pub struct TopicSnapshot {
     pub offline: Vec<TopicHost>,
 }
 
-impl TopicSnapshot {
+impl TopicRouteSnapshot {
     /// The route for a client of this cluster.
-    pub fn for_cluster(mut self: Arc<Self>, cluster: Option<&str>) -> Arc<TopicSnapshot> {
+    pub fn for_cluster(mut self: Arc<Self>, cluster: Option<&str>) -> Arc<TopicRouteSnapshot> {
         if cluster.is_some() {
             let route = Arc::make_mut(&mut self);
             route.brokers.retain(|(broker, _)| broker.is_in_cluster(cluster));
@@ -119,17 +119,19 @@ impl TopicSnapshot {
     /// have received it yet. An offline broker counts only if no connected one has a layout: the
     /// topic may have been created anew without it.
     pub fn layout(&self) -> Option<&TopicLayout> {
-        fn greatest(entries: &[TopicHost]) -> Option<&TopicLayout> {
+        fn max_layout(entries: &[TopicHost]) -> Option<&TopicLayout> {
             entries.iter().filter_map(|(_, topic)| topic.layout.as_ref()).max()
         }
-        greatest(&self.brokers).or_else(|| greatest(&self.offline))
+        max_layout(&self.brokers).or_else(|| max_layout(&self.offline))
     }
 
     /// The places of moved queues, merged from the brokers that determine the layout.
-    pub fn places(&self) -> QueuePlaces {
+    pub fn moved_queue_places(&self) -> QueuePlaces {
         let is_fixed = self.brokers.iter().any(|(_, topic)| topic.layout.is_some());
         let brokers = if is_fixed { &self.brokers } else { &self.offline };
-        brokers.iter().fold(QueuePlaces::default(), |all, (_, topic)| all.merged(&topic.places))
+        brokers
+            .iter()
+            .fold(QueuePlaces::default(), |all, (_, topic)| all.merged(&topic.moved_queue_places))
     }
 }
 
@@ -149,14 +151,14 @@ pub struct RouteTableLimits {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct RouteUpdateResult {
     /// Topics whose route changed.
-    pub changed: Vec<Arc<str>>,
+    pub changed_topics: Vec<Arc<str>>,
     /// The table here differs from the broker's, so the broker is to register again.
-    pub need_full: bool,
+    pub needs_full_registration: bool,
 }
 
 impl RouteUpdateResult {
-    fn need_full() -> RouteUpdateResult {
-        RouteUpdateResult { changed: Vec::new(), need_full: true }
+    fn needs_full_registration() -> RouteUpdateResult {
+        RouteUpdateResult { changed_topics: Vec::new(), needs_full_registration: true }
     }
 }
 
@@ -203,7 +205,7 @@ struct BrokerTopicTable {
     hash: u64,
     topics: HashMap<Arc<str>, BrokerTopic>,
     /// Number of topics that the broker had before it started with another data directory.
-    lost: u32,
+    lost_topic_count: u32,
 }
 
 /// Summary of a broker's table.
@@ -212,26 +214,31 @@ pub struct BrokerTableSummary<'a> {
     /// The broker that registered the table.
     pub broker: &'a RegisteredBroker,
     /// Number of topics in the table.
-    pub topics: usize,
+    pub topic_count: usize,
     /// Version of the table.
     pub version: u64,
     /// Number of topics that the broker had before it started with another data directory.
-    pub lost: u32,
+    pub lost_topic_count: u32,
 }
 
 impl BrokerTopicTable {
     fn summary(&self) -> BrokerTableSummary<'_> {
-        let BrokerTopicTable { broker, version, topics, lost, .. } = self;
-        BrokerTableSummary { broker, topics: topics.len(), version: *version, lost: *lost }
+        let BrokerTopicTable { broker, version, topics, lost_topic_count: lost, .. } = self;
+        BrokerTableSummary {
+            broker,
+            topic_count: topics.len(),
+            version: *version,
+            lost_topic_count: *lost,
+        }
     }
 
     /// Returns how many topics of `before` were lost, not counting the reserved topics of consumer
     /// groups.
-    fn lost_since(&self, before: &BrokerTopicTable) -> u32 {
+    fn count_topics_lost_since(&self, before: &BrokerTopicTable) -> u32 {
         let ours = &self.broker;
         let theirs = &before.broker;
-        if ours.instance == theirs.instance {
-            return before.lost;
+        if ours.incarnation == theirs.incarnation {
+            return before.lost_topic_count;
         }
         if ours.data_dir_id == theirs.data_dir_id
             || ours.data_dir_id == 0
@@ -242,7 +249,7 @@ impl BrokerTopicTable {
         before.topics.keys().filter(|name| !names::is_reserved(name)).count() as u32
     }
 
-    fn apply(&mut self, (name, topic): TopicEntry) {
+    fn apply(&mut self, (name, topic): TopicUpdate) {
         let before = match topic {
             Some(topic) => {
                 self.hash = self.hash.wrapping_add(topic.hash(&name));
@@ -258,15 +265,15 @@ impl BrokerTopicTable {
 
 /// A full registration that is not complete yet.
 #[derive(Debug)]
-struct StagedRegistration {
+struct PartialRegistration {
     table: BrokerTopicTable,
     announced_hash: u64,
 }
 
 #[derive(Debug, Default)]
 struct SessionRegistration {
-    live: Option<BrokerTopicTable>,
-    staged: Option<StagedRegistration>,
+    active_table: Option<BrokerTopicTable>,
+    partial: Option<PartialRegistration>,
 }
 
 /// Name and id of a broker.
@@ -285,13 +292,13 @@ pub struct RouteTable {
     limits: RouteTableLimits,
     version: u64,
     sessions: HashMap<SessionId, SessionRegistration>,
-    live: BTreeMap<BrokerKey, SessionId>,
+    session_by_broker: BTreeMap<BrokerKey, SessionId>,
     offline: BTreeMap<BrokerKey, OfflineBroker>,
-    superseded: HashMap<SessionId, RouteError>,
+    superseded_sessions: HashMap<SessionId, RouteError>,
     /// Looked up by name tens of thousands of times a second.
-    topics: HashMap<Arc<str>, Arc<TopicSnapshot>>,
+    topics: HashMap<Arc<str>, Arc<TopicRouteSnapshot>>,
     /// The keys of `topics`, sorted.
-    names: BTreeSet<Arc<str>>,
+    sorted_topic_names: BTreeSet<Arc<str>>,
 }
 
 impl RouteTable {
@@ -302,11 +309,11 @@ impl RouteTable {
             limits,
             version: first_version,
             sessions: HashMap::new(),
-            live: BTreeMap::new(),
+            session_by_broker: BTreeMap::new(),
             offline: BTreeMap::new(),
-            superseded: HashMap::new(),
+            superseded_sessions: HashMap::new(),
             topics: HashMap::new(),
-            names: BTreeSet::new(),
+            sorted_topic_names: BTreeSet::new(),
         }
     }
 
@@ -317,11 +324,11 @@ impl RouteTable {
         broker: RegisteredBroker,
         version: u64,
         announced_hash: u64,
-        topics: Vec<TopicEntry>,
+        topics: Vec<TopicUpdate>,
     ) -> Result<RouteUpdateResult, RouteError> {
         self.check_superseded(session)?;
         if let Some(own) = self.sessions.get(&session) {
-            let registered = own.live.as_ref().map(|table| &table.broker);
+            let registered = own.active_table.as_ref().map(|table| &table.broker);
             if let Some(own) =
                 registered.filter(|own| (&own.name, own.id) != (&broker.name, broker.id))
             {
@@ -336,10 +343,16 @@ impl RouteTable {
             return Err(RouteError::TooMany { what, limit, key });
         }
         let broker = Arc::new(broker);
-        let table = BrokerTopicTable { broker, version, hash: 0, topics: HashMap::new(), lost: 0 };
-        let staged = StagedRegistration { table, announced_hash };
-        self.sessions.entry(session).or_default().staged = Some(staged);
-        self.stage(session, topics)
+        let table = BrokerTopicTable {
+            broker,
+            version,
+            hash: 0,
+            topics: HashMap::new(),
+            lost_topic_count: 0,
+        };
+        let staged = PartialRegistration { table, announced_hash };
+        self.sessions.entry(session).or_default().partial = Some(staged);
+        self.extend_registration(session, topics)
     }
 
     /// Applies the changes since `from_version`, or the next part of a registration of many frames.
@@ -349,25 +362,27 @@ impl RouteTable {
         from_version: u64,
         version: u64,
         hash: u64,
-        topics: Vec<TopicEntry>,
+        topics: Vec<TopicUpdate>,
     ) -> Result<RouteUpdateResult, RouteError> {
         self.check_superseded(session)?;
         let Some(registration) = self.sessions.get_mut(&session) else {
-            return Ok(RouteUpdateResult::need_full());
+            return Ok(RouteUpdateResult::needs_full_registration());
         };
-        if let Some(staged) = &registration.staged {
+        if let Some(staged) = &registration.partial {
             let continues = from_version == staged.table.version
                 && version == staged.table.version
                 && hash == staged.announced_hash;
             if continues {
-                return self.stage(session, topics);
+                return self.extend_registration(session, topics);
             }
-            registration.staged = None;
-            return Ok(RouteUpdateResult::need_full());
+            registration.partial = None;
+            return Ok(RouteUpdateResult::needs_full_registration());
         }
-        let Some(table) = &mut registration.live else { return Ok(RouteUpdateResult::need_full()) };
+        let Some(table) = &mut registration.active_table else {
+            return Ok(RouteUpdateResult::needs_full_registration());
+        };
         if from_version != table.version {
-            return Ok(RouteUpdateResult::need_full());
+            return Ok(RouteUpdateResult::needs_full_registration());
         }
         let added = topics
             .iter()
@@ -390,13 +405,13 @@ impl RouteTable {
         let need_full = table.hash != hash;
         let broker = table.broker.clone();
         self.rebuild_snapshots(&changed, &broker);
-        self.forget_deleted(&deleted, &broker.cluster);
-        Ok(RouteUpdateResult { changed, need_full })
+        self.drop_deleted_from_offline(&deleted, &broker.cluster);
+        Ok(RouteUpdateResult { changed_topics: changed, needs_full_registration: need_full })
     }
 
     /// Removes topics from the offline brokers of a cluster once no connected broker there has
     /// them. Those brokers delete them when they return.
-    fn forget_deleted(&mut self, deleted: &[Arc<str>], cluster: &str) {
+    fn drop_deleted_from_offline(&mut self, deleted: &[Arc<str>], cluster: &str) {
         for name in deleted {
             let route = self.route(name).for_cluster(Some(cluster));
             if !route.brokers.is_empty() {
@@ -413,21 +428,22 @@ impl RouteTable {
 
     /// Compares a heartbeat with the registered table. Returns whether the broker is to register
     /// again.
-    pub fn heartbeat(
+    pub fn needs_full_registration(
         &self,
         session: SessionId,
         version: u64,
         hash: u64,
     ) -> Result<bool, RouteError> {
         self.check_superseded(session)?;
-        let table = self.sessions.get(&session).and_then(|registration| registration.live.as_ref());
+        let table =
+            self.sessions.get(&session).and_then(|registration| registration.active_table.as_ref());
         Ok(table.is_none_or(|table| (table.version, table.hash) != (version, hash)))
     }
 
     /// Returns the broker that is registered under that name and id, and its session.
     pub fn online_broker(&self, name: &str, id: u32) -> Option<(SessionId, &RegisteredBroker)> {
-        let session = *self.live.get(&(name.to_owned(), id))?;
-        Some((session, &self.sessions.get(&session)?.live.as_ref()?.broker))
+        let session = *self.session_by_broker.get(&(name.to_owned(), id))?;
+        Some((session, &self.sessions.get(&session)?.active_table.as_ref()?.broker))
     }
 
     /// Returns the master of that name, connected or offline.
@@ -439,25 +455,30 @@ impl RouteTable {
 
     /// Returns the broker that a session has registered.
     pub fn broker(&self, session: SessionId) -> Option<&RegisteredBroker> {
-        Some(&self.sessions.get(&session)?.live.as_ref()?.broker)
+        Some(&self.sessions.get(&session)?.active_table.as_ref()?.broker)
     }
 
     /// Removes a closed session. If it still owns its broker, that is offline from `since_ms`.
     /// Returns the topics whose route changed.
-    pub fn remove(&mut self, session: SessionId, since_ms: u64) -> Vec<Arc<str>> {
-        self.superseded.remove(&session);
+    pub fn mark_session_offline(&mut self, session: SessionId, since_ms: u64) -> Vec<Arc<str>> {
+        self.superseded_sessions.remove(&session);
         let Some(registration) = self.sessions.remove(&session) else { return Vec::new() };
-        let Some(table) = registration.live else { return Vec::new() };
+        let Some(table) = registration.active_table else { return Vec::new() };
         let broker = table.broker.clone();
         let mut changed: Vec<_> = table.topics.keys().cloned().collect();
         let identity = (broker.name.clone(), broker.id);
-        self.live.remove(&identity);
+        self.session_by_broker.remove(&identity);
         self.offline.insert(identity, OfflineBroker { table, since_ms });
         self.rebuild_snapshots(&changed, &broker);
         if self.offline.len() > self.limits.brokers {
             let first = self.offline.iter().min_by_key(|(_, offline)| offline.since_ms);
             let first = first.map(|(identity, _)| identity.clone());
-            changed.extend(first.and_then(|identity| self.forget(&identity)).into_iter().flatten());
+            changed.extend(
+                first
+                    .and_then(|identity| self.forget_offline_broker(&identity))
+                    .into_iter()
+                    .flatten(),
+            );
         }
         changed
     }
@@ -465,10 +486,16 @@ impl RouteTable {
     /// Removes the session's broker without remembering it as offline. Returns the topics whose
     /// route changed.
     pub fn remove_permanently(&mut self, session: SessionId) -> Vec<Arc<str>> {
-        let table = self.sessions.get(&session).and_then(|registration| registration.live.as_ref());
+        let table =
+            self.sessions.get(&session).and_then(|registration| registration.active_table.as_ref());
         let identity = table.map(|table| (table.broker.name.clone(), table.broker.id));
-        let mut changed = self.remove(session, 0);
-        changed.extend(identity.and_then(|identity| self.forget(&identity)).into_iter().flatten());
+        let mut changed = self.mark_session_offline(session, 0);
+        changed.extend(
+            identity
+                .and_then(|identity| self.forget_offline_broker(&identity))
+                .into_iter()
+                .flatten(),
+        );
         changed
     }
 
@@ -482,12 +509,16 @@ impl RouteTable {
             .filter(|(_, offline)| is_expired(offline))
             .map(|(id, _)| id.clone())
             .collect();
-        expired.iter().filter_map(|identity| self.forget(identity)).flatten().collect()
+        expired
+            .iter()
+            .filter_map(|identity| self.forget_offline_broker(identity))
+            .flatten()
+            .collect()
     }
 
     /// Forgets an offline broker. Returns the topics whose route changed, or `None` if it is not
     /// offline.
-    pub fn forget(&mut self, identity: &BrokerKey) -> Option<Vec<Arc<str>>> {
+    pub fn forget_offline_broker(&mut self, identity: &BrokerKey) -> Option<Vec<Arc<str>>> {
         let OfflineBroker { table, .. } = self.offline.remove(identity)?;
         let changed: Vec<_> = table.topics.into_keys().collect();
         self.rebuild_snapshots(&changed, &table.broker);
@@ -495,18 +526,23 @@ impl RouteTable {
     }
 
     /// Returns the route of a topic. If no broker has it, the route has no brokers.
-    pub fn route(&self, topic: &str) -> Arc<TopicSnapshot> {
+    pub fn route(&self, topic: &str) -> Arc<TopicRouteSnapshot> {
         self.topics.get(topic).cloned().unwrap_or_else(|| {
             let topic = topic.into();
             let version = self.version;
-            Arc::new(TopicSnapshot { topic, version, brokers: Vec::new(), offline: Vec::new() })
+            Arc::new(TopicRouteSnapshot {
+                topic,
+                version,
+                brokers: Vec::new(),
+                offline: Vec::new(),
+            })
         })
     }
 
     /// Returns the topics whose names start with `prefix`, sorted.
     pub fn topics<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<str>> {
         let from = std::ops::Bound::Included(prefix);
-        let range = self.names.range::<str, _>((from, std::ops::Bound::Unbounded));
+        let range = self.sorted_topic_names.range::<str, _>((from, std::ops::Bound::Unbounded));
         range.take_while(move |name| name.starts_with(prefix))
     }
 
@@ -517,8 +553,8 @@ impl RouteTable {
 
     /// Returns the connected brokers by name and id, each with its session.
     pub fn brokers(&self) -> impl Iterator<Item = (BrokerTableSummary<'_>, SessionId)> {
-        self.live.values().filter_map(|session| {
-            let table = self.sessions.get(session)?.live.as_ref()?;
+        self.session_by_broker.values().filter_map(|session| {
+            let table = self.sessions.get(session)?.active_table.as_ref()?;
             Some((table.summary(), *session))
         })
     }
@@ -529,23 +565,23 @@ impl RouteTable {
     }
 
     fn check_superseded(&self, session: SessionId) -> Result<(), RouteError> {
-        self.superseded.get(&session).map_or(Ok(()), |error| Err(error.clone()))
+        self.superseded_sessions.get(&session).map_or(Ok(()), |error| Err(error.clone()))
     }
 
     /// Adds topics to the staged table, which becomes the live one when it is complete.
-    fn stage(
+    fn extend_registration(
         &mut self,
         session: SessionId,
-        topics: Vec<TopicEntry>,
+        topics: Vec<TopicUpdate>,
     ) -> Result<RouteUpdateResult, RouteError> {
         let registration = self.sessions.entry(session).or_default();
-        let Some(staged) = &mut registration.staged else {
-            return Ok(RouteUpdateResult::need_full());
+        let Some(staged) = &mut registration.partial else {
+            return Ok(RouteUpdateResult::needs_full_registration());
         };
         let total = staged.table.topics.len() + topics.len();
         if let Err(error) = check_topic_limit(&self.limits, &staged.table.broker, total) {
-            registration.staged = None;
-            self.forget_if_empty(session);
+            registration.partial = None;
+            self.remove_session_if_empty(session);
             return Err(error);
         }
         for (name, topic) in topics {
@@ -554,32 +590,40 @@ impl RouteTable {
         if staged.table.hash != staged.announced_hash {
             return Ok(RouteUpdateResult::default());
         }
-        let Some(StagedRegistration { table, .. }) = registration.staged.take() else {
-            return Ok(RouteUpdateResult::need_full());
+        let Some(PartialRegistration { table, .. }) = registration.partial.take() else {
+            return Ok(RouteUpdateResult::needs_full_registration());
         };
-        Ok(RouteUpdateResult { changed: self.commit(session, table), need_full: false })
+        Ok(RouteUpdateResult {
+            changed_topics: self.commit_registration(session, table),
+            needs_full_registration: false,
+        })
     }
 
-    fn commit(&mut self, session: SessionId, mut table: BrokerTopicTable) -> Vec<Arc<str>> {
+    fn commit_registration(
+        &mut self,
+        session: SessionId,
+        mut table: BrokerTopicTable,
+    ) -> Vec<Arc<str>> {
         let broker = table.broker.clone();
         let identity = (broker.name.clone(), broker.id);
         let offline = self.offline.remove(&identity);
-        let mut before = self.sessions.get_mut(&session).and_then(|own| own.live.take());
-        if let Some(other) = self.live.insert(identity, session)
+        let mut before = self.sessions.get_mut(&session).and_then(|own| own.active_table.take());
+        if let Some(other) = self.session_by_broker.insert(identity, session)
             && other != session
         {
-            before = self.sessions.remove(&other).and_then(|registration| registration.live);
+            before =
+                self.sessions.remove(&other).and_then(|registration| registration.active_table);
             let RegisteredBroker { name, id, address, .. } = (*broker).clone();
-            self.superseded.insert(other, RouteError::Superseded { name, id, address });
+            self.superseded_sessions.insert(other, RouteError::Superseded { name, id, address });
         }
         if let Some(before) = before.as_ref().or(offline.as_ref().map(|offline| &offline.table)) {
-            table.lost = table.lost_since(before);
+            table.lost_topic_count = table.count_topics_lost_since(before);
         }
         let mut changed = changed_topics(before.as_ref(), &table);
         if let Some(OfflineBroker { table: had, .. }) = offline {
             changed.extend(had.topics.into_keys().filter(|name| !table.topics.contains_key(name)));
         }
-        self.sessions.entry(session).or_default().live = Some(table);
+        self.sessions.entry(session).or_default().active_table = Some(table);
         self.rebuild_snapshots(&changed, &broker);
         changed
     }
@@ -587,8 +631,9 @@ impl RouteTable {
     /// Makes new snapshots of the topics for which `broker`'s part has changed.
     fn rebuild_snapshots(&mut self, changed: &[Arc<str>], broker: &RegisteredBroker) {
         let identity = (broker.name.clone(), broker.id);
-        let session = self.live.get(&identity).and_then(|session| self.sessions.get(session));
-        let live = session.and_then(|registration| registration.live.as_ref());
+        let session =
+            self.session_by_broker.get(&identity).and_then(|session| self.sessions.get(session));
+        let live = session.and_then(|registration| registration.active_table.as_ref());
         let offline = self.offline.get(&identity).map(|offline| &offline.table);
         for name in changed {
             self.version += 1;
@@ -600,20 +645,25 @@ impl RouteTable {
             update_host(&mut offline_hosts, &identity, offline, name);
             if brokers.is_empty() && offline_hosts.is_empty() {
                 self.topics.remove(name);
-                self.names.remove(name);
+                self.sorted_topic_names.remove(name);
             } else {
                 let topic = name.clone();
                 let version = self.version;
-                let snapshot = TopicSnapshot { topic, version, brokers, offline: offline_hosts };
+                let snapshot =
+                    TopicRouteSnapshot { topic, version, brokers, offline: offline_hosts };
                 if self.topics.insert(name.clone(), Arc::new(snapshot)).is_none() {
-                    self.names.insert(name.clone());
+                    self.sorted_topic_names.insert(name.clone());
                 }
             }
         }
     }
 
-    fn forget_if_empty(&mut self, session: SessionId) {
-        if self.sessions.get(&session).is_some_and(|r| r.live.is_none() && r.staged.is_none()) {
+    fn remove_session_if_empty(&mut self, session: SessionId) {
+        if self
+            .sessions
+            .get(&session)
+            .is_some_and(|r| r.active_table.is_none() && r.partial.is_none())
+        {
             self.sessions.remove(&session);
         }
     }
@@ -650,7 +700,7 @@ fn changed_topics(before: Option<&BrokerTopicTable>, after: &BrokerTopicTable) -
 }
 
 /// Returns one allocation for each name, however many brokers have the topic.
-fn intern(topics: &HashMap<Arc<str>, Arc<TopicSnapshot>>, name: Arc<str>) -> Arc<str> {
+fn intern(topics: &HashMap<Arc<str>, Arc<TopicRouteSnapshot>>, name: Arc<str>) -> Arc<str> {
     topics.get_key_value(&name).map_or(name, |(known, _)| known.clone())
 }
 

@@ -34,7 +34,7 @@ use tokio::task::JoinSet;
 const BACKLOG: i32 = 1024;
 /// Maximum number of connections above the limit that are sent an error at the same time. Others
 /// are only closed.
-const REJECTIONS_MAX: usize = 64;
+const CONCURRENT_REJECTIONS_MAX: usize = 64;
 
 /// A name server in this process.
 #[derive(Debug)]
@@ -179,7 +179,7 @@ fn bind(address: SocketAddr) -> anyhow::Result<std::net::TcpListener> {
 /// Returns a different number at every start.
 fn new_instance_id() -> u64 {
     let nanos = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
-    ringmq_schema::placement::mix(nanos as u64 ^ (u64::from(std::process::id()) << 40))
+    ringmq_schema::placement::mix_bits(nanos as u64 ^ (u64::from(std::process::id()) << 40))
 }
 
 async fn accept(
@@ -220,14 +220,21 @@ async fn run(
     let check_every = (config.expiry / 10).clamp(Duration::from_millis(5), Duration::from_secs(1));
     let controller = controller.as_ref().map(|running| running.controller().clone());
     let gateways = Arc::new(GatewayRegistry::default());
-    let shared = Arc::new(NamesrvContext { config, state, started, gateways, dial, controller });
+    let shared = Arc::new(NamesrvContext {
+        config,
+        state,
+        started,
+        gateways,
+        peer_dialer: dial,
+        controller,
+    });
     let mut background = JoinSet::new();
     background.spawn({
-        let dial = shared.dial.clone();
+        let dial = shared.peer_dialer.clone();
         async move { dial.watch_tls_files().await }
     });
     if let Some(listener) = http_listener {
-        let tls = shared.dial.tls().cloned();
+        let tls = shared.peer_dialer.tls().cloned();
         let report = Arc::new(NamesrvMetrics(shared.clone()));
         background.spawn(http::serve(listener, tls, metrics_token, report));
     }
@@ -246,9 +253,9 @@ async fn run(
                 state.service.expire_brokers(shared.now());
                 state.wake_subscribers();
             }
-            accepted = accept(&listener, &shared.dial) => match accepted {
+            accepted = accept(&listener, &shared.peer_dialer) => match accepted {
                 Ok((stream, _)) if connections.len() >= shared.config.connections_max => {
-                    if rejections.len() < REJECTIONS_MAX {
+                    if rejections.len() < CONCURRENT_REJECTIONS_MAX {
                         rejections.spawn(reject_connection(stream, shared.config.connections_max));
                     }
                 }

@@ -14,10 +14,10 @@ use crate::controller::requests::is_controller_opcode;
 use crate::liveness::SessionLiveness;
 use crate::route::{
     BrokerTableSummary, RegisteredBroker, RouteError, RouteTable, RouteTableLimits,
-    RouteUpdateResult, SessionId, TopicSnapshot,
+    RouteUpdateResult, SessionId, TopicRouteSnapshot,
 };
 use crate::subscribe::RouteSubscriptions;
-use crate::unregistered_sets::UnregisteredSets;
+use crate::unregistered_sets::UnregisteredMasters;
 use crate::users::{AuthRejection, PeerIdentity, UserRegistry};
 use crate::wire;
 use ringmq_access::Action;
@@ -67,11 +67,11 @@ pub struct NamesrvCounters {
     /// Requests received.
     pub requests: u64,
     /// Requests rejected.
-    pub rejected: u64,
+    pub rejected_requests: u64,
     /// Routes pushed to subscribers.
-    pub pushed: u64,
+    pub pushed_routes: u64,
     /// Brokers marked offline after a heartbeat timeout.
-    pub expired: u64,
+    pub expired_brokers: u64,
     /// Connections open.
     pub connections: usize,
 }
@@ -82,7 +82,7 @@ pub struct RouteTableSizes {
     /// Brokers connected.
     pub brokers: usize,
     /// Brokers that are remembered and not connected.
-    pub offline: usize,
+    pub offline_brokers: usize,
     /// Topics of all brokers.
     pub topics: usize,
     /// Route subscriptions, over all connections.
@@ -126,7 +126,7 @@ pub struct PeerSession {
     /// Feature bits from the peer's `Hello`.
     pub features: u64,
     /// The only cluster that the peer wants to see.
-    pub cluster: Option<String>,
+    pub cluster_filter: Option<String>,
     /// The peer's address and authentication state.
     pub identity: PeerIdentity,
 }
@@ -136,12 +136,12 @@ pub struct NamesrvService {
     config: NamesrvConfig,
     instance: u64,
     /// When the first broker registered.
-    first_broker_ms: Option<u64>,
+    first_registration_ms: Option<u64>,
     table: RouteTable,
-    unregistered: UnregisteredSets,
+    masterless_sets: UnregisteredMasters,
     liveness: SessionLiveness,
     subscriptions: RouteSubscriptions,
-    to_wake: BTreeSet<SessionId>,
+    sessions_to_wake: BTreeSet<SessionId>,
     builder: FrameBuilder,
     users: UserRegistry,
     /// Knows the elected master of each replica set.
@@ -160,23 +160,23 @@ impl NamesrvService {
         let first_version = now.wall_ms.max(0).unsigned_abs() * 1000;
         NamesrvService {
             table: RouteTable::new(first_version, limits),
-            unregistered: UnregisteredSets::default(),
+            masterless_sets: UnregisteredMasters::default(),
             liveness: SessionLiveness::new(config.expiry.as_millis() as u64),
             subscriptions: RouteSubscriptions::default(),
-            to_wake: BTreeSet::new(),
+            sessions_to_wake: BTreeSet::new(),
             builder: FrameBuilder::new(),
             users: UserRegistry::new(config.access, Authenticator::default()),
             controller: None,
             counters: NamesrvCounters::default(),
             instance,
-            first_broker_ms: None,
+            first_registration_ms: None,
             config,
         }
     }
 
     /// Sets the authenticator, which recognizes the cluster's servers by the cluster key.
-    pub fn set_authenticator(&mut self, guard: Authenticator) {
-        self.users = UserRegistry::new(self.config.access, guard);
+    pub fn set_authenticator(&mut self, authenticator: Authenticator) {
+        self.users = UserRegistry::new(self.config.access, authenticator);
     }
 
     /// Authenticates the peer by the name in its certificate, if that maps to a user.
@@ -195,8 +195,8 @@ impl NamesrvService {
     }
 
     /// Whether access control is on.
-    pub fn checks_access(&self) -> bool {
-        self.users.is_on()
+    pub fn is_access_control_on(&self) -> bool {
+        self.users.is_access_control_on()
     }
 
     /// Attaches the controller. A master that it elected takes over its broker name at once.
@@ -222,7 +222,7 @@ impl NamesrvService {
         let code = header.opcode.get();
         let correlation = header.correlation.get();
         if let Err(error) = self.dispatch_request(peer, &frame, now, out) {
-            self.counters.rejected += 1;
+            self.counters.rejected_requests += 1;
             out.truncate(start);
             let NamesrvRequestError { status, message, retry_after_ms } = error;
             tracing::debug!(session = peer.session, opcode = code, %status, message, "refused");
@@ -236,23 +236,29 @@ impl NamesrvService {
 
     /// Returns the sessions with route changes to push: see [`NamesrvService::push_routes`].
     pub fn take_sessions_to_wake(&mut self) -> BTreeSet<SessionId> {
-        std::mem::take(&mut self.to_wake)
+        std::mem::take(&mut self.sessions_to_wake)
     }
 
     /// Appends at most one frame of changed routes for the session. Returns false if there were
     /// none.
     pub fn push_routes(&mut self, peer: &PeerSession, out: &mut Vec<u8>) -> bool {
-        let due = self.subscriptions.take_due(peer.session, ROUTES_PER_PUSH);
+        let due = self.subscriptions.take_topics_to_push(peer.session, ROUTES_PER_PUSH);
         if due.is_empty() {
             return false;
         }
-        self.counters.pushed += due.len() as u64;
+        self.counters.pushed_routes += due.len() as u64;
         let routes: Vec<_> = due.iter().map(|topic| self.route(peer, topic)).collect();
         let flags = frame::FLAG_ONE_WAY;
         let shard = frame::ANY_SHARD;
-        self.builder.request_head(out, Opcode::RouteChanged, flags, shard, 0, 0, |fbb| {
-            wire::encode_routes(fbb, &routes, false)
-        });
+        self.builder.request_without_records(
+            out,
+            Opcode::RouteChanged,
+            flags,
+            shard,
+            0,
+            0,
+            |fbb| wire::encode_routes(fbb, &routes, false),
+        );
         true
     }
 
@@ -261,7 +267,7 @@ impl NamesrvService {
         self.subscriptions.remove(session);
         self.users.remove_session(session);
         self.liveness.remove(session);
-        let changed = self.table.remove(session, now.mono_ms);
+        let changed = self.table.mark_session_offline(session, now.mono_ms);
         self.notify_subscribers(&changed);
     }
 
@@ -269,8 +275,8 @@ impl NamesrvService {
     pub fn expire_brokers(&mut self, now: ClockReading) {
         let last_seen_ms = now.mono_ms.saturating_sub(self.config.expiry.as_millis() as u64);
         for session in self.liveness.remove_expired(now.mono_ms) {
-            let changed = self.table.remove(session, last_seen_ms);
-            self.counters.expired += 1;
+            let changed = self.table.mark_session_offline(session, last_seen_ms);
+            self.counters.expired_brokers += 1;
             let topics = changed.len();
             let silent_s = self.config.expiry.as_secs_f32();
             tracing::warn!(
@@ -293,19 +299,19 @@ impl NamesrvService {
     pub fn sizes(&self) -> RouteTableSizes {
         RouteTableSizes {
             brokers: self.table.brokers().count(),
-            offline: self.table.offline_brokers().count(),
+            offline_brokers: self.table.offline_brokers().count(),
             topics: self.table.topic_count(),
             subscriptions: self.subscriptions.count(),
         }
     }
 
-    fn route(&self, peer: &PeerSession, topic: &str) -> Arc<TopicSnapshot> {
-        self.table.route(topic).for_cluster(peer.cluster.as_deref())
+    fn route(&self, peer: &PeerSession, topic: &str) -> Arc<TopicRouteSnapshot> {
+        self.table.route(topic).for_cluster(peer.cluster_filter.as_deref())
     }
 
     fn notify_subscribers(&mut self, changed: &[Arc<str>]) {
         let mut sessions = self.subscriptions.mark_changed(changed);
-        self.to_wake.append(&mut sessions);
+        self.sessions_to_wake.append(&mut sessions);
     }
 
     fn dispatch_request(
@@ -333,9 +339,9 @@ impl NamesrvService {
         {
             return Err(error.into());
         }
-        if !frame.run.is_empty() {
+        if !frame.records.is_empty() {
             let name = opcode.name();
-            let bytes = frame.run.len();
+            let bytes = frame.records.len();
             let message = format!("{name} has no records, but {bytes} bytes follow its metadata");
             return reject(Status::BadRequest, message);
         }
@@ -356,9 +362,9 @@ impl NamesrvService {
                     Opcode::BrokerChanges => self.handle_changes(peer.session, frame),
                     _ => self.handle_heartbeat(peer.session, frame),
                 }?;
-                self.first_broker_ms.get_or_insert(now.mono_ms);
-                self.notify_subscribers(&outcome.changed);
-                let args = BrokerAnswerArgs { need_full: outcome.need_full };
+                self.first_registration_ms.get_or_insert(now.mono_ms);
+                self.notify_subscribers(&outcome.changed_topics);
+                let args = BrokerAnswerArgs { need_full: outcome.needs_full_registration };
                 self.builder
                     .response(out, code, correlation, 0, |fbb| BrokerAnswer::create(fbb, &args));
                 Ok(())
@@ -368,7 +374,7 @@ impl NamesrvService {
                 let changed = if decode_table::<UnregisterBroker>(frame, opcode)?.for_good() {
                     self.remove_permanently(peer.session)
                 } else {
-                    self.table.remove(peer.session, now.mono_ms)
+                    self.table.mark_session_offline(peer.session, now.mono_ms)
                 };
                 self.notify_subscribers(&changed);
                 self.builder.empty_response(out, code, correlation);
@@ -394,11 +400,11 @@ impl NamesrvService {
                 let request = decode_large_table::<ShareUsers>(frame, opcode)?;
                 // Revoked sessions get no more routes, and an error on their next request.
                 self.users
-                    .merge_reported(&request)?
+                    .merge_and_list_revoked(&request)?
                     .into_iter()
                     .for_each(|revoked| self.subscriptions.remove(revoked));
                 self.builder.response(out, code, correlation, 0, |fbb| {
-                    self.users.write_newer(fbb, &request)
+                    self.users.encode_newer_users(fbb, &request)
                 });
                 Ok(())
             }
@@ -437,14 +443,14 @@ impl NamesrvService {
             wire::check_label("cluster", cluster)
                 .or_else(|reason| reject(Status::BadRequest, reason))?;
         }
-        peer.cluster = hello.cluster().map(str::to_owned);
+        peer.cluster_filter = hello.cluster().map(str::to_owned);
         (peer.hello_done, peer.features) = (true, hello.features());
         let code = frame.header.opcode.get();
         let correlation = frame.header.correlation.get();
         let name = &self.config.name;
         let instance = self.instance;
         let max_frame_bytes = self.config.frame_bytes_max;
-        let checks = if self.users.is_on() { FEATURE_ACCESS } else { 0 };
+        let checks = if self.users.is_access_control_on() { FEATURE_ACCESS } else { 0 };
         self.builder.response(out, code, correlation, 0, |fbb| {
             let broker = Some(fbb.create_string(name));
             let args = HelloAnswerArgs {
@@ -481,17 +487,17 @@ impl NamesrvService {
             .or_else(|reason| reject(Status::BadRequest, reason))?;
         let topics = wire::decode_topics(table.topics())
             .or_else(|reason| reject(Status::BadRequest, reason))?;
-        self.check_cluster(&broker)?;
-        self.check_name(session, &broker, now)?;
+        self.check_replica_set_cluster(&broker)?;
+        self.check_name_not_taken(session, &broker, now)?;
         let name = broker.name.clone();
         let id = broker.id;
         let count = topics.len();
         let outcome =
             self.table.register(session, broker, table.version(), table.hash(), topics)?;
         if id == 0 {
-            self.unregistered.mark_registered(&name);
+            self.masterless_sets.mark_registered(&name);
         }
-        let changed = outcome.changed.len();
+        let changed = outcome.changed_topics.len();
         tracing::info!(session, broker = name, id, topics = count, changed, "registration");
         Ok(outcome)
     }
@@ -502,7 +508,7 @@ impl NamesrvService {
         let name = master.map(|master| master.name.clone());
         let changed = self.table.remove_permanently(session);
         if let Some(name) = name {
-            self.unregistered.retire(&name, &self.table, self.controller.as_deref());
+            self.masterless_sets.stop_waiting_for(&name, &self.table, self.controller.as_deref());
         }
         changed
     }
@@ -510,7 +516,7 @@ impl NamesrvService {
     /// If two brokers were started under one name, they would take it from each other for ever. So
     /// the first keeps it. A broker that was restarted (same address) or whose connection broke
     /// (same instance) is the same broker. One that was elected takes the name of its predecessor.
-    fn check_name(
+    fn check_name_not_taken(
         &self,
         session: SessionId,
         broker: &RegisteredBroker,
@@ -520,8 +526,9 @@ impl NamesrvService {
             return Ok(());
         };
         let idle_ms = self.liveness.idle_ms(holder, now.mono_ms).unwrap_or(u64::MAX);
-        let same =
-            holder == session || held.instance == broker.instance || held.address == broker.address;
+        let same = holder == session
+            || held.incarnation == broker.incarnation
+            || held.address == broker.address;
         let is_elected = |controller: &Arc<Controller>| {
             controller.is_elected_master(&broker.name, &broker.address)
         };
@@ -541,7 +548,10 @@ impl NamesrvService {
     /// Rejects a broker whose name is that of a replica set in another cluster. The controller
     /// knows the cluster of a replica set. Without it the master decides, so that no slave can keep
     /// a master out.
-    fn check_cluster(&self, broker: &RegisteredBroker) -> Result<(), NamesrvRequestError> {
+    fn check_replica_set_cluster(
+        &self,
+        broker: &RegisteredBroker,
+    ) -> Result<(), NamesrvRequestError> {
         let RegisteredBroker { name, cluster, address, .. } = broker;
         let by_controller = self.controller.as_ref().and_then(|controller| {
             controller.with_table(|table| cluster_of(&table.sets.get(name)?.set).map(str::to_owned))
@@ -574,14 +584,17 @@ impl NamesrvService {
     ) -> Result<RouteUpdateResult, NamesrvRequestError> {
         let table = decode_table::<BrokerHeartbeat>(frame, Opcode::BrokerHeartbeat)?;
         // A broker of the wrong cluster may have registered before the replica set's own brokers.
-        if let Some(Err(error)) = self.table.broker(session).map(|own| self.check_cluster(own)) {
+        if let Some(Err(error)) =
+            self.table.broker(session).map(|own| self.check_replica_set_cluster(own))
+        {
             self.liveness.remove(session);
             let changed = self.table.remove_permanently(session);
             self.notify_subscribers(&changed);
             return Err(error);
         }
-        let need_full = self.table.heartbeat(session, table.version(), table.hash())?;
-        Ok(RouteUpdateResult { changed: Vec::new(), need_full })
+        let need_full =
+            self.table.needs_full_registration(session, table.version(), table.hash())?;
+        Ok(RouteUpdateResult { changed_topics: Vec::new(), needs_full_registration: need_full })
     }
 
     /// Whether a query for routes names a topic that its sender may see. The others are left out,
@@ -618,7 +631,7 @@ impl NamesrvService {
         });
         let routes: Vec<_> = topics.iter().map(|topic| self.route(peer, topic)).collect();
         self.check_response_size(
-            routes.iter().map(|route| wire::route_bytes(route)).sum(),
+            routes.iter().map(|route| wire::max_encoded_route_bytes(route)).sum(),
             "topics",
         )?;
         if query.subscribe() {
@@ -633,7 +646,8 @@ impl NamesrvService {
         }
         let code = frame.header.opcode.get();
         let correlation = frame.header.correlation.get();
-        let since_first = self.first_broker_ms.map(|first_ms| now.mono_ms.saturating_sub(first_ms));
+        let since_first =
+            self.first_registration_ms.map(|first_ms| now.mono_ms.saturating_sub(first_ms));
         let starting = since_first.is_none_or(|passed_ms| passed_ms < STARTUP_GRACE_MS)
             || self.may_be_on_unregistered_set(&routes);
         self.builder
@@ -642,7 +656,7 @@ impl NamesrvService {
     }
 
     /// Whether a topic without brokers may be on a replica set whose topics are not known here.
-    fn may_be_on_unregistered_set(&self, routes: &[Arc<TopicSnapshot>]) -> bool {
+    fn may_be_on_unregistered_set(&self, routes: &[Arc<TopicRouteSnapshot>]) -> bool {
         // Each broker creates the retry and dead-letter topics of a group when it needs them.
         // Consumers on the other replica sets must not wait for these.
         let is_group_topic = |topic: &str| {
@@ -652,7 +666,7 @@ impl NamesrvService {
         let mut unknown = routes.iter().filter(|it| it.is_unknown());
         unknown.any(|route| !is_group_topic(&route.topic))
             && !self
-                .unregistered
+                .masterless_sets
                 .placeholder_masters(&self.table, self.controller.as_deref())
                 .is_empty()
     }
@@ -674,17 +688,18 @@ impl NamesrvService {
         let offline = table
             .offline_brokers()
             .map(|(registered, since_ms)| (registered, now.mono_ms.saturating_sub(since_ms)));
-        let unregistered = self.unregistered.placeholder_masters(table, self.controller.as_deref());
+        let unregistered =
+            self.masterless_sets.placeholder_masters(table, self.controller.as_deref());
         let unregistered = unregistered.iter().map(|broker| BrokerTableSummary {
             broker,
-            topics: 0,
+            topic_count: 0,
             version: 0,
-            lost: 0,
+            lost_topic_count: 0,
         });
         // Unregistered masters have been missing since this name server started.
         let offline = offline.chain(unregistered.map(|registered| (registered, now.mono_ms)));
         let is_shown = |(it, _): &(BrokerTableSummary<'_>, u64)| {
-            it.broker.is_in_cluster(peer.cluster.as_deref())
+            it.broker.is_in_cluster(peer.cluster_filter.as_deref())
         };
         self.builder.response(out, code, correlation, 0, |fbb| {
             let brokers = Some(wire::encode_brokers(fbb, connected.filter(is_shown)));
@@ -710,9 +725,9 @@ impl NamesrvService {
             );
             return reject(Status::BadRequest, message);
         }
-        let changed = self.table.forget(&identity);
-        let is_retired =
-            *id == 0 && self.unregistered.retire(name, &self.table, self.controller.as_deref());
+        let changed = self.table.forget_offline_broker(&identity);
+        let is_retired = *id == 0
+            && self.masterless_sets.stop_waiting_for(name, &self.table, self.controller.as_deref());
         let Some(changed) = changed.or_else(|| is_retired.then(Vec::new)) else {
             let message = format!("no broker {name} (id {id}) is offline");
             return reject(Status::NotFound, message);
@@ -745,7 +760,7 @@ impl NamesrvService {
             .table
             .topics(prefix)
             .filter(|topic| users.is_allowed(&peer.identity, frame.header, Action::List, topic));
-        let cluster = peer.cluster.as_deref();
+        let cluster = peer.cluster_filter.as_deref();
         let topics =
             topics.filter(|topic| !self.table.route(topic).for_cluster(cluster).is_unknown());
         self.builder.response(out, code, correlation, 0, |fbb| {

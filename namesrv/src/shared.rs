@@ -16,7 +16,7 @@ pub(crate) struct NamesrvContext {
     pub(crate) started: Instant,
     pub(crate) gateways: Arc<GatewayRegistry>,
     /// The server's TLS configuration and credentials, if it has any.
-    pub(crate) dial: PeerDialer,
+    pub(crate) peer_dialer: PeerDialer,
     pub(crate) controller: Option<Arc<Controller>>,
 }
 

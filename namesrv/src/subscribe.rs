@@ -11,7 +11,7 @@ use std::sync::Arc;
 #[derive(Debug, Default)]
 struct RouteSubscriber {
     topics: BTreeSet<Arc<str>>,
-    due: BTreeSet<Arc<str>>,
+    topics_to_push: BTreeSet<Arc<str>>,
 }
 
 /// The route subscriptions of all sessions, indexed by session and by topic.
@@ -56,7 +56,7 @@ impl RouteSubscriptions {
         for name in topics {
             for session in self.by_topic.get(name).into_iter().flatten() {
                 if let Some(subscriber) = self.sessions.get_mut(session) {
-                    subscriber.due.insert(name.clone());
+                    subscriber.topics_to_push.insert(name.clone());
                     wake.insert(*session);
                 }
             }
@@ -65,9 +65,9 @@ impl RouteSubscriptions {
     }
 
     /// Takes up to `max` topics whose route is to be pushed to the session.
-    pub fn take_due(&mut self, session: SessionId, max: usize) -> Vec<Arc<str>> {
+    pub fn take_topics_to_push(&mut self, session: SessionId, max: usize) -> Vec<Arc<str>> {
         let Some(subscriber) = self.sessions.get_mut(&session) else { return Vec::new() };
-        std::iter::from_fn(|| subscriber.due.pop_first()).take(max).collect()
+        std::iter::from_fn(|| subscriber.topics_to_push.pop_first()).take(max).collect()
     }
 
     /// Removes all subscriptions of a session.
@@ -105,10 +105,10 @@ mod tests {
         assert_eq!(subscriptions.count(), 3);
         assert!(subscriptions.mark_changed(&names(&["a", "b", "c"])).into_iter().eq([1, 2]));
         assert!(subscriptions.mark_changed(&names(&["a"])).into_iter().eq([1]));
-        assert_eq!(subscriptions.take_due(1, 1), names(&["a"]));
-        assert_eq!(subscriptions.take_due(1, 9), names(&["b"]));
-        assert!(subscriptions.take_due(1, 9).is_empty());
-        assert!(subscriptions.take_due(7, 9).is_empty());
+        assert_eq!(subscriptions.take_topics_to_push(1, 1), names(&["a"]));
+        assert_eq!(subscriptions.take_topics_to_push(1, 9), names(&["b"]));
+        assert!(subscriptions.take_topics_to_push(1, 9).is_empty());
+        assert!(subscriptions.take_topics_to_push(7, 9).is_empty());
     }
 
     #[test]

@@ -15,12 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Finds the replica sets that are known to exist, but whose master has not registered.
 #[derive(Debug, Default)]
-pub(crate) struct UnregisteredSets {
+pub(crate) struct UnregisteredMasters {
     /// Replica sets that clients must not wait for.
-    retired: BTreeSet<String>,
+    retired_replica_sets: BTreeSet<String>,
 }
 
-impl UnregisteredSets {
+impl UnregisteredMasters {
     /// Returns a placeholder for the master of each unregistered replica set, sorted by name. It
     /// has no shards.
     pub(crate) fn placeholder_masters(
@@ -29,13 +29,13 @@ impl UnregisteredSets {
         controller: Option<&Controller>,
     ) -> Vec<RegisteredBroker> {
         let mut sets = sets_without_master(table, controller);
-        sets.retain(|name, _| !self.retired.contains(name));
+        sets.retain(|name, _| !self.retired_replica_sets.contains(name));
         sets.into_values().collect()
     }
 
     /// Stops waiting for a replica set that has no master in the table. Returns whether it counted
     /// as unregistered.
-    pub(crate) fn retire(
+    pub(crate) fn stop_waiting_for(
         &mut self,
         name: &str,
         table: &RouteTable,
@@ -43,13 +43,13 @@ impl UnregisteredSets {
     ) -> bool {
         let sets = sets_without_master(table, controller);
         // promise: bounded
-        self.retired.retain(|name| sets.contains_key(name));
-        sets.contains_key(name) && self.retired.insert(name.to_owned())
+        self.retired_replica_sets.retain(|name| sets.contains_key(name));
+        sets.contains_key(name) && self.retired_replica_sets.insert(name.to_owned())
     }
 
     /// Records that a master of the replica set has registered.
     pub(crate) fn mark_registered(&mut self, name: &str) {
-        self.retired.remove(name);
+        self.retired_replica_sets.remove(name);
     }
 }
 
@@ -94,7 +94,7 @@ fn placeholder(name: &str, cluster: &str, address: &str) -> RegisteredBroker {
         name,
         id: 0,
         address,
-        instance: 0,
+        incarnation: 0,
         shards: 0,
         data_dir_id: 0,
         features: 0,

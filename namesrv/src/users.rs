@@ -7,13 +7,14 @@
 //! - once a connection's user is deleted or has another password, its requests are rejected.
 
 use crate::route::SessionId;
-use ringmq_access::authenticator::{Authenticator, LoginState, claims_server};
+use ringmq_access::authenticator::{Authenticator, LoginState, is_server_login_attempt};
 use ringmq_access::authorization::NoResourceNames;
 use ringmq_access::certificates::unknown_user_message;
 use ringmq_access::impersonation::{ImpersonatedUsers, unknown_number_message};
 use ringmq_access::scram::ScramKeys;
 use ringmq_access::{
-    AclResource, Action, Caller, PermissionCache, SERVER, User, UserDefinition, authorization, user,
+    AclResource, Action, Caller, PermissionCache, SERVER_USER, User, UserDefinition, authorization,
+    user,
 };
 use ringmq_schema::access::{ShareUsers, UserChange};
 use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
@@ -40,7 +41,7 @@ pub struct PeerIdentity {
     login: LoginState,
     authenticated: Option<(Caller, Option<ScramKeys>)>,
     /// Users on whose behalf the peer acts, if it is a server.
-    actors: ImpersonatedUsers,
+    impersonated_users: ImpersonatedUsers,
     /// The user in the peer's certificate, if no broker has reported that user yet.
     unknown_cert_user: Option<String>,
 }
@@ -50,23 +51,29 @@ impl PeerIdentity {
     pub fn new(address: IpAddr) -> PeerIdentity {
         let login = LoginState::default();
         let actors = ImpersonatedUsers::default();
-        PeerIdentity { address, login, authenticated: None, actors, unknown_cert_user: None }
+        PeerIdentity {
+            address,
+            login,
+            authenticated: None,
+            impersonated_users: actors,
+            unknown_cert_user: None,
+        }
     }
 }
 
 impl PeerIdentity {
     /// Records for whom a server of the cluster acts. The table is that of `ActFor`.
     pub(crate) fn act_for(&mut self, table: &[u8]) -> Result<(), AuthRejection> {
-        self.actors
+        self.impersonated_users
             .handle_act_for(table)
             .map_err(|error| (Status::BadRequest, error.to_string(), 0))
     }
 
     /// The user on whose behalf a request is sent, if known.
-    fn sender(&self, header: &FrameHeader) -> Option<&Caller> {
+    fn effective_caller(&self, header: &FrameHeader) -> Option<&Caller> {
         match header.acting_user() {
             0 => self.authenticated.as_ref().map(|(caller, _)| caller),
-            number => self.actors.get(number).map(|caller| &**caller),
+            number => self.impersonated_users.get(number).map(|caller| &**caller),
         }
     }
 
@@ -107,21 +114,27 @@ fn read_definition(name: &str, change: &UserChange<'_>) -> Result<UserDefinition
 /// The name server's copy of the cluster's users. Authenticates and authorizes connections.
 pub(crate) struct UserRegistry {
     /// Whether access control is on.
-    is_on: bool,
-    guard: Authenticator,
+    is_access_control_on: bool,
+    authenticator: Authenticator,
     /// By name, deleted users included.
     definitions: BTreeMap<String, UserDefinition>,
     /// A broker has reported all of its users.
-    is_complete: bool,
+    has_all_users: bool,
     /// Who authenticated on which connection.
-    sessions: HashMap<SessionId, Arc<str>>,
+    user_by_session: HashMap<SessionId, Arc<str>>,
 }
 
 impl UserRegistry {
     pub(crate) fn new(is_on: bool, guard: Authenticator) -> UserRegistry {
         let definitions = BTreeMap::new();
         let sessions = HashMap::new();
-        UserRegistry { is_on, guard, definitions, is_complete: false, sessions }
+        UserRegistry {
+            is_access_control_on: is_on,
+            authenticator: guard,
+            definitions,
+            has_all_users: false,
+            user_by_session: sessions,
+        }
     }
 
     fn user(&self, name: &str) -> Option<&Arc<User>> {
@@ -134,7 +147,7 @@ impl UserRegistry {
 
     /// Merges the users that a broker reports. Returns the sessions of users that were deleted or
     /// have another password.
-    pub(crate) fn merge_reported(
+    pub(crate) fn merge_and_list_revoked(
         &mut self,
         request: &ShareUsers<'_>,
     ) -> Result<Vec<SessionId>, AuthRejection> {
@@ -151,17 +164,17 @@ impl UserRegistry {
             }
             let keys = |user: Option<&Arc<User>>| user.map(|user| user.keys.clone());
             if keys(self.user(name)) != keys(merged.user.as_ref()) {
-                let of_user = self.sessions.iter().filter(|(_, user)| ***user == *name);
+                let of_user = self.user_by_session.iter().filter(|(_, user)| ***user == *name);
                 revoked.extend(of_user.map(|(session, _)| *session));
             }
             self.definitions.insert(name.to_owned(), merged);
         }
-        self.is_complete |= request.complete();
+        self.has_all_users |= request.complete();
         Ok(revoked)
     }
 
     /// Writes the changes that a broker has missed, for the users that it reported.
-    pub(crate) fn write_newer(
+    pub(crate) fn encode_newer_users(
         &self,
         fbb: &mut FlatBufferBuilder<'static>,
         request: &ShareUsers<'_>,
@@ -170,14 +183,14 @@ impl UserRegistry {
         let mut more = false;
         // Without access control, anybody could have reported these users, and could read their
         // keys.
-        for change in request.users().filter(|_| self.is_on).into_iter().flatten() {
+        for change in request.users().filter(|_| self.is_access_control_on).into_iter().flatten() {
             let known = name_of(&change).and_then(|name| self.definitions.get_key_value(name));
             let Some((name, known)) = known else { continue };
             let Ok(theirs) = read_definition(name, &change) else { continue };
             if theirs.merged(name, known).is_none_or(|merged| merged == theirs) {
                 continue;
             }
-            let UserDefinition { changed, user, entries } = known;
+            let UserDefinition { change_stamp: changed, user, entries } = known;
             more = fbb.unfinished_data().len() >= NEWER_USERS_BYTES_MAX;
             if more {
                 break;
@@ -210,10 +223,11 @@ impl UserRegistry {
             let text = "this connection has a user already: open another one";
             return Err((Status::BadRequest, text.to_owned(), 0));
         }
-        if !identity.login.awaits_proof() && !claims_server(table) && !self.is_complete {
+        if !identity.login.awaits_proof() && !is_server_login_attempt(table) && !self.has_all_users
+        {
             return Err(users_not_ready());
         }
-        let UserRegistry { guard, definitions, .. } = self;
+        let UserRegistry { authenticator: guard, definitions, .. } = self;
         let keys_of = |name: &str| Some(definitions.get(name)?.user.as_ref()?.keys.clone());
         let step = guard.handle_authenticate(
             &mut identity.login,
@@ -223,13 +237,13 @@ impl UserRegistry {
             keys_of,
         );
         let (message, user) = step.map_err(|error| {
-            let (status, retry_after_ms) = error.status();
+            let (status, retry_after_ms) = error.status_and_backoff_ms();
             tracing::info!(address = %identity.address, %error, "authentication failed");
             (status, error.to_string(), retry_after_ms)
         })?;
         if let Some(user) = user {
             let keys = keys_of(&user);
-            self.sessions.insert(session, Arc::clone(&user));
+            self.user_by_session.insert(session, Arc::clone(&user));
             identity.authenticated = Some((Caller::new(user, identity.address), keys));
         }
         Ok(message)
@@ -243,12 +257,12 @@ impl UserRegistry {
         user: &str,
     ) {
         let keys = self.user(user).map(|user| user.keys.clone());
-        if keys.is_none() && user != SERVER {
+        if keys.is_none() && user != SERVER_USER {
             identity.unknown_cert_user = Some(user.to_owned());
             return;
         }
         let user: Arc<str> = user.into();
-        self.sessions.insert(session, Arc::clone(&user));
+        self.user_by_session.insert(session, Arc::clone(&user));
         identity.authenticated = Some((Caller::new(user, identity.address), keys));
     }
 
@@ -259,7 +273,9 @@ impl UserRegistry {
         opcode: Opcode,
         frame: &Frame<'_>,
     ) -> Result<(), AuthRejection> {
-        if !self.is_on || matches!(opcode, Opcode::Hello | Opcode::Ping | Opcode::Authenticate) {
+        if !self.is_access_control_on
+            || matches!(opcode, Opcode::Hello | Opcode::Ping | Opcode::Authenticate)
+        {
             return Ok(());
         }
         let unauthenticated = |text: String| Err((Status::Unauthenticated, text, 0));
@@ -270,7 +286,7 @@ impl UserRegistry {
                 return Ok(());
             }
             if let Some(name) = &identity.unknown_cert_user {
-                return if self.is_complete {
+                return if self.has_all_users {
                     unauthenticated(unknown_user_message(name))
                 } else {
                     Err(users_not_ready())
@@ -287,10 +303,10 @@ impl UserRegistry {
         if number == 0 && caller.is_server() {
             return Ok(());
         }
-        let Some(caller) = identity.sender(frame.header) else {
+        let Some(caller) = identity.effective_caller(frame.header) else {
             return Err((Status::Denied, unknown_number_message(number), 0));
         };
-        if number > 0 && !self.is_complete {
+        if number > 0 && !self.has_all_users {
             let text = "no broker has reported its users yet";
             return Err((Status::NotReady, text.to_owned(), RETRY_AFTER_MS));
         }
@@ -314,21 +330,22 @@ impl UserRegistry {
         action: Action,
         topic: &str,
     ) -> bool {
-        if !self.is_on {
+        if !self.is_access_control_on {
             return true;
         }
-        let Some(caller) = identity.sender(request) else { return false };
-        let may =
-            |user: &Arc<User>| user.may(action, AclResource::for_topic(topic), caller.address);
+        let Some(caller) = identity.effective_caller(request) else { return false };
+        let may = |user: &Arc<User>| {
+            user.is_allowed(action, AclResource::for_topic(topic), caller.address)
+        };
         caller.is_server() || self.user(&caller.user).is_some_and(may)
     }
 
     /// Whether access control is on.
-    pub(crate) fn is_on(&self) -> bool {
-        self.is_on
+    pub(crate) fn is_access_control_on(&self) -> bool {
+        self.is_access_control_on
     }
 
     pub(crate) fn remove_session(&mut self, session: SessionId) {
-        self.sessions.remove(&session);
+        self.user_by_session.remove(&session);
     }
 }

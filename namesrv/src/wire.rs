@@ -1,7 +1,7 @@
 //! Converts FlatBuffers tables to plain data and back. Input is checked here, once.
 
 use crate::route::{
-    BrokerTableSummary, BrokerTopic, RegisteredBroker, TopicEntry, TopicHost, TopicSnapshot,
+    BrokerTableSummary, BrokerTopic, RegisteredBroker, TopicHost, TopicRouteSnapshot, TopicUpdate,
 };
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::layout::TopicLayout;
@@ -37,7 +37,7 @@ pub fn decode_broker(
         name: table.broker().to_owned(),
         id: table.broker_id(),
         address: table.address().to_owned(),
-        instance: table.instance(),
+        incarnation: table.instance(),
         shards: table.shards(),
         data_dir_id: table.data(),
         features,
@@ -71,11 +71,11 @@ pub(crate) fn check_label(what: &str, text: &str) -> Result<(), String> {
 /// Reads the topics of a registration or of changes.
 pub fn decode_topics(
     list: Option<Vector<'_, ForwardsUOffset<TopicRegistration<'_>>>>,
-) -> Result<Vec<TopicEntry>, String> {
+) -> Result<Vec<TopicUpdate>, String> {
     list.into_iter().flatten().map(|entry| decode_topic(&entry)).collect()
 }
 
-fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
+fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicUpdate, String> {
     names::check_topic(entry.name()).map_err(|error| error.to_string())?;
     let name: Arc<str> = entry.name().into();
     if entry.deleted() {
@@ -96,25 +96,25 @@ fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicEntry, String> {
         message_type: entry.message_type(),
         latest_per_key: entry.latest_per_key(),
         layout: layout.map_err(|error| format!("topic {name}: {error}"))?,
-        places: QueuePlaces::read(entry.places())
+        moved_queue_places: QueuePlaces::read(entry.places())
             .map_err(|error| format!("topic {name}: {error}"))?,
     };
     Ok((name, Some(topic)))
 }
 
 /// Returns an upper bound on the route's size in a response.
-pub fn route_bytes(snapshot: &TopicSnapshot) -> usize {
+pub fn max_encoded_route_bytes(snapshot: &TopicRouteSnapshot) -> usize {
     // Measured on the tables: 36 for a topic, and 96 for a broker without its strings, which are
     // shared.
     let layout = snapshot.layout().map_or(0, |layout| 16 + layout.encoded_bytes())
-        + snapshot.places().encoded_bytes();
+        + snapshot.moved_queue_places().encoded_bytes();
     64 + snapshot.topic.len() + layout + (snapshot.brokers.len() + snapshot.offline.len()) * 112
 }
 
 /// Builds the response with these routes. Strings of brokers are written once.
 pub fn encode_routes<'a>(
     fbb: &mut FlatBufferBuilder<'a>,
-    snapshots: &[Arc<TopicSnapshot>],
+    snapshots: &[Arc<TopicRouteSnapshot>],
     starting: bool,
 ) -> WIPOffset<RouteAnswer<'a>> {
     // Clients mostly ask for one topic, which has each of its brokers once.
@@ -127,7 +127,7 @@ pub fn encode_routes<'a>(
         let offline = Some(encode_hosts(fbb, &snapshot.offline, &mut strings));
         let topic = Some(fbb.create_string(&snapshot.topic));
         let layout = snapshot.layout().map(|layout| fbb.create_vector(&layout.to_bytes()));
-        let places = snapshot.places().write(fbb);
+        let places = snapshot.moved_queue_places().write(fbb);
         let args = TopicRouteArgs {
             topic,
             version: snapshot.version,
@@ -164,7 +164,7 @@ fn encode_hosts<'a>(
             broker: Some(name),
             broker_id: broker.id,
             address: Some(address),
-            instance: broker.instance,
+            instance: broker.incarnation,
             shards: broker.shards,
             topic: topic.id,
             read_queues: topic.read_queues,
@@ -184,22 +184,27 @@ pub fn encode_brokers<'a, 'b>(
     brokers: impl Iterator<Item = (BrokerTableSummary<'b>, u64)>,
 ) -> TableVectorOffset<'a, BrokerEntry<'a>> {
     let list: Vec<_> = brokers
-        .map(|(BrokerTableSummary { broker, topics, version, lost }, idle_ms)| {
-            let args = BrokerEntryArgs {
-                cluster: Some(fbb.create_string(&broker.cluster)),
-                broker: Some(fbb.create_string(&broker.name)),
-                broker_id: broker.id,
-                address: Some(fbb.create_string(&broker.address)),
-                instance: broker.instance,
-                shards: broker.shards,
-                topics: topics as u32,
-                version,
+        .map(
+            |(
+                BrokerTableSummary { broker, topic_count: topics, version, lost_topic_count: lost },
                 idle_ms,
-                lost_topics: lost,
-                features: broker.features,
-            };
-            BrokerEntry::create(fbb, &args)
-        })
+            )| {
+                let args = BrokerEntryArgs {
+                    cluster: Some(fbb.create_string(&broker.cluster)),
+                    broker: Some(fbb.create_string(&broker.name)),
+                    broker_id: broker.id,
+                    address: Some(fbb.create_string(&broker.address)),
+                    instance: broker.incarnation,
+                    shards: broker.shards,
+                    topics: topics as u32,
+                    version,
+                    idle_ms,
+                    lost_topics: lost,
+                    features: broker.features,
+                };
+                BrokerEntry::create(fbb, &args)
+            },
+        )
         .collect();
     fbb.create_vector(&list)
 }

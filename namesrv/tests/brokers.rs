@@ -16,27 +16,27 @@ fn registration_changes_and_heartbeats() {
     let server = start(config());
     let mut broker = NamesrvTestClient::new(&server);
     let mut client = NamesrvTestClient::new(&server);
-    assert!(broker.heartbeat(1, 0).need_full(), "not registered yet");
+    assert!(broker.heartbeat(1, 0).needs_full_registration(), "not registered yet");
     let mut topics = vec![topic("orders", 3), topic("bills", 4)];
-    assert!(!broker.register("a", 1, &topics).need_full());
-    assert!(!broker.heartbeat(1, hash(&topics)).need_full());
+    assert!(!broker.register("a", 1, &topics).needs_full_registration());
+    assert!(!broker.heartbeat(1, hash(&topics)).needs_full_registration());
     let routes = client.query_routes(&["orders", "nothing"], false).routes();
     assert_eq!(routes, [expected_route("orders", &[("a", 3)]), expected_route("nothing", &[])]);
 
     topics.push(topic("more", 5));
-    assert!(!broker.send_changes(1, 2, hash(&topics), &topics[2..]).need_full());
+    assert!(!broker.send_changes(1, 2, hash(&topics), &topics[2..]).needs_full_registration());
     assert_eq!(
         client.query_routes(&["more"], false).routes(),
         [expected_route("more", &[("a", 5)])]
     );
-    assert!(broker.heartbeat(2, hash(&topics[..2])).need_full());
-    assert!(broker.send_changes(7, 8, hash(&topics), &[]).need_full());
+    assert!(broker.heartbeat(2, hash(&topics[..2])).needs_full_registration());
+    assert!(broker.send_changes(7, 8, hash(&topics), &[]).needs_full_registration());
     let gone = peer::TestTopic { deleted: true, ..topics.remove(0) };
-    assert!(!broker.send_changes(2, 3, hash(&topics), &[gone]).need_full());
+    assert!(!broker.send_changes(2, 3, hash(&topics), &[gone]).needs_full_registration());
     assert_eq!(client.query_routes(&["orders"], false).routes(), [expected_route("orders", &[])]);
 
     let mut second = NamesrvTestClient::new(&server);
-    assert!(!second.register("0-first", 1, &topics).need_full());
+    assert!(!second.register("0-first", 1, &topics).needs_full_registration());
     let routes = client.query_routes(&["bills"], false).routes();
     assert_eq!(routes, [expected_route("bills", &[("0-first", 4), ("a", 4)])], "sorted by broker");
 
@@ -67,10 +67,13 @@ fn a_silent_broker_expires_and_may_come_back_on_the_same_connection() {
     assert_eq!(client.next_push(), [expected_route("t", &[("a", 1)])]);
     let started = Instant::now();
     while started.elapsed() < Duration::from_millis(1_200) {
-        assert!(!broker.heartbeat(1, hash(&topics)).need_full(), "heard, so it stays");
+        assert!(
+            !broker.heartbeat(1, hash(&topics)).needs_full_registration(),
+            "heard, so it stays"
+        );
     }
     assert_eq!(client.next_push(), [expected_route("t", &[])], "silent, so it goes");
-    assert!(broker.heartbeat(1, hash(&topics)).need_full());
+    assert!(broker.heartbeat(1, hash(&topics)).needs_full_registration());
     broker.register("a", 1, &topics);
     assert_eq!(client.next_push(), [expected_route("t", &[("a", 1)])]);
     server.stop().unwrap();
@@ -113,7 +116,7 @@ fn two_brokers_under_one_name_do_not_take_it_from_each_other() {
     let mut second = NamesrvTestClient::new(&server);
     let topics = [topic("t", 1)];
     first.register("a", 1, &topics);
-    second.address = "127.0.0.1:20911".to_owned();
+    second.advertised_address = "127.0.0.1:20911".to_owned();
     let rejected = second.register("a", 2, &topics);
     assert_eq!(rejected.status, Status::Denied);
     assert!(
@@ -121,12 +124,12 @@ fn two_brokers_under_one_name_do_not_take_it_from_each_other() {
         "{}",
         rejected.error_message()
     );
-    assert!(!first.heartbeat(1, hash(&topics)).need_full());
-    assert!(!second.register("b", 2, &topics).need_full());
+    assert!(!first.heartbeat(1, hash(&topics)).needs_full_registration());
+    assert!(!second.register("b", 2, &topics).needs_full_registration());
     // The first broker's connection broke, and it returns before the server has noticed.
     let mut again = NamesrvTestClient::new(&server);
-    again.address = "127.0.0.1:30911".to_owned();
-    assert!(!again.register("a", 1, &topics).need_full());
+    again.advertised_address = "127.0.0.1:30911".to_owned();
+    assert!(!again.register("a", 1, &topics).needs_full_registration());
     assert_eq!(first.heartbeat(1, hash(&topics)).status, Status::Denied);
     // After it has left, its name is free.
     drop((first, again));
@@ -135,7 +138,7 @@ fn two_brokers_under_one_name_do_not_take_it_from_each_other() {
         assert!(Instant::now() < deadline, "the broker should be gone");
     }
     let mut third = NamesrvTestClient::new(&server);
-    assert!(!third.register("a", 9, &topics).need_full());
+    assert!(!third.register("a", 9, &topics).needs_full_registration());
     server.stop().unwrap();
 }
 
@@ -208,11 +211,15 @@ fn twenty_thousand_topics_in_frames_of_their_own() {
     }
     let topics_hash = hash(&topics);
     let mut chunks = topics.chunks(CHUNK);
-    assert!(!broker.register_part("a", 1, 1, topics_hash, chunks.next().unwrap()).need_full());
+    assert!(
+        !broker
+            .register_part("a", 1, 1, topics_hash, chunks.next().unwrap())
+            .needs_full_registration()
+    );
     for chunk in chunks {
-        assert!(!broker.send_changes(1, 1, topics_hash, chunk).need_full());
+        assert!(!broker.send_changes(1, 1, topics_hash, chunk).needs_full_registration());
     }
-    assert!(!broker.heartbeat(1, hash(&topics)).need_full());
+    assert!(!broker.heartbeat(1, hash(&topics)).needs_full_registration());
     let mut received = 0;
     while received < TOPICS as usize {
         let routes = client.next_push();

@@ -27,9 +27,9 @@ fn a_slave_of_another_cluster_is_not_listed_whoever_registers_first() {
     let server = start(config());
     let [mut early, mut master, mut slave, mut late] =
         [(); 4].map(|()| NamesrvTestClient::new(&server));
-    assert!(!register_broker(&mut early, "test", 5).need_full());
-    assert!(!register_broker(&mut master, "shop", 0).need_full());
-    assert!(!register_broker(&mut slave, "shop", 2).need_full());
+    assert!(!register_broker(&mut early, "test", 5).needs_full_registration());
+    assert!(!register_broker(&mut master, "shop", 0).needs_full_registration());
+    assert!(!register_broker(&mut slave, "shop", 2).needs_full_registration());
     for rejected in [early.heartbeat(0, 0), register_broker(&mut late, "test", 6)] {
         let reason = rejected.error_message();
         assert!(

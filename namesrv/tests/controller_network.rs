@@ -17,12 +17,15 @@ fn the_controller_works_at_a_round_trip_of_100_ms_with_tls_and_passwords() {
     servers.start_all();
     let commit = |servers: &TestQuorum, replica: u32| {
         let leader = servers.wait_for_leader();
-        let follower = servers.running().into_iter().find(|number| *number != leader).unwrap();
+        let follower =
+            servers.running_node_ids().into_iter().find(|number| *number != leader).unwrap();
         wait_until("a follower forwards a command", || {
             register_and_wait(&mut servers.client(follower).ok()?, &broker_state(replica)).ok()
         });
-        for number in servers.running() {
-            wait_until("all have it", || servers.entry(number)?.replicas.remove(&replica));
+        for number in servers.running_node_ids() {
+            wait_until("all have it", || {
+                servers.replica_set_entry(number)?.replicas.remove(&replica)
+            });
         }
         leader
     };
@@ -72,7 +75,7 @@ fn name_servers_and_brokers_serve_again_at_new_addresses() {
     let epoch = before[0].state().master_epoch;
     (1..=3).for_each(|number| servers.kill(number));
     let disks: Vec<FakeBrokerState> = before.into_iter().map(FakeBroker::kill).collect();
-    servers.addresses = TestQuorum::addresses(11);
+    servers.addresses = TestQuorum::choose_addresses(11);
 
     // Brokers try to register while nothing can be committed.
     servers.start_node(1);
@@ -90,12 +93,14 @@ fn name_servers_and_brokers_serve_again_at_new_addresses() {
     wait_until("one leads, and both are in sync", || {
         let state =
             brokers.iter().map(|b| b.state().clone()).find(|state| state.master_epoch > epoch)?;
-        (state.entry.in_sync() == [0, 1]).then_some(())
+        (state.newest_entry.in_sync() == [0, 1]).then_some(())
     });
 
     // A copy of a directory whose broker runs.
-    let copy = FakeBrokerState { run: 999, port_offset: 200, ..disks[1].clone() };
-    wait_until("its heartbeats arrive", || (servers.entry(1)?.replicas[&1].2 < 600).then_some(()));
+    let copy = FakeBrokerState { incarnation: 999, port_offset: 200, ..disks[1].clone() };
+    wait_until("its heartbeats arrive", || {
+        (servers.replica_set_entry(1)?.replicas[&1].2 < 600).then_some(())
+    });
     let error = register_and_wait(&mut servers.client(1).unwrap(), &copy).unwrap_err();
     assert!(error.contains("already runs at 127.0.0.1:102"), "{error}");
 }

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
 use crate::quorum::broker::{
-    FakeBrokerState, broker_state, register, register_and_wait, start_brokers, step_down,
+    FakeBrokerState, broker_state, register_and_wait, send_registration, start_brokers, step_down,
 };
 use crate::quorum::{TestQuorum, WAIT_TIMEOUT, wait_until};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
@@ -22,8 +22,11 @@ fn start_with_snapshots() -> TestQuorum {
     // Each start of a broker is an entry of the log.
     wait_until("the logs are long", || {
         for run in runs.by_ref().take(50) {
-            register(&mut client, &FakeBrokerState { run, claims: false, ..broker_state(0) })
-                .unwrap();
+            send_registration(
+                &mut client,
+                &FakeBrokerState { incarnation: run, claims_master: false, ..broker_state(0) },
+            )
+            .unwrap();
         }
         let responses = (0..50).map(|_| client.receive(WAIT_TIMEOUT).unwrap().unwrap());
         written += responses.filter(|(_, _, status, _)| *status == Status::Ok).count();
@@ -54,7 +57,7 @@ fn a_name_server_that_stops_while_it_installs_a_snapshot_starts_again() {
     std::fs::remove_dir(obstacle).unwrap();
     // Name server 4 starts first, so it cannot rely on its peers.
     [4, 1, 2].into_iter().for_each(|number| servers.start_node(number));
-    wait_until("it has the sets", || servers.entry(4));
+    wait_until("it has the sets", || servers.replica_set_entry(4));
     wait_until("it is in the group", || (servers.status(4)?.voters == [1, 2, 4]).then_some(()));
 }
 
@@ -71,37 +74,40 @@ fn a_missing_or_corrupt_snapshot_is_copied_from_another_name_server() {
             std::fs::remove_file(&path).unwrap();
         }
         servers.start_node(number);
-        wait_until("it has the sets", || servers.entry(number));
+        wait_until("it has the sets", || servers.replica_set_entry(number));
     }
     // The two are a majority.
     servers.kill(1);
     wait_until("a command is committed", || {
         register_and_wait(&mut servers.client(2).ok()?, &broker_state(1)).ok()
     });
-    wait_until("nothing is lost", || (servers.entry(3)?.replicas.len() == 2).then_some(()));
+    wait_until("nothing is lost", || {
+        (servers.replica_set_entry(3)?.replicas.len() == 2).then_some(())
+    });
 }
 
 /// Registers a replica, and waits until every name server has it and those with lower numbers.
-fn commit_everywhere(servers: &TestQuorum, replica: u32) {
-    let state = FakeBrokerState { claims: false, ..broker_state(replica) };
+fn register_replica_on_all(servers: &TestQuorum, replica: u32) {
+    let state = FakeBrokerState { claims_master: false, ..broker_state(replica) };
     wait_until("it is committed", || register_and_wait(&mut servers.client(1).ok()?, &state).ok());
     for number in 1..=3 {
-        let has_all = || Some(servers.entry(number)?.replicas.len() == replica as usize + 1);
+        let has_all =
+            || Some(servers.replica_set_entry(number)?.replicas.len() == replica as usize + 1);
         wait_until("all have the same replicas", || has_all()?.then_some(()));
     }
 }
 
 /// Restores an old log of one name server, while those in `stopped` are down.
-fn restore_stale_log(mut servers: TestQuorum, number: u64, stopped: &[u64]) {
-    commit_everywhere(&servers, 0);
-    let path = servers.data_dir(number).join("log");
+fn restore_stale_log(mut servers: TestQuorum, node_id: u64, stopped: &[u64]) {
+    register_replica_on_all(&servers, 0);
+    let path = servers.data_dir(node_id).join("log");
     let old = std::fs::read(&path).unwrap();
-    (1..4).for_each(|replica| commit_everywhere(&servers, replica));
-    stopped.iter().for_each(|number| servers.kill(*number));
+    (1..4).for_each(|replica| register_replica_on_all(&servers, replica));
+    stopped.iter().for_each(|node_id| servers.kill(*node_id));
     std::fs::write(path, old).unwrap();
-    stopped.iter().for_each(|number| servers.start_node(*number));
+    stopped.iter().for_each(|node_id| servers.start_node(*node_id));
     // The first may be committed before the leader meets the old log.
-    (4..6).for_each(|replica| commit_everywhere(&servers, replica));
+    (4..6).for_each(|replica| register_replica_on_all(&servers, replica));
 }
 
 #[test]
@@ -119,7 +125,7 @@ fn a_follower_on_an_old_copy_of_its_disk_catches_up() {
 }
 
 /// Writes the directories of 1, 2 and 4 as they are after these steps of replacing 3 by 4.
-fn prepare_interrupted_change(steps: &[&[&[u64]]]) -> TestQuorum {
+fn prepare_partial_voter_change(memberships: &[&[&[u64]]]) -> TestQuorum {
     let mut servers = TestQuorum::prepare();
     let gone = servers.addresses.remove(&3).unwrap();
     servers.addresses.insert(4, gone.clone());
@@ -136,7 +142,7 @@ fn prepare_interrupted_change(steps: &[&[&[u64]]]) -> TestQuorum {
     for number in [1, 2, 4] {
         let _directory = store::open(&servers.data_dir(number), number, number).unwrap();
         let mut log = LogStore::open(&servers.data_dir(number)).unwrap();
-        let entries: Vec<LogEntry> = (0..).zip(steps).map(entry).collect();
+        let entries: Vec<LogEntry> = (0..).zip(memberships).map(entry).collect();
         futures_executor::block_on(async {
             log.save_vote(&Vote::new(2, 1)).await.unwrap();
             log.blocking_append(entries).await.unwrap();
@@ -150,7 +156,7 @@ fn an_interrupted_replacement_of_a_name_server_is_resumed() {
     let learner: &[&[u64]] = &[&[1, 2, 3]];
     let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 2, 4]];
     for steps in [&[learner][..], &[learner, joint]] {
-        let mut servers = prepare_interrupted_change(steps);
+        let mut servers = prepare_partial_voter_change(steps);
         servers.start_all();
         wait_until("it is in the group", || (servers.status(4)?.voters == [1, 2, 4]).then_some(()));
     }
@@ -165,7 +171,7 @@ fn a_controller_that_lost_two_disks_is_rebuilt_from_the_running_brokers() {
     let epoch = brokers[1].wait_until_master_after(state.master_epoch);
     wait_until("the old master follows", || (brokers[0].state().master_epoch == 0).then_some(()));
     // A real broker stops claiming when it becomes a slave.
-    brokers[0].state().claims = false;
+    brokers[0].state().claims_master = false;
     let wipe = |servers: &mut TestQuorum, numbers: &[u64]| {
         numbers.iter().for_each(|number| servers.kill(*number));
         numbers
@@ -178,8 +184,9 @@ fn a_controller_that_lost_two_disks_is_rebuilt_from_the_running_brokers() {
         servers.status(2)?.fault.filter(|fault| fault.contains("Rebuild the controller"))
     });
     wipe(&mut servers, &[1, 2, 3]);
-    let entry =
-        wait_until("all are in sync", || servers.entry(1).filter(|e| e.in_sync() == [0, 1, 2]));
+    let entry = wait_until("all are in sync", || {
+        servers.replica_set_entry(1).filter(|e| e.in_sync() == [0, 1, 2])
+    });
     assert_eq!((entry.master, entry.epoch), (1, epoch), "the master stays");
     wait_until("the master may leave", || {
         let state = brokers[1].state().clone();

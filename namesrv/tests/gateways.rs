@@ -18,7 +18,7 @@ fn connect(address: SocketAddr) -> TcpStream {
 }
 
 /// Registers a gateway, and returns the connection that keeps it.
-fn register(server: SocketAddr, port: u16) -> TcpStream {
+fn register_gateway(server: SocketAddr, port: u16) -> TcpStream {
     let mut stream = connect(server);
     // In two parts, as it may arrive.
     stream.write_all(b"GATEW").unwrap();
@@ -33,7 +33,7 @@ fn register(server: SocketAddr, port: u16) -> TcpStream {
 fn rocketmq_clients_are_proxied_while_a_gateway_is_registered() {
     let server = start(config());
     let gateway = TcpListener::bind("127.0.0.1:0").unwrap();
-    let registered = register(server.address(), gateway.local_addr().unwrap().port());
+    let registered = register_gateway(server.address(), gateway.local_addr().unwrap().port());
     let mut client = connect(server.address());
     client.write_all(ROCKETMQ_PREFIX).unwrap();
     let (mut proxied, _) = gateway.accept().unwrap();

@@ -5,7 +5,7 @@ use crate::connection::{Refusal, RefusalArgs};
 use crate::error::Status;
 use crate::frame::{self, FLAG_RESPONSE, FrameHeader};
 use crate::limits;
-use crate::message_table::MessageTableWriter;
+use crate::message_table::MessageFlatBufferWriter;
 use crate::opcode::Opcode;
 use crate::record::{self, RecordHeader, RecordKind};
 use flatbuffers::{FlatBufferBuilder, WIPOffset};
@@ -45,56 +45,56 @@ impl FrameBuilder {
     }
 
     /// Appends a request with the FlatBuffers table that `build` returns, followed by a copy of the
-    /// records in `run`.
+    /// records in `records`.
     pub fn request<T>(
         &mut self,
         out: &mut Vec<u8>,
         opcode: Opcode,
         shard: u16,
         correlation: u64,
-        run: &[u8],
+        records: &[u8],
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         let envelope = FrameEnvelope::request(opcode, 0, shard, correlation);
-        self.build_frame(out, envelope, run.len(), build);
-        out.extend_from_slice(run);
+        self.build_frame(out, envelope, records.len(), build);
+        out.extend_from_slice(records);
     }
 
     /// Appends a request whose table was built before.
-    pub fn forward(out: &mut Vec<u8>, opcode: Opcode, correlation: u64, table: &[u8]) {
+    pub fn forward_request(out: &mut Vec<u8>, opcode: Opcode, correlation: u64, table: &[u8]) {
         let envelope = FrameEnvelope::request(opcode, 0, frame::ANY_SHARD, correlation);
         push_frame(out, envelope, table, 0);
     }
 
-    /// Appends a request without its records: exactly `run_bytes` of records must follow on the
+    /// Appends a request without its records: exactly `records_bytes` of records must follow on the
     /// wire. `flags` may hold [`frame::FLAG_ONE_WAY`].
     #[allow(clippy::too_many_arguments)]
-    pub fn request_head<T>(
+    pub fn request_without_records<T>(
         &mut self,
         out: &mut Vec<u8>,
         opcode: Opcode,
         flags: u8,
         shard: u16,
         correlation: u64,
-        run_bytes: usize,
+        records_bytes: usize,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         let envelope = FrameEnvelope::request(opcode, flags, shard, correlation);
-        self.build_frame(out, envelope, run_bytes, build);
+        self.build_frame(out, envelope, records_bytes, build);
     }
 
-    /// Appends a response without its records: exactly `run_bytes` of records must follow on the
+    /// Appends a response without its records: exactly `records_bytes` of records must follow on the
     /// wire.
     pub fn response<T>(
         &mut self,
         out: &mut Vec<u8>,
         opcode: u16,
         correlation: u64,
-        run_bytes: usize,
+        records_bytes: usize,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         let envelope = FrameEnvelope::response(opcode, Status::Ok, correlation);
-        self.build_frame(out, envelope, run_bytes, build);
+        self.build_frame(out, envelope, records_bytes, build);
     }
 
     /// Appends an empty success response.
@@ -152,20 +152,20 @@ impl FrameBuilder {
         &mut self,
         out: &mut Vec<u8>,
         envelope: FrameEnvelope,
-        run_bytes: usize,
+        records_bytes: usize,
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         self.fbb.reset();
         let root = build(&mut self.fbb);
         self.fbb.finish_minimal(root);
-        push_frame(out, envelope, self.fbb.finished_data(), run_bytes);
+        push_frame(out, envelope, self.fbb.finished_data(), records_bytes);
     }
 }
 
-fn push_frame(out: &mut Vec<u8>, envelope: FrameEnvelope, table: &[u8], run_bytes: usize) {
+fn push_frame(out: &mut Vec<u8>, envelope: FrameEnvelope, table: &[u8], records_bytes: usize) {
     let FrameEnvelope { opcode, flags, shard, status, correlation } = envelope;
     let header =
-        FrameHeader::new(opcode, flags, shard, status, correlation, table.len(), run_bytes);
+        FrameHeader::new(opcode, flags, shard, status, correlation, table.len(), records_bytes);
     out.extend_from_slice(header.as_bytes());
     out.extend_from_slice(table);
     out.resize(out.len() + frame::padded_len(table.len()) - table.len(), 0);
@@ -185,7 +185,7 @@ pub struct MessageSpec<'a> {
     /// User properties.
     pub properties: &'a [(&'a str, &'a str)],
     /// Message group (sharding key).
-    pub group: Option<&'a str>,
+    pub message_group: Option<&'a str>,
     /// Opaque user flag.
     pub flag: i32,
     /// Host that produced the message.
@@ -199,7 +199,7 @@ pub struct MessageSpec<'a> {
     /// Requested flush mode: a `produce::Flush` value.
     pub flush: u8,
     /// Producer id and sequence number; (0, 0) without idempotence.
-    pub producer: (u64, u32),
+    pub producer_id_and_sequence: (u64, u32),
     /// Original topic, queue and offset of a message that is sent back for a retry.
     pub origin: Option<MessageOrigin<'a>>,
     /// The consumer's last error, at most [`limits::LAST_ERROR_BYTES_MAX`] bytes.
@@ -210,13 +210,13 @@ pub struct MessageSpec<'a> {
     /// For request-reply: the requester's inbox and the correlation id.
     pub reply: Option<ReplyTarget<'a>>,
     /// The message may have [`limits::LENIENT_COUNT_MAX`] keys, and as many properties.
-    pub lenient: bool,
+    pub has_lenient_limits: bool,
 }
 
 impl MessageSpec<'_> {
     /// Whether the message's FlatBuffers table has nothing but a body. All else is in the header.
     fn has_only_body(&self) -> bool {
-        let MessageSpec { tag, keys, properties, group, flag, born_host, .. } = self;
+        let MessageSpec { tag, keys, properties, message_group: group, flag, born_host, .. } = self;
         let MessageSpec { origin, last_error, producer_group: half_of, reply, .. } = self;
         let texts = [tag, group, born_host, last_error, half_of];
         texts.iter().all(|text| text.is_none())
@@ -287,7 +287,7 @@ pub enum MessageError {
 /// Appends message records to a buffer.
 #[derive(Default)]
 pub struct RecordBuilder {
-    table: MessageTableWriter,
+    table: MessageFlatBufferWriter,
 }
 
 impl RecordBuilder {
@@ -297,7 +297,7 @@ impl RecordBuilder {
     }
 
     /// Appends one record for `queue` of `topic`, by the ids of the broker that gets it (see
-    /// [`readdress`]). Returns its length.
+    /// [`set_topic_and_queue`]). Returns its length.
     pub fn append(
         &mut self,
         out: &mut Vec<u8>,
@@ -317,8 +317,8 @@ impl RecordBuilder {
         header.queue = queue.into();
         header.deliver_ms = spec.deliver_ms.into();
         header.message_id = spec.message_id;
-        header.producer_id = spec.producer.0.into();
-        header.producer_sequence = spec.producer.1.into();
+        header.producer_id = spec.producer_id_and_sequence.0.into();
+        header.producer_sequence = spec.producer_id_and_sequence.1.into();
         header.tag_hash = spec.tag.map_or(0, record::tag_hash).into();
         let compression = spec.compression & record::FLAG_COMPRESSION_MASK;
         let half =
@@ -352,45 +352,47 @@ impl RecordBuilder {
     }
 }
 
-/// Changes the topic id and queue of the records in `run`, because a client chooses the broker
+/// Changes the topic id and queue of the records in `records`, because a client chooses the broker
 /// last.
 ///
-/// `run` must have been made by [`RecordBuilder`].
-pub fn readdress(run: &mut [u8], topic: u32, queue: u32) {
+/// `records` must have been made by [`RecordBuilder`].
+pub fn set_topic_and_queue(records: &mut [u8], topic: u32, queue: u32) {
     let mut at = 0;
-    while at + record::HEADER_BYTES <= run.len() {
-        let length = u32::from_le_bytes([run[at], run[at + 1], run[at + 2], run[at + 3]]) as usize;
-        run[at + 20..at + 24].copy_from_slice(&topic.to_le_bytes());
-        run[at + 24..at + 28].copy_from_slice(&queue.to_le_bytes());
+    while at + record::HEADER_BYTES <= records.len() {
+        let length =
+            u32::from_le_bytes([records[at], records[at + 1], records[at + 2], records[at + 3]])
+                as usize;
+        records[at + 20..at + 24].copy_from_slice(&topic.to_le_bytes());
+        records[at + 24..at + 28].copy_from_slice(&queue.to_le_bytes());
         assert!(length >= record::HEADER_BYTES, "the run was made by RecordBuilder");
         at += length;
     }
 }
 
-/// Sets an idempotent producer's id and the batch's sequence number in the records of `run`.
+/// Sets an idempotent producer's id and the batch's sequence number in the records of `records`.
 ///
-/// `run` must have been made by [`RecordBuilder`].
-pub fn set_sequence(run: &mut [u8], producer: u64, number: u32) {
+/// `records` must have been made by [`RecordBuilder`].
+pub fn set_producer_sequence(records: &mut [u8], producer_id: u64, sequence: u32) {
     const ID: usize = std::mem::offset_of!(record::RecordHeader, producer_id);
     const SEQUENCE: usize = std::mem::offset_of!(record::RecordHeader, producer_sequence);
     let mut at = 0;
-    while let Some(header) = run.get_mut(at..at + record::HEADER_BYTES) {
+    while let Some(header) = records.get_mut(at..at + record::HEADER_BYTES) {
         let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
-        header[ID..ID + 8].copy_from_slice(&producer.to_le_bytes());
-        header[SEQUENCE..SEQUENCE + 4].copy_from_slice(&number.to_le_bytes());
+        header[ID..ID + 8].copy_from_slice(&producer_id.to_le_bytes());
+        header[SEQUENCE..SEQUENCE + 4].copy_from_slice(&sequence.to_le_bytes());
         assert!(length >= record::HEADER_BYTES, "the run was made by RecordBuilder");
         at += length;
     }
 }
 
-/// Moves the delivery times in `run` by this many ms. The result is never 0, which would mean "at
+/// Moves the delivery times in `records` by this many ms. The result is never 0, which would mean "at
 /// once".
 ///
-/// `run` must have been made by [`RecordBuilder`].
-pub fn shift_delivery_times(run: &mut [u8], ms: i64) {
+/// `records` must have been made by [`RecordBuilder`].
+pub fn shift_delivery_times(records: &mut [u8], ms: i64) {
     const DELIVER_MS_AT: usize = std::mem::offset_of!(record::RecordHeader, deliver_ms);
     let mut at = 0;
-    while let Some(header) = run.get_mut(at..at + record::HEADER_BYTES) {
+    while let Some(header) = records.get_mut(at..at + record::HEADER_BYTES) {
         let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
         if let Some(field) = header[DELIVER_MS_AT..].first_chunk_mut() {
             *field = i64::from_le_bytes(*field).saturating_add(ms).max(1).to_le_bytes();
@@ -407,14 +409,15 @@ pub fn check_limits(spec: &MessageSpec<'_>) -> Result<usize, MessageError> {
     }
     let bytes: usize = spec.properties.iter().map(|(k, v)| k.len() + v.len()).sum();
     let count = spec.properties.len();
-    let count_limit = |usual| if spec.lenient { limits::LENIENT_COUNT_MAX } else { usual };
+    let count_limit =
+        |usual| if spec.has_lenient_limits { limits::LENIENT_COUNT_MAX } else { usual };
     let max = count_limit(limits::PROPERTIES_MAX);
     if bytes > limits::PROPERTIES_BYTES_MAX || count > max {
         return Err(MessageError::Properties { count, max, bytes });
     }
     debug_assert!(spec.last_error.is_none_or(|e| e.len() <= limits::LAST_ERROR_BYTES_MAX));
     let (inbox, correlation) = spec.reply.map(|r| (r.inbox, r.correlation)).unzip();
-    let texts = [spec.tag, spec.group, spec.born_host, inbox, correlation];
+    let texts = [spec.tag, spec.message_group, spec.born_host, inbox, correlation];
     let labels = texts.iter().flatten().map(|t| t.len()).sum::<usize>()
         + spec.keys.iter().map(|k| k.len()).sum::<usize>();
     let max = count_limit(limits::KEYS_MAX);
@@ -444,14 +447,14 @@ mod tests {
             tag: Some("paid"),
             keys: &["42", "43"],
             properties: &[("region", "eu")],
-            group: Some("user-7"),
+            message_group: Some("user-7"),
             message_id: [7; 16],
             born_ms: 5,
             ..MessageSpec::default()
         };
         builder.append(&mut run, 1, 2, &spec).unwrap();
         builder.append(&mut run, 1, 2, &MessageSpec::default()).unwrap();
-        readdress(&mut run, 9, 4);
+        set_topic_and_queue(&mut run, 9, 4);
         let all: Vec<_> = record::records(&run).map(Result::unwrap).collect();
         assert_eq!(all.len(), 2);
         let first = all[0];
@@ -496,7 +499,7 @@ mod tests {
                 builder.append(&mut run, 1, 2, &spec).unwrap();
                 let (_, found) = record::read_at(&run, 0).unwrap();
                 let has_more = spec.tag.is_some() || spec.origin.is_some();
-                assert_eq!(found.unwrap().only_body(), (!has_more).then_some(spec.body));
+                assert_eq!(found.unwrap().body_if_only_field(), (!has_more).then_some(spec.body));
             }
         }
     }

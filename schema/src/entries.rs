@@ -45,13 +45,13 @@ pub struct FieldEntry {
     pub stamp: u64,
     /// Whether the entry supersedes all older entries of its key within its scope, whatever their
     /// values.
-    pub is_strong: bool,
+    pub supersedes_older: bool,
 }
 
 /// Leaves out the value, which may be a credential.
 impl fmt::Debug for FieldEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let strength = if self.is_strong { "strong" } else { "weak" };
+        let strength = if self.supersedes_older { "strong" } else { "weak" };
         write!(f, "{:?} {:?} {strength} at {}", self.key, self.scope, self.stamp)
     }
 }
@@ -77,7 +77,7 @@ impl FieldEntries {
     }
 
     /// Whether the command with this stamp has written one of the entries.
-    pub fn has_command(&self, stamp: u64) -> bool {
+    pub fn has_entry_with_stamp(&self, stamp: u64) -> bool {
         stamp > DEFAULT_STAMP && self.iter().any(|entry| entry.stamp == stamp)
     }
 
@@ -95,9 +95,9 @@ impl FieldEntries {
 
     /// The entries after a deletion with this stamp: those up to it yield to any other entry.
     #[must_use]
-    pub fn demoted(&self, stamp: u64) -> FieldEntries {
+    pub fn demoted_by_deletion(&self, stamp: u64) -> FieldEntries {
         let demote = |entry: FieldEntry| match entry.stamp <= stamp {
-            true => FieldEntry { stamp: 0, is_strong: false, ..entry },
+            true => FieldEntry { stamp: 0, supersedes_older: false, ..entry },
             false => entry,
         };
         self.iter().cloned().map(demote).collect()
@@ -113,7 +113,8 @@ impl FieldEntries {
     ) -> Option<&FieldEntry> {
         let first = self.0.partition_point(|entry| *entry.key < *key);
         let visible = self.0[first..].iter().take_while(|it| it.key == key && it.scope <= scope);
-        let overrides = visible.clone().filter(|it| it.scope == EntryScope::Broker && it.is_strong);
+        let overrides =
+            visible.clone().filter(|it| it.scope == EntryScope::Broker && it.supersedes_older);
         let hidden_until = overrides.map(|it| it.stamp).max();
         visible
             .filter(|it| it.scope == EntryScope::Broker || Some(it.stamp) > hidden_until)
@@ -125,7 +126,7 @@ impl FieldEntries {
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for entry in self.iter() {
-            let strong = if entry.is_strong { FLAG_STRONG } else { 0 };
+            let strong = if entry.supersedes_older { FLAG_STRONG } else { 0 };
             let scope = if entry.scope == EntryScope::Broker { FLAG_BROKER } else { 0 };
             out.push(strong | scope);
             out.extend_from_slice(&entry.stamp.to_le_bytes());
@@ -160,7 +161,7 @@ impl FieldEntries {
                 },
                 value: value.to_vec(),
                 stamp: u64::from_le_bytes(*stamp),
-                is_strong: flags & FLAG_STRONG != 0,
+                supersedes_older: flags & FLAG_STRONG != 0,
             });
             bytes = rest;
         }
@@ -186,7 +187,7 @@ impl FieldEntries {
         all.sort_unstable();
         all.dedup();
         let is_root = |it: &&FieldEntry| {
-            it.key == ROOT_KEY && it.is_strong && it.scope == EntryScope::Cluster
+            it.key == ROOT_KEY && it.supersedes_older && it.scope == EntryScope::Cluster
         };
         let root = all.iter().filter(is_root).map(|it| it.stamp).max();
         let mut kept = Vec::with_capacity(all.len());
@@ -197,14 +198,15 @@ impl FieldEntries {
             for same_scope in same_key.chunk_by(|a, b| a.scope == b.scope) {
                 for entry in same_scope {
                     newest = newest.max(Some(entry.stamp));
-                    newest_strong = newest_strong.max(entry.is_strong.then_some(entry.stamp));
+                    newest_strong =
+                        newest_strong.max(entry.supersedes_older.then_some(entry.stamp));
                 }
                 for (index, entry) in same_scope.iter().enumerate() {
                     let is_old_default = entry.stamp <= DEFAULT_STAMP && Some(entry.stamp) < newest;
                     let is_repeated =
                         same_scope.get(index + 1).is_some_and(|next| next.value == entry.value);
                     let is_superseded = Some(entry.stamp) < newest_strong
-                        || !entry.is_strong && (is_old_default || is_repeated);
+                        || !entry.supersedes_older && (is_old_default || is_repeated);
                     if !is_superseded {
                         kept.push(entry.clone());
                     }

@@ -13,7 +13,7 @@ impl FieldSet {
     }
 
     /// Returns `requested` if the field is in the set, and otherwise `current`.
-    pub fn choose<T>(self, field: u8, requested: T, current: T) -> T {
+    pub fn requested_or_current<T>(self, field: u8, requested: T, current: T) -> T {
         if self.has(field) { requested } else { current }
     }
 

@@ -8,20 +8,20 @@
 //! - nothing outside of the payload is read, whatever its offsets say.
 
 use crate::message::{Message, Property};
-use crate::tables::{TableReader, read_array};
+use crate::tables::{FlatBufferTableReader, read_array};
 use flatbuffers::{SIZE_UOFFSET, VOffsetT};
 
 /// The fields of a [`Message`].
 #[derive(Debug, Clone, Copy)]
 pub struct MessageFields<'a> {
     payload: &'a [u8],
-    table: TableReader<'a>,
+    table: FlatBufferTableReader<'a>,
 }
 
 impl<'a> MessageFields<'a> {
     /// Returns `None` if the payload has no table.
     pub fn parse(payload: &'a [u8]) -> Option<MessageFields<'a>> {
-        Some(MessageFields { payload, table: TableReader::root(payload)? })
+        Some(MessageFields { payload, table: FlatBufferTableReader::root(payload)? })
     }
 
     /// Reads a string field, such as [`Message::VT_GROUP`].
@@ -39,7 +39,7 @@ impl<'a> MessageFields<'a> {
 
     /// The message's keys.
     pub fn keys(&self) -> Vec<&'a str> {
-        self.elements(Message::VT_KEYS)
+        self.vector_elements(Message::VT_KEYS)
             .filter_map(|element| as_utf8(read_string(element)?))
             .collect()
     }
@@ -57,16 +57,18 @@ impl<'a> MessageFields<'a> {
     }
 
     fn raw_properties(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
-        self.elements(Message::VT_PROPERTIES).filter_map(|element| {
-            let table =
-                TableReader::at(self.payload, self.payload.len() - follow_offset(element)?.len())?;
+        self.vector_elements(Message::VT_PROPERTIES).filter_map(|element| {
+            let table = FlatBufferTableReader::at(
+                self.payload,
+                self.payload.len() - follow_offset(element)?.len(),
+            )?;
             let part = |field| read_string(table.bytes_from_field(field)?);
             Some((part(Property::VT_KEY)?, part(Property::VT_VALUE)?))
         })
     }
 
     /// For each offset in a vector, the payload from that offset on.
-    fn elements(&self, field: VOffsetT) -> impl Iterator<Item = &'a [u8]> {
+    fn vector_elements(&self, field: VOffsetT) -> impl Iterator<Item = &'a [u8]> {
         let (count, rest) =
             self.table.bytes_from_field(field).and_then(read_vector).unwrap_or_default();
         (0..count).map_while(move |index| rest.get(index * SIZE_UOFFSET..))

@@ -100,7 +100,7 @@ pub struct FrameHeader {
 const _: () = assert!(size_of::<FrameHeader>() == HEADER_BYTES);
 
 impl FrameHeader {
-    /// Creates a header with its checksum. `run_bytes` is the length of the records after the
+    /// Creates a header with its checksum. `records_bytes` is the length of the records after the
     /// table.
     pub fn new(
         opcode: u16,
@@ -109,9 +109,9 @@ impl FrameHeader {
         status: Status,
         correlation: u64,
         table_bytes: usize,
-        run_bytes: usize,
+        records_bytes: usize,
     ) -> FrameHeader {
-        let length = HEADER_BYTES + padded_len(table_bytes) + run_bytes;
+        let length = HEADER_BYTES + padded_len(table_bytes) + records_bytes;
         let mut header = FrameHeader {
             magic: MAGIC.into(),
             length: u32::try_from(length).expect("frames are limited far below 4 GiB").into(),
@@ -189,7 +189,7 @@ pub struct Frame<'a> {
     /// The table, which [`read_table`] verifies.
     pub table: &'a [u8],
     /// The records after the table.
-    pub run: &'a [u8],
+    pub records: &'a [u8],
 }
 
 /// Why bytes are not a frame. The connection cannot continue after any of these errors.
@@ -254,12 +254,12 @@ impl FrameError {
 #[derive(Debug, Clone)]
 pub struct FrameParser {
     /// The last header, with 0 as its correlation.
-    last: FrameHeader,
+    last_header: FrameHeader,
 }
 
 impl Default for FrameParser {
     fn default() -> FrameParser {
-        FrameParser { last: FrameHeader::new(0, 0, 0, Status::Ok, 0, 0, 0) }
+        FrameParser { last_header: FrameHeader::new(0, 0, 0, Status::Ok, 0, 0, 0) }
     }
 }
 
@@ -272,7 +272,7 @@ impl FrameParser {
         limit: u32,
     ) -> Result<Option<Frame<'a>>, FrameError> {
         parse_with(bytes, limit, |header| {
-            let last = &mut self.last;
+            let last = &mut self.last_header;
             const CORRELATION_AT: usize = std::mem::offset_of!(FrameHeader, correlation);
             let matches_last = header.as_bytes()[..CORRELATION_AT]
                 == last.as_bytes()[..CORRELATION_AT]
@@ -350,7 +350,7 @@ fn parse_with(
     Ok(Some(Frame {
         header,
         table: &bytes[HEADER_BYTES..HEADER_BYTES + table_bytes],
-        run: &bytes[HEADER_BYTES + padded_len(table_bytes)..length],
+        records: &bytes[HEADER_BYTES + padded_len(table_bytes)..length],
     }))
 }
 
@@ -367,7 +367,7 @@ pub fn read_large_table<'a, T>(table: &'a [u8]) -> Result<T::Inner, flatbuffers:
 where
     T: flatbuffers::Follow<'a> + flatbuffers::Verifiable + 'a,
 {
-    read_table_with::<T>(table, limits::VERIFIER_TABLES_MAX_ANSWER)
+    read_table_with::<T>(table, limits::VERIFIER_RESPONSE_TABLES_MAX)
 }
 
 fn read_table_with<'a, T>(
@@ -407,7 +407,7 @@ mod tests {
         assert_eq!(frame.header.opcode(), Some(Opcode::Ping));
         assert_eq!(frame.header.correlation.get(), 7);
         assert_eq!(frame.header.shard.get(), 3);
-        assert_eq!(frame.run, b"run8byte");
+        assert_eq!(frame.records, b"run8byte");
         assert_eq!(read_table::<Ping>(frame.table).unwrap().sent_ms(), 42);
     }
 
@@ -422,7 +422,7 @@ mod tests {
             let stateless = parse(&header, 100).unwrap().unwrap();
             let frame = parser.parse(&header, 100).unwrap().unwrap();
             assert_eq!(frame.header.as_bytes(), stateless.header.as_bytes());
-            assert_eq!((frame.table, frame.run), (stateless.table, &run[..]));
+            assert_eq!((frame.table, frame.records), (stateless.table, &run[..]));
         }
     }
 

@@ -99,7 +99,7 @@ impl TopicLayout {
     }
 
     /// The layout with `factor` times as many queues on each broker.
-    pub fn multiplied(&self, factor: u32) -> Result<TopicLayout, LayoutError> {
+    pub fn with_queues_multiplied(&self, factor: u32) -> Result<TopicLayout, LayoutError> {
         let grown = self.0.iter().map(|(name, n)| (Arc::clone(name), n.saturating_mul(factor)));
         TopicLayout::new(grown.collect())
     }

@@ -59,7 +59,7 @@ pub const INBOXES_MAX: usize = 1_024;
 /// Longest name of an inbox, in bytes.
 pub const INBOX_NAME_BYTES_MAX: usize = 64;
 /// Highest number of users for whom a server acts on one connection.
-pub const ACTORS_MAX: usize = 1_024;
+pub const ACTING_USERS_MAX: usize = 1_024;
 /// Longest id of a client, and longest name in its `Hello`, in bytes.
 pub const CLIENT_ID_BYTES_MAX: usize = 255;
 /// Highest number of entries in one response to `ListClients`.
@@ -69,7 +69,7 @@ pub const LIST_CLIENTS_MAX: usize = 1_000;
 pub const INVISIBLE_MS_MIN: u32 = 10_000;
 /// The minimum that a group can set instead of [`INVISIBLE_MS_MIN`], ms. Below that, a short pause
 /// of a consumer would redeliver its messages to others.
-pub const INVISIBLE_MS_LEAST: u32 = 1_000;
+pub const GROUP_INVISIBLE_MS_MIN: u32 = 1_000;
 /// Longest invisible time, ms (RocketMQ `maxInvisibleTime`, 12 h).
 pub const INVISIBLE_MS_MAX: u32 = 12 * 3_600_000;
 /// Longest delay of a message, ms (RocketMQ `timerMaxDelaySec`: 3 days). This is the default of the
@@ -111,10 +111,10 @@ pub const FUNCTION_BYTES_MAX: usize = 768 << 10;
 /// ms.
 pub const VERIFIER_DEPTH_MAX: usize = 8;
 /// Highest number of tables in a flatbuffer, which bounds the verifier's CPU time. Responses may
-/// have [`VERIFIER_TABLES_MAX_ANSWER`].
+/// have [`VERIFIER_RESPONSE_TABLES_MAX`].
 pub const VERIFIER_TABLES_MAX: usize = 4_096;
 /// Highest number of tables in responses, such as routes and lists of topics, and in a broker's
 /// full registration. 100 000 topics are normal.
-pub const VERIFIER_TABLES_MAX_ANSWER: usize = 1_000_000;
+pub const VERIFIER_RESPONSE_TABLES_MAX: usize = 1_000_000;
 /// Default number of queues of a topic (RocketMQ `defaultTopicQueueNums`).
 pub const QUEUES_DEFAULT: u32 = 8;

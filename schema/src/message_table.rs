@@ -24,13 +24,13 @@ const MESSAGE_OVERHEAD_BYTES: usize = 256;
 
 /// Encodes the FlatBuffers table of a message, and reuses its buffers between messages.
 #[derive(Default)]
-pub(crate) struct MessageTableWriter {
+pub(crate) struct MessageFlatBufferWriter {
     buffer: Vec<u8>,
     /// The offsets of the keys, and then of the properties.
-    elements: Vec<usize>,
+    element_offsets: Vec<usize>,
 }
 
-impl MessageTableWriter {
+impl MessageFlatBufferWriter {
     /// Appends the table. The body is copied once, from the user's memory to `out`: the buffer gets
     /// a few bytes in its place, which align everything else as the body would.
     pub(crate) fn append(&mut self, out: &mut Vec<u8>, spec: &MessageSpec<'_>) {
@@ -43,7 +43,7 @@ impl MessageTableWriter {
             + spec.properties.iter().map(property_bytes).sum::<usize>();
         self.buffer.clear();
         self.buffer.resize(bytes_max, 0);
-        let mut writer = BackwardWriter { zeros: &mut self.buffer, used: 0 };
+        let mut writer = BackwardWriter { zeroed_buffer: &mut self.buffer, used_bytes: 0 };
 
         let placeholder = &[0; LONG][..spec.body.len() % LONG];
         let body = writer.put_string(placeholder);
@@ -54,13 +54,13 @@ impl MessageTableWriter {
                 targets[vtable_index(field)] = writer.put_string(text.as_bytes());
             }
         }
-        self.elements.clear();
-        self.elements.extend(spec.keys.iter().map(|key| writer.put_string(key.as_bytes())));
+        self.element_offsets.clear();
+        self.element_offsets.extend(spec.keys.iter().map(|key| writer.put_string(key.as_bytes())));
         let mut vtable = None;
         for (key, value) in spec.properties {
-            self.elements.push(writer.put_property(key, value, &mut vtable));
+            self.element_offsets.push(writer.put_property(key, value, &mut vtable));
         }
-        let (keys, properties) = self.elements.split_at(spec.keys.len());
+        let (keys, properties) = self.element_offsets.split_at(spec.keys.len());
         targets[vtable_index(Message::VT_KEYS)] = writer.put_vector(keys);
         targets[vtable_index(Message::VT_PROPERTIES)] = writer.put_vector(properties);
         let used = writer.put_root(spec, &targets);
@@ -78,7 +78,7 @@ impl MessageTableWriter {
 fn string_fields<'a>(spec: &MessageSpec<'a>) -> [(u16, Option<&'a str>); 8] {
     [
         (Message::VT_TAG, spec.tag),
-        (Message::VT_GROUP, spec.group),
+        (Message::VT_GROUP, spec.message_group),
         (Message::VT_BORN_HOST, spec.born_host),
         (Message::VT_ORIGIN_TOPIC, spec.origin.map(|origin| origin.topic)),
         (Message::VT_LAST_ERROR, spec.last_error),
@@ -95,23 +95,23 @@ fn vtable_index(field: u16) -> usize {
 
 /// Fills a buffer from its end. Each method returns the offset of what it wrote.
 struct BackwardWriter<'a> {
-    zeros: &'a mut [u8],
-    used: usize,
+    zeroed_buffer: &'a mut [u8],
+    used_bytes: usize,
 }
 
 impl BackwardWriter<'_> {
     #[inline]
     fn put(&mut self, bytes: &[u8]) -> usize {
-        let end = self.zeros.len() - self.used;
-        self.zeros[end - bytes.len()..end].copy_from_slice(bytes);
-        self.used += bytes.len();
-        self.used
+        let end = self.zeroed_buffer.len() - self.used_bytes;
+        self.zeroed_buffer[end - bytes.len()..end].copy_from_slice(bytes);
+        self.used_bytes += bytes.len();
+        self.used_bytes
     }
 
     /// Pads, so that the next `bytes` begin at a multiple of `alignment`.
     #[inline]
     fn align(&mut self, bytes: usize, alignment: usize) {
-        self.used += (self.used + bytes).wrapping_neg() & (alignment - 1);
+        self.used_bytes += (self.used_bytes + bytes).wrapping_neg() & (alignment - 1);
     }
 
     #[inline]
@@ -121,12 +121,12 @@ impl BackwardWriter<'_> {
 
     #[inline]
     fn put_reference(&mut self, target: usize) -> usize {
-        self.put_word(self.used + WORD - target)
+        self.put_word(self.used_bytes + WORD - target)
     }
 
     fn put_string(&mut self, text: &[u8]) -> usize {
         // Space for the zero terminator.
-        self.used += 1;
+        self.used_bytes += 1;
         self.align(text.len(), WORD);
         self.put(text);
         self.put_word(text.len())
@@ -147,7 +147,7 @@ impl BackwardWriter<'_> {
         self.put_reference(value);
         self.put_reference(key);
         if let Some(vtable) = *vtable {
-            return self.put_word(vtable.wrapping_sub(self.used + WORD));
+            return self.put_word(vtable.wrapping_sub(self.used_bytes + WORD));
         }
         let table = self.put_word(PROPERTY_VTABLE.len());
         *vtable = Some(self.put(&PROPERTY_VTABLE));
@@ -156,7 +156,7 @@ impl BackwardWriter<'_> {
 
     /// Writes the message's root table. `targets` has the offsets of its strings and vectors.
     fn put_root(&mut self, spec: &MessageSpec<'_>, targets: &[usize; VTABLE_ENTRIES_MAX]) -> usize {
-        let end = self.used;
+        let end = self.used_bytes;
         let mut fields = [0; VTABLE_ENTRIES_MAX];
         let mut alignment = WORD;
         if let Some(origin) = spec.origin.filter(|origin| origin.offset != 0) {
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
     use crate::build::{MessageOrigin, ReplyTarget};
     use crate::message::{MessageArgs, Property, PropertyArgs};
-    use crate::placement::mix;
+    use crate::placement::mix_bits;
     use flatbuffers::{FlatBufferBuilder, WIPOffset};
 
     /// Encodes with the generated builder. Names every field, so that a new field fails to compile
@@ -204,7 +204,7 @@ mod tests {
         let fbb = &mut FlatBufferBuilder::new();
         let body = Some(WIPOffset::new(fbb.create_byte_string(spec.body).value()));
         let tag = spec.tag.map(|tag| fbb.create_string(tag));
-        let group = spec.group.map(|group| fbb.create_string(group));
+        let group = spec.message_group.map(|group| fbb.create_string(group));
         let born_host = spec.born_host.map(|host| fbb.create_string(host));
         let origin_topic = spec.origin.map(|origin| fbb.create_string(origin.topic));
         let last_error = spec.last_error.map(|error| fbb.create_string(error));
@@ -242,8 +242,8 @@ mod tests {
     #[test]
     fn any_table_has_the_bytes_that_the_library_writes() {
         let drawn = std::cell::Cell::new(0);
-        let below = |end: u64| mix(drawn.replace(drawn.get() + 1)) % end;
-        let mut writer = MessageTableWriter::default();
+        let below = |end: u64| mix_bits(drawn.replace(drawn.get() + 1)) % end;
+        let mut writer = MessageFlatBufferWriter::default();
         for round in 0..50_000 {
             // Lengths that are multiples of four need the most padding.
             let step = if round % 2 == 0 { 1 } else { WORD };
@@ -262,7 +262,7 @@ mod tests {
                 tag: maybe(),
                 keys: &keys,
                 properties: &properties,
-                group: maybe(),
+                message_group: maybe(),
                 flag: below(3) as i32 - 1,
                 born_host: maybe(),
                 origin: maybe().map(origin),

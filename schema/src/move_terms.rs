@@ -37,15 +37,15 @@ pub enum MoveRisk {
 
 /// How a broker stores some topics, summed over its shards.
 #[derive(Debug, Clone, Default)]
-pub struct BrokerProfile {
+pub struct BrokerStorageProfile {
     /// The broker's name.
     pub broker: String,
     /// In-sync replicas of the shard that has the fewest. `None`: no shard has reported.
-    pub in_sync: Option<u32>,
+    pub in_sync_replicas: Option<u32>,
     /// Replicas that must have a message before it is acknowledged.
     pub min_in_sync: u32,
     defaults: StoragePolicy,
-    topics: BTreeMap<String, TopicProfile>,
+    topics: BTreeMap<String, TopicStorageProfile>,
     users: BTreeMap<String, UserStorageQuota>,
 }
 
@@ -57,17 +57,17 @@ struct StoragePolicy {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct TopicProfile {
+struct TopicStorageProfile {
     policy: StoragePolicy,
     is_compacted: bool,
-    bytes: u64,
+    stored_bytes: u64,
 }
 
 #[derive(Debug, Clone, Default)]
 struct UserStorageQuota {
     topics: BTreeSet<String>,
     limit: MessageVolume,
-    by_shard: BTreeMap<u16, MessageVolume>,
+    usage_by_shard: BTreeMap<u16, MessageVolume>,
 }
 
 /// An amount of stored messages.
@@ -76,7 +76,7 @@ pub struct MessageVolume {
     /// Bytes in queues.
     pub bytes: u64,
     /// Pending delayed messages.
-    pub delayed: u64,
+    pub delayed_messages: u64,
 }
 
 /// A risk that blocks a queue move until it is removed or the operator accepts it.
@@ -97,13 +97,13 @@ impl MoveTerms {
     }
 
     /// Terms that accept what either of the two accepts.
-    pub fn relaxed(self, other: MoveTerms) -> MoveTerms {
+    pub fn relaxed_by(self, other: MoveTerms) -> MoveTerms {
         MoveTerms::new(self.replicas().min(other.replicas()), self.accepted() | other.accepted())
     }
 
     /// Whether these terms accept every risk that `required` accepts.
     pub fn covers(self, required: MoveTerms) -> bool {
-        self.relaxed(required) == self
+        self.relaxed_by(required) == self
     }
 
     /// Whether these terms accept this risk.
@@ -117,15 +117,15 @@ impl MessageVolume {
     pub fn plus(self, other: MessageVolume) -> MessageVolume {
         MessageVolume {
             bytes: self.bytes.saturating_add(other.bytes),
-            delayed: self.delayed.saturating_add(other.delayed),
+            delayed_messages: self.delayed_messages.saturating_add(other.delayed_messages),
         }
     }
 }
 
-impl BrokerProfile {
+impl BrokerStorageProfile {
     /// Creates an empty profile, to which the shards' reports are added.
-    pub fn new(broker: &str) -> BrokerProfile {
-        BrokerProfile { broker: broker.to_owned(), ..BrokerProfile::default() }
+    pub fn new(broker: &str) -> BrokerStorageProfile {
+        BrokerStorageProfile { broker: broker.to_owned(), ..BrokerStorageProfile::default() }
     }
 
     /// Builds the `QueryProfile` request for a shard.
@@ -140,7 +140,8 @@ impl BrokerProfile {
 
     /// Adds a shard's report. Each shard reports a topic once.
     pub fn add_report(&mut self, shard: u16, report: &QueryProfileAnswer<'_>) {
-        self.in_sync = Some(report.in_sync().min(self.in_sync.unwrap_or(u32::MAX)));
+        self.in_sync_replicas =
+            Some(report.in_sync().min(self.in_sync_replicas.unwrap_or(u32::MAX)));
         self.min_in_sync = report.min_in_sync();
         self.defaults = StoragePolicy {
             retention_ms: report.retention_ms(),
@@ -150,7 +151,7 @@ impl BrokerProfile {
         let topics: Vec<_> = report.topics().into_iter().flatten().collect();
         for topic in topics.iter().filter(|it| it.exists()) {
             let known = self.topics.entry(topic.name().to_owned()).or_default();
-            known.bytes = known.bytes.saturating_add(topic.bytes());
+            known.stored_bytes = known.stored_bytes.saturating_add(topic.bytes());
             known.is_compacted = topic.latest_per_key();
             known.policy = StoragePolicy {
                 retention_ms: topic.retention_ms(),
@@ -162,21 +163,23 @@ impl BrokerProfile {
             let known = self.users.entry(user.name().to_owned()).or_default();
             let own = user.topics().into_iter().flatten().filter_map(|at| topics.get(at as usize));
             known.topics.extend(own.map(|it| it.name().to_owned()));
-            known.limit = MessageVolume { bytes: user.bytes_max(), delayed: user.delayed_max() };
-            known
-                .by_shard
-                .insert(shard, MessageVolume { bytes: user.bytes(), delayed: user.delayed() });
+            known.limit =
+                MessageVolume { bytes: user.bytes_max(), delayed_messages: user.delayed_max() };
+            known.usage_by_shard.insert(
+                shard,
+                MessageVolume { bytes: user.bytes(), delayed_messages: user.delayed() },
+            );
         }
     }
 
     /// Bytes of a topic that the broker stores.
     pub fn topic_bytes(&self, topic: &str) -> u64 {
-        self.topics.get(topic).map_or(0, |it| it.bytes)
+        self.topics.get(topic).map_or(0, |it| it.stored_bytes)
     }
 
     /// Returns an objection if the broker has fewer in-sync replicas than the terms require.
     pub fn replica_objection(&self, terms: MoveTerms) -> Option<MoveObjection> {
-        let in_sync = self.in_sync.filter(|it| *it < terms.replicas())?;
+        let in_sync = self.in_sync_replicas.filter(|it| *it < terms.replicas())?;
         let reason = format!(
             "broker {} has fewer replicas in sync ({in_sync}) than the move requires ({})",
             self.broker,
@@ -199,25 +202,25 @@ impl BrokerProfile {
 /// What would be worse for a topic's queues on the target, beyond what the terms accept. `arriving`
 /// has, by topic, all that the target is to get and does not have yet.
 pub fn objections(
-    source: &BrokerProfile,
-    target: &BrokerProfile,
+    source: &BrokerStorageProfile,
+    target: &BrokerStorageProfile,
     topic: &str,
     arriving: &BTreeMap<&str, MessageVolume>,
     terms: MoveTerms,
 ) -> Vec<MoveObjection> {
     let mut found = Vec::from_iter(target.replica_objection(terms));
-    let mut object = |risk: MoveRisk, broker: &BrokerProfile, text: &str| {
+    let mut object = |risk: MoveRisk, broker: &BrokerStorageProfile, text: &str| {
         if !terms.accepts(risk) {
             let reason = format!("broker {} {text}", broker.broker);
             found.push(MoveObjection { reason, required_terms: MoveTerms::accepting(risk) });
         }
     };
-    for old in [source, target].into_iter().filter(|it| it.in_sync.is_none()) {
+    for old in [source, target].into_iter().filter(|it| it.in_sync_replicas.is_none()) {
         let text = "is older than 0.4.0, so replicas, flush and retention cannot be compared: \
                     upgrade it";
         object(MoveRisk::Unchecked, old, text);
     }
-    if target.in_sync.is_none() {
+    if target.in_sync_replicas.is_none() {
         return found;
     }
     let from = &source.broker;
@@ -231,7 +234,7 @@ pub fn objections(
     }
     // A target without the topic gets the source's settings.
     let before = source.topics.get(topic);
-    let inherited = TopicProfile { bytes: 0, ..before.copied().unwrap_or_default() };
+    let inherited = TopicStorageProfile { stored_bytes: 0, ..before.copied().unwrap_or_default() };
     let after = target.topics.get(topic).unwrap_or(&inherited);
     let policy = target.effective_policy(after.policy);
     if let Some(before) = before.map(|it| source.effective_policy(it.policy)) {
@@ -251,7 +254,7 @@ pub fn objections(
         );
         object(MoveRisk::Compaction, target, &text);
     }
-    let bytes = after.bytes.saturating_add(arriving.get(topic).map_or(0, |it| it.bytes));
+    let bytes = after.stored_bytes.saturating_add(arriving.get(topic).map_or(0, |it| it.bytes));
     if bytes > policy.retention_bytes && !after.is_compacted {
         let text = format!(
             "would have more than {} bytes of {topic}, and delete the oldest messages: raise the \
@@ -273,11 +276,13 @@ impl UserStorageQuota {
     fn reached_limits(&self, arriving: &BTreeMap<&str, MessageVolume>) -> Vec<&'static str> {
         let more = self.topics.iter().filter_map(|name| arriving.get(name.as_str()));
         let sum = more
-            .chain(self.by_shard.values())
+            .chain(self.usage_by_shard.values())
             .copied()
             .fold(MessageVolume::default(), MessageVolume::plus);
         let bytes = (1..=sum.bytes).contains(&self.limit.bytes).then_some("--max-stored-bytes");
-        let delayed = (1..=sum.delayed).contains(&self.limit.delayed).then_some("--max-delayed");
+        let delayed = (1..=sum.delayed_messages)
+            .contains(&self.limit.delayed_messages)
+            .then_some("--max-delayed");
         bytes.into_iter().chain(delayed).collect()
     }
 }
@@ -286,36 +291,40 @@ impl UserStorageQuota {
 mod tests {
     use super::*;
 
-    fn profile() -> BrokerProfile {
+    fn profile() -> BrokerStorageProfile {
         let user = UserStorageQuota {
             topics: BTreeSet::from(["t".to_owned()]),
-            limit: MessageVolume { bytes: 31, delayed: 6 },
-            by_shard: BTreeMap::from([(0, MessageVolume { bytes: 10, delayed: 0 })]),
+            limit: MessageVolume { bytes: 31, delayed_messages: 6 },
+            usage_by_shard: BTreeMap::from([(0, MessageVolume { bytes: 10, delayed_messages: 0 })]),
         };
-        BrokerProfile {
+        BrokerStorageProfile {
             broker: "b".to_owned(),
-            in_sync: Some(2),
+            in_sync_replicas: Some(2),
             min_in_sync: 2,
             defaults: StoragePolicy { retention_ms: 0, retention_bytes: 30, flush: Flush::Sync },
-            topics: [("t".to_owned(), TopicProfile { bytes: 10, ..Default::default() })].into(),
+            topics: [(
+                "t".to_owned(),
+                TopicStorageProfile { stored_bytes: 10, ..Default::default() },
+            )]
+            .into(),
             users: [("u".to_owned(), user)].into(),
         }
     }
 
     #[test]
     fn accepting_one_risk_accepts_no_other() {
-        let changes: [fn(&mut BrokerProfile); 8] = [
+        let changes: [fn(&mut BrokerStorageProfile); 8] = [
             |it| it.topics.values_mut().for_each(|topic| topic.is_compacted = true),
-            |it| it.in_sync = None,
-            |it| it.in_sync = Some(1),
+            |it| it.in_sync_replicas = None,
+            |it| it.in_sync_replicas = Some(1),
             |it| it.min_in_sync = 1,
             |it| it.defaults.flush = Flush::Async,
             |it| it.defaults.retention_ms = 1,
             |it| it.defaults.retention_bytes = 29,
-            |it| it.users.values_mut().for_each(|user| user.limit.delayed = 5),
+            |it| it.users.values_mut().for_each(|user| user.limit.delayed_messages = 5),
         ];
-        let arriving = BTreeMap::from([("t", MessageVolume { bytes: 20, delayed: 5 })]);
-        let check = |change: fn(&mut BrokerProfile), terms| {
+        let arriving = BTreeMap::from([("t", MessageVolume { bytes: 20, delayed_messages: 5 })]);
+        let check = |change: fn(&mut BrokerStorageProfile), terms| {
             let mut target = profile();
             change(&mut target);
             objections(&profile(), &target, "t", &arriving, terms)
@@ -323,7 +332,7 @@ mod tests {
         let strict = MoveTerms::new(2, 0);
         assert!(check(|_| (), strict).is_empty());
         for (accepted, change) in changes.into_iter().enumerate() {
-            let terms = strict.relaxed(check(change, strict)[0].required_terms);
+            let terms = strict.relaxed_by(check(change, strict)[0].required_terms);
             for (other, change) in changes.into_iter().enumerate() {
                 assert_eq!(check(change, terms).len(), usize::from(other != accepted));
             }

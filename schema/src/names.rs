@@ -160,7 +160,7 @@ fn check_name(kind: &'static str, name: &str, max: usize) -> Result<(), NameErro
 }
 
 /// Whether only brokers write to a topic, each shard to a queue of its own.
-pub fn is_per_shard(topic: &str) -> bool {
+pub fn has_one_queue_per_shard(topic: &str) -> bool {
     owning_group(topic).is_some() || topic == ABANDONED_TRANSACTIONS_TOPIC
 }
 

@@ -13,7 +13,7 @@ pub fn fnv1a(bytes: &[u8]) -> u64 {
 }
 
 /// Mixes the bits of a value (the finalizer of splitmix64).
-pub fn mix(value: u64) -> u64 {
+pub fn mix_bits(value: u64) -> u64 {
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     value ^ (value >> 31)
@@ -22,7 +22,7 @@ pub fn mix(value: u64) -> u64 {
 /// Returns the shard of a queue: `(hash(topic id) + queue) mod shards`.
 pub fn shard_of_queue(topic: u32, queue: u32, shards: u16) -> u16 {
     debug_assert!(shards > 0);
-    let start = mix(u64::from(topic)) % u64::from(shards);
+    let start = mix_bits(u64::from(topic)) % u64::from(shards);
     ((start + u64::from(queue)) % u64::from(shards)) as u16
 }
 
@@ -45,7 +45,7 @@ pub fn interleaved_queues<N>(brokers: &[(N, u32)]) -> impl Iterator<Item = (usiz
 /// Returns which of `count` [`interleaved_queues`] queues a message group belongs to.
 #[inline]
 pub fn queue_of_message_group(group: &str, count: usize) -> usize {
-    (mix(fnv1a(group.as_bytes())) % count as u64) as usize
+    (mix_bits(fnv1a(group.as_bytes())) % count as u64) as usize
 }
 
 /// The owner of a queue that no member may read, because their subscriptions conflict.
@@ -69,7 +69,7 @@ pub fn is_lock_holder(owner: u128) -> bool {
 /// Returns the shard that manages a group's members on each broker: `hash(group name) mod shards`.
 pub fn shard_of_group(group: &str, shards: u16) -> u16 {
     debug_assert!(shards > 0);
-    (mix(fnv1a(group.as_bytes())) % u64::from(shards)) as u16
+    (mix_bits(fnv1a(group.as_bytes())) % u64::from(shards)) as u16
 }
 
 /// Numbers of the queues that a consumer gets with RocketMQ's `AllocateMessageQueueAveragely`.
@@ -101,7 +101,7 @@ pub fn route_hash(
     let numbers = [u64::from(read_queues), u64::from(write_queues)];
     let small = [u64::from(permission), u64::from(message_type)];
     for value in [u64::from(id), version].into_iter().chain(numbers).chain(small) {
-        hash = mix(hash.wrapping_add(value).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        hash = mix_bits(hash.wrapping_add(value).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     }
     hash
 }
@@ -137,7 +137,7 @@ mod tests {
     fn known_values() {
         assert_eq!(fnv1a(b""), 0xcbf2_9ce4_8422_2325);
         assert_eq!(fnv1a(b"billing"), 0x4005_5702_95af_d25c);
-        assert_eq!(mix(1), 0x5692_161d_100b_05e5);
+        assert_eq!(mix_bits(1), 0x5692_161d_100b_05e5);
         assert_eq!(shard_of_queue(1, 0, 4), 1);
         assert_eq!(shard_of_group("billing", 4), 0);
     }

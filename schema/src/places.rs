@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The broker and the id with which a queue was created.
-pub type QueueName = (Arc<str>, u32);
+pub type OriginalQueueId = (Arc<str>, u32);
 
 /// The current location of a queue.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +29,7 @@ pub struct QueuePlace {
     /// The broker that hosts the queue.
     pub host: Arc<str>,
     /// The queue's number on its host.
-    pub number: u32,
+    pub number_on_host: u32,
 }
 
 /// Where the moved queues of a topic are. It is cheap to clone.
@@ -39,10 +39,10 @@ pub struct QueuePlaces(Option<Arc<PlaceTable>>);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct PlaceTable {
     /// By broker: how many queues were created there, and the id of the topic.
-    created: BTreeMap<Arc<str>, (u32, u32)>,
-    places: BTreeMap<QueueName, QueuePlace>,
+    count_and_topic_id_by_broker: BTreeMap<Arc<str>, (u32, u32)>,
+    places: BTreeMap<OriginalQueueId, QueuePlace>,
     /// The reverse of `places`.
-    names: BTreeMap<(Arc<str>, u32), QueueName>,
+    queues_by_place: BTreeMap<(Arc<str>, u32), OriginalQueueId>,
 }
 
 /// Error: the encoded places of a topic's queues are malformed.
@@ -57,19 +57,19 @@ impl QueuePlaces {
     }
 
     /// The queues that have moved.
-    pub fn moved(&self) -> impl Iterator<Item = (&QueueName, &QueuePlace)> {
+    pub fn moved(&self) -> impl Iterator<Item = (&OriginalQueueId, &QueuePlace)> {
         self.0.iter().flat_map(|table| &table.places)
     }
 
     /// How many queues were created on a broker that has taken part in a move.
-    pub fn created_count(&self, broker: &str) -> Option<u32> {
-        Some(self.0.as_ref()?.created.get(broker)?.0)
+    pub fn created_queue_count(&self, broker: &str) -> Option<u32> {
+        Some(self.0.as_ref()?.count_and_topic_id_by_broker.get(broker)?.0)
     }
 
     /// The id that the topic had on a broker that has taken part in a move. Clients use it to
     /// recognise a moved queue.
     pub fn topic_id(&self, broker: &str) -> Option<u32> {
-        Some(self.0.as_ref()?.created.get(broker)?.1)
+        Some(self.0.as_ref()?.count_and_topic_id_by_broker.get(broker)?.1)
     }
 
     /// The current location of the queue that was created as `id` on `broker`.
@@ -78,48 +78,61 @@ impl QueuePlaces {
         moved.cloned().unwrap_or_else(|| QueuePlace {
             generation: 0,
             host: Arc::clone(broker),
-            number: id,
+            number_on_host: id,
         })
     }
 
-    /// The queue that has this number on a broker with `count` read queues. `None`: it has left, or not
+    /// The queue that has this number on a broker with `read_queues` read queues. `None`: it has left, or not
     /// arrived.
-    pub fn queue_name(&self, host: &Arc<str>, count: u32, number: u32) -> Option<QueueName> {
+    pub fn original_queue_id(
+        &self,
+        host: &Arc<str>,
+        read_queues: u32,
+        number: u32,
+    ) -> Option<OriginalQueueId> {
         let at = (Arc::clone(host), number);
-        let Some(table) = &self.0 else { return (number < count).then_some(at) };
-        let is_own =
-            number < self.created_count(host).unwrap_or(count) && !table.places.contains_key(&at);
-        table.names.get(&at).cloned().or(is_own.then_some(at))
+        let Some(table) = &self.0 else { return (number < read_queues).then_some(at) };
+        let is_own = number < self.created_queue_count(host).unwrap_or(read_queues)
+            && !table.places.contains_key(&at);
+        table.queues_by_place.get(&at).cloned().or(is_own.then_some(at))
     }
 
-    /// The queues on a broker with `count` read queues, by number.
+    /// The queues on a broker with `read_queues` read queues, by number.
     pub fn hosted_queues<'a>(
         &'a self,
         host: &'a Arc<str>,
-        count: u32,
-    ) -> impl Iterator<Item = (u32, QueueName)> + 'a {
-        let own = self.created_count(host).unwrap_or(count);
+        read_queues: u32,
+    ) -> impl Iterator<Item = (u32, OriginalQueueId)> + 'a {
+        let own = self.created_queue_count(host).unwrap_or(read_queues);
         let moved_in = self.0.iter().flat_map(move |table| {
-            table.names.range((Arc::clone(host), own)..=(Arc::clone(host), u32::MAX))
+            table.queues_by_place.range((Arc::clone(host), own)..=(Arc::clone(host), u32::MAX))
         });
         let numbers = (0..own).chain(moved_in.map(|((_, number), _)| *number));
-        numbers.filter_map(move |number| Some((number, self.queue_name(host, count, number)?)))
+        numbers.filter_map(move |number| {
+            Some((number, self.original_queue_id(host, read_queues, number)?))
+        })
     }
 
     /// Records how many queues were created on a broker, unless that is already known.
     pub fn with_created_count(&self, broker: &Arc<str>, count: u32, topic_id: u32) -> QueuePlaces {
         self.with_change(|table| {
-            _ = table.created.entry(Arc::clone(broker)).or_insert((count, topic_id))
+            _ = table
+                .count_and_topic_id_by_broker
+                .entry(Arc::clone(broker))
+                .or_insert((count, topic_id))
         })
     }
 
     /// Gives a queue a place, unless it has a newer one.
-    pub fn with_place(&self, name: &QueueName, place: &QueuePlace) -> QueuePlaces {
+    pub fn with_place(&self, name: &OriginalQueueId, place: &QueuePlace) -> QueuePlaces {
         self.with_change(|table| table.insert_if_newer(name, place))
     }
 
     /// Gives several queues their places, except those that have a newer one.
-    pub fn with_places(&self, all: impl Iterator<Item = (QueueName, QueuePlace)>) -> QueuePlaces {
+    pub fn with_places(
+        &self,
+        all: impl Iterator<Item = (OriginalQueueId, QueuePlace)>,
+    ) -> QueuePlaces {
         self.with_change(|table| all.for_each(|(name, place)| table.insert_if_newer(&name, &place)))
     }
 
@@ -127,10 +140,14 @@ impl QueuePlaces {
     pub fn subset_for(&self, host: &str, numbers: impl Iterator<Item = u32>) -> QueuePlaces {
         let Some(all) = &self.0 else { return QueuePlaces::default() };
         QueuePlaces::default().with_change(|part| {
-            for name in numbers.filter_map(|number| all.names.get(&(host.into(), number))) {
+            for name in numbers.filter_map(|number| all.queues_by_place.get(&(host.into(), number)))
+            {
                 part.insert_if_newer(name, &self.place(&name.0, name.1));
-                part.created
-                    .extend(all.created.get(&name.0).map(|own| (Arc::clone(&name.0), *own)));
+                part.count_and_topic_id_by_broker.extend(
+                    all.count_and_topic_id_by_broker
+                        .get(&name.0)
+                        .map(|own| (Arc::clone(&name.0), *own)),
+                );
             }
         })
     }
@@ -140,8 +157,11 @@ impl QueuePlaces {
         match &other.0 {
             _ if self.is_empty() => other.clone(),
             Some(theirs) if self != other => self.with_change(|table| {
-                for (broker, count) in &theirs.created {
-                    let known = table.created.entry(Arc::clone(broker)).or_insert(*count);
+                for (broker, count) in &theirs.count_and_topic_id_by_broker {
+                    let known = table
+                        .count_and_topic_id_by_broker
+                        .entry(Arc::clone(broker))
+                        .or_insert(*count);
                     *known = (*count).max(*known);
                 }
                 theirs.places.iter().for_each(|(name, place)| table.insert_if_newer(name, place));
@@ -153,15 +173,16 @@ impl QueuePlaces {
     fn with_change(&self, change: impl FnOnce(&mut PlaceTable)) -> QueuePlaces {
         let mut table = self.0.as_deref().cloned().unwrap_or_default();
         change(&mut table);
-        for (broker, (count, _)) in &mut table.created {
+        for (broker, (count, _)) in &mut table.count_and_topic_id_by_broker {
             while *count < QUEUES_PER_TOPIC_MAX
                 && table.places.contains_key(&(Arc::clone(broker), *count))
             {
                 *count += 1;
             }
         }
-        let at = |place: &QueuePlace| (Arc::clone(&place.host), place.number);
-        table.names = table.places.iter().map(|(name, place)| (at(place), name.clone())).collect();
+        let at = |place: &QueuePlace| (Arc::clone(&place.host), place.number_on_host);
+        table.queues_by_place =
+            table.places.iter().map(|(name, place)| (at(place), name.clone())).collect();
         if self.0.as_deref() == Some(&table) {
             self.clone()
         } else {
@@ -191,13 +212,14 @@ impl QueuePlaces {
         let own = table.own().into_iter().flatten().zip(table.topic_ids().unwrap_or_default());
         for (name, (count, topic_id)) in brokers.iter().zip(own) {
             if count != u32::MAX {
-                read.created.insert(Arc::clone(name), (bounded(count)?, topic_id));
+                read.count_and_topic_id_by_broker
+                    .insert(Arc::clone(name), (bounded(count)?, topic_id));
             }
         }
         for queue in queues {
             let host = broker(queue.host())?;
             let number = bounded(queue.number())?;
-            let place = QueuePlace { generation: queue.generation(), host, number };
+            let place = QueuePlace { generation: queue.generation(), host, number_on_host: number };
             read.insert_if_newer(&(broker(queue.broker())?, bounded(queue.id())?), &place);
         }
         Ok(QueuePlaces::default().with_change(|table| *table = read))
@@ -218,7 +240,7 @@ impl QueuePlaces {
 }
 
 impl PlaceTable {
-    fn insert_if_newer(&mut self, name: &QueueName, place: &QueuePlace) {
+    fn insert_if_newer(&mut self, name: &OriginalQueueId, place: &QueuePlace) {
         if self.places.get(name).is_none_or(|known| known < place) {
             self.places.insert(name.clone(), place.clone());
         }
@@ -226,7 +248,11 @@ impl PlaceTable {
 
     fn brokers(&self) -> Vec<&Arc<str>> {
         let named = self.places.iter().flat_map(|((broker, _), place)| [broker, &place.host]);
-        named.chain(self.created.keys()).collect::<BTreeSet<_>>().into_iter().collect()
+        named
+            .chain(self.count_and_topic_id_by_broker.keys())
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect()
     }
 
     fn to_bytes(&self) -> Vec<u8> {
@@ -234,10 +260,17 @@ impl PlaceTable {
         let brokers = self.brokers();
         let at = |name: &Arc<str>| brokers.partition_point(|other| *other < name) as u16;
         let queues = self.places.iter().map(|((broker, id), place)| {
-            wire::PlacedQueue::new(at(broker), at(&place.host), *id, place.number, place.generation)
+            wire::PlacedQueue::new(
+                at(broker),
+                at(&place.host),
+                *id,
+                place.number_on_host,
+                place.generation,
+            )
         });
-        let own =
-            brokers.iter().map(|name| self.created.get(*name).copied().unwrap_or((u32::MAX, 0)));
+        let own = brokers.iter().map(|name| {
+            self.count_and_topic_id_by_broker.get(*name).copied().unwrap_or((u32::MAX, 0))
+        });
         let names: Vec<_> = brokers.iter().map(|name| fbb.create_string(name)).collect();
         let args = wire::PlacesArgs {
             brokers: Some(fbb.create_vector(&names)),
@@ -254,7 +287,7 @@ impl PlaceTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placement::mix;
+    use crate::placement::mix_bits;
 
     fn with_move(
         from: &QueuePlaces,
@@ -263,7 +296,10 @@ mod tests {
         host: &str,
         number: u32,
     ) -> QueuePlaces {
-        from.with_place(&("a".into(), id), &QueuePlace { generation, host: host.into(), number })
+        from.with_place(
+            &("a".into(), id),
+            &QueuePlace { generation, host: host.into(), number_on_host: number },
+        )
     }
 
     fn sample() -> QueuePlaces {
@@ -312,7 +348,7 @@ mod tests {
         assert!(bytes.len() <= sample().encoded_bytes());
         for seed in 0..5_000 {
             let mut altered = bytes.clone();
-            let random = mix(seed);
+            let random = mix_bits(seed);
             altered[random as usize % bytes.len()] = (random >> 32) as u8;
             if let Ok(read) = QueuePlaces::from_bytes(&altered) {
                 assert_eq!(QueuePlaces::from_bytes(&read.0.as_ref().unwrap().to_bytes()), Ok(read));

@@ -12,7 +12,7 @@ pub fn from_properties<'a>(value_of: impl Fn(&str) -> Option<&'a str>) -> Option
 }
 
 /// The queue for a priority on a broker with this many queues. The last one takes all higher priorities.
-pub fn queue(priority: u32, queues: u32) -> u32 {
+pub fn queue_for_priority(priority: u32, queues: u32) -> u32 {
     priority.min(queues.saturating_sub(1))
 }
 
@@ -26,6 +26,14 @@ mod tests {
         assert_eq!(read(Some("7"), Some("4")), Some(7));
         assert_eq!(read(Some("-1"), Some("4")), Some(4));
         assert_eq!((read(Some("high"), None), read(None, None)), (None, None));
-        assert_eq!([queue(0, 4), queue(3, 4), queue(9, 4), queue(9, 0)], [0, 3, 3, 0]);
+        assert_eq!(
+            [
+                queue_for_priority(0, 4),
+                queue_for_priority(3, 4),
+                queue_for_priority(9, 4),
+                queue_for_priority(9, 0)
+            ],
+            [0, 3, 3, 0]
+        );
     }
 }

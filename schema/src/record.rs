@@ -224,7 +224,7 @@ impl RecordHeader {
     }
 
     /// Sets the header checksum, after all other fields are set.
-    pub fn seal(&mut self) {
+    pub fn update_checksum(&mut self) {
         self.header_checksum = self.computed_checksum().into();
     }
 }
@@ -246,12 +246,12 @@ pub struct UnitHeader {
     /// The shard of the log.
     pub shard: U32,
     /// End of the durable part of the log, as known when the unit was built.
-    pub flushed: U64,
+    pub flushed_position: U64,
     /// Identity of the log, by which a segment of another log is rejected.
     pub log_id: U64,
     /// Position of the newest snapshot that was complete and durable when the unit was built; 0:
     /// none.
-    pub snapshot: U64,
+    pub snapshot_position: U64,
     /// Random id of the epoch; 0: it was begun before epochs had ids.
     pub epoch_id: U64,
 }
@@ -282,9 +282,9 @@ impl UnitHeader {
             position: position.into(),
             epoch: epoch.into(),
             shard: u32::from(shard).into(),
-            flushed: flushed.into(),
+            flushed_position: flushed.into(),
             log_id: log_id.into(),
-            snapshot: snapshot.into(),
+            snapshot_position: snapshot.into(),
             epoch_id: epoch_id.into(),
         };
         header.header_checksum = header.computed_checksum().into();
@@ -385,7 +385,7 @@ pub struct RecordRef<'a> {
     /// The whole record.
     pub bytes: &'a [u8],
     /// Byte offset of the record in its batch.
-    pub at: usize,
+    pub byte_offset: usize,
 }
 
 /// The constant FlatBuffers prefix of a message that has only a body. Length and bytes of the body
@@ -402,7 +402,7 @@ pub(crate) const BODY_ONLY_PREFIX: [u8; 20] =
 impl<'a> RecordRef<'a> {
     /// Returns the body if the message has nothing else. This costs much less than
     /// [`RecordRef::message`], which works for all messages.
-    pub fn only_body(&self) -> Option<&'a [u8]> {
+    pub fn body_if_only_field(&self) -> Option<&'a [u8]> {
         let vector = self.payload.strip_prefix(&BODY_ONLY_PREFIX)?;
         let (length, rest) = vector.split_first_chunk()?;
         rest.get(..u32::from_le_bytes(*length) as usize)
@@ -413,7 +413,7 @@ impl<'a> RecordRef<'a> {
         if self.header.header_checksum.get() == self.header.computed_checksum() {
             Ok(())
         } else {
-            Err(RecordError::HeaderChecksum { at: self.at })
+            Err(RecordError::HeaderChecksum { at: self.byte_offset })
         }
     }
 
@@ -422,7 +422,7 @@ impl<'a> RecordRef<'a> {
         if self.header.payload_checksum.get() == crc32(self.payload) {
             Ok(())
         } else {
-            Err(RecordError::PayloadChecksum { at: self.at })
+            Err(RecordError::PayloadChecksum { at: self.byte_offset })
         }
     }
 
@@ -434,14 +434,14 @@ impl<'a> RecordRef<'a> {
 
 /// Iterates over consecutive records; control records are skipped. Ends after the first error.
 pub fn records(run: &[u8]) -> RecordIter<'_> {
-    RecordIter { run, at: 0 }
+    RecordIter { bytes: run, byte_offset: 0 }
 }
 
 /// Iterator over consecutive records, created by [`records`].
 #[derive(Debug, Clone)]
 pub struct RecordIter<'a> {
-    run: &'a [u8],
-    at: usize,
+    bytes: &'a [u8],
+    byte_offset: usize,
 }
 
 impl<'a> Iterator for RecordIter<'a> {
@@ -450,18 +450,18 @@ impl<'a> Iterator for RecordIter<'a> {
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if self.at >= self.run.len() {
+            if self.byte_offset >= self.bytes.len() {
                 return None;
             }
-            match read_at(self.run, self.at) {
+            match read_at(self.bytes, self.byte_offset) {
                 Ok((end, record)) => {
-                    self.at = end;
+                    self.byte_offset = end;
                     if let Some(record) = record {
                         return Some(Ok(record));
                     }
                 }
                 Err(error) => {
-                    self.at = self.run.len();
+                    self.byte_offset = self.bytes.len();
                     return Some(Err(error));
                 }
             }
@@ -503,7 +503,10 @@ pub fn read_at(run: &[u8], at: usize) -> Result<(usize, Option<RecordRef<'_>>), 
     if payload_bytes > body.len() || record_bytes(payload_bytes) != length {
         return malformed("payload and record lengths do not fit");
     }
-    Ok((at + length, Some(RecordRef { header, payload: &body[..payload_bytes], bytes, at })))
+    Ok((
+        at + length,
+        Some(RecordRef { header, payload: &body[..payload_bytes], bytes, byte_offset: at }),
+    ))
 }
 
 #[cfg(test)]
@@ -513,7 +516,7 @@ mod tests {
     fn record(payload: &[u8]) -> Vec<u8> {
         let mut header = RecordHeader::new(RecordKind::Message, payload.len());
         header.payload_checksum = crc32(payload).into();
-        header.seal();
+        header.update_checksum();
         let mut bytes = header.as_bytes().to_vec();
         bytes.extend_from_slice(payload);
         bytes.resize(record_bytes(payload.len()), 0);

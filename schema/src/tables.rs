@@ -25,14 +25,14 @@ pub struct TableBoundsError;
 
 /// Reads one of the flags of a `Produce` request, such as [`Produce::VT_LENIENT`].
 pub fn has_produce_flag(table: &[u8], flag: VOffsetT) -> bool {
-    TableReader::root(table)
+    FlatBufferTableReader::root(table)
         .is_some_and(|numbers| matches!(numbers.field(flag), Ok(Some([1..=u8::MAX]))))
 }
 
 /// Reads the table of a `Produce` request without its flags, which matter only to a request that
 /// would be rejected.
 pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, TableBoundsError> {
-    let numbers = TableReader::root(table).ok_or(TableBoundsError)?;
+    let numbers = FlatBufferTableReader::root(table).ok_or(TableBoundsError)?;
     let u32_of = |field| Ok(numbers.field(field)?.map_or(0, u32::from_le_bytes));
     Ok(ProduceArgs {
         topic: u32_of(Produce::VT_TOPIC)?,
@@ -49,7 +49,7 @@ pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, TableBoundsErr
 
 /// Reads the response to a `Produce` without the store time, which receipts do not have.
 pub fn read_produce_response(table: &[u8]) -> Result<ProduceAnswerArgs, TableBoundsError> {
-    let numbers = TableReader::root(table).ok_or(TableBoundsError)?;
+    let numbers = FlatBufferTableReader::root(table).ok_or(TableBoundsError)?;
     let u64_of = |field| Ok(numbers.field(field)?.map_or(0, u64::from_le_bytes));
     Ok(ProduceAnswerArgs {
         base_offset: u64_of(ProduceAnswer::VT_BASE_OFFSET)?,
@@ -62,31 +62,31 @@ pub fn read_produce_response(table: &[u8]) -> Result<ProduceAnswerArgs, TableBou
 
 /// Whether a `Produce` request has fences. Only the verifier can read them.
 pub fn has_fences(table: &[u8]) -> bool {
-    TableReader::root(table)
+    FlatBufferTableReader::root(table)
         .is_some_and(|numbers| numbers.field::<4>(Produce::VT_FENCES) != Ok(None))
 }
 
 /// An unverified FlatBuffers table that is read with bounds checks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TableReader<'a> {
+pub(crate) struct FlatBufferTableReader<'a> {
     /// The bytes from the start of the table, to which field offsets are relative.
     fields: &'a [u8],
     /// Two lengths, then the offset of each field, or 0 if it is missing.
     vtable: &'a [u8],
 }
 
-impl<'a> TableReader<'a> {
-    pub(crate) fn root(bytes: &'a [u8]) -> Option<TableReader<'a>> {
-        TableReader::at(bytes, u32::from_le_bytes(read_array(bytes, 0)?) as usize)
+impl<'a> FlatBufferTableReader<'a> {
+    pub(crate) fn root(bytes: &'a [u8]) -> Option<FlatBufferTableReader<'a>> {
+        FlatBufferTableReader::at(bytes, u32::from_le_bytes(read_array(bytes, 0)?) as usize)
     }
 
     #[inline]
-    pub(crate) fn at(bytes: &'a [u8], root: usize) -> Option<TableReader<'a>> {
+    pub(crate) fn at(bytes: &'a [u8], root: usize) -> Option<FlatBufferTableReader<'a>> {
         let fields = bytes.get(root..)?;
         let vtable_offset = i32::from_le_bytes(read_array(fields, 0)?);
         let vtable = bytes.get(usize::try_from(root as i64 - i64::from(vtable_offset)).ok()?..)?;
         let length = u16::from_le_bytes(read_array(vtable, 0)?);
-        Some(TableReader { fields, vtable: vtable.get(..usize::from(length))? })
+        Some(FlatBufferTableReader { fields, vtable: vtable.get(..usize::from(length))? })
     }
 
     /// The bytes from a field to the end of the buffer, unless the field is missing.
@@ -130,7 +130,7 @@ struct ProduceResponseTable {
     store_ms: I64,
     records: U32,
     status: u8,
-    end: [u8; 3],
+    end_padding: [u8; 3],
 }
 
 /// Appends the complete response frame for a `Produce`.
@@ -158,7 +158,7 @@ pub fn push_produce_response(out: &mut Vec<u8>, correlation: u64, response: &Pro
         store_ms: response.store_ms.into(),
         records: response.records.into(),
         status: response.status.0,
-        end: [0; 3],
+        end_padding: [0; 3],
     };
     /// Only the correlation differs between responses.
     static HEADER: LazyLock<FrameHeader> = LazyLock::new(|| {
@@ -240,7 +240,7 @@ mod tests {
         let header = frame.header;
         let table = frame.table.to_vec();
         assert!(header.is_response() && header.opcode() == Some(Opcode::Produce));
-        assert_eq!((header.correlation.get(), frame.run.len()), (42, 0));
+        assert_eq!((header.correlation.get(), frame.records.len()), (42, 0));
         let response = frame::read_table::<ProduceAnswer<'_>>(&table).unwrap();
         assert_eq!((response.base_offset(), response.records()), (args.base_offset, 77));
         assert_eq!((response.position(), response.store_ms()), (1 << 40, -5));

@@ -1,20 +1,20 @@
 //! The merge of entries, on seeded sets with few keys, values and stamps, so that they collide.
 
 use ringmq_schema::entries::{EntryScope, FieldEntries, FieldEntry};
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 
 fn entries(seed: u64) -> FieldEntries {
     let entry = |index| {
-        let [key, scope, value, stamp, strong, ..] = mix(seed << 8 | index).to_le_bytes();
+        let [key, scope, value, stamp, strong, ..] = mix_bits(seed << 8 | index).to_le_bytes();
         FieldEntry {
             key: if key < 16 { Vec::new() } else { vec![key % 2] },
             scope: if scope < 64 { EntryScope::Broker } else { EntryScope::Cluster },
             value: vec![value % 3],
             stamp: u64::from(stamp % 6),
-            is_strong: strong < 100,
+            supersedes_older: strong < 100,
         }
     };
-    (0..mix(seed) % 7).map(entry).collect()
+    (0..mix_bits(seed) % 7).map(entry).collect()
 }
 
 #[test]

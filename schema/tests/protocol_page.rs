@@ -8,7 +8,7 @@ use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::frame;
 use ringmq_schema::limits;
 use ringmq_schema::opcode::{Opcode, Permission, RequestTarget};
-use ringmq_schema::placement::{fnv1a, mix, route_hash, shard_of_group, shard_of_queue};
+use ringmq_schema::placement::{fnv1a, mix_bits, route_hash, shard_of_group, shard_of_queue};
 use ringmq_schema::record::{self, RecordKind};
 use std::fmt::Write;
 
@@ -75,7 +75,7 @@ fn example_hashes_match() {
         assert_documented(&format!("fnv1a({text:?}) = {:#018x}", fnv1a(text.as_bytes())));
     }
     for value in [0, 1, u64::MAX] {
-        assert_documented(&format!("mix({value:#x}) = {:#018x}", mix(value)));
+        assert_documented(&format!("mix({value:#x}) = {:#018x}", mix_bits(value)));
     }
     for (topic, queue, shards) in [(1, 0, 4), (1, 1, 4), (1, 3, 4), (7, 5, 3), (1000, 0, 2)] {
         let shard = shard_of_queue(topic, queue, shards);
@@ -154,20 +154,20 @@ fn limits_are_documented() {
         ("POP_RECORDS_MAX", limits::POP_RECORDS_MAX),
         ("FUNCTION_BYTES_MAX", limits::FUNCTION_BYTES_MAX),
         ("INBOXES_MAX", limits::INBOXES_MAX),
-        ("ACTORS_MAX", limits::ACTORS_MAX),
+        ("ACTING_USERS_MAX", limits::ACTING_USERS_MAX),
         ("INBOX_NAME_BYTES_MAX", limits::INBOX_NAME_BYTES_MAX),
         ("RECEIPTS_MAX", limits::RECEIPTS_MAX),
         ("CLIENT_ID_BYTES_MAX", limits::CLIENT_ID_BYTES_MAX),
         ("LIST_CLIENTS_MAX", limits::LIST_CLIENTS_MAX),
         ("INVISIBLE_MS_MIN", limits::INVISIBLE_MS_MIN as usize),
-        ("INVISIBLE_MS_LEAST", limits::INVISIBLE_MS_LEAST as usize),
+        ("GROUP_INVISIBLE_MS_MIN", limits::GROUP_INVISIBLE_MS_MIN as usize),
         ("INVISIBLE_MS_MAX", limits::INVISIBLE_MS_MAX as usize),
         ("LONG_POLL_MS_MAX", limits::LONG_POLL_MS_MAX as usize),
         ("QUEUES_PER_TOPIC_MAX", limits::QUEUES_PER_TOPIC_MAX as usize),
         ("LAYOUT_BYTES_MAX", limits::LAYOUT_BYTES_MAX),
         ("VERIFIER_DEPTH_MAX", limits::VERIFIER_DEPTH_MAX),
         ("VERIFIER_TABLES_MAX", limits::VERIFIER_TABLES_MAX),
-        ("VERIFIER_TABLES_MAX_ANSWER", limits::VERIFIER_TABLES_MAX_ANSWER),
+        ("VERIFIER_RESPONSE_TABLES_MAX", limits::VERIFIER_RESPONSE_TABLES_MAX),
         ("QUEUES_DEFAULT", limits::QUEUES_DEFAULT as usize),
     ] {
         assert_documented(&format!("\n| `{name}` | {value} |"));

@@ -5,7 +5,7 @@
 //! consumed. Leaves the group when its standard input ends.
 
 use ringmq::{Client, ConsumeFrom, Filter, Record};
-use ringmq_tests::member::now_ns;
+use ringmq_tests::member::monotonic_now_ns;
 use std::convert::Infallible;
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -42,11 +42,11 @@ async fn note(record: Record, pause: Duration) -> Result<(), Infallible> {
     let queue = record.queue();
     let offset = record.offset();
     let hex: String = record.body().iter().map(|byte| format!("{byte:02x}")).collect();
-    say(&format!("> {} {} {offset} {} {hex}\n", queue.broker, queue.id, now_ns()));
+    say(&format!("> {} {} {offset} {} {hex}\n", queue.broker, queue.id, monotonic_now_ns()));
     if !pause.is_zero() {
         tokio::time::sleep(pause).await;
     }
-    say(&format!("< {} {} {offset} {}\n", queue.broker, queue.id, now_ns()));
+    say(&format!("< {} {} {offset} {}\n", queue.broker, queue.id, monotonic_now_ns()));
     Ok(())
 }
 

@@ -35,10 +35,10 @@ pub enum AmqpValue {
     /// AMQP `map`, as alternating keys and values.
     Map(Vec<AmqpValue>),
     /// A described value, with its numeric descriptor.
-    Of(u64, Box<AmqpValue>),
+    Described(u64, Box<AmqpValue>),
 }
 
-use AmqpValue::{Bool, Bytes, List, Long, Map, Null, Of, Symbol, Text, Uint, Uuid};
+use AmqpValue::{Bool, Bytes, Described, List, Long, Map, Null, Symbol, Text, Uint, Uuid};
 
 /// Creates an AMQP string.
 pub fn text(text: &str) -> AmqpValue {
@@ -52,7 +52,7 @@ pub fn symbol(text: &str) -> AmqpValue {
 
 /// Creates a described list, such as a performative or a message section.
 pub fn described_list(descriptor: u64, fields: &[AmqpValue]) -> AmqpValue {
-    Of(descriptor, Box::new(List(fields.to_vec())))
+    Described(descriptor, Box::new(List(fields.to_vec())))
 }
 
 impl AmqpValue {
@@ -96,7 +96,7 @@ impl AmqpValue {
             Bytes(bytes) => sized(out, 0xb0, bytes),
             List(values) => compound(out, 0xd0, values),
             Map(values) => compound(out, 0xd1, values),
-            Of(descriptor, value) => {
+            Described(descriptor, value) => {
                 out.extend([0, 0x80]);
                 out.extend(descriptor.to_be_bytes());
                 value.encode(out);
@@ -122,7 +122,7 @@ impl AmqpValue {
                     Long(descriptor) => descriptor as u64,
                     _ => panic!("a kind is a number"),
                 };
-                Of(descriptor, Box::new(AmqpValue::decode(input)))
+                Described(descriptor, Box::new(AmqpValue::decode(input)))
             }
             0x40 => Null,
             0x41 | 0x42 => Bool(code == 0x41),
@@ -166,7 +166,7 @@ impl AmqpValue {
     /// A field of a list; [`AmqpValue::Null`] if it is missing.
     pub fn field(&self, at: usize) -> &AmqpValue {
         match self {
-            Of(_, content) => content.field(at),
+            Described(_, content) => content.field(at),
             List(values) => values.get(at).unwrap_or(&Null),
             _ => &Null,
         }
@@ -184,13 +184,13 @@ impl AmqpValue {
 #[derive(Debug, Clone)]
 pub struct AmqpDelivery {
     /// The delivery id.
-    pub delivery: u32,
+    pub delivery_id: u32,
     /// How often it was delivered before.
-    pub attempts: u32,
+    pub delivery_count: u32,
     /// The properties section: message-id, user-id and so on.
-    pub fields: AmqpValue,
+    pub standard_properties: AmqpValue,
     /// The application-properties section.
-    pub properties: AmqpValue,
+    pub application_properties: AmqpValue,
     /// The body.
     pub body: AmqpValue,
 }
@@ -211,7 +211,7 @@ pub struct RawAmqpClient {
     /// Transfers that arrived while the client waited for another frame.
     buffered_transfers: VecDeque<AmqpFrame>,
     /// The gateway may close the connection, because its user can lose access.
-    may_close: bool,
+    tolerates_gateway_close: bool,
 }
 
 /// A performative's descriptor, its fields, and the payload.
@@ -229,7 +229,7 @@ impl RawAmqpClient {
         (code == Uint(0)).then_some(())?;
         amqp.stream.write_all(b"AMQP\0\x01\0\0").expect("the gateway reads");
         amqp.stream.read_exact(&mut [0; 8]).expect("the gateway answers");
-        Some(RawAmqpClient { may_close: true, ..amqp.open(user) })
+        Some(RawAmqpClient { tolerates_gateway_close: true, ..amqp.open(user) })
     }
 
     /// Waits for a message. Returns false if the gateway closes the connection instead.
@@ -276,7 +276,7 @@ impl RawAmqpClient {
             next_handle: 0,
             next_delivery_id: 0,
             buffered_transfers: VecDeque::new(),
-            may_close: false,
+            tolerates_gateway_close: false,
         }
     }
 
@@ -306,7 +306,7 @@ impl RawAmqpClient {
                 continue;
             }
             let mut rest = &body[..];
-            let Of(descriptor, fields) = AmqpValue::decode(&mut rest) else {
+            let Described(descriptor, fields) = AmqpValue::decode(&mut rest) else {
                 panic!("a frame has a kind")
             };
             return Some((descriptor, *fields, rest.to_vec()));
@@ -322,7 +322,7 @@ impl RawAmqpClient {
         loop {
             let (descriptor, fields, rest) = self.read_frame()?;
             assert!(
-                descriptor != 0x18 || expected == 0x18 || self.may_close,
+                descriptor != 0x18 || expected == 0x18 || self.tolerates_gateway_close,
                 "the gateway closed: {fields:?}"
             );
             if descriptor == expected {
@@ -419,8 +419,12 @@ impl RawAmqpClient {
     }
 
     /// Attaches a receiver to the shared durable subscription `link-HANDLE`, without credit.
-    pub fn subscribe(&mut self, topic: &str, selector: &str) -> Result<u32, AmqpValue> {
-        let selector = Of(0x468c_0000_0004, Box::new(text(selector)));
+    pub fn attach_durable_subscription(
+        &mut self,
+        topic: &str,
+        selector: &str,
+    ) -> Result<u32, AmqpValue> {
+        let selector = Described(0x468c_0000_0004, Box::new(text(selector)));
         let mut source = vec![Null; 11];
         source[0] = text(topic);
         source[2] = symbol("never");
@@ -454,8 +458,8 @@ impl RawAmqpClient {
         let mut payload = Vec::new();
         described_list(0x70, &[Bool(true)]).encode(&mut payload);
         let pairs = properties.iter().flat_map(|(name, value)| [text(name), value.clone()]);
-        Of(0x74, Box::new(Map(pairs.collect()))).encode(&mut payload);
-        Of(0x77, Box::new(text(body))).encode(&mut payload);
+        Described(0x74, Box::new(Map(pairs.collect()))).encode(&mut payload);
+        Described(0x77, Box::new(text(body))).encode(&mut payload);
         self.transfer(handle, &payload, transaction)
     }
 
@@ -476,7 +480,7 @@ impl RawAmqpClient {
     ) -> Option<AmqpValue> {
         let mut payload = Vec::new();
         sections.iter().for_each(|section| section.encode(&mut payload));
-        Of(0x77, Box::new(text(body))).encode(&mut payload);
+        Described(0x77, Box::new(text(body))).encode(&mut payload);
         self.transfer(handle, &payload, transaction)
     }
 
@@ -525,19 +529,25 @@ impl RawAmqpClient {
         let mut properties = Map(Vec::new());
         while !rest.is_empty() {
             match AmqpValue::decode(&mut rest) {
-                Of(0x70, header) => {
+                Described(0x70, header) => {
                     if let Uint(count) = header.field(4) {
                         attempts = *count;
                     }
                 }
-                Of(0x73, all) => fields = *all,
-                Of(0x74, all) => properties = *all,
-                Of(0x75 | 0x77, body) => received = Some(*body),
+                Described(0x73, all) => fields = *all,
+                Described(0x74, all) => properties = *all,
+                Described(0x75 | 0x77, body) => received = Some(*body),
                 _ => {}
             }
         }
         let body = received.expect("a message has a body");
-        Some(AmqpDelivery { delivery, attempts, fields, properties, body })
+        Some(AmqpDelivery {
+            delivery_id: delivery,
+            delivery_count: attempts,
+            standard_properties: fields,
+            application_properties: properties,
+            body,
+        })
     }
 
     /// Settles a delivery with an outcome, optionally in a transaction.
@@ -552,7 +562,7 @@ impl RawAmqpClient {
     }
 
     /// Settles a delivery as `undeliverable-here`, with or without `delivery-failed`.
-    pub fn decline(&mut self, delivery: u32, has_failed: bool) {
+    pub fn settle_undeliverable_here(&mut self, delivery: u32, has_failed: bool) {
         let state = described_list(0x27, &[Bool(has_failed), Bool(true)]);
         self.send_frame(
             described_list(0x15, &[Bool(true), Uint(delivery), Uint(delivery), Bool(true), state]),
@@ -569,7 +579,7 @@ impl RawAmqpClient {
     /// Begins a transaction.
     pub fn declare(&mut self, coordinator: u32) -> Vec<u8> {
         let mut payload = Vec::new();
-        Of(0x77, Box::new(described_list(0x31, &[]))).encode(&mut payload);
+        Described(0x77, Box::new(described_list(0x31, &[]))).encode(&mut payload);
         let declared = self.transfer(coordinator, &payload, None).expect("the gateway is there");
         match declared.field(0) {
             Bytes(id) => id.clone(),
@@ -582,9 +592,9 @@ impl RawAmqpClient {
     pub fn discharge(&mut self, coordinator: u32, id: &[u8], fails: bool) -> Option<bool> {
         let mut payload = Vec::new();
         let discharge = described_list(0x32, &[Bytes(id.to_vec()), Bool(fails)]);
-        Of(0x77, Box::new(discharge)).encode(&mut payload);
+        Described(0x77, Box::new(discharge)).encode(&mut payload);
         let outcome = self.transfer(coordinator, &payload, None)?;
-        Some(matches!(outcome, Of(ACCEPTED, _)))
+        Some(matches!(outcome, Described(ACCEPTED, _)))
     }
 
     /// Closes the connection, which releases its unsettled messages.
@@ -625,7 +635,7 @@ impl RawAmqpClient {
             next_handle: 1,
             next_delivery_id: 0,
             buffered_transfers: VecDeque::new(),
-            may_close: false,
+            tolerates_gateway_close: false,
         };
         amqp.exchange_headers(b"AMQP\x03\x01\0\0")?;
         let response = Bytes(format!("\0{user}\0{password}").into());
@@ -661,12 +671,12 @@ impl RawAmqpClient {
     }
 
     /// Sends a durable text, and returns its delivery id without waiting.
-    pub fn begin_send(&mut self, handle: u32, body: &str) -> u32 {
+    pub fn send_without_waiting(&mut self, handle: u32, body: &str) -> u32 {
         let number = self.next_delivery_id;
         let mut payload = Vec::new();
         self.next_delivery_id += 1;
         described_list(0x70, &[Bool(true)]).encode(&mut payload);
-        Of(0x77, Box::new(text(body))).encode(&mut payload);
+        Described(0x77, Box::new(text(body))).encode(&mut payload);
         let tag = Bytes(number.to_be_bytes().to_vec());
         self.send_frame(
             described_list(0x14, &[Uint(handle), Uint(number), tag, Uint(0), Bool(false)]),
@@ -695,7 +705,7 @@ impl RawAmqpClient {
                 let last = if let Uint(last) = fields.field(2) { last } else { first };
                 Some(AmqpPollEvent::Settled(
                     *first..=*last,
-                    matches!(fields.field(4), Of(ACCEPTED, _)),
+                    matches!(fields.field(4), Described(ACCEPTED, _)),
                 ))
             }
             (0x16..=0x18, ..) => None,

@@ -12,14 +12,14 @@ pub const ACCESS_KEY: &str = "key-of-the-tests";
 
 /// The working directory and the S3 endpoint for backup commands.
 #[derive(Debug)]
-pub struct BackupHost {
+pub struct BackupCommandRunner {
     /// The working directory.
     pub directory: PathBuf,
     /// The S3 endpoint, on loopback.
     pub endpoint: SocketAddr,
 }
 
-impl BackupHost {
+impl BackupCommandRunner {
     /// `ringmq log` with these arguments, fixed keys, and nothing of the test's environment.
     pub fn command(&self, line: &str) -> Command {
         assert!(self.endpoint.ip().is_loopback());

@@ -17,7 +17,7 @@ pub struct HeadlessBrowser {
 }
 
 /// Returns the driver and its port, or `None` if it has exited.
-fn start_driver(directory: &Path) -> Option<(Child, u16)> {
+fn start_driver_unless_it_exits(directory: &Path) -> Option<(Child, u16)> {
     let mut driver = Command::new("chromedriver")
         .arg("--port=0")
         // The browser leaves files there.
@@ -43,7 +43,7 @@ impl HeadlessBrowser {
     pub fn start(directory: &Path) -> HeadlessBrowser {
         // With port 0 the driver takes a free port of IPv6, and exits if that of IPv4 is in use.
         let (driver, port) =
-            (0..5).find_map(|_| start_driver(directory)).expect("it says its port");
+            (0..5).find_map(|_| start_driver_unless_it_exits(directory)).expect("it says its port");
         let mut browser = HeadlessBrowser { driver, port, session: String::new() };
         let mut args = vec![
             "--headless".to_owned(),

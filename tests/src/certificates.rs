@@ -61,7 +61,7 @@ impl TestCertificates {
     }
 
     /// Opens a TLS connection that trusts the CA, and presents the certificate of `client`, if any.
-    pub fn stream(
+    pub fn connect_tls(
         &self,
         address: SocketAddr,
         client: Option<&TestCertificates>,
@@ -89,8 +89,8 @@ impl TestCertificates {
 
     /// Fetches a server's `/metrics` over HTTPS.
     pub fn metrics(&self, server: &ServerProcess) -> String {
-        let address = server.ready_value("http").parse().expect("an address");
-        let mut stream = self.stream(address, None).expect("it serves HTTPS");
+        let address = server.ready_line_value("http").parse().expect("an address");
+        let mut stream = self.connect_tls(address, None).expect("it serves HTTPS");
         let request = b"GET /metrics HTTP/1.1\r\nHost: tests\r\nConnection: close\r\n\r\n";
         stream.write_all(request).and_then(|()| stream.flush()).expect("it reads");
         let mut text = String::new();

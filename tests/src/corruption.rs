@@ -39,7 +39,11 @@ pub fn wipe(directory: &Path) {
 
 /// A shard's files that have this suffix and are not all zeros, in log order. Each comes with its
 /// length without trailing zeros.
-pub fn shard_files(directory: &Path, shard: u16, suffix: &str) -> Vec<(PathBuf, u64)> {
+pub fn shard_files_with_used_len(
+    directory: &Path,
+    shard: u16,
+    suffix: &str,
+) -> Vec<(PathBuf, u64)> {
     let entries = fs::read_dir(directory.join(format!("shard-{shard:04}"))).expect("it is a shard");
     let paths = entries.flatten().map(|entry| entry.path());
     let used = |path: PathBuf| {

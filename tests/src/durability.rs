@@ -26,11 +26,11 @@ const MAX_BATCHES_IN_FLIGHT: usize = 16;
 #[derive(Debug, Default)]
 struct QueueJournal {
     /// Numbers of the acknowledged messages, by offset.
-    acknowledged: BTreeMap<u64, u64>,
+    acked_number_by_offset: BTreeMap<u64, u64>,
     /// First offset whose content was not read yet.
-    verified: u64,
+    next_unverified_offset: u64,
     /// Message number at each offset that was read.
-    read: Vec<u64>,
+    read_number_by_offset: Vec<u64>,
     /// Numbers of the messages rejected with `DiskFull` or `Busy`. None of them may be stored.
     rejected: BTreeSet<u64>,
 }
@@ -41,8 +41,8 @@ pub struct JournaledLoad {
     topic: u32,
     shards: u16,
     /// How many of three batches are ASYNC, from the next start on.
-    pub async_thirds: u64,
-    numbers: Arc<AtomicU64>,
+    pub async_batches_in_three: u64,
+    next_message_number: Arc<AtomicU64>,
     acknowledged: Arc<AtomicU64>,
     /// Number of batches rejected because the disk was full.
     disk_full_rejections: Arc<AtomicU64>,
@@ -78,15 +78,15 @@ impl ProducerThreads {
 }
 
 impl JournaledLoad {
-    /// Creates a topic with `queues` queues. With `mixed`, a third of the batches is ASYNC.
-    pub fn new(broker: &ServerProcess, queues: u32, mixed: bool) -> JournaledLoad {
+    /// Creates a topic with `queues` queues. With `has_async_batches`, a third of the batches is ASYNC.
+    pub fn new(broker: &ServerProcess, queues: u32, has_async_batches: bool) -> JournaledLoad {
         let mut connection = WireClient::connect(broker.address(), 0).expect("the broker serves");
         let topic = connection.create_topic("orders", queues).expect("the topic is made");
         JournaledLoad {
             topic,
             shards: connection.shards,
-            async_thirds: mixed.into(),
-            numbers: Arc::default(),
+            async_batches_in_three: has_async_batches.into(),
+            next_message_number: Arc::default(),
             acknowledged: Arc::default(),
             disk_full_rejections: Arc::default(),
             journals: (0..queues).map(|_| Arc::default()).collect(),
@@ -119,7 +119,7 @@ impl JournaledLoad {
     }
 
     /// Waits until `more` further messages are acknowledged in each of these queues.
-    pub fn wait_for_queues(&self, queues: &[u32], more: u64) {
+    pub fn wait_for_acks_in_queues(&self, queues: &[u32], more: u64) {
         let ends = |load: &JournaledLoad| -> Vec<u64> {
             let all = load.acknowledged_ends();
             queues.iter().map(|queue| all[*queue as usize]).collect()
@@ -134,10 +134,10 @@ impl JournaledLoad {
     pub fn start(&self, address: SocketAddr) -> ProducerThreads {
         let start = |(queue, journal): (usize, &Arc<Mutex<QueueJournal>>)| {
             let target = self.target(queue as u32);
-            let numbers = Arc::clone(&self.numbers);
+            let numbers = Arc::clone(&self.next_message_number);
             let acknowledged = Arc::clone(&self.acknowledged);
             let journal = Arc::clone(journal);
-            let async_thirds = self.async_thirds;
+            let async_thirds = self.async_batches_in_three;
             let refusals = Arc::clone(&self.disk_full_rejections);
             std::thread::spawn(move || {
                 run_producer(
@@ -165,7 +165,7 @@ impl JournaledLoad {
 
     /// Body of one more message, which may be read later or not.
     pub fn next_body(&self) -> Vec<u8> {
-        body(self.numbers.fetch_add(1, Ordering::Relaxed))
+        body(self.next_message_number.fetch_add(1, Ordering::Relaxed))
     }
 
     /// For each queue, the offset after the last acknowledged message: the end of what must
@@ -173,7 +173,7 @@ impl JournaledLoad {
     pub fn acknowledged_ends(&self) -> Vec<u64> {
         let end = |journal: &Arc<Mutex<QueueJournal>>| {
             let journal = journal.lock().expect("not poisoned");
-            journal.acknowledged.last_key_value().map_or(0, |(offset, _)| offset + 1)
+            journal.acked_number_by_offset.last_key_value().map_or(0, |(offset, _)| offset + 1)
         };
         self.journals.iter().map(end).collect()
     }
@@ -192,9 +192,9 @@ impl JournaledLoad {
     }
 
     /// Treats the messages acknowledged at or after these offsets as of unknown outcome.
-    pub fn forget_beyond(&self, ends: &[u64]) {
+    pub fn forget_acks_from_offsets(&self, ends: &[u64]) {
         for (journal, end) in self.journals.iter().zip(ends) {
-            journal.lock().expect("not poisoned").acknowledged.split_off(end);
+            journal.lock().expect("not poisoned").acked_number_by_offset.split_off(end);
         }
     }
 
@@ -211,10 +211,10 @@ impl JournaledLoad {
     pub fn verify_all(&self, address: SocketAddr) {
         for (queue, journal) in self.journals.iter().enumerate() {
             let mut journal = journal.lock().expect("not poisoned");
-            let seen = std::mem::take(&mut journal.read);
-            journal.verified = 0;
+            let seen = std::mem::take(&mut journal.read_number_by_offset);
+            journal.next_unverified_offset = 0;
             verify_queue(address, self.target(queue as u32), &mut journal);
-            assert_eq!(journal.read[..seen.len()], seen[..], "queue {queue}");
+            assert_eq!(journal.read_number_by_offset[..seen.len()], seen[..], "queue {queue}");
         }
     }
 
@@ -229,7 +229,7 @@ impl JournaledLoad {
         let journal = self.journals[queue as usize].lock().expect("not poisoned");
         let QueueTarget { topic, shard, .. } = self.target(queue);
         let mut connection = WireClient::connect(address, shard).expect("the broker serves");
-        connection.checked = true;
+        connection.broker_verifies_fetches = true;
         let mut scan = QueueScan::default();
         let mut at = 0;
         loop {
@@ -239,17 +239,17 @@ impl JournaledLoad {
             for ((offset, bytes), log_range) in fetched.bodies.into_iter().zip(fetched.log_ranges) {
                 let number = u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"));
                 assert_eq!(bytes, body(number), "queue {queue}, offset {offset}: foreign bytes");
-                let expected = journal.acknowledged.get(&offset);
+                let expected = journal.acked_number_by_offset.get(&offset);
                 assert!(expected.is_none_or(|expected| *expected == number), "offset {offset}");
                 scan.log_ranges.insert(offset, log_range);
                 at = offset + 1;
             }
-            at = fetched.corrupt.last().map_or(at, |corrupt| at.max(corrupt + 1));
-            scan.missing.extend(fetched.corrupt);
+            at = fetched.corrupt_offsets.last().map_or(at, |corrupt| at.max(corrupt + 1));
+            scan.unreadable_offsets.extend(fetched.corrupt_offsets);
             if fetched.status == fault {
                 // A corrupt range is skipped at once, unreadable messages one by one.
                 let next = fetched.next_offset.max(at + 1);
-                scan.missing.extend(at..next);
+                scan.unreadable_offsets.extend(at..next);
                 at = next;
             } else {
                 assert_eq!(fetched.status, Status::Ok, "queue {queue}, offset {at}");
@@ -266,7 +266,7 @@ impl JournaledLoad {
 #[derive(Debug, Clone, Default)]
 pub struct QueueScan {
     /// Offsets that cannot be read.
-    pub missing: BTreeSet<u64>,
+    pub unreadable_offsets: BTreeSet<u64>,
     /// The range of each readable message in the shard's log, by offset.
     pub log_ranges: BTreeMap<u64, Range<u64>>,
 }
@@ -331,7 +331,7 @@ fn run_producer(
         acknowledged.fetch_add(batch.len() as u64, Ordering::Relaxed);
         let mut journal = journal.lock().expect("not poisoned");
         for (n, number) in batch.into_iter().enumerate() {
-            journal.acknowledged.insert(base + n as u64, number);
+            journal.acked_number_by_offset.insert(base + n as u64, number);
         }
     }
 }
@@ -345,37 +345,41 @@ fn verify_queue(
     let mut connection = WireClient::connect(address, shard).expect("the broker serves");
     loop {
         let fetched = connection
-            .fetch(QueueTarget { topic, queue, shard }, journal.verified, 0)
+            .fetch(QueueTarget { topic, queue, shard }, journal.next_unverified_offset, 0)
             .expect("the queue can be read");
         let next = fetched.next_offset;
         let high = fetched.high_watermark;
         for (offset, bytes) in fetched.bodies {
-            assert_eq!(offset, journal.read.len() as u64, "queue {queue}: offsets have a gap");
+            assert_eq!(
+                offset,
+                journal.read_number_by_offset.len() as u64,
+                "queue {queue}: offsets have a gap"
+            );
             let number = u64::from_le_bytes(bytes[..8].try_into().expect("eight bytes"));
             assert_eq!(bytes, body(number), "queue {queue}, offset {offset}: foreign bytes");
-            if let Some(expected) = journal.acknowledged.get(&offset) {
+            if let Some(expected) = journal.acked_number_by_offset.get(&offset) {
                 assert_eq!(number, *expected, "queue {queue}, offset {offset}: another message");
             }
             let is_refused = journal.rejected.contains(&number);
             assert!(!is_refused, "queue {queue}, offset {offset}: it was refused, and is there");
-            journal.read.push(number);
+            journal.read_number_by_offset.push(number);
         }
-        journal.verified = next;
+        journal.next_unverified_offset = next;
         if next >= high {
             break;
         }
     }
-    let last = journal.acknowledged.last_key_value().map_or(0, |(offset, _)| offset + 1);
+    let last = journal.acked_number_by_offset.last_key_value().map_or(0, |(offset, _)| offset + 1);
     assert!(
-        journal.verified >= last,
+        journal.next_unverified_offset >= last,
         "queue {queue}: {} acknowledged messages are lost",
-        last - journal.verified
+        last - journal.next_unverified_offset
     );
 }
 
 /// Restarts a broker, and retries while its directory is locked: after kill -9 the kernel holds the
 /// lock for some ms, until it has torn down the io_uring rings.
-pub fn restart(options: &BrokerOptions) -> ServerProcess {
+pub fn restart_broker_when_unlocked(options: &BrokerOptions) -> ServerProcess {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match ServerProcess::try_start(&options.name, "ringmq-broker", &options.args()) {

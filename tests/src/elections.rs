@@ -133,13 +133,16 @@ pub struct ClusterHosts {
     /// Where name servers listen.
     pub name_servers: Vec<SocketAddr>,
     /// Network namespace and address of each broker. Without any, all are on this host.
-    pub brokers: Vec<(String, IpAddr)>,
+    pub broker_netns_and_ips: Vec<(String, IpAddr)>,
 }
 
 impl ClusterHosts {
     /// Puts all servers on this host.
     pub fn local() -> ClusterHosts {
-        ClusterHosts { name_servers: (1..=3).map(free_address).collect(), brokers: Vec::new() }
+        ClusterHosts {
+            name_servers: (1..=3).map(free_address).collect(),
+            broker_netns_and_ips: Vec::new(),
+        }
     }
 }
 
@@ -206,7 +209,7 @@ impl FailoverCluster {
     }
 
     /// Starts the name servers again, with a controller.
-    pub fn add_controller(&mut self) {
+    pub fn restart_namesrvs_with_controller(&mut self) {
         self.name_servers.clear();
         self.restart_name_servers();
     }
@@ -245,7 +248,7 @@ impl FailoverCluster {
                 options.with_flag("--role", role).with_flag("--broker-id", &number.to_string());
             let mut options =
                 flags.iter().fold(options, |all, (flag, value)| all.with_flag(flag, value));
-            if let Some((_, address)) = hosts.brokers.get(number) {
+            if let Some((_, address)) = hosts.broker_netns_and_ips.get(number) {
                 options.port = 10911;
                 options.flags.extend([format!("--listen={address}"), "--insecure".to_owned()]);
             }
@@ -327,7 +330,7 @@ impl FailoverCluster {
     /// Starts a broker that has ended, or runs for the first time.
     pub fn start(&mut self, number: usize) {
         let options = &self.options[number];
-        let broker = match self.hosts.brokers.get(number) {
+        let broker = match self.hosts.broker_netns_and_ips.get(number) {
             None => options.start(),
             Some((namespace, _)) => {
                 let mut command = Command::new("ip");

@@ -27,7 +27,7 @@ impl ProtoMessage {
     }
 
     /// Adds a varint field.
-    pub fn number(mut self, field: u8, value: u64) -> ProtoMessage {
+    pub fn with_varint(mut self, field: u8, value: u64) -> ProtoMessage {
         for mut value in [u64::from(field) << 3, value] {
             while value > 0x7f {
                 self.0.push(value as u8 | 0x80);
@@ -39,7 +39,7 @@ impl ProtoMessage {
     }
 
     /// Adds a string or bytes field of at most 2 MiB.
-    pub fn text(mut self, field: u8, value: impl AsRef<[u8]>) -> ProtoMessage {
+    pub fn with_bytes(mut self, field: u8, value: impl AsRef<[u8]>) -> ProtoMessage {
         let value = value.as_ref();
         let low = |bits: usize| (bits & 0x7f) as u8 | 0x80;
         let key = usize::from(field) << 3 | 2;
@@ -50,13 +50,13 @@ impl ProtoMessage {
     }
 
     /// Adds a nested message.
-    pub fn nested(self, field: u8, value: &ProtoMessage) -> ProtoMessage {
-        self.text(field, &value.0)
+    pub fn with_nested(self, field: u8, value: &ProtoMessage) -> ProtoMessage {
+        self.with_bytes(field, &value.0)
     }
 
     /// Adds a `Resource` message with the name of a topic or group.
-    pub fn resource(self, field: u8, name: &str) -> ProtoMessage {
-        self.nested(field, &ProtoMessage::new().text(2, name))
+    pub fn with_resource(self, field: u8, name: &str) -> ProtoMessage {
+        self.with_nested(field, &ProtoMessage::new().with_bytes(2, name))
     }
 
     /// The values of a field, each as its varint or length, and its bytes.

@@ -35,11 +35,11 @@ pub struct BrokerOutage {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RedeliveryCounts {
     /// The member that had the message was killed.
-    pub after_a_kill: u64,
+    pub after_member_kill: u64,
     /// The queue's broker was killed.
-    pub after_the_outage: u64,
+    pub after_broker_outage: u64,
     /// The member released the queue.
-    pub after_a_hand_over: u64,
+    pub after_queue_release: u64,
 }
 
 /// Checks every queue. An error says where two members consumed it at once, where messages were
@@ -115,9 +115,9 @@ fn count_redeliveries(
         let is_uncommitted = is_after_kill && before < *rewound_at.get_or_insert(at);
         let changed_hands = deliveries[before..at].iter().any(|(other, _)| other != member);
         match () {
-            () if is_uncommitted => redeliveries.after_the_outage += 1,
-            () if members[previous_member].was_killed => redeliveries.after_a_kill += 1,
-            () if changed_hands => redeliveries.after_a_hand_over += 1,
+            () if is_uncommitted => redeliveries.after_broker_outage += 1,
+            () if members[previous_member].was_killed => redeliveries.after_member_kill += 1,
+            () if changed_hands => redeliveries.after_queue_release += 1,
             () => return Err(format!("{member} was given {offset} twice")),
         }
     }
@@ -178,11 +178,11 @@ mod tests {
     fn redeliveries_are_counted_by_cause() {
         let mut killed = member(&[(0, 1, 2), (1, 3, 0)]);
         killed.was_killed = true;
-        let expected = RedeliveryCounts { after_a_kill: 1, ..RedeliveryCounts::default() };
+        let expected = RedeliveryCounts { after_member_kill: 1, ..RedeliveryCounts::default() };
         assert_eq!(check_orderly(&[killed, member(&[(1, 5, 6)])]), Ok(expected));
-        let expected = RedeliveryCounts { after_a_hand_over: 1, ..RedeliveryCounts::default() };
+        let expected = RedeliveryCounts { after_queue_release: 1, ..RedeliveryCounts::default() };
         assert_eq!(check_orderly(&[member(&[(0, 1, 2)]), member(&[(0, 5, 6)])]), Ok(expected));
-        let expected = RedeliveryCounts { after_the_outage: 1, ..RedeliveryCounts::default() };
+        let expected = RedeliveryCounts { after_broker_outage: 1, ..RedeliveryCounts::default() };
         assert_eq!(check_orderly(&[member(&[(0, 1, 2), (0, 1001, 1002)])]), Ok(expected));
         let prefetched = [(0, 1001, 1002), (0, 1003, 1004), (0, 1005, 1006)];
         assert_eq!(check_orderly(&[member(&prefetched[..2])]), Ok(expected));

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 pub type BrokerQueueOffset = (String, u32, u64);
 
 /// The clock of [`ListenerCall`], ns: all processes of a machine share it.
-pub fn now_ns() -> u64 {
+pub fn monotonic_now_ns() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     u64::try_from(now.tv_sec * 1_000_000_000 + now.tv_nsec).expect("it counts from the start")
 }
@@ -73,7 +73,7 @@ impl ConsumerProcess {
     pub fn kill(&mut self) {
         self.child.kill().expect("it was ours");
         self.child.wait().expect("it was ours");
-        self.read_to_end();
+        self.join_output_reader();
     }
 
     /// Signals the member to leave its group; [`ConsumerProcess::close`] waits for it.
@@ -86,10 +86,10 @@ impl ConsumerProcess {
         self.request_leave();
         let status = self.child.wait().expect("it was ours");
         assert!(status.success(), "a member left with {status}");
-        self.read_to_end();
+        self.join_output_reader();
     }
 
-    fn read_to_end(&mut self) {
+    fn join_output_reader(&mut self) {
         if let Some(reader) = self.reader.take() {
             reader.join().expect("lines are read");
         }

@@ -30,7 +30,7 @@ impl MirrorCheckReport {
     }
 
     /// The report's `places` with this verdict, joined by commas.
-    pub fn places(&self, verdict: &str) -> String {
+    pub fn places_with_verdict(&self, verdict: &str) -> String {
         let places = self.list("places").filter(|it| it["verdict"] == verdict);
         Vec::from_iter(places.filter_map(|it| it["place"].as_str())).join(",")
     }

@@ -62,12 +62,12 @@ impl MqttTestClient {
     /// Connects with this client id.
     pub fn connect(address: SocketAddr, version: Version, client_id: &str) -> MqttTestClient {
         let mut mqtt = MqttTestClient::open(address, version);
-        assert_eq!(mqtt.handshake(client_id, None), 0, "{client_id} is not let in");
+        assert_eq!(mqtt.handshake_connack_code(client_id, None), 0, "{client_id} is not let in");
         mqtt
     }
 
     /// Sends CONNECT. Returns the code of the CONNACK; 0: accepted.
-    pub fn handshake(&mut self, client_id: &str, user: Option<(&str, &str)>) -> u8 {
+    pub fn handshake_connack_code(&mut self, client_id: &str, user: Option<(&str, &str)>) -> u8 {
         if self.is_v5() {
             let mut connect = v5_0::Connect::builder().client_id(client_id).expect("an id");
             if let Some((user, password)) = user {
@@ -100,7 +100,7 @@ impl MqttTestClient {
 
     /// Sends CONNECT for a persistent session that never expires. Returns the Session Present flag;
     /// `None`: the connection was not accepted.
-    pub fn resume_session(&mut self, client_id: &str, is_clean: bool) -> Option<bool> {
+    pub fn connect_finds_session(&mut self, client_id: &str, is_clean: bool) -> Option<bool> {
         let forever = packet::SessionExpiryInterval::new(u32::MAX).expect("a time");
         if self.is_v5() {
             let connect = v5_0::Connect::builder().client_id(client_id).expect("an id");
@@ -165,13 +165,13 @@ impl MqttTestClient {
                     self.send(completed.build().expect("a packet"));
                 }
                 Some(packet) => return Some(packet),
-                None => self.receive(&mut buffer)?,
+                None => self.read_socket_once(&mut buffer)?,
             }
         }
     }
 
     /// Reads from the socket once, and queues the packets. `None`: the connection has ended.
-    fn receive(&mut self, buffer: &mut [u8]) -> Option<()> {
+    fn read_socket_once(&mut self, buffer: &mut [u8]) -> Option<()> {
         let bytes = match self.stream.read(buffer) {
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 panic!("nothing came within {WAIT_TIMEOUT:?}")
@@ -203,12 +203,17 @@ impl MqttTestClient {
     }
 
     /// Sends a message, and returns without waiting.
-    pub fn begin_publish(&mut self, topic: &str, qos: u8, body: &[u8]) {
+    pub fn publish_without_waiting(&mut self, topic: &str, qos: u8, body: &[u8]) {
         self.send_publish(topic, qos, false, body, Vec::new());
     }
 
     /// Sends a retained message with QoS 1 and MQTT 5 properties, without waiting.
-    pub fn begin_retained(&mut self, topic: &str, body: &[u8], properties: Vec<packet::Property>) {
+    pub fn publish_retained_no_wait(
+        &mut self,
+        topic: &str,
+        body: &[u8],
+        properties: Vec<packet::Property>,
+    ) {
         self.send_publish(topic, 1, true, body, properties);
     }
 
@@ -263,13 +268,13 @@ impl MqttTestClient {
 
     /// Sends a message with QoS 1, and waits until it is stored.
     pub fn publish(&mut self, topic: &str, body: &[u8]) {
-        self.begin_publish(topic, 1, body);
+        self.publish_without_waiting(topic, 1, body);
         assert_eq!(self.wait_for_ack(), Some(0), "{topic}");
     }
 
     /// Sends a retained message, and waits for its PUBACK.
     pub fn publish_retained(&mut self, topic: &str, body: &[u8]) {
-        self.begin_retained(topic, body, Vec::new());
+        self.publish_retained_no_wait(topic, body, Vec::new());
         assert_eq!(self.wait_for_ack(), Some(0), "{topic}");
     }
 
@@ -391,7 +396,7 @@ fn length_prefixed(text: &str) -> Vec<u8> {
 }
 
 /// Splits a variable byte integer off, and as many bytes as it says. `None`: some are missing.
-fn split_sized(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_varint_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (digits, rest) = bytes.split_at(bytes.iter().position(|byte| *byte < 0x80)? + 1);
     let length = digits.iter().rev().fold(0, |all, byte| all << 7 | usize::from(byte & 0x7f));
     rest.split_at_checked(length)
@@ -466,7 +471,7 @@ impl RawMqttClient {
             read => self.input.extend(&buffer[..read.ok().filter(|bytes| *bytes > 0)?]),
         }
         let mut packets = Vec::new();
-        while let Some((packet, rest)) = self.input.get(1..).and_then(split_sized) {
+        while let Some((packet, rest)) = self.input.get(1..).and_then(split_varint_prefixed) {
             packets.push(self.decode(self.input[0], packet));
             self.input = rest.to_vec();
         }
@@ -484,7 +489,11 @@ impl RawMqttClient {
                 let is_duplicate = first_byte & 8 > 0;
                 let (topic, rest) = packet[2..].split_at(number(packet).into());
                 let (id, rest) = if qos > 0 { (number(rest), &rest[2..]) } else { (0, rest) };
-                let body = if self.is_v5 { split_sized(rest).expect("properties").1 } else { rest };
+                let body = if self.is_v5 {
+                    split_varint_prefixed(rest).expect("properties").1
+                } else {
+                    rest
+                };
                 ControlPacket::Publish {
                     id,
                     qos,

@@ -1,7 +1,7 @@
 //! A loopback proxy in front of a broker that can partition it from other brokers, without root.
 //! Clients still reach the broker, and the broker still reaches the name servers.
 //!
-//! A client can have a [`SimulatedLink`] of its own, with latency, a bandwidth and faults.
+//! A client can have a [`SimulatedNetworkLink`] of its own, with latency, a bandwidth and faults.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::runtime::TestRuntime;
@@ -31,13 +31,13 @@ pub struct BrokerProxy {
     /// The address for the broker to advertise.
     pub address: SocketAddr,
     is_partitioned: watch::Sender<bool>,
-    trigger: Arc<Mutex<PartitionTrigger>>,
+    partition_trigger: Arc<Mutex<PartitionTrigger>>,
     target: watch::Sender<Option<SocketAddr>>,
-    links: Arc<Mutex<HashMap<String, Arc<SimulatedLink>>>>,
+    links_by_client_name: Arc<Mutex<HashMap<String, Arc<SimulatedNetworkLink>>>>,
 }
 
 /// The network of one client. Its connections share the bandwidth, also across proxies.
-pub struct SimulatedLink {
+pub struct SimulatedNetworkLink {
     round_trip: Duration,
     bits_per_second: Option<u64>,
     state: watch::Sender<SimulatedLinkState>,
@@ -45,7 +45,7 @@ pub struct SimulatedLink {
     busy_until: [Mutex<Instant>; 2],
 }
 
-/// What a [`SimulatedLink`] does with its connections.
+/// What a [`SimulatedNetworkLink`] does with its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SimulatedLinkState {
     /// Connections forward bytes.
@@ -61,7 +61,7 @@ type FramePredicate = Box<dyn Fn(&Frame<'_>) -> bool + Send>;
 #[derive(Default)]
 struct PartitionTrigger {
     condition: Option<FramePredicate>,
-    fired_by: Option<String>,
+    fired_by_broker: Option<String>,
 }
 
 impl BrokerProxy {
@@ -81,9 +81,9 @@ impl BrokerProxy {
         let proxy = BrokerProxy {
             address,
             is_partitioned: watch::Sender::new(false),
-            trigger: Arc::default(),
+            partition_trigger: Arc::default(),
             target: watch::Sender::new(None),
-            links: Arc::default(),
+            links_by_client_name: Arc::default(),
         };
         let shared = proxy.clone();
         runtime.spawn(async move {
@@ -101,22 +101,28 @@ impl BrokerProxy {
     }
 
     /// New connections of the client with this name go through `link`.
-    pub fn attach_link(&self, client: &str, link: &Arc<SimulatedLink>) {
-        self.links.lock().expect("not poisoned").insert(client.to_owned(), Arc::clone(link));
+    pub fn attach_link(&self, client: &str, link: &Arc<SimulatedNetworkLink>) {
+        self.links_by_client_name
+            .lock()
+            .expect("not poisoned")
+            .insert(client.to_owned(), Arc::clone(link));
     }
 
     /// Starts the partition right before the next request of a broker that matches `condition`.
-    pub fn partition_at(&self, condition: impl Fn(&Frame<'_>) -> bool + Send + 'static) {
+    pub fn partition_before_request(
+        &self,
+        condition: impl Fn(&Frame<'_>) -> bool + Send + 'static,
+    ) {
         self.trigger().condition = Some(Box::new(condition));
     }
 
     /// The broker whose request has triggered the partition.
-    pub fn partitioned_by(&self) -> Option<String> {
-        self.trigger().fired_by.clone()
+    pub fn broker_that_fired_trigger(&self) -> Option<String> {
+        self.trigger().fired_by_broker.clone()
     }
 
     fn trigger(&self) -> MutexGuard<'_, PartitionTrigger> {
-        self.trigger.lock().expect("not poisoned")
+        self.partition_trigger.lock().expect("not poisoned")
     }
 
     /// Starts the partition if these bytes match the trigger. Brokers wait for each response, so a
@@ -127,7 +133,7 @@ impl BrokerProxy {
             && !frame.header.is_response()
             && trigger.condition.take_if(|holds| holds(&frame)).is_some()
         {
-            trigger.fired_by = Some(sender.to_owned());
+            trigger.fired_by_broker = Some(sender.to_owned());
             self.is_partitioned.send_replace(true);
         }
     }
@@ -135,17 +141,17 @@ impl BrokerProxy {
     /// Starts or ends the partition. During it, connections of brokers stay open and forward
     /// nothing, as if packets were dropped.
     pub fn set_partitioned(&self, is_partitioned: bool) {
-        self.trigger().fired_by = None;
+        self.trigger().fired_by_broker = None;
         self.is_partitioned.send_replace(is_partitioned);
     }
 }
 
-impl SimulatedLink {
+impl SimulatedNetworkLink {
     /// A link that is up. The bandwidth is that of each direction.
-    pub fn new(round_trip: Duration, bits_per_second: Option<u64>) -> Arc<SimulatedLink> {
+    pub fn new(round_trip: Duration, bits_per_second: Option<u64>) -> Arc<SimulatedNetworkLink> {
         let state = watch::Sender::new(SimulatedLinkState::Up);
         let busy_until = [Instant::now(); 2].map(Mutex::new);
-        Arc::new(SimulatedLink { round_trip, bits_per_second, state, busy_until })
+        Arc::new(SimulatedNetworkLink { round_trip, bits_per_second, state, busy_until })
     }
 
     /// Begins or ends a fault.
@@ -157,7 +163,7 @@ impl SimulatedLink {
         self.state.subscribe().wait_for(|it| *it == state).await.expect("the link has the sender");
     }
 
-    async fn transmit(&self, direction: usize, bytes: usize) {
+    async fn wait_for_bandwidth(&self, direction: usize, bytes: usize) {
         let Some(rate) = self.bits_per_second else { return };
         let until = {
             let mut until = self.busy_until[direction].lock().expect("not poisoned");
@@ -174,7 +180,7 @@ impl SimulatedLink {
         let reading = async move {
             let mut buffer = vec![0; PACKET_BYTES];
             while let Ok(bytes @ 1..) = from.read(&mut buffer).await {
-                self.transmit(direction, bytes).await;
+                self.wait_for_bandwidth(direction, bytes).await;
                 let arrival = Instant::now() + self.round_trip / 2;
                 if sender.send((arrival, buffer[..bytes].to_vec())).await.is_err() {
                     break;
@@ -206,7 +212,8 @@ async fn serve(mut caller: TcpStream, target: SocketAddr, proxy: BrokerProxy) ->
     let client = hello.and_then(|it| frame::read_table::<Hello<'_>>(it.table).ok()?.client());
     let sender = client.and_then(|it| it.strip_prefix(BROKER_CLIENT_PREFIX)?.rsplit(' ').next());
     let partition = sender.map(|sender| (&proxy, sender));
-    let link = client.and_then(|it| proxy.links.lock().expect("not poisoned").get(it).cloned());
+    let link = client
+        .and_then(|it| proxy.links_by_client_name.lock().expect("not poisoned").get(it).cloned());
     let mut broker = TcpStream::connect(target).await?;
     caller.set_nodelay(true)?;
     broker.set_nodelay(true)?;

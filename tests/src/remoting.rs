@@ -43,7 +43,7 @@ pub struct RemotingFrame {
 
 impl RemotingFrame {
     /// A field as a number.
-    pub fn number(&self, field: &str) -> u64 {
+    pub fn numeric_field(&self, field: &str) -> u64 {
         let text = self.fields.get(field).and_then(Value::as_str);
         let number = text.and_then(|text| text.parse().ok());
         number.unwrap_or_else(|| panic!("no number {field} in {self:?}"))

@@ -85,8 +85,8 @@ struct SupervisedServer {
     flags: Vec<String>,
     env: Vec<(&'static str, OsString)>,
     process: Option<ServerProcess>,
-    exits: u32,
-    is_replaceable: bool,
+    consecutive_exits: u32,
+    allows_disk_replacement: bool,
 }
 
 /// Name servers with the controller, replica sets and optional gateways, as processes that are
@@ -98,7 +98,7 @@ pub struct SupervisedCluster {
     cluster_key: Option<String>,
     root: PathBuf,
     /// What the processes that have ended wrote to standard error.
-    logs: Vec<String>,
+    exited_process_logs: Vec<String>,
     client: Option<Client>,
     /// Runs the client.
     pub runtime: TestRuntime,
@@ -149,8 +149,8 @@ impl SupervisedCluster {
             flags: Vec::new(),
             env: Vec::new(),
             process: None,
-            exits: 0,
-            is_replaceable: false,
+            consecutive_exits: 0,
+            allows_disk_replacement: false,
         });
         let root = root.to_owned();
         let runtime = TestRuntime::new();
@@ -160,7 +160,7 @@ impl SupervisedCluster {
             slots,
             cluster_key: None,
             root,
-            logs: Vec::new(),
+            exited_process_logs: Vec::new(),
             client: None,
             runtime,
         }
@@ -177,7 +177,7 @@ impl SupervisedCluster {
     }
 
     /// Loads a shared library into a server from its next start on.
-    pub fn preload(&mut self, server: ServerId, library: &Path) {
+    pub fn set_ld_preload(&mut self, server: ServerId, library: &Path) {
         self.slots[server.index()].env.push(("LD_PRELOAD", library.into()));
     }
 
@@ -189,7 +189,7 @@ impl SupervisedCluster {
     /// If this server refuses to start before the replica set has recovered, it gets an empty
     /// directory, as from an operator who replaces its disk.
     pub fn allow_disk_replacement(&mut self, server: ServerId) {
-        self.slots[server.index()].is_replaceable = true;
+        self.slots[server.index()].allows_disk_replacement = true;
     }
 
     /// Where a server listens.
@@ -220,13 +220,13 @@ impl SupervisedCluster {
     /// Starts all servers for the first time, and waits until the replicas are in sync.
     pub fn start_all(&mut self) {
         let used = self.servers().into_iter().filter(|it| !matches!(it, ServerId::Replica(6..)));
-        used.for_each(|server| self.start(server));
+        used.for_each(|server| self.start_or_resume(server));
         self.wait_until("a name server responds", |cluster| {
             let mut client = Client::builder(cluster.namesrv());
             if let Some(key) = &cluster.cluster_key {
                 // A login derives a key, which takes seconds in a debug build on a busy machine.
                 client = client.connect_timeout(Duration::from_secs(20));
-                client = client.credentials(ringmq_access::SERVER, &**key);
+                client = client.credentials(ringmq_access::SERVER_USER, &**key);
             }
             let connected = cluster.runtime.block_on(client.connect());
             cluster.client = Some(connected.map_err(|error| error.to_string())?);
@@ -236,7 +236,7 @@ impl SupervisedCluster {
     }
 
     /// Starts a server, or lets it continue if it is paused.
-    pub fn start(&mut self, server: ServerId) {
+    pub fn start_or_resume(&mut self, server: ServerId) {
         if let Some(process) = &self.slots[server.index()].process {
             return process.thaw();
         }
@@ -302,7 +302,7 @@ impl SupervisedCluster {
         }
         for server in servers {
             let process = self.slots[server.index()].process.take();
-            self.logs.extend(process.map(|mut process| process.kill_and_read_log()));
+            self.exited_process_logs.extend(process.map(|mut process| process.kill_and_read_log()));
         }
         servers.iter().for_each(|server| corruption::wait_until_unlocked(&self.directory(*server)));
     }
@@ -331,11 +331,11 @@ impl SupervisedCluster {
     /// All lines that servers have logged.
     pub fn log(&self) -> String {
         let running = self.slots.iter().filter_map(|slot| Some(slot.process.as_ref()?.log()));
-        self.logs.iter().cloned().chain(running).collect()
+        self.exited_process_logs.iter().cloned().chain(running).collect()
     }
 
     /// Restarts the servers that have exited by themselves.
-    pub fn supervise(&mut self) {
+    pub fn restart_exited_servers(&mut self) {
         for server in self.servers() {
             let slot = &mut self.slots[server.index()];
             if !slot.process.as_mut().is_some_and(ServerProcess::has_exited) {
@@ -343,17 +343,17 @@ impl SupervisedCluster {
             }
             self.kill(&[server]);
             let slot = &mut self.slots[server.index()];
-            let log = &self.logs[self.logs.len() - 1];
+            let log = &self.exited_process_logs[self.exited_process_logs.len() - 1];
             let last = log.lines().last().unwrap_or_default();
             // The kernel closes the socket of a killed broker a moment after its process.
-            slot.exits += u32::from(!last.contains("in use"));
-            if slot.exits >= MAX_CONSECUTIVE_EXITS {
-                assert!(slot.is_replaceable, "{server} refuses to start: {last}");
+            slot.consecutive_exits += u32::from(!last.contains("in use"));
+            if slot.consecutive_exits >= MAX_CONSECUTIVE_EXITS {
+                assert!(slot.allows_disk_replacement, "{server} refuses to start: {last}");
                 eprintln!("[test] {server} refuses to start, and gets an empty directory");
-                (slot.exits, slot.is_replaceable) = (0, false);
+                (slot.consecutive_exits, slot.allows_disk_replacement) = (0, false);
                 corruption::wipe(&self.directory(server));
             }
-            self.start(server);
+            self.start_or_resume(server);
         }
     }
 
@@ -365,14 +365,14 @@ impl SupervisedCluster {
     ) -> T {
         let mut done = None;
         eventually_ok(what, || {
-            self.supervise();
+            self.restart_exited_servers();
             attempt(self).map(|value| done = Some(value))
         });
         done.expect("the wait has ended")
     }
 
     /// The controller's status of the first replica set. Fails if the controller has no leader.
-    pub fn status(&self) -> Result<BrokerSetStatus, String> {
+    pub fn first_set_status(&self) -> Result<BrokerSetStatus, String> {
         let status = self.runtime.block_on(self.client().admin().controller());
         let status = status.map_err(|error| error.to_string())?;
         status.leader.ok_or("the controller has no leader")?;
@@ -382,7 +382,7 @@ impl SupervisedCluster {
 
     /// The master, unless an election is in progress.
     pub fn master(&self) -> Result<usize, String> {
-        let set = self.status()?;
+        let set = self.first_set_status()?;
         let master = set.master.filter(|_| set.electing.is_none());
         master.map(|master| master as usize).ok_or_else(|| format!("{set:?}"))
     }
@@ -391,7 +391,7 @@ impl SupervisedCluster {
     /// master.
     pub fn wait_until_in_sync(&mut self) -> usize {
         let master = self.wait_until("all replicas are in sync", |cluster| {
-            let status = cluster.status()?;
+            let status = cluster.first_set_status()?;
             let in_sync = status.replicas.iter().filter(|replica| replica.in_sync).count();
             let master = status.master.filter(|_| in_sync == 3 && status.electing.is_none());
             let master = master.ok_or_else(|| format!("{status:?}"))?;
@@ -405,7 +405,9 @@ impl SupervisedCluster {
             }
             Ok(master as usize)
         });
-        self.slots.iter_mut().for_each(|slot| (slot.exits, slot.is_replaceable) = (0, false));
+        self.slots
+            .iter_mut()
+            .for_each(|slot| (slot.consecutive_exits, slot.allows_disk_replacement) = (0, false));
         master
     }
 

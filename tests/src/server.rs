@@ -113,7 +113,7 @@ impl ServerProcess {
     }
 
     /// The value of `key=value` in the ready line.
-    pub fn ready_value(&self, key: &str) -> &str {
+    pub fn ready_line_value(&self, key: &str) -> &str {
         let prefix = format!("{key}=");
         let ready = self.ready_line.wait().as_deref().unwrap_or_default();
         let found = ready.split_whitespace().find_map(|word| word.strip_prefix(&prefix));
@@ -122,12 +122,12 @@ impl ServerProcess {
 
     /// The address at which the server listens.
     pub fn address(&self) -> SocketAddr {
-        self.ready_value("listen").parse().expect("an address")
+        self.ready_line_value("listen").parse().expect("an address")
     }
 
     /// Sends a GET to the server's HTTP port. Returns the status and the body.
     pub fn http_get(&self, path: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect(self.ready_value("http")).expect("it serves HTTP");
+        let mut stream = TcpStream::connect(self.ready_line_value("http")).expect("it serves HTTP");
         let request = format!("GET {path} HTTP/1.1\r\nHost: tests\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).expect("it reads");
         let mut response = String::new();

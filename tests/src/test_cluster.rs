@@ -2,7 +2,7 @@
 //! `docs/internals/guarantees.md` are tested on [`TestCluster::new`].
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
-use crate::durability::restart;
+use crate::durability::restart_broker_when_unlocked;
 use crate::remoting::start_gateway;
 use crate::runtime::{BoxedFuture, TestRuntime};
 use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, start_namesrv, start_namesrv_at};
@@ -197,12 +197,12 @@ impl TestCluster {
     }
 
     /// kill -9 of a broker.
-    pub fn kill(&mut self, number: usize) {
+    pub fn kill_broker(&mut self, number: usize) {
         self.take_broker(number).kill();
     }
 
     /// SIGTERM to a broker, which must exit with code 0.
-    pub fn stop(&mut self, number: usize) {
+    pub fn stop_broker(&mut self, number: usize) {
         assert_eq!(self.take_broker(number).terminate(), Some(0));
     }
 
@@ -213,7 +213,7 @@ impl TestCluster {
 
     /// Starts a broker that has ended, as soon as its data directory is no longer locked.
     pub fn restart(&mut self, number: usize) {
-        self.brokers[number] = Some(restart(&self.options[number]));
+        self.brokers[number] = Some(restart_broker_when_unlocked(&self.options[number]));
     }
 
     /// kill -9 of all name servers, and starts them again. They no longer know offline brokers.
@@ -230,7 +230,7 @@ impl TestCluster {
 
     /// kill -9 of the first broker, then `corrupt` changes its files, and it is restarted.
     pub fn kill_corrupt_and_restart(mut self, corrupt: impl FnOnce()) -> TestCluster {
-        self.kill(0);
+        self.kill_broker(0);
         corrupt();
         self.restart(0);
         self
@@ -238,7 +238,7 @@ impl TestCluster {
 
     /// Stops the first broker gracefully, and starts it again.
     pub fn stop_and_restart(mut self) -> TestCluster {
-        self.stop(0);
+        self.stop_broker(0);
         self.restart(0);
         self
     }

@@ -24,7 +24,7 @@ pub fn local_outcome(number: u64) -> LocalOutcome {
 #[derive(Debug, Default, Clone)]
 pub struct TransactionJournal {
     /// The half message is stored.
-    pub begun: BTreeSet<u64>,
+    pub half_stored: BTreeSet<u64>,
     /// The commit was acknowledged.
     pub committed: BTreeSet<u64>,
     /// The rollback was acknowledged.
@@ -34,7 +34,7 @@ pub struct TransactionJournal {
 impl TransactionJournal {
     /// The total number of acknowledged steps.
     pub fn count(&self) -> usize {
-        self.begun.len() + self.committed.len() + self.rolled_back.len()
+        self.half_stored.len() + self.committed.len() + self.rolled_back.len()
     }
 
     fn record_line(&mut self, line: &str) {
@@ -42,7 +42,7 @@ impl TransactionJournal {
         let Some((step, number)) = line.split_once(' ') else { return };
         let Ok(number) = number.parse() else { return };
         match step {
-            "begun" => self.begun.insert(number),
+            "begun" => self.half_stored.insert(number),
             "committed" => self.committed.insert(number),
             "rolled" => self.rolled_back.insert(number),
             _ => false,

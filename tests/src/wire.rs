@@ -57,7 +57,7 @@ pub struct QueueFetchResult {
     /// Bodies by offset.
     pub bodies: Vec<(u64, Vec<u8>)>,
     /// Offsets of the records whose payload fails its checksum.
-    pub corrupt: Vec<u64>,
+    pub corrupt_offsets: Vec<u64>,
     /// The range in the shard's log of each record in `bodies`.
     pub log_ranges: Vec<Range<u64>>,
     /// The offset to fetch next.
@@ -74,7 +74,7 @@ impl QueueFetchResult {
         QueueFetchResult {
             status: Status::Ok,
             bodies: Vec::new(),
-            corrupt: Vec::new(),
+            corrupt_offsets: Vec::new(),
             log_ranges: Vec::new(),
             next_offset: offset,
             high_watermark: offset,
@@ -91,7 +91,7 @@ pub struct WireClient {
     received: Vec<u8>,
     correlation: u64,
     /// Whether fetches ask the broker to verify records before it sends them.
-    pub checked: bool,
+    pub broker_verifies_fetches: bool,
     /// The broker's number of shards, from its response to `Hello`.
     pub shards: u16,
 }
@@ -102,7 +102,13 @@ impl WireClient {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(Duration::from_secs(60)))?;
-        Ok(WireClient { stream, received: Vec::new(), correlation: 0, checked: false, shards: 0 })
+        Ok(WireClient {
+            stream,
+            received: Vec::new(),
+            correlation: 0,
+            broker_verifies_fetches: false,
+            shards: 0,
+        })
     }
 
     /// Connects to the executor that runs `shard`.
@@ -167,7 +173,7 @@ impl WireClient {
                     correlation: frame.header.correlation.get(),
                     status: frame.header.status(),
                     table: frame.table.to_vec(),
-                    records: frame.run.to_vec(),
+                    records: frame.records.to_vec(),
                 };
                 let length = frame.header.length.get() as usize;
                 self.received.drain(..length);
@@ -203,7 +209,7 @@ impl WireClient {
     pub fn call_raw(&mut self, opcode: Opcode, table: &[u8]) -> Result<WireResponse> {
         self.correlation += 1;
         let mut bytes = Vec::new();
-        FrameBuilder::forward(&mut bytes, opcode, self.correlation, table);
+        FrameBuilder::forward_request(&mut bytes, opcode, self.correlation, table);
         self.stream.write_all(&bytes)?;
         self.receive()
     }
@@ -257,9 +263,10 @@ impl WireClient {
         let mut all = self.fetch_queues(topic, shard, &[(queue, offset)], wait_ms)?;
         let fetched = all.remove(&queue).unwrap_or_else(|| QueueFetchResult::empty(offset));
         match fetched.status {
-            Status::Ok if !fetched.corrupt.is_empty() => {
-                Err(Error::other(format!("offset {}: its payload is damaged", fetched.corrupt[0])))
-            }
+            Status::Ok if !fetched.corrupt_offsets.is_empty() => Err(Error::other(format!(
+                "offset {}: its payload is damaged",
+                fetched.corrupt_offsets[0]
+            ))),
             Status::Ok => Ok(fetched),
             status => Err(Error::other(format!("offset {offset}: {status}"))),
         }
@@ -273,7 +280,7 @@ impl WireClient {
         queues: &[(u32, u64)],
         wait_ms: u32,
     ) -> Result<BTreeMap<u32, QueueFetchResult>> {
-        let checked = self.checked;
+        let checked = self.broker_verifies_fetches;
         let response = self.call(Opcode::Fetch, shard, &[], |fbb| {
             let queue =
                 |(queue, offset): &(u32, u64)| FetchQueue::new(topic, *queue, *offset, 0, 0, 0);
@@ -300,7 +307,7 @@ impl WireClient {
             let found = QueueFetchResult {
                 status: Status::from_code(fetched.status()),
                 bodies: Vec::new(),
-                corrupt: Vec::new(),
+                corrupt_offsets: Vec::new(),
                 log_ranges: Vec::new(),
                 next_offset: fetched.next_offset(),
                 high_watermark: fetched.high_watermark(),
@@ -318,7 +325,7 @@ impl WireClient {
             };
             // The broker does not verify the payload's checksum here: that is left to the consumer.
             if found.check_payload().is_err() {
-                queue.corrupt.push(header.offset.get());
+                queue.corrupt_offsets.push(header.offset.get());
                 continue;
             }
             let message = found.message().map_err(Error::other)?;

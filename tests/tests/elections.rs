@@ -68,7 +68,7 @@ fn a_controller_can_be_added_to_a_running_replica_set() {
     cluster.broker(1).take().expect("it runs").kill();
     cluster.run_cli(&["cluster", "promote", "broker-a", "--number", "0", "--force"]);
     cluster.start(1);
-    cluster.add_controller();
+    cluster.restart_namesrvs_with_controller();
     let kill = |cluster: &mut FailoverCluster, _, master: usize| {
         assert_eq!(master, 0, "the controller takes over the set as it is");
         cluster.broker(master).take().expect("it runs").kill();

@@ -79,7 +79,7 @@ fn example_output(name: &str, namesrv: &str, dir: &Path) -> Vec<String> {
 }
 
 /// Whether a process has a handler for SIGINT, which is signal 2.
-fn catches_interrupts(pid: u32) -> bool {
+fn has_sigint_handler(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:")).unwrap();
     u64::from_str_radix(caught.trim(), 16).unwrap() & (1 << (2 - 1)) != 0
@@ -132,7 +132,7 @@ fn the_client_examples_do_what_they_describe() {
     let mut lines = BufReader::new(service.stdout.take().unwrap()).lines().map(Result::unwrap);
     let mut printed: Vec<String> = lines.by_ref().take(1).collect();
     let pid = rustix::process::Pid::from_child(&service);
-    eventually("it waits for Ctrl-C", || catches_interrupts(service.id()));
+    eventually("it waits for Ctrl-C", || has_sigint_handler(service.id()));
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     printed.extend(lines);
     assert!(service.wait().unwrap().success());

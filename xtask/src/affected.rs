@@ -19,7 +19,7 @@ const TOOL_STEPS: &str = "clippy unit test:cli test:live test:elections test:app
 
 /// Path prefixes and the steps that they affect; the first match wins. Tests run the commands of
 /// some pages of the manual.
-const RULES: &[(&str, &str)] = &[
+const STEPS_BY_PATH_PREFIX: &[(&str, &str)] = &[
     ("ARCHITECTURE.md", ""),
     ("CONTRIBUTING.md", "test:live:examples::"),
     ("README.md", "test:live:examples::"),
@@ -64,7 +64,7 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     let changed =
         git(&["diff", "-z", "--name-only", "--no-renames", "--end-of-options", revision, "--"])?;
     let untracked = git(&["ls-files", "-z", "--others", "--exclude-standard"])?;
-    for step in steps((changed + &untracked).split_terminator('\0')) {
+    for step in affected_ci_steps((changed + &untracked).split_terminator('\0')) {
         println!("{step}");
     }
     Ok(())
@@ -77,20 +77,20 @@ fn git(args: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn steps<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<&'static str> {
-    let lists = paths.into_iter().flat_map(|path| [ALWAYS_STEPS, steps_of(path)]);
+fn affected_ci_steps<'a>(paths: impl IntoIterator<Item = &'a str>) -> Vec<&'static str> {
+    let lists = paths.into_iter().flat_map(|path| [ALWAYS_STEPS, ci_steps_for_path(path)]);
     let steps: BTreeSet<&str> = lists.flat_map(str::split_whitespace).collect();
-    let is_included = |part: &str| steps.iter().any(|whole| includes(whole, part));
+    let is_included = |part: &str| steps.iter().any(|whole| step_includes(whole, part));
     steps.iter().copied().filter(|step| !is_included(step)).collect()
 }
 
-fn steps_of(path: &str) -> &'static str {
+fn ci_steps_for_path(path: &str) -> &'static str {
     // A manifest can change the features of a dependency for every crate.
-    let rule = RULES.iter().find(|(prefix, _)| path.starts_with(prefix));
+    let rule = STEPS_BY_PATH_PREFIX.iter().find(|(prefix, _)| path.starts_with(prefix));
     rule.filter(|_| !path.ends_with("Cargo.toml")).map_or(ALL_STEPS, |(_, steps)| steps)
 }
 
-fn includes(whole: &str, part: &str) -> bool {
+fn step_includes(whole: &str, part: &str) -> bool {
     match whole {
         "tests" => part == "unit" || part.starts_with("test:"),
         _ => part.strip_prefix(whole).is_some_and(|filter| filter.starts_with(':')),
@@ -105,25 +105,26 @@ mod tests {
     fn an_unknown_path_or_a_manifest_affects_every_step() {
         let all = ["clippy", "compare", "faults", "interop", "lint", "portable", "tests"];
         for path in ["new/file", ".ci/run", "broker/core/src/lib.rs", "gateway/mqtt/Cargo.toml"] {
-            assert_eq!(steps([path, "README.md", "gateway/src/lib.rs"]), all, "{path}");
+            assert_eq!(affected_ci_steps([path, "README.md", "gateway/src/lib.rs"]), all, "{path}");
         }
     }
 
     #[test]
     fn a_known_path_affects_only_its_steps() {
-        assert_eq!(steps([]), [""; 0]);
-        assert_eq!(steps(["docs/concepts/topics.md"]), ["lint", "test:project"]);
+        assert_eq!(affected_ci_steps([]), [""; 0]);
+        assert_eq!(affected_ci_steps(["docs/concepts/topics.md"]), ["lint", "test:project"]);
         assert_eq!(
-            steps(["README.md", "tests/tests/consume/pop.rs"]),
+            affected_ci_steps(["README.md", "tests/tests/consume/pop.rs"]),
             ["clippy", "lint", "portable", "test:live", "test:project"]
         );
     }
 
     #[test]
     fn every_rule_names_an_existing_path_and_is_not_shadowed() {
-        for (index, (prefix, _)) in RULES.iter().enumerate() {
+        for (index, (prefix, _)) in STEPS_BY_PATH_PREFIX.iter().enumerate() {
             assert!(crate::root().join(prefix).exists(), "{prefix}");
-            let first = RULES.iter().position(|(other, _)| prefix.starts_with(other));
+            let first =
+                STEPS_BY_PATH_PREFIX.iter().position(|(other, _)| prefix.starts_with(other));
             assert_eq!(first, Some(index), "{prefix}");
         }
     }

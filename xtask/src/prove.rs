@@ -19,9 +19,9 @@ struct SeededSuite {
     program: &'static str,
     test: &'static str,
     /// Prefix of the output lines with counts and failures.
-    prefix: &'static str,
+    output_prefix: &'static str,
     /// Seeds of one batch.
-    batch_size: u64,
+    seeds_per_batch: u64,
     kind: SuiteKind,
 }
 
@@ -31,7 +31,7 @@ enum SuiteKind {
     Simulation,
     Chaos,
     Applications,
-    Histories,
+    OperatorHistories,
 }
 
 const SUITES: [SeededSuite; 9] = [
@@ -39,72 +39,72 @@ const SUITES: [SeededSuite; 9] = [
         title: "simulated brokers",
         program: "sim",
         test: "simulation_seeds_are_clean",
-        prefix: "simulation: ",
-        batch_size: 200,
+        output_prefix: "simulation: ",
+        seeds_per_batch: 200,
         kind: SuiteKind::Simulation,
     },
     SeededSuite {
         title: "simulated replica sets",
         program: "sim",
         test: "sets_of_replicas_lose_nothing",
-        prefix: "replicas: ",
-        batch_size: 100,
+        output_prefix: "replicas: ",
+        seeds_per_batch: 100,
         kind: SuiteKind::Simulation,
     },
     SeededSuite {
         title: "real processes",
         program: "live",
         test: "pairs_of_faults_lose_nothing",
-        prefix: "chaos: ",
-        batch_size: 1,
+        output_prefix: "chaos: ",
+        seeds_per_batch: 1,
         kind: SuiteKind::Chaos,
     },
     SeededSuite {
         title: "simulated clusters",
         program: "sim",
         test: "drains_and_new_brokers_reorder_no_message_group",
-        prefix: "cluster: ",
-        batch_size: 200,
+        output_prefix: "cluster: ",
+        seeds_per_batch: 200,
         kind: SuiteKind::Simulation,
     },
     SeededSuite {
         title: "simulated functions",
         program: "sim",
         test: "functions_skip_nothing_through_deploys_faults_and_crashes",
-        prefix: "functions: ",
-        batch_size: 50,
+        output_prefix: "functions: ",
+        seeds_per_batch: 50,
         kind: SuiteKind::Simulation,
     },
     SeededSuite {
         title: "simulated moves",
         program: "sim",
         test: "a_moved_queue_is_complete_in_one_place",
-        prefix: "moves: ",
-        batch_size: 100,
+        output_prefix: "moves: ",
+        seeds_per_batch: 100,
         kind: SuiteKind::Simulation,
     },
     SeededSuite {
         title: "generated applications",
         program: "applications",
         test: "generated_applications_are_clean",
-        prefix: "applications: ",
-        batch_size: 200,
+        output_prefix: "applications: ",
+        seeds_per_batch: 200,
         kind: SuiteKind::Applications,
     },
     SeededSuite {
         title: "generated histories",
         program: "operators",
         test: "generated_histories_are_clean",
-        prefix: "histories: ",
-        batch_size: 40,
-        kind: SuiteKind::Histories,
+        output_prefix: "histories: ",
+        seeds_per_batch: 40,
+        kind: SuiteKind::OperatorHistories,
     },
     SeededSuite {
         title: "simulated histories",
         program: "sim",
         test: "simulated_histories_are_clean",
-        prefix: "operators: ",
-        batch_size: 500,
+        output_prefix: "operators: ",
+        seeds_per_batch: 500,
         kind: SuiteKind::Simulation,
     },
 ];
@@ -118,7 +118,7 @@ struct ProveOptions {
 #[derive(Debug, PartialEq, Eq)]
 struct SeedFailure {
     description: String,
-    replay: String,
+    replay_command: String,
 }
 
 /// The accumulated results of one suite.
@@ -191,7 +191,7 @@ fn run_batch(suite: &SeededSuite, first: u64, tally: &mut SuiteTally) -> anyhow:
     command.env_remove("RINGMQ_APP_SEED").env_remove("RINGMQ_APP_PLAN");
     command.env_remove("RINGMQ_OPS_SEED").env_remove("RINGMQ_OPS_STEPS");
     let started = Instant::now();
-    let output = command.envs(suite.variables(first)).output().context("starting cargo")?;
+    let output = command.envs(suite.seed_env_vars(first)).output().context("starting cargo")?;
     tally.spent += started.elapsed();
     let text = [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it)).join("\n");
     let before = tally.failures.len();
@@ -206,7 +206,7 @@ fn run_batch(suite: &SeededSuite, first: u64, tally: &mut SuiteTally) -> anyhow:
     let written = std::fs::create_dir_all(&folder).and_then(|()| std::fs::write(&path, text));
     written.with_context(|| format!("writing {}", path.display()))?;
     println!("{}: FAILED, with the output in {}", suite.title, path.display());
-    tally.failures[before..].iter().for_each(|it| println!("  replay: {}", it.replay));
+    tally.failures[before..].iter().for_each(|it| println!("  replay: {}", it.replay_command));
     Ok(())
 }
 
@@ -216,36 +216,36 @@ impl SeededSuite {
     }
 
     /// The environment of the batch that begins with the seed `first`.
-    fn variables(&self, first: u64) -> [(&'static str, String); 2] {
+    fn seed_env_vars(&self, first: u64) -> [(&'static str, String); 2] {
         let variables = match self.kind {
             SuiteKind::Simulation => {
-                [("RINGMQ_SIM_FIRST", first), ("RINGMQ_SIM_SEEDS", self.batch_size)]
+                [("RINGMQ_SIM_FIRST", first), ("RINGMQ_SIM_SEEDS", self.seeds_per_batch)]
             }
             SuiteKind::Chaos => {
-                [("RINGMQ_CHAOS_SEED", first), ("RINGMQ_CHAOS_ROUNDS", 3 * self.batch_size)]
+                [("RINGMQ_CHAOS_SEED", first), ("RINGMQ_CHAOS_ROUNDS", 3 * self.seeds_per_batch)]
             }
             SuiteKind::Applications => {
-                [("RINGMQ_APP_FIRST", first), ("RINGMQ_APP_SEEDS", self.batch_size)]
+                [("RINGMQ_APP_FIRST", first), ("RINGMQ_APP_SEEDS", self.seeds_per_batch)]
             }
-            SuiteKind::Histories => {
-                [("RINGMQ_OPS_FIRST", first), ("RINGMQ_OPS_SEEDS", self.batch_size)]
+            SuiteKind::OperatorHistories => {
+                [("RINGMQ_OPS_FIRST", first), ("RINGMQ_OPS_SEEDS", self.seeds_per_batch)]
             }
         };
         variables.map(|(name, number)| (name, number.to_string()))
     }
 
-    fn replay_batch(&self, first: u64) -> String {
-        let variables = self.variables(first).map(|(name, value)| format!("{name}={value}"));
+    fn batch_replay_command(&self, first: u64) -> String {
+        let variables = self.seed_env_vars(first).map(|(name, value)| format!("{name}={value}"));
         format!("{} cargo {}", variables.join(" "), self.cargo_args().join(" "))
     }
 
-    fn replay_seed(&self, seed: u64) -> String {
+    fn seed_replay_command(&self, seed: u64) -> String {
         match self.kind {
             SuiteKind::Simulation => {
                 format!("RINGMQ_SIM_SEED={seed} cargo {}", self.cargo_args().join(" "))
             }
-            SuiteKind::Chaos => self.replay_batch(seed),
-            SuiteKind::Histories => {
+            SuiteKind::Chaos => self.batch_replay_command(seed),
+            SuiteKind::OperatorHistories => {
                 format!("RINGMQ_OPS_SEED={seed} cargo {}", self.cargo_args().join(" "))
             }
             SuiteKind::Applications => {
@@ -260,14 +260,14 @@ impl SuiteTally {
     fn add_batch(&mut self, suite: &SeededSuite, first: u64, has_passed: bool, output: &str) {
         let before = self.failures.len();
         let mut has_counts = false;
-        self.seeds += suite.batch_size;
+        self.seeds += suite.seeds_per_batch;
         // With one thread, the test harness leaves the name of the test at the beginning of a line.
-        for (_, line) in output.lines().filter_map(|line| line.split_once(suite.prefix)) {
+        for (_, line) in output.lines().filter_map(|line| line.split_once(suite.output_prefix)) {
             let seed = line.strip_prefix("seed ").and_then(|rest| rest.split([' ', ':']).next());
             if let Some(seed) = seed.and_then(|seed| seed.parse().ok()) {
                 let what = line.to_owned();
-                let replay = suite.replay_seed(seed);
-                self.failures.push(SeedFailure { description: what, replay });
+                let replay = suite.seed_replay_command(seed);
+                self.failures.push(SeedFailure { description: what, replay_command: replay });
             } else if line.starts_with(|first: char| first.is_ascii_digit()) {
                 has_counts = true;
                 if suite.kind != SuiteKind::Simulation {
@@ -277,8 +277,10 @@ impl SuiteTally {
         }
         if self.failures.len() == before && !(has_passed && has_counts) {
             let what = format!("the batch from seed {first} on ended without a result");
-            self.failures
-                .push(SeedFailure { description: what, replay: suite.replay_batch(first) });
+            self.failures.push(SeedFailure {
+                description: what,
+                replay_command: suite.batch_replay_command(first),
+            });
         }
     }
 
@@ -301,7 +303,7 @@ fn report(tallies: &[SuiteTally; SUITES.len()]) -> String {
         let seeds = tally.seeds;
         let failures = tally.failures.len();
         let _ = writeln!(text, "{}: {seeds} seeds{counts}; failures: {failures}", suite.title);
-        for SeedFailure { description: what, replay } in &tally.failures {
+        for SeedFailure { description: what, replay_command: replay } in &tally.failures {
             let _ = writeln!(text, "  {what}\n    replay: {replay}");
         }
     }
@@ -382,7 +384,9 @@ simulated histories: 0 seeds; failures: 0
         for (has_passed, output) in [(false, "thread panicked"), (true, "running 0 tests")] {
             let mut tally = SuiteTally::default();
             tally.add_batch(&SUITES[1], 7, has_passed, output);
-            let [SeedFailure { replay, .. }] = &tally.failures[..] else { panic!("{tally:?}") };
+            let [SeedFailure { replay_command: replay, .. }] = &tally.failures[..] else {
+                panic!("{tally:?}")
+            };
             assert!(replay.starts_with("RINGMQ_SIM_FIRST=7 RINGMQ_SIM_SEEDS=100 cargo test"));
         }
     }

@@ -68,20 +68,20 @@ mod subjects {
 
     use crate::rig::bench_env::BenchEnv;
     use clap::{Parser, Subcommand};
-    use ringmq_bench::goals::SubjectResults;
+    use ringmq_bench::goals::GoalBenchmarkResults;
     use ringmq_load::json::write_json;
     use std::path::PathBuf;
 
     #[derive(Debug, Subcommand)]
     enum GoalBenchmark {
         /// The log alone against raw sequential writes
-        Write(write::WriteArgs),
+        Write(write::LogWriteBenchArgs),
         /// Padding in the log with single messages in flight
-        Padding(padding::PaddingArgs),
+        Padding(padding::LogPaddingBenchArgs),
         /// One consumer reads everything from disk, against bare sendfile of the same files
         CatchUp(catch_up::CatchUpBenchArgs),
         /// Many queues against one
-        Queues(queues::QueuesArgs),
+        Queues(queues::ManyQueuesBenchArgs),
         /// From start to ready, with a full log
         Restart(restart::RestartArgs),
         /// Look-ups by key, from disk
@@ -95,19 +95,19 @@ mod subjects {
         /// Delayed messages: how late they are, and their memory
         Timers(timers::TimersArgs),
         /// Pop against push on the same messages
-        Throughput(throughput::ThroughputArgs),
+        Throughput(throughput::PopVsPushBenchArgs),
         /// One durable message in flight, against a raw durable write and a round trip
         One(one_in_flight::OneInFlightArgs),
         /// Batches at full speed, against one stream over the loopback
         Produce(produce::ProduceArgs),
         /// Single durable messages on many connections, against an echo of the same frames
-        Singles(singles::SinglesArgs),
+        Singles(singles::SingleSendsBenchArgs),
         /// Single messages, idempotent producers and transactions, with the client crate
-        Sending(sending::SendingArgs),
+        Sending(sending::SendModesBenchArgs),
         /// A durable message beside a noisy client, against the noise on another broker
-        Noise(noise::NoiseArgs),
+        Noise(noise::NoisyNeighborArgs),
         /// One consumer of messages in memory, against one stream over the loopback
-        Tail(tail::TailArgs),
+        Tail(tail::TailReadBenchArgs),
         /// A thousand connections against one
         Connections(connections::ConnectionsBenchArgs),
         /// Messages of 64 bytes, in and out
@@ -121,7 +121,7 @@ mod subjects {
         /// A broker without work, and how soon it is ready
         Idle(idle::IdleBenchArgs),
         /// The portable runtime against io_uring
-        Runtimes(runtimes::RuntimesArgs),
+        Runtimes(runtimes::PortableVsIoUringArgs),
         /// A sync_master with one slave, against a single broker
         Replicas(replicas::ReplicasArgs),
         /// A queue that moves to another broker: its speed, and what producers notice
@@ -135,7 +135,7 @@ mod subjects {
         /// `ringmq mirror`, against RocketMQ's own consumer
         Mirror(mirror::MirrorArgs),
         /// The client crate on RingMQ, against Kafka, NATS JetStream and RocketMQ with their clients
-        Peers(peers::PeersArgs),
+        Peers(peers::BrokerComparisonArgs),
         /// Durable sends through the HTTP API, against gRPC
         Http(http::HttpBenchArgs),
         /// A name server of 100 000 topics
@@ -145,11 +145,11 @@ mod subjects {
         /// MQTT sessions that reconnect at once, and retained publishes, against mosquitto
         Fleet(fleet::FleetBenchArgs),
         /// A gateway with ten times the topics or clients of another
-        Scale(scale::GatewayScaleArgs),
+        Scale(scale::TopicAndClientScalingArgs),
     }
 
     impl GoalBenchmark {
-        fn measure(&self, env: &BenchEnv) -> anyhow::Result<SubjectResults> {
+        fn measure(&self, env: &BenchEnv) -> anyhow::Result<GoalBenchmarkResults> {
             match self {
                 GoalBenchmark::Write(options) => write::run(env, options),
                 GoalBenchmark::Padding(options) => padding::run(env, options),

@@ -42,7 +42,7 @@ pub struct TargetArgs {
 
 /// What is measured besides the load.
 #[derive(Debug, Clone, Args, Serialize)]
-pub struct MonitorArgs {
+pub struct BrokerCpuAndDiskArgs {
     /// A broker's process on this host, to measure its CPU too [default: the only broker's, if it
     /// listens on the loopback]
     #[arg(long, value_name = "PID")]
@@ -110,7 +110,7 @@ impl From<FlushMode> for ringmq::Flush {
 
 impl LoadArgs {
     /// Whether it is a closed loop with many requests in flight.
-    pub fn is_queued(&self) -> bool {
+    pub fn is_pipelined_closed_loop(&self) -> bool {
         self.rate == SendRate::Max && self.in_flight > 1
     }
 

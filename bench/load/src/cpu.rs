@@ -47,9 +47,9 @@ pub struct CpuSecond {
 #[derive(Debug, Clone, Copy)]
 struct CpuSample {
     at_ns: u64,
-    generator: u64,
-    host: u64,
-    broker: Option<u64>,
+    generator_ticks: u64,
+    host_busy_ticks: u64,
+    broker_ticks: Option<u64>,
 }
 
 /// A thread that samples CPU usage.
@@ -132,24 +132,24 @@ fn usage_between(a: &CpuSample, b: &CpuSample) -> CpuSecond {
     let cores = |a: u64, b: u64| b.saturating_sub(a) as f64 / TICKS_PER_SECOND / elapsed;
     CpuSecond {
         second: a.at_ns as f64 / 1e9,
-        generator_busy_cores: cores(a.generator, b.generator),
-        host_busy_cores: cores(a.host, b.host),
-        broker_busy_cores: a.broker.zip(b.broker).map(|(a, b)| cores(a, b)),
+        generator_busy_cores: cores(a.generator_ticks, b.generator_ticks),
+        host_busy_cores: cores(a.host_busy_ticks, b.host_busy_ticks),
+        broker_busy_cores: a.broker_ticks.zip(b.broker_ticks).map(|(a, b)| cores(a, b)),
     }
 }
 
 fn read_sample(proc: &Path, at_ns: u64, broker_pid: Option<u32>) -> Option<CpuSample> {
     Some(CpuSample {
         at_ns,
-        generator: process_ticks(proc, "self")?,
-        host: host_ticks(proc)?,
-        broker: broker_pid.and_then(|pid| process_ticks(proc, &pid.to_string())),
+        generator_ticks: process_ticks(proc, "self")?,
+        host_busy_ticks: host_ticks(proc)?,
+        broker_ticks: broker_pid.and_then(|pid| process_ticks(proc, &pid.to_string())),
     })
 }
 
 /// The process that listens at a port of the loopback. `None` if it is this one, or of another user
 /// and invisible.
-pub fn listener_on_loopback(port: u16) -> Option<u32> {
+pub fn pid_listening_on_loopback(port: u16) -> Option<u32> {
     let pid = listener_pid(Path::new("/proc"), port)?;
     (pid != std::process::id()).then_some(pid)
 }
@@ -228,7 +228,10 @@ mod tests {
     fn ticks_are_read() {
         let proc = fake_proc();
         let seen = read_sample(proc.path(), 5, Some(77)).unwrap();
-        assert_eq!((seen.generator, seen.host, seen.broker), (1_000, 170, None));
+        assert_eq!(
+            (seen.generator_ticks, seen.host_busy_ticks, seen.broker_ticks),
+            (1_000, 170, None)
+        );
         assert!(read_sample(&proc.path().join("self"), 5, None).is_none());
     }
 
@@ -237,7 +240,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         assert_eq!(super::listener_pid(Path::new("/proc"), port), Some(std::process::id()));
-        assert_eq!(listener_on_loopback(port), None, "it is this process");
+        assert_eq!(pid_listening_on_loopback(port), None, "it is this process");
         drop(listener);
         assert_eq!(super::listener_pid(Path::new("/proc"), port), None);
     }
@@ -246,9 +249,9 @@ mod tests {
     fn means_are_over_the_measured_time() {
         let at = |second: u64, generator: u64| CpuSample {
             at_ns: second * 1_000_000_000,
-            generator,
-            host: 2 * generator,
-            broker: Some(generator / 2),
+            generator_ticks: generator,
+            host_busy_ticks: 2 * generator,
+            broker_ticks: Some(generator / 2),
         };
         let samples = [at(0, 0), at(1, 200), at(2, 250), at(3, 300), at(4, 700)];
         let cpu = summarize(&samples, 1_200_000_000, 2_900_000_000);

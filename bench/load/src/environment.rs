@@ -31,7 +31,8 @@ impl HostEnvironment {
     /// Reads this host's environment. Values that cannot be read are empty or zero. The disk is
     /// that of `directory`.
     pub fn read(directory: &Path) -> HostEnvironment {
-        let (disk_device, disk_filesystem) = mount_of(directory).unwrap_or_default();
+        let (disk_device, disk_filesystem) =
+            device_and_filesystem_of(directory).unwrap_or_default();
         HostEnvironment {
             kernel: first_line("/proc/sys/kernel/osrelease"),
             cpu: read_field("/proc/cpuinfo", "model name").unwrap_or_default(),
@@ -140,13 +141,13 @@ fn memory_bytes() -> u64 {
 }
 
 /// Device and file system type of the mount that holds `directory`.
-fn mount_of(directory: &Path) -> Option<(String, String)> {
+fn device_and_filesystem_of(directory: &Path) -> Option<(String, String)> {
     let directory = directory.canonicalize().ok()?;
     let mounts = std::fs::read_to_string("/proc/self/mounts").ok()?;
-    longest_mount(&mounts, &directory)
+    find_innermost_mount(&mounts, &directory)
 }
 
-fn longest_mount(mounts: &str, directory: &Path) -> Option<(String, String)> {
+fn find_innermost_mount(mounts: &str, directory: &Path) -> Option<(String, String)> {
     mounts
         .lines()
         .filter_map(|line| {
@@ -170,7 +171,7 @@ mod tests {
     fn the_innermost_mount_holds_a_directory() {
         let mounts = "/dev/a / ext4 rw 0 0\n/dev/b /mnt/my\\040disk xfs rw 0 0\n";
         let device_of =
-            |path: &str| longest_mount(mounts, Path::new(path)).map(|(device, _)| device);
+            |path: &str| find_innermost_mount(mounts, Path::new(path)).map(|(device, _)| device);
         assert_eq!(device_of("/mnt/my disk/x").as_deref(), Some("/dev/b"));
         assert_eq!(device_of("/mnt/other").as_deref(), Some("/dev/a"));
     }

@@ -22,7 +22,7 @@ pub struct LoadGenerator {
     warm_up_ns: u64,
     measured_ns: u64,
     /// End of the last slice.
-    end_ns: u64,
+    last_slice_end_ns: u64,
     adherence: Option<ScheduleAdherence>,
     stop: Arc<AtomicBool>,
 }
@@ -61,11 +61,11 @@ impl LoadGenerator {
         )
     }
 
-    /// Creates a stream for each of `lanes`. Bodies come from `fillers`, or are random without
+    /// Creates a stream for each of `targets`. Bodies come from `fillers`, or are random without
     /// them.
     pub fn with_targets(
         run: &Arc<LoadRun>,
-        lanes: Vec<StreamTarget>,
+        targets: Vec<StreamTarget>,
         load: &LoadArgs,
         fillers: Option<&BodyFillers>,
         keys: KeyDistribution,
@@ -81,12 +81,12 @@ impl LoadGenerator {
         };
         LoadGenerator {
             run: Arc::clone(run),
-            streams: (0..).zip(lanes).map(stream).collect(),
+            streams: (0..).zip(targets).map(stream).collect(),
             load: load.clone(),
             messages_left: messages,
             warm_up_ns: nanoseconds(warm_up),
             measured_ns: 0,
-            end_ns: 0,
+            last_slice_end_ns: 0,
             adherence: None,
             stop: Arc::default(),
         }
@@ -95,7 +95,7 @@ impl LoadGenerator {
     /// Starts the warm-up now, so that setup is not measured.
     pub fn start_warm_up(&mut self, warm_up: Duration) {
         self.run.start_warm_up(warm_up);
-        self.warm_up_ns = self.run.warm_up_ns();
+        self.warm_up_ns = self.run.warm_up_end_ns();
     }
 
     /// A flag that ends the current time slice early when it is set.
@@ -113,8 +113,8 @@ impl LoadGenerator {
         }
         let sent = self.run.progress().sent - sent_before;
         self.messages_left = self.messages_left.saturating_sub(sent);
-        self.end_ns = self.run.clock.now_ns();
-        self.measured_ns += self.end_ns.saturating_sub(start_ns.max(self.warm_up_ns));
+        self.last_slice_end_ns = self.run.clock.now_ns();
+        self.measured_ns += self.last_slice_end_ns.saturating_sub(start_ns.max(self.warm_up_ns));
         Ok(())
     }
 
@@ -130,7 +130,7 @@ impl LoadGenerator {
 
     /// Time before and between slices, without the warm-up.
     pub fn paused_ns(&self) -> u64 {
-        self.end_ns.saturating_sub(self.warm_up_ns + self.measured_ns)
+        self.last_slice_end_ns.saturating_sub(self.warm_up_ns + self.measured_ns)
     }
 
     /// How well the schedule was kept; `None` in a closed loop.
@@ -146,7 +146,11 @@ impl LoadGenerator {
             let messages =
                 stream.generated_count().saturating_add(even_share(left, streams, at as u64));
             let in_flight = even_share(in_flight, streams, at as u64).max(1);
-            let until = StopCondition { time_ns, messages, stop: Arc::clone(&self.stop) };
+            let until = StopCondition {
+                deadline_ns: time_ns,
+                max_messages: messages,
+                stop: Arc::clone(&self.stop),
+            };
             stream.run_closed_loop(in_flight as usize, until)
         });
         join_all(loops).await;

@@ -50,7 +50,7 @@ impl RunClock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MessageStamp {
     /// The run that sent it. It distinguishes messages of other runs in the same topic.
-    pub run: u64,
+    pub run_id: u64,
     /// The stream within the run: sequences count up within one.
     pub stream: u32,
     /// The message's number in its stream, from 0.
@@ -74,14 +74,14 @@ pub struct BodyFillers(Arc<[Vec<u8>]>);
 
 impl BodyFillers {
     /// One filler of `size` bytes that does not compress.
-    pub fn noise(seed: u64, size: usize) -> BodyFillers {
+    pub fn incompressible(seed: u64, size: usize) -> BodyFillers {
         BodyFillers::random(seed, size, 1.0, 1)
     }
 
-    /// `number` fillers of `size` bytes. The share `ratio` of each is noise, the rest zeros.
-    pub fn random(seed: u64, size: usize, ratio: f64, number: usize) -> BodyFillers {
+    /// `filler_count` fillers of `size` bytes. The share `random_share` of each is noise, the rest zeros.
+    pub fn random(seed: u64, size: usize, random_share: f64, filler_count: usize) -> BodyFillers {
         let size = size.max(STAMP_BYTES);
-        let noise = ((size as f64 * ratio.clamp(0.0, 1.0)).round() as usize).min(size);
+        let noise = ((size as f64 * random_share.clamp(0.0, 1.0)).round() as usize).min(size);
         // xorshift64: it does not compress, and is the same for the same seed.
         let mut state = seed ^ 0x9e37_79b9_7f4a_7c15;
         let filler = |_| {
@@ -94,7 +94,7 @@ impl BodyFillers {
             }
             bytes
         };
-        BodyFillers((0..number.max(1)).map(filler).collect())
+        BodyFillers((0..filler_count.max(1)).map(filler).collect())
     }
 
     /// One filler with these bytes.
@@ -119,7 +119,7 @@ impl BodyGenerator {
         BodyGenerator::with_fillers(
             run,
             stream,
-            &BodyFillers::noise(run ^ (u64::from(stream) << 32), size),
+            &BodyFillers::incompressible(run ^ (u64::from(stream) << 32), size),
         )
     }
 
@@ -190,7 +190,7 @@ pub fn read_stamp(body: &[u8]) -> Result<MessageStamp, StampError> {
         return Err(StampError::Corrupt);
     }
     Ok(MessageStamp {
-        run: read_u64(body, 8),
+        run_id: read_u64(body, 8),
         stream: read_u32(body, 32),
         sequence: read_u64(body, 16),
         due_ns: read_u64(body, 24),
@@ -215,7 +215,7 @@ mod tests {
         for expected in 0..3 {
             let (sequence, body) = template.next(1_000 + expected);
             assert_eq!((sequence, body.len()), (expected, 100));
-            let stamp = MessageStamp { run: 7, stream: 3, sequence, due_ns: 1_000 + expected };
+            let stamp = MessageStamp { run_id: 7, stream: 3, sequence, due_ns: 1_000 + expected };
             assert_eq!(read_stamp(&body), Ok(stamp));
         }
         assert_eq!(template.generated_count(), 3);

@@ -30,7 +30,8 @@ pub struct PercentileCurve<'a> {
 pub fn percentile_curves(curves: &[PercentileCurve<'_>]) -> String {
     let curves: Vec<&PercentileCurve<'_>> =
         curves.iter().filter(|c| c.latencies.count() > 0).collect();
-    let columns: Vec<Vec<f64>> = curves.iter().map(|curve| heights(curve.latencies)).collect();
+    let columns: Vec<Vec<f64>> =
+        curves.iter().map(|curve| log_latency_by_column(curve.latencies)).collect();
     let all = || columns.iter().flatten().copied();
     let lowest = all().fold(f64::INFINITY, f64::min);
     let highest = all().fold(f64::NEG_INFINITY, f64::max);
@@ -51,7 +52,7 @@ pub fn percentile_curves(curves: &[PercentileCurve<'_>]) -> String {
 }
 
 /// ln(latency) at each column's percentile.
-fn heights(latencies: &LatencyHistogram) -> Vec<f64> {
+fn log_latency_by_column(latencies: &LatencyHistogram) -> Vec<f64> {
     (0..COLUMNS)
         .map(|column| (latencies.percentile_ns(percentile_of(column)).max(1) as f64).ln())
         .collect()

@@ -33,7 +33,7 @@ pub struct PushSettings {
     /// Max concurrent listener calls.
     pub concurrency: usize,
     /// Max messages per queue that the client buffers.
-    pub max_waiting: usize,
+    pub max_buffered_per_queue: usize,
 }
 
 /// Identifies a subscription within a run, and so its checker.
@@ -70,7 +70,7 @@ pub async fn start_push_consumer_for(
         .subscribe(settings.topic.as_str(), Filter::all())
         .from(settings.from)
         .concurrency(settings.concurrency)
-        .max_waiting(settings.max_waiting)
+        .max_waiting(settings.max_buffered_per_queue)
         .listen(move |record: Record| {
             listener_run.record_received_by(index.topic, index.subscription, &record);
             ready(Ok::<(), Infallible>(()))
@@ -92,9 +92,9 @@ pub async fn start_push_consumer_for(
 }
 
 /// Waits until every acknowledged message is received, or deliveries stop.
-pub async fn drain(run: &LoadRun) {
+pub async fn wait_for_acked_messages(run: &LoadRun) {
     let mut last = (run.progress(), Instant::now());
-    while run.outstanding() > 0 {
+    while run.acked_but_not_received() > 0 {
         let now = run.progress();
         if now.received != last.0.received {
             last = (now, Instant::now());

@@ -21,12 +21,12 @@ pub struct LoadRun {
     pub clock: RunClock,
     /// When the clock was started, ms since 1970.
     pub started_at_ms: u64,
-    warm_up_ns: AtomicU64,
+    warm_up_end_ns: AtomicU64,
     /// One for each subscription of each topic, in the order of the topics.
     checkers: Vec<Mutex<DeliveryChecker>>,
     checkers_per_topic: usize,
-    produced: Mutex<SampleRecorder>,
-    received: Mutex<SampleRecorder>,
+    send_recorder: Mutex<SampleRecorder>,
+    receive_recorder: Mutex<SampleRecorder>,
     first_failure: Mutex<Option<ringmq::Error>>,
     counters: RunCounters,
 }
@@ -78,11 +78,11 @@ impl LoadRun {
             id,
             clock: RunClock::start(),
             started_at_ms,
-            warm_up_ns: AtomicU64::new(warm_up_ns),
+            warm_up_end_ns: AtomicU64::new(warm_up_ns),
             checkers: (0..topics * subscriptions).map(|_| Mutex::new(checker(id))).collect(),
             checkers_per_topic: subscriptions,
-            produced: Mutex::new(SampleRecorder::new(warm_up_ns)),
-            received: Mutex::new(SampleRecorder::new(warm_up_ns)),
+            send_recorder: Mutex::new(SampleRecorder::new(warm_up_ns)),
+            receive_recorder: Mutex::new(SampleRecorder::new(warm_up_ns)),
             first_failure: Mutex::new(None),
             counters: RunCounters::default(),
         }
@@ -104,32 +104,32 @@ impl LoadRun {
     }
 
     /// Acknowledged messages that a subscription has not received yet.
-    pub fn outstanding(&self) -> u64 {
-        self.checkers().0.map(|checker| checker.outstanding()).sum()
+    pub fn acked_but_not_received(&self) -> u64 {
+        self.checkers().0.map(|checker| checker.acked_but_not_received()).sum()
     }
 
     /// When the warm-up ends.
-    pub fn warm_up_ns(&self) -> u64 {
-        self.warm_up_ns.load(Ordering::Relaxed)
+    pub fn warm_up_end_ns(&self) -> u64 {
+        self.warm_up_end_ns.load(Ordering::Relaxed)
     }
 
     /// Starts the warm-up now: everything is ready to send.
     pub fn start_warm_up(&self, warm_up: std::time::Duration) {
         let length = u64::try_from(warm_up.as_nanos()).unwrap_or(u64::MAX);
         let until_ns = self.clock.now_ns().saturating_add(length);
-        self.warm_up_ns.store(until_ns, Ordering::Relaxed);
-        self.produced().set_warm_up_end(until_ns);
-        self.received().set_warm_up_end(until_ns);
+        self.warm_up_end_ns.store(until_ns, Ordering::Relaxed);
+        self.send_recorder().set_warm_up_end(until_ns);
+        self.receive_recorder().set_warm_up_end(until_ns);
     }
 
     /// Latencies of sends.
-    pub fn produced(&self) -> MutexGuard<'_, SampleRecorder> {
-        lock(&self.produced)
+    pub fn send_recorder(&self) -> MutexGuard<'_, SampleRecorder> {
+        lock(&self.send_recorder)
     }
 
     /// Latencies from due to received.
-    pub fn received(&self) -> MutexGuard<'_, SampleRecorder> {
-        lock(&self.received)
+    pub fn receive_recorder(&self) -> MutexGuard<'_, SampleRecorder> {
+        lock(&self.receive_recorder)
     }
 
     /// A snapshot of the counters.
@@ -169,13 +169,13 @@ impl LoadRun {
             }
         }
         self.counters.acknowledged.fetch_add(sample.messages, Ordering::Relaxed);
-        self.produced().record(sample);
+        self.send_recorder().record(sample);
     }
 
     /// Records a request that failed.
     pub fn record_failed(&self, messages: u64, error: ringmq::Error) {
         self.counters.failed.fetch_add(messages, Ordering::Relaxed);
-        self.produced().record_failed(self.clock.now_ns(), messages);
+        self.send_recorder().record_failed(self.clock.now_ns(), messages);
         lock(&self.first_failure).get_or_insert(error);
     }
 
@@ -202,7 +202,7 @@ impl LoadRun {
         );
         if let ArrivalKind::First(stamp) = arrival {
             self.counters.received.fetch_add(1, Ordering::Relaxed);
-            self.received().record(RequestSample {
+            self.receive_recorder().record(RequestSample {
                 due_ns: stamp.due_ns,
                 sent_ns: stamp.due_ns,
                 done_ns,

@@ -53,12 +53,12 @@ impl SendSchedule {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ScheduleAdherence {
     /// Requests that were due. Those that were never started count as late.
-    pub started: u64,
+    pub due_requests: u64,
     /// Requests that were over [`LATE_AFTER_NS`] late.
-    pub late: u64,
+    pub late_requests: u64,
     /// Late requests that would have been on time if the client's window had not been full. Then
     /// the system was slow, not the generator.
-    pub held_back: u64,
+    pub late_by_backpressure: u64,
     /// The worst delay.
     pub late_ns_max: u64,
 }
@@ -69,9 +69,10 @@ impl ScheduleAdherence {
     pub fn record(&mut self, due_ns: u64, started_ns: u64, held_ns: u64) {
         let delay_ns = started_ns.saturating_sub(due_ns);
         let late = delay_ns > LATE_AFTER_NS;
-        self.started += 1;
-        self.late += u64::from(late);
-        self.held_back += u64::from(late && delay_ns.saturating_sub(held_ns) <= LATE_AFTER_NS);
+        self.due_requests += 1;
+        self.late_requests += u64::from(late);
+        self.late_by_backpressure +=
+            u64::from(late && delay_ns.saturating_sub(held_ns) <= LATE_AFTER_NS);
         self.late_ns_max = self.late_ns_max.max(delay_ns);
     }
 
@@ -79,24 +80,24 @@ impl ScheduleAdherence {
     /// up at `now_ns`.
     pub fn record_missed(&mut self, requests: u64, due_ns: u64, now_ns: u64, held_ns: u64) {
         let held = now_ns.saturating_sub(due_ns).saturating_sub(held_ns) <= LATE_AFTER_NS;
-        self.started += requests;
-        self.late += requests;
-        self.held_back += if held { requests } else { 0 };
+        self.due_requests += requests;
+        self.late_requests += requests;
+        self.late_by_backpressure += if held { requests } else { 0 };
     }
 
     /// Adds the counts of another generator.
     pub fn merge(&mut self, other: ScheduleAdherence) {
-        self.started += other.started;
-        self.late += other.late;
-        self.held_back += other.held_back;
+        self.due_requests += other.due_requests;
+        self.late_requests += other.late_requests;
+        self.late_by_backpressure += other.late_by_backpressure;
         self.late_ns_max = self.late_ns_max.max(other.late_ns_max);
     }
 
     /// Whether more than 0.1 % of the requests were late because of the generator. Then the results
     /// do not describe the system under test.
-    pub fn is_saturated(&self) -> bool {
-        let own = self.late - self.held_back;
-        own.saturating_mul(LATE_ONE_IN) > self.started
+    pub fn is_generator_saturated(&self) -> bool {
+        let own = self.late_requests - self.late_by_backpressure;
+        own.saturating_mul(LATE_ONE_IN) > self.due_requests
     }
 }
 
@@ -137,11 +138,11 @@ mod tests {
         for _ in 0..999 {
             punctuality.record(0, LATE_AFTER_NS, 0);
         }
-        assert_eq!(punctuality.late, 0);
+        assert_eq!(punctuality.late_requests, 0);
         punctuality.record(0, LATE_AFTER_NS + 1, 0);
-        assert!(!punctuality.is_saturated(), "one in a thousand is allowed");
+        assert!(!punctuality.is_generator_saturated(), "one in a thousand is allowed");
         punctuality.record(0, 5 * LATE_AFTER_NS, 0);
-        assert!(punctuality.is_saturated());
+        assert!(punctuality.is_generator_saturated());
         assert_eq!(punctuality.late_ns_max, 5 * LATE_AFTER_NS);
     }
 
@@ -150,17 +151,17 @@ mod tests {
         let mut punctuality = ScheduleAdherence::default();
         punctuality.record(0, 50 * LATE_AFTER_NS, 49 * LATE_AFTER_NS);
         punctuality.record_missed(10, 0, 60 * LATE_AFTER_NS, 60 * LATE_AFTER_NS);
-        assert_eq!((punctuality.late, punctuality.held_back), (11, 11));
-        assert!(!punctuality.is_saturated());
+        assert_eq!((punctuality.late_requests, punctuality.late_by_backpressure), (11, 11));
+        assert!(!punctuality.is_generator_saturated());
         punctuality.record(0, 50 * LATE_AFTER_NS, 40 * LATE_AFTER_NS);
-        assert!(punctuality.is_saturated(), "it was late beyond what it had to wait");
+        assert!(punctuality.is_generator_saturated(), "it was late beyond what it had to wait");
     }
 
     #[test]
     fn an_early_start_is_not_late() {
         let mut punctuality = ScheduleAdherence::default();
         punctuality.record(10, 5, 0);
-        assert_eq!((punctuality.late, punctuality.late_ns_max), (0, 0));
-        assert!(!ScheduleAdherence::default().is_saturated());
+        assert_eq!((punctuality.late_requests, punctuality.late_ns_max), (0, 0));
+        assert!(!ScheduleAdherence::default().is_generator_saturated());
     }
 }

@@ -35,9 +35,9 @@ pub enum StepVerdict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextSearchStep {
     /// Try this rate.
-    Try(u64),
+    TryRate(u64),
     /// Try this rate for longer: it may be the result.
-    Confirm(u64),
+    ConfirmRate(u64),
     /// The search has finished.
     Done(SearchOutcome),
 }
@@ -46,15 +46,15 @@ pub enum NextSearchStep {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SearchOutcome {
     /// The highest rate that meets the SLO, and why no higher one does.
-    Rate(u64, LimitingFactor),
+    HighestRate(u64, LimitingFactor),
     /// Not even the lowest rate meets the SLO.
-    NoRate,
+    NoRateMeetsSlo,
     /// Rates meet the SLO for a short step, but none for longer.
-    Unsteady,
+    NeverConfirmed,
     /// The generator cannot send even the lowest rate on time.
-    Saturated,
+    GeneratorSaturated,
     /// The system loses or corrupts messages, so no rate is valid.
-    Faulty,
+    DeliveryFaults,
 }
 
 /// Why the rate that was found is not higher.
@@ -72,11 +72,11 @@ pub enum LimitingFactor {
 /// State of the bisection.
 #[derive(Debug, Clone)]
 pub struct RateSearch {
-    min: u64,
-    max: u64,
+    min_rate: u64,
+    max_rate: u64,
     resolution: f64,
-    holds: Option<u64>,
-    fails: Option<(u64, StepVerdict)>,
+    highest_passing_rate: Option<u64>,
+    lowest_failing_step: Option<(u64, StepVerdict)>,
     confirmations: u32,
     outcome: Option<SearchOutcome>,
 }
@@ -90,7 +90,15 @@ impl RateSearch {
         let fails = None;
         let done = None;
         let resolution = resolution.max(1e-6);
-        RateSearch { min, max, resolution, holds, fails, confirmations: 0, outcome: done }
+        RateSearch {
+            min_rate: min,
+            max_rate: max,
+            resolution,
+            highest_passing_rate: holds,
+            lowest_failing_step: fails,
+            confirmations: 0,
+            outcome: done,
+        }
     }
 
     /// Returns the next step.
@@ -98,15 +106,21 @@ impl RateSearch {
         if let Some(outcome) = self.outcome {
             return NextSearchStep::Done(outcome);
         }
-        let Some(holds) = self.holds else { return NextSearchStep::Try(self.min) };
-        let above = self.fails.map_or(self.max, |(rate, _)| rate);
+        let Some(holds) = self.highest_passing_rate else {
+            return NextSearchStep::TryRate(self.min_rate);
+        };
+        let above = self.lowest_failing_step.map_or(self.max_rate, |(rate, _)| rate);
         let close = above as f64 <= holds as f64 * (1.0 + self.resolution) || above <= holds + 1;
         if !close {
             let middle = (holds as f64 * above as f64).sqrt() as u64;
-            return NextSearchStep::Try(middle.clamp(holds + 1, above - 1));
+            return NextSearchStep::TryRate(middle.clamp(holds + 1, above - 1));
         }
-        let is_max_untried = self.fails.is_none() && holds < self.max;
-        if is_max_untried { NextSearchStep::Try(self.max) } else { NextSearchStep::Confirm(holds) }
+        let is_max_untried = self.lowest_failing_step.is_none() && holds < self.max_rate;
+        if is_max_untried {
+            NextSearchStep::TryRate(self.max_rate)
+        } else {
+            NextSearchStep::ConfirmRate(holds)
+        }
     }
 
     /// Records the verdict on the rate of [`RateSearch::next`].
@@ -114,36 +128,38 @@ impl RateSearch {
         let next = self.next();
         match (next, verdict) {
             (NextSearchStep::Done(_), _) => {}
-            (_, StepVerdict::Faulty) => self.outcome = Some(SearchOutcome::Faulty),
-            (NextSearchStep::Try(rate), StepVerdict::Holds) => self.holds = Some(rate),
-            (NextSearchStep::Confirm(rate), StepVerdict::Holds) => {
-                self.outcome = Some(SearchOutcome::Rate(rate, self.limiting_factor()));
+            (_, StepVerdict::Faulty) => self.outcome = Some(SearchOutcome::DeliveryFaults),
+            (NextSearchStep::TryRate(rate), StepVerdict::Holds) => {
+                self.highest_passing_rate = Some(rate)
             }
-            (NextSearchStep::Try(rate), _) => self.record_failure(rate, verdict),
-            (NextSearchStep::Confirm(rate), _) => {
+            (NextSearchStep::ConfirmRate(rate), StepVerdict::Holds) => {
+                self.outcome = Some(SearchOutcome::HighestRate(rate, self.limiting_factor()));
+            }
+            (NextSearchStep::TryRate(rate), _) => self.record_failure(rate, verdict),
+            (NextSearchStep::ConfirmRate(rate), _) => {
                 self.confirmations += 1;
                 let lower = (rate as f64 / (1.0 + self.resolution)).ceil() as u64;
-                self.holds = Some(lower.min(rate - 1));
+                self.highest_passing_rate = Some(lower.min(rate - 1));
                 self.record_failure(rate, verdict);
                 if self.outcome.is_none() && self.confirmations >= CONFIRMATIONS_MAX {
-                    self.outcome = Some(SearchOutcome::Unsteady);
+                    self.outcome = Some(SearchOutcome::NeverConfirmed);
                 }
             }
         }
     }
 
     fn record_failure(&mut self, rate: u64, verdict: StepVerdict) {
-        self.fails = Some((rate, verdict));
-        if self.holds.is_none_or(|holds| holds < self.min) {
+        self.lowest_failing_step = Some((rate, verdict));
+        if self.highest_passing_rate.is_none_or(|holds| holds < self.min_rate) {
             self.outcome = Some(match verdict {
-                StepVerdict::Saturated => SearchOutcome::Saturated,
-                _ => SearchOutcome::NoRate,
+                StepVerdict::Saturated => SearchOutcome::GeneratorSaturated,
+                _ => SearchOutcome::NoRateMeetsSlo,
             });
         }
     }
 
     fn limiting_factor(&self) -> LimitingFactor {
-        match self.fails {
+        match self.lowest_failing_step {
             None => LimitingFactor::MaxRate,
             Some((_, StepVerdict::Saturated)) => LimitingFactor::Generator,
             Some(_) => LimitingFactor::Slo,
@@ -182,7 +198,7 @@ mod tests {
             loop {
                 let rate = match search.next() {
                     NextSearchStep::Done(outcome) => return (outcome, tried),
-                    NextSearchStep::Try(rate) | NextSearchStep::Confirm(rate) => rate,
+                    NextSearchStep::TryRate(rate) | NextSearchStep::ConfirmRate(rate) => rate,
                 };
                 tried.push(rate);
                 assert!(tried.len() < 100, "it ends: {tried:?}");
@@ -199,7 +215,7 @@ mod tests {
                 // Latency of 10 ms is reached at 90 % of the capacity.
                 let (outcome, tried) = QueueModel::with_capacity(capacity).search(search, 10.0);
                 let best = 0.9 * capacity as f64;
-                let SearchOutcome::Rate(rate, LimitingFactor::Slo) = outcome else {
+                let SearchOutcome::HighestRate(rate, LimitingFactor::Slo) = outcome else {
                     panic!("{outcome:?}")
                 };
                 assert!(rate as f64 <= best, "{rate} of {best}: {tried:?}");
@@ -217,29 +233,32 @@ mod tests {
     fn the_search_ends_at_the_max_if_every_rate_passes() {
         let (outcome, _) = QueueModel::with_capacity(100_000_000)
             .search(RateSearch::new(1_000, 50_000, 0.05), 10.0);
-        assert_eq!(outcome, SearchOutcome::Rate(50_000, LimitingFactor::MaxRate));
+        assert_eq!(outcome, SearchOutcome::HighestRate(50_000, LimitingFactor::MaxRate));
         let (outcome, tried) =
             QueueModel::with_capacity(100_000_000).search(RateSearch::new(700, 700, 0.05), 10.0);
-        assert_eq!((outcome, tried.len()), (SearchOutcome::Rate(700, LimitingFactor::MaxRate), 2));
+        assert_eq!(
+            (outcome, tried.len()),
+            (SearchOutcome::HighestRate(700, LimitingFactor::MaxRate), 2)
+        );
     }
 
     #[test]
     fn the_search_ends_at_once_if_the_lowest_rate_fails() {
         let (outcome, tried) =
             QueueModel::with_capacity(500).search(RateSearch::new(1_000, 50_000, 0.05), 10.0);
-        assert_eq!((outcome, tried), (SearchOutcome::NoRate, vec![1_000]));
+        assert_eq!((outcome, tried), (SearchOutcome::NoRateMeetsSlo, vec![1_000]));
     }
 
     #[test]
     fn a_saturated_generator_yields_a_rate_only_if_a_lower_one_passes() {
         let system = QueueModel { generator_max: 20_000, ..QueueModel::with_capacity(1_000_000) };
         let (outcome, _) = system.search(RateSearch::new(1_000, 500_000, 0.05), 10.0);
-        let SearchOutcome::Rate(rate, LimitingFactor::Generator) = outcome else {
+        let SearchOutcome::HighestRate(rate, LimitingFactor::Generator) = outcome else {
             panic!("{outcome:?}")
         };
         assert!((19_000..=20_000).contains(&rate), "{rate}");
         let (outcome, tried) = system.search(RateSearch::new(30_000, 500_000, 0.05), 10.0);
-        assert_eq!((outcome, tried), (SearchOutcome::Saturated, vec![30_000]));
+        assert_eq!((outcome, tried), (SearchOutcome::GeneratorSaturated, vec![30_000]));
     }
 
     #[test]
@@ -247,25 +266,25 @@ mod tests {
         let mut search = RateSearch::new(1_000, 500_000, 0.05);
         search.record_verdict(StepVerdict::Holds);
         search.record_verdict(StepVerdict::Faulty);
-        assert_eq!(search.next(), NextSearchStep::Done(SearchOutcome::Faulty));
+        assert_eq!(search.next(), NextSearchStep::Done(SearchOutcome::DeliveryFaults));
     }
 
     #[test]
     fn a_rate_that_is_not_confirmed_is_lowered() {
         let mut search = RateSearch::new(1_000, 1_040, 0.05);
         search.record_verdict(StepVerdict::Holds);
-        assert_eq!(search.next(), NextSearchStep::Try(1_040));
+        assert_eq!(search.next(), NextSearchStep::TryRate(1_040));
         search.record_verdict(StepVerdict::Misses);
-        assert_eq!(search.next(), NextSearchStep::Confirm(1_000));
+        assert_eq!(search.next(), NextSearchStep::ConfirmRate(1_000));
         search.record_verdict(StepVerdict::Misses);
         assert_eq!(
             search.next(),
-            NextSearchStep::Done(SearchOutcome::NoRate),
+            NextSearchStep::Done(SearchOutcome::NoRateMeetsSlo),
             "nothing is below the lowest"
         );
 
         let mut search = RateSearch::new(1_000, 100_000, 0.05);
-        while let NextSearchStep::Try(rate) = search.next() {
+        while let NextSearchStep::TryRate(rate) = search.next() {
             search.record_verdict(if rate < 10_000 {
                 StepVerdict::Holds
             } else {
@@ -273,7 +292,7 @@ mod tests {
             });
         }
         let mut rates = Vec::new();
-        while let NextSearchStep::Confirm(rate) = search.next() {
+        while let NextSearchStep::ConfirmRate(rate) = search.next() {
             rates.push(rate);
             search.record_verdict(if rates.len() < 3 {
                 StepVerdict::Misses
@@ -285,7 +304,7 @@ mod tests {
         assert!(rates.is_sorted_by(|a, b| *a as f64 >= 1.04 * *b as f64), "{rates:?}");
         assert_eq!(
             search.next(),
-            NextSearchStep::Done(SearchOutcome::Rate(rates[2], LimitingFactor::Slo))
+            NextSearchStep::Done(SearchOutcome::HighestRate(rates[2], LimitingFactor::Slo))
         );
     }
 
@@ -294,16 +313,16 @@ mod tests {
         let mut search = RateSearch::new(1, 1_000_000, 0.05);
         loop {
             match search.next() {
-                NextSearchStep::Try(rate) => {
+                NextSearchStep::TryRate(rate) => {
                     search.record_verdict(if rate < 10_000 {
                         StepVerdict::Holds
                     } else {
                         StepVerdict::Misses
                     });
                 }
-                NextSearchStep::Confirm(_) => search.record_verdict(StepVerdict::Misses),
+                NextSearchStep::ConfirmRate(_) => search.record_verdict(StepVerdict::Misses),
                 NextSearchStep::Done(outcome) => {
-                    return assert_eq!(outcome, SearchOutcome::Unsteady);
+                    return assert_eq!(outcome, SearchOutcome::NeverConfirmed);
                 }
             }
         }

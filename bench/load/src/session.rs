@@ -5,16 +5,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use ringmq::{Admin, Client, ErrorKind, Producer, QueueStats, Tls, TopicSpec};
 
-use crate::args::{LoadArgs, MonitorArgs, TargetArgs};
-use crate::cpu::listener_on_loopback;
+use crate::args::{BrokerCpuAndDiskArgs, LoadArgs, TargetArgs};
+use crate::cpu::pid_listening_on_loopback;
 use crate::environment::since_epoch_ms;
 
 /// Lower bound on a producer's window of messages in flight.
 const WINDOW_MESSAGES_MIN: usize = 65_536;
 const WINDOW_BYTES_MIN: usize = 64 << 20;
 /// An open loop has at most this many messages waiting for a slow broker.
-pub(crate) const WINDOW_MESSAGES_OPEN: usize = 1 << 18;
-pub(crate) const WINDOW_BYTES_OPEN: usize = 512 << 20;
+pub(crate) const OPEN_LOOP_WINDOW_MESSAGES: usize = 1 << 18;
+pub(crate) const OPEN_LOOP_WINDOW_BYTES: usize = 512 << 20;
 /// Bytes of a record besides its body.
 pub(crate) const RECORD_EXTRA_BYTES: usize = 256;
 /// Long, so that latencies are measured and not cut off.
@@ -35,7 +35,7 @@ pub struct BenchSession {
 
 /// The number of masters. It waits for the first one, because the cluster may have just been
 /// started.
-async fn wait_for_masters(admin: &Admin, namesrv: &str) -> anyhow::Result<u32> {
+async fn wait_and_count_masters(admin: &Admin, namesrv: &str) -> anyhow::Result<u32> {
     let deadline = Instant::now() + REGISTRATION_TIMEOUT;
     loop {
         let brokers = admin.brokers().await.context("asking for the brokers")?;
@@ -100,7 +100,7 @@ impl BenchSession {
             );
         }
         if !exists {
-            wait_for_masters(&admin, &target.namesrv).await?;
+            wait_and_count_masters(&admin, &target.namesrv).await?;
             let spec = TopicSpec::new(topic.as_str()).queues(target.queues);
             admin.create_topic(spec).await.context("making the topic")?;
         }
@@ -117,7 +117,7 @@ impl BenchSession {
     ) -> anyhow::Result<BenchSession> {
         let clients = connect(namesrv, connections, tls).await?;
         let admin = clients[0].admin();
-        let masters = wait_for_masters(&admin, namesrv).await?;
+        let masters = wait_and_count_masters(&admin, namesrv).await?;
         if !queues.is_multiple_of(masters) {
             bail!(
                 "{queues} queues cannot be spread evenly over {masters} brokers: every broker of a \
@@ -214,7 +214,9 @@ impl BenchSession {
             crate::args::SendRate::Max => {
                 (waiting.max(WINDOW_MESSAGES_MIN), bytes.max(WINDOW_BYTES_MIN))
             }
-            crate::args::SendRate::PerSecond(_) => (WINDOW_MESSAGES_OPEN, WINDOW_BYTES_OPEN),
+            crate::args::SendRate::PerSecond(_) => {
+                (OPEN_LOOP_WINDOW_MESSAGES, OPEN_LOOP_WINDOW_BYTES)
+            }
         };
         let builder = self
             .client(client)
@@ -231,7 +233,7 @@ impl BenchSession {
 
     /// The broker process to measure: the given one, or the only broker of the cluster if it
     /// listens on this host's loopback.
-    pub async fn broker_pid(&self, watch: &MonitorArgs) -> anyhow::Result<Option<u32>> {
+    pub async fn broker_pid(&self, watch: &BrokerCpuAndDiskArgs) -> anyhow::Result<Option<u32>> {
         if watch.broker_pid.is_some() {
             return Ok(watch.broker_pid);
         }
@@ -239,7 +241,7 @@ impl BenchSession {
         let [broker] = brokers.as_slice() else { return Ok(None) };
         let address: Option<std::net::SocketAddr> = broker.address.parse().ok();
         let local = address.filter(|address| address.ip().is_loopback());
-        Ok(local.and_then(|address| listener_on_loopback(address.port())))
+        Ok(local.and_then(|address| pid_listening_on_loopback(address.port())))
     }
 
     /// Deletes the topics that were created for the run, and closes the clients.

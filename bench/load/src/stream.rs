@@ -27,7 +27,7 @@ use crate::payload::BodyGenerator;
 use crate::record::RequestSample;
 use crate::run::LoadRun;
 use crate::schedule::{LATE_AFTER_NS, ScheduleAdherence, SendSchedule};
-use crate::session::{RECORD_EXTRA_BYTES, WINDOW_BYTES_OPEN, WINDOW_MESSAGES_OPEN};
+use crate::session::{OPEN_LOOP_WINDOW_BYTES, OPEN_LOOP_WINDOW_MESSAGES, RECORD_EXTRA_BYTES};
 
 /// A stream gives up after this many failed requests: the cause is not transient.
 const FAILURES_MAX: u64 = 100;
@@ -49,9 +49,9 @@ enum SendOutcome {
 #[derive(Debug, Clone)]
 pub struct StopCondition {
     /// Stop at this time on the run's clock.
-    pub time_ns: u64,
+    pub deadline_ns: u64,
     /// Stop after this many messages of the stream, including earlier time slices.
-    pub messages: u64,
+    pub max_messages: u64,
     /// Stop when this flag is set.
     pub stop: Arc<AtomicBool>,
 }
@@ -102,8 +102,8 @@ pub struct StreamTarget {
 pub struct SendStream {
     run: Arc<LoadRun>,
     target: StreamTarget,
-    number: u32,
-    batch: u64,
+    stream_number: u32,
+    messages_per_request: u64,
     body_generator: BodyGenerator,
     keys: KeyDistribution,
     failures: u64,
@@ -124,8 +124,8 @@ impl SendStream {
         SendStream {
             run: Arc::clone(run),
             target,
-            number,
-            batch,
+            stream_number: number,
+            messages_per_request: batch,
             body_generator,
             keys,
             failures: 0,
@@ -153,12 +153,13 @@ impl SendStream {
             }
             if waiting.len() < in_flight && self.should_continue(&until) {
                 let now_ns = self.run.clock.now_ns();
-                let messages =
-                    self.batch.min(until.messages - self.body_generator.generated_count());
+                let messages = self
+                    .messages_per_request
+                    .min(until.max_messages - self.body_generator.generated_count());
                 if let Some(request) = self.start_request(now_ns, messages).await {
                     waiting.push(request);
                 }
-                if self.batch > 1 {
+                if self.messages_per_request > 1 {
                     // The client's tasks may run on this thread, and making a batch takes long.
                     tokio::task::yield_now().await;
                 }
@@ -172,9 +173,9 @@ impl SendStream {
     }
 
     fn should_continue(&self, until: &StopCondition) -> bool {
-        self.body_generator.generated_count() < until.messages
+        self.body_generator.generated_count() < until.max_messages
             && self.failures < FAILURES_MAX
-            && self.run.clock.now_ns() < until.time_ns
+            && self.run.clock.now_ns() < until.deadline_ns
             && !until.stop.load(Ordering::Relaxed)
     }
 
@@ -188,7 +189,7 @@ impl SendStream {
     ) -> anyhow::Result<(SendStream, ScheduleAdherence)> {
         let (started, mut to_await) = mpsc::unbounded_channel();
         let runtime = Handle::current();
-        let name = format!("schedule-{}", self.number);
+        let name = format!("schedule-{}", self.stream_number);
         let thread = std::thread::Builder::new()
             .name(name)
             .spawn(move || {
@@ -254,7 +255,7 @@ impl SendStream {
                 held_ns = 0;
             }
             adherence.record(due_ns, now_ns, held_ns);
-            let messages = self.batch;
+            let messages = self.messages_per_request;
             // Backpressure makes `enqueue` wait before the window is full.
             let mut has_waited = false;
             let request = {
@@ -280,10 +281,10 @@ impl SendStream {
     fn window_is_full(&self) -> bool {
         let (messages, bytes) = self.target.producer.in_flight();
         // The client also counts the bytes of a record besides its body.
-        let next_bytes =
-            self.batch as usize * (self.body_generator.body_bytes() + RECORD_EXTRA_BYTES);
-        messages + self.batch as usize > WINDOW_MESSAGES_OPEN
-            || bytes + next_bytes > WINDOW_BYTES_OPEN
+        let next_bytes = self.messages_per_request as usize
+            * (self.body_generator.body_bytes() + RECORD_EXTRA_BYTES);
+        messages + self.messages_per_request as usize > OPEN_LOOP_WINDOW_MESSAGES
+            || bytes + next_bytes > OPEN_LOOP_WINDOW_BYTES
     }
 
     /// Hands a request to the client. `None` if the client rejected it.
@@ -319,7 +320,7 @@ impl SendStream {
         // A batch is only sent when it is polled. Poll it now, or the next one might overtake it.
         let early = poll_fn(|context| Poll::Ready(request.as_mut().poll(context))).await;
         let run = Arc::clone(&self.run);
-        let stream = self.number;
+        let stream = self.stream_number;
         let topic = self.target.topic_number;
         Some(Box::pin(async move {
             let result = match early {

@@ -25,7 +25,7 @@ use ringmq_load::check::DeliveryChecker;
 use ringmq_load::environment::HostEnvironment;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::plot::{PercentileCurve, percentile_curves};
-use ringmq_load::receive::{PushSettings, drain, start_push_consumer};
+use ringmq_load::receive::{PushSettings, start_push_consumer, wait_for_acked_messages};
 use ringmq_load::report::{CorrectnessReport, TrafficStats, latency_table, rate_table};
 use ringmq_load::run::LoadRun;
 use ringmq_load::session::BenchSession;
@@ -36,7 +36,7 @@ use ringmq_terminal::options::{FlushArg, QuickstartArgs};
 use ringmq_terminal::output;
 use tempfile::TempDir;
 
-use crate::servers::{EmbeddedServers, ServerSettings, flatten_join_result};
+use crate::servers::{EmbeddedServerSettings, EmbeddedServers, flatten_join_result};
 
 /// Concurrent listener calls; each is short.
 const CONCURRENCY: usize = 64;
@@ -87,9 +87,9 @@ pub fn run(args: &QuickstartArgs, quiet: bool) -> Result<(), CommandError> {
     })
 }
 
-fn server_settings(args: &QuickstartArgs, directory: &Path) -> ServerSettings {
-    ServerSettings {
-        data: directory.join("broker"),
+fn server_settings(args: &QuickstartArgs, directory: &Path) -> EmbeddedServerSettings {
+    EmbeddedServerSettings {
+        data_dir: directory.join("broker"),
         listen: Ipv4Addr::LOCALHOST.into(),
         insecure: false,
         advertise: None,
@@ -100,7 +100,7 @@ fn server_settings(args: &QuickstartArgs, directory: &Path) -> ServerSettings {
         runtime: args.runtime,
         flush_sync: args.flush == FlushArg::Sync,
         // The consumer reads during the sends, so a larger cache would only cost CPU and memory.
-        grows_cache: false,
+        tail_cache_may_grow: false,
     }
 }
 
@@ -201,18 +201,19 @@ async fn measure(
         CommandError::new(format!("{error:#}"), "repeat the command with -v")
     };
     let session = BenchSession::open(&target, true).await.map_err(failed)?;
-    let full = LoadPhase::full_speed(args);
+    let full = QuickstartPhase::full_speed(args);
     let mut results = vec![full.execute(&session, args, quiet).await.map_err(failed)?];
     if !args.calm.is_zero() {
-        results
-            .push(LoadPhase::low_rate(args).execute(&session, args, quiet).await.map_err(failed)?);
+        results.push(
+            QuickstartPhase::low_rate(args).execute(&session, args, quiet).await.map_err(failed)?,
+        );
     }
     session.close().await.map_err(failed)?;
     print_results(&results)
 }
 
 /// One load on the topic, with its own consumer group.
-struct LoadPhase {
+struct QuickstartPhase {
     name: &'static str,
     load: LoadArgs,
     messages: u64,
@@ -227,10 +228,10 @@ struct PhaseResult {
     start_ns: u64,
 }
 
-impl LoadPhase {
+impl QuickstartPhase {
     /// Sends as fast as acknowledgements arrive.
-    fn full_speed(args: &QuickstartArgs) -> LoadPhase {
-        LoadPhase {
+    fn full_speed(args: &QuickstartArgs) -> QuickstartPhase {
+        QuickstartPhase {
             name: "full speed",
             load: load_of(args, SendRate::Max, args.batch),
             messages: args.count,
@@ -239,9 +240,9 @@ impl LoadPhase {
     }
 
     /// Sends slowly, to measure single messages without load.
-    fn low_rate(args: &QuickstartArgs) -> LoadPhase {
+    fn low_rate(args: &QuickstartArgs) -> QuickstartPhase {
         let messages = u128::from(CALM_RATE) * args.calm.as_millis() / 1000;
-        LoadPhase {
+        QuickstartPhase {
             name: "1 000/s",
             load: load_of(args, SendRate::PerSecond(CALM_RATE), 1),
             messages: u64::try_from(messages).unwrap_or(u64::MAX),
@@ -269,7 +270,7 @@ impl LoadPhase {
             topic: TOPIC.to_owned(),
             from: ConsumeFrom::Last,
             concurrency: CONCURRENCY,
-            max_waiting: waiting as usize,
+            max_buffered_per_queue: waiting as usize,
         };
         let consumer =
             start_push_consumer(session.client(0), &run, &settings, queues.len()).await?;
@@ -279,7 +280,7 @@ impl LoadPhase {
         let mut sending =
             LoadGenerator::new(&run, &producers, TOPIC, &self.load, self.messages, warm_up);
         sending.send_for(self.duration).await?;
-        drain(&run).await;
+        wait_for_acked_messages(&run).await;
         bar.finish().await;
         consumer.close(CLOSE_TIMEOUT).await?;
         let sending_ns = sending.measured_ns();
@@ -308,8 +309,8 @@ fn print_results(results: &[PhaseResult]) -> Result<(), CommandError> {
     let verdicts: Vec<CorrectnessReport> =
         results.iter().map(|phase| CorrectnessReport::from_run(&phase.run, true)).collect();
     let full = &results[0];
-    let mut produced = full.run.produced();
-    let mut received = full.run.received();
+    let mut produced = full.run.send_recorder();
+    let mut received = full.run.receive_recorder();
     let receiving_ns = full.run.progress().last_arrival_ns.saturating_sub(full.start_ns);
     let sent = TrafficStats::from_recorder(&mut produced, full.sending_ns);
     let arrived = TrafficStats::from_recorder(&mut received, receiving_ns);
@@ -317,12 +318,14 @@ fn print_results(results: &[PhaseResult]) -> Result<(), CommandError> {
     text.push('\n');
     drop((produced, received));
 
-    let recorders: Vec<_> =
-        results.iter().map(|phase| (phase, phase.run.produced(), phase.run.received())).collect();
+    let recorders: Vec<_> = results
+        .iter()
+        .map(|phase| (phase, phase.run.send_recorder(), phase.run.receive_recorder()))
+        .collect();
     let mut rows = Vec::new();
     for (phase, produced, received) in &recorders {
-        rows.push((format!("{}: produce response", phase.name), &produced.response));
-        rows.push((format!("{}: end to end", phase.name), &received.response));
+        rows.push((format!("{}: produce response", phase.name), &produced.response_times));
+        rows.push((format!("{}: end to end", phase.name), &received.response_times));
     }
     let rows: Vec<_> = rows.iter().map(|(name, latencies)| (name.as_str(), *latencies)).collect();
     text.push_str(&latency_table(&rows));

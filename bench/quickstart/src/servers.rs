@@ -15,9 +15,9 @@ pub const NAMESRV_FAILED: &str = "the name server did not start";
 
 /// Settings of the servers. Port 0 picks a free one.
 #[derive(Debug, Clone)]
-pub struct ServerSettings {
+pub struct EmbeddedServerSettings {
     /// The broker's data directory.
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// Address on which all servers listen.
     pub listen: IpAddr,
     /// Whether `listen` may be an address beyond loopback.
@@ -38,7 +38,7 @@ pub struct ServerSettings {
     /// power loss.
     pub flush_sync: bool,
     /// Whether the tail cache may grow into free memory, for consumers that read a backlog.
-    pub grows_cache: bool,
+    pub tail_cache_may_grow: bool,
 }
 
 /// Running servers. Dropping them stops them, the broker first.
@@ -51,7 +51,7 @@ pub struct EmbeddedServers {
 }
 
 /// The address at which this host reaches a server: loopback if it listens on all interfaces.
-pub fn local_address(address: SocketAddr) -> SocketAddr {
+pub fn loopback_if_unspecified(address: SocketAddr) -> SocketAddr {
     let loopback = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -76,8 +76,8 @@ pub fn flatten_join_result<T>(
 impl EmbeddedServers {
     /// Starts the name server, then the broker, and waits until it is ready. Errors name the cause
     /// and the remedy.
-    pub fn start(settings: &ServerSettings) -> anyhow::Result<EmbeddedServers> {
-        let &ServerSettings { listen, insecure, .. } = settings;
+    pub fn start(settings: &EmbeddedServerSettings) -> anyhow::Result<EmbeddedServers> {
+        let &EmbeddedServerSettings { listen, insecure, .. } = settings;
         let namesrv = NameServer::start(NamesrvConfig {
             listen: SocketAddr::new(listen, settings.namesrv_port),
             insecure,
@@ -92,8 +92,8 @@ impl EmbeddedServers {
             insecure,
             advertise: settings.advertise.clone().or(everywhere),
             http_listen: settings.http_port.map(|port| SocketAddr::new(listen, port)),
-            namesrv: vec![local_address(namesrv.address()).to_string()],
-            data_dir: settings.data.clone(),
+            namesrv: vec![loopback_if_unspecified(namesrv.address()).to_string()],
+            data_dir: settings.data_dir.clone(),
             shards: settings.shards,
             runtime: match settings.runtime {
                 RuntimeArg::Auto => RuntimePreference::Auto,
@@ -102,7 +102,7 @@ impl EmbeddedServers {
             },
             flush: if settings.flush_sync { FlushMode::Sync } else { FlushMode::Async },
             auto_create_topics: true,
-            tail_cache_growth_bytes: (!settings.grows_cache).then_some(ByteSize(0)),
+            tail_cache_growth_bytes: (!settings.tail_cache_may_grow).then_some(ByteSize(0)),
             ..BrokerConfig::default()
         })
         .context("the broker did not start")?;
@@ -111,7 +111,7 @@ impl EmbeddedServers {
 
     /// Address of the name server for clients on this machine.
     pub fn namesrv_address(&self) -> SocketAddr {
-        local_address(self.namesrv.address())
+        loopback_if_unspecified(self.namesrv.address())
     }
 
     /// Address of the broker.
@@ -121,7 +121,7 @@ impl EmbeddedServers {
 
     /// Address of metrics and health checks.
     pub fn http_address(&self) -> Option<SocketAddr> {
-        self.broker.http_address().map(local_address)
+        self.broker.http_address().map(loopback_if_unspecified)
     }
 
     /// The broker's runtime: `io_uring` or `portable`.

@@ -11,10 +11,10 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use ringmq::Tls;
 
-pub use ringmq_load::args::{FlushMode, LoadArgs, MonitorArgs, SendRate, TargetArgs};
+pub use ringmq_load::args::{BrokerCpuAndDiskArgs, FlushMode, LoadArgs, SendRate, TargetArgs};
 pub use subcommands::{
-    CompareArgs, ConsumeArgs, ConsumerMode, EndToEndArgs, LimitsArgs, ProduceArgs, ReproduceArgs,
-    SweepArgs, SweepLatency, WorkloadArgs, WorkloadLimits,
+    CompareArgs, ConsumeArgs, ConsumerMode, EndToEndArgs, HardwareLimitsArgs, ProduceArgs,
+    RateSweepArgs, ReproduceArgs, SweepLatency, WorkloadArgs, WorkloadLimits,
 };
 
 /// Load generator for RingMQ: rates, latency percentiles, and a check of every message.
@@ -36,13 +36,13 @@ pub enum BenchCommand {
     /// Send and receive at the same time: latency from due to received
     E2e(EndToEndArgs),
     /// Find the highest rate at which a latency bound holds
-    Sweep(SweepArgs),
+    Sweep(RateSweepArgs),
     /// Run a workload file of the OpenMessaging benchmark
     Workload(WorkloadArgs),
     /// Compare result B with result A; exits with 1 if B is worse
     Compare(CompareArgs),
     /// Measure the raw disk and loopback: the baseline for the other results
-    Limits(LimitsArgs),
+    Limits(HardwareLimitsArgs),
     /// Measure the goals of RingMQ again, in a checkout, and write the page of results
     Reproduce(ReproduceArgs),
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use ringmq::Tls;
-use ringmq_load::args::{FlushMode, LoadArgs, MonitorArgs, TargetArgs};
+use ringmq_load::args::{BrokerCpuAndDiskArgs, FlushMode, LoadArgs, TargetArgs};
 use ringmq_load::values::{
     SendRate, as_ms, body_bytes, duration, in_ms, percent, scale, tolerance,
 };
@@ -33,7 +33,7 @@ pub struct ProduceArgs {
     /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
-    pub watch: MonitorArgs,
+    pub watch: BrokerCpuAndDiskArgs,
 }
 
 /// `consume`.
@@ -58,7 +58,7 @@ pub struct ConsumeArgs {
     /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
-    pub watch: MonitorArgs,
+    pub watch: BrokerCpuAndDiskArgs,
 }
 
 /// `e2e`.
@@ -84,12 +84,12 @@ pub struct EndToEndArgs {
     /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
-    pub watch: MonitorArgs,
+    pub watch: BrokerCpuAndDiskArgs,
 }
 
 /// `sweep`.
 #[derive(Debug, Clone, Args, Serialize)]
-pub struct SweepArgs {
+pub struct RateSweepArgs {
     /// The cluster.
     #[command(flatten)]
     #[serde(flatten)]
@@ -142,10 +142,10 @@ pub struct SweepArgs {
     /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
-    pub watch: MonitorArgs,
+    pub watch: BrokerCpuAndDiskArgs,
 }
 
-impl SweepArgs {
+impl RateSweepArgs {
     pub(super) fn validate(&self) -> Result<(), String> {
         if self.min_rate > self.max_rate {
             return Err(format!(
@@ -225,7 +225,7 @@ pub struct WorkloadArgs {
     /// The broker process and the disk to measure.
     #[command(flatten)]
     #[serde(flatten)]
-    pub watch: MonitorArgs,
+    pub watch: BrokerCpuAndDiskArgs,
 }
 
 /// The size of the largest workload that is run.
@@ -271,7 +271,7 @@ pub struct CompareArgs {
 
 /// `limits`.
 #[derive(Debug, Clone, Args)]
-pub struct LimitsArgs {
+pub struct HardwareLimitsArgs {
     /// Directory on the disk to measure
     #[arg(long, default_value = ".", value_name = "DIR")]
     pub dir: PathBuf,

@@ -12,7 +12,7 @@ use crate::outcome::PAGE_FILE;
 pub(super) fn run(args: &Args) -> anyhow::Result<u8> {
     let before = ComparisonSide::read(&args.before)?;
     let after = ComparisonSide::read(&args.after)?;
-    let mut mismatches = before.differences(&after);
+    let mut mismatches = before.parameter_differences(&after);
     mismatches.extend(before.invalid_runs());
     mismatches.extend(after.invalid_runs());
     if !mismatches.is_empty() && !args.force {

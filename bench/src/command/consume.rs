@@ -66,17 +66,22 @@ pub(super) async fn run(args: &ConsumeArgs) -> anyhow::Result<u8> {
 
     let measured = FinishedRun {
         run,
-        sent_ns: None,
+        send_duration_ns: None,
         adherence: None,
         // No latency: the due times are on the clock of another process.
-        receiving: ReceiveMetrics::Rate(end_ns.saturating_sub(start_ns)),
-        checked: true,
-        raw: None,
+        receiving: ReceiveMetrics::RateOverNs(end_ns.saturating_sub(start_ns)),
+        was_read_back: true,
+        hardware_samples: None,
         cpu,
     };
     let out = args.target.out.as_deref();
-    let frame =
-        ReportContext { verb: "consume", disk: &args.watch.dir, flush: None, queued: false, out };
+    let frame = ReportContext {
+        verb: "consume",
+        measured_disk_dir: &args.watch.dir,
+        flush: None,
+        is_pipelined_closed_loop: false,
+        results_dir: out,
+    };
     let mut outcome = measured.into_result(&frame, args)?;
     if args.count.is_none() {
         // Nothing was sent here: all messages that the topic had when the run began must be
@@ -101,7 +106,7 @@ fn arrived_count(run: &LoadRun) -> u64 {
     let received = run.progress().received;
     let checker = run.checker();
     received
-        + checker.foreign()
+        + checker.foreign_message_count()
         + checker.faults_so_far().duplicated
         + checker.faults_so_far().corrupt
 }
@@ -118,7 +123,7 @@ async fn consume_by_push(
         topic: session.topic().to_owned(),
         from: ConsumeFrom::First,
         concurrency: args.concurrency,
-        max_waiting: BUFFERED_PER_QUEUE,
+        max_buffered_per_queue: BUFFERED_PER_QUEUE,
     };
     let consumer = start_push_consumer(session.client(0), run, &settings, 0).await?;
 

@@ -8,14 +8,14 @@ use ringmq::ConsumeFrom;
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::cpu::CpuSampler;
 use ringmq_load::generator::LoadGenerator;
-use ringmq_load::receive::{PushSettings, drain, start_push_consumer};
+use ringmq_load::receive::{PushSettings, start_push_consumer, wait_for_acked_messages};
 use ringmq_load::run::LoadRun;
 use ringmq_load::session::BenchSession;
 
 use super::output::report_results;
 use super::produce;
 use super::run_length::RunLength;
-use crate::args::{EndToEndArgs, LoadArgs, MonitorArgs};
+use crate::args::{BrokerCpuAndDiskArgs, EndToEndArgs, LoadArgs};
 use crate::finished_run::{FinishedRun, ReceiveMetrics, ReportContext};
 use crate::progress;
 
@@ -38,10 +38,10 @@ pub(super) async fn run(args: &EndToEndArgs) -> anyhow::Result<u8> {
     session.close().await?;
     let frame = ReportContext {
         verb: "e2e",
-        disk: &args.watch.dir,
+        measured_disk_dir: &args.watch.dir,
         flush: Some(args.load.flush),
-        queued: args.load.is_queued(),
-        out: args.target.out.as_deref(),
+        is_pipelined_closed_loop: args.load.is_pipelined_closed_loop(),
+        results_dir: args.target.out.as_deref(),
     };
     report_results(&measured.into_result(&frame, args)?, args.target.out.as_deref())
 }
@@ -51,8 +51,8 @@ pub(super) async fn measure(
     session: &BenchSession,
     load: &LoadArgs,
     members: ConsumerGroupSize,
-    watch: &MonitorArgs,
-    raw: Option<&Path>,
+    watch: &BrokerCpuAndDiskArgs,
+    hardware_probe_dir: Option<&Path>,
     title: &str,
 ) -> anyhow::Result<FinishedRun> {
     let length = RunLength::from_load(load);
@@ -68,7 +68,7 @@ pub(super) async fn measure(
         // Older messages are of another run.
         from: ConsumeFrom::Last,
         concurrency: members.concurrency,
-        max_waiting: BUFFERED_PER_QUEUE,
+        max_buffered_per_queue: BUFFERED_PER_QUEUE,
     };
     let mut consumers = Vec::new();
     for index in 0..members.consumers as usize {
@@ -83,20 +83,20 @@ pub(super) async fn measure(
         LoadGenerator::new(&run, &producers, topic, load, length.messages, length.warm_up);
     sending.start_warm_up(length.warm_up);
     let progress_display = progress::show(&run, length.progress_target(), title);
-    let raw = produce::send(&mut sending, &length, raw).await?;
-    drain(&run).await;
-    let cpu = cpu.map(|watch| watch.finish(run.warm_up_ns(), run.progress().last_arrival_ns));
+    let hardware_probe_dir = produce::send(&mut sending, &length, hardware_probe_dir).await?;
+    wait_for_acked_messages(&run).await;
+    let cpu = cpu.map(|watch| watch.finish(run.warm_up_end_ns(), run.progress().last_arrival_ns));
     for consumer in consumers {
         consumer.close(CLOSE_TIMEOUT).await?;
     }
     session.client(0).admin().delete_group(&settings.group).await?;
     drop(progress_display);
     Ok(FinishedRun {
-        sent_ns: Some(sending.measured_ns()),
+        send_duration_ns: Some(sending.measured_ns()),
         adherence: sending.schedule_adherence(),
-        receiving: ReceiveMetrics::Latency(sending.paused_ns()),
-        checked: true,
-        raw,
+        receiving: ReceiveMetrics::RateAndLatencyWithPausedNs(sending.paused_ns()),
+        was_read_back: true,
+        hardware_samples: hardware_probe_dir,
         cpu,
         run,
     })

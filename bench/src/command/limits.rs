@@ -1,9 +1,9 @@
 //! `limits`: measures the raw disk and loopback.
 
-use crate::args::LimitsArgs;
+use crate::args::HardwareLimitsArgs;
 
 #[cfg(target_os = "linux")]
-pub(super) fn run(args: &LimitsArgs) -> anyhow::Result<()> {
+pub(super) fn run(args: &HardwareLimitsArgs) -> anyhow::Result<()> {
     use ringmq_load::environment::HostEnvironment;
     use ringmq_load::limits::cache::{self, LimitsFile};
     use ringmq_load::report::latency_summary_table;
@@ -44,6 +44,6 @@ pub(super) fn run(args: &LimitsArgs) -> anyhow::Result<()> {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn run(_: &LimitsArgs) -> anyhow::Result<()> {
+pub(super) fn run(_: &HardwareLimitsArgs) -> anyhow::Result<()> {
     anyhow::bail!("the raw disk is measured through io_uring, which only Linux has")
 }

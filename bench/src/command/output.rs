@@ -16,7 +16,7 @@ pub(super) fn report_results(outcome: &RunResult, out: Option<&Path>) -> anyhow:
     // Files come first: a reader of stdout may close it, and the result must exist nevertheless.
     write_files(outcome, out)?;
     print!("{}", result_tables(outcome));
-    for line in closing_lines(&outcome.report) {
+    for line in cpu_and_correctness_lines(&outcome.report) {
         println!("{line}");
     }
     Ok(outcome.report.exit_code())
@@ -60,7 +60,7 @@ pub(super) fn result_tables(outcome: &RunResult) -> String {
 }
 
 /// Lines about CPU, correctness and saturation.
-pub(super) fn closing_lines(report: &RunReport) -> Vec<String> {
+pub(super) fn cpu_and_correctness_lines(report: &RunReport) -> Vec<String> {
     let mut lines = Vec::new();
     if let Some(cpu) = &report.cpu {
         let mut line = format!(

@@ -11,13 +11,13 @@ use anyhow::bail;
 
 use super::output::report_results;
 use super::run_length::RunLength;
-use crate::args::{LoadArgs, MonitorArgs, ProduceArgs};
+use crate::args::{BrokerCpuAndDiskArgs, LoadArgs, ProduceArgs};
 use crate::finished_run::{FinishedRun, ReceiveMetrics, ReportContext};
 use crate::progress;
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::cpu::CpuSampler;
 use ringmq_load::generator::LoadGenerator;
-use ringmq_load::limits::RawSamples;
+use ringmq_load::limits::HardwareProbeSamples;
 use ringmq_load::receive::read_between;
 use ringmq_load::run::LoadRun;
 use ringmq_load::session::BenchSession;
@@ -33,22 +33,22 @@ pub(super) async fn run(args: &ProduceArgs) -> anyhow::Result<u8> {
     session.close().await?;
     let frame = ReportContext {
         verb: "produce",
-        disk: &args.watch.dir,
+        measured_disk_dir: &args.watch.dir,
         flush: Some(args.load.flush),
-        queued: args.load.is_queued(),
-        out: args.target.out.as_deref(),
+        is_pipelined_closed_loop: args.load.is_pipelined_closed_loop(),
+        results_dir: args.target.out.as_deref(),
     };
     report_results(&measured.into_result(&frame, args)?, args.target.out.as_deref())
 }
 
-/// Sends `load` and, with `check`, reads it back. `raw` is the directory for interleaved raw
+/// Sends `load` and, with `reads_back`, reads it back. `hardware_probe_dir` is the directory for interleaved raw
 /// measurements.
 pub(super) async fn measure(
     session: &BenchSession,
     load: &LoadArgs,
-    watch: &MonitorArgs,
-    raw: Option<&Path>,
-    check: bool,
+    watch: &BrokerCpuAndDiskArgs,
+    hardware_probe_dir: Option<&Path>,
+    reads_back: bool,
     title: &str,
 ) -> anyhow::Result<FinishedRun> {
     let length = RunLength::from_load(load);
@@ -61,32 +61,32 @@ pub(super) async fn measure(
         LoadGenerator::new(&run, &producers, topic, load, length.messages, length.warm_up);
     sending.start_warm_up(length.warm_up);
     let progress_display = progress::show(&run, length.progress_target(), title);
-    let raw = send(&mut sending, &length, raw).await?;
-    let cpu = cpu.map(|watch| watch.finish(run.warm_up_ns(), run.clock.now_ns()));
-    if check {
+    let hardware_probe_dir = send(&mut sending, &length, hardware_probe_dir).await?;
+    let cpu = cpu.map(|watch| watch.finish(run.warm_up_end_ns(), run.clock.now_ns()));
+    if reads_back {
         let acknowledged = run.checker().acknowledged();
         let after = session.wait_for_messages(&before, acknowledged).await?;
         read_between(session.client(0), &run, &before, &after).await?;
     }
     drop(progress_display);
     Ok(FinishedRun {
-        sent_ns: Some(sending.measured_ns()),
+        send_duration_ns: Some(sending.measured_ns()),
         adherence: sending.schedule_adherence(),
-        receiving: ReceiveMetrics::Nothing,
-        checked: check,
-        raw,
+        receiving: ReceiveMetrics::NotReported,
+        was_read_back: reads_back,
+        hardware_samples: hardware_probe_dir,
         cpu,
         run,
     })
 }
 
-/// Sends continuously, or interleaved with raw measurements in the directory `raw`.
+/// Sends continuously, or interleaved with raw measurements in the directory `hardware_probe_dir`.
 pub(super) async fn send(
     sending: &mut LoadGenerator,
     length: &RunLength,
-    raw: Option<&Path>,
-) -> anyhow::Result<Option<RawSamples>> {
-    match raw {
+    hardware_probe_dir: Option<&Path>,
+) -> anyhow::Result<Option<HardwareProbeSamples>> {
+    match hardware_probe_dir {
         None => {
             sending.send_for(length.duration).await?;
             Ok(None)
@@ -103,7 +103,7 @@ async fn send_interleaved(
     sending: &mut LoadGenerator,
     directory: &Path,
     duration: Duration,
-) -> anyhow::Result<RawSamples> {
+) -> anyhow::Result<HardwareProbeSamples> {
     if duration.is_zero() {
         bail!("--with-limits needs time to measure in: give a longer --duration");
     }

@@ -16,7 +16,7 @@ use crate::goals::page::render_page;
 use crate::goals::peers;
 use crate::goals::saved::{SavedRun, read_all};
 use crate::goals::scoreboard::{self, ENTRIES, Scoreboard, ScoreboardEntry};
-use crate::goals::subjects::{BenchSubject, SUBJECTS};
+use crate::goals::subjects::{GoalBenchmarkDefinition, SUBJECTS};
 
 /// The arguments of cargo that build and start the benchmark.
 const CARGO_ARGUMENTS: [&str; 6] = ["bench", "-p", "ringmq-benchmarks", "--bench", "goals", "--"];
@@ -68,16 +68,17 @@ fn measure_all(results: &Path, args: &ReproduceArgs) -> anyhow::Result<()> {
     };
     let selected: Vec<&ScoreboardEntry> = ENTRIES.iter().filter(is_selected).collect();
     let mut board = Scoreboard::read(results)?;
-    for entries in selected.chunk_by(|a, b| a.run == b.run) {
+    for entries in selected.chunk_by(|a, b| a.benchmark_args == b.benchmark_args) {
         let numbers: Vec<String> = entries.iter().map(|entry| entry.number.to_string()).collect();
         let rows = format!("--rows={}", numbers.join(","));
-        let mut arguments: Vec<&str> = entries[0].run.to_vec();
-        arguments.extend(entries[0].is_peer_comparison().then_some(rows.as_str()));
+        let mut arguments: Vec<&str> = entries[0].benchmark_args.to_vec();
+        arguments.extend(entries[0].compares_with_other_brokers().then_some(rows.as_str()));
         board.merge(entries, measure(&arguments, args)?)?;
         board.write(results)?;
     }
-    let is_requested =
-        |subject: &&BenchSubject| names.is_empty() || names.iter().any(|name| name == subject.name);
+    let is_requested = |subject: &&GoalBenchmarkDefinition| {
+        names.is_empty() || names.iter().any(|name| name == subject.name)
+    };
     for subject in SUBJECTS.iter().filter(is_requested) {
         subject.save(results, &measure(&subject.arguments(), args)?)?;
     }

@@ -8,9 +8,9 @@ use ringmq_load::session::BenchSession;
 use ringmq_load::text::group_digits;
 
 use super::e2e::{self, ConsumerGroupSize};
-use super::output::{closing_lines, result_tables, write_files};
+use super::output::{cpu_and_correctness_lines, result_tables, write_files};
 use super::produce;
-use crate::args::{SweepArgs as Args, SweepLatency};
+use crate::args::{RateSweepArgs as Args, SweepLatency};
 use crate::finished_run::ReportContext;
 use crate::outcome::{LatencySeries, RunResult};
 
@@ -25,8 +25,8 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
     let result = loop {
         let (rate, confirmation) = match search.next() {
             NextSearchStep::Done(result) => break result,
-            NextSearchStep::Try(rate) => (rate, false),
-            NextSearchStep::Confirm(rate) => (rate, true),
+            NextSearchStep::TryRate(rate) => (rate, false),
+            NextSearchStep::ConfirmRate(rate) => (rate, true),
         };
         let duration = if confirmation {
             args.confirm_duration.unwrap_or(args.step_duration * 2)
@@ -44,7 +44,7 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
     session.close().await?;
     let mut outcome = last.expect("a search makes at least one step");
     let mut sweep = SweepReport::new(args.slo.to_string(), result, steps);
-    if let SearchOutcome::Rate(rate, _) = result {
+    if let SearchOutcome::HighestRate(rate, _) = result {
         let measured = (args.step_duration - args.warmup).as_secs_f64();
         sweep.remark = args.slo.few_samples_warning((rate as f64 * measured) as u64);
     }
@@ -53,7 +53,7 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
     println!("{}", sweep.table());
     // Results of the last step: the confirmation, or the step at which the search ended.
     print!("{}", result_tables(&outcome));
-    for line in closing_lines(&outcome.report) {
+    for line in cpu_and_correctness_lines(&outcome.report) {
         println!("{line}");
     }
     println!("{}", sweep.ended);
@@ -65,9 +65,11 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
 
 fn exit_code(result: SearchOutcome) -> u8 {
     match result {
-        SearchOutcome::Rate(..) => 0,
-        SearchOutcome::NoRate | SearchOutcome::Unsteady | SearchOutcome::Faulty => 1,
-        SearchOutcome::Saturated => 3,
+        SearchOutcome::HighestRate(..) => 0,
+        SearchOutcome::NoRateMeetsSlo
+        | SearchOutcome::NeverConfirmed
+        | SearchOutcome::DeliveryFaults => 1,
+        SearchOutcome::GeneratorSaturated => 3,
     }
 }
 
@@ -90,10 +92,10 @@ async fn run_step(
     };
     let frame = ReportContext {
         verb: "sweep",
-        disk: &args.watch.dir,
+        measured_disk_dir: &args.watch.dir,
         flush: Some(args.flush),
-        queued: false,
-        out: args.target.out.as_deref(),
+        is_pipelined_closed_loop: false,
+        results_dir: args.target.out.as_deref(),
     };
     measured.into_result(&frame, args)
 }

@@ -13,7 +13,8 @@ use ringmq_load::cpu::CpuSampler;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::payload::BodyFillers;
 use ringmq_load::receive::{
-    PushSettings, SubscriptionIndex, drain, read_topic_between, start_push_consumer_for,
+    PushSettings, SubscriptionIndex, read_topic_between, start_push_consumer_for,
+    wait_for_acked_messages,
 };
 use ringmq_load::report::BacklogReport;
 use ringmq_load::run::LoadRun;
@@ -66,10 +67,10 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
     let out = args.out.as_deref();
     let frame = ReportContext {
         verb: "workload",
-        disk: &args.watch.dir,
+        measured_disk_dir: &args.watch.dir,
         flush: Some(args.flush),
-        queued: load.is_queued(),
-        out,
+        is_pipelined_closed_loop: load.is_pipelined_closed_loop(),
+        results_dir: out,
     };
     let mut outcome =
         measured.into_result(&frame, &WorkloadParameters { args, workload: &workload })?;
@@ -82,7 +83,7 @@ pub(super) async fn run(args: &Args) -> anyhow::Result<u8> {
 }
 
 fn load_of(args: &Args, workload: &WorkloadFile) -> LoadArgs {
-    let (warm_up, test) = workload.durations(args.duration_scale);
+    let (warm_up, test) = workload.warm_up_and_test_durations(args.duration_scale);
     LoadArgs {
         rate: match workload.producer_rate {
             0 => SendRate::Max,
@@ -118,7 +119,7 @@ impl WorkloadRun<'_> {
             Arc::new(LoadRun::start_with_topics(0, topics.len(), subscriptions.max(1), fresh));
         let targets = self.stream_targets().await?;
         let consumers = self.start_consumers(&run).await?;
-        let (warm_up, test) = self.workload.durations(self.args.duration_scale);
+        let (warm_up, test) = self.workload.warm_up_and_test_durations(self.args.duration_scale);
         let keys = self.workload.key_distributor.into();
         let mut sending = LoadGenerator::with_targets(
             &run,
@@ -143,7 +144,8 @@ impl WorkloadRun<'_> {
                 let timeout = test * BACKLOG_TESTS_MAX + BACKLOG_EXTRA;
                 let stop = sending.stop_flag();
                 let backlog_phase = async {
-                    let result = self.build_and_drain(&run, consumers, bytes, timeout).await;
+                    let result =
+                        self.build_and_drain_backlog(&run, consumers, bytes, timeout).await;
                     stop.store(true, Ordering::Relaxed);
                     result
                 };
@@ -156,23 +158,23 @@ impl WorkloadRun<'_> {
         };
         let sent_until_ns = run.clock.now_ns();
         if subscriptions > 0 {
-            drain(&run).await;
+            wait_for_acked_messages(&run).await;
         } else {
             self.read_back(&run).await?;
         }
-        let cpu = cpu.map(|watch| watch.finish(run.warm_up_ns(), sent_until_ns));
+        let cpu = cpu.map(|watch| watch.finish(run.warm_up_end_ns(), sent_until_ns));
         drop(progress_display);
         self.close_and_delete_groups(&run, consumers).await?;
         let receiving = match subscriptions {
-            0 => ReceiveMetrics::Nothing,
-            _ => ReceiveMetrics::Latency(sending.paused_ns()),
+            0 => ReceiveMetrics::NotReported,
+            _ => ReceiveMetrics::RateAndLatencyWithPausedNs(sending.paused_ns()),
         };
         let measured = FinishedRun {
-            sent_ns: Some(sending.measured_ns()),
+            send_duration_ns: Some(sending.measured_ns()),
             adherence: sending.schedule_adherence(),
             receiving,
-            checked: true,
-            raw: None,
+            was_read_back: true,
+            hardware_samples: None,
             cpu,
             run,
         };
@@ -213,7 +215,7 @@ impl WorkloadRun<'_> {
                 topic: self.session.topics()[index.topic].clone(),
                 from: ConsumeFrom::First,
                 concurrency: CONCURRENCY,
-                max_waiting: BUFFERED_PER_QUEUE,
+                max_buffered_per_queue: BUFFERED_PER_QUEUE,
             };
             let mut members = Vec::new();
             for member in 0..self.workload.consumer_per_subscription as usize {
@@ -254,14 +256,14 @@ impl WorkloadRun<'_> {
 
     /// After the warm-up: stops the consumers until the backlog has `bytes`, starts them again, and
     /// waits until they have caught up and the test's time is over.
-    async fn build_and_drain(
+    async fn build_and_drain_backlog(
         &self,
         run: &Arc<LoadRun>,
         consumers: Vec<PushConsumer>,
         bytes: u64,
         timeout: Duration,
     ) -> anyhow::Result<(Vec<PushConsumer>, BacklogReport)> {
-        let (warm_up, test) = self.workload.durations(self.args.duration_scale);
+        let (warm_up, test) = self.workload.warm_up_and_test_durations(self.args.duration_scale);
         let started = Instant::now();
         let backlog_bytes = || {
             let progress = run.progress();

@@ -28,7 +28,7 @@ pub const PERCENTILES: [(f64, &str); 4] =
 #[derive(Debug, Clone, Default)]
 pub struct ResamplingUnit {
     /// Response times.
-    pub cells: SparseHistogram,
+    pub response_times: SparseHistogram,
     /// Number of messages.
     pub messages: u64,
     /// Duration of the unit.
@@ -37,9 +37,9 @@ pub struct ResamplingUnit {
 
 /// The samples of one direction of a side.
 #[derive(Debug, Clone, Default)]
-pub struct SideSamples {
+pub struct ComparisonSideSamples {
     /// The complete seconds of each run.
-    pub runs: Vec<Vec<ResamplingUnit>>,
+    pub seconds_by_run: Vec<Vec<ResamplingUnit>>,
 }
 
 /// The metrics of one resample.
@@ -48,20 +48,23 @@ pub struct ResampleEstimates {
     /// Messages per second.
     pub rate: f64,
     /// Latency at each of [`PERCENTILES`].
-    pub at_ns: [u64; PERCENTILES.len()],
+    pub percentiles_ns: [u64; PERCENTILES.len()],
 }
 
 /// The resamples of both sides, in pairs.
 #[derive(Debug, Clone)]
 pub struct ResamplePairs {
     /// The unit that was drawn, in words.
-    pub unit: String,
+    pub unit_description: String,
     pairs: Vec<(ResampleEstimates, ResampleEstimates)>,
 }
 
 impl ResamplePairs {
     /// The 95 % confidence interval of a metric's ratio.
-    pub fn interval(&self, metric: &dyn Fn(&ResampleEstimates) -> f64) -> Option<(f64, f64)> {
+    pub fn ratio_confidence_interval(
+        &self,
+        metric: &dyn Fn(&ResampleEstimates) -> f64,
+    ) -> Option<(f64, f64)> {
         let ratio = |(a, b): &(ResampleEstimates, ResampleEstimates)| metric(b) / metric(a);
         let mut ratios: Vec<f64> =
             self.pairs.iter().map(ratio).filter(|ratio| ratio.is_finite()).collect();
@@ -76,8 +79,9 @@ impl ResamplePairs {
 }
 
 /// Resamples both sides repeatedly.
-pub fn resample(before: &SideSamples, after: &SideSamples) -> ResamplePairs {
-    let by_run = before.runs.len() >= REPEATS_MIN && after.runs.len() >= REPEATS_MIN;
+pub fn resample(before: &ComparisonSideSamples, after: &ComparisonSideSamples) -> ResamplePairs {
+    let by_run =
+        before.seconds_by_run.len() >= REPEATS_MIN && after.seconds_by_run.len() >= REPEATS_MIN;
     let (a, b, unit) = if by_run {
         (before.by_run(), after.by_run(), "whole runs".to_owned())
     } else {
@@ -90,36 +94,40 @@ pub fn resample(before: &SideSamples, after: &SideSamples) -> ResamplePairs {
     };
     if a.len() < UNITS_MIN || b.len() < UNITS_MIN {
         return ResamplePairs {
-            unit: "nothing: the runs are too short".to_owned(),
+            unit_description: "nothing: the runs are too short".to_owned(),
             pairs: Vec::new(),
         };
     }
-    let a = UnitPool::new(&a);
-    let b = UnitPool::new(&b);
+    let a = ResamplingPool::new(&a);
+    let b = ResamplingPool::new(&b);
     let mut random = SplitMix64(SEED);
     let pairs = (0..RESAMPLES).map(|_| (a.draw(&mut random), b.draw(&mut random))).collect();
-    ResamplePairs { unit, pairs }
+    ResamplePairs { unit_description: unit, pairs }
 }
 
-impl SideSamples {
+impl ComparisonSideSamples {
     fn by_run(&self) -> Vec<ResamplingUnit> {
-        self.runs.iter().map(|seconds| merge_units(seconds)).collect()
+        self.seconds_by_run.iter().map(|seconds| merge_units(seconds)).collect()
     }
 
     /// The length of a block in seconds, so that there are at most [`BLOCKS_MAX`].
     fn block_length(&self) -> usize {
-        let seconds: usize = self.runs.iter().map(Vec::len).sum();
+        let seconds: usize = self.seconds_by_run.iter().map(Vec::len).sum();
         seconds.div_ceil(BLOCKS_MAX).max(1)
     }
 
     fn blocks(&self, length: usize) -> Vec<ResamplingUnit> {
-        self.runs.iter().flat_map(|seconds| seconds.chunks(length)).map(merge_units).collect()
+        self.seconds_by_run
+            .iter()
+            .flat_map(|seconds| seconds.chunks(length))
+            .map(merge_units)
+            .collect()
     }
 }
 
 fn merge_units(parts: &[ResamplingUnit]) -> ResamplingUnit {
     let mut pairs: Vec<(u64, u64)> =
-        parts.iter().flat_map(|part| part.cells.pairs().iter().copied()).collect();
+        parts.iter().flat_map(|part| part.response_times.pairs().iter().copied()).collect();
     pairs.sort_unstable();
     pairs.dedup_by(|next, kept| {
         let same = next.0 == kept.0;
@@ -127,7 +135,7 @@ fn merge_units(parts: &[ResamplingUnit]) -> ResamplingUnit {
         same
     });
     ResamplingUnit {
-        cells: SparseHistogram::new(pairs),
+        response_times: SparseHistogram::new(pairs),
         messages: parts.iter().map(|part| part.messages).sum(),
         seconds: parts.iter().map(|part| part.seconds).sum(),
     }
@@ -135,44 +143,49 @@ fn merge_units(parts: &[ResamplingUnit]) -> ResamplingUnit {
 
 /// The units to draw from. Their cells index one shared list of values, so that merging them is
 /// adding arrays.
-struct UnitPool {
-    values: Vec<u64>,
-    units: Vec<IndexedUnit>,
+struct ResamplingPool {
+    distinct_latencies_ns: Vec<u64>,
+    units: Vec<IndexedResamplingUnit>,
 }
 
-/// A unit whose values are indexes into `UnitPool::values`.
-struct IndexedUnit {
-    cells: Vec<(u32, u64)>,
+/// A unit whose values are indexes into `ResamplingPool::distinct_latencies_ns`.
+struct IndexedResamplingUnit {
+    counts_by_latency_index: Vec<(u32, u64)>,
     messages: u64,
     seconds: f64,
 }
 
-impl UnitPool {
-    fn new(units: &[ResamplingUnit]) -> UnitPool {
+impl ResamplingPool {
+    fn new(units: &[ResamplingUnit]) -> ResamplingPool {
         let mut values: Vec<u64> = units
             .iter()
-            .flat_map(|unit| unit.cells.pairs().iter().map(|(value, _)| *value))
+            .flat_map(|unit| unit.response_times.pairs().iter().map(|(value, _)| *value))
             .collect();
         values.sort_unstable();
         values.dedup();
         let number =
             |value: &u64| values.binary_search(value).expect("every value is in it") as u32;
         let numbered = |unit: &ResamplingUnit| {
-            let cells = unit.cells.pairs().iter().map(|(value, n)| (number(value), *n)).collect();
-            IndexedUnit { cells, messages: unit.messages, seconds: unit.seconds }
+            let cells =
+                unit.response_times.pairs().iter().map(|(value, n)| (number(value), *n)).collect();
+            IndexedResamplingUnit {
+                counts_by_latency_index: cells,
+                messages: unit.messages,
+                seconds: unit.seconds,
+            }
         };
         let units = units.iter().map(numbered).collect();
-        UnitPool { values, units }
+        ResamplingPool { distinct_latencies_ns: values, units }
     }
 
     fn draw(&self, random: &mut SplitMix64) -> ResampleEstimates {
-        let mut counts = vec![0u64; self.values.len()];
+        let mut counts = vec![0u64; self.distinct_latencies_ns.len()];
         let mut total = 0;
         let mut messages = 0;
         let mut seconds = 0.0;
         for _ in 0..self.units.len() {
             let unit = &self.units[random.below(self.units.len())];
-            for (number, count) in &unit.cells {
+            for (number, count) in &unit.counts_by_latency_index {
                 counts[*number as usize] += count;
                 total += count;
             }
@@ -180,12 +193,13 @@ impl UnitPool {
             seconds += unit.seconds;
         }
         let pairs = || {
-            let all = self.values.iter().copied().zip(counts.iter().copied());
+            let all = self.distinct_latencies_ns.iter().copied().zip(counts.iter().copied());
             all.filter(|(_, count)| *count > 0)
         };
         ResampleEstimates {
             rate: messages as f64 / seconds.max(f64::MIN_POSITIVE),
-            at_ns: PERCENTILES.map(|(percentile, _)| percentile_ns(pairs(), total, percentile)),
+            percentiles_ns: PERCENTILES
+                .map(|(percentile, _)| percentile_ns(pairs(), total, percentile)),
         }
     }
 }
@@ -217,7 +231,7 @@ mod tests {
             let slow = if random.below(500) == 0 { 20 } else { 1 };
             latencies.add(slow * (ns + random.below(ns as usize / 2) as u64), 1);
         }
-        ResamplingUnit { cells: latencies.to_sparse(), messages, seconds: 1.0 }
+        ResamplingUnit { response_times: latencies.to_sparse(), messages, seconds: 1.0 }
     }
 
     fn run(ns: u64, seconds: u64, seed: u64) -> Vec<ResamplingUnit> {
@@ -227,19 +241,25 @@ mod tests {
             .collect()
     }
 
-    fn samples(ns: u64, runs: u64, seed: u64) -> SideSamples {
-        SideSamples { runs: (0..runs).map(|at| run(ns, 20, seed + at)).collect() }
+    fn samples(ns: u64, runs: u64, seed: u64) -> ComparisonSideSamples {
+        ComparisonSideSamples {
+            seconds_by_run: (0..runs).map(|at| run(ns, 20, seed + at)).collect(),
+        }
     }
 
     #[test]
     fn the_interval_contains_one_only_for_equal_sides() {
         let resamples = resample(&samples(100_000, 1, 1), &samples(100_000, 1, 50));
-        let (low, high) = resamples.interval(&|estimates| estimates.at_ns[0] as f64).unwrap();
+        let (low, high) = resamples
+            .ratio_confidence_interval(&|estimates| estimates.percentiles_ns[0] as f64)
+            .unwrap();
         assert!(low < 1.0 && 1.0 < high && high - low < 0.05, "{low} - {high}");
-        let (low, high) = resamples.interval(&|estimates| estimates.rate).unwrap();
+        let (low, high) = resamples.ratio_confidence_interval(&|estimates| estimates.rate).unwrap();
         assert!(low < 1.0 && 1.0 < high && high - low < 0.2, "{low} - {high}");
         let resamples = resample(&samples(100_000, 1, 1), &samples(110_000, 1, 50));
-        let (low, high) = resamples.interval(&|estimates| estimates.at_ns[0] as f64).unwrap();
+        let (low, high) = resamples
+            .ratio_confidence_interval(&|estimates| estimates.percentiles_ns[0] as f64)
+            .unwrap();
         assert!(1.05 < low && low < 1.10 && 1.10 < high && high < 1.15, "{low} - {high}");
     }
 
@@ -247,22 +267,31 @@ mod tests {
     fn resampling_is_deterministic() {
         let a = samples(100_000, 2, 1);
         let b = samples(105_000, 2, 9);
-        let interval = || resample(&a, &b).interval(&|estimates| estimates.at_ns[2] as f64);
+        let interval = || {
+            resample(&a, &b)
+                .ratio_confidence_interval(&|estimates| estimates.percentiles_ns[2] as f64)
+        };
         assert_eq!(interval(), interval());
     }
 
     #[test]
     fn repeats_are_drawn_whole_and_long_runs_in_blocks() {
-        assert_eq!(resample(&samples(1_000, 3, 1), &samples(1_000, 4, 9)).unit, "whole runs");
         assert_eq!(
-            resample(&samples(1_000, 3, 1), &samples(1_000, 2, 9)).unit,
+            resample(&samples(1_000, 3, 1), &samples(1_000, 4, 9)).unit_description,
+            "whole runs"
+        );
+        assert_eq!(
+            resample(&samples(1_000, 3, 1), &samples(1_000, 2, 9)).unit_description,
             "seconds of the runs"
         );
-        let long = SideSamples { runs: vec![run(1_000, 300, 5)] };
+        let long = ComparisonSideSamples { seconds_by_run: vec![run(1_000, 300, 5)] };
         let resamples = resample(&long, &samples(1_000, 1, 9));
-        assert_eq!(resamples.unit, "blocks of 3 seconds of the runs");
-        let short = SideSamples { runs: vec![run(1_000, 2, 5)] };
-        assert_eq!(resample(&short, &long).interval(&|estimates| estimates.rate), None);
+        assert_eq!(resamples.unit_description, "blocks of 3 seconds of the runs");
+        let short = ComparisonSideSamples { seconds_by_run: vec![run(1_000, 2, 5)] };
+        assert_eq!(
+            resample(&short, &long).ratio_confidence_interval(&|estimates| estimates.rate),
+            None
+        );
     }
 
     #[test]
@@ -270,8 +299,8 @@ mod tests {
         let a = second(1_000, 500, 1);
         let b = second(1_200, 400, 2);
         let both = merge_units(&[a.clone(), b.clone()]);
-        let merged: LatencyHistogram = [a.cells, b.cells].into_iter().collect();
-        assert_eq!(both.cells, merged.to_sparse());
+        let merged: LatencyHistogram = [a.response_times, b.response_times].into_iter().collect();
+        assert_eq!(both.response_times, merged.to_sparse());
         assert_eq!((both.messages, both.seconds), (900, 2.0));
     }
 }

@@ -90,7 +90,7 @@ impl RunComparison {
                     continue;
                 };
                 let resamples = bootstrap::resample(&a, &b);
-                resampled.clone_from(&resamples.unit);
+                resampled.clone_from(&resamples.unit_description);
                 rows.extend(direction_rows(direction, before, after, &resamples, tolerance));
             }
         }
@@ -101,8 +101,8 @@ impl RunComparison {
             after: after.names(),
             tolerance_ratio: tolerance,
             resampled,
-            differences: before.differences(after),
-            remarks: remarks(before, after),
+            differences: before.parameter_differences(after),
+            remarks: comparability_warnings(before, after),
             rows,
             regression,
         }
@@ -157,7 +157,7 @@ impl MetricComparison {
     }
 }
 
-fn remarks(before: &ComparisonSide, after: &ComparisonSide) -> Vec<String> {
+fn comparability_warnings(before: &ComparisonSide, after: &ComparisonSide) -> Vec<String> {
     let mut remarks = before.host_differences(after);
     if before.names().len().min(after.names().len()) < bootstrap::REPEATS_MIN {
         remarks.push(format!(
@@ -193,7 +193,9 @@ fn direction_rows(
     resamples: &ResamplePairs,
     tolerance: f64,
 ) -> Vec<MetricComparison> {
-    let interval = |value_of: &dyn Fn(&ResampleEstimates) -> f64| resamples.interval(value_of);
+    let interval = |value_of: &dyn Fn(&ResampleEstimates) -> f64| {
+        resamples.ratio_confidence_interval(value_of)
+    };
     let rate_before = before.rate(direction);
     let rate_after = after.rate(direction);
     let rate = interval(&|estimates| estimates.rate);
@@ -218,7 +220,7 @@ fn direction_rows(
             MetricUnit::Nanoseconds,
             value_of(&a),
             value_of(&b),
-            interval(&|estimates| estimates.at_ns[at] as f64),
+            interval(&|estimates| estimates.percentiles_ns[at] as f64),
             beyond >= TAIL_SAMPLES_MIN,
             tolerance,
         ));
@@ -232,8 +234,8 @@ fn sweep_row(
     after: &ComparisonSide,
     tolerance: f64,
 ) -> Option<MetricComparison> {
-    let (a, resolution_a) = before.sweep_rate()?;
-    let (b, resolution_b) = after.sweep_rate()?;
+    let (a, resolution_a) = before.sweep_rate_and_resolution()?;
+    let (b, resolution_b) = after.sweep_rate_and_resolution()?;
     let ratio = b / a.max(f64::MIN_POSITIVE);
     let slack = 1.0 + resolution_a.max(resolution_b);
     let interval = Some((ratio / slack, ratio * slack));

@@ -10,7 +10,7 @@ use ringmq_load::record::SparseHistogram;
 use ringmq_load::report::{RunReport, TrafficStats};
 use serde_json::Value;
 
-use super::bootstrap::{ResamplingUnit, SideSamples};
+use super::bootstrap::{ComparisonSideSamples, ResamplingUnit};
 use crate::outcome::{LatencySeries, RUN_FILE, RunResult};
 
 /// Parameters that may differ: addresses, paths and names, which do not change the work.
@@ -55,7 +55,7 @@ impl ComparisonSide {
     }
 
     /// Parameters in which any run differs from this side's first run, as `key: value and value`.
-    pub fn differences(&self, other: &ComparisonSide) -> Vec<String> {
+    pub fn parameter_differences(&self, other: &ComparisonSide) -> Vec<String> {
         let expected = parameters(self.first_report());
         let mut differences = BTreeMap::new();
         for (_, outcome) in self.runs.iter().chain(&other.runs) {
@@ -135,28 +135,28 @@ impl ComparisonSide {
     pub fn latencies(&self, direction: &str) -> Option<LatencyHistogram> {
         let mut merged = LatencyHistogram::default();
         for (_, outcome) in &self.runs {
-            merged.merge(&track(outcome, direction)?.response);
+            merged.merge(&latency_series(outcome, direction)?.response);
         }
         Some(merged)
     }
 
     /// The samples to resample; `None` if a run does not have this direction.
-    pub fn samples(&self, direction: &str) -> Option<SideSamples> {
+    pub fn samples(&self, direction: &str) -> Option<ComparisonSideSamples> {
         let run = |(_, outcome): &(String, RunResult)| {
             let stats = traffic_stats(&outcome.report, direction)?;
-            Some(match track(outcome, direction) {
+            Some(match latency_series(outcome, direction) {
                 // Nothing was sent between time slices if the run was interleaved with raw
                 // measurements.
-                Some(track) => seconds_of(track, outcome.report.raw.is_none()),
+                Some(track) => per_second_units(track, outcome.report.raw.is_none()),
                 None => seconds_without_latency(stats),
             })
         };
         let runs: Option<Vec<Vec<ResamplingUnit>>> = self.runs.iter().map(run).collect();
-        Some(SideSamples { runs: runs? })
+        Some(ComparisonSideSamples { seconds_by_run: runs? })
     }
 
     /// The mean rate of sweeps and their resolution; `None` if a run is no sweep or found no rate.
-    pub fn sweep_rate(&self) -> Option<(f64, f64)> {
+    pub fn sweep_rate_and_resolution(&self) -> Option<(f64, f64)> {
         let found = |(_, run): &(String, RunResult)| {
             let rate = run.report.sweep.as_ref()?.messages_per_second?;
             Some((rate as f64, run.report.parameters["resolution_ratio"].as_f64()?))
@@ -175,13 +175,13 @@ fn traffic_stats<'a>(report: &'a RunReport, direction: &str) -> Option<&'a Traff
     }
 }
 
-fn track<'a>(outcome: &'a RunResult, direction: &str) -> Option<&'a LatencySeries> {
+fn latency_series<'a>(outcome: &'a RunResult, direction: &str) -> Option<&'a LatencySeries> {
     outcome.series.iter().find(|track| track.direction == direction)
 }
 
 /// Complete seconds, without the first and the last if there are others. Seconds without messages
 /// count as such if `with_empty`.
-fn seconds_of(track: &LatencySeries, with_empty: bool) -> Vec<ResamplingUnit> {
+fn per_second_units(track: &LatencySeries, with_empty: bool) -> Vec<ResamplingUnit> {
     let mut seconds = Vec::new();
     let Some(first) = track.intervals.first() else { return seconds };
     let mut next = first.second;
@@ -191,18 +191,22 @@ fn seconds_of(track: &LatencySeries, with_empty: bool) -> Vec<ResamplingUnit> {
             next += 1;
         }
         let messages = interval.response.count();
-        seconds.push(ResamplingUnit { cells: interval.response.clone(), messages, seconds: 1.0 });
+        seconds.push(ResamplingUnit {
+            response_times: interval.response.clone(),
+            messages,
+            seconds: 1.0,
+        });
         next = interval.second + 1;
     }
-    without_edges(seconds)
+    without_first_and_last(seconds)
 }
 
 fn seconds_without_latency(stats: &TrafficStats) -> Vec<ResamplingUnit> {
     let second = |messages| ResamplingUnit { messages, seconds: 1.0, ..ResamplingUnit::default() };
-    without_edges(stats.seconds.iter().map(|at| second(at.messages)).collect())
+    without_first_and_last(stats.seconds.iter().map(|at| second(at.messages)).collect())
 }
 
-fn without_edges(mut seconds: Vec<ResamplingUnit>) -> Vec<ResamplingUnit> {
+fn without_first_and_last(mut seconds: Vec<ResamplingUnit>) -> Vec<ResamplingUnit> {
     if seconds.len() > 2 {
         seconds.pop();
         seconds.remove(0);
@@ -279,7 +283,7 @@ mod tests {
         let track =
             LatencySeries { direction: "produce", response: one.clone(), service: None, intervals };
         let messages = |with_empty| -> Vec<u64> {
-            seconds_of(&track, with_empty).iter().map(|second| second.messages).collect()
+            per_second_units(&track, with_empty).iter().map(|second| second.messages).collect()
         };
         assert_eq!(messages(true), [5, 0, 5]);
         assert_eq!(messages(false), [5, 5]);

@@ -118,14 +118,14 @@ pub struct RatioTerms {
 #[derive(Debug, Clone, Copy)]
 pub struct PairedRounds<'a> {
     /// The side that is judged.
-    pub ours: &'a [f64],
+    pub measured: &'a [f64],
     /// The baseline.
-    pub theirs: &'a [f64],
+    pub baseline: &'a [f64],
 }
 
 /// Everything that was measured of one subject.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SubjectResults {
+pub struct GoalBenchmarkResults {
     /// The name of the subject.
     pub subject: String,
     /// The measurements, in display order.
@@ -134,10 +134,10 @@ pub struct SubjectResults {
     pub notes: Vec<String>,
 }
 
-impl SubjectResults {
+impl GoalBenchmarkResults {
     /// Creates empty results.
-    pub fn new(subject: &str) -> SubjectResults {
-        SubjectResults { subject: subject.to_owned(), rows: Vec::new(), notes: Vec::new() }
+    pub fn new(subject: &str) -> GoalBenchmarkResults {
+        GoalBenchmarkResults { subject: subject.to_owned(), rows: Vec::new(), notes: Vec::new() }
     }
 
     /// Adds a value and its baseline.
@@ -170,7 +170,7 @@ impl SubjectResults {
         &mut self,
         what: impl Into<String>,
         unit: &str,
-        PairedRounds { ours, theirs }: PairedRounds<'_>,
+        PairedRounds { measured: ours, baseline: theirs }: PairedRounds<'_>,
         compared_with: &str,
         goal: GoalBound,
     ) {
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn ratios_and_values_are_evaluated_and_serialized() {
-        let mut results = SubjectResults::new("write");
+        let mut results = GoalBenchmarkResults::new("write");
         results.add_ratio(
             "append",
             "GB/s",
@@ -290,6 +290,6 @@ mod tests {
         assert_eq!((client.goal_text(), client.verdict()), (None, "0.50".to_owned()));
         assert!(results.table().ends_with("append, round by round: 1.00, 2.00\n"));
         let text = serde_json::to_string(&results).unwrap();
-        assert_eq!(serde_json::from_str::<SubjectResults>(&text).unwrap(), results);
+        assert_eq!(serde_json::from_str::<GoalBenchmarkResults>(&text).unwrap(), results);
     }
 }

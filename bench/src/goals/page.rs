@@ -8,14 +8,14 @@ use ringmq_load::environment::format_utc;
 use super::Measurement;
 use super::saved::SavedRun;
 use super::scoreboard::Scoreboard;
-use super::subjects::BenchSubject;
+use super::subjects::GoalBenchmarkDefinition;
 
 const MISSED: Option<bool> = Some(false);
 
 /// Renders the page as Markdown.
 pub fn render_page(
     board: &Scoreboard,
-    all: &[(&BenchSubject, SavedRun)],
+    all: &[(&GoalBenchmarkDefinition, SavedRun)],
 ) -> Result<String, fmt::Error> {
     let mut text = String::new();
     writeln!(text, "# What RingMQ reaches\n\n## Scoreboard\n")?;
@@ -27,7 +27,7 @@ pub fn render_page(
          deliver messages that are not on disk yet, and in row 23 they acknowledge such messages \
          ([method](README.md#scoreboard)).\n"
     )?;
-    writeln!(text, "{}\n{}", board.table(), board.peers_table())?;
+    writeln!(text, "{}\n{}", board.table(), board.competitors_table())?;
     write_machines(&mut text, board.runs.iter())?;
     writeln!(text, "\n## Regression checks\n")?;
     write_missed_goals(&mut text, all)?;
@@ -65,7 +65,10 @@ fn rows_with_goal(saved: &SavedRun) -> impl Iterator<Item = &Measurement> {
 }
 
 /// Lists the subjects with missed goals, by reason.
-fn write_missed_goals(text: &mut String, all: &[(&BenchSubject, SavedRun)]) -> fmt::Result {
+fn write_missed_goals(
+    text: &mut String,
+    all: &[(&GoalBenchmarkDefinition, SavedRun)],
+) -> fmt::Result {
     let mut reasons: Vec<(&str, Vec<String>)> = Vec::new();
     for (subject, saved) in all {
         let count = rows_with_goal(saved).filter(|row| row.meets_goal() == MISSED).count();

@@ -6,8 +6,8 @@ use ringmq_load::environment::HostEnvironment;
 use ringmq_load::json::{read_json, write_json};
 use serde::{Deserialize, Serialize};
 
-use super::SubjectResults;
-use super::subjects::{BenchSubject, SUBJECTS};
+use super::GoalBenchmarkResults;
+use super::subjects::{GoalBenchmarkDefinition, SUBJECTS};
 
 /// The content of a result file.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -22,10 +22,10 @@ pub struct SavedRun {
     pub environment: HostEnvironment,
     /// The measurements.
     #[serde(rename = "outcome")]
-    pub results: SubjectResults,
+    pub results: GoalBenchmarkResults,
 }
 
-impl BenchSubject {
+impl GoalBenchmarkDefinition {
     fn file_name(&self) -> String {
         format!("{}.json", self.name)
     }
@@ -37,9 +37,12 @@ impl BenchSubject {
 }
 
 /// The results of all subjects that have a file.
-pub fn read_all(directory: &Path) -> anyhow::Result<Vec<(&'static BenchSubject, SavedRun)>> {
-    let with_file = |subject: &&BenchSubject| directory.join(subject.file_name()).exists();
-    let read = |subject: &'static BenchSubject| {
+pub fn read_all(
+    directory: &Path,
+) -> anyhow::Result<Vec<(&'static GoalBenchmarkDefinition, SavedRun)>> {
+    let with_file =
+        |subject: &&GoalBenchmarkDefinition| directory.join(subject.file_name()).exists();
+    let read = |subject: &'static GoalBenchmarkDefinition| {
         Ok((subject, read_json(&directory.join(subject.file_name()))?))
     };
     SUBJECTS.iter().filter(with_file).map(read).collect()

@@ -3,7 +3,7 @@
 
 /// One call of the benchmark.
 #[derive(Debug)]
-pub struct BenchSubject {
+pub struct GoalBenchmarkDefinition {
     /// The name in `reproduce`, and of the file in `bench/results`.
     pub name: &'static str,
     /// The benchmark's subcommand. Two subjects may differ only in options.
@@ -16,36 +16,36 @@ pub struct BenchSubject {
     pub miss_reason: &'static str,
 }
 
-const fn subject(name: &'static str, title: &'static str) -> BenchSubject {
-    BenchSubject { name, command: name, title, options: &[], miss_reason: "" }
+const fn subject(name: &'static str, title: &'static str) -> GoalBenchmarkDefinition {
+    GoalBenchmarkDefinition { name, command: name, title, options: &[], miss_reason: "" }
 }
 
 const UNKNOWN_CAUSE: &str = "the cause has not been profiled";
 
 /// All subjects, in the order of the page.
-pub const SUBJECTS: [BenchSubject; 35] = [
-    BenchSubject {
+pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
+    GoalBenchmarkDefinition {
         miss_reason: "each segment also has an index and a change of names, which are synced",
         ..subject("write", "The log alone")
     },
     subject("padding", "Padding in the log"),
     subject("catch-up", "A consumer that reads everything from disk"),
-    BenchSubject { miss_reason: UNKNOWN_CAUSE, ..subject("queues", "Many queues") },
-    BenchSubject {
+    GoalBenchmarkDefinition { miss_reason: UNKNOWN_CAUSE, ..subject("queues", "Many queues") },
+    GoalBenchmarkDefinition {
         options: &["--mib", "10240"],
         miss_reason: UNKNOWN_CAUSE,
         ..subject("restart", "Start with 10 GiB of log")
     },
-    BenchSubject {
+    GoalBenchmarkDefinition {
         options: &["--mib", "10240", "--lookups", "1000"],
         ..subject("lookup", "Messages by key in 10 GiB, from disk")
     },
-    BenchSubject {
+    GoalBenchmarkDefinition {
         options: &["--millions", "100"],
         ..subject("memory", "Memory of a shard with 100 million messages")
     },
     subject("filter", "Messages that one CPU examines for a filter"),
-    BenchSubject {
+    GoalBenchmarkDefinition {
         miss_reason: "an interpreter runs them, and counts their fuel",
         ..subject("functions", "Filter functions")
     },
@@ -54,46 +54,55 @@ pub const SUBJECTS: [BenchSubject; 35] = [
     subject("one", "One durable message in flight"),
     subject("stalls", "Stalls of lone messages, and those of the host"),
     subject("produce", "Batches of 100 at full speed"),
-    BenchSubject {
+    GoalBenchmarkDefinition {
         command: "produce",
         options: &["--batch", "900", "--in-flight", "8"],
         ..subject("large", "Batches of 1 MiB at full speed")
     },
     subject("singles", "Single durable messages on many connections"),
-    BenchSubject {
+    GoalBenchmarkDefinition {
         miss_reason: UNKNOWN_CAUSE,
         ..subject("sending", "Ways to send with the client crate")
     },
-    BenchSubject { miss_reason: UNKNOWN_CAUSE, ..subject("noise", "Beside a noisy client") },
+    GoalBenchmarkDefinition {
+        miss_reason: UNKNOWN_CAUSE,
+        ..subject("noise", "Beside a noisy client")
+    },
     subject("tail", "A consumer of messages in memory"),
     subject("connections", "A thousand connections"),
     subject("small", "Messages of 64 bytes"),
     subject("cpu", "CPU of the broker for each message"),
     subject("load", "Tail latency at 70 % of full speed"),
-    BenchSubject { miss_reason: UNKNOWN_CAUSE, ..subject("idle", "A broker without work") },
+    GoalBenchmarkDefinition {
+        miss_reason: UNKNOWN_CAUSE,
+        ..subject("idle", "A broker without work")
+    },
     subject("runtimes", "The portable runtime"),
     subject("replicas", "Two replicas of each message"),
     subject("moves", "Moving a queue"),
-    BenchSubject { miss_reason: UNKNOWN_CAUSE, ..subject("backup", "Continuous backup") },
+    GoalBenchmarkDefinition {
+        miss_reason: UNKNOWN_CAUSE,
+        ..subject("backup", "Continuous backup")
+    },
     subject("access", "Access control and TLS"),
-    BenchSubject {
+    GoalBenchmarkDefinition {
         miss_reason: "each message passes the gateway, which decodes it and encodes it again",
         ..subject("rocketmq", "RocketMQ's Java client")
     },
     subject("http", "Sending by HTTP"),
     subject("mirror", "Copying from RocketMQ"),
-    BenchSubject {
+    GoalBenchmarkDefinition {
         miss_reason: "queries take a whole core at this rate; the memory has not been profiled",
         ..subject("routes", "A name server of 100 000 topics")
     },
     subject("devices", "Devices with MQTT at one gateway"),
-    BenchSubject {
+    GoalBenchmarkDefinition {
         miss_reason: UNKNOWN_CAUSE,
         ..subject("fleet", "MQTT reconnects and retained publishes")
     },
 ];
 
-impl BenchSubject {
+impl GoalBenchmarkDefinition {
     /// The arguments of the benchmark that measure this subject.
     pub fn arguments(&self) -> Vec<&'static str> {
         [&[self.command][..], self.options].concat()

@@ -45,8 +45,8 @@ pub fn compare_page(
             continue;
         };
         let curves = [
-            SvgCurve { name: "A", class: "l1", dashed: true, cells: a },
-            SvgCurve { name: "B", class: "l2", dashed: false, cells: b },
+            SvgCurve { name: "A", class: "l1", dashed: true, latencies: a },
+            SvgCurve { name: "B", class: "l2", dashed: false, latencies: b },
         ];
         sections.push(ReportSection {
             title: if direction == "produce" { "Produce response" } else { "End to end" },

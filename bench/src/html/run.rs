@@ -1,12 +1,12 @@
 //! The page of a run.
 
 use ringmq_load::environment::format_utc;
-use ringmq_load::report::{LimitShare, RunReport, TrafficStats};
+use ringmq_load::report::{HardwareLimitComparison, RunReport, TrafficStats};
 use ringmq_load::text::{format_us, group_digits};
 
 use super::charts::heat::heat_map;
 use super::charts::percentiles::{SvgCurve, percentile_curves};
-use super::charts::ratios::share_bars;
+use super::charts::ratios::hardware_limit_bars;
 use super::charts::steps::sweep_chart;
 use super::charts::time_series::{RateSeries, cpu_chart, rate_chart as rates_chart};
 use super::lists;
@@ -121,10 +121,15 @@ fn percentile_section(outcome: &RunResult) -> Option<ReportSection> {
             "produce" => ("produce response", "l1"),
             _ => ("end to end", "l2"),
         };
-        curves.push(SvgCurve { name, class, dashed: false, cells: track.response.to_sparse() });
+        curves.push(SvgCurve { name, class, dashed: false, latencies: track.response.to_sparse() });
         if let Some(service) = &track.service {
             let cells = service.to_sparse();
-            curves.push(SvgCurve { name: "produce service", class: "l3", dashed: true, cells });
+            curves.push(SvgCurve {
+                name: "produce service",
+                class: "l3",
+                dashed: true,
+                latencies: cells,
+            });
         }
     }
     let plot = percentile_curves(&curves)?;
@@ -219,14 +224,14 @@ fn limits_section(report: &RunReport) -> ReportSection {
                     with a run.";
         return ReportSection { title, note: note.to_owned(), ..ReportSection::default() };
     };
-    let row = |share: &LimitShare| {
+    let row = |share: &HardwareLimitComparison| {
         let [ours, bare, ratio] = share.display_values();
         vec![share.figure.clone(), ours, bare, ratio, share.limit.clone()]
     };
     ReportSection {
         title,
         note: format!("Baseline {}.", limits.describe_source()),
-        plots: share_bars(&report.shares).into_iter().collect(),
+        plots: hardware_limit_bars(&report.shares).into_iter().collect(),
         head: vec!["metric", "RingMQ", "bare", "ratio", "bare is"],
         rows: report.shares.iter().map(row).collect(),
         numbers: true,

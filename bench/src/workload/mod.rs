@@ -42,7 +42,7 @@ impl WorkloadFile {
         let text = text.map_err(|error| named(&error))?;
         let workload = WorkloadFile::parse(&text).map_err(|error| named(&error))?;
         check::check_size(&workload, limits).map_err(|error| named(&error))?;
-        let fillers = workload.fillers(path).map_err(|error| named(&error))?;
+        let fillers = workload.body_fillers(path).map_err(|error| named(&error))?;
         Ok((workload, fillers))
     }
 
@@ -57,7 +57,7 @@ impl WorkloadFile {
     }
 
     /// The content of bodies. `path` is the workload file, beside which a payload file may lie.
-    pub fn fillers(&self, path: &Path) -> Result<BodyFillers, InvalidWorkload> {
+    pub fn body_fillers(&self, path: &Path) -> Result<BodyFillers, InvalidWorkload> {
         const SEED: u64 = 0x6f6d_6221;
         let Some(file) = &self.payload_file else {
             let ratio = self.random_bytes_ratio;
@@ -84,7 +84,7 @@ impl WorkloadFile {
     }
 
     /// Warm-up and the test itself, times `scale`.
-    pub fn durations(&self, scale: f64) -> (Duration, Duration) {
+    pub fn warm_up_and_test_durations(&self, scale: f64) -> (Duration, Duration) {
         let minutes = |minutes: f64| Duration::from_secs_f64(minutes * 60.0 * scale);
         (minutes(self.warmup_duration_minutes), minutes(self.test_duration_minutes))
     }
@@ -127,7 +127,7 @@ testDurationMinutes: 15
         assert_eq!((workload.topics, workload.partitions_per_topic), (1, 16));
         assert_eq!((workload.message_size, workload.producer_rate), (1_024, 50_000));
         assert_eq!(workload.key_distributor, KeyDistributor::NoKey);
-        let (warm_up, test) = workload.durations(0.01);
+        let (warm_up, test) = workload.warm_up_and_test_durations(0.01);
         assert_eq!((warm_up, test), (Duration::from_millis(600), Duration::from_secs(9)));
         let keyed = FILE.to_owned() + "keyDistributor: \"KEY_ROUND_ROBIN\"\n# a comment\n";
         assert_eq!(

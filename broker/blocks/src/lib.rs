@@ -22,7 +22,7 @@
 //!   those;
 //! - everything else comes from the system's allocator, also when no block can be had. The address
 //!   tells where memory comes from;
-//! - empty chunks beyond [`SPARE_CHUNKS_MAX`], or beyond what is [kept ready](keep_ready), are
+//! - empty chunks beyond [`SPARE_CHUNKS_MAX`], or beyond what is [kept ready](keep_memory_prefaulted), are
 //!   returned to the system.
 #![allow(unsafe_code)]
 
@@ -88,15 +88,15 @@ fn allocate_block(bytes: usize) -> Option<*mut u8> {
     } else if bytes <= CHUNK_BYTES {
         allocate_slots(bytes)
     } else {
-        allocate_chunks(bytes.div_ceil(CHUNK_BYTES))
+        allocate_multi_chunk_block(bytes.div_ceil(CHUNK_BYTES))
     }
 }
 
 /// Allocates a block of several chunks. The system's allocator would keep such a block after it is
 /// freed, and a mapping of its own would be fresh memory each time.
-fn allocate_chunks(count: usize) -> Option<*mut u8> {
+fn allocate_multi_chunk_block(count: usize) -> Option<*mut u8> {
     let empty = with_pool(|pool| pool.take_empty(count));
-    let block = pool::join_chunks(&empty, count)?;
+    let block = pool::remap_as_adjacent_chunks(&empty, count)?;
     lock_pool().add_used(block, count);
     Some(block)
 }
@@ -130,9 +130,9 @@ fn with_pool<T>(change: impl FnOnce(&mut HugePagePool) -> T) -> T {
     result
 }
 
-/// Whether enough is [kept ready](keep_ready) for a cache to grow. If caches grow only then, they
+/// Whether enough is [kept ready](keep_memory_prefaulted) for a cache to grow. If caches grow only then, they
 /// never make an executor wait for memory.
-pub fn has_reserve() -> bool {
+pub fn has_ready_memory_reserve() -> bool {
     lock_pool().has_reserve()
 }
 
@@ -143,7 +143,7 @@ pub fn has_reserve() -> bool {
 /// Why: the first touch of a huge page waits until the system has cleared it, and on a virtual
 /// machine until the host has found memory for it. An executor would serve nothing meanwhile.
 /// RocketMQ starts its JVM with `AlwaysPreTouch` for the same reason.
-pub fn keep_ready(bytes: usize) {
+pub fn keep_memory_prefaulted(bytes: usize) {
     static STARTED: Once = Once::new();
     let chunks = bytes.div_ceil(CHUNK_BYTES);
     {
@@ -165,12 +165,12 @@ pub fn keep_ready(bytes: usize) {
 fn maintain_reserve() {
     loop {
         let waited = NEEDS_MAINTENANCE.wait_while(lock_pool(), |pool| !pool.needs_maintenance());
-        let surplus = waited.unwrap_or_else(PoisonError::into_inner).take_surplus();
+        let surplus = waited.unwrap_or_else(PoisonError::into_inner).take_surplus_chunk();
         if let Some(chunk) = surplus {
             pool::unmap(chunk, CHUNK_BYTES);
             continue;
         }
-        match pool::map_touched() {
+        match pool::map_prefaulted_chunk() {
             Some(chunk) => lock_pool().add_empty(chunk),
             None => std::thread::sleep(OUT_OF_MEMORY_BACKOFF),
         }

@@ -25,7 +25,7 @@ pub const SPARE_CHUNKS_MAX: usize = 8;
 pub(super) struct SlotRegion {
     pub(super) address: usize,
     /// One bit for each slot.
-    pub(super) used: u64,
+    pub(super) used_slots_mask: u64,
 }
 
 /// Allocates blocks from chunks of one huge page each, and keeps a reserve of empty chunks.
@@ -34,9 +34,9 @@ pub(super) struct HugePagePool {
     chunks: Vec<SlotRegion>,
     /// For each chunk, its longest run of free slots. Nearly every chunk has a gap, and the caches
     /// of a large host have thousands of chunks, which are searched with the pool locked.
-    gaps: Vec<u8>,
+    longest_free_run_by_chunk: Vec<u8>,
     /// Addresses of empty chunks. The last one was used last.
-    empty: Vec<usize>,
+    empty_chunks: Vec<usize>,
     /// Target number of empty chunks. They are refilled when half are left.
     pub(super) reserve_target: usize,
     /// Maintenance was already requested.
@@ -81,7 +81,7 @@ pub(super) fn free_slots(
     if slot >= u64::BITS as usize {
         return None;
     }
-    chunks[at].used &= !(slot_mask(bytes, slot_bytes) << slot);
+    chunks[at].used_slots_mask &= !(slot_mask(bytes, slot_bytes) << slot);
     Some(at)
 }
 
@@ -89,8 +89,8 @@ impl HugePagePool {
     pub(super) const fn new() -> HugePagePool {
         HugePagePool {
             chunks: Vec::new(),
-            gaps: Vec::new(),
-            empty: Vec::new(),
+            longest_free_run_by_chunk: Vec::new(),
+            empty_chunks: Vec::new(),
             reserve_target: 0,
             is_maintenance_requested: false,
         }
@@ -100,26 +100,26 @@ impl HugePagePool {
     pub(super) fn needs_maintenance(&mut self) -> bool {
         // A light load stays within the first half, so no memory is touched while it is served.
         let is_refilled =
-            self.is_maintenance_requested || 2 * self.empty.len() <= self.reserve_target;
+            self.is_maintenance_requested || 2 * self.empty_chunks.len() <= self.reserve_target;
         self.is_maintenance_requested =
-            is_refilled && self.empty.len() < self.reserve_target || self.has_surplus();
+            is_refilled && self.empty_chunks.len() < self.reserve_target || self.has_surplus();
         self.is_maintenance_requested
     }
 
     /// Whether there are too many empty chunks. Twice `reserve_target` are kept, so that bursts do
     /// not take new chunks from the system each time.
     fn has_surplus(&self) -> bool {
-        self.empty.len() > SPARE_CHUNKS_MAX.max(2 * self.reserve_target)
+        self.empty_chunks.len() > SPARE_CHUNKS_MAX.max(2 * self.reserve_target)
     }
 
     /// An empty chunk that is to be returned to the system.
-    pub(super) fn take_surplus(&mut self) -> Option<usize> {
-        if self.has_surplus() { self.empty.pop() } else { None }
+    pub(super) fn take_surplus_chunk(&mut self) -> Option<usize> {
+        if self.has_surplus() { self.empty_chunks.pop() } else { None }
     }
 
     /// Whether at least a quarter of the target reserve is ready.
     pub(super) fn has_reserve(&self) -> bool {
-        4 * self.empty.len() >= self.reserve_target
+        4 * self.empty_chunks.len() >= self.reserve_target
     }
 
     /// Whether to wake the maintenance thread. Returns `true` once per request.
@@ -127,29 +127,29 @@ impl HugePagePool {
         !self.is_maintenance_requested && self.needs_maintenance()
     }
 
-    /// Adds an empty chunk from [`map_touched`].
+    /// Adds an empty chunk from [`map_prefaulted_chunk`].
     pub(super) fn add_empty(&mut self, chunk: *mut u8) {
-        self.empty.push(chunk as usize);
+        self.empty_chunks.push(chunk as usize);
     }
 
-    /// Takes at most `count` empty chunks for [`join_chunks`]. Those of a freed block keep their order.
+    /// Takes at most `count` empty chunks for [`remap_as_adjacent_chunks`]. Those of a freed block keep their order.
     pub(super) fn take_empty(&mut self, count: usize) -> Vec<usize> {
-        self.empty.split_off(self.empty.len().saturating_sub(count))
+        self.empty_chunks.split_off(self.empty_chunks.len().saturating_sub(count))
     }
 
-    /// Adds the chunks of a block of [`join_chunks`].
+    /// Adds the chunks of a block of [`remap_as_adjacent_chunks`].
     pub(super) fn add_used(&mut self, block: *mut u8, count: usize) {
         for index in 0..count {
             self.insert(SlotRegion {
                 address: block as usize + index * CHUNK_BYTES,
-                used: u64::MAX,
+                used_slots_mask: u64::MAX,
             });
         }
     }
 
     fn insert(&mut self, chunk: SlotRegion) {
         let at = self.chunks.partition_point(|other| other.address < chunk.address);
-        self.gaps.insert(at, longest_gap(chunk.used));
+        self.longest_free_run_by_chunk.insert(at, longest_gap(chunk.used_slots_mask));
         self.chunks.insert(at, chunk);
     }
 
@@ -158,8 +158,12 @@ impl HugePagePool {
         // Without an early exit, the compiler tests a whole group at once.
         const GROUP: usize = 64;
         let is_full = |group: &&[u8; GROUP]| group.iter().copied().fold(0, u8::max) < slots;
-        let skipped = self.gaps.as_chunks().0.iter().take_while(is_full).count() * GROUP;
-        Some(skipped + self.gaps[skipped..].iter().position(|gap| *gap >= slots)?)
+        let skipped =
+            self.longest_free_run_by_chunk.as_chunks().0.iter().take_while(is_full).count() * GROUP;
+        Some(
+            skipped
+                + self.longest_free_run_by_chunk[skipped..].iter().position(|gap| *gap >= slots)?,
+        )
     }
 
     /// Returns a block of this many bytes, at least one and at most a chunk's, or `None` if the
@@ -169,27 +173,29 @@ impl HugePagePool {
         let slots = bits.count_ones();
         if let Some(at) = self.first_fit(slots as u8) {
             let chunk = &mut self.chunks[at];
-            let slot = find_free_run(chunk.used, slots)?;
-            chunk.used |= bits << slot;
-            self.gaps[at] = longest_gap(chunk.used);
+            let slot = find_free_run(chunk.used_slots_mask, slots)?;
+            chunk.used_slots_mask |= bits << slot;
+            self.longest_free_run_by_chunk[at] = longest_gap(chunk.used_slots_mask);
             return Some((chunk.address + slot as usize * SLOT_BYTES) as *mut u8);
         }
-        let address =
-            self.empty.pop().or_else(|| map_chunks(CHUNK_BYTES).map(|chunk| chunk as usize))?;
-        self.insert(SlotRegion { address, used: bits });
+        let address = self
+            .empty_chunks
+            .pop()
+            .or_else(|| map_chunks(CHUNK_BYTES).map(|chunk| chunk as usize))?;
+        self.insert(SlotRegion { address, used_slots_mask: bits });
         Some(address as *mut u8)
     }
 
     /// Frees a block. Returns `false` if it is not from this pool.
     pub(super) fn deallocate(&mut self, block: *mut u8, bytes: usize) -> bool {
         let Some(at) = free_slots(&mut self.chunks, block, bytes, SLOT_BYTES) else { return false };
-        self.gaps[at] = longest_gap(self.chunks[at].used);
-        if self.chunks[at].used == 0 {
-            self.gaps.remove(at);
-            self.empty.push(self.chunks.remove(at).address);
+        self.longest_free_run_by_chunk[at] = longest_gap(self.chunks[at].used_slots_mask);
+        if self.chunks[at].used_slots_mask == 0 {
+            self.longest_free_run_by_chunk.remove(at);
+            self.empty_chunks.push(self.chunks.remove(at).address);
             // Otherwise the thread that keeps chunks ready does this, with the pool unlocked.
             if self.reserve_target == 0
-                && let Some(address) = self.take_surplus()
+                && let Some(address) = self.take_surplus_chunk()
             {
                 unmap(address, CHUNK_BYTES);
             }
@@ -200,7 +206,7 @@ impl HugePagePool {
 
 /// Returns `count` adjacent chunks, reusing the pages of these empty chunks for as many as
 /// possible.
-pub(super) fn join_chunks(empty: &[usize], count: usize) -> Option<*mut u8> {
+pub(super) fn remap_as_adjacent_chunks(empty: &[usize], count: usize) -> Option<*mut u8> {
     if empty.len() == count && empty.is_sorted_by(|a, b| a + CHUNK_BYTES == *b) {
         return empty.first().map(|first| *first as *mut u8);
     }
@@ -246,7 +252,7 @@ fn map_chunks(bytes: usize) -> Option<*mut u8> {
 }
 
 /// Maps a new chunk, and touches every page.
-pub(super) fn map_touched() -> Option<*mut u8> {
+pub(super) fn map_prefaulted_chunk() -> Option<*mut u8> {
     let chunk = map_chunks(CHUNK_BYTES)?;
     for page in (0..CHUNK_BYTES).step_by(PAGE_BYTES) {
         // SAFETY: within what was mapped for nobody else; volatile, for nobody reads it.
@@ -282,7 +288,7 @@ mod tests {
 
     fn unmap_all(pool: &mut HugePagePool) {
         let used = pool.chunks.drain(..).map(|chunk| chunk.address);
-        used.chain(pool.empty.drain(..)).for_each(|address| unmap(address, CHUNK_BYTES));
+        used.chain(pool.empty_chunks.drain(..)).for_each(|address| unmap(address, CHUNK_BYTES));
     }
 
     #[test]
@@ -290,21 +296,21 @@ mod tests {
         let mut pool = HugePagePool::new();
         pool.reserve_target = 2;
         assert!(pool.needs_maintenance() && !pool.should_wake_maintenance(), "it was asked for");
-        let ready = [(); 2].map(|()| map_touched().unwrap());
+        let ready = [(); 2].map(|()| map_prefaulted_chunk().unwrap());
         ready.into_iter().for_each(|chunk| pool.add_empty(chunk));
         assert!(!pool.needs_maintenance() && !pool.should_wake_maintenance());
         let block = pool.allocate(CHUNK_BYTES).unwrap();
-        assert!(ready.contains(&block) && pool.empty.len() == 1);
+        assert!(ready.contains(&block) && pool.empty_chunks.len() == 1);
         assert!(pool.should_wake_maintenance() && !pool.should_wake_maintenance());
         assert!(pool.deallocate(block, CHUNK_BYTES));
-        assert!(!pool.needs_maintenance() && pool.empty.len() == 2);
+        assert!(!pool.needs_maintenance() && pool.empty_chunks.len() == 2);
         unmap_all(&mut pool);
     }
 
     #[test]
     fn a_partly_used_chunk_is_filled_first_regardless_of_address() {
         let mut pool = HugePagePool::new();
-        let mut ready = [(); 3].map(|()| map_touched().unwrap());
+        let mut ready = [(); 3].map(|()| map_prefaulted_chunk().unwrap());
         ready.sort_unstable();
         pool.add_empty(ready[1]);
         let first = pool.allocate(SLOT_BYTES).unwrap();
@@ -316,9 +322,9 @@ mod tests {
                 first as usize + slot * SLOT_BYTES
             );
         }
-        assert_eq!((pool.chunks.len(), pool.empty.len()), (1, 2));
+        assert_eq!((pool.chunks.len(), pool.empty_chunks.len()), (1, 2));
         assert!(pool.allocate(SLOT_BYTES).is_some());
-        assert_eq!((pool.chunks.len(), pool.empty.len()), (2, 1));
+        assert_eq!((pool.chunks.len(), pool.empty_chunks.len()), (2, 1));
         unmap_all(&mut pool);
     }
 
@@ -330,8 +336,10 @@ mod tests {
         for _ in 0..3000 {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             let slots = (seed >> 33) as u32 % 64 + 1;
-            let lowest =
-                pool.chunks.iter().position(|chunk| find_free_run(chunk.used, slots).is_some());
+            let lowest = pool
+                .chunks
+                .iter()
+                .position(|chunk| find_free_run(chunk.used_slots_mask, slots).is_some());
             assert_eq!(pool.first_fit(slots as u8), lowest);
             let bytes = slots as usize * SLOT_BYTES;
             held.push((pool.allocate(bytes).unwrap(), bytes));
@@ -348,7 +356,7 @@ mod tests {
     fn a_full_chunk_is_followed_by_another_and_few_empty_ones_stay() {
         let mut pool = HugePagePool::new();
         let halves: Vec<_> = (0..40).map(|_| pool.allocate(CHUNK_BYTES / 2).unwrap()).collect();
-        assert_eq!((pool.chunks.len(), pool.empty.len()), (20, 0));
+        assert_eq!((pool.chunks.len(), pool.empty_chunks.len()), (20, 0));
         assert!(pool.chunks.is_sorted_by_key(|chunk| chunk.address));
         let again = halves[7];
         assert!(pool.deallocate(again, CHUNK_BYTES / 2));
@@ -356,10 +364,10 @@ mod tests {
         for block in halves {
             assert!(pool.deallocate(block, CHUNK_BYTES / 2));
         }
-        assert_eq!((pool.chunks.len(), pool.empty.len()), (0, SPARE_CHUNKS_MAX));
+        assert_eq!((pool.chunks.len(), pool.empty_chunks.len()), (0, SPARE_CHUNKS_MAX));
         assert!(!pool.deallocate(4096 as *mut u8, 4096), "not from here");
         let block = pool.allocate(SLOT_BYTES).unwrap();
-        assert_eq!((pool.chunks.len(), pool.empty.len()), (1, SPARE_CHUNKS_MAX - 1));
+        assert_eq!((pool.chunks.len(), pool.empty_chunks.len()), (1, SPARE_CHUNKS_MAX - 1));
         pool.deallocate(block, SLOT_BYTES);
         unmap_all(&mut pool);
     }
@@ -372,7 +380,7 @@ mod tests {
             while pool.needs_maintenance() {
                 pool.add_empty(map_chunks(CHUNK_BYTES).unwrap());
             }
-            assert_eq!(pool.empty.len(), 8);
+            assert_eq!(pool.empty_chunks.len(), 8);
             let wakes = [(); 4]
                 .map(|()| pool.allocate(CHUNK_BYTES).is_some() && pool.should_wake_maintenance());
             assert_eq!(wakes, [false, false, false, true]);
@@ -389,11 +397,15 @@ mod tests {
             unsafe { chunk.write(mark) };
             chunk as usize
         });
-        let block = join_chunks(&empty, 3).unwrap();
+        let block = remap_as_adjacent_chunks(&empty, 3).unwrap();
         let chunks = [0, 1, 2].map(|index| block as usize + index * CHUNK_BYTES);
         // SAFETY: within the block.
         assert_eq!(chunks.map(|chunk| unsafe { (chunk as *const u8).read() }), [7, 8, 0]);
-        assert_eq!(join_chunks(&chunks, 3), Some(block), "adjacent chunks stay where they are");
+        assert_eq!(
+            remap_as_adjacent_chunks(&chunks, 3),
+            Some(block),
+            "adjacent chunks stay where they are"
+        );
         unmap(block as usize, 3 * CHUNK_BYTES);
     }
 }

@@ -36,22 +36,23 @@ impl SlabArena {
         new_slab: impl FnOnce() -> Option<*mut u8>,
     ) -> Option<*mut u8> {
         let page_mask = slot_mask(bytes, PAGE_BYTES);
-        let fits =
-            |at: usize| Some((at, find_free_run(self.slabs[at].used, page_mask.count_ones())?));
+        let fits = |at: usize| {
+            Some((at, find_free_run(self.slabs[at].used_slots_mask, page_mask.count_ones())?))
+        };
         let found = (self.last_slab..self.slabs.len()).chain(0..self.last_slab).find_map(fits);
         let (at, page) = match found {
             Some(found) => found,
             None => {
                 let address = new_slab()? as usize;
                 let at = self.slabs.partition_point(|other| other.address < address);
-                self.slabs.insert(at, SlotRegion { address, used: 0 });
+                self.slabs.insert(at, SlotRegion { address, used_slots_mask: 0 });
                 self.empty_slabs += 1;
                 (at, 0)
             }
         };
         let slab = &mut self.slabs[at];
-        self.empty_slabs -= usize::from(slab.used == 0);
-        slab.used |= page_mask << page;
+        self.empty_slabs -= usize::from(slab.used_slots_mask == 0);
+        slab.used_slots_mask |= page_mask << page;
         self.last_slab = at;
         Some((slab.address + page as usize * PAGE_BYTES) as *mut u8)
     }
@@ -65,7 +66,7 @@ impl SlabArena {
         release_slab: impl FnOnce(*mut u8),
     ) -> bool {
         let Some(at) = free_slots(&mut self.slabs, block, bytes, PAGE_BYTES) else { return false };
-        if self.slabs[at].used == 0 {
+        if self.slabs[at].used_slots_mask == 0 {
             if self.empty_slabs < SPARE_SLABS_MAX.max(self.slabs.len() / 8) {
                 self.empty_slabs += 1;
             } else {

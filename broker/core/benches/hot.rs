@@ -20,7 +20,7 @@ const BODY_SIZES: [usize; 3] = [64, 1024, 16 << 10];
 fn shard(bencher: Bencher<'_, '_>, name: &str) {
     let path = PATHS.iter().find(|path| path.name == name).unwrap();
     let mut round = (path.setup)();
-    bencher.counter(ItemsCount::new(path.messages)).bench_local(&mut round);
+    bencher.counter(ItemsCount::new(path.messages_per_round)).bench_local(&mut round);
 }
 
 #[divan::bench(args = BODY_SIZES)]

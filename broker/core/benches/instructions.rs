@@ -29,10 +29,11 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let counted = PATHS.iter().enumerate().map(|(number, path)| {
-        let count =
-            |rounds: u64| counting::count(&["run", &number.to_string(), &rounds.to_string()]);
+        let count = |rounds: u64| {
+            counting::count_instructions(&["run", &number.to_string(), &rounds.to_string()])
+        };
         let more = count(2 * ROUNDS) - count(ROUNDS);
-        (path.name, more as f64 / (ROUNDS * path.messages) as f64)
+        (path.name, more as f64 / (ROUNDS * path.messages_per_round) as f64)
     });
-    counting::compare(BASELINE_FILE, counted)
+    counting::compare_with_baseline(BASELINE_FILE, counted)
 }

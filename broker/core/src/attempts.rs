@@ -18,43 +18,43 @@ const FILTER_SAMPLE: u64 = 100_000;
 
 /// Delivery attempts that have ended.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct AttemptCounts {
+pub struct DeliveryAttemptCounts {
     /// All attempts, whatever their result.
-    pub all: u64,
+    pub total: u64,
     /// Attempts that failed, or whose invisible time expired.
     pub failed: u64,
 }
 
-impl std::ops::AddAssign for AttemptCounts {
-    fn add_assign(&mut self, other: AttemptCounts) {
-        self.all += other.all;
+impl std::ops::AddAssign for DeliveryAttemptCounts {
+    fn add_assign(&mut self, other: DeliveryAttemptCounts) {
+        self.total += other.total;
         self.failed += other.failed;
     }
 }
 
 /// The recent delivery attempts of one group in one topic.
 #[derive(Debug, Default)]
-pub(crate) struct AttemptWindow {
-    previous: AttemptCounts,
-    current: AttemptCounts,
+pub(crate) struct DeliveryAttemptWindow {
+    previous: DeliveryAttemptCounts,
+    current: DeliveryAttemptCounts,
     begun_us: u64,
     last_us: u64,
     /// Failed messages that the committed offset has not passed yet. When it does, they do not
     /// count as successes.
     uncommitted_failures: u64,
     /// Messages that the group's filter has examined, and selected. A commit passes the others too.
-    examined: u64,
-    selected: u64,
+    filter_examined: u64,
+    filter_selected: u64,
 }
 
-impl AttemptWindow {
+impl DeliveryAttemptWindow {
     pub(crate) fn record_successes(&mut self, count: u64, now_us: u64) {
-        self.add(AttemptCounts { all: count, failed: 0 }, now_us);
+        self.add(DeliveryAttemptCounts { total: count, failed: 0 }, now_us);
     }
 
     /// Records failed attempts whose messages stay in their queue.
     pub(crate) fn record_failures(&mut self, count: u64, now_us: u64) {
-        self.add(AttemptCounts { all: count, failed: count }, now_us);
+        self.add(DeliveryAttemptCounts { total: count, failed: count }, now_us);
     }
 
     /// Records that a failed message went to the retry or dead-letter topic.
@@ -64,28 +64,30 @@ impl AttemptWindow {
     }
 
     pub(crate) fn record_filter_sample(&mut self, examined: u64, selected: u64) {
-        let divisor = 1 + self.examined / FILTER_SAMPLE;
-        self.examined = self.examined / divisor + examined.max(selected);
-        self.selected = self.selected / divisor + selected;
+        let divisor = 1 + self.filter_examined / FILTER_SAMPLE;
+        self.filter_examined = self.filter_examined / divisor + examined.max(selected);
+        self.filter_selected = self.filter_selected / divisor + selected;
     }
 
     /// Records a commit that advanced by this many offsets. They count as successes, less filtered
     /// and failed messages.
-    pub(crate) fn record_commit(&mut self, offsets: u64, now_us: u64) {
-        let scaled = offsets.saturating_mul(self.selected).saturating_add(self.examined / 2);
-        let delivered = scaled.checked_div(self.examined).unwrap_or(offsets);
+    pub(crate) fn record_commit(&mut self, offsets_advanced: u64, now_us: u64) {
+        let scaled = offsets_advanced
+            .saturating_mul(self.filter_selected)
+            .saturating_add(self.filter_examined / 2);
+        let delivered = scaled.checked_div(self.filter_examined).unwrap_or(offsets_advanced);
         let failures = delivered.min(self.uncommitted_failures);
         self.uncommitted_failures -= failures;
         self.record_successes(delivered - failures, now_us);
     }
 
-    fn add(&mut self, counts: AttemptCounts, now_us: u64) {
-        if counts.all == 0 {
+    fn add(&mut self, counts: DeliveryAttemptCounts, now_us: u64) {
+        if counts.total == 0 {
             return;
         }
-        if self.current.all == 0 || self.is_complete(now_us) || self.is_idle(now_us) {
+        if self.current.total == 0 || self.is_complete(now_us) || self.is_idle(now_us) {
             self.previous = self.recent_counts(now_us);
-            self.current = AttemptCounts::default();
+            self.current = DeliveryAttemptCounts::default();
             self.begun_us = now_us;
         }
         self.current += counts;
@@ -93,32 +95,37 @@ impl AttemptWindow {
     }
 
     fn is_complete(&self, now_us: u64) -> bool {
-        self.current.all >= WINDOW_ATTEMPTS_MIN && now_us >= self.begun_us + WINDOW_US
+        self.current.total >= WINDOW_ATTEMPTS_MIN && now_us >= self.begun_us + WINDOW_US
     }
 
     fn is_idle(&self, now_us: u64) -> bool {
         now_us >= self.last_us + IDLE_US
     }
 
-    fn recent_counts(&self, now_us: u64) -> AttemptCounts {
+    fn recent_counts(&self, now_us: u64) -> DeliveryAttemptCounts {
         let mut counts = self.current;
         if !self.is_complete(now_us) {
             counts += self.previous;
         }
-        if self.is_idle(now_us) { AttemptCounts::default() } else { counts }
+        if self.is_idle(now_us) { DeliveryAttemptCounts::default() } else { counts }
     }
 }
 
 /// The delivery attempt windows of a shard, by group and topic.
 #[derive(Debug, Default)]
-pub(crate) struct RecentAttempts(BTreeMap<(u32, u32), AttemptWindow>);
+pub(crate) struct AttemptWindowsByGroupTopic(BTreeMap<(u32, u32), DeliveryAttemptWindow>);
 
-impl RecentAttempts {
-    pub(crate) fn window_mut(&mut self, group: u32, topic: u32) -> &mut AttemptWindow {
+impl AttemptWindowsByGroupTopic {
+    pub(crate) fn window_mut(&mut self, group: u32, topic: u32) -> &mut DeliveryAttemptWindow {
         self.0.entry((group, topic)).or_default()
     }
 
-    pub(crate) fn recent_counts(&self, group: u32, topic: u32, now_us: u64) -> AttemptCounts {
+    pub(crate) fn recent_counts(
+        &self,
+        group: u32,
+        topic: u32,
+        now_us: u64,
+    ) -> DeliveryAttemptCounts {
         self.0.get(&(group, topic)).map(|window| window.recent_counts(now_us)).unwrap_or_default()
     }
 
@@ -137,36 +144,39 @@ mod tests {
     #[test]
     fn a_busy_group_that_begins_to_fail_shows_within_two_windows() {
         for failing_from in 30..50 {
-            let mut window = AttemptWindow::default();
+            let mut window = DeliveryAttemptWindow::default();
             (0..failing_from).for_each(|second| window.record_commit(100_000, second * SECOND));
             for second in failing_from..failing_from + 40 {
                 window.record_send_back(second * SECOND);
                 window.record_commit(1, second * SECOND);
             }
             let counts = window.recent_counts((failing_from + 40) * SECOND);
-            assert!(counts.failed == counts.all && counts.all >= WINDOW_ATTEMPTS_MIN, "{counts:?}");
+            assert!(
+                counts.failed == counts.total && counts.total >= WINDOW_ATTEMPTS_MIN,
+                "{counts:?}"
+            );
         }
     }
 
     #[test]
     fn failures_outlast_a_backoff_and_end_with_successes_or_idleness() {
-        let mut window = AttemptWindow::default();
+        let mut window = DeliveryAttemptWindow::default();
         window.record_failures(100, 0);
         assert_eq!(window.recent_counts(IDLE_US - 1).failed, 100);
-        assert_eq!(window.recent_counts(IDLE_US).all, 0);
+        assert_eq!(window.recent_counts(IDLE_US).total, 0);
         window.record_successes(10, 60 * SECOND);
         assert_eq!(
             window.recent_counts(60 * SECOND + WINDOW_US),
-            AttemptCounts { all: 10, failed: 0 }
+            DeliveryAttemptCounts { total: 10, failed: 0 }
         );
     }
 
     #[test]
     fn messages_that_a_filter_skips_are_no_successes() {
-        let mut window = AttemptWindow::default();
+        let mut window = DeliveryAttemptWindow::default();
         (0..3).for_each(|_| window.record_filter_sample(FILTER_SAMPLE, FILTER_SAMPLE / 50));
         (0..15).for_each(|_| window.record_send_back(0));
         window.record_commit(1000, 0);
-        assert_eq!(window.recent_counts(0), AttemptCounts { all: 20, failed: 15 });
+        assert_eq!(window.recent_counts(0), DeliveryAttemptCounts { total: 20, failed: 15 });
     }
 }

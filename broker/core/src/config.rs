@@ -1,9 +1,9 @@
 //! Settings, limits and metrics of a shard.
 
-use crate::discard::DiscardCounts;
+use crate::discard::MessagesByDiscardReason;
 use crate::format::DataFormat;
 use crate::leave_reason::MemberLeaveReason;
-use crate::settings::{RetentionLimits, SharedSettings};
+use crate::settings::{ReplicaSetSettings, RetentionLimits};
 use ringmq_access::rates::MessageRateLimiters;
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub enum FlushMode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicationConfig {
     /// Number of this broker in the replica set; it never changes.
-    pub replica: u32,
+    pub replica_number: u32,
     /// Random; used when the shard has no replica page yet.
     pub replica_id: u64,
     /// Random id of the epoch that a master begins, another one at each start.
@@ -37,12 +37,12 @@ pub struct ReplicationConfig {
     /// An idle master sends its slaves a heartbeat after this time, ms.
     pub heartbeat_ms: u64,
     /// The master stops waiting for a slave that has been silent for this long, ms.
-    pub silence_ms: u64,
+    pub slave_silence_ms_max: u64,
     /// The master stops waiting for a slave that is missing data written this long ago, ms.
-    pub lag_ms: u64,
+    pub slave_lag_ms_max: u64,
     /// A message that the slaves do not have after this time is acknowledged with
     /// `FlushSlaveTimeout`, ms.
-    pub timeout_ms: u64,
+    pub slave_ack_timeout_ms: u64,
     /// Consumers and delayed messages wait this long for the repair of a corrupt range, ms. The time runs
     /// while all replicas are online.
     pub repair_wait_ms: u64,
@@ -58,7 +58,7 @@ pub struct ReplicationConfig {
     /// What this broker's own configuration retains, without overrides.
     pub retention: RetentionLimits,
     /// The settings of the replica set that the runtime has applied.
-    pub settings: Arc<SharedSettings>,
+    pub replica_set_settings: Arc<ReplicaSetSettings>,
 }
 
 /// The controller's decision that this broker is the master of its replica set in an epoch.
@@ -74,12 +74,12 @@ pub struct ElectedEpoch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct InSyncMember {
     /// The slave's replica number.
-    pub replica: u32,
+    pub replica_number: u32,
     /// The replica id, which identifies the slave's disk. 0: that disk is gone.
-    pub id: u64,
+    pub disk_id: u64,
     /// Whether the controller has confirmed it as in sync. If not, the request is about to be sent,
     /// or its response may be lost.
-    pub is_approved: bool,
+    pub is_controller_approved: bool,
 }
 
 /// The in-sync replicas: the slaves that a master waits for.
@@ -94,7 +94,7 @@ pub struct InSyncSet {
 impl Default for ReplicationConfig {
     fn default() -> ReplicationConfig {
         ReplicationConfig {
-            replica: 0,
+            replica_number: 0,
             replica_id: 0,
             epoch_id: 0,
             address: String::new(),
@@ -102,52 +102,52 @@ impl Default for ReplicationConfig {
             min_in_sync: 2,
             rejects_below_min: false,
             heartbeat_ms: 200,
-            silence_ms: 600,
-            lag_ms: 2_000,
-            timeout_ms: 2_500,
+            slave_silence_ms_max: 600,
+            slave_lag_ms_max: 2_000,
+            slave_ack_timeout_ms: 2_500,
             repair_wait_ms: 60_000,
             skips_unrepaired: false,
             lease_ms: 1_000,
             elected: None,
             read_from_slaves: false,
             retention: RetentionLimits::default(),
-            settings: Arc::default(),
+            replica_set_settings: Arc::default(),
         }
     }
 }
 
 /// Limits of filter functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FunctionConfig {
+pub struct FilterFunctionConfig {
     /// If false, deploys are rejected, and consumers wait as for a missing function.
     pub is_enabled: bool,
     /// If false, functions are called although the broker may have missed a deploy.
-    pub needs_confirmation: bool,
+    pub needs_confirmed_deploys: bool,
     /// Maximum number of functions.
-    pub count: usize,
+    pub functions_max: usize,
     /// Maximum size of a module.
     pub module_bytes: usize,
     /// Maximum total size of all modules. Every snapshot of every shard has them.
     pub total_bytes: usize,
     /// Maximum number of instances that a shard keeps.
-    pub instances: usize,
+    pub instances_max: usize,
     /// Percentage of a shard's time that functions may use.
-    pub share_percent: u32,
+    pub shard_time_percent: u32,
     /// Limits of each call.
-    pub call: ringmq_function::FunctionLimits,
+    pub call_limits: ringmq_function::FunctionLimits,
 }
 
-impl Default for FunctionConfig {
-    fn default() -> FunctionConfig {
-        FunctionConfig {
+impl Default for FilterFunctionConfig {
+    fn default() -> FilterFunctionConfig {
+        FilterFunctionConfig {
             is_enabled: true,
-            needs_confirmation: true,
-            count: 64,
+            needs_confirmed_deploys: true,
+            functions_max: 64,
             module_bytes: 256 << 10,
             total_bytes: 4 << 20,
-            instances: 16,
-            share_percent: 25,
-            call: ringmq_function::FunctionLimits::default(),
+            instances_max: 16,
+            shard_time_percent: 25,
+            call_limits: ringmq_function::FunctionLimits::default(),
         }
     }
 }
@@ -251,9 +251,9 @@ pub struct ShardConfig {
     /// Idempotent producers are remembered for this time after their last message, ms.
     pub idempotence_memory_ms: u64,
     /// Maximum number of keys in compacted topics. Each takes about 80 bytes of memory.
-    pub latest_keys: usize,
+    pub compacted_keys_max: usize,
     /// How long a compacted topic keeps a tombstone, ms.
-    pub deleted_keys_ms: u64,
+    pub tombstone_retention_ms: u64,
     /// Maximum number of open transactions.
     pub transactions: usize,
     /// Maximum number of resolved transactions whose outcome is remembered.
@@ -283,7 +283,7 @@ pub struct ShardConfig {
     /// only where a read hit corruption.
     pub scrub_rate: u64,
     /// How queues move to other brokers.
-    pub moves: MoveConfig,
+    pub moves: QueueMoveConfig,
     /// Maximum number of fetches waiting for messages. The same limit holds for pops.
     pub waiting_fetches: usize,
     /// Maximum number of fetches waiting for messages of one queue.
@@ -298,7 +298,7 @@ pub struct ShardConfig {
     /// Maximum bytes of SQL expressions in one fetch: each may have to be parsed.
     pub filter_bytes: usize,
     /// Limits of filter functions.
-    pub functions: FunctionConfig,
+    pub functions: FilterFunctionConfig,
     /// Maximum number of produce requests waiting for their write.
     pub waiting_produces: usize,
     /// Messages that waited for longer than this before the shard could take them are rejected, ms.
@@ -350,15 +350,15 @@ pub struct ShardConfig {
 
 /// How queues move to other brokers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MoveConfig {
+pub struct QueueMoveConfig {
     /// Bytes a second, for the whole broker; 0: no limit.
-    pub rate: u64,
+    pub bytes_per_second: u64,
     /// Queues that are copied at a time.
     pub concurrency: u32,
     /// Maximum time to wait for consumers to release a moving queue.
-    pub release_ms: u64,
+    pub consumer_release_timeout_ms: u64,
     /// Maximum time for which a moving queue is frozen, so that no broker serves it.
-    pub freeze_ms: u64,
+    pub freeze_timeout_ms: u64,
     /// Delayed messages that are due within this time are not copied.
     pub timer_lead_ms: u64,
 }
@@ -379,20 +379,20 @@ impl ShardConfig {
         self.scrub_rate = new.scrub_rate;
         self.moves = new.moves;
         self.request_wait_ms = new.request_wait_ms;
-        self.latest_keys = new.latest_keys;
-        self.deleted_keys_ms = new.deleted_keys_ms;
+        self.compacted_keys_max = new.compacted_keys_max;
+        self.tombstone_retention_ms = new.tombstone_retention_ms;
         self.transactions = new.transactions;
         self.pop_in_flight = new.pop_in_flight;
         self.pop_unmatched = new.pop_unmatched;
         self.functions.is_enabled = new.functions.is_enabled;
-        self.functions.needs_confirmation = new.functions.needs_confirmation;
-        self.functions.share_percent = new.functions.share_percent;
+        self.functions.needs_confirmed_deploys = new.functions.needs_confirmed_deploys;
+        self.functions.shard_time_percent = new.functions.shard_time_percent;
         self.topics = new.topics;
         self.queues = new.queues;
         self.groups = new.groups;
         self.members = new.members;
         self.create_groups = new.create_groups;
-        self.replication.settings = Arc::clone(&new.replication.settings);
+        self.replication.replica_set_settings = Arc::clone(&new.replication.replica_set_settings);
     }
 
     /// Defaults for shard `shard` of `shards`.
@@ -437,8 +437,8 @@ impl ShardConfig {
             timers_recalled: 100_000,
             idempotent_producers: 100_000,
             idempotence_memory_ms: 3_600_000,
-            latest_keys: 5_000_000,
-            deleted_keys_ms: 24 * 3_600_000,
+            compacted_keys_max: 5_000_000,
+            tombstone_retention_ms: 24 * 3_600_000,
             transactions: 100_000,
             transactions_resolved: 100_000,
             transaction_memory_ms: 24 * 3_600_000,
@@ -450,11 +450,11 @@ impl ShardConfig {
             pop_bindings: 100_000,
             pops_in_flight: 1_000_000,
             scrub_rate: 10 << 20,
-            moves: MoveConfig {
-                rate: 100 << 20,
+            moves: QueueMoveConfig {
+                bytes_per_second: 100 << 20,
                 concurrency: 4,
-                release_ms: 10_000,
-                freeze_ms: 2_000,
+                consumer_release_timeout_ms: 10_000,
+                freeze_timeout_ms: 2_000,
                 timer_lead_ms: 600_000,
             },
             waiting_fetches: 65_536,
@@ -463,7 +463,7 @@ impl ShardConfig {
             fetch_filters: 1024,
             filter_tags: 64,
             filter_bytes: 64 << 10,
-            functions: FunctionConfig::default(),
+            functions: FilterFunctionConfig::default(),
             waiting_produces: 262_144,
             request_wait_ms: 3_000,
             unindexed_segments: 8,
@@ -536,7 +536,7 @@ impl HostStats {
     /// A disk is under pressure below this multiple of its minimum free space.
     const PRESSURE_FACTOR: u64 = 2;
 
-    pub(crate) fn is_under_pressure(&self) -> bool {
+    pub(crate) fn is_low_on_disk(&self) -> bool {
         self.disk_free < self.disk_reserve.saturating_mul(HostStats::PRESSURE_FACTOR)
     }
 }
@@ -633,9 +633,9 @@ pub struct ShardMetrics {
     /// Messages that have expired, so consumers can no longer read them.
     pub expired_messages: u64,
     /// Messages that were destroyed.
-    pub discarded: DiscardCounts,
+    pub discarded: MessagesByDiscardReason,
     /// Messages in the trash.
-    pub trashed: DiscardCounts,
+    pub trashed: MessagesByDiscardReason,
     /// How far the wall clock is ahead of the time that retention uses, ms. It is not 0 after a
     /// clock jump, until the clock has held for long enough.
     pub clock_ahead_ms: u64,

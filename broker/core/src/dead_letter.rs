@@ -26,7 +26,7 @@ pub(crate) fn build_dead_letter(
         tag: message.tag(),
         keys: &keys,
         properties: &properties,
-        group: message.group(),
+        message_group: message.group(),
         flag: message.flag(),
         born_host: message.born_host(),
         born_ms: record.header.born_ms.get(),

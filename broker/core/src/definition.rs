@@ -16,10 +16,10 @@ use ringmq_schema::field_ids::FieldSet;
 /// Settings that merge per field.
 pub(crate) trait MergeableSettings: Clone {
     /// The fields of which a wrong value can lose messages.
-    const CRITICAL: &[u8] = &[];
+    const DATA_LOSS_FIELDS: &[u8] = &[];
 
     /// The fields that merge, with their encoded values.
-    fn values(&self) -> Vec<(u8, Vec<u8>)>;
+    fn encoded_fields(&self) -> Vec<(u8, Vec<u8>)>;
 
     /// Sets a field. `None`: it is unknown, or the value is invalid.
     fn set(&mut self, field: u8, value: &[u8]) -> Option<()>;
@@ -28,14 +28,14 @@ pub(crate) trait MergeableSettings: Clone {
     fn is_default(field: u8, value: &[u8]) -> bool;
 
     /// How safe the value of a critical field is. 0 for other fields.
-    fn safety(_field: u8, _value: &[u8], _config: &ShardConfig) -> u64 {
+    fn safety_rank(_field: u8, _value: &[u8], _config: &ShardConfig) -> u64 {
         0
     }
 }
 
 /// The settings of a topic or group, with the entries that they are derived from.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ObjectDefinition<S> {
+pub(crate) struct TopicOrGroupDefinition<S> {
     pub(crate) origin: DefinitionOrigin,
     pub(crate) settings: S,
     pub(crate) entries: FieldEntries,
@@ -49,25 +49,25 @@ pub(crate) struct DefinitionUpdate<S> {
     /// The fields that the request has.
     pub(crate) fields: FieldSet,
     /// The sender does not say which fields its user named.
-    pub(crate) is_whole: bool,
+    pub(crate) is_whole_object_update: bool,
     pub(crate) scope: EntryScope,
     pub(crate) stamp: u64,
 }
 
-impl<S: MergeableSettings> ObjectDefinition<S> {
+impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
     /// Validates a definition from another broker. `None`: this release does not understand one of
     /// the entries.
     pub(crate) fn from_peer(
         origin: DefinitionOrigin,
         settings: S,
         entries: FieldEntries,
-    ) -> Option<ObjectDefinition<S>> {
+    ) -> Option<TopicOrGroupDefinition<S>> {
         let mut scratch = settings.clone();
         for entry in entries.iter() {
             let [field] = entry.key[..] else { return None };
             scratch.set(field, &entry.value)?;
         }
-        Some(ObjectDefinition { origin, settings, entries })
+        Some(TopicOrGroupDefinition { origin, settings, entries })
     }
 
     /// The definition's entries, stored or implied.
@@ -79,11 +79,12 @@ impl<S: MergeableSettings> ObjectDefinition<S> {
         &self,
         update: DefinitionUpdate<S>,
         config: &ShardConfig,
-    ) -> ObjectDefinition<S> {
-        let DefinitionUpdate { settings, fields, is_whole, scope, stamp } = update;
+    ) -> TopicOrGroupDefinition<S> {
+        let DefinitionUpdate { settings, fields, is_whole_object_update: is_whole, scope, stamp } =
+            update;
         let before = self.all_entries();
-        let present = self.settings.values();
-        let given = settings.values().into_iter().filter(|(field, _)| fields.has(*field));
+        let present = self.settings.encoded_fields();
+        let given = settings.encoded_fields().into_iter().filter(|(field, _)| fields.has(*field));
         let (named, unchanged): (Vec<_>, Vec<_>) =
             given.partition(|value| !is_whole || !present.contains(value));
         let named =
@@ -92,55 +93,62 @@ impl<S: MergeableSettings> ObjectDefinition<S> {
             .merged(&named.chain(self.infer_entries(unchanged, scope, stamp, config)).collect());
         let mut origin = self.origin;
         if scope == EntryScope::Cluster && entries != before {
-            origin.changed = stamp.max(origin.changed.saturating_add(1));
+            origin.changed_stamp = stamp.max(origin.changed_stamp.saturating_add(1));
         }
-        ObjectDefinition { origin, settings, entries }.derive_settings(config)
+        TopicOrGroupDefinition { origin, settings, entries }.derive_settings(config)
     }
 
     /// The definition after a create for all brokers, of an object that was on some only.
-    pub(crate) fn to_cluster_wide(&self, stamp: u64, config: &ShardConfig) -> ObjectDefinition<S> {
+    pub(crate) fn to_cluster_wide(
+        &self,
+        stamp: u64,
+        config: &ShardConfig,
+    ) -> TopicOrGroupDefinition<S> {
         let mut next = self.clone();
-        next.origin.everywhere = true;
-        next.origin.changed = stamp.max(self.origin.changed);
+        next.origin.is_cluster_wide = true;
+        next.origin.changed_stamp = stamp.max(self.origin.changed_stamp);
         next.entries = self.all_entries().merged(&self.creation_entries(stamp));
-        next.renew_overrides();
+        next.restamp_broker_overrides();
         next.derive_settings(config)
     }
 
     /// Makes the entries for this broker as new as the last change for all brokers.
-    pub(crate) fn renew_overrides(&mut self) {
-        let renew = |entry: FieldEntry| match entry.scope == EntryScope::Broker && entry.is_strong {
-            true => FieldEntry { stamp: entry.stamp.max(self.origin.changed), ..entry },
-            false => entry,
-        };
+    pub(crate) fn restamp_broker_overrides(&mut self) {
+        let renew =
+            |entry: FieldEntry| match entry.scope == EntryScope::Broker && entry.supersedes_older {
+                true => FieldEntry { stamp: entry.stamp.max(self.origin.changed_stamp), ..entry },
+                false => entry,
+            };
         self.entries = self.entries.iter().cloned().map(renew).collect();
     }
 
     /// Merges the definition of another broker. Merging the same one again changes nothing.
     pub(crate) fn merged(
         &self,
-        theirs: &ObjectDefinition<S>,
+        theirs: &TopicOrGroupDefinition<S>,
         config: &ShardConfig,
-    ) -> ObjectDefinition<S> {
+    ) -> TopicOrGroupDefinition<S> {
         let incoming = self.incoming_entries(theirs, config);
-        let fields = self.settings.values();
+        let fields = self.settings.encoded_fields();
         let merges = |entry: &&FieldEntry| fields.iter().any(|(field, _)| entry.key == [*field]);
         let entries: FieldEntries =
             self.all_entries().iter().chain(incoming.iter()).filter(merges).cloned().collect();
         let is_taken = !incoming.is_empty() || self.is_older_than(theirs);
-        let changed = self.origin.changed.max(if is_taken { theirs.origin.changed } else { 0 });
-        let is_outdated = |side: &ObjectDefinition<S>| {
-            side.origin.changed == changed && side.differs_from(&entries, config)
+        let changed =
+            self.origin.changed_stamp.max(if is_taken { theirs.origin.changed_stamp } else { 0 });
+        let is_outdated = |side: &TopicOrGroupDefinition<S>| {
+            side.origin.changed_stamp == changed && side.cluster_settings_differ(&entries, config)
         };
         let is_changed = is_outdated(self) || is_taken && is_outdated(theirs);
         let origin = DefinitionOrigin {
-            life: self.origin.life.max(theirs.origin.life),
-            changed: changed.saturating_add(is_changed.into()),
-            everywhere: self.origin.everywhere || theirs.origin.everywhere,
+            created_stamp: self.origin.created_stamp.max(theirs.origin.created_stamp),
+            changed_stamp: changed.saturating_add(is_changed.into()),
+            is_cluster_wide: self.origin.is_cluster_wide || theirs.origin.is_cluster_wide,
             ..self.origin
         };
         let settings = self.settings.clone();
-        let mut merged = ObjectDefinition { origin, settings, entries }.derive_settings(config);
+        let mut merged =
+            TopicOrGroupDefinition { origin, settings, entries }.derive_settings(config);
         let was_whole =
             self.entries.is_empty() && (theirs.entries.is_empty() || origin == self.origin);
         if was_whole && merged.entries == merged.implied_entries() {
@@ -150,9 +158,9 @@ impl<S: MergeableSettings> ObjectDefinition<S> {
     }
 
     /// Sets each field that has an entry.
-    pub(crate) fn derive_settings(mut self, config: &ShardConfig) -> ObjectDefinition<S> {
+    pub(crate) fn derive_settings(mut self, config: &ShardConfig) -> TopicOrGroupDefinition<S> {
         self.origin.has_local_settings &= self.entries.is_empty();
-        for (field, present) in self.settings.values() {
+        for (field, present) in self.settings.encoded_fields() {
             let here = effective_value::<S>(&self.entries, field, EntryScope::Broker, config);
             self.origin.has_local_settings |=
                 here != effective_value::<S>(&self.entries, field, EntryScope::Cluster, config);
@@ -164,7 +172,12 @@ impl<S: MergeableSettings> ObjectDefinition<S> {
     }
 
     fn implied_entries(&self) -> FieldEntries {
-        let DefinitionOrigin { life, changed, has_local_settings: own, .. } = self.origin;
+        let DefinitionOrigin {
+            created_stamp: life,
+            changed_stamp: changed,
+            has_local_settings: own,
+            ..
+        } = self.origin;
         if changed == 0 {
             return FieldEntries::default();
         }
@@ -172,16 +185,16 @@ impl<S: MergeableSettings> ObjectDefinition<S> {
             return self.creation_entries(changed);
         }
         let scope = if own { EntryScope::Broker } else { EntryScope::Cluster };
-        let values = self.settings.values().into_iter();
+        let values = self.settings.encoded_fields().into_iter();
         values.map(|(field, value)| strong_entry(field, value, scope, changed)).collect()
     }
 
     /// The entries of a create. Its user relies on critical fields even without naming them.
     fn creation_entries(&self, stamp: u64) -> FieldEntries {
-        let values = self.settings.values().into_iter();
+        let values = self.settings.encoded_fields().into_iter();
         values
             .map(|(field, value)| {
-                let yields = !S::CRITICAL.contains(&field) && S::is_default(field, &value);
+                let yields = !S::DATA_LOSS_FIELDS.contains(&field) && S::is_default(field, &value);
                 weak_entry(
                     field,
                     value,
@@ -193,30 +206,41 @@ impl<S: MergeableSettings> ObjectDefinition<S> {
     }
 
     /// Whether an older broker would replace this definition by the other.
-    fn is_older_than(&self, theirs: &ObjectDefinition<S>) -> bool {
-        !theirs.origin.has_local_settings && theirs.origin.changed > self.origin.changed
+    fn is_older_than(&self, theirs: &TopicOrGroupDefinition<S>) -> bool {
+        !theirs.origin.has_local_settings && theirs.origin.changed_stamp > self.origin.changed_stamp
     }
 
     /// The entries that the definition of another broker contributes.
-    fn incoming_entries(&self, theirs: &ObjectDefinition<S>, config: &ShardConfig) -> FieldEntries {
-        let DefinitionOrigin { life, changed, .. } = theirs.origin;
+    fn incoming_entries(
+        &self,
+        theirs: &TopicOrGroupDefinition<S>,
+        config: &ShardConfig,
+    ) -> FieldEntries {
+        let DefinitionOrigin { created_stamp: life, changed_stamp: changed, .. } = theirs.origin;
         let is_exact = !theirs.entries.is_empty() || changed == life;
         // Two brokers got the same last command, and have forgotten their entries. One may have missed another.
         let is_tie = self.entries.is_empty()
             && !self.origin.has_local_settings
-            && changed == self.origin.changed;
+            && changed == self.origin.changed_stamp;
         let mut incoming = Vec::new();
         if is_exact || is_tie {
             incoming.extend(theirs.all_entries().cluster_scoped().iter().cloned());
         } else if self.is_older_than(theirs) {
-            incoming =
-                self.infer_entries(theirs.settings.values(), EntryScope::Cluster, changed, config);
+            incoming = self.infer_entries(
+                theirs.settings.encoded_fields(),
+                EntryScope::Cluster,
+                changed,
+                config,
+            );
         }
         // A second creation must shorten no retention, even if one side has no entries that say so.
-        let is_unstamped = self.origin.life == 0 && self.origin.changed == 0;
-        if life > self.origin.life && self.is_older_than(theirs) && (!is_exact || is_unstamped) {
-            let values = self.settings.values().into_iter();
-            let critical = values.filter(|(field, _)| S::CRITICAL.contains(field));
+        let is_unstamped = self.origin.created_stamp == 0 && self.origin.changed_stamp == 0;
+        if life > self.origin.created_stamp
+            && self.is_older_than(theirs)
+            && (!is_exact || is_unstamped)
+        {
+            let values = self.settings.encoded_fields().into_iter();
+            let critical = values.filter(|(field, _)| S::DATA_LOSS_FIELDS.contains(field));
             incoming.extend(
                 critical
                     .map(|(field, value)| weak_entry(field, value, EntryScope::Cluster, changed)),
@@ -235,13 +259,13 @@ impl<S: MergeableSettings> ObjectDefinition<S> {
         config: &ShardConfig,
     ) -> Vec<FieldEntry> {
         let entries = self.all_entries();
-        let present = self.settings.values();
+        let present = self.settings.encoded_fields();
         let mut inferred = Vec::new();
         for (field, value) in values {
             let applies_here = present.iter().any(|it| it.0 == field && it.1 == value);
             let is_known =
                 effective_value::<S>(&entries, field, scope, config).is_some_and(|it| *it == value);
-            if S::CRITICAL.contains(&field) && (applies_here || is_known) {
+            if S::DATA_LOSS_FIELDS.contains(&field) && (applies_here || is_known) {
                 inferred.push(weak_entry(field, value, scope, stamp));
             } else if !is_known {
                 inferred.push(strong_entry(field, value, scope, stamp));
@@ -251,9 +275,9 @@ impl<S: MergeableSettings> ObjectDefinition<S> {
     }
 
     /// Whether these entries give the cluster other settings than this definition does.
-    fn differs_from(&self, entries: &FieldEntries, config: &ShardConfig) -> bool {
+    fn cluster_settings_differ(&self, entries: &FieldEntries, config: &ShardConfig) -> bool {
         let own = self.all_entries();
-        self.settings.values().iter().any(|(field, value)| {
+        self.settings.encoded_fields().iter().any(|(field, value)| {
             let before = effective_value::<S>(&own, *field, EntryScope::Cluster, config);
             // A broker's own settings say nothing about those of the cluster.
             let before = before.or((!self.origin.has_local_settings).then_some(&value[..]));
@@ -269,13 +293,17 @@ fn effective_value<'a, S: MergeableSettings>(
     scope: EntryScope,
     config: &ShardConfig,
 ) -> Option<&'a [u8]> {
-    Some(&entries.effective_entry(&[field], scope, |value| S::safety(field, value, config))?.value)
+    Some(
+        &entries
+            .effective_entry(&[field], scope, |value| S::safety_rank(field, value, config))?
+            .value,
+    )
 }
 
 fn strong_entry(field: u8, value: Vec<u8>, scope: EntryScope, stamp: u64) -> FieldEntry {
-    FieldEntry { key: vec![field], scope, value, stamp, is_strong: true }
+    FieldEntry { key: vec![field], scope, value, stamp, supersedes_older: true }
 }
 
 fn weak_entry(field: u8, value: Vec<u8>, scope: EntryScope, stamp: u64) -> FieldEntry {
-    FieldEntry { is_strong: false, ..strong_entry(field, value, scope, stamp) }
+    FieldEntry { supersedes_older: false, ..strong_entry(field, value, scope, stamp) }
 }

@@ -40,16 +40,16 @@ impl DiscardReason {
     }
 
     /// Whether the data goes to the trash.
-    pub fn is_trashed(self) -> bool {
+    pub fn goes_to_trash(self) -> bool {
         self >= DiscardReason::Moved
     }
 }
 
 /// Numbers of messages, by [`DiscardReason`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DiscardCounts(pub(crate) [u64; DiscardReason::ALL.len()]);
+pub struct MessagesByDiscardReason(pub(crate) [u64; DiscardReason::ALL.len()]);
 
-impl DiscardCounts {
+impl MessagesByDiscardReason {
     /// The number for one reason.
     pub fn count(&self, reason: DiscardReason) -> u64 {
         self.0[reason as usize]
@@ -66,11 +66,11 @@ pub(crate) struct DiscardPermit<'a>(Option<&'a mut u64>);
 
 impl DiscardPermit<'_> {
     /// For recovery and replication, which repeat what a master has decided and counted.
-    pub(crate) fn replay() -> DiscardPermit<'static> {
+    pub(crate) fn for_replay() -> DiscardPermit<'static> {
         DiscardPermit(None)
     }
 
-    pub(crate) fn count(&mut self, messages: u64) {
+    pub(crate) fn count_discarded(&mut self, messages: u64) {
         if let Some(counter) = &mut self.0 {
             **counter = counter.saturating_add(messages);
         }
@@ -105,7 +105,7 @@ pub struct DiscardedMessages {
     /// The messages, without queues that have none.
     pub queues: Vec<DiscardedQueue>,
     /// The committed offsets at that time.
-    pub offsets: Vec<DiscardedOffset>,
+    pub offsets: Vec<DiscardedCommittedOffset>,
 }
 
 /// The discarded messages of one queue.
@@ -116,14 +116,14 @@ pub struct DiscardedQueue {
     /// Offsets of the messages.
     pub offsets: Range<u64>,
     /// Delayed and half messages, which have no offset yet.
-    pub pending: u64,
+    pub delayed_and_half_messages: u64,
 }
 
 /// How far a group had consumed a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DiscardedOffset {
+pub struct DiscardedCommittedOffset {
     /// The group if a topic is discarded, and the topic if a group is.
-    pub name: String,
+    pub group_or_topic_name: String,
     /// Number of the queue on this broker.
     pub queue: u32,
     /// The first offset that was not consumed.
@@ -132,8 +132,11 @@ pub struct DiscardedOffset {
 
 impl DiscardedMessages {
     /// Number of messages, with delayed and half ones.
-    pub fn messages(&self) -> u64 {
-        let counts = self.queues.iter().map(|it| [it.offsets.end - it.offsets.start, it.pending]);
+    pub fn message_count(&self) -> u64 {
+        let counts = self
+            .queues
+            .iter()
+            .map(|it| [it.offsets.end - it.offsets.start, it.delayed_and_half_messages]);
         counts.flatten().fold(0, u64::saturating_add)
     }
 }
@@ -144,7 +147,9 @@ impl fmt::Display for DiscardedMessages {
         for DiscardedQueue { queue, offsets, .. } in self.queues.iter().take(SHOWN_MAX) {
             write!(f, ", queue {queue} offsets {offsets:?}")?;
         }
-        for DiscardedOffset { name, queue, offset } in self.offsets.iter().take(SHOWN_MAX) {
+        for DiscardedCommittedOffset { group_or_topic_name: name, queue, offset } in
+            self.offsets.iter().take(SHOWN_MAX)
+        {
             write!(f, ", committed {name}/{queue} at {offset}")?;
         }
         if self.queues.len().max(self.offsets.len()) > SHOWN_MAX {
@@ -168,20 +173,20 @@ pub struct DiscardEvent {
 /// Coordinates a deletion between the shards of a broker; `topics/deletions.rs` has the protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)]
-pub enum DeletionMessage {
+pub enum InterShardDeletionMessage {
     /// To all shards: a user deletes this name, so its trash is emptied.
-    Requested { is_group: bool, name: String, object: Option<ObjectId>, user: Option<Arc<str>> },
+    UserDeleted { is_group: bool, name: String, object: Option<ObjectId>, user: Option<Arc<str>> },
     /// To all shards: a peer's deletion of this topic bypasses the trash. Only what may be newer
     /// stays there.
-    Erased { name: String, stamp: u64 },
+    ErasedByPeer { name: String, stamp: u64 },
     /// To all shards: stop sends to these objects, and look for data newer than the stamp.
-    Check { number: u64, objects: Vec<ObjectId>, stamp: u64 },
+    StopSendsAndFindNewer { number: u64, objects: Vec<ObjectId>, stamp: u64 },
     /// To all shards: the objects will be deleted. Put their data into the trash.
     TrashAll { number: u64, reason: DiscardReason },
     /// To all shards: the topic survives. Put its older messages into the trash.
     TrashOlder { number: u64 },
     /// To all shards: the objects stay, and sends resume.
-    Resume { number: u64 },
-    /// To the home shard: `Check` is done, or the trash is durable.
+    ResumeSends { number: u64 },
+    /// To the home shard: `StopSendsAndFindNewer` is done, or the trash is durable.
     Done { number: u64, has_newer: bool },
 }

@@ -14,7 +14,7 @@ use crate::interface::Block;
 use crate::log::tail_cache::TailCache;
 use crate::peer::{FunctionModule, QueueId};
 use crate::reads::record_slices::{LogBlock, is_expected_record};
-use crate::reads::windows::WindowCache;
+use crate::reads::windows::LogWindowCache;
 use crate::request::{RequestError, request_error};
 use ringmq_filter::{
     Error, FilterExpression, FunctionCall, KEYS, MESSAGE_GROUP, MessageProperties, TAGS, evaluate,
@@ -74,7 +74,7 @@ impl MessageFilter {
         match self {
             MessageFilter::Tags(tags) => tags.contains(&entry.tag_hash),
             MessageFilter::Sql(sql) => {
-                sql.tags.as_ref().is_none_or(|tags| tags.contains(&entry.tag_hash))
+                sql.required_tag_hashes.as_ref().is_none_or(|tags| tags.contains(&entry.tag_hash))
             }
         }
     }
@@ -85,9 +85,9 @@ impl MessageFilter {
 pub(crate) struct SqlFilter {
     expression: Rc<FilterExpression>,
     /// The functions that it calls, once a request has bound them.
-    bound: Option<BoundFunctions>,
+    bound_functions: Option<BoundFunctions>,
     /// Only records with one of these hashes are examined: equal tags have equal hashes.
-    tags: Option<Vec<u32>>,
+    required_tag_hashes: Option<Vec<u32>>,
 }
 
 /// The versions of functions that an expression calls.
@@ -106,7 +106,7 @@ struct BoundFunctions {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FilterVerdict {
     pub(crate) is_match: bool,
-    pub(crate) work: u32,
+    pub(crate) work_cost: u32,
 }
 
 impl SqlFilter {
@@ -117,7 +117,7 @@ impl SqlFilter {
 
     /// A string that uniquely identifies the expression and the versions of its functions.
     fn identity(&self) -> &str {
-        self.bound.as_ref().map_or(self.text(), |bound| &bound.identity)
+        self.bound_functions.as_ref().map_or(self.text(), |bound| &bound.identity)
     }
 
     pub(crate) fn calls(&self) -> &[FunctionCall] {
@@ -140,8 +140,8 @@ impl SqlFilter {
         };
         SqlFilter {
             expression: Rc::clone(&self.expression),
-            bound: Some(bound),
-            tags: self.tags.clone(),
+            bound_functions: Some(bound),
+            required_tag_hashes: self.required_tag_hashes.clone(),
         }
     }
 
@@ -149,28 +149,29 @@ impl SqlFilter {
     /// comes from disk. `None`: it needs a turn to call functions (`calls/`).
     #[inline]
     pub(crate) fn try_evaluate(&self, bytes: &[u8], is_from_disk: bool) -> Option<FilterVerdict> {
-        match &self.bound {
+        match &self.bound_functions {
             None => Some(self.evaluate_record(bytes, is_from_disk)),
-            Some(bound) => self.evaluate_in_turn(bound, bytes, is_from_disk),
+            Some(bound) => self.evaluate_in_function_turn(bound, bytes, is_from_disk),
         }
     }
 
     #[inline(never)] // It stays out of the loops of fetches without functions.
-    fn evaluate_in_turn(
+    fn evaluate_in_function_turn(
         &self,
         bound: &BoundFunctions,
         bytes: &[u8],
         is_from_disk: bool,
     ) -> Option<FilterVerdict> {
-        let mut turn = bound.runner.borrow().turn.filter(|turn| turn.digest == bound.digest)?;
+        let mut turn =
+            bound.runner.borrow().turn.filter(|turn| turn.functions_digest == bound.digest)?;
         let verdict = self.evaluate_record(bytes, is_from_disk);
-        turn.work = turn.work.saturating_add(verdict.work);
+        turn.work_units_used = turn.work_units_used.saturating_add(verdict.work_cost);
         bound.runner.borrow_mut().turn = Some(turn);
         Some(verdict)
     }
 
     fn evaluate_record(&self, bytes: &[u8], is_from_disk: bool) -> FilterVerdict {
-        let malformed = FilterVerdict { is_match: true, work: MALFORMED_WORK };
+        let malformed = FilterVerdict { is_match: true, work_cost: MALFORMED_WORK };
         let Ok((_, Some(found))) = record::read_at(bytes, 0) else { return malformed };
         if is_from_disk && found.check_payload().is_err() {
             return malformed;
@@ -194,7 +195,7 @@ impl SqlFilter {
         let work = message.work.get();
         FilterVerdict {
             is_match: is_true || work > EVALUATION_WORK_MAX,
-            work: MESSAGE_WORK
+            work_cost: MESSAGE_WORK
                 + (bytes.len() / BYTES_PER_WORK) as u32
                 + work
                 + message.call_work.get(),
@@ -254,8 +255,8 @@ impl MessageProperties for FilterMessageView<'_> {
     }
 
     #[inline(never)]
-    fn call(&self, index: usize) -> Option<bool> {
-        let Some(bound) = &self.sql.bound else {
+    fn call_function(&self, index: usize) -> Option<bool> {
+        let Some(bound) = &self.sql.bound_functions else {
             self.has_fault.set(true);
             return None;
         };
@@ -263,7 +264,7 @@ impl MessageProperties for FilterMessageView<'_> {
         let module = &bound.modules[index];
         let (result, fuel) =
             bound.runner.borrow_mut().call(call, module, self.header, self.message);
-        let min = if result == Err(FunctionFaultKind::Fuel) { OUT_OF_FUEL_WORK } else { 0 };
+        let min = if result == Err(FunctionFaultKind::OutOfFuel) { OUT_OF_FUEL_WORK } else { 0 };
         let work = (fuel / FUEL_PER_WORK).clamp(min.into(), EVALUATION_WORK_MAX.into()) as u32;
         self.call_work.set(self.call_work.get() + work);
         self.has_fault.set(result.is_err());
@@ -274,25 +275,25 @@ impl MessageProperties for FilterMessageView<'_> {
         self.has_fault.get()
     }
 
-    fn record_comparisons(&self, characters: usize) {
+    fn record_like_comparisons(&self, characters: usize) {
         let more = (characters / VALUE_BYTES_PER_WORK) as u32;
         self.work.set(self.work.get().saturating_add(more));
     }
 }
 
 /// Evaluates SQL filters on cached records, before it is decided what must be read from disk.
-pub(crate) struct CachedRecordEvaluator<'a, B> {
+pub(crate) struct CachedRecordFilter<'a, B> {
     tail: &'a TailCache<B>,
-    windows: &'a mut WindowCache<B>,
-    last: Option<LogBlock<B>>,
+    windows: &'a mut LogWindowCache<B>,
+    last_window: Option<LogBlock<B>>,
 }
 
-impl<'a, B: Block> CachedRecordEvaluator<'a, B> {
+impl<'a, B: Block> CachedRecordFilter<'a, B> {
     pub(crate) fn new(
         tail: &'a TailCache<B>,
-        windows: &'a mut WindowCache<B>,
-    ) -> CachedRecordEvaluator<'a, B> {
-        CachedRecordEvaluator { tail, windows, last: None }
+        windows: &'a mut LogWindowCache<B>,
+    ) -> CachedRecordFilter<'a, B> {
+        CachedRecordFilter { tail, windows, last_window: None }
     }
 
     /// Evaluates the filter for a cached record. `None`: the record must be read first, or needs a
@@ -309,13 +310,13 @@ impl<'a, B: Block> CachedRecordEvaluator<'a, B> {
         if let Some(slice) = self.tail.slice(position, bytes) {
             return sql.try_evaluate(slice.bytes(), false);
         }
-        let slice = self.windows.cached_record(&mut self.last, base, position, bytes)?;
+        let slice = self.windows.cached_record(&mut self.last_window, base, position, bytes)?;
         // A record that is not the one in the index is reported when it is to be sent.
         let matches_index = is_expected_record(&slice, id, offset);
         Some(if matches_index {
             sql.try_evaluate(slice.bytes(), true)?
         } else {
-            FilterVerdict { is_match: true, work: MESSAGE_WORK }
+            FilterVerdict { is_match: true, work_cost: MESSAGE_WORK }
         })
     }
 }
@@ -341,8 +342,12 @@ impl SqlFilterCache {
         }
         let expression = FilterExpression::parse(text).map_err(|error| bad_filter(&error))?;
         let hashes = |tags: &mut dyn Iterator<Item = &str>| tags.map(record::tag_hash).collect();
-        let tags = expression.tags().map(|mut tags| hashes(&mut tags));
-        let sql = Rc::new(SqlFilter { expression: Rc::new(expression), bound: None, tags });
+        let tags = expression.required_tags().map(|mut tags| hashes(&mut tags));
+        let sql = Rc::new(SqlFilter {
+            expression: Rc::new(expression),
+            bound_functions: None,
+            required_tag_hashes: tags,
+        });
         let text: Rc<str> = text.into();
         self.by_use.insert(self.uses, Rc::clone(&text));
         self.by_text.insert(text, (self.uses, Rc::clone(&sql)));
@@ -356,7 +361,7 @@ impl SqlFilterCache {
 }
 
 fn bad_filter(error: &Error) -> RequestError {
-    request_error(Status::BadFilter, format!("{error}\n{}", error.caret()))
+    request_error(Status::BadFilter, format!("{error}\n{}", error.excerpt_with_caret()))
 }
 
 #[cfg(test)]
@@ -388,7 +393,7 @@ mod tests {
         ] {
             let verdict = sql(text).evaluate_record(&bytes, true);
             assert_eq!(verdict.is_match, expected, "{text}");
-            assert!(verdict.work >= MESSAGE_WORK && verdict.work < 100);
+            assert!(verdict.work_cost >= MESSAGE_WORK && verdict.work_cost < 100);
         }
         assert!(sql("TAGS IS NULL").evaluate_record(&record(&[], Some("")), false).is_match);
     }
@@ -410,7 +415,7 @@ mod tests {
         let payload = record::HEADER_BYTES;
         bytes[payload..payload + 4].copy_from_slice(&[0xff; 4]);
         let verdict = filter.evaluate_record(&bytes, false);
-        assert!(verdict.is_match && verdict.work == MALFORMED_WORK);
+        assert!(verdict.is_match && verdict.work_cost == MALFORMED_WORK);
     }
 
     /// promise: bounded
@@ -420,8 +425,12 @@ mod tests {
         let bytes = record(&[("a", &long)], None);
         let terms = vec!["a CONTAINS 'xy'"; 200].join(" OR ");
         let verdict = sql(&terms).evaluate_record(&bytes, false);
-        assert!(!verdict.is_match && verdict.work > 200 * 30_000 / 32, "{}", verdict.work);
-        assert!(verdict.work < EVALUATION_WORK_MAX);
+        assert!(
+            !verdict.is_match && verdict.work_cost > 200 * 30_000 / 32,
+            "{}",
+            verdict.work_cost
+        );
+        assert!(verdict.work_cost < EVALUATION_WORK_MAX);
     }
 
     /// No client builds such a message: its header does not show it, and its properties exceed all
@@ -448,7 +457,7 @@ mod tests {
             bytes.extend_from_slice(payload);
             bytes.resize(record::record_bytes(payload.len()), 0);
             let verdict = sql("a = 'y'").evaluate_record(&bytes, false);
-            assert!(verdict.is_match && verdict.work >= MALFORMED_WORK);
+            assert!(verdict.is_match && verdict.work_cost >= MALFORMED_WORK);
         }
     }
 

@@ -14,26 +14,27 @@ use std::sync::Arc;
 
 /// The time from which a consumer group consumes a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GroupStart {
+pub struct GroupStartTime {
     /// The group's id on this broker.
     pub(crate) group: u32,
     pub(crate) group_name: String,
     /// The topic by name, because this broker may get the topic only later.
     pub(crate) topic: String,
     /// Grows each time the group's offsets in the topic are deleted.
-    pub(crate) epoch: u64,
+    pub(crate) offset_deletion_epoch: u64,
     /// Wall clock time; 0: from the first message. `None`: the group does not consume the topic.
-    pub(crate) at_ms: Option<i64>,
+    pub(crate) consume_from_ms: Option<i64>,
     /// The topic's id if this change deletes the group's offsets on this broker, otherwise 0.
-    pub(crate) cleared_topic: u32,
+    pub(crate) offsets_cleared_topic: u32,
     /// The user who deletes the offsets, for each shard's log line. It is not stored.
     pub(crate) cleared_by: Option<Arc<str>>,
 }
 
-impl GroupStart {
+impl GroupStartTime {
     /// An earlier start wins, because it skips nothing that a later one delivers.
-    pub(crate) fn supersedes(&self, other: &GroupStart) -> bool {
-        (self.epoch, self.at_ms.map(Reverse)) > (other.epoch, other.at_ms.map(Reverse))
+    pub(crate) fn supersedes(&self, other: &GroupStartTime) -> bool {
+        (self.offset_deletion_epoch, self.consume_from_ms.map(Reverse))
+            > (other.offset_deletion_epoch, other.consume_from_ms.map(Reverse))
     }
 
     /// Encodes this start as the FlatBuffers table that other brokers receive.
@@ -43,7 +44,12 @@ impl GroupStart {
     ) -> WIPOffset<admin::GroupStart<'static>> {
         let group = Some(fbb.create_string(&self.group_name));
         let topic = Some(fbb.create_string(&self.topic));
-        let args = admin::GroupStartArgs { group, topic, epoch: self.epoch, at_ms: self.at_ms };
+        let args = admin::GroupStartArgs {
+            group,
+            topic,
+            epoch: self.offset_deletion_epoch,
+            at_ms: self.consume_from_ms,
+        };
         admin::GroupStart::create(fbb, &args)
     }
 
@@ -51,22 +57,30 @@ impl GroupStart {
     /// bytes`, the group's name, the topic.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.group.to_le_bytes());
-        out.extend_from_slice(&self.cleared_topic.to_le_bytes());
-        out.extend_from_slice(&self.epoch.to_le_bytes());
-        out.extend_from_slice(&self.at_ms.unwrap_or(-1).to_le_bytes());
+        out.extend_from_slice(&self.offsets_cleared_topic.to_le_bytes());
+        out.extend_from_slice(&self.offset_deletion_epoch.to_le_bytes());
+        out.extend_from_slice(&self.consume_from_ms.unwrap_or(-1).to_le_bytes());
         out.extend_from_slice(&(self.group_name.len() as u32).to_le_bytes());
         out.extend_from_slice(self.group_name.as_bytes());
         out.extend_from_slice(self.topic.as_bytes());
     }
 
     /// Decodes the part of the record after the group's id.
-    pub(crate) fn decode(group: u32, reader: &mut ByteReader<'_>) -> Option<GroupStart> {
+    pub(crate) fn decode(group: u32, reader: &mut ByteReader<'_>) -> Option<GroupStartTime> {
         let cleared_topic = reader.u32()?;
         let epoch = reader.u64()?;
         let at_ms = i64::try_from(reader.u64()?).ok();
         let name_bytes = reader.u32()? as usize;
         let group_name = str::from_utf8(reader.take(name_bytes)?).ok()?.to_owned();
         let topic = str::from_utf8(reader.0).ok()?.to_owned();
-        Some(GroupStart { group, group_name, topic, epoch, at_ms, cleared_topic, cleared_by: None })
+        Some(GroupStartTime {
+            group,
+            group_name,
+            topic,
+            offset_deletion_epoch: epoch,
+            consume_from_ms: at_ms,
+            offsets_cleared_topic: cleared_topic,
+            cleared_by: None,
+        })
     }
 }

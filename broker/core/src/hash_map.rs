@@ -4,7 +4,7 @@
 //! it. Keys here are numbers that the broker assigns, never chosen by a client, so the hasher need
 //! not resist crafted collisions. Names from clients are kept in a `BTreeMap`.
 
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use std::hash::{BuildHasherDefault, Hasher};
 
 /// Map with small integer keys.
@@ -31,6 +31,6 @@ impl Hasher for MixHasher {
     }
 
     fn write_u64(&mut self, value: u64) {
-        self.0 = mix(self.0.rotate_left(32) ^ value);
+        self.0 = mix_bits(self.0.rotate_left(32) ^ value);
     }
 }

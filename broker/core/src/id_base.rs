@@ -20,7 +20,7 @@ pub(crate) fn registry_id_base(now: Now) -> u32 {
 /// Receipts and versions of assignments have numbers from the returned one on. It is above those of
 /// earlier incarnations, even if a power failure lost some of them or the clock went back a little.
 /// There is space for 2^20 numbers each ms.
-pub(crate) fn sequence_base(epoch: u32, wall_ms: i64) -> u64 {
+pub(crate) fn first_receipt_and_version(epoch: u32, wall_ms: i64) -> u64 {
     (u64::from(epoch) << 40).wrapping_add(u64::try_from(wall_ms).unwrap_or(0) << 20)
 }
 
@@ -34,7 +34,13 @@ mod tests {
         let start = IDS_SINCE_MS + 5000;
         assert_eq!((registry_id_base(at(start)), registry_id_base(at(start + 1000))), (5, 6));
         assert_eq!((registry_id_base(at(0)), registry_id_base(at(i64::MAX))), (0, i32::MAX as u32));
-        assert!(sequence_base(7, start + 1) >= sequence_base(7, start) + (1 << 20));
-        assert!(sequence_base(8, start - 60_000) > sequence_base(7, start) + (1 << 20));
+        assert!(
+            first_receipt_and_version(7, start + 1)
+                >= first_receipt_and_version(7, start) + (1 << 20)
+        );
+        assert!(
+            first_receipt_and_version(8, start - 60_000)
+                > first_receipt_and_version(7, start) + (1 << 20)
+        );
     }
 }

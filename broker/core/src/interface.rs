@@ -27,7 +27,7 @@ use crate::index::{IndexSummary, SegmentIndexRows};
 use crate::leave_reason::MemberLeaveReason;
 use crate::peer::{GroupMemberId, PeerMessage};
 use crate::route::{TopicChange, TopicRoutes, UserChange};
-use crate::settings::{SettingsChange, SharedSettings};
+use crate::settings::{ReplicaSetSettings, SettingOverridesRequest};
 use ringmq_access::Caller;
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::frame::Frame;
@@ -69,7 +69,7 @@ pub trait Block: 'static {
         let (mut header, payload) =
             RecordHeader::read_from_prefix(record).expect("a record begins with its header");
         stamp.fill_in(&mut header);
-        header.seal();
+        header.update_checksum();
         self.put(at, header.as_bytes());
         self.put(at + HEADER_BYTES, payload);
         crc32(&payload[..header.payload_bytes.get() as usize])
@@ -118,18 +118,18 @@ pub trait Memory {
     /// Returns a block of exactly `bytes`, a multiple of [`BLOCK_BYTES`], with any content.
     fn allocate(&mut self, bytes: usize) -> Self::Block;
     /// Whether the next blocks can be had without waiting for the system, even if none is freed.
-    fn has_reserve(&self) -> bool {
+    fn has_preallocated_blocks(&self) -> bool {
         true
     }
 }
 
 /// What the tail cache of a master may use beyond `ShardConfig::tail_cache_bytes`.
 #[derive(Debug, Clone, Copy)]
-pub struct SpareMemory {
+pub struct TailCacheAllowance {
     /// Additional bytes.
-    pub bytes: usize,
+    pub extra_bytes: usize,
     /// For how long a record may stay cached after it was written.
-    pub keep_us: u64,
+    pub max_cached_age_us: u64,
 }
 
 /// Whether a master has the definitions of all other brokers: see [`metadata_sync`](crate::metadata_sync).
@@ -138,9 +138,9 @@ pub struct MetadataSyncStatus {
     /// The first exchange has not ended, so sends and delayed messages wait.
     pub is_starting: bool,
     /// For how much longer the master is caught up, unless this is renewed. 0: it is not.
-    pub lease_us: u64,
+    pub caught_up_for_us: u64,
     /// The version of the registry that has what the other brokers had.
-    pub version: u64,
+    pub registry_version: u64,
 }
 
 /// Number of a connection, given by the runtime and never used again.
@@ -176,7 +176,7 @@ impl<B: Block> BlockSlice<B> {
 }
 
 /// A write unit for the staging ring: see
-/// [`RingLayout::write_unit`](crate::RingLayout::write_unit).
+/// [`StagingRingLayout::write_unit`](crate::StagingRingLayout::write_unit).
 #[derive(Debug)]
 pub struct StagedUnit<B> {
     /// Position in the shard's log.
@@ -184,7 +184,7 @@ pub struct StagedUnit<B> {
     /// The whole unit.
     pub block: Rc<B>,
     /// The unit's length without the padding.
-    pub used: usize,
+    pub unpadded_bytes: usize,
 }
 
 /// A device operation that failed.
@@ -234,7 +234,7 @@ pub enum Input<'a, B> {
         user: &'a str,
     },
     /// Like `Request`, but it may have waited while the runtime accepted no requests: see
-    /// [`Shard::is_congested`](crate::Shard::is_congested).
+    /// [`Shard::is_write_backlog_full`](crate::Shard::is_write_backlog_full).
     LateRequest {
         /// The connection of the request.
         connection: ConnectionId,
@@ -329,7 +329,7 @@ pub enum Input<'a, B> {
     DiskHasSpace(bool),
     /// The memory that the tail cache may borrow. Sent regularly, because the cache shrinks only
     /// then. It does not grow before the first.
-    SpareMemory(SpareMemory),
+    SpareMemory(TailCacheAllowance),
     /// For a master: whether it has missed no deploy of a function. Until then, it calls none.
     FunctionsConfirmed(bool),
     /// A master's metadata sync status, each second and after a change. Until the first, it counts
@@ -338,7 +338,7 @@ pub enum Input<'a, B> {
     /// New settings. Those that `ShardConfig::apply_live_settings` names apply from here on.
     Settings(Box<ShardConfig>),
     /// For the home shard of a master: change the settings of the replica set.
-    ChangeSettings(Box<SettingsChange>),
+    ChangeSettings(Box<SettingOverridesRequest>),
     /// Whether [`Action::Transfer`] can be carried out. Assumed to be true until this input comes.
     CanTransfer(bool),
     /// The connection to the master is open. This and the next two inputs are for shards that
@@ -490,7 +490,7 @@ pub enum Action<B> {
     Transfer {
         /// Where to send it.
         connection: ConnectionId,
-        /// Header and table: a range of [`Outbox::heads`].
+        /// Header and table: a range of [`Outbox::response_heads`].
         head: Range<usize>,
         /// First position of the records; the range lies in one segment, below `flushed`.
         position: u64,
@@ -501,9 +501,9 @@ pub enum Action<B> {
     Respond {
         /// Where to send it.
         connection: ConnectionId,
-        /// Header and table: a range of [`Outbox::heads`].
+        /// Header and table: a range of [`Outbox::response_heads`].
         head: Range<usize>,
-        /// The records that follow: a range of [`Outbox::slices`].
+        /// The records that follow: a range of [`Outbox::record_slices`].
         slices: Range<usize>,
     },
     /// Send a message to another shard of this broker.
@@ -521,7 +521,7 @@ pub enum Action<B> {
     /// The replica set has these settings, whatever was known before: apply them with
     /// [`Input::Settings`], and keep them for the next start. Only the home shard emits this
     /// action.
-    Settings(Arc<SharedSettings>),
+    Settings(Arc<ReplicaSetSettings>),
     /// Send the routes of this topic over all brokers, now and after each change.
     WatchRoute {
         /// The topic name.
@@ -547,7 +547,7 @@ pub enum Action<B> {
     },
     /// Send requests to the master.
     ToMaster {
-        /// Complete frames: a range of [`Outbox::heads`].
+        /// Complete frames: a range of [`Outbox::response_heads`].
         head: Range<usize>,
     },
     /// Close the connection to the master, and open another one after a backoff.
@@ -629,14 +629,14 @@ pub struct Outbox<B> {
     /// To be carried out in this order.
     pub actions: Vec<Action<B>>,
     /// Headers and tables of responses.
-    pub heads: Vec<u8>,
+    pub response_heads: Vec<u8>,
     /// Record bytes of responses.
-    pub slices: Vec<BlockSlice<B>>,
+    pub record_slices: Vec<BlockSlice<B>>,
 }
 
 impl<B> Default for Outbox<B> {
     fn default() -> Self {
-        Outbox { actions: Vec::new(), heads: Vec::new(), slices: Vec::new() }
+        Outbox { actions: Vec::new(), response_heads: Vec::new(), record_slices: Vec::new() }
     }
 }
 
@@ -644,8 +644,8 @@ impl<B> Outbox<B> {
     /// Forgets what was carried out and keeps the memory.
     pub fn clear(&mut self) {
         self.actions.clear();
-        self.heads.clear();
-        self.slices.clear();
+        self.response_heads.clear();
+        self.record_slices.clear();
     }
 }
 
@@ -666,7 +666,7 @@ pub trait LogFiles {
     /// Fills `out` from `position` on; both lie in one segment.
     fn read(&mut self, position: u64, out: &mut [u8]) -> Result<(), DiskError>;
     /// Writes zeros, durably; the range lies in one segment.
-    fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError>;
+    fn write_zeros(&mut self, position: u64, bytes: u64) -> Result<(), DiskError>;
     /// Writes complete units over a corrupt range, durably; the range lies in one segment.
     fn write_repair(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError>;
     /// Length of a segment's index in bytes; `None` when there is none.
@@ -685,11 +685,11 @@ pub trait LogFiles {
     /// Writes a block of the replica page, durably.
     fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError>;
     /// The file of the staging ring, if [`Action::OpenRing`] has left one.
-    fn read_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+    fn read_staging_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
         Ok(None)
     }
     /// Removes the file of the staging ring, durably.
-    fn remove_ring(&mut self) -> Result<(), DiskError> {
+    fn remove_staging_ring(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
     /// Makes everything in the files durable.
@@ -697,7 +697,7 @@ pub trait LogFiles {
 }
 
 /// The other replicas of a shard, for a master that finds corruption at its start. The calls block.
-pub trait OtherReplicas {
+pub trait StartupRepairReplicas {
     /// The replicas' addresses, including those that are offline. A round of requests begins with
     /// this.
     fn addresses(&mut self) -> Vec<String>;
@@ -711,33 +711,33 @@ pub trait OtherReplicas {
     /// A round has not brought what is `awaited`. Returns whether another round may help, after a
     /// backoff: a replica was offline, and the time to wait for it is not over. An error aborts the
     /// start.
-    fn wait_for_retry(&mut self, awaited: AwaitedRepair) -> Result<bool, DiskError>;
+    fn wait_for_retry(&mut self, awaited: StartupRepairNeed) -> Result<bool, DiskError>;
     /// See [`Action::Report`].
     fn report(&mut self, finding: CorruptionEvent);
 }
 
 /// What a starting master needs from other replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AwaitedRepair {
+pub enum StartupRepairNeed {
     /// A corrupt range within its log.
-    Range,
+    CorruptRange,
     /// The master's last write, which is torn or corrupt. A torn one is normal after a power
     /// failure, and no slave has it.
-    LastWrite,
+    TornLastWrite,
 }
 
-/// The [`OtherReplicas`] of a shard that has none.
+/// The [`StartupRepairReplicas`] of a shard that has none.
 #[derive(Debug)]
 pub struct NoReplicas;
 
-impl OtherReplicas for NoReplicas {
+impl StartupRepairReplicas for NoReplicas {
     fn addresses(&mut self) -> Vec<String> {
         Vec::new()
     }
     fn read(&mut self, _: &str, _: u64, _: u32) -> Result<Vec<u8>, String> {
         Err("there is no other replica".to_owned())
     }
-    fn wait_for_retry(&mut self, _: AwaitedRepair) -> Result<bool, DiskError> {
+    fn wait_for_retry(&mut self, _: StartupRepairNeed) -> Result<bool, DiskError> {
         Ok(false)
     }
     fn report(&mut self, _: CorruptionEvent) {}

@@ -56,9 +56,9 @@ pub(crate) struct MemberDeparture {
 /// The last member that left each group since the shard was opened. There is at most one for each group
 /// that exists.
 #[derive(Debug, Default)]
-pub(crate) struct LastDepartures(BTreeMap<u32, MemberDeparture>);
+pub(crate) struct LastDepartureByGroup(BTreeMap<u32, MemberDeparture>);
 
-impl LastDepartures {
+impl LastDepartureByGroup {
     pub(crate) fn get(&self, group: u32) -> Option<&MemberDeparture> {
         self.0.get(&group)
     }

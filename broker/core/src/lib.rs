@@ -66,23 +66,23 @@ mod topics;
 mod transactions;
 mod users;
 
-pub use attempts::AttemptCounts;
-pub use calls::runner::{FunctionUsage, LastFunctionFault};
+pub use attempts::DeliveryAttemptCounts;
+pub use calls::runner::{FilterFunctionStats, LastFunctionFault};
 pub use config::{
-    FlushMode, FunctionConfig, HostStats, LATENESS_BOUNDS_MS, ReplicationConfig, ShardConfig,
+    FilterFunctionConfig, FlushMode, HostStats, LATENESS_BOUNDS_MS, ReplicationConfig, ShardConfig,
     ShardMetrics,
 };
 pub use follow::SlaveShard;
 pub use format::DataFormat;
 pub use interface::{
     Action, AppendStamp, BLOCK_BYTES, Block, BlockSlice, ClientHello, ConnectionId, CorruptRange,
-    CorruptionEvent, DiskError, Input, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox,
-    SegmentFile, SpareMemory, StagedUnit,
+    CorruptionEvent, DiskError, Input, LogFiles, Memory, NoReplicas, Now, Outbox, SegmentFile,
+    StagedUnit, StartupRepairReplicas, TailCacheAllowance,
 };
 pub use leave_reason::MemberLeaveReason;
 pub use log::error::OpenError;
-pub use log::ring_file::{RingLayout, StagedUnits};
+pub use log::ring_file::{RecoveredRingUnits, StagingRingLayout};
 pub use position::LogPosition;
 pub use replica::ShardReplica;
 pub use ringmq_function::{FunctionFaultKind, FunctionLimits as CallLimits};
-pub use shard::{GroupLag, Shard, check_segment};
+pub use shard::{GroupLag, Shard, check_segment_identity};

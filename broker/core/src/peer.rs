@@ -1,15 +1,15 @@
 //! Messages between the shards of one broker. Plain data: it crosses threads.
 
-use crate::discard::DeletionMessage;
+use crate::discard::InterShardDeletionMessage;
 use crate::format::DataFormat;
-pub use crate::group_start::GroupStart;
-use crate::settings::SharedSettings;
+pub use crate::group_start::GroupStartTime;
+use crate::settings::ReplicaSetSettings;
 use crate::topic_moves::{QueueMove, TopicMoves};
 use ringmq_access::User;
 use ringmq_schema::consume::MemberId;
 use ringmq_schema::entries::FieldEntries;
 use ringmq_schema::layout::TopicLayout;
-use ringmq_schema::places::{QueueName, QueuePlaces};
+use ringmq_schema::places::{OriginalQueueId, QueuePlaces};
 use std::sync::Arc;
 
 /// A member of a group, 128 random bits chosen by the client.
@@ -36,7 +36,7 @@ pub struct QueueId {
 
 /// What consumers can read of a topic in the sealed segments of one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TopicSize {
+pub struct TopicSizeOnShard {
     /// Topic id.
     pub topic: u32,
     /// Version of the topic's last change when it was measured.
@@ -78,7 +78,7 @@ pub struct TopicSettings {
     /// `produce::Flush`.
     pub flush: u8,
     /// Not 0: queues from this number on are closed to readers as soon as they are empty.
-    pub closes_from: u32,
+    pub first_closing_queue: u32,
     /// A compacted topic: the newest message of each key is kept for ever.
     pub latest_per_key: bool,
     /// The queues of a fixed topic on all brokers. `write_queues` is this broker's number there.
@@ -104,13 +104,13 @@ impl TopicSettings {
     }
 
     /// Whether the queue with this number is frozen, has left, or has not arrived.
-    pub(crate) fn is_closed(&self, number: u32) -> bool {
-        self.moves.as_ref().is_some_and(|moves| moves.is_closed(number))
+    pub(crate) fn is_queue_closed_by_move(&self, queue_number: u32) -> bool {
+        self.moves.as_ref().is_some_and(|moves| moves.is_closed(queue_number))
     }
 
     /// The name of the queue with this number, if queues of the topic have moved.
-    pub(crate) fn moved_name(&self, number: u32) -> Option<QueueName> {
-        self.moves.as_ref()?.queue_name(number)
+    pub(crate) fn moved_queue_name(&self, queue_number: u32) -> Option<OriginalQueueId> {
+        self.moves.as_ref()?.queue_name(queue_number)
     }
 
     /// Whether a drained broker still accepts its messages, because message groups or keys must
@@ -169,11 +169,11 @@ pub enum RetryBackoff {
 pub struct DefinitionOrigin {
     /// Tells apart topics or groups that had the same name: the stamp of the change that created
     /// this one. 0: created by a release without stamps.
-    pub life: u64,
+    pub created_stamp: u64,
     /// Stamp of the change that last set its settings, or deleted it. 0: older than all others.
-    pub changed: u64,
+    pub changed_stamp: u64,
     /// The topic or group belongs on every broker.
-    pub everywhere: bool,
+    pub is_cluster_wide: bool,
     /// Some of its settings are for this broker only.
     pub has_local_settings: bool,
 }
@@ -208,11 +208,11 @@ pub enum RegistryOp {
         id: u32,
     },
     /// True: the broker accepts no messages and no new topics. False: it accepts them again.
-    Drained(bool),
+    BrokerDrained(bool),
     /// Records since when a group consumes a topic, or that it no longer does.
-    GroupStart(Arc<GroupStart>),
+    GroupStart(Arc<GroupStartTime>),
     /// The replica set has new settings.
-    Settings(Arc<SharedSettings>),
+    ReplicaSetSettings(Arc<ReplicaSetSettings>),
     /// A topic or group that does not exist here was deleted on another broker.
     DeletedElsewhere {
         /// True for a group, false for a topic.
@@ -272,10 +272,10 @@ impl RegistryOp {
     /// read has an arm here.
     pub fn required_format(&self) -> DataFormat {
         match self {
-            RegistryOp::Settings(_) => DataFormat::V0_3,
+            RegistryOp::ReplicaSetSettings(_) => DataFormat::V0_3,
             RegistryOp::Function { .. } => DataFormat::FUNCTIONS,
             RegistryOp::GroupStart(_) => DataFormat::METADATA,
-            RegistryOp::User { user: Some(user), .. } if user.needs_0_3() => {
+            RegistryOp::User { user: Some(user), .. } if user.needs_release_0_3() => {
                 DataFormat::USER_LIMITS
             }
             RegistryOp::Topic { settings, .. } if settings.moves().any(|it| it.terms.is_some()) => {
@@ -305,31 +305,31 @@ pub struct RegistryChange {
     /// The operation.
     pub change: RegistryOp,
     /// All entries of the topic, group or user afterwards.
-    pub entries: RegistryEntries,
+    pub entries: RegistryFieldEntries,
 }
 
 impl RegistryChange {
     /// A change without entries.
     pub fn new(version: u64, origin: DefinitionOrigin, change: RegistryOp) -> RegistryChange {
-        RegistryChange { version, origin, change, entries: RegistryEntries::default() }
+        RegistryChange { version, origin, change, entries: RegistryFieldEntries::default() }
     }
 
     /// The format that a data directory needs to hold this change.
     pub fn required_format(&self) -> DataFormat {
         let of_entries =
-            if self.entries.are_stored { DataFormat::METADATA } else { DataFormat::FIRST };
+            if self.entries.are_persisted { DataFormat::METADATA } else { DataFormat::FIRST };
         self.change.required_format().max(of_entries)
     }
 }
 
 /// The entries of a topic, group or user in the registry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RegistryEntries {
+pub struct RegistryFieldEntries {
     /// Empty: its origin and settings imply them.
-    pub all: FieldEntries,
+    pub fields: FieldEntries,
     /// Whether records and snapshots store the entries. In an older format, they last until the
     /// broker stops.
-    pub are_stored: bool,
+    pub are_persisted: bool,
 }
 
 /// All topics and groups, as the home shard has them.
@@ -338,9 +338,9 @@ pub struct FullRegistry {
     /// Version of the last change.
     pub version: u64,
     /// The last topic id that was assigned.
-    pub last_topic: u32,
+    pub last_topic_id: u32,
     /// The last group id that was assigned.
-    pub last_group: u32,
+    pub last_group_id: u32,
     /// Each topic and group with the version of its own last change.
     pub changes: Vec<RegistryChange>,
 }
@@ -378,11 +378,11 @@ pub enum PeerMessage {
     /// From a home shard with an empty log: respond with `RegistryFull`.
     RegistryRequest,
     /// A step in the deletion of a topic or group.
-    Deletion(Box<DeletionMessage>),
+    Deletion(Box<InterShardDeletionMessage>),
     /// From a group's shard to all shards: the group starts consuming these topics.
     StartOffsets {
         /// Number of the request.
-        number: u64,
+        request_id: u64,
         /// Group id.
         group: u32,
         /// Topic ids, each with how long ago the group started there on another broker, ms.
@@ -394,11 +394,11 @@ pub enum PeerMessage {
     /// To the group's shard: the response to `StartOffsets`.
     StartOffsetsDone {
         /// Number of the request.
-        number: u64,
+        request_id: u64,
         /// Group id.
         group: u32,
         /// If `write` was false: for each topic, whether the group has committed an offset there.
-        consumed: Vec<bool>,
+        has_commits_by_topic: Vec<bool>,
     },
     /// To the home shard: create this group if it does not exist.
     EnsureGroup {
@@ -410,7 +410,7 @@ pub enum PeerMessage {
         /// The group name.
         name: String,
         /// The group's creation stamp on that broker.
-        life: u64,
+        created_stamp: u64,
     },
     /// To the home shard: create the group's retry topic or its dead-letter topic if it does not
     /// exist.
@@ -441,7 +441,7 @@ pub enum PeerMessage {
     /// To the home shard: create the topic for abandoned transactions if it does not exist.
     EnsureGivenUpTopic,
     /// A group consumes a topic. Its shard adds since when, and the home shard records it.
-    GroupStarted(Box<GroupStart>),
+    GroupStarted(Box<GroupStartTime>),
     /// From a group's shard to a queue's shard: make this ownership durable, then respond with
     /// `Assigned`.
     Assign(QueueOwnership),
@@ -454,13 +454,13 @@ pub enum PeerMessage {
         accepted: bool,
     },
     /// From a queue's shard to the group's shard at start: the last owner of a queue.
-    Owned(QueueOwnership),
+    RecoveredOwnership(QueueOwnership),
     /// To all shards: the upgrade is finalized.
-    Finalized,
+    UpgradeFinalized,
     /// To all shards: these groups consume these topics, so their lag counts on every shard.
-    Consumed(Arc<[(u32, u32)]>),
+    ConsumedGroupTopics(Arc<[(u32, u32)]>),
     /// To the other shards of topics with a `retention_bytes`: what these hold on the sender.
-    TopicSizes(Vec<TopicSize>),
+    TopicSizes(Vec<TopicSizeOnShard>),
     /// To all shards: what the topics of a user with limits hold on the sender.
     QuotaUsage {
         /// Name of the user.

@@ -4,13 +4,13 @@
 //! Consumers see nothing above the high watermark, which every replica that may become master has.
 //! A slave serves readers from tables that get each record once it is below that watermark.
 
-use crate::calls::runner::FunctionUsage;
+use crate::calls::runner::FilterFunctionStats;
 use crate::config::{HostStats, ShardConfig, ShardMetrics};
 use crate::follow::SlaveShard;
-use crate::interface::{CorruptRange, Input, LogFiles, Memory, Now, OtherReplicas, Outbox};
+use crate::interface::{CorruptRange, Input, LogFiles, Memory, Now, Outbox, StartupRepairReplicas};
 use crate::log::error::OpenError;
-use crate::replicate::view::ShardView;
-use crate::settings::SharedSettings;
+use crate::replicate::view::ShardReplicationView;
+use crate::settings::ReplicaSetSettings;
 use crate::shard::{GroupLag, Shard};
 use ringmq_access::{Caller, User};
 use ringmq_schema::error::Status;
@@ -33,7 +33,7 @@ impl<M: Memory> ShardReplica<M> {
         is_slave: bool,
         memory: M,
         files: &mut dyn LogFiles,
-        others: &mut dyn OtherReplicas,
+        others: &mut dyn StartupRepairReplicas,
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> Result<ShardReplica<M>, OpenError> {
@@ -70,11 +70,11 @@ impl<M: Memory> ShardReplica<M> {
         }
     }
 
-    /// See [`Shard::is_congested`].
+    /// See [`Shard::is_write_backlog_full`].
     #[inline]
-    pub fn is_congested(&self) -> bool {
+    pub fn is_write_backlog_full(&self) -> bool {
         match self {
-            ShardReplica::Master(shard) => shard.is_congested(),
+            ShardReplica::Master(shard) => shard.is_write_backlog_full(),
             ShardReplica::Slave(_) => false,
         }
     }
@@ -104,7 +104,7 @@ impl<M: Memory> ShardReplica<M> {
     }
 
     /// Returns why the shard rejects all messages although it can write, or `None`.
-    pub fn rejection_reason(&self) -> Option<String> {
+    pub fn send_rejection_reason(&self) -> Option<String> {
         match self {
             ShardReplica::Master(shard) => shard.send_rejection_reason(),
             ShardReplica::Slave(_) => None,
@@ -128,9 +128,9 @@ impl<M: Memory> ShardReplica<M> {
     }
 
     /// The settings of the replica set that the log has, if any.
-    pub fn shared_settings(&self) -> Option<Arc<SharedSettings>> {
+    pub fn replica_set_settings(&self) -> Option<Arc<ReplicaSetSettings>> {
         match self {
-            ShardReplica::Master(shard) => shard.shared_settings(),
+            ShardReplica::Master(shard) => shard.replica_set_settings(),
             // A slave uses the settings that its master sends: its log may be far behind.
             ShardReplica::Slave(_) => None,
         }
@@ -145,7 +145,7 @@ impl<M: Memory> ShardReplica<M> {
     }
 
     /// The shard's state for elections and for reports to the controller.
-    pub fn controller_view(&self) -> ShardView {
+    pub fn controller_view(&self) -> ShardReplicationView {
         match self {
             ShardReplica::Master(shard) => shard.replica_view(),
             ShardReplica::Slave(follower) => follower.replica_view(),
@@ -162,15 +162,15 @@ impl<M: Memory> ShardReplica<M> {
     }
 
     /// Sets the host statistics that the runtime measures. They appear only in the shard's metrics.
-    pub fn set_host(&mut self, host: HostStats) {
+    pub fn set_host_stats(&mut self, host: HostStats) {
         match self {
-            ShardReplica::Master(shard) => shard.set_host(host),
-            ShardReplica::Slave(follower) => follower.set_host(host),
+            ShardReplica::Master(shard) => shard.set_host_stats(host),
+            ShardReplica::Slave(follower) => follower.set_host_stats(host),
         }
     }
 
     /// The counters of each function.
-    pub fn function_usage(&self) -> Vec<FunctionUsage> {
+    pub fn function_usage(&self) -> Vec<FilterFunctionStats> {
         match self {
             ShardReplica::Master(shard) => shard.function_usage(),
             ShardReplica::Slave(follower) => follower.function_usage(),
@@ -183,9 +183,9 @@ impl<M: Memory> ShardReplica<M> {
     }
 
     /// The lag of consumer groups.
-    pub fn lags(&self) -> Arc<[GroupLag]> {
+    pub fn group_lags(&self) -> Arc<[GroupLag]> {
         match self {
-            ShardReplica::Master(shard) => shard.lags(),
+            ShardReplica::Master(shard) => shard.group_lags(),
             ShardReplica::Slave(_) => Arc::default(),
         }
     }

@@ -38,7 +38,7 @@ pub(crate) struct RequestError {
     pub(crate) message: String,
     pub(crate) retry_after_ms: u32,
     pub(crate) shard: u16,
-    pub(crate) fence: u32,
+    pub(crate) fence_index: u32,
     pub(crate) maybe_stored: bool,
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn request_error(status: Status, message: impl Into<String>) -> Reque
         message: message.into(),
         retry_after_ms: 0,
         shard,
-        fence: 0,
+        fence_index: 0,
         maybe_stored: false,
     }
 }
@@ -58,15 +58,15 @@ pub(crate) type RequestResult = Result<(), RequestError>;
 
 /// Adds a response whose head is all of `out.heads` from `start` on.
 pub(crate) fn push_response<B>(connection: ConnectionId, start: usize, out: &mut Outbox<B>) {
-    let slices = out.slices.len()..out.slices.len();
-    out.actions.push(Action::Respond { connection, head: start..out.heads.len(), slices });
+    let slices = out.record_slices.len()..out.record_slices.len();
+    out.actions.push(Action::Respond { connection, head: start..out.response_heads.len(), slices });
 }
 
 /// Adds a response that is a complete frame already, unless that is empty.
 pub(crate) fn push_frame<B>(connection: ConnectionId, frame: &[u8], out: &mut Outbox<B>) {
     if !frame.is_empty() {
-        let start = out.heads.len();
-        out.heads.extend_from_slice(frame);
+        let start = out.response_heads.len();
+        out.response_heads.extend_from_slice(frame);
         push_response(connection, start, out);
     }
 }

@@ -24,7 +24,7 @@ pub struct UserChange {
     /// The user name.
     pub name: String,
     /// Stamp of the change.
-    pub changed: u64,
+    pub changed_stamp: u64,
     /// `None`: the user was deleted.
     pub user: Option<Arc<User>>,
     /// The entries of the user's definition, which name servers merge.

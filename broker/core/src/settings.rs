@@ -11,20 +11,20 @@ pub type SettingOverrides = BTreeMap<String, String>;
 
 /// The settings that all brokers of a replica set share.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SharedSettings {
+pub struct ReplicaSetSettings {
     /// The version, which rises with each record. 0: no log has them, and the overrides are those
     /// of one directory.
-    pub number: u64,
+    pub version: u64,
     /// All overrides. They replace those before.
     pub overrides: SettingOverrides,
     /// By replica number: the configuration of each master that had a slave which retains less.
     /// Later masters retain at least as much.
-    pub masters: BTreeMap<u32, RetentionLimits>,
+    pub retention_by_master: BTreeMap<u32, RetentionLimits>,
 }
 
-impl SharedSettings {
+impl ReplicaSetSettings {
     /// Tells whether two replicas have the same overrides.
-    pub fn checksum(&self) -> u32 {
+    pub fn overrides_checksum(&self) -> u32 {
         let lines = self.overrides.iter().map(|(key, value)| format!("{key}={value}\n"));
         crc32(lines.collect::<String>().as_bytes())
     }
@@ -44,7 +44,7 @@ impl RetentionLimits {
 
 /// A change of overrides that the runtime has validated. It is for the home shard of a master.
 #[derive(Debug)]
-pub struct SettingsChange {
+pub struct SettingOverridesRequest {
     /// Where the request came from.
     pub connection: u64,
     /// Correlation id of the request.
@@ -54,5 +54,5 @@ pub struct SettingsChange {
     /// Only check that the change can be made.
     pub dry_run: bool,
     /// The complete frame to send when the in-sync replicas have the change; empty: none.
-    pub response: Vec<u8>,
+    pub success_frame: Vec<u8>,
 }

@@ -11,7 +11,7 @@ use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::read_large_table;
 use ringmq_schema::limits::QUEUES_PER_TOPIC_MAX;
 use ringmq_schema::moves::{self as wire, MoveTerms, Stage};
-use ringmq_schema::places::{QueueName, QueuePlace, QueuePlaces};
+use ringmq_schema::places::{OriginalQueueId, QueuePlace, QueuePlaces};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -20,10 +20,10 @@ use std::sync::Arc;
 #[allow(missing_docs)]
 pub struct QueueMove {
     pub id: u64,
-    pub name: QueueName,
+    pub name: OriginalQueueId,
     pub generation: u32,
-    pub number: u32,
-    pub peer: Arc<str>,
+    pub local_queue_number: u32,
+    pub peer_broker: Arc<str>,
     pub stage: Stage,
     pub round: u32,
     pub end: u64,
@@ -38,15 +38,15 @@ pub struct TopicMoves {
     pub(crate) broker: Arc<str>,
     pub(crate) places: QueuePlaces,
     /// The local queue number that the next incoming queue gets.
-    pub(crate) next_number: u32,
+    pub(crate) next_local_queue_number: u32,
     pub(crate) list: Vec<Arc<QueueMove>>,
     /// Queue numbers that are closed to clients; derived from the other fields.
-    closed: BTreeSet<u32>,
+    closed_queue_numbers: BTreeSet<u32>,
 }
 
 impl QueueMove {
     /// Whether the move is outgoing and can still be cancelled.
-    pub fn is_undecided(&self) -> bool {
+    pub fn is_cancellable(&self) -> bool {
         self.stage < Stage::Given
     }
 
@@ -62,8 +62,8 @@ impl QueueMove {
             id: table.id(),
             name: (table.broker().into(), table.queue()),
             generation: table.generation(),
-            number: table.number(),
-            peer: table.peer().into(),
+            local_queue_number: table.number(),
+            peer_broker: table.peer().into(),
             stage: table.stage(),
             round: table.round(),
             end: table.end(),
@@ -79,8 +79,8 @@ impl QueueMove {
             broker: Some(fbb.create_string(&self.name.0)),
             queue: self.name.1,
             generation: self.generation,
-            number: self.number,
-            peer: Some(fbb.create_string(&self.peer)),
+            number: self.local_queue_number,
+            peer: Some(fbb.create_string(&self.peer_broker)),
             stage: self.stage,
             round: self.round,
             end: self.end,
@@ -95,7 +95,13 @@ impl QueueMove {
 impl TopicMoves {
     pub(crate) fn new(broker: &str) -> TopicMoves {
         let (places, list, closed) = Default::default();
-        TopicMoves { broker: broker.into(), places, next_number: 0, list, closed }
+        TopicMoves {
+            broker: broker.into(),
+            places,
+            next_local_queue_number: 0,
+            list,
+            closed_queue_numbers: closed,
+        }
     }
 
     /// Drops the moves that the places have decided, and recomputes the closed queue numbers.
@@ -103,35 +109,39 @@ impl TopicMoves {
         let broker = &self.broker;
         let places = &self.places;
         self.list.retain(|it| {
-            let is_open = it.is_undecided() || it.stage == Stage::Incoming;
+            let is_open = it.is_cancellable() || it.stage == Stage::Incoming;
             !is_open || places.place(&it.name.0, it.name.1).generation < it.generation
         });
         let hosted = places.hosted_queues(broker, 0).last().map_or(0, |(number, _)| number + 1);
-        self.next_number =
-            self.next_number.max(hosted).max(places.created_count(broker).unwrap_or(0));
-        let nameless = (0..self.next_number).filter(|number| self.hosted_name(*number).is_none());
-        let frozen = self.list.iter().filter(|it| it.stage >= Stage::Frozen).map(|it| it.number);
-        self.closed = nameless.chain(frozen).collect();
+        self.next_local_queue_number = self
+            .next_local_queue_number
+            .max(hosted)
+            .max(places.created_queue_count(broker).unwrap_or(0));
+        let nameless = (0..self.next_local_queue_number)
+            .filter(|number| self.hosted_queue_name(*number).is_none());
+        let frozen =
+            self.list.iter().filter(|it| it.stage >= Stage::Frozen).map(|it| it.local_queue_number);
+        self.closed_queue_numbers = nameless.chain(frozen).collect();
         self
     }
 
-    fn hosted_name(&self, number: u32) -> Option<QueueName> {
-        self.places.queue_name(&self.broker, u32::MAX, number)
+    fn hosted_queue_name(&self, number: u32) -> Option<OriginalQueueId> {
+        self.places.original_queue_id(&self.broker, u32::MAX, number)
     }
 
     /// Whether the queue with this local number rejects clients.
     #[cold]
     pub(crate) fn is_closed(&self, number: u32) -> bool {
-        self.closed.contains(&number)
+        self.closed_queue_numbers.contains(&number)
     }
 
     pub(crate) fn closed_queues(&self) -> impl Iterator<Item = u32> {
-        self.closed.iter().copied()
+        self.closed_queue_numbers.iter().copied()
     }
 
     /// The move of the queue with this number.
     pub(crate) fn move_by_queue(&self, number: u32) -> Option<&QueueMove> {
-        self.list.iter().find(|it| it.number == number).map(Arc::as_ref)
+        self.list.iter().find(|it| it.local_queue_number == number).map(Arc::as_ref)
     }
 
     pub(crate) fn move_by_id(&self, id: u64) -> Option<&QueueMove> {
@@ -139,8 +149,8 @@ impl TopicMoves {
     }
 
     /// The name of a queue that is here, or whose move has not ended.
-    pub(crate) fn queue_name(&self, number: u32) -> Option<QueueName> {
-        self.hosted_name(number).or_else(|| Some(self.move_by_queue(number)?.name.clone()))
+    pub(crate) fn queue_name(&self, number: u32) -> Option<OriginalQueueId> {
+        self.hosted_queue_name(number).or_else(|| Some(self.move_by_queue(number)?.name.clone()))
     }
 
     /// The stage of a queue that was handed over to another broker. `None`: it stays, or is
@@ -163,7 +173,7 @@ impl TopicMoves {
     }
 
     /// Whether another broker delivers this delayed message.
-    pub(crate) fn has_handed_over(&self, number: u32, due_ms: i64) -> bool {
+    pub(crate) fn has_handed_over_timer(&self, number: u32, due_ms: i64) -> bool {
         match self.outgoing_stage(number) {
             None | Some(Stage::Given) => false,
             Some(Stage::Waiting) => {
@@ -180,7 +190,7 @@ impl TopicMoves {
         if !self.places.is_empty() {
             let generation = entry.generation.saturating_add(1);
             let host = Arc::clone(&self.broker);
-            let place = QueuePlace { generation, host, number: entry.number };
+            let place = QueuePlace { generation, host, number_on_host: entry.local_queue_number };
             self.places = self.places.with_place(&entry.name, &place);
         }
     }
@@ -198,12 +208,12 @@ impl TopicMoves {
     pub(crate) fn cancel_orphaned(&mut self, incoming: &[Arc<QueueMove>]) -> bool {
         let before = self.places.clone();
         for copy in incoming {
-            let QueuePlace { generation, host, number } =
+            let QueuePlace { generation, host, number_on_host: number } =
                 self.places.place(&copy.name.0, copy.name.1);
             let is_here =
-                host == self.broker && self.hosted_name(number).as_ref() == Some(&copy.name);
+                host == self.broker && self.hosted_queue_name(number).as_ref() == Some(&copy.name);
             if is_here && generation < copy.generation && self.move_by_queue(number).is_none() {
-                self.cancel(&QueueMove { number, ..QueueMove::clone(copy) });
+                self.cancel(&QueueMove { local_queue_number: number, ..QueueMove::clone(copy) });
             }
         }
         self.places != before
@@ -215,7 +225,7 @@ impl TopicMoves {
         let args = wire::TopicMovesArgs {
             broker: Some(fbb.create_string(&self.broker)),
             places: self.places.write(&mut fbb),
-            next_number: self.next_number,
+            next_number: self.next_local_queue_number,
             moves: Some(fbb.create_vector(&moves)),
         };
         let table = wire::TopicMoves::create(&mut fbb, &args);
@@ -228,7 +238,7 @@ impl TopicMoves {
         let list = table.moves()?.iter().map(|it| QueueMove::read(&it).map(Arc::new));
         let read = TopicMoves {
             places: QueuePlaces::read(table.places()).ok()?,
-            next_number: table.next_number().min(QUEUES_PER_TOPIC_MAX),
+            next_local_queue_number: table.next_number().min(QUEUES_PER_TOPIC_MAX),
             list: list.collect::<Option<_>>()?,
             ..TopicMoves::new(table.broker())
         };

@@ -20,11 +20,11 @@ use std::collections::BTreeMap;
 struct TopicNames(BTreeMap<u32, String>);
 
 impl ResourceNames for TopicNames {
-    fn topic(&self, id: u32) -> Option<&str> {
+    fn topic_name(&self, id: u32) -> Option<&str> {
         self.0.get(&id).map(String::as_str)
     }
 
-    fn group(&self, _: u32) -> Option<&str> {
+    fn group_name(&self, _: u32) -> Option<&str> {
         None
     }
 
@@ -41,7 +41,7 @@ fn random_user(random: &mut XorShiftRng, name: &str) -> User {
         let source = ["10.0.0.0/8", "10.0.0.1"][random.below(2) as usize];
         AclRule {
             denies: random.below(4) == 0,
-            subject: ResourcePattern::Topic(name.to_owned(), is_prefix),
+            resource_pattern: ResourcePattern::Topic(name.to_owned(), is_prefix),
             actions: ActionSet::default().with(action),
             sources: (random.below(8) == 0).then(|| source.parse().unwrap()).into_iter().collect(),
         }
@@ -56,12 +56,12 @@ fn random_user(random: &mut XorShiftRng, name: &str) -> User {
     }
     User {
         name: name.to_owned(),
-        keys: ScramKeys::decoy(b"", name),
+        keys: ScramKeys::decoy_for_unknown_user(b"", name),
         is_administrator: name == "ann",
         rules,
         quotas: UserQuotas::default(),
         access_keys: Vec::new(),
-        created: 0,
+        creation_stamp: 0,
         limits: Default::default(),
     }
 }
@@ -85,7 +85,7 @@ fn long_polls_end_when_a_user_loses_a_right_and_not_when_it_gains_one() {
     change_user(&mut shard, &bob, true);
     let subject = ResourcePattern::Topic("a".to_owned(), false);
     let actions = ActionSet::ALL;
-    let allow = AclRule { denies: false, subject, actions, sources: Vec::new() };
+    let allow = AclRule { denies: false, resource_pattern: subject, actions, sources: Vec::new() };
     let deny = AclRule { denies: true, ..allow.clone() };
     let mut polls = Vec::new();
     for (rules, ends) in [

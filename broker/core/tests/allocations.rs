@@ -8,7 +8,7 @@
 
 mod bare;
 
-use bare::{BareShard, fetch_frame, open_shard, produce_frame};
+use bare::{NoIoShard, fetch_frame, open_shard, produce_frame};
 use ringmq_core::Input;
 use ringmq_schema::build::FrameBuilder;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
@@ -30,7 +30,7 @@ fn append_and_fetch_allocate_nothing_per_message() {
         let mut frames = FrameBuilder::new();
         let mut fetch = Vec::new();
         let mut offset = 0u64;
-        let mut rounds = |world: &mut BareShard, count: u32| {
+        let mut rounds = |world: &mut NoIoShard, count: u32| {
             for _ in 0..count {
                 fetch_frame(&mut frames, &mut fetch, offset, filter);
                 world.request(&fetch);
@@ -44,7 +44,7 @@ fn append_and_fetch_allocate_nothing_per_message() {
         rounds(&mut world, 400);
         let units = world.shard.metrics().units;
         let responses = world.responses;
-        let run_bytes = world.run_bytes;
+        let run_bytes = world.response_record_bytes;
         let region = Region::new(COUNTING);
         let count = 1000;
         rounds(&mut world, count);
@@ -57,9 +57,12 @@ fn append_and_fetch_allocate_nothing_per_message() {
         );
         assert_eq!(world.responses - responses, u64::from(count * (batches + 1)));
         let matching = messages / part;
-        assert!(world.run_bytes - run_bytes >= matching * 1024, "all of it was fetched");
+        assert!(
+            world.response_record_bytes - run_bytes >= matching * 1024,
+            "all of it was fetched"
+        );
         let max = matching * 1400;
-        assert!(world.run_bytes - run_bytes <= max, "and nothing else");
+        assert!(world.response_record_bytes - run_bytes <= max, "and nothing else");
         // Only the unit's shared block and the tables that grow with the log may allocate.
         assert!(
             allocations <= 2 * units + messages / 100 + u64::from(count),

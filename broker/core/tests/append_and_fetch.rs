@@ -24,7 +24,7 @@ fn a_message_comes_out_as_it_went_in() {
     assert_eq!(read_table::<ProduceAnswer<'_>>(&response.table).unwrap().base_offset(), 0);
     let fetch = shard.fetch(&[fetch_from(topic, 1, 0)], 0);
     let response = shard.take_response(fetch).unwrap();
-    assert_eq!(body_numbers(&response.run), [100, 101, 102]);
+    assert_eq!(body_numbers(&response.records), [100, 101, 102]);
     let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
     assert_eq!(table.queues().unwrap().get(0).next_offset(), 3);
 }
@@ -41,7 +41,7 @@ fn nothing_is_acknowledged_or_visible_before_its_write_completes() {
     assert!(shard.take_response(sent).is_none() && shard.take_response(fetch).is_none());
     shard.finish_writes();
     assert!(shard.take_response(sent).is_some());
-    assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().run), [1]);
+    assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [1]);
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn a_waiting_consumer_makes_async_messages_durable_at_once() {
     let fetch = shard.fetch(&[fetch_from(topic, 0, 0)], 10_000);
     shard.handle(Input::TurnEnd);
     assert_eq!(shard.syncs, 1);
-    assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().run), [1]);
+    assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [1]);
     shard.produce(topic, 0, &build_batch(topic, 0, 2, 1, 10), 1, Flush::Async);
     shard.handle(Input::TurnEnd);
     assert_eq!(shard.syncs, 1);
@@ -128,7 +128,7 @@ fn everything_is_there_after_a_restart_across_segments() {
             let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
             let next = table.queues().unwrap().get(0).next_offset();
             assert!(next > offset);
-            all.extend(body_numbers(&response.run));
+            all.extend(body_numbers(&response.records));
             offset = next;
         }
         let expected: Vec<u64> = (0..400)
@@ -154,7 +154,7 @@ fn filters_skip_messages_that_do_not_match() {
         let queues = Some(fbb.create_vector(&[FetchQueue::new(topic, 0, 0, 0, 1, 0)]));
         Fetch::create(fbb, &FetchArgs { queues, filters, ..FetchArgs::default() })
     });
-    assert_eq!(body_numbers(&response.run), [1, 3, 5, 7, 9]);
+    assert_eq!(body_numbers(&response.records), [1, 3, 5, 7, 9]);
     let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
     assert_eq!(table.queues().unwrap().get(0).next_offset(), 10);
 }
@@ -175,7 +175,7 @@ fn a_failed_write_stops_writing_but_not_reading() {
     let after = shard.produce(topic, 0, &build_batch(topic, 0, 3, 1, 10), 1, Flush::Sync);
     assert_eq!(shard.take_response(after).unwrap().status, Status::ShardFailed);
     let fetch = shard.fetch(&[fetch_from(topic, 0, 0)], 0);
-    assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().run), [1]);
+    assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [1]);
     assert!(!shard.core.is_ready());
 }
 
@@ -225,7 +225,10 @@ fn a_segment_that_cannot_be_created_is_tried_again() {
     assert_eq!(rejected, Status::DiskFull);
     assert!(shard.core.failure().is_none());
     let fetch = shard.fetch(&[fetch_from(topic, 0, 0)], 0);
-    assert!(!body_numbers(&shard.take_response(fetch).unwrap().run).is_empty(), "reads continue");
+    assert!(
+        !body_numbers(&shard.take_response(fetch).unwrap().records).is_empty(),
+        "reads continue"
+    );
     // Records that may free space are accepted and durable: some kilobytes are reserved for them.
     (0..20).for_each(|number| shard.delete_topic(&format!("old-{number}")));
     assert!(shard.disk_full);

@@ -14,7 +14,7 @@ const BATCH: u64 = 100;
 
 /// A shard whose topic has this many batches in each queue. They alternate between the queues, and
 /// none is in memory.
-fn with_backlog(queues: u32, batches: u64, body_bytes: usize) -> (TestShard, u32) {
+fn shard_with_backlog_on_disk(queues: u32, batches: u64, body_bytes: usize) -> (TestShard, u32) {
     let config = ShardConfig {
         segment_bytes: 4 << 20,
         first_segment_bytes: 4 << 20,
@@ -44,7 +44,7 @@ fn with_backlog(queues: u32, batches: u64, body_bytes: usize) -> (TestShard, u32
 /// A consumer, with its next offset in each queue.
 struct CatchUpConsumer {
     topic: u32,
-    next: Vec<u64>,
+    next_offsets: Vec<u64>,
 }
 
 impl CatchUpConsumer {
@@ -52,24 +52,28 @@ impl CatchUpConsumer {
         let at = |(queue, next): (usize, &u64)| {
             FetchQueue::new(self.topic, queue as u32, *next, 0, 0, 0)
         };
-        let entries: Vec<FetchQueue> = self.next.iter().enumerate().map(at).collect();
+        let entries: Vec<FetchQueue> = self.next_offsets.iter().enumerate().map(at).collect();
         shard.fetch(&entries, 0)
     }
 
     /// Checks the response, if there is one. Each message must be the next of its queue.
-    fn receive(&mut self, shard: &mut TestShard, sent: u64) -> Option<usize> {
-        let response = shard.take_response(sent)?;
+    fn take_and_verify_response(
+        &mut self,
+        shard: &mut TestShard,
+        correlation: u64,
+    ) -> Option<usize> {
+        let response = shard.take_response(correlation)?;
         assert_eq!(response.status, Status::Ok);
-        let received = body_numbers(&response.run);
-        let queues = ringmq_schema::record::records(&response.run)
+        let received = body_numbers(&response.records);
+        let queues = ringmq_schema::record::records(&response.records)
             .map(|record| record.unwrap().header.queue.get() as usize);
         for (queue, number) in queues.zip(&received) {
-            assert_eq!(*number, self.next[queue], "queue {queue}");
-            self.next[queue] += 1;
+            assert_eq!(*number, self.next_offsets[queue], "queue {queue}");
+            self.next_offsets[queue] += 1;
         }
         let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
         for fetched in table.queues().into_iter().flatten() {
-            assert_eq!(fetched.next_offset(), self.next[fetched.queue() as usize]);
+            assert_eq!(fetched.next_offset(), self.next_offsets[fetched.queue() as usize]);
         }
         Some(received.len())
     }
@@ -77,17 +81,17 @@ impl CatchUpConsumer {
 
 #[test]
 fn indexes_are_read_ahead_of_a_consumer_that_catches_up() {
-    let (mut shard, topic) = with_backlog(1, 90, 300);
-    let mut consumer = CatchUpConsumer { topic, next: vec![0] };
+    let (mut shard, topic) = shard_with_backlog_on_disk(1, 90, 300);
+    let mut consumer = CatchUpConsumer { topic, next_offsets: vec![0] };
     let sent = consumer.send_fetch(&mut shard);
-    assert!(consumer.receive(&mut shard, sent).unwrap() > 0);
+    assert!(consumer.take_and_verify_response(&mut shard, sent).unwrap() > 0);
     let mut fetches = 0;
     let index_reads = shard.index_reads;
-    while consumer.next[0] < 8_000 {
+    while consumer.next_offsets[0] < 8_000 {
         // From here on, no read completes before the response.
         shard.hold_reads = true;
         let sent = consumer.send_fetch(&mut shard);
-        assert!(consumer.receive(&mut shard, sent).expect("answered at once") > 0);
+        assert!(consumer.take_and_verify_response(&mut shard, sent).expect("answered at once") > 0);
         shard.hold_reads = false;
         shard.finish_reads();
         fetches += 1;
@@ -98,38 +102,38 @@ fn indexes_are_read_ahead_of_a_consumer_that_catches_up() {
 
 #[test]
 fn a_consumer_that_follows_the_log_reads_a_third_of_its_indexes() {
-    let (mut shard, topic) = with_backlog(1, 300, 300);
-    let mut consumer = CatchUpConsumer { topic, next: vec![0] };
+    let (mut shard, topic) = shard_with_backlog_on_disk(1, 300, 300);
+    let mut consumer = CatchUpConsumer { topic, next_offsets: vec![0] };
     let before = shard.index_bytes;
-    while consumer.next[0] < 28_000 {
+    while consumer.next_offsets[0] < 28_000 {
         let sent = consumer.send_fetch(&mut shard);
-        assert!(consumer.receive(&mut shard, sent).expect("answered") > 0);
+        assert!(consumer.take_and_verify_response(&mut shard, sent).expect("answered") > 0);
     }
     // The order of the log takes 12 bytes of the index for each record, the order of a queue 24.
-    let per_record = (shard.index_bytes - before) / consumer.next[0];
+    let per_record = (shard.index_bytes - before) / consumer.next_offsets[0];
     assert!(per_record < 16, "{per_record} bytes of indexes for each record");
 }
 
 #[test]
 fn a_fetch_waits_for_the_index_that_is_being_read_ahead() {
-    let (mut shard, topic) = with_backlog(1, 90, 300);
-    let mut consumer = CatchUpConsumer { topic, next: vec![0] };
+    let (mut shard, topic) = shard_with_backlog_on_disk(1, 90, 300);
+    let mut consumer = CatchUpConsumer { topic, next_offsets: vec![0] };
     let mut waited = 0;
-    while consumer.next[0] < 8_000 {
+    while consumer.next_offsets[0] < 8_000 {
         shard.hold_reads = true;
         let sent = consumer.send_fetch(&mut shard);
         let in_flight = shard.held_reads.len();
         shard.hold_reads = false;
-        if consumer.receive(&mut shard, sent).is_none() {
+        if consumer.take_and_verify_response(&mut shard, sent).is_none() {
             waited += 1;
             shard.hold_reads = true;
-            let second =
-                CatchUpConsumer { topic, next: consumer.next.clone() }.send_fetch(&mut shard);
+            let second = CatchUpConsumer { topic, next_offsets: consumer.next_offsets.clone() }
+                .send_fetch(&mut shard);
             assert_eq!(shard.held_reads.len(), in_flight, "one read serves both");
             shard.hold_reads = false;
             shard.finish_reads();
             assert!(shard.take_response(second).is_some());
-            assert!(consumer.receive(&mut shard, sent).expect("answered") > 0);
+            assert!(consumer.take_and_verify_response(&mut shard, sent).expect("answered") > 0);
         }
         // The read-ahead of a page stays pending until a fetch needs it.
     }
@@ -138,13 +142,13 @@ fn a_fetch_waits_for_the_index_that_is_being_read_ahead() {
 
 #[test]
 fn thousands_of_queues_are_read_in_order_with_few_reads_of_the_index() {
-    let (mut shard, topic) = with_backlog(1000, 3, 8);
-    let mut consumer = CatchUpConsumer { topic, next: vec![0; 1000] };
+    let (mut shard, topic) = shard_with_backlog_on_disk(1000, 3, 8);
+    let mut consumer = CatchUpConsumer { topic, next_offsets: vec![0; 1000] };
     let mut fetches = 0;
     let before = shard.index_reads;
-    while consumer.next.iter().any(|next| *next < 3 * BATCH) {
+    while consumer.next_offsets.iter().any(|next| *next < 3 * BATCH) {
         let sent = consumer.send_fetch(&mut shard);
-        assert!(consumer.receive(&mut shard, sent).expect("answered at once") > 0);
+        assert!(consumer.take_and_verify_response(&mut shard, sent).expect("answered at once") > 0);
         fetches += 1;
     }
     assert!(fetches > 50, "{fetches} fetches");
@@ -167,7 +171,8 @@ fn fetch(shard: &mut TestShard, topic: u32, entries: &[(u32, u64)], bytes: u32) 
         Fetch::create(fbb, &args)
     });
     let response = shard.take_response(sent).expect("answered at once");
-    let found = ringmq_schema::record::records(&response.run).map(|record| record.unwrap().header);
+    let found =
+        ringmq_schema::record::records(&response.records).map(|record| record.unwrap().header);
     found.map(|header| (header.queue.get(), header.offset.get())).collect()
 }
 

@@ -17,7 +17,7 @@ const MEMBER_CLIENT_ID: &str = "00000000000000000000000000000001";
 
 /// Sends `ShareGroup` as a gateway with these consumers, which have locked the queues `locked`.
 /// Returns the correlation ID.
-fn share_group(
+fn send_share_group_as_gateway(
     shard: &mut TestShard,
     gateway: u64,
     group: &str,
@@ -127,11 +127,12 @@ fn a_member_is_assigned_queues_once_gateway_consumers_know_of_it() {
     let topic = shard.create_topic("orders", 5);
     let gateway = 7;
     let group = "billing";
-    let sent = share_group(&mut shard, gateway, group, &["b", "a"], &[], 0, 0);
+    let sent = send_share_group_as_gateway(&mut shard, gateway, group, &["b", "a"], &[], 0, 0);
     let (version, consumers, members, _) =
         decode_share_response(shard.take_response(sent).unwrap());
     assert_eq!((consumers, members), (vec!["a".to_owned(), "b".to_owned()], 0));
-    let waiting = share_group(&mut shard, gateway, group, &["a", "b"], &[], version, 60_000);
+    let waiting =
+        send_share_group_as_gateway(&mut shard, gateway, group, &["a", "b"], &[], version, 60_000);
     assert!(shard.take_response(waiting).is_none(), "nothing is new");
 
     let (_, queues) = member_heartbeat(&mut shard, 0, &[], topic);
@@ -140,9 +141,9 @@ fn a_member_is_assigned_queues_once_gateway_consumers_know_of_it() {
         decode_share_response(shard.take_response(waiting).unwrap());
     assert_eq!((&*consumers, members), (&[MEMBER_CLIENT_ID, "a", "b"].map(str::to_owned)[..], 1));
     // The gateway's consumers now know of the member, but one of them has locked a queue.
-    share_group(&mut shard, gateway, group, &["a", "b"], &[1], version, 60_000);
+    send_share_group_as_gateway(&mut shard, gateway, group, &["a", "b"], &[1], version, 60_000);
     assert_eq!(member_heartbeat(&mut shard, 0, &[], topic).1, [0]);
-    share_group(&mut shard, gateway, group, &["a", "b"], &[], version, 60_000);
+    send_share_group_as_gateway(&mut shard, gateway, group, &["a", "b"], &[], version, 60_000);
     let (known, queues) = member_heartbeat(&mut shard, 0, &[0], topic);
     assert_eq!(queues, [0, 1], "two of five queues, for the first of three");
 
@@ -158,9 +159,18 @@ fn a_member_is_assigned_queues_once_gateway_consumers_know_of_it() {
 
     // A consumer joins whose ID sorts before the member's. The member loses its queues and gets
     // another one.
-    let waiting = share_group(&mut shard, gateway, group, &["!", "a", "b"], &[], version, 0);
+    let waiting =
+        send_share_group_as_gateway(&mut shard, gateway, group, &["!", "a", "b"], &[], version, 0);
     let (version, ..) = decode_share_response(shard.take_response(waiting).unwrap());
-    let waiting = share_group(&mut shard, gateway, group, &["!", "a", "b"], &[], version, 60_000);
+    let waiting = send_share_group_as_gateway(
+        &mut shard,
+        gateway,
+        group,
+        &["!", "a", "b"],
+        &[],
+        version,
+        60_000,
+    );
     let (known, queues) = member_heartbeat(&mut shard, known, &[0, 1], topic);
     assert_eq!(queues, [2]);
     member_heartbeat(&mut shard, known, &[2], topic);
@@ -182,7 +192,7 @@ fn consumers_of_gateways_and_their_groups_are_limited() {
     let limits = ShardConfig { members: 2, groups: 1, ..config() };
     let mut shard = TestShard::open(limits, MemoryFiles::default());
     let mut register = |gateway: u64, group: &str, consumers: &[&str]| {
-        let sent = share_group(&mut shard, gateway, group, consumers, &[], 0, 0);
+        let sent = send_share_group_as_gateway(&mut shard, gateway, group, consumers, &[], 0, 0);
         let response = shard.take_response(sent).unwrap();
         (response.status, String::from_utf8_lossy(&response.table).into_owned())
     };

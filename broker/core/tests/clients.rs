@@ -15,7 +15,12 @@ use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 
 /// Registers `clients` with this producer group, and unregisters those in `gone`.
-fn register(shard: &mut TestShard, clients: &[&str], group: &str, gone: &[&str]) -> TestResponse {
+fn register_clients(
+    shard: &mut TestShard,
+    clients: &[&str],
+    group: &str,
+    gone: &[&str],
+) -> TestResponse {
     shard.call(Opcode::RegisterClients, &[], |fbb| {
         let clients: Vec<_> = clients
             .iter()
@@ -134,12 +139,15 @@ fn clients_are_listed_until_they_leave_or_their_connection_closes() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     connect(&mut shard, 9, "gateway");
     connect(&mut shard, 10, "shop");
-    assert_eq!(register(&mut shard, &["a", "b"], "one", &[]).status, Status::Ok);
+    assert_eq!(register_clients(&mut shard, &["a", "b"], "one", &[]).status, Status::Ok);
     // Another connection may name the same client: the old one may not be closed yet.
     shard.connection = 11;
-    assert_eq!(register(&mut shard, &["a"], "one", &[]).status, Status::Ok);
+    assert_eq!(register_clients(&mut shard, &["a"], "one", &[]).status, Status::Ok);
     shard.connection = 9;
-    assert_eq!(register(&mut shard, &["b"], "two", &["a", "never there"]).status, Status::Ok);
+    assert_eq!(
+        register_clients(&mut shard, &["b"], "two", &["a", "never there"]).status,
+        Status::Ok
+    );
     let gateway = "9 gateway 10.0.0.7:4711";
     let shop = "10 shop 10.0.0.7:4711";
     for max in [1, 2, 1000] {
@@ -150,7 +158,7 @@ fn clients_are_listed_until_they_leave_or_their_connection_closes() {
     close(&mut shard, 9);
     assert_eq!(list_clients(&mut shard, 1000), [shop, "11 client a one"]);
     shard.connection = 11;
-    assert_eq!(register(&mut shard, &[], "", &["a"]).status, Status::Ok);
+    assert_eq!(register_clients(&mut shard, &[], "", &["a"]).status, Status::Ok);
     assert_eq!(list_clients(&mut shard, 1000), [shop]);
     assert_eq!(shard.core.metrics().clients, 0);
 }
@@ -164,25 +172,29 @@ fn registered_clients_and_their_bytes_are_limited() {
         let text = String::from_utf8_lossy(&response.table).into_owned();
         assert!(text.contains(setting), "{text}");
     };
-    assert_eq!(register(&mut shard, &["a", "b"], "g", &[]).status, Status::Ok);
-    assert_rejected(register(&mut shard, &["c"], "g", &[]), "max_connection_clients");
-    assert_eq!(register(&mut shard, &["c"], "g", &["a"]).status, Status::Ok, "one made room");
-    assert_eq!(register(&mut shard, &["c"], "g", &[]).status, Status::Ok, "it was there");
+    assert_eq!(register_clients(&mut shard, &["a", "b"], "g", &[]).status, Status::Ok);
+    assert_rejected(register_clients(&mut shard, &["c"], "g", &[]), "max_connection_clients");
+    assert_eq!(
+        register_clients(&mut shard, &["c"], "g", &["a"]).status,
+        Status::Ok,
+        "one made room"
+    );
+    assert_eq!(register_clients(&mut shard, &["c"], "g", &[]).status, Status::Ok, "it was there");
     shard.connection = 10;
-    assert_rejected(register(&mut shard, &["d", "e"], "g", &[]), "max_clients");
+    assert_rejected(register_clients(&mut shard, &["d", "e"], "g", &[]), "max_clients");
     // A rejected request registers none of its clients.
     assert_eq!(list_clients(&mut shard, 1000), ["9 client b g", "9 client c g"]);
     close(&mut shard, 9);
-    assert_eq!(register(&mut shard, &["d", "e"], "g", &[]).status, Status::Ok);
+    assert_eq!(register_clients(&mut shard, &["d", "e"], "g", &[]).status, Status::Ok);
 
     let mut shard =
         TestShard::open(ShardConfig { client_bytes: 2500, ..config() }, MemoryFiles::default());
     let long = "g".repeat(800);
-    assert_eq!(register(&mut shard, &["a"], &long, &[]).status, Status::Ok);
-    assert_rejected(register(&mut shard, &["b"], &long, &[]), "max_client_bytes");
-    assert_eq!(register(&mut shard, &["b"], &long, &["a"]).status, Status::Ok);
+    assert_eq!(register_clients(&mut shard, &["a"], &long, &[]).status, Status::Ok);
+    assert_rejected(register_clients(&mut shard, &["b"], &long, &[]), "max_client_bytes");
+    assert_eq!(register_clients(&mut shard, &["b"], &long, &["a"]).status, Status::Ok);
     for id in ["", &"i".repeat(256)] {
-        assert_eq!(register(&mut shard, &[id], "g", &[]).status, Status::BadRequest);
+        assert_eq!(register_clients(&mut shard, &[id], "g", &[]).status, Status::BadRequest);
     }
 }
 

@@ -18,12 +18,13 @@ use ringmq_schema::transaction::{
 
 /// Commits transactions in one request, and returns the offsets of the committed ones. `id_low` is
 /// the message id given for all but the first.
-fn commit(shard: &mut TestShard, all: &[u64], id_low: u64) -> Vec<u64> {
-    let following: Vec<_> = all[1..].iter().map(|it| TransactionRef::new(*it, 0, id_low)).collect();
+fn commit_transactions(shard: &mut TestShard, transactions: &[u64], id_low: u64) -> Vec<u64> {
+    let following: Vec<_> =
+        transactions[1..].iter().map(|it| TransactionRef::new(*it, 0, id_low)).collect();
     let response = shard.call(Opcode::EndTransaction, &[], |fbb| {
         let following = Some(fbb.create_vector(&following));
         let args = EndTransactionArgs {
-            transaction: all[0],
+            transaction: transactions[0],
             outcome: Outcome::Committed,
             message_id: None,
             following,
@@ -35,7 +36,12 @@ fn commit(shard: &mut TestShard, all: &[u64], id_low: u64) -> Vec<u64> {
     [table.offset()].into_iter().chain(table.following_offsets().into_iter().flatten()).collect()
 }
 
-fn begin_delayed(shard: &mut TestShard, topic: u32, body: &[u8], due: &str) -> Result<u64, Status> {
+fn send_delayed_half_message(
+    shard: &mut TestShard,
+    topic: u32,
+    body: &[u8],
+    due: &str,
+) -> Result<u64, Status> {
     let properties = [(DUE_PROPERTY, due)];
     let spec = MessageSpec {
         body,
@@ -59,12 +65,13 @@ fn one_request_commits_a_bounded_prefix_of_its_transactions_in_order() {
     let mut shard = TestShard::open(config, MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
     let all: Vec<u64> = (0..270).map(|number| send_half(&mut shard, topic, number)).collect();
-    assert_eq!(commit(&mut shard, &all, 2), [0, 1], "the third has another id");
-    assert_eq!(commit(&mut shard, &[all[2], all[3], all[3], all[4]], 0), [2, 3]);
-    assert_eq!(commit(&mut shard, &all[4..], 0).len(), FOLLOWING_COMMITS_MAX + 1);
+    assert_eq!(commit_transactions(&mut shard, &all, 2), [0, 1], "the third has another id");
+    assert_eq!(commit_transactions(&mut shard, &[all[2], all[3], all[3], all[4]], 0), [2, 3]);
+    assert_eq!(commit_transactions(&mut shard, &all[4..], 0).len(), FOLLOWING_COMMITS_MAX + 1);
     assert_eq!(fetch(&mut shard, topic, 0), Vec::from_iter(0..260));
-    let large = [0; 13].map(|_| begin_delayed(&mut shard, topic, &vec![0; 100_000], "1").unwrap());
-    assert_eq!(commit(&mut shard, &large, 0).len(), 11, "these exceed 1 MiB");
+    let large = [0; 13]
+        .map(|_| send_delayed_half_message(&mut shard, topic, &vec![0; 100_000], "1").unwrap());
+    assert_eq!(commit_transactions(&mut shard, &large, 0).len(), 11, "these exceed 1 MiB");
     assert_eq!(shard.reopen().core.metrics().transactions_open, 12);
 }
 
@@ -74,17 +81,18 @@ fn a_delayed_half_message_is_delivered_once_after_its_commit_and_its_time() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
     let due = (START.wall_ms + 3_000).to_string();
-    let [early, late] = [1, 2]
-        .map(|number| begin_delayed(&mut shard, topic, &numbered_body(number, 100), &due).unwrap());
+    let [early, late] = [1, 2].map(|number| {
+        send_delayed_half_message(&mut shard, topic, &numbered_body(number, 100), &due).unwrap()
+    });
     for _ in 0..2 {
-        assert_eq!(commit(&mut shard, &[early], 0), [NO_OFFSET]);
+        assert_eq!(commit_transactions(&mut shard, &[early], 0), [NO_OFFSET]);
         run_for(&mut shard, 500);
         assert!(fetch(&mut shard, topic, 0).is_empty());
         shard = shard.reopen();
     }
     run_for(&mut shard, 4_000);
     assert_eq!(fetch(&mut shard, topic, 0), [1]);
-    assert_eq!(commit(&mut shard, &[late], 0), [1]);
+    assert_eq!(commit_transactions(&mut shard, &[late], 0), [1]);
     shard = shard.reopen();
     run_for(&mut shard, 4_000);
     assert_eq!(fetch(&mut shard, topic, 0), [1, 2]);
@@ -96,7 +104,11 @@ fn a_delayed_half_message_needs_a_valid_time_and_a_finalized_upgrade() {
     let mut shard = TestShard::open(config, MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
     for due in ["soon", "-5", "9000000000000"] {
-        assert_eq!(begin_delayed(&mut shard, topic, b"x", due), Err(Status::BadRecord), "{due}");
+        assert_eq!(
+            send_delayed_half_message(&mut shard, topic, b"x", due),
+            Err(Status::BadRecord),
+            "{due}"
+        );
     }
-    assert!(begin_delayed(&mut shard, topic, b"x", "1").is_err());
+    assert!(send_delayed_half_message(&mut shard, topic, b"x", "1").is_err());
 }

@@ -8,7 +8,7 @@ use ringmq_schema::admin::{
     AlterTopic, AlterTopicArgs, CreateTopic, CreateTopicArgs, Topic, TopicAnswer, TopicArgs,
 };
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::compacted::write_permission;
+use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
@@ -37,7 +37,7 @@ fn settings(queues: u32) -> TopicArgs<'static> {
     TopicArgs {
         read_queues: queues,
         write_queues: queues,
-        permission: write_permission(6, true),
+        permission: encode_permission(6, true),
         latest_per_key: true,
         ..TopicArgs::default()
     }
@@ -74,7 +74,7 @@ fn error_message(table: &[u8]) -> String {
     read_table::<Refusal<'_>>(table).unwrap().message().unwrap().to_owned()
 }
 
-fn put(
+fn produce_keyed(
     shard: &mut TestShard,
     topic: u32,
     keys: &[&str],
@@ -111,7 +111,7 @@ fn read_all(shard: &mut TestShard, topic: u32) -> Vec<(String, Vec<u8>, bool)> {
             next = queue.min_offset();
             continue;
         }
-        for found in records(&response.run) {
+        for found in records(&response.records) {
             let found = found.unwrap();
             let message = found.message().unwrap();
             let body = message.body().map_or(Vec::new(), |body| body.bytes().to_vec());
@@ -145,9 +145,9 @@ fn pass_time(shard: &mut TestShard, ms: u64) {
 }
 
 /// Fills segments with messages that expire.
-fn fill(shard: &mut TestShard, other: u32, count: u32) {
+fn fill_with_expiring_messages(shard: &mut TestShard, other_topic: u32, count: u32) {
     for _ in 0..count {
-        put(shard, other, &[], &[1; 2_000]).unwrap();
+        produce_keyed(shard, other_topic, &[], &[1; 2_000]).unwrap();
     }
 }
 
@@ -157,14 +157,14 @@ fn keys_outlive_their_segments() {
     let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
     let other = shard.create_topic("orders", 1);
     for key in 0..300 {
-        put(&mut shard, topic, &[&*format!("old-{key}"), "second"], &[9; 100]).unwrap();
+        produce_keyed(&mut shard, topic, &[&*format!("old-{key}"), "second"], &[9; 100]).unwrap();
     }
-    put(&mut shard, topic, &["gone"], b"x").unwrap();
-    put(&mut shard, topic, &["gone"], b"").unwrap();
+    produce_keyed(&mut shard, topic, &["gone"], b"x").unwrap();
+    produce_keyed(&mut shard, topic, &["gone"], b"").unwrap();
     let first = *shard.files.0.borrow().keys().next().unwrap();
     for round in 0..12u8 {
-        fill(&mut shard, other, 40);
-        put(&mut shard, topic, &["new"], &[round + 1]).unwrap();
+        fill_with_expiring_messages(&mut shard, other, 40);
+        produce_keyed(&mut shard, topic, &["new"], &[round + 1]).unwrap();
         pass_time(&mut shard, 30_000);
         if round == 6 {
             shard = shard.reopen();
@@ -187,7 +187,7 @@ fn readers_get_the_last_written_value_of_each_key() {
     for seed in 1..=12 {
         let mut random = XorShiftRng(seed);
         let config = ShardConfig {
-            deleted_keys_ms: [0, 20_000, 86_400_000][random.below(3) as usize],
+            tombstone_retention_ms: [0, 20_000, 86_400_000][random.below(3) as usize],
             ..config()
         };
         let mut shard = TestShard::open(config, MemoryFiles::default());
@@ -197,7 +197,7 @@ fn readers_get_the_last_written_value_of_each_key() {
         let mut written = BTreeMap::new();
         for number in 0..1_500u32 {
             match random.below(40) {
-                0 => fill(&mut shard, other, 10),
+                0 => fill_with_expiring_messages(&mut shard, other, 10),
                 1 => pass_time(&mut shard, 1_000 * random.below(20)),
                 2 if random.below(4) == 0 => shard = shard.reopen(),
                 3 => assert_eq!(latest_values(&mut shard, topic), written, "seed {seed}, {number}"),
@@ -206,7 +206,7 @@ fn readers_get_the_last_written_value_of_each_key() {
                     let length = if random.below(5) == 0 { 0 } else { 4 + random.below(900) };
                     let mut body = vec![0; length as usize];
                     body.iter_mut().zip(number.to_le_bytes()).for_each(|(to, byte)| *to = byte);
-                    put(&mut shard, topic, &[&key], &body).unwrap();
+                    produce_keyed(&mut shard, topic, &[&key], &body).unwrap();
                     if length == 0 {
                         written.remove(&key)
                     } else {
@@ -223,14 +223,14 @@ fn readers_get_the_last_written_value_of_each_key() {
 
 #[test]
 fn a_tombstone_is_kept_for_a_time_and_then_expires() {
-    let config = ShardConfig { deleted_keys_ms: 600_000, ..config() };
+    let config = ShardConfig { tombstone_retention_ms: 600_000, ..config() };
     let mut shard = TestShard::open(config, MemoryFiles::default());
     let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
     let other = shard.create_topic("orders", 1);
-    put(&mut shard, topic, &["gone"], b"x").unwrap();
-    put(&mut shard, topic, &["gone"], b"").unwrap();
+    produce_keyed(&mut shard, topic, &["gone"], b"x").unwrap();
+    produce_keyed(&mut shard, topic, &["gone"], b"").unwrap();
     let round = |shard: &mut TestShard, ms| {
-        fill(shard, other, 40);
+        fill_with_expiring_messages(shard, other, 40);
         pass_time(shard, ms);
         read_all(shard, topic)
     };
@@ -251,7 +251,7 @@ fn a_message_without_a_key_is_rejected() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
     for keys in [&[][..], &[""]] {
-        let (status, text) = put(&mut shard, topic, keys, b"x").unwrap_err();
+        let (status, text) = produce_keyed(&mut shard, topic, keys, b"x").unwrap_err();
         assert_eq!(status, Status::BadRecord);
         assert!(text.contains("sessions") && text.contains("has no key"), "{text}");
     }
@@ -260,14 +260,14 @@ fn a_message_without_a_key_is_rejected() {
 #[test]
 fn the_number_of_keys_is_limited() {
     let mut shard =
-        TestShard::open(ShardConfig { latest_keys: 3, ..config() }, MemoryFiles::default());
+        TestShard::open(ShardConfig { compacted_keys_max: 3, ..config() }, MemoryFiles::default());
     let topic = create(&mut shard, "sessions", &settings(1)).unwrap();
     for key in ["a", "b", "c", "a"] {
-        put(&mut shard, topic, &[key], b"x").unwrap();
+        produce_keyed(&mut shard, topic, &[key], b"x").unwrap();
     }
-    let (status, text) = put(&mut shard, topic, &["d"], b"x").unwrap_err();
+    let (status, text) = produce_keyed(&mut shard, topic, &["d"], b"x").unwrap_err();
     assert!(status == Status::TooMany && text.contains("max_latest_keys"), "{status}: {text}");
-    put(&mut shard, topic, &["b"], b"").unwrap();
+    produce_keyed(&mut shard, topic, &["b"], b"").unwrap();
 }
 
 #[test]

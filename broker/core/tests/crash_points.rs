@@ -119,23 +119,23 @@ const QUEUES: u32 = 2;
 /// The messages that the shard acknowledged: their numbers by queue and offset.
 #[derive(Default, Clone)]
 struct AckJournal {
-    acknowledged: BTreeMap<(u32, u64), u64>,
-    next: u64,
+    number_by_queue_offset: BTreeMap<(u32, u64), u64>,
+    next_number: u64,
     /// Delayed messages that were acknowledged: number, due time and position.
-    delayed: BTreeMap<u64, (i64, u64)>,
+    due_ms_and_position_by_number: BTreeMap<u64, (i64, u64)>,
     /// Messages that were recalled, and whether the recall was confirmed.
-    recalled: BTreeMap<u64, bool>,
+    recall_confirmed_by_number: BTreeMap<u64, bool>,
 }
 
 /// `topics` are one with [`QUEUES`] queues, and one that keeps a message in most segments for
 /// longer.
 fn produce(shard: &mut TestShard, topics: [u32; 3], journal: &mut AckJournal, messages: u64) {
     for _ in 0..messages {
-        let number = journal.next;
-        let queue = (journal.next % u64::from(QUEUES)) as u32;
+        let number = journal.next_number;
+        let queue = (journal.next_number % u64::from(QUEUES)) as u32;
         let is_kept = number % 20 == 7;
         let (topic, queue) = if is_kept { (topics[1], 0) } else { (topics[0], queue) };
-        journal.next += 1;
+        journal.next_number += 1;
         let flush = if number.is_multiple_of(3) { Flush::Async } else { Flush::Sync };
         // Units of one or two blocks: so in some segments the last unit is one block too short to
         // fill them.
@@ -150,7 +150,11 @@ fn produce(shard: &mut TestShard, topics: [u32; 3], journal: &mut AckJournal, me
         };
         let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
         let at = (if is_kept { QUEUES } else { queue }, table.base_offset());
-        assert_eq!(journal.acknowledged.insert(at, number), None, "an offset was used twice");
+        assert_eq!(
+            journal.number_by_queue_offset.insert(at, number),
+            None,
+            "an offset was used twice"
+        );
     }
 }
 
@@ -159,9 +163,9 @@ const FIRST_DELAYED_NUMBER: u64 = 1 << 32;
 
 /// Sends a delayed message to the topic that keeps its messages.
 fn send_delayed(shard: &mut TestShard, topic: u32, journal: &mut AckJournal, delay_ms: i64) {
-    let number = FIRST_DELAYED_NUMBER + journal.next;
+    let number = FIRST_DELAYED_NUMBER + journal.next_number;
     let deliver_ms = shard.now.wall_ms + delay_ms;
-    journal.next += 1;
+    journal.next_number += 1;
     let mut run = Vec::new();
     let message_id = u128::from(number).to_be_bytes();
     let body = number.to_le_bytes();
@@ -175,12 +179,15 @@ fn send_delayed(shard: &mut TestShard, topic: u32, journal: &mut AckJournal, del
     };
     let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
     assert_eq!(table.base_offset(), record::NO_OFFSET);
-    journal.delayed.insert(number, (deliver_ms, table.position()));
+    journal.due_ms_and_position_by_number.insert(number, (deliver_ms, table.position()));
 }
 
 /// Recalls the last delayed message that was acknowledged.
 fn recall_last(shard: &mut TestShard, topic: u32, journal: &mut AckJournal) {
-    let Some((number, (due_ms, position))) = journal.delayed.last_key_value() else { return };
+    let Some((number, (due_ms, position))) = journal.due_ms_and_position_by_number.last_key_value()
+    else {
+        return;
+    };
     let number = *number;
     let due_ms = *due_ms;
     let position = *position;
@@ -189,7 +196,7 @@ fn recall_last(shard: &mut TestShard, topic: u32, journal: &mut AckJournal) {
     let sent = shard.send(Opcode::Recall, &[], |fbb| Recall::create(fbb, &args));
     shard.handle(Input::TurnEnd);
     let done = shard.take_response(sent).is_some_and(|response| response.status == Status::Ok);
-    journal.recalled.insert(number, done);
+    journal.recall_confirmed_by_number.insert(number, done);
 }
 
 /// Every delayed message that was not recalled arrives once, at its time.
@@ -197,16 +204,21 @@ fn check_delayed(shard: &TestShard, journal: &AckJournal, seen: &[(u64, i64)], c
     let mut arrived = BTreeSet::new();
     for (number, stored_ms) in seen.iter().filter(|(number, _)| *number >= FIRST_DELAYED_NUMBER) {
         assert!(arrived.insert(*number), "{context}: {number} arrived twice");
-        let known = journal.delayed.get(number);
+        let known = journal.due_ms_and_position_by_number.get(number);
         // promise: never-early
         assert!(
             known.is_none_or(|(due_ms, _)| stored_ms >= due_ms),
             "{context}: {number} is early"
         );
-        assert_ne!(journal.recalled.get(number), Some(&true), "{context}: {number} was recalled");
+        assert_ne!(
+            journal.recall_confirmed_by_number.get(number),
+            Some(&true),
+            "{context}: {number} was recalled"
+        );
     }
-    for number in journal.delayed.keys() {
-        let gone = journal.recalled.contains_key(number) || arrived.contains(number);
+    for number in journal.due_ms_and_position_by_number.keys() {
+        let gone =
+            journal.recall_confirmed_by_number.contains_key(number) || arrived.contains(number);
         assert!(gone, "{context}: {number} is lost: {:?}", shard.core.metrics());
     }
 }
@@ -226,7 +238,7 @@ fn run_workload(
     journal: &mut AckJournal,
     stop_at: usize,
 ) -> Vec<&'static str> {
-    let crash_point = CrashPoint { name: step_name, stop_at };
+    let crash_point = CrashPoint { label_action: step_name, crash_before_action: stop_at };
     let mut shard = TestShard::with_crash_point(config(), files.clone(), crash_point);
     let Some(topics) = create_topics(&mut shard) else { return shard.step_names };
     for delay_ms in [60_000, 8_000_000, 9_000_000] {
@@ -241,7 +253,8 @@ fn run_workload(
     if is_dead {
         return names;
     }
-    let crash_point = CrashPoint { name: step_name, stop_at: stop_at - names.len() };
+    let crash_point =
+        CrashPoint { label_action: step_name, crash_before_action: stop_at - names.len() };
     let mut shard = TestShard::with_crash_point(config(), files.clone(), crash_point);
     for _ in 0..6 {
         produce(&mut shard, topics, journal, 40);
@@ -263,7 +276,7 @@ fn check_recovery(files: MemoryFiles, journal: &AckJournal, context: &str) {
         while !end {
             let sent = shard.fetch(&[FetchQueue::new(topic, queue, next, 0, 0, 0)], 0);
             let response = shard.take_response(sent).expect("answered at once");
-            let numbers = crate::harness::body_numbers(&response.run);
+            let numbers = crate::harness::body_numbers(&response.records);
             let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
             let found = table.queues().and_then(|queues| queues.iter().next());
             let status = found.map_or(Status::Ok, |found| Status::from_code(found.status()));
@@ -277,13 +290,13 @@ fn check_recovery(files: MemoryFiles, journal: &AckJournal, context: &str) {
                 other => panic!("{context}: queue {known} at {next}: {other}"),
             }
             for (offset, number) in (next..).zip(&numbers) {
-                let sent = journal.acknowledged.get(&(known, offset));
+                let sent = journal.number_by_queue_offset.get(&(known, offset));
                 assert!(sent.is_none_or(|sent| sent == number), "{context}: {known} {offset}");
             }
             next += numbers.len() as u64;
             end = numbers.is_empty();
         }
-        let last = journal.acknowledged.range((known, 0)..(known + 1, 0)).next_back();
+        let last = journal.number_by_queue_offset.range((known, 0)..(known + 1, 0)).next_back();
         let acknowledged = last.map_or(0, |((_, offset), _)| offset + 1);
         assert!(
             next >= acknowledged,
@@ -302,7 +315,7 @@ fn check_recovery(files: MemoryFiles, journal: &AckJournal, context: &str) {
         let response = shard.take_response(sent).expect("answered at once");
         let before = seen.len();
         for (found, number) in
-            record::records(&response.run).zip(crate::harness::body_numbers(&response.run))
+            record::records(&response.records).zip(crate::harness::body_numbers(&response.records))
         {
             seen.push((number, found.unwrap().header.store_ms.get()));
         }
@@ -314,7 +327,11 @@ fn check_recovery(files: MemoryFiles, journal: &AckJournal, context: &str) {
     check_delayed(&shard, journal, &seen, context);
     let mut after = journal.clone();
     produce(&mut shard, topics, &mut after, 6);
-    assert_eq!(after.acknowledged.len(), journal.acknowledged.len() + 6, "{context}");
+    assert_eq!(
+        after.number_by_queue_offset.len(),
+        journal.number_by_queue_offset.len() + 6,
+        "{context}"
+    );
 }
 
 /// promise: ack-is-durable, for every step.
@@ -324,7 +341,7 @@ fn the_shard_may_stop_before_any_step() {
     let files = MemoryFiles::default();
     let all = run_workload(&files, &mut journal, usize::MAX);
     check_recovery(files, &journal, "not stopped");
-    assert!(journal.acknowledged.len() == 360 && all.len() > 700, "{}", all.len());
+    assert!(journal.number_by_queue_offset.len() == 360 && all.len() > 700, "{}", all.len());
     for point in CRASH_POINTS {
         assert!(all.contains(&point), "{point} is never reached");
     }
@@ -354,7 +371,8 @@ fn recovery_may_stop_before_anything_it_writes() {
         }
         for calls in 0.. {
             let files = files.deep_copy();
-            let mut limited = crate::harness::FailingFiles { files: files.clone(), calls };
+            let mut limited =
+                crate::harness::FailingFiles { files: files.clone(), changes_until_failure: calls };
             let opened = Shard::open(
                 config(),
                 ringmq_sim::memory::SimMemory,

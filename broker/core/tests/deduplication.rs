@@ -35,7 +35,12 @@ fn batch(topic: u32, producer_id: u64, sequence: u32, deliver_ms: i64) -> Vec<u8
     for n in 0..3 {
         let mut body = (u64::from(sequence) * 3 + n).to_le_bytes().to_vec();
         body.resize(200, 0);
-        let spec = MessageSpec { body: &body, producer, deliver_ms, ..MessageSpec::default() };
+        let spec = MessageSpec {
+            body: &body,
+            producer_id_and_sequence: producer,
+            deliver_ms,
+            ..MessageSpec::default()
+        };
         builder.append(&mut out, topic, 0, &spec).unwrap();
     }
     out
@@ -59,7 +64,7 @@ fn stored_numbers(shard: &mut TestShard, topic: u32) -> Vec<u64> {
     loop {
         let sent = shard.fetch(&[FetchQueue::new(topic, 0, next, 0, 0, 0)], 0);
         shard.handle(Input::TurnEnd);
-        let found = body_numbers(&shard.take_response(sent).unwrap().run);
+        let found = body_numbers(&shard.take_response(sent).unwrap().records);
         next += found.len() as u64;
         if found.is_empty() {
             return all;

@@ -12,19 +12,19 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 
 /// A broker's home shard. It stamps its changes with `number`.
-fn broker(number: u64) -> TestShard {
+fn open_home_shard(number: u64) -> TestShard {
     TestShard::open(ShardConfig { log_id: number, ..config() }, MemoryFiles::default())
 }
 
 struct TestTopicSpec<'a> {
     name: &'a str,
     retention_ms: u64,
-    shared: bool,
+    is_cluster_wide: bool,
     flush: Flush,
 }
 
 fn topic_spec(name: &str) -> TestTopicSpec<'_> {
-    TestTopicSpec { name, retention_ms: 0, shared: true, flush: Flush::Default }
+    TestTopicSpec { name, retention_ms: 0, is_cluster_wide: true, flush: Flush::Default }
 }
 
 /// Creates or alters a topic. Returns its id.
@@ -35,7 +35,7 @@ fn upsert_topic(shard: &mut TestShard, opcode: Opcode, spec: &TestTopicSpec<'_>)
             read_queues: 2,
             write_queues: 2,
             retention_ms: spec.retention_ms,
-            shared: spec.shared,
+            shared: spec.is_cluster_wide,
             flush: spec.flush.0,
             ..TopicArgs::default()
         };
@@ -105,7 +105,7 @@ pub(crate) fn sync_definitions(from: &mut TestShard, to: &mut TestShard) {
         });
         assert_eq!(page.status, Status::Ok);
         for _ in 0..10 {
-            let response = to.forward(Opcode::TakeDefinitions, &page.table);
+            let response = to.call_with_raw_table(Opcode::TakeDefinitions, &page.table);
             assert_eq!(response.status, Status::Ok);
             let taken = read_table::<TakeDefinitionsAnswer<'_>>(&response.table).unwrap();
             if taken.changed() == 0 {
@@ -166,8 +166,8 @@ fn delete_group(shard: &mut TestShard, name: &str) {
 
 #[test]
 fn a_broker_that_was_offline_catches_up_on_changes() {
-    let mut a = broker(1);
-    let mut b = broker(2);
+    let mut a = open_home_shard(1);
+    let mut b = open_home_shard(2);
     for name in ["kept", "altered", "deleted"] {
         create(&mut a, &topic_spec(name));
     }
@@ -205,8 +205,8 @@ fn a_broker_that_was_offline_catches_up_on_changes() {
 
 #[test]
 fn syncing_with_an_empty_broker_loses_nothing() {
-    let mut a = broker(1);
-    let mut empty = broker(2);
+    let mut a = open_home_shard(1);
+    let mut empty = open_home_shard(2);
     let topic = create(&mut a, &topic_spec("orders"));
     create_group(&mut a, "billing", Some(5));
     let sent = a.produce(topic, 0, &build_batch(topic, 0, 0, 3, 10), 3, Flush::Sync);
@@ -221,9 +221,9 @@ fn syncing_with_an_empty_broker_loses_nothing() {
 
 #[test]
 fn a_topic_that_was_deleted_and_created_again_is_a_new_one() {
-    let mut a = broker(1);
-    let mut b = broker(2);
-    let mut c = broker(3);
+    let mut a = open_home_shard(1);
+    let mut b = open_home_shard(2);
+    let mut c = open_home_shard(3);
     let old = create(&mut a, &topic_spec("orders"));
     sync_definitions(&mut a, &mut b);
     sync_definitions(&mut a, &mut c);
@@ -245,10 +245,13 @@ fn a_topic_that_was_deleted_and_created_again_is_a_new_one() {
 
 #[test]
 fn topics_and_settings_for_one_broker_stay_there() {
-    let mut a = broker(1);
-    let mut b = broker(2);
-    let own =
-        |name, retention_ms| TestTopicSpec { retention_ms, shared: false, ..topic_spec(name) };
+    let mut a = open_home_shard(1);
+    let mut b = open_home_shard(2);
+    let own = |name, retention_ms| TestTopicSpec {
+        retention_ms,
+        is_cluster_wide: false,
+        ..topic_spec(name)
+    };
     create(&mut a, &own("here", 0));
     create(&mut a, &topic_spec("both"));
     sync_definitions(&mut a, &mut b);
@@ -306,8 +309,8 @@ fn a_topic_that_is_created_twice_keeps_its_synchronous_flush() {
     for (first, second, kept) in
         [(sync, not_sync, sync), (default, not_sync, default), (not_sync, sync, sync)]
     {
-        let mut a = broker(1);
-        let mut b = broker(2);
+        let mut a = open_home_shard(1);
+        let mut b = open_home_shard(2);
         create(&mut a, &TestTopicSpec { flush: first, ..topic_spec("t") });
         b.advance(1_000);
         create(&mut b, &TestTopicSpec { flush: second, ..topic_spec("t") });
@@ -332,7 +335,7 @@ fn change_user(
 ) -> Status {
     let response = shard.call(Opcode::ChangeAccess, &[], |fbb| {
         let user = administrator.map(|is_administrator| {
-            let keys = ringmq_access::scram::ScramKeys::decoy(b"", name);
+            let keys = ringmq_access::scram::ScramKeys::decoy_for_unknown_user(b"", name);
             let name = name.to_owned();
             let rules = Vec::new();
             let quotas = ringmq_access::UserQuotas::default();
@@ -345,7 +348,7 @@ fn change_user(
                 quotas,
                 limits: Default::default(),
                 access_keys,
-                created: 0,
+                creation_stamp: 0,
             };
             user.write(fbb, true)
         });
@@ -372,8 +375,8 @@ fn users(shard: &mut TestShard) -> Vec<String> {
 
 #[test]
 fn changes_of_users_merge_on_all_brokers_and_after_restarts() {
-    let mut a = broker(1);
-    let mut b = broker(2);
+    let mut a = open_home_shard(1);
+    let mut b = open_home_shard(2);
     assert_eq!(
         change_user(&mut a, "ann", Some(false), true),
         Status::BadRequest,

@@ -17,7 +17,7 @@ const CREATE: Opcode = Opcode::CreateTopic;
 const ALTER: Opcode = Opcode::AlterTopic;
 const MONTH: u64 = 30 * 86_400_000;
 
-fn broker(log_id: u64, format_max: DataFormat) -> TestShard {
+fn open_home_shard(log_id: u64, format_max: DataFormat) -> TestShard {
     TestShard::open(ShardConfig { log_id, format_max, ..config() }, MemoryFiles::default())
 }
 
@@ -60,7 +60,7 @@ fn definitions_page(shard: &mut TestShard, after: u64) -> Vec<u8> {
     shard.call(Opcode::QueryDefinitions, &[], |fbb| QueryDefinitions::create(fbb, &args)).table
 }
 
-fn latest_version(shard: &mut TestShard) -> u64 {
+fn latest_definitions_version(shard: &mut TestShard) -> u64 {
     let mut after = 0;
     loop {
         let table = definitions_page(shard, after);
@@ -116,16 +116,16 @@ fn set_field(shard: &mut TestShard, step: u64, index: usize, value: u32, shared:
 }
 
 /// Exchanges definitions until no broker changes.
-fn converge(brokers: &mut [TestShard]) {
+fn sync_until_converged(brokers: &mut [TestShard]) {
     let count = brokers.len();
     for _ in 0..5 {
-        let before: Vec<_> = brokers.iter_mut().map(latest_version).collect();
+        let before: Vec<_> = brokers.iter_mut().map(latest_definitions_version).collect();
         for pair in 0..count * count {
             if let Ok([from, to]) = brokers.get_disjoint_mut([pair / count, pair % count]) {
                 sync_definitions(from, to);
             }
         }
-        if brokers.iter_mut().map(latest_version).eq(before) {
+        if brokers.iter_mut().map(latest_definitions_version).eq(before) {
             return;
         }
     }
@@ -134,17 +134,17 @@ fn converge(brokers: &mut [TestShard]) {
 
 /// Runs commands that reach some of three brokers. Returns the brokers, and the values that were
 /// last set for each.
-fn run_history(
+fn run_random_field_updates(
     seed: u64,
     format: DataFormat,
     restarts: bool,
     overrides: bool,
 ) -> (Vec<TestShard>, [[u64; 5]; 3]) {
     let mut random = XorShiftRng(seed);
-    let mut brokers: Vec<_> = (1..=3).map(|number| broker(number, format)).collect();
+    let mut brokers: Vec<_> = (1..=3).map(|number| open_home_shard(number, format)).collect();
     assert_eq!(upsert_topic(&mut brokers[0], CREATE, &retention_update(1, 1)), Status::Ok);
     assert_eq!(upsert_group(&mut brokers[0], Opcode::CreateGroup, &Default::default()), Status::Ok);
-    converge(&mut brokers);
+    sync_until_converged(&mut brokers);
     let mut expected = [field_values(&mut brokers[0]); 3];
     for step in 2..20 {
         let [at, other] = [(); 2].map(|()| random.below(3) as usize);
@@ -173,14 +173,15 @@ fn run_history(
             set_field(&mut brokers[other], step, index, value, true);
         }
     }
-    converge(&mut brokers);
+    sync_until_converged(&mut brokers);
     (brokers, expected)
 }
 
 #[test]
 fn each_field_converges_to_its_last_set_value() {
     for seed in 1..=60 {
-        let (mut brokers, expected) = run_history(seed, DataFormat::NEWEST, true, true);
+        let (mut brokers, expected) =
+            run_random_field_updates(seed, DataFormat::NEWEST, true, true);
         assert_eq!(Vec::from_iter(brokers.iter_mut().map(field_values)), expected, "seed {seed}");
     }
 }
@@ -189,24 +190,25 @@ fn each_field_converges_to_its_last_set_value() {
 fn an_older_format_merges_until_a_restart_and_agrees_after_one() {
     for seed in 1..=60 {
         let restarts = seed > 10;
-        let (mut brokers, [named, ..]) = run_history(seed, DataFormat::MOVES, restarts, false);
+        let (mut brokers, [named, ..]) =
+            run_random_field_updates(seed, DataFormat::MOVES, restarts, false);
         let expected = if restarts { field_values(&mut brokers[0]) } else { named };
         for shard in &mut brokers {
             assert_eq!(field_values(shard), expected, "seed {seed}");
-            assert!(!shard.formats.contains(&DataFormat::METADATA));
+            assert!(!shard.recorded_formats.contains(&DataFormat::METADATA));
         }
     }
 }
 
 #[test]
 fn full_updates_with_one_stamp_agree_on_the_longer_retention() {
-    let mut brokers = [1, 2].map(|number| broker(number, DataFormat::MOVES));
+    let mut brokers = [1, 2].map(|number| open_home_shard(number, DataFormat::MOVES));
     assert_eq!(upsert_topic(&mut brokers[0], CREATE, &full_update(1, 10)), Status::Ok);
-    converge(&mut brokers);
+    sync_until_converged(&mut brokers);
     assert_eq!(upsert_topic(&mut brokers[0], ALTER, &retention_update(2, MONTH)), Status::Ok);
     brokers.iter_mut().for_each(|shard| set_field(shard, 3, 1, 7, true));
     let mut brokers = brokers.map(TestShard::reopen);
-    converge(&mut brokers);
+    sync_until_converged(&mut brokers);
     assert_eq!(brokers.each_mut().map(field_values), [[MONTH, 7, 2, 0, 0]; 2]);
 }
 
@@ -215,20 +217,20 @@ fn a_full_update_on_a_stale_broker_keeps_the_longer_retention() {
     // In the second case, the user of the stale broker may have explicitly set the retention that
     // it still has.
     for (created, altered) in [(10, MONTH), (MONTH, 10)] {
-        let mut brokers = [1, 2].map(|number| broker(number, DataFormat::NEWEST));
+        let mut brokers = [1, 2].map(|number| open_home_shard(number, DataFormat::NEWEST));
         assert_eq!(upsert_topic(&mut brokers[0], CREATE, &full_update(1, created)), Status::Ok);
-        converge(&mut brokers);
+        sync_until_converged(&mut brokers);
         assert_eq!(upsert_topic(&mut brokers[0], ALTER, &full_update(2, altered)), Status::Ok);
         let stale = TopicArgs { max_send_rate: Some(7), ..full_update(3, created) };
         assert_eq!(upsert_topic(&mut brokers[1], ALTER, &stale), Status::Ok);
-        converge(&mut brokers);
+        sync_until_converged(&mut brokers);
         assert_eq!(brokers.each_mut().map(field_values), [[MONTH, 7, 2, 0, 0]; 2]);
     }
 }
 
 #[test]
 fn a_request_that_names_an_unknown_field_is_rejected() {
-    let mut shard = broker(1, DataFormat::NEWEST);
+    let mut shard = open_home_shard(1, DataFormat::NEWEST);
     let named = Some(1 << 15);
     assert_eq!(upsert_topic(&mut shard, CREATE, &full_update(1, 5)), Status::Ok);
     assert_eq!(
@@ -241,12 +243,14 @@ fn a_request_that_names_an_unknown_field_is_rejected() {
 
 #[test]
 fn removed_acl_rules_do_not_add_up_beyond_the_limit() {
-    let mut brokers = [1, 2].map(|number| broker(number, DataFormat::NEWEST));
-    let mut user =
-        User { is_administrator: true, ..User::new("ann", ScramKeys::decoy(b"", "ann")) };
+    let mut brokers = [1, 2].map(|number| open_home_shard(number, DataFormat::NEWEST));
+    let mut user = User {
+        is_administrator: true,
+        ..User::new("ann", ScramKeys::decoy_for_unknown_user(b"", "ann"))
+    };
     let rule = |number| AclRule {
         denies: true,
-        subject: ResourcePattern::Topic(format!("{number:0120}"), false),
+        resource_pattern: ResourcePattern::Topic(format!("{number:0120}"), false),
         actions: ActionSet::ALL,
         sources: Vec::new(),
     };
@@ -258,7 +262,7 @@ fn removed_acl_rules_do_not_add_up_beyond_the_limit() {
             ChangeAccess::create(fbb, &args)
         });
         assert_eq!(response.status, Status::Ok);
-        converge(&mut brokers);
+        sync_until_converged(&mut brokers);
         brokers[1].handle(Input::Stop);
         brokers = brokers.map(TestShard::reopen);
         let table = definitions_page(&mut brokers[1], 0);
@@ -278,7 +282,7 @@ fn a_change_costs_the_same_among_1_000_and_10_000_topics() {
         for number in numbers {
             shard.create_topic(&format!("t{number}"), 1);
         }
-        let before = latest_version(&mut shard);
+        let before = latest_definitions_version(&mut shard);
         shard.writes.clear();
         assert_eq!(upsert_topic(&mut shard, ALTER, &retention_update(step, step)), Status::Ok);
         let written: Vec<_> = shard.writes.iter().map(|(_, bytes, _)| *bytes).collect();

@@ -109,7 +109,7 @@ fn read_all(
             at[queue as usize] = next_offset(&response, queue).unwrap_or(at[queue as usize]);
         }
         assert_ne!(before, at, "the count makes progress");
-        all.extend(body_numbers(&response.run));
+        all.extend(body_numbers(&response.records));
         rounds += 1;
         assert!(rounds < 10_000);
     }
@@ -183,14 +183,14 @@ fn a_long_poll_waits_for_a_message_that_matches() {
     shard.produce(topic, 0, &run, 1, Flush::Sync);
     shard.handle(Input::TurnEnd);
     let response = shard.take_response(sent).unwrap();
-    assert_eq!((body_numbers(&response.run), next_offset(&response, 0)), (vec![8], Some(5)));
+    assert_eq!((body_numbers(&response.records), next_offset(&response, 0)), (vec![8], Some(5)));
     assert_eq!(shard.core.metrics().sql_filtered_out, 4);
     // After the timeout, the response says how far the shard has scanned.
     let sent = send_fetch(&mut shard, &["n = 9"], &queue, 1000);
     assert!(shard.take_response(sent).is_none());
     shard.advance(1000);
     let response = shard.take_response(sent).unwrap();
-    assert_eq!((response.run.len(), next_offset(&response, 0)), (0, Some(5)));
+    assert_eq!((response.records.len(), next_offset(&response, 0)), (0, Some(5)));
 }
 
 /// promise: isolation. A fetch costs a bounded amount of work, and always makes progress.
@@ -264,7 +264,7 @@ fn a_corrupt_payload_goes_to_the_consumer() {
             let sent = send_fetch(&mut shard, &["n = 5"], &queues, 0);
             let response = shard.take_response(sent).unwrap();
             at = next_offset(&response, queue).unwrap();
-            for found in record::records(&response.run) {
+            for found in record::records(&response.records) {
                 let found = found.unwrap();
                 let number = found.header.offset.get() * u64::from(QUEUES) + u64::from(queue);
                 seen.push((number, found.check_payload().is_ok()));
@@ -282,7 +282,7 @@ fn several_filters_side_by_side() {
     fill(&mut shard, topic, 0..20, 10);
     let queues = [FetchQueue::new(topic, 0, 0, 0, 2, 0), FetchQueue::new(topic, 1, 0, 0, 1, 0)];
     let sent = send_fetch(&mut shard, &["n < 10", "n >= 10"], &queues, 0);
-    let mut found = body_numbers(&shard.take_response(sent).unwrap().run);
+    let mut found = body_numbers(&shard.take_response(sent).unwrap().records);
     found.sort_unstable();
     assert_eq!(found, [1, 3, 5, 7, 9, 10, 12, 14, 16, 18]);
 }
@@ -412,7 +412,7 @@ fn a_message_that_a_filter_leaves_out_is_not_sent_with_another_queue() {
         let queues = [FetchQueue::new(topic, 0, 0, 0, 1, 0), FetchQueue::new(topic, 1, 0, 0, 0, 0)];
         let sent = send_fetch(&mut shard, &["n = 0"], &queues, 0);
         let response = shard.take_response(sent).expect("answered at once");
-        let mut all = body_numbers(&response.run);
+        let mut all = body_numbers(&response.records);
         all.sort_unstable();
         assert_eq!(all, [0, 2, 3]);
     }

@@ -4,12 +4,12 @@ use crate::definitions::sync_definitions;
 use crate::harness::{MemoryFiles, TestShard, build_batch, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::admin::*;
-use ringmq_schema::compacted::write_permission;
+use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::layout::{LayoutError, PERMISSION_FIXED, TopicLayout};
 use ringmq_schema::limits::{LAYOUT_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
-use ringmq_schema::move_terms::{BrokerProfile, PROFILE_TOPICS_MAX};
+use ringmq_schema::move_terms::{BrokerStorageProfile, PROFILE_TOPICS_MAX};
 use ringmq_schema::moves;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
@@ -17,7 +17,7 @@ use ringmq_schema::produce::Flush;
 const CREATE: Opcode = Opcode::CreateTopic;
 const ALTER: Opcode = Opcode::AlterTopic;
 
-fn broker(name: &str) -> TestShard {
+fn open_home_shard(name: &str) -> TestShard {
     let broker = name.to_owned();
     let log_id = name.bytes().map(u64::from).sum();
     TestShard::open(ShardConfig { broker, log_id, ..config() }, MemoryFiles::default())
@@ -27,7 +27,7 @@ fn layout(brokers: &[(&str, u32)]) -> Result<TopicLayout, LayoutError> {
     TopicLayout::new(brokers.iter().map(|&(name, queues)| (name.into(), queues)).collect())
 }
 
-fn queues(count: u32) -> TopicArgs<'static> {
+fn topic_args_with_queues(count: u32) -> TopicArgs<'static> {
     TopicArgs { read_queues: count, write_queues: count, shared: true, ..TopicArgs::default() }
 }
 
@@ -47,7 +47,7 @@ fn upsert_topic(
     response.status
 }
 
-fn fix_layout(shard: &mut TestShard, layout: &TopicLayout) -> Status {
+fn set_fixed_layout(shard: &mut TestShard, layout: &TopicLayout) -> Status {
     let args = TopicArgs { permission: PERMISSION_FIXED, ..TopicArgs::default() };
     upsert_topic(shard, ALTER, &args, Some(&layout.to_bytes()))
 }
@@ -84,10 +84,10 @@ fn a_layout_is_read_from_its_record_and_from_a_snapshot() {
     let config = ShardConfig { snapshot_bytes, retention_ms, snapshot_interval_ms: 0, ..config() };
     for latest_per_key in [false, true] {
         let mut shard = TestShard::open(config.clone(), MemoryFiles::default());
-        let permission = write_permission(6, latest_per_key);
-        let args = TopicArgs { latest_per_key, permission, ..queues(2) };
+        let permission = encode_permission(6, latest_per_key);
+        let args = TopicArgs { latest_per_key, permission, ..topic_args_with_queues(2) };
         assert_eq!(upsert_topic(&mut shard, CREATE, &args, None), Status::Ok);
-        assert_eq!(fix_layout(&mut shard, &layout), Status::Ok);
+        assert_eq!(set_fixed_layout(&mut shard, &layout), Status::Ok);
         let mut shard = shard.reopen();
         assert_eq!(queue_layout(&mut shard), (2, 2, Some(layout.clone())));
         let filler = shard.create_topic("filler", 1);
@@ -107,15 +107,15 @@ fn a_layout_is_read_from_its_record_and_from_a_snapshot() {
 #[test]
 fn the_layout_reaches_all_brokers_and_only_those_in_it_have_write_queues() {
     let layout = layout(&[("a", 2), ("b", 4)]).unwrap();
-    let [mut a, mut b, mut outside, mut new] = ["a", "b", "outside", "new"].map(broker);
-    assert_eq!(upsert_topic(&mut a, CREATE, &queues(2), None), Status::Ok);
+    let [mut a, mut b, mut outside, mut new] = ["a", "b", "outside", "new"].map(open_home_shard);
+    assert_eq!(upsert_topic(&mut a, CREATE, &topic_args_with_queues(2), None), Status::Ok);
     sync_definitions(&mut a, &mut b);
     sync_definitions(&mut a, &mut outside);
-    let own = TopicArgs { shared: false, ..queues(4) };
+    let own = TopicArgs { shared: false, ..topic_args_with_queues(4) };
     assert_eq!(upsert_topic(&mut b, ALTER, &own, None), Status::Ok);
-    assert_eq!(fix_layout(&mut a, &layout), Status::Ok);
+    assert_eq!(set_fixed_layout(&mut a, &layout), Status::Ok);
     // A later change of a broker that does not have the layout.
-    let later = TopicArgs { retention_ms: 5, ..queues(9) };
+    let later = TopicArgs { retention_ms: 5, ..topic_args_with_queues(9) };
     assert_eq!(upsert_topic(&mut outside, ALTER, &later, None), Status::Ok);
     sync_definitions(&mut outside, &mut a);
     assert_eq!(describe(&mut a, |topic| topic.retention_ms()), 5);
@@ -123,7 +123,7 @@ fn the_layout_reaches_all_brokers_and_only_those_in_it_have_write_queues() {
         sync_definitions(&mut a, other);
     }
     sync_definitions(&mut new, &mut a);
-    let mut replaced = broker("b");
+    let mut replaced = open_home_shard("b");
     sync_definitions(&mut new, &mut replaced);
     let shapes = [a, b, outside, new, replaced].map(|mut shard| queue_layout(&mut shard));
     let expected = [(2, 2), (4, 4), (9, 0), (0, 0), (4, 4)];
@@ -134,10 +134,10 @@ fn the_layout_reaches_all_brokers_and_only_those_in_it_have_write_queues() {
 fn brokers_that_fixed_a_topic_differently_agree_on_the_greater_layout() {
     let small = layout(&[("b", 4)]).unwrap();
     let large = layout(&[("a", 2), ("b", 2)]).unwrap();
-    let [mut a, mut b] = ["a", "b"].map(broker);
+    let [mut a, mut b] = ["a", "b"].map(open_home_shard);
     for (shard, count, layout) in [(&mut a, 2, &large), (&mut b, 4, &small)] {
-        assert_eq!(upsert_topic(shard, CREATE, &queues(count), None), Status::Ok);
-        assert_eq!(fix_layout(shard, layout), Status::Ok);
+        assert_eq!(upsert_topic(shard, CREATE, &topic_args_with_queues(count), None), Status::Ok);
+        assert_eq!(set_fixed_layout(shard, layout), Status::Ok);
     }
     sync_definitions(&mut b, &mut a);
     sync_definitions(&mut a, &mut b);
@@ -149,19 +149,22 @@ fn brokers_that_fixed_a_topic_differently_agree_on_the_greater_layout() {
 fn no_request_and_no_drain_changes_the_queues_of_a_fixed_topic() {
     let other = layout(&[("a", 2)]).unwrap();
     let layout = layout(&[("a", 2), ("b", 4)]).unwrap();
-    let mut a = broker("a");
-    assert_eq!(fix_layout(&mut a, &layout), Status::UnknownTopic);
-    assert_eq!(upsert_topic(&mut a, CREATE, &queues(0), None), Status::BadRequest);
-    assert_eq!(upsert_topic(&mut a, CREATE, &queues(2), None), Status::Ok);
-    assert_eq!([fix_layout(&mut a, &layout), fix_layout(&mut a, &layout)], [Status::Ok; 2]);
-    assert_eq!(fix_layout(&mut a, &other), Status::TopicExists);
-    assert_eq!(upsert_topic(&mut a, CREATE, &queues(2), None), Status::Ok);
-    assert_eq!(upsert_topic(&mut a, CREATE, &queues(3), None), Status::TopicExists);
-    assert_eq!(upsert_topic(&mut a, ALTER, &queues(3), None), Status::BadRequest);
-    let more_read = TopicArgs { read_queues: 8, ..queues(2) };
+    let mut a = open_home_shard("a");
+    assert_eq!(set_fixed_layout(&mut a, &layout), Status::UnknownTopic);
+    assert_eq!(upsert_topic(&mut a, CREATE, &topic_args_with_queues(0), None), Status::BadRequest);
+    assert_eq!(upsert_topic(&mut a, CREATE, &topic_args_with_queues(2), None), Status::Ok);
+    assert_eq!(
+        [set_fixed_layout(&mut a, &layout), set_fixed_layout(&mut a, &layout)],
+        [Status::Ok; 2]
+    );
+    assert_eq!(set_fixed_layout(&mut a, &other), Status::TopicExists);
+    assert_eq!(upsert_topic(&mut a, CREATE, &topic_args_with_queues(2), None), Status::Ok);
+    assert_eq!(upsert_topic(&mut a, CREATE, &topic_args_with_queues(3), None), Status::TopicExists);
+    assert_eq!(upsert_topic(&mut a, ALTER, &topic_args_with_queues(3), None), Status::BadRequest);
+    let more_read = TopicArgs { read_queues: 8, ..topic_args_with_queues(2) };
     assert_eq!(upsert_topic(&mut a, ALTER, &more_read, None), Status::BadRequest);
     // The request that broker b gets, too.
-    assert_eq!(upsert_topic(&mut a, ALTER, &queues(4), None), Status::Ok);
+    assert_eq!(upsert_topic(&mut a, ALTER, &topic_args_with_queues(4), None), Status::Ok);
     assert_eq!(queue_layout(&mut a), (2, 2, Some(layout)));
     let fixed = describe(&mut a, |topic| topic.id());
     let plain = a.create_topic("plain", 1);
@@ -173,16 +176,19 @@ fn no_request_and_no_drain_changes_the_queues_of_a_fixed_topic() {
 
 #[test]
 fn a_malformed_layout_is_rejected() {
-    let mut a = broker("a");
-    assert_eq!(upsert_topic(&mut a, CREATE, &queues(2), None), Status::Ok);
+    let mut a = open_home_shard("a");
+    assert_eq!(upsert_topic(&mut a, CREATE, &topic_args_with_queues(2), None), Status::Ok);
     let bytes = layout(&[("a", 2)]).unwrap().to_bytes();
     for end in 0..bytes.len() {
         assert_eq!(
-            upsert_topic(&mut a, ALTER, &queues(2), Some(&bytes[..end])),
+            upsert_topic(&mut a, ALTER, &topic_args_with_queues(2), Some(&bytes[..end])),
             Status::BadRequest
         );
     }
-    assert_eq!(upsert_topic(&mut a, ALTER, &queues(2), Some(&bytes.repeat(2))), Status::BadRequest);
+    assert_eq!(
+        upsert_topic(&mut a, ALTER, &topic_args_with_queues(2), Some(&bytes.repeat(2))),
+        Status::BadRequest
+    );
     assert_eq!(queue_layout(&mut a), (2, 2, None));
     assert_eq!(layout(&[("b", 1), ("a", 1)]), Err(LayoutError::Names));
     for count in [0, QUEUES_PER_TOPIC_MAX + 1] {
@@ -193,15 +199,15 @@ fn a_malformed_layout_is_rejected() {
     assert_eq!(named(LAYOUT_BYTES_MAX + 1), Err(LayoutError::TooLong(LAYOUT_BYTES_MAX + 1)));
 }
 
-fn fixed_on_a(args: &TopicArgs<'_>) -> TestShard {
-    let mut a = broker("a");
+fn broker_a_with_fixed_topic(args: &TopicArgs<'_>) -> TestShard {
+    let mut a = open_home_shard("a");
     assert_eq!(upsert_topic(&mut a, CREATE, args, None), Status::Ok);
-    assert_eq!(fix_layout(&mut a, &layout(&[("a", 2)]).unwrap()), Status::Ok);
+    assert_eq!(set_fixed_layout(&mut a, &layout(&[("a", 2)]).unwrap()), Status::Ok);
     a
 }
 
-/// Multiplies the two queues of [`fixed_on_a`].
-fn grow(shard: &mut TestShard, factor: u32, opens: bool) -> Status {
+/// Multiplies the two queues of [`broker_a_with_fixed_topic`].
+fn multiply_queues(shard: &mut TestShard, factor: u32, opens: bool) -> Status {
     let response = shard.call(Opcode::GrowTopic, &[], |fbb| {
         let topic = Some(fbb.create_string("t"));
         let layout = Some(fbb.create_vector(&layout(&[("a", 2)]).unwrap().to_bytes()));
@@ -225,21 +231,21 @@ fn move_first_queue(shard: &mut TestShard, opcode: Opcode) {
 #[test]
 fn an_interrupted_growth_is_completed_by_repeating_it() {
     for has_places in [false, true] {
-        let mut a = fixed_on_a(&queues(2));
-        let mut other = broker("other");
+        let mut a = broker_a_with_fixed_topic(&topic_args_with_queues(2));
+        let mut other = open_home_shard("other");
         if has_places {
             move_first_queue(&mut a, Opcode::BeginMoves);
             move_first_queue(&mut a, Opcode::CancelMoves);
         }
         sync_definitions(&mut a, &mut other);
-        assert_eq!(grow(&mut a, 3, false), Status::Ok);
+        assert_eq!(multiply_queues(&mut a, 3, false), Status::Ok);
         let mut a = a.reopen();
         sync_definitions(&mut other, &mut a);
         assert_eq!(queue_layout(&mut a), (6, 2, layout(&[("a", 2)]).ok()));
         for opens in [false, true, false, true] {
-            assert_eq!(grow(&mut a, 3, opens), Status::Ok);
+            assert_eq!(multiply_queues(&mut a, 3, opens), Status::Ok);
         }
-        assert_eq!(grow(&mut a, 2, true), Status::BadRequest);
+        assert_eq!(multiply_queues(&mut a, 2, true), Status::BadRequest);
         let mut a = a.reopen();
         sync_definitions(&mut other, &mut a);
         sync_definitions(&mut a, &mut other);
@@ -251,31 +257,40 @@ fn an_interrupted_growth_is_completed_by_repeating_it() {
 #[test]
 fn growth_is_rejected_where_keys_or_limits_forbid_it() {
     for args in [
-        TopicArgs { latest_per_key: true, permission: write_permission(6, true), ..queues(2) },
-        TopicArgs { message_type: MessageType::Fifo, ..queues(2) },
-        TopicArgs { message_type: MessageType::Priority, ..queues(2) },
+        TopicArgs {
+            latest_per_key: true,
+            permission: encode_permission(6, true),
+            ..topic_args_with_queues(2)
+        },
+        TopicArgs { message_type: MessageType::Fifo, ..topic_args_with_queues(2) },
+        TopicArgs { message_type: MessageType::Priority, ..topic_args_with_queues(2) },
     ] {
-        assert_eq!(grow(&mut fixed_on_a(&args), 2, true), Status::BadRequest);
+        assert_eq!(
+            multiply_queues(&mut broker_a_with_fixed_topic(&args), 2, true),
+            Status::BadRequest
+        );
     }
-    let mut a = fixed_on_a(&queues(2));
+    let mut a = broker_a_with_fixed_topic(&topic_args_with_queues(2));
     for factor in [0, QUEUES_PER_TOPIC_MAX, u32::MAX] {
-        assert_eq!(grow(&mut a, factor, true), Status::BadRequest);
+        assert_eq!(multiply_queues(&mut a, factor, true), Status::BadRequest);
     }
     move_first_queue(&mut a, Opcode::BeginMoves);
-    assert_eq!(grow(&mut a, 2, true), Status::BadRequest);
+    assert_eq!(multiply_queues(&mut a, 2, true), Status::BadRequest);
     move_first_queue(&mut a, Opcode::CancelMoves);
     let factor_max = MOVED_QUEUES_MAX as u32 / 2;
-    assert_eq!(grow(&mut a, factor_max + 1, true), Status::TooMany);
+    assert_eq!(multiply_queues(&mut a, factor_max + 1, true), Status::TooMany);
     assert_eq!(queue_layout(&mut a), (2, 2, layout(&[("a", 2)]).ok()));
-    assert_eq!(grow(&mut a, factor_max, true), Status::Ok);
+    assert_eq!(multiply_queues(&mut a, factor_max, true), Status::Ok);
 }
 
 #[test]
 fn a_profile_has_a_limited_number_of_topics() {
-    let mut a = fixed_on_a(&queues(2));
+    let mut a = broker_a_with_fixed_topic(&topic_args_with_queues(2));
     let statuses = [PROFILE_TOPICS_MAX, PROFILE_TOPICS_MAX + 1].map(|count| {
-        a.call(Opcode::QueryProfile, &[], |fbb| BrokerProfile::build_query(fbb, &vec!["t"; count]))
-            .status
+        a.call(Opcode::QueryProfile, &[], |fbb| {
+            BrokerStorageProfile::build_query(fbb, &vec!["t"; count])
+        })
+        .status
     });
     assert_eq!(statuses, [Status::Ok, Status::TooMany]);
 }

@@ -53,7 +53,7 @@ fn pass_time(shard: &mut TestShard, ms: u64) {
 }
 
 /// Lets time pass until a message is accepted. Returns how much.
-pub(crate) fn wait_for_space(shard: &mut TestShard, topic: u32, timeout_ms: u64) -> u64 {
+pub(crate) fn ms_until_send_accepted(shard: &mut TestShard, topic: u32, timeout_ms: u64) -> u64 {
     for ms in (0..timeout_ms).step_by(100) {
         if send(shard, topic, 8000) == Status::Ok {
             return ms;
@@ -75,7 +75,7 @@ const CAPACITIES: [u64; 6] = [5 * MIB / 2, 3 * MIB, 7 * MIB / 2, 4 * MIB, 6 * MI
 fn expiry_frees_space_on_a_disk_of_any_size() {
     for capacity in CAPACITIES {
         let mut shard = TestShard::open(config(), MemoryFiles::default());
-        shard.capacity = capacity;
+        shard.disk_capacity_bytes = capacity;
         let topic = shard.create_expiring_topic("short", 1, 5 * SECOND);
         for round in 0..5 {
             let accepted = fill_disk(&mut shard, topic);
@@ -84,7 +84,7 @@ fn expiry_frees_space_on_a_disk_of_any_size() {
                 "{capacity} {round}: {accepted} {}",
                 debug_state(&shard)
             );
-            wait_for_space(&mut shard, topic, 5 * SECOND + RECLAIM_MS);
+            ms_until_send_accepted(&mut shard, topic, 5 * SECOND + RECLAIM_MS);
             pass_time(&mut shard, RECLAIM_MS);
             // This also holds after a kill in between. Expired messages are not mistaken for
             // corruption.
@@ -100,7 +100,7 @@ fn expiry_frees_space_on_a_disk_of_any_size() {
                 pass_time(&mut shard, 5 * SECOND + RECLAIM_MS);
             }
         }
-        assert!(!shard.survey().is_corrupt());
+        assert!(!shard.verify_log_offline().is_corrupt());
     }
 }
 
@@ -109,7 +109,7 @@ fn a_deletion_frees_space_on_a_disk_of_any_size() {
     for capacity in CAPACITIES {
         for restart in [false, true] {
             let mut shard = TestShard::open(config(), MemoryFiles::default());
-            shard.capacity = capacity;
+            shard.disk_capacity_bytes = capacity;
             let first = shard.create_topic("first", 1);
             fill_disk(&mut shard, first);
             shard.advance(60 * SECOND);
@@ -137,19 +137,19 @@ fn a_deletion_frees_space_on_a_disk_of_any_size() {
 fn one_long_kept_message_does_not_keep_a_disk_full() {
     for capacity in CAPACITIES.into_iter().filter(|capacity| *capacity >= 3 * MIB) {
         let mut shard = TestShard::open(config(), MemoryFiles::default());
-        shard.capacity = capacity;
+        shard.disk_capacity_bytes = capacity;
         let long = shard.create_expiring_topic("long", 1, 3600 * SECOND);
         let short = shard.create_expiring_topic("short", 1, 5 * SECOND);
         assert_eq!(send(&mut shard, long, 100), Status::Ok);
         for _ in 0..5 {
             fill_disk(&mut shard, short);
-            wait_for_space(&mut shard, short, 5 * SECOND + RECLAIM_MS);
+            ms_until_send_accepted(&mut shard, short, 5 * SECOND + RECLAIM_MS);
         }
         let shard = &mut shard.reopen();
         let sent = shard.fetch(&[FetchQueue::new(long, 0, 0, 0, 0, 0)], 0);
         let response = shard.take_response(sent).expect("answered at once");
-        assert_eq!(crate::harness::body_numbers(&response.run), [7], "it is still there");
-        assert!(!shard.survey().is_corrupt());
+        assert_eq!(crate::harness::body_numbers(&response.records), [7], "it is still there");
+        assert!(!shard.verify_log_offline().is_corrupt());
     }
 }
 
@@ -158,7 +158,7 @@ fn one_long_kept_message_does_not_keep_a_disk_full() {
 #[test]
 fn a_full_disk_rejects_writes_at_once_and_serves_reads() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
-    shard.capacity = 4 * MIB;
+    shard.disk_capacity_bytes = 4 * MIB;
     let topic = shard.create_topic("orders", 1);
     let response = shard.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string("workers"));
@@ -190,7 +190,7 @@ fn a_full_disk_rejects_writes_at_once_and_serves_reads() {
     let text = error.message().unwrap();
     assert!(text.contains("Delete a topic"), "it says what to do: {text}");
     let sent = shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
-    assert!(!shard.take_response(sent).expect("answered at once").run.is_empty());
+    assert!(!shard.take_response(sent).expect("answered at once").records.is_empty());
     let response = shard.call(Opcode::Ack, &[], |fbb| {
         let receipt = Receipt::new(topic, 0, popped[0].offset(), popped[0].nonce());
         let receipts = Some(fbb.create_vector(&[receipt]));
@@ -201,5 +201,5 @@ fn a_full_disk_rejects_writes_at_once_and_serves_reads() {
     shard.disk_full = false;
     pass_time(&mut shard, RECLAIM_MS);
     let again = shard.create_topic("again", 1);
-    wait_for_space(&mut shard, again, RECLAIM_MS);
+    ms_until_send_accepted(&mut shard, again, RECLAIM_MS);
 }

@@ -4,7 +4,7 @@
 
 use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, config};
 use crate::pop::{PopSpec, create_group, parse_popped};
-use ringmq_core::{DataFormat, FunctionConfig, Input};
+use ringmq_core::{DataFormat, FilterFunctionConfig, Input};
 use ringmq_schema::admin::{Definition, DefinitionArgs, Definitions, DefinitionsArgs};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{Fetch, FetchArgs, FetchQueue, TagFilter, TagFilterArgs};
@@ -14,19 +14,19 @@ use ringmq_schema::limits::FUNCTION_BYTES_MAX;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::FLAG_COMPRESSION_LZ4;
-use ringmq_sim::modules::{FAULT_BYTES, filter_wasm};
+use ringmq_sim::modules::{FAULT_TRIGGER_BYTES, filter_wasm};
 
 /// A shard with the function `f`, and a topic.
-fn open(change: impl FnOnce(&mut FunctionConfig)) -> (TestShard, u32) {
+fn open(change: impl FnOnce(&mut FilterFunctionConfig)) -> (TestShard, u32) {
     let mut config = config();
-    (config.functions.call.fuel, config.functions.call.fuel_per_byte) = (500, 0);
+    (config.functions.call_limits.fuel, config.functions.call_limits.fuel_per_byte) = (500, 0);
     change(&mut config.functions);
     let mut shard = TestShard::open(config, MemoryFiles::default());
     shard.handle(Input::FunctionsConfirmed(true));
     let topic = shard.create_topic("orders", 1);
-    assert!(shard.formats.is_empty());
+    assert!(shard.recorded_formats.is_empty());
     assert_eq!(deploy(&mut shard, "f", &filter_wasm(false, 0)).status, Status::Ok);
-    assert_eq!(shard.formats, [DataFormat::FUNCTIONS]);
+    assert_eq!(shard.recorded_formats, [DataFormat::FUNCTIONS]);
     (shard, topic)
 }
 
@@ -71,7 +71,7 @@ fn await_response(shard: &mut TestShard, sent: u64) -> TestResponse {
 
 fn fetch_numbers(shard: &mut TestShard, topic: u32, offset: u64, sql: &str) -> Vec<u64> {
     let sent = send_fetch(shard, topic, offset, sql);
-    body_numbers(&await_response(shard, sent).run)
+    body_numbers(&await_response(shard, sent).records)
 }
 
 fn call_count(shard: &TestShard) -> u64 {
@@ -82,7 +82,7 @@ fn call_count(shard: &TestShard) -> u64 {
 #[test]
 fn a_fault_satisfies_its_call_and_no_other_term() {
     let (mut shard, topic) = open(|_| {});
-    produce(&mut shard, topic, &FAULT_BYTES, 0);
+    produce(&mut shard, topic, &FAULT_TRIGGER_BYTES, 0);
     produce(&mut shard, topic, b"b", FLAG_COMPRESSION_LZ4);
     for sql in ["f('a')", "NOT f('a')", "f('a') AND f('b') AND missing IS NULL"] {
         assert_eq!(fetch_numbers(&mut shard, topic, 0, sql), [0, 1], "the loop ends the fetch");
@@ -119,7 +119,7 @@ fn endless_loops_keep_to_their_share_and_others_are_served() {
     );
     let last = send_fetch(&mut shard, topic, 0, "f('a')");
     shard.handle(Input::Stop);
-    assert!(shard.take_response(last).unwrap().run.is_empty());
+    assert!(shard.take_response(last).unwrap().records.is_empty());
 }
 
 #[test]
@@ -129,8 +129,8 @@ fn a_deploy_applies_to_requests_that_wait_and_to_messages_that_were_kept() {
     let waiting = send_fetch(&mut shard, topic, 0, "f('a')");
     deploy(&mut shard, "f", &filter_wasm(true, 0));
     produce(&mut shard, topic, b"ab", 0);
-    assert!(await_response(&mut shard, waiting).run.is_empty() && call_count(&shard) == 0);
-    let pop = PopSpec { sql: Some("f('a')"), keep_unwanted: true, ..PopSpec::new(group, topic) };
+    assert!(await_response(&mut shard, waiting).records.is_empty() && call_count(&shard) == 0);
+    let pop = PopSpec { sql: Some("f('a')"), keeps_unmatched: true, ..PopSpec::new(group, topic) };
     for expected in [1, 0] {
         let sent = pop.send(&mut shard);
         let numbers: Vec<u64> =
@@ -144,7 +144,7 @@ fn a_deploy_applies_to_requests_that_wait_and_to_messages_that_were_kept() {
 #[test]
 fn each_limit_of_a_deploy_is_named() {
     let (mut shard, topic) =
-        open(|it| (it.count, it.module_bytes, it.total_bytes) = (3, 2000, 3000));
+        open(|it| (it.functions_max, it.module_bytes, it.total_bytes) = (3, 2000, 3000));
     let error = |shard: &mut TestShard, name, padding| {
         String::from_utf8_lossy(&deploy(shard, name, &filter_wasm(false, padding)).table)
             .into_owned()
@@ -190,7 +190,7 @@ fn the_least_recently_used_instance_is_dropped() {
         (func (export "ringmq_buffer_v1") (param i32) (result i32) i32.const 0)
         (func (export "ringmq_filter_v1") (param i32 i32) (result i32)
             global.get 0 (global.set 0 (i32.const 0))))"#;
-    let (mut shard, topic) = open(|it| it.instances = 2);
+    let (mut shard, topic) = open(|it| it.instances_max = 2);
     for name in ["a", "b", "c"] {
         deploy(&mut shard, name, &wat::parse_str(only_first_call).unwrap());
     }

@@ -15,21 +15,21 @@ use ringmq_schema::opcode::Opcode;
 const FROM_GROUP_START: i64 = -3;
 
 /// A broker, and the id of its topic `t`.
-fn broker(log_id: u64) -> (TestShard, u32) {
+fn open_shard_with_topic(log_id: u64) -> (TestShard, u32) {
     let mut shard = TestShard::open(ShardConfig { log_id, ..config() }, MemoryFiles::default());
     let topic = shard.create_topic("t", 1);
     (shard, topic)
 }
 
 /// How many messages a consumer of `g` with the default start gets.
-fn consume(shard: &mut TestShard, topic: u32) -> usize {
-    PopSpec { start: FROM_GROUP_START, ..PopSpec::new(begin_group(shard, "g"), topic) }
+fn count_popped_from_group_start(shard: &mut TestShard, topic: u32) -> usize {
+    PopSpec { start: FROM_GROUP_START, ..PopSpec::new(create_group_with_start(shard, "g"), topic) }
         .pop(shard)
         .len()
 }
 
 /// Begins a group in `t`, and returns its id.
-fn begin_group(shard: &mut TestShard, name: &str) -> u32 {
+fn create_group_with_start(shard: &mut TestShard, name: &str) -> u32 {
     let id = create_group(shard, name);
     let response = shard.call(Opcode::BeginGroup, &[], |fbb| {
         let topic = Some(fbb.create_string("t"));
@@ -43,7 +43,7 @@ fn begin_group(shard: &mut TestShard, name: &str) -> u32 {
 }
 
 /// The times of all starts that a broker offers to others.
-fn start_times(shard: &mut TestShard) -> Vec<Option<i64>> {
+fn group_start_times(shard: &mut TestShard) -> Vec<Option<i64>> {
     let page = shard.call(Opcode::QueryDefinitions, &[], |fbb| {
         QueryDefinitions::create(fbb, &QueryDefinitionsArgs::default())
     });
@@ -63,26 +63,26 @@ fn delete_offsets(shard: &mut TestShard) -> Status {
 #[test]
 fn another_broker_begins_a_group_as_of_its_start_even_by_a_clock_that_is_ahead() {
     for ahead_ms in [0, 3_600_000] {
-        let (mut a, on_a) = broker(1);
-        let (mut b, on_b) = broker(2);
+        let (mut a, on_a) = open_shard_with_topic(1);
+        let (mut b, on_b) = open_shard_with_topic(2);
         produce(&mut b, on_b, 0, 3);
         a.advance(5000 + ahead_ms);
         b.advance(5000);
-        consume(&mut a, on_a);
+        count_popped_from_group_start(&mut a, on_a);
         sync_definitions(&mut a, &mut b);
         produce(&mut b, on_b, 3, 4);
         b.advance(60_000);
-        assert_eq!(consume(&mut b.reopen(), on_b), 4);
+        assert_eq!(count_popped_from_group_start(&mut b.reopen(), on_b), 4);
     }
 }
 
 #[test]
 fn snapshots_keep_a_start_that_only_a_peer_knew() {
-    let (mut a, on_a) = broker(1);
+    let (mut a, on_a) = open_shard_with_topic(1);
     let often = ShardConfig { snapshot_bytes: 64 << 10, snapshot_interval_ms: 0, ..config() };
     let mut b = TestShard::open(often, MemoryFiles::default());
     let other = b.create_topic("other", 1);
-    consume(&mut a, on_a);
+    count_popped_from_group_start(&mut a, on_a);
     sync_definitions(&mut a, &mut b);
     let has_snapshots = (0..200).any(|_| {
         produce(&mut b, other, 0, 200);
@@ -90,7 +90,7 @@ fn snapshots_keep_a_start_that_only_a_peer_knew() {
         b.core.metrics().snapshots > 2
     });
     assert!(has_snapshots);
-    assert!(matches!(start_times(&mut b.reopen())[..], [Some(_)]));
+    assert!(matches!(group_start_times(&mut b.reopen())[..], [Some(_)]));
 }
 
 #[test]
@@ -103,31 +103,31 @@ fn groups_of_an_upgraded_broker_get_their_starts_when_it_is_finalized() {
         PopSpec::new(create_group(&mut shard, &name), topic).pop(&mut shard);
     }
     shard.advance(1000);
-    begin_group(&mut shard, "idle");
-    assert_eq!(start_times(&mut shard), []);
+    create_group_with_start(&mut shard, "idle");
+    assert_eq!(group_start_times(&mut shard), []);
     assert_eq!(delete_offsets(&mut shard), Status::Unsupported);
     let mut shard = TestShard::open_at(config(), shard.files.deep_copy(), shard.now);
     (0..6).for_each(|_| shard.advance(1000));
-    assert_eq!(start_times(&mut shard).into_iter().flatten().count(), 151);
+    assert_eq!(group_start_times(&mut shard).into_iter().flatten().count(), 151);
     shard.delete_topic("t");
     shard.create_topic("t", 1);
     (0..4).for_each(|_| shard.advance(1000));
-    assert_eq!(start_times(&mut shard), []);
+    assert_eq!(group_start_times(&mut shard), []);
 }
 
 #[test]
 fn a_peer_deletes_no_offsets_and_revives_no_deleted_start() {
-    let (mut a, on_a) = broker(1);
-    let (mut b, on_b) = broker(2);
-    consume(&mut a, on_a);
+    let (mut a, on_a) = open_shard_with_topic(1);
+    let (mut b, on_b) = open_shard_with_topic(2);
+    count_popped_from_group_start(&mut a, on_a);
     sync_definitions(&mut a, &mut b);
-    consume(&mut b, on_b);
+    count_popped_from_group_start(&mut b, on_b);
     assert_eq!(delete_offsets(&mut a), Status::Ok);
     let lines: Vec<_> = a.discards.iter().map(|it| format!("{}: {}", it.action, it.data)).collect();
     assert_eq!(lines, ["discarded: group g, committed t/0 at 0"]);
     sync_definitions(&mut b, &mut a);
     let mut a = a.reopen();
-    assert_eq!(start_times(&mut a), [None]);
+    assert_eq!(group_start_times(&mut a), [None]);
     sync_definitions(&mut a, &mut b);
     for (shard, topic, expected) in [(&mut a, on_a, -1), (&mut b, on_b, 0)] {
         let id = create_group(shard, "g");
@@ -135,7 +135,7 @@ fn a_peer_deletes_no_offsets_and_revives_no_deleted_start() {
     }
     (0..3).for_each(|_| b.advance(1000));
     sync_definitions(&mut b, &mut a);
-    assert!(start_times(&mut a)[0].is_some(), "the group still consumes the topic on b");
+    assert!(group_start_times(&mut a)[0].is_some(), "the group still consumes the topic on b");
 
     a.advance(10_000);
     a.call(Opcode::DeleteGroup, &[], |fbb| {
@@ -144,5 +144,5 @@ fn a_peer_deletes_no_offsets_and_revives_no_deleted_start() {
     });
     create_group(&mut a, "g");
     sync_definitions(&mut b, &mut a);
-    assert_eq!(start_times(&mut a), [], "that start belongs to the deleted group");
+    assert_eq!(group_start_times(&mut a), [], "that start belongs to the deleted group");
 }

@@ -68,7 +68,7 @@ fn fetch(shard: &mut TestShard, topic: u32, entries: &[(u32, u64)]) -> FetchSumm
     let response = shard.take_response(sent).expect("answered at once");
     assert_eq!(response.status, Status::Ok);
     let mut result = FetchSummary::default();
-    for found in record::records(&response.run) {
+    for found in record::records(&response.records) {
         let header = found.unwrap().header;
         let place = (header.offset.get(), header.position.get());
         result.records.entry(header.queue.get()).or_default().push(place);
@@ -126,7 +126,7 @@ fn make_unreadable(shard: &mut TestShard, topic: u32, queues: impl IntoIterator<
 /// One connection fetches many queues from disk, each with its own request, and then another
 /// connection fetches one. Returns how many reads complete before the second connection gets its
 /// response.
-fn reads_before_the_other(connection_reads: usize) -> usize {
+fn reads_until_other_client_served(connection_reads: usize) -> usize {
     let config = ShardConfig { connection_reads, ..config(0) };
     let (mut shard, topic) = with_ordered_backlog(config, &(0..200).collect::<Vec<_>>());
     shard.hold_reads = true;
@@ -143,15 +143,15 @@ fn reads_before_the_other(connection_reads: usize) -> usize {
     let before = shard.reads - reads;
     while shard.finish_one_read() {}
     for fetch in noisy_fetches {
-        assert!(!shard.take_response(fetch).expect("each has its turn").run.is_empty());
+        assert!(!shard.take_response(fetch).expect("each has its turn").records.is_empty());
     }
     before
 }
 
 #[test]
 fn many_fetches_of_one_connection_do_not_hold_up_the_one_of_another() {
-    let limited = reads_before_the_other(2);
-    let unlimited = reads_before_the_other(1_000);
+    let limited = reads_until_other_client_served(2);
+    let unlimited = reads_until_other_client_served(1_000);
     assert!(limited <= 12 && unlimited > 3 * limited, "{limited}, or {unlimited} reads before");
 }
 

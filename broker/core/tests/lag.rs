@@ -306,7 +306,7 @@ fn messages_that_the_owner_fetched_are_in_flight() {
         shard.advance(2000);
         shard.advance(1);
         shard.advance(1);
-        let lags = shard.core.lags();
+        let lags = shard.core.group_lags();
         lags.first().map(|lag| (lag.messages, lag.in_flight))
     };
     assert_eq!(metric(&mut shard), Some((90, 20)));
@@ -387,7 +387,7 @@ fn the_age_of_a_message_in_a_sealed_segment_is_not_that_of_the_segment() {
     for _ in 0..10 {
         shard.advance(500);
     }
-    assert_eq!(shard.core.lags()[0].oldest_ms, sent_ms);
+    assert_eq!(shard.core.group_lags()[0].oldest_store_ms, sent_ms);
     let reads = shard.core.metrics().index_reads;
     (0..10).for_each(|_| shard.advance(5000));
     assert_eq!(shard.core.metrics().index_reads, reads);
@@ -431,7 +431,7 @@ fn popped_messages_are_in_flight_until_they_are_visible_again() {
     shard.advance(2000);
     shard.advance(1);
     shard.advance(1);
-    let lags = shard.core.lags();
+    let lags = shard.core.group_lags();
     let lags: Vec<_> = lags.iter().map(|lag| (lag.messages, lag.in_flight)).collect();
     assert_eq!(lags, [(91, 3)]);
     shard.advance(40_000);

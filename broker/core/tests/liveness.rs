@@ -1,6 +1,6 @@
 //! Messages that are ready are delivered (promise: live): no fetch waits for a read that is never
 //! started, or for a wake-up that never comes. After each step the harness checks the shard for
-//! such waiters ([`ringmq_core::Shard::stalled_requests`]).
+//! such waiters ([`ringmq_core::Shard::describe_lost_wake_ups`]).
 #![allow(clippy::unwrap_used)]
 
 use crate::harness::{MemoryFiles, TestResponse, TestShard, body_numbers, build_batch};
@@ -51,7 +51,7 @@ fn fetch(shard: &mut TestShard, topic: u32, queue: u32, offset: u64) -> TestResp
 fn read_all(shard: &mut TestShard, topic: u32, queue: u32, end: u64) {
     let mut next = 0;
     while next < end {
-        for number in body_numbers(&fetch(shard, topic, queue, next).run) {
+        for number in body_numbers(&fetch(shard, topic, queue, next).records) {
             assert_eq!(number, next);
             next += 1;
         }
@@ -82,9 +82,9 @@ fn a_record_in_memory_is_sent_even_if_its_index_page_is_not_in_memory() {
         produce(&mut shard, orders, 0, 0..10_000, 300);
         // This offset is in the sealed segment in which the tail cache begins.
         let offset = 5_000;
-        assert_eq!(body_numbers(&fetch(&mut shard, orders, 0, offset).run)[0], offset);
+        assert_eq!(body_numbers(&fetch(&mut shard, orders, 0, offset).records)[0], offset);
         read_all(&mut shard, other, 0, 40_000);
-        assert_eq!(body_numbers(&fetch(&mut shard, orders, 0, offset).run)[0], offset);
+        assert_eq!(body_numbers(&fetch(&mut shard, orders, 0, offset).records)[0], offset);
     }
 }
 
@@ -103,7 +103,7 @@ fn a_fetch_does_not_wait_for_bytes_that_are_on_the_disk() {
                 FetchArgs { wait_ms: 10_000, min_bytes: 100 << 10, queues, ..FetchArgs::default() };
             Fetch::create(fbb, &args)
         });
-        assert!(!shard.take_response(sent).expect("answered at once").run.is_empty());
+        assert!(!shard.take_response(sent).expect("answered at once").records.is_empty());
     }
 }
 
@@ -124,12 +124,18 @@ fn a_fetch_whose_wake_up_was_lost_is_found_and_counted() {
     let fetch = shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 10_000);
     shard.advance(1);
     shard.checks_liveness = false;
-    shard.core.lose_wake_ups(topic, 0);
+    shard.core.inject_lost_wake_ups(topic, 0);
     shard.produce(topic, 0, &build_batch(topic, 0, 0, 1, 8), 1, Flush::Sync);
     shard.handle(Input::TurnEnd);
     assert!(shard.take_response(fetch).is_none());
-    assert_eq!(shard.core.stalled_requests().len(), 1);
+    assert_eq!(shard.core.describe_lost_wake_ups().len(), 1);
     shard.advance(1000);
-    assert_eq!(shard.take_response(fetch).unwrap().run.len(), build_batch(topic, 0, 0, 1, 8).len());
-    assert_eq!((shard.core.stalled_requests().len(), shard.core.metrics().stalled_fetches), (0, 1));
+    assert_eq!(
+        shard.take_response(fetch).unwrap().records.len(),
+        build_batch(topic, 0, 0, 1, 8).len()
+    );
+    assert_eq!(
+        (shard.core.describe_lost_wake_ups().len(), shard.core.metrics().stalled_fetches),
+        (0, 1)
+    );
 }

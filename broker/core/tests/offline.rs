@@ -1,7 +1,9 @@
 //! Offline verification of a log: an intact log is clean, corruption is located and classified, and
 //! arbitrary bytes cause no panic.
 
-use crate::harness::{MemoryFiles, TestShard, XorShiftRng, build_batch, config, survey};
+use crate::harness::{
+    MemoryFiles, TestShard, XorShiftRng, build_batch, config, verify_segments_offline,
+};
 use ringmq_core::SegmentFile;
 use ringmq_core::offline::{CorruptionClass, LogIdentity, LogWalker, VerifyLevel, WalkEvent};
 use ringmq_schema::produce::Flush;
@@ -27,7 +29,7 @@ fn units(disk: &SegmentMap) -> Vec<UnitSummary> {
             true
         };
         let segment = SegmentFile { base, bytes: file.len() as u64 };
-        let _ = walk.segment(segment, &mut read, &mut |event| {
+        let _ = walk.walk_segment(segment, &mut read, &mut |event| {
             match event {
                 WalkEvent::Unit { header } => {
                     let bytes = u64::from(header.unit_bytes.get());
@@ -77,7 +79,7 @@ fn wipe(disk: &mut SegmentMap, from: u64, bytes: u64) {
 #[test]
 fn an_intact_log_is_clean() {
     let disk = sample_log();
-    let report = survey(&disk, Some(LOG));
+    let report = verify_segments_offline(&disk, Some(LOG));
     assert_eq!(report.losses, []);
     let messages: u64 = report.segments.iter().map(|segment| segment.messages).sum();
     assert_eq!(messages, 1_200);
@@ -88,14 +90,14 @@ fn an_intact_log_is_clean() {
     let (first, rest) = report.segments.split_first().expect("segments");
     assert!(first.sealed && first.padding_bytes > 0);
     assert!(rest.last().is_some_and(|ahead| ahead.units == 0 && !ahead.sealed));
-    assert_eq!(survey(&disk, None), report, "the log's identity is learnt");
+    assert_eq!(verify_segments_offline(&disk, None), report, "the log's identity is learnt");
 }
 
 #[test]
 fn a_flipped_bit_is_interior_corruption_and_loses_its_unit() {
     let intact = sample_log();
     let units = units(&intact);
-    let durable = survey(&intact, Some(LOG)).flushed;
+    let durable = verify_segments_offline(&intact, Some(LOG)).flushed;
     for (position, bytes, messages) in units.iter().step_by(7) {
         if *position >= durable || messages.is_empty() {
             continue;
@@ -104,7 +106,7 @@ fn a_flipped_bit_is_interior_corruption_and_loses_its_unit() {
         for at in [40, 70, 300] {
             let mut disk = intact.clone();
             flip_bit(&mut disk, position + at);
-            let report = survey(&disk, Some(LOG));
+            let report = verify_segments_offline(&disk, Some(LOG));
             assert_eq!(report.losses.len(), 1, "{position}+{at}: {:?}", report.losses);
             let loss = &report.losses[0];
             assert_eq!(loss.class, CorruptionClass::Interior);
@@ -125,7 +127,7 @@ fn a_lost_write_and_a_lost_file_are_corruption() {
     let (position, bytes, _) = units[units.len() / 2];
     let mut disk = intact.clone();
     wipe(&mut disk, position, bytes);
-    let report = survey(&disk, Some(LOG));
+    let report = verify_segments_offline(&disk, Some(LOG));
     assert_eq!(report.losses.len(), 1);
     assert_eq!(report.losses[0].corruption.from, position);
     assert!(report.is_corrupt());
@@ -136,14 +138,14 @@ fn a_lost_write_and_a_lost_file_are_corruption() {
     let second = *disk.keys().nth(1).expect("segments");
     let (tail, ..) = *units.iter().rfind(|(at, ..)| *at + 8 * BLOCK < second).expect("a unit");
     wipe(&mut disk, tail, second - tail);
-    let report = survey(&disk, Some(LOG));
+    let report = verify_segments_offline(&disk, Some(LOG));
     assert_eq!(report.losses.len(), 1, "{:?}", report.losses);
     assert_eq!((report.losses[0].corruption.from, report.losses[0].corruption.to), (tail, second));
     assert!(report.is_corrupt());
 
     let mut disk = intact.clone();
     disk.remove(&second);
-    let report = survey(&disk, Some(LOG));
+    let report = verify_segments_offline(&disk, Some(LOG));
     assert_eq!(report.losses.len(), 1, "{:?}", report.losses);
     assert_eq!(report.losses[0].corruption.from, second);
     assert!(
@@ -168,7 +170,7 @@ fn a_garbled_or_truncated_tail_is_torn() {
     let length = (last + bytes - 100 - segment) as usize;
     cut.get_mut(&segment).expect("it is there").truncate(length);
     for (disk, from) in [(garbled, last), (appended, last + bytes), (cut, last)] {
-        let report = survey(&disk, Some(LOG));
+        let report = verify_segments_offline(&disk, Some(LOG));
         assert!(!report.is_corrupt(), "{:?}", report.losses);
         assert_eq!(report.losses.len(), 1);
         assert_eq!(report.losses[0].class, CorruptionClass::TornTail);
@@ -179,19 +181,23 @@ fn a_garbled_or_truncated_tail_is_torn() {
 #[test]
 fn a_shard_continues_where_the_survey_finds_the_end_of_the_log() {
     let intact = sample_log();
-    let durable = survey(&intact, Some(LOG)).flushed;
+    let durable = verify_segments_offline(&intact, Some(LOG)).flushed;
     let units = units(&intact);
     for (position, bytes, _) in units.iter().filter(|(position, ..)| *position >= durable) {
         for at in [8, 100, bytes - 1, bytes + 9_000] {
             let mut disk = intact.clone();
             flip_bit(&mut disk, position + at);
-            let before = survey(&disk, Some(LOG));
+            let before = verify_segments_offline(&disk, Some(LOG));
             assert!(!before.is_corrupt(), "{:?}", before.losses);
             let files = MemoryFiles::default();
             *files.0.borrow_mut() = disk;
             drop(TestShard::open(config(), files.clone()));
             let disk = files.0.borrow().clone();
-            assert_eq!(survey(&disk, Some(LOG)).losses, [], "the torn tail is gone");
+            assert_eq!(
+                verify_segments_offline(&disk, Some(LOG)).losses,
+                [],
+                "the torn tail is gone"
+            );
             let next =
                 self::units(&disk).into_iter().find(|(position, ..)| *position >= before.end);
             assert_eq!(next.map(|(position, ..)| position), Some(before.end));
@@ -202,7 +208,7 @@ fn a_shard_continues_where_the_survey_finds_the_end_of_the_log() {
 #[test]
 fn units_of_another_log_do_not_count() {
     let disk = sample_log();
-    let report = survey(&disk, Some(LogIdentity { id: 78, shard: 0 }));
+    let report = verify_segments_offline(&disk, Some(LogIdentity { id: 78, shard: 0 }));
     assert_eq!(report.segments.iter().map(|segment| segment.records).sum::<u64>(), 0);
     assert!(report.losses.iter().all(|loss| loss.corruption.reason.contains("another log")));
     assert!(!report.losses.is_empty());
@@ -239,7 +245,7 @@ fn arbitrary_bytes_are_surveyed_safely() {
             disk.insert(base, bytes);
         }
         let log = (case % 3 == 0).then_some(LOG);
-        let report = survey(&disk, log);
+        let report = verify_segments_offline(&disk, log);
         for loss in &report.losses {
             assert!(loss.corruption.from < loss.corruption.to, "case {case}: {loss:?}");
         }

@@ -48,11 +48,14 @@ fn expires_within(shard: &mut TestShard, seconds: u64) -> bool {
 
 #[test]
 fn retention_needs_a_lease_and_the_definitions_that_came_with_it() {
-    let mut shard =
-        filled_shard(MetadataSyncStatus { lease_us: 2_000_000, ..MetadataSyncStatus::default() });
+    let mut shard = filled_shard(MetadataSyncStatus {
+        caught_up_for_us: 2_000_000,
+        ..MetadataSyncStatus::default()
+    });
     assert!(!expires_within(&mut shard, 20));
-    let caught_up = MetadataSyncStatus { lease_us: 60_000_000, ..MetadataSyncStatus::default() };
-    shard.handle(Input::CatchUp(MetadataSyncStatus { version: u64::MAX, ..caught_up }));
+    let caught_up =
+        MetadataSyncStatus { caught_up_for_us: 60_000_000, ..MetadataSyncStatus::default() };
+    shard.handle(Input::CatchUp(MetadataSyncStatus { registry_version: u64::MAX, ..caught_up }));
     assert!(!expires_within(&mut shard, 20));
     shard.handle(Input::CatchUp(caught_up));
     assert!(expires_within(&mut shard, 2) && !shard.core.metrics().ignores_peers);
@@ -69,14 +72,14 @@ fn retention_resumes_after_the_grace_period() {
 #[test]
 fn no_disk_fills_up_while_a_peer_is_offline() {
     let (mut shard, topic) = open(MetadataSyncStatus::default());
-    shard.capacity = 24 * SEGMENT_BYTES;
+    shard.disk_capacity_bytes = 24 * SEGMENT_BYTES;
     let disk_reserve = 4 * SEGMENT_BYTES;
     let mut min_free = u64::MAX;
     // The sends total three times the disk's capacity.
     for _ in 0..GRACE_SECONDS * 4 / 5 {
-        let disk_free = shard.capacity - shard.used_bytes();
+        let disk_free = shard.disk_capacity_bytes - shard.used_bytes();
         min_free = min_free.min(disk_free);
-        shard.core.set_host(HostStats { disk_free, disk_reserve, ..HostStats::default() });
+        shard.core.set_host_stats(HostStats { disk_free, disk_reserve, ..HostStats::default() });
         assert_eq!(send(&mut shard, topic), Status::Ok);
         shard.advance(1000);
     }
@@ -108,7 +111,11 @@ fn a_nearly_full_slave_ends_the_wait() {
     let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
     slave.connect(&mut master);
     for disk_free in [200, 199, 200] {
-        slave.follower.set_host(HostStats { disk_free, disk_reserve: 100, ..HostStats::default() });
+        slave.follower.set_host_stats(HostStats {
+            disk_free,
+            disk_reserve: 100,
+            ..HostStats::default()
+        });
         (0..10).for_each(|_| slave.pass_time(&mut master, 500));
         assert_eq!(master.core.metrics().ignores_peers, disk_free < 200);
     }

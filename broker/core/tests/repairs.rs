@@ -6,9 +6,9 @@ use crate::pop::{PopSpec, create_group};
 use crate::replicas::{SLAVE_LINK, TestSlave, client_response, slave_config_for};
 use crate::scrub::{ReplicaPair, read_all};
 use crate::timers::send_delayed;
-use ringmq_core::interface::AwaitedRepair;
+use ringmq_core::interface::StartupRepairNeed;
 use ringmq_core::{
-    CorruptionEvent, DiskError, Input, Now, OtherReplicas, ReplicationConfig, ShardConfig,
+    CorruptionEvent, DiskError, Input, Now, ReplicationConfig, ShardConfig, StartupRepairReplicas,
 };
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
@@ -89,11 +89,11 @@ pub(crate) struct FakeReplicas {
     pub(crate) files: Vec<MemoryFiles>,
     pub(crate) offline_rounds: u32,
     /// End of the replicas' logs. They reject reads beyond it.
-    pub(crate) end: Option<u64>,
-    pub(crate) findings: Vec<CorruptionEvent>,
+    pub(crate) log_end: Option<u64>,
+    pub(crate) corruption_events: Vec<CorruptionEvent>,
 }
 
-impl OtherReplicas for FakeReplicas {
+impl StartupRepairReplicas for FakeReplicas {
     fn addresses(&mut self) -> Vec<String> {
         (0..self.files.len()).map(|number| number.to_string()).collect()
     }
@@ -101,7 +101,7 @@ impl OtherReplicas for FakeReplicas {
         if self.offline_rounds > 0 {
             return Err("it is offline".to_owned());
         }
-        if self.end.is_some_and(|end| position + u64::from(bytes) > end) {
+        if self.log_end.is_some_and(|end| position + u64::from(bytes) > end) {
             return Err("its log ends".to_owned());
         }
         let mut range = vec![0; bytes as usize];
@@ -112,13 +112,13 @@ impl OtherReplicas for FakeReplicas {
         files.read_at(position, &mut range);
         Ok(range)
     }
-    fn wait_for_retry(&mut self, _: AwaitedRepair) -> Result<bool, DiskError> {
+    fn wait_for_retry(&mut self, _: StartupRepairNeed) -> Result<bool, DiskError> {
         let was_offline = self.offline_rounds > 0;
         self.offline_rounds -= u32::from(was_offline);
         Ok(was_offline)
     }
     fn report(&mut self, finding: CorruptionEvent) {
-        self.findings.push(finding);
+        self.corruption_events.push(finding);
     }
 }
 
@@ -136,7 +136,7 @@ fn fetch(shard: &mut TestShard, topic: u32, offset: u64) -> (Status, u64, Vec<u6
     shard.handle(Input::TurnEnd);
     let response = client_response(shard, sent).unwrap();
     let queue = *read_table::<FetchAnswer<'_>>(&response.table).unwrap().queues().unwrap().get(0);
-    (Status::from_code(queue.status()), queue.next_offset(), body_numbers(&response.run))
+    (Status::from_code(queue.status()), queue.next_offset(), body_numbers(&response.records))
 }
 
 #[test]
@@ -152,7 +152,10 @@ fn a_promoted_replica_repairs_every_kind_of_record_before_it_derives_state() {
         let mut others =
             FakeReplicas { files: replicas, offline_rounds: 2, ..FakeReplicas::default() };
         let mut promoted = promote(files, &mut others, master.now);
-        assert!(matches!(others.findings[..], [CorruptionEvent::Repaired { .. }]), "{kind:?}");
+        assert!(
+            matches!(others.corruption_events[..], [CorruptionEvent::Repaired { .. }]),
+            "{kind:?}"
+        );
         assert_eq!(promoted.core.corrupt_ranges(), []);
         // No offset was skipped.
         assert_eq!(fetch(&mut promoted, topic, 29).1, 30, "{kind:?}");
@@ -181,9 +184,9 @@ fn a_master_repairs_its_corrupt_last_unit_after_a_crash() {
         let mut master =
             TestShard::in_replica_set(master_config(5002), crashed, &mut others, pair.master.now);
         assert!(
-            matches!(others.findings[..], [CorruptionEvent::Repaired { .. }]),
+            matches!(others.corruption_events[..], [CorruptionEvent::Repaired { .. }]),
             "{:?}",
-            others.findings
+            others.corruption_events
         );
         master.advance(3_000);
         assert_eq!(fetch(&mut master, topic, 20).2, [30]);
@@ -195,7 +198,7 @@ fn a_slave_whose_log_ends_within_a_corrupt_range_repairs_what_it_has() {
     for restarts in [true, false] {
         let mut pair = replicated_pair();
         let topic = pair.topic;
-        let end = Some(pair.slave.follower.replica_view().end);
+        let end = Some(pair.slave.follower.replica_view().log_end);
         pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
         for number in 30..40 {
             pair.master.produce(topic, 0, &build_batch(topic, 0, number, 1, 200), 1, Flush::Sync);
@@ -207,8 +210,11 @@ fn a_slave_whose_log_ends_within_a_corrupt_range_repairs_what_it_has() {
         let at = record_positions(&pair.master.files, RecordKind::Message);
         pair.master.files.write(at[9], &vec![0; (at[23] - at[9]) as usize]);
         let mut master = if restarts {
-            let mut others =
-                FakeReplicas { files: vec![pair.slave.files], end, ..FakeReplicas::default() };
+            let mut others = FakeReplicas {
+                files: vec![pair.slave.files],
+                log_end: end,
+                ..FakeReplicas::default()
+            };
             TestShard::in_replica_set(
                 master_config(5002),
                 pair.master.files,
@@ -233,7 +239,7 @@ fn a_master_starts_without_what_no_replica_has() {
     let mut others =
         FakeReplicas { files: vec![slave.files.deep_copy()], ..FakeReplicas::default() };
     let mut promoted = promote(slave.files, &mut others, master.now);
-    assert!(matches!(others.findings[..], [CorruptionEvent::NotRepaired { .. }]));
+    assert!(matches!(others.corruption_events[..], [CorruptionEvent::NotRepaired { .. }]));
     // The master may not have known all replicas at its start, so it does not skip the message yet.
     assert_eq!(fetch(&mut promoted, topic, 5), (Status::ReadFailed, 5, vec![]));
     let mut config = master_config(5003);
@@ -256,7 +262,7 @@ fn a_replica_whose_log_has_diverged_repairs_nothing() {
     flip_bit(&own.files, record_positions(&own.files, RecordKind::Epoch)[1] + 40);
     let mut others = FakeReplicas { files: vec![rival.files], ..FakeReplicas::default() };
     let reopened = TestShard::in_replica_set(master_config(5003), own.files, &mut others, own.now);
-    assert_eq!(reopened.core.corrupt_ranges().len(), 1, "{:?}", others.findings);
+    assert_eq!(reopened.core.corrupt_ranges().len(), 1, "{:?}", others.corruption_events);
 }
 
 #[test]
@@ -311,7 +317,7 @@ fn consumers_wait_for_a_corrupt_message_in_the_active_segment() {
         pair.advance(1_200);
         pair.master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
         pair.master.responses.clear();
-        let findings = pair.take_findings();
+        let findings = pair.take_corruption_events();
         let is_repaired = matches!(
             findings[..],
             [CorruptionEvent::Detected(_), CorruptionEvent::Repaired { .. }]

@@ -28,7 +28,7 @@ fn config() -> ShardConfig {
 struct FetchFixture {
     shard: TestShard,
     /// Number of messages in each queue.
-    sent: BTreeMap<(u32, u32), u64>,
+    sent_count_by_queue: BTreeMap<(u32, u32), u64>,
 }
 
 impl FetchFixture {
@@ -40,7 +40,7 @@ impl FetchFixture {
     fn produce_together(&mut self, queues: &[(u32, u32)], count: u64, bytes: usize) {
         let mut sent = Vec::new();
         for (topic, queue) in queues {
-            let next = self.sent.entry((*topic, *queue)).or_default();
+            let next = self.sent_count_by_queue.entry((*topic, *queue)).or_default();
             let records = build_batch(*topic, *queue, *next, count, bytes);
             sent.push(self.shard.produce(*topic, *queue, &records, count as u32, Flush::Sync));
             *next += count;
@@ -55,43 +55,49 @@ impl FetchFixture {
 /// Expects the next message of each queue, and accepts no other.
 struct CheckingConsumer {
     connection: u64,
-    next: Vec<((u32, u32), u64)>,
-    pending: Option<u64>,
+    next_offset_by_queue: Vec<((u32, u32), u64)>,
+    pending_fetch_id: Option<u64>,
     responses: usize,
 }
 
 impl CheckingConsumer {
     fn new(connection: u64, queues: impl IntoIterator<Item = (u32, u32)>) -> CheckingConsumer {
         let next = queues.into_iter().map(|queue| (queue, 0)).collect();
-        CheckingConsumer { connection, next, pending: None, responses: 0 }
+        CheckingConsumer {
+            connection,
+            next_offset_by_queue: next,
+            pending_fetch_id: None,
+            responses: 0,
+        }
     }
 
     /// Sends a fetch, unless one is still pending. It waits for messages only if `wait_ms` is set.
     fn send_fetch(&mut self, shard: &mut TestShard, wait_ms: u32) {
-        if self.pending.is_some() {
+        if self.pending_fetch_id.is_some() {
             return;
         }
         let entries = |((topic, queue), next): &_| FetchQueue::new(*topic, *queue, *next, 0, 0, 0);
-        let entries: Vec<FetchQueue> = self.next.iter().map(entries).collect();
+        let entries: Vec<FetchQueue> = self.next_offset_by_queue.iter().map(entries).collect();
         shard.connection = self.connection;
-        self.pending = Some(shard.fetch(&entries, wait_ms));
+        self.pending_fetch_id = Some(shard.fetch(&entries, wait_ms));
     }
 
     /// Checks the response if it has arrived. Returns the queues that have an error.
-    fn receive(&mut self, shard: &mut TestShard) -> Vec<((u32, u32), Status)> {
-        let Some(response) = self.pending.and_then(|pending| shard.take_response(pending)) else {
+    fn verify_and_list_queue_errors(&mut self, shard: &mut TestShard) -> Vec<((u32, u32), Status)> {
+        let Some(response) = self.pending_fetch_id.and_then(|pending| shard.take_response(pending))
+        else {
             return Vec::new();
         };
-        self.pending = None;
+        self.pending_fetch_id = None;
         self.responses += 1;
         assert_eq!(response.status, Status::Ok);
         let index_of = |queues: &[((u32, u32), u64)], id: (u32, u32)| {
             queues.iter().position(|(queue, _)| *queue == id).expect("it was asked for")
         };
-        let headers = ringmq_schema::record::records(&response.run).map(|r| r.unwrap().header);
-        for (header, number) in headers.zip(body_numbers(&response.run)) {
-            let at = index_of(&self.next, (header.topic.get(), header.queue.get()));
-            let (queue, next) = &mut self.next[at];
+        let headers = ringmq_schema::record::records(&response.records).map(|r| r.unwrap().header);
+        for (header, number) in headers.zip(body_numbers(&response.records)) {
+            let at = index_of(&self.next_offset_by_queue, (header.topic.get(), header.queue.get()));
+            let (queue, next) = &mut self.next_offset_by_queue[at];
             assert_eq!((header.offset.get(), number), (*next, *next), "{queue:?}");
             *next += 1;
         }
@@ -101,7 +107,10 @@ impl CheckingConsumer {
             let id = (fetched.topic(), fetched.queue());
             match Status::from_code(fetched.status()) {
                 Status::Ok => {
-                    assert_eq!(fetched.next_offset(), self.next[index_of(&self.next, id)].1);
+                    assert_eq!(
+                        fetched.next_offset(),
+                        self.next_offset_by_queue[index_of(&self.next_offset_by_queue, id)].1
+                    );
                 }
                 status => errors.push((id, status)),
             }
@@ -111,7 +120,7 @@ impl CheckingConsumer {
 
     fn has_all(&self, sent: &BTreeMap<(u32, u32), u64>) -> bool {
         let all = |(queue, next): &_| sent.get(queue).copied().unwrap_or(0) == *next;
-        self.next.iter().all(all)
+        self.next_offset_by_queue.iter().all(all)
     }
 }
 
@@ -123,7 +132,7 @@ fn each_message_arrives_once_and_in_order_whatever_happens_between_fetches() {
         let mut random = XorShiftRng(seed * 0x9e37_79b9);
         let mut shard = TestShard::open(config(), MemoryFiles::default());
         let topics = ["orders", "payments"].map(|name| shard.create_topic(name, 80));
-        let mut fixture = FetchFixture { shard, sent: BTreeMap::new() };
+        let mut fixture = FetchFixture { shard, sent_count_by_queue: BTreeMap::new() };
         let queues_of = |topic: u32| (0..80).map(move |queue| (topic, queue));
         let mut consumers = [
             CheckingConsumer::new(1, queues_of(topics[0])),
@@ -157,22 +166,22 @@ fn each_message_arrives_once_and_in_order_whatever_happens_between_fetches() {
                 }
                 7 => {
                     let consumer = &mut consumers[random.below(5) as usize];
-                    if consumer.pending.is_none() {
-                        let at = random.below(consumer.next.len() as u64) as usize;
-                        consumer.next[at].1 /= 2;
+                    if consumer.pending_fetch_id.is_none() {
+                        let at = random.below(consumer.next_offset_by_queue.len() as u64) as usize;
+                        consumer.next_offset_by_queue[at].1 /= 2;
                     }
                 }
                 8 => {
                     let consumer = &mut consumers[random.below(5) as usize];
-                    if consumer.pending.is_none() {
-                        consumer.next.rotate_left(1);
+                    if consumer.pending_fetch_id.is_none() {
+                        consumer.next_offset_by_queue.rotate_left(1);
                     }
                 }
                 _ => {
                     let consumer = &mut consumers[random.below(5) as usize];
                     for _ in 0..random.below(12) {
                         consumer.send_fetch(&mut fixture.shard, 1000);
-                        consumer.receive(&mut fixture.shard);
+                        consumer.verify_and_list_queue_errors(&mut fixture.shard);
                     }
                 }
             }
@@ -185,9 +194,9 @@ fn each_message_arrives_once_and_in_order_whatever_happens_between_fetches() {
         fixture.shard.finish_reads();
         for consumer in &mut consumers {
             let mut rounds = 0;
-            while !consumer.has_all(&fixture.sent) {
+            while !consumer.has_all(&fixture.sent_count_by_queue) {
                 consumer.send_fetch(&mut fixture.shard, 0);
-                consumer.receive(&mut fixture.shard);
+                consumer.verify_and_list_queue_errors(&mut fixture.shard);
                 fixture.shard.advance(1);
                 rounds += 1;
                 assert!(rounds < 30_000, "seed {seed}: a queue is starved");
@@ -202,7 +211,7 @@ fn each_message_arrives_once_and_in_order_whatever_happens_between_fetches() {
 fn with_backlog(batches: u64) -> (FetchFixture, u32) {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 100);
-    let mut fixture = FetchFixture { shard, sent: BTreeMap::new() };
+    let mut fixture = FetchFixture { shard, sent_count_by_queue: BTreeMap::new() };
     for _ in 0..batches {
         (0..100).for_each(|queue| fixture.produce(topic, queue, 20, 400));
     }
@@ -216,9 +225,9 @@ fn many_queues_are_read_with_few_reads_of_indexes() {
     let before = fixture.shard.index_reads;
     for _ in 0..30 {
         consumer.send_fetch(&mut fixture.shard, 0);
-        consumer.receive(&mut fixture.shard);
+        consumer.verify_and_list_queue_errors(&mut fixture.shard);
     }
-    let read: u64 = consumer.next.iter().map(|(_, next)| next).sum();
+    let read: u64 = consumer.next_offset_by_queue.iter().map(|(_, next)| next).sum();
     assert!(fixture.shard.transfers == 30 && read > 1500, "{} runs", fixture.shard.transfers);
     let reads = fixture.shard.index_reads - before;
     assert!(reads < 50, "{reads} reads of indexes for {read} messages");
@@ -230,7 +239,7 @@ fn many_queues_are_read_with_few_reads_of_indexes() {
 fn a_queue_that_continues_after_records_of_others_is_not_skipped() {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let [orders, other] = ["orders", "other"].map(|name| shard.create_topic(name, 100));
-    let mut fixture = FetchFixture { shard, sent: BTreeMap::new() };
+    let mut fixture = FetchFixture { shard, sent_count_by_queue: BTreeMap::new() };
     for queue in 0..100 {
         // If the second batch were skipped, the third would directly follow a record that is
         // requested.
@@ -242,9 +251,9 @@ fn a_queue_that_continues_after_records_of_others_is_not_skipped() {
     }
     (0..40).for_each(|_| fixture.produce(other, 0, 100, 400));
     let mut consumer = CheckingConsumer::new(1, (0..100).map(|queue| (orders, queue)));
-    while !consumer.has_all(&fixture.sent) {
+    while !consumer.has_all(&fixture.sent_count_by_queue) {
         consumer.send_fetch(&mut fixture.shard, 0);
-        consumer.receive(&mut fixture.shard);
+        consumer.verify_and_list_queue_errors(&mut fixture.shard);
     }
     assert!(fixture.shard.transfers >= 200, "{} runs", fixture.shard.transfers);
 }
@@ -257,7 +266,7 @@ fn a_faulty_queue_is_reported_while_others_continue() {
     let mut consumer = CheckingConsumer::new(1, queues.chain([(gone, 0)]));
     for _ in 0..5 {
         consumer.send_fetch(&mut fixture.shard, 0);
-        assert!(consumer.receive(&mut fixture.shard).is_empty());
+        assert!(consumer.verify_and_list_queue_errors(&mut fixture.shard).is_empty());
     }
     fixture.shard.connection = 7;
     fixture.shard.delete_topic("gone");
@@ -265,7 +274,7 @@ fn a_faulty_queue_is_reported_while_others_continue() {
     for _ in 0..30 {
         fixture.shard.advance(10);
         consumer.send_fetch(&mut fixture.shard, 0);
-        faults.extend(consumer.receive(&mut fixture.shard));
+        faults.extend(consumer.verify_and_list_queue_errors(&mut fixture.shard));
     }
     assert_eq!(faults.first(), Some(&((gone, 0), Status::UnknownTopic)));
     assert!(faults.len() < 30, "the others were read as well");
@@ -292,14 +301,14 @@ fn a_topic_that_may_not_be_read_any_more_returns_nothing() {
         let mut consumer = CheckingConsumer::new(1, (0..100).map(|queue| (topic, queue)));
         for _ in 0..3 {
             consumer.send_fetch(&mut fixture.shard, 0);
-            assert!(consumer.receive(&mut fixture.shard).is_empty());
+            assert!(consumer.verify_and_list_queue_errors(&mut fixture.shard).is_empty());
         }
-        let before = consumer.next.clone();
+        let before = consumer.next_offset_by_queue.clone();
         fixture.shard.connection = 7;
         change(&mut fixture.shard);
         consumer.send_fetch(&mut fixture.shard, 0);
-        assert_eq!(consumer.receive(&mut fixture.shard).len(), 100);
-        assert_eq!(consumer.next, before);
+        assert_eq!(consumer.verify_and_list_queue_errors(&mut fixture.shard).len(), 100);
+        assert_eq!(consumer.next_offset_by_queue, before);
     }
 }
 
@@ -311,13 +320,13 @@ fn new_messages_arrive_beside_a_long_backlog() {
     let mut consumer = CheckingConsumer::new(1, queues.chain((0..50).map(|queue| (live, queue))));
     (0..50).for_each(|queue| fixture.produce(live, queue, 1, 10));
     let mut responses = 0;
-    while consumer.next.iter().all(|((id, _), next)| *id == topic || *next == 0) {
+    while consumer.next_offset_by_queue.iter().all(|((id, _), next)| *id == topic || *next == 0) {
         consumer.send_fetch(&mut fixture.shard, 0);
-        consumer.receive(&mut fixture.shard);
+        consumer.verify_and_list_queue_errors(&mut fixture.shard);
         responses += 1;
         assert!(responses < 30, "a third of the queues has something in memory");
     }
-    assert!(!consumer.has_all(&fixture.sent));
+    assert!(!consumer.has_all(&fixture.sent_count_by_queue));
 }
 
 /// At most 1024 fetches wait on a queue (`max_queue_fetches`). This includes fetches that continue
@@ -326,9 +335,9 @@ fn new_messages_arrive_beside_a_long_backlog() {
 fn the_fetches_that_wait_on_a_queue_are_limited() {
     let (mut fixture, topic) = with_backlog(1);
     let mut consumer = CheckingConsumer::new(1, (0..100).map(|queue| (topic, queue)));
-    while !consumer.has_all(&fixture.sent) {
+    while !consumer.has_all(&fixture.sent_count_by_queue) {
         consumer.send_fetch(&mut fixture.shard, 0);
-        consumer.receive(&mut fixture.shard);
+        consumer.verify_and_list_queue_errors(&mut fixture.shard);
     }
     let end = FetchQueue::new(topic, 5, 20, 0, 0, 0);
     for connection in 0..1024 {
@@ -341,6 +350,6 @@ fn the_fetches_that_wait_on_a_queue_are_limited() {
     assert_eq!(fixture.shard.take_response(sent).unwrap().status, Status::Busy);
     let responses = consumer.responses;
     consumer.send_fetch(&mut fixture.shard, 10_000);
-    consumer.receive(&mut fixture.shard);
+    consumer.verify_and_list_queue_errors(&mut fixture.shard);
     assert_eq!(consumer.responses, responses + 1, "the fetch must not wait");
 }

@@ -40,16 +40,16 @@ pub(crate) struct TestSlave {
     pub(crate) reads: usize,
     /// Log ranges that the slave requested from its master for repairs.
     pub(crate) repair_reads: Vec<(u64, u32)>,
-    pub(crate) findings: Vec<CorruptionEvent>,
+    pub(crate) corruption_events: Vec<CorruptionEvent>,
     /// Formats that the slave recorded, each with the end of its log at that time.
-    pub(crate) formats: Vec<(ringmq_core::DataFormat, u64)>,
+    pub(crate) formats_with_log_end: Vec<(ringmq_core::DataFormat, u64)>,
     /// The shared settings that the slave last received from its master.
-    pub(crate) settings: Option<std::sync::Arc<ringmq_core::settings::SharedSettings>>,
+    pub(crate) settings: Option<std::sync::Arc<ringmq_core::settings::ReplicaSetSettings>>,
 }
 
 pub(crate) fn slave_config_for(replica: u32) -> ShardConfig {
     let replication = ReplicationConfig {
-        replica,
+        replica_number: replica,
         replica_id: 900 + u64::from(replica),
         ..ReplicationConfig::default()
     };
@@ -88,8 +88,8 @@ impl TestSlave {
             responses,
             reads,
             repair_reads,
-            findings,
-            formats: Vec::new(),
+            corruption_events: findings,
+            formats_with_log_end: Vec::new(),
             settings: None,
         }
     }
@@ -103,7 +103,8 @@ impl TestSlave {
                 let completion = match action {
                     Action::ToMaster { head } => {
                         if !self.is_partitioned {
-                            let frame = frame::parse(&out.heads[head], u32::MAX).unwrap().unwrap();
+                            let frame =
+                                frame::parse(&out.response_heads[head], u32::MAX).unwrap().unwrap();
                             let connection = self.connection;
                             master.handle(Input::Request { connection, frame });
                             master.handle(Input::TurnEnd);
@@ -155,11 +156,11 @@ impl TestSlave {
                         Input::RepairWritten { result: Ok(()) }
                     }
                     Action::Report(finding) => {
-                        self.findings.push(finding);
+                        self.corruption_events.push(finding);
                         continue;
                     }
                     Action::RaiseFormat(format) => {
-                        self.formats.push((format, self.follower.metrics().flushed));
+                        self.formats_with_log_end.push((format, self.follower.metrics().flushed));
                         continue;
                     }
                     Action::Settings(settings) => {
@@ -186,15 +187,15 @@ impl TestSlave {
                         Input::IndexRead { read, result: Ok(Rc::new(SimBlock::from_bytes(block))) }
                     }
                     Action::Respond { connection, head, slices } => {
-                        let mut bytes = out.heads[head].to_vec();
-                        for slice in &out.slices[slices] {
+                        let mut bytes = out.response_heads[head].to_vec();
+                        for slice in &out.record_slices[slices] {
                             bytes.extend_from_slice(slice.bytes());
                         }
                         self.responses.push(parse_response(connection, &bytes));
                         continue;
                     }
                     Action::Transfer { connection, head, position, bytes: length } => {
-                        let mut bytes = out.heads[head].to_vec();
+                        let mut bytes = out.response_heads[head].to_vec();
                         let at = bytes.len();
                         bytes.append(&mut vec![0; length as usize]);
                         self.files.read_at(position, &mut bytes[at..]);
@@ -206,7 +207,7 @@ impl TestSlave {
                 self.follower.handle(master.now, completion, &mut self.out);
             }
         }
-        assert_eq!(self.follower.stalled(), [""; 0], "readers wait for nothing");
+        assert_eq!(self.follower.stalled_requests(), [""; 0], "readers wait for nothing");
     }
 
     /// Delivers the master's responses to the slave, including those to the requests that they
@@ -325,7 +326,7 @@ fn a_slave_replicates_the_log_of_its_master_and_can_be_promoted() {
                 break response;
             }
         };
-        let found = body_numbers(&response.run);
+        let found = body_numbers(&response.records);
         assert_eq!(found.first(), Some(&offset));
         offset += found.len() as u64;
     }
@@ -358,7 +359,7 @@ fn consumers_see_only_what_all_in_sync_replicas_have() {
     master.handle(Input::TurnEnd);
     assert!(client_response(&mut master, fetched).is_none());
     slave.receive_from(&mut master);
-    assert_eq!(body_numbers(&client_response(&mut master, fetched).unwrap().run), [20]);
+    assert_eq!(body_numbers(&client_response(&mut master, fetched).unwrap().records), [20]);
 }
 
 #[test]
@@ -374,7 +375,7 @@ fn a_fetch_from_disk_ends_at_the_watermark() {
     fill(&mut master, topic, 20, 200);
     let fetched = master.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
     master.handle(Input::TurnEnd);
-    let found = body_numbers(&client_response(&mut master, fetched).unwrap().run);
+    let found = body_numbers(&client_response(&mut master, fetched).unwrap().records);
     assert_eq!(found, (0..20).collect::<Vec<_>>());
 }
 
@@ -383,7 +384,7 @@ fn a_sync_master_acknowledges_after_its_slave_and_reports_when_there_is_none() {
     let waits =
         ReplicationConfig { is_sync_master: true, epoch_id: 7, ..ReplicationConfig::default() };
     let config = ShardConfig { replication: waits.clone(), ..config() };
-    let mut master = TestShard::one_of_several(config, MemoryFiles::default(), START);
+    let mut master = TestShard::open_in_multi_shard_broker(config, MemoryFiles::default(), START);
     assert!(master.core.is_ready());
     // Skip the time after its start in which the master waits for slaves to connect.
     master.advance(2001);
@@ -406,7 +407,7 @@ fn a_sync_master_acknowledges_after_its_slave_and_reports_when_there_is_none() {
 
     slave.is_partitioned = true;
     let late = send(&mut master, 2);
-    slave.pass_time(&mut master, waits.silence_ms + 900);
+    slave.pass_time(&mut master, waits.slave_silence_ms_max + 900);
     assert_eq!(send_status(&mut master, late), None, "the slave may be back within a second");
     slave.pass_time(&mut master, 300);
     assert_eq!(send_status(&mut master, late), Some(SendStatus::SlaveNotAvailable));
@@ -418,7 +419,7 @@ fn a_sync_master_acknowledges_after_its_slave_and_reports_when_there_is_none() {
 fn a_partitioned_master_acknowledges_nothing() {
     let mut first = open_master();
     let topic = first.create_topic("t", 1);
-    let slave = InSyncMember { replica: 1, id: 901, is_approved: true };
+    let slave = InSyncMember { replica_number: 1, disk_id: 901, is_controller_approved: true };
     let elected =
         ElectedEpoch { epoch: 9, in_sync: InSyncSet { version: 1, members: vec![slave] } };
     let waits = true;
@@ -431,7 +432,7 @@ fn a_partitioned_master_acknowledges_nothing() {
         ..ReplicationConfig::default()
     };
     let config = ShardConfig { replication: waits.clone(), ..config() };
-    let mut master = TestShard::one_of_several(config, first.files, first.now);
+    let mut master = TestShard::open_in_multi_shard_broker(config, first.files, first.now);
     let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
     slave.connect(&mut master);
     slave.pass_time(&mut master, 1000);
@@ -445,7 +446,7 @@ fn a_partitioned_master_acknowledges_nothing() {
     assert_eq!(send_status(&mut master, both), Some(SendStatus::SendOk));
     slave.is_partitioned = true;
     let late = send(&mut master, 1);
-    slave.pass_time(&mut master, 3 * waits.timeout_ms);
+    slave.pass_time(&mut master, 3 * waits.slave_ack_timeout_ms);
     assert_eq!(send_status(&mut master, late), None);
 }
 

@@ -16,7 +16,7 @@ fn open(config: ShardConfig) -> TestShard {
     shard
 }
 
-fn send_await(shard: &mut TestShard, inboxes: &[&str], args: &AwaitRepliesArgs<'_>) -> u64 {
+fn send_await_replies(shard: &mut TestShard, inboxes: &[&str], args: &AwaitRepliesArgs<'_>) -> u64 {
     shard.send(Opcode::AwaitReplies, &[], |fbb| {
         let names: Vec<_> = inboxes.iter().map(|name| fbb.create_string(name)).collect();
         let inboxes = Some(fbb.create_vector(&names));
@@ -32,7 +32,7 @@ fn wait_args(wait_ms: u32) -> AwaitRepliesArgs<'static> {
 
 /// Polls without waiting, and confirms the replies up to `received`.
 fn poll(shard: &mut TestShard, inboxes: &[&str], received: u64) -> (u64, Vec<u64>) {
-    let sent = send_await(shard, inboxes, &AwaitRepliesArgs { received, ..wait_args(0) });
+    let sent = send_await_replies(shard, inboxes, &AwaitRepliesArgs { received, ..wait_args(0) });
     let response = shard.take_response(sent).expect("answered at once");
     parse_replies(&response)
 }
@@ -41,7 +41,7 @@ fn poll(shard: &mut TestShard, inboxes: &[&str], received: u64) -> (u64, Vec<u64
 fn parse_replies(response: &TestResponse) -> (u64, Vec<u64>) {
     assert_eq!(response.status, Status::Ok);
     let last = frame::read_table::<AwaitRepliesAnswer<'_>>(&response.table).unwrap().last();
-    (last, body_numbers(&response.run))
+    (last, body_numbers(&response.records))
 }
 
 fn reply(shard: &mut TestShard, inbox: &str, run: &[u8]) -> Status {
@@ -59,8 +59,8 @@ fn body(number: u64) -> Vec<u8> {
 #[test]
 fn a_reply_goes_to_the_request_that_waits_for_its_inbox() {
     let mut shard = open(config());
-    let waiting = send_await(&mut shard, &["a", "b"], &wait_args(10_000));
-    let other = send_await(&mut shard, &["c"], &wait_args(10_000));
+    let waiting = send_await_replies(&mut shard, &["a", "b"], &wait_args(10_000));
+    let other = send_await_replies(&mut shard, &["c"], &wait_args(10_000));
     assert_eq!(reply(&mut shard, "b", &body(7)), Status::Ok);
     let (last, bodies) = parse_replies(&shard.take_response(waiting).expect("answered"));
     assert_eq!(bodies, [7]);
@@ -79,8 +79,11 @@ fn replies_of_several_inboxes_come_in_order_and_none_is_confirmed_unseen() {
     for (inbox, number) in [("a", 1), ("b", 2), ("a", 3)] {
         assert_eq!(reply(&mut shard, inbox, &body(number)), Status::Ok);
     }
-    let first =
-        send_await(&mut shard, &["a", "b"], &AwaitRepliesArgs { max_bytes: 1, ..wait_args(0) });
+    let first = send_await_replies(
+        &mut shard,
+        &["a", "b"],
+        &AwaitRepliesArgs { max_bytes: 1, ..wait_args(0) },
+    );
     assert_eq!(parse_replies(&shard.take_response(first).unwrap()).1, [1], "one always fits");
     let (last, bodies) = poll(&mut shard, &["a"], 0);
     assert_eq!(bodies, [1, 3]);
@@ -91,15 +94,15 @@ fn replies_of_several_inboxes_come_in_order_and_none_is_confirmed_unseen() {
 #[test]
 fn the_latest_request_keeps_its_inbox_when_an_earlier_connection_closes() {
     let mut shard = open(config());
-    let earlier = send_await(&mut shard, &["a"], &wait_args(10_000));
+    let earlier = send_await_replies(&mut shard, &["a"], &wait_args(10_000));
     shard.connection = 10;
-    let latest = send_await(&mut shard, &["a"], &wait_args(10_000));
+    let latest = send_await_replies(&mut shard, &["a"], &wait_args(10_000));
     assert_eq!(parse_replies(&shard.take_response(earlier).expect("ended")), (0, vec![]));
     shard.handle(Input::ConnectionClosed { connection: 9 });
     reply(&mut shard, "a", &body(1));
     assert_eq!(parse_replies(&shard.take_response(latest).expect("answered")).1, [1]);
     // Replies wait for a requester whose connection broke.
-    send_await(&mut shard, &["b"], &wait_args(10_000));
+    send_await_replies(&mut shard, &["b"], &wait_args(10_000));
     shard.handle(Input::ConnectionClosed { connection: 10 });
     assert_eq!(reply(&mut shard, "b", &body(2)), Status::Ok);
     assert_eq!(poll(&mut shard, &["b"], 0).1, [2]);
@@ -108,7 +111,7 @@ fn the_latest_request_keeps_its_inbox_when_an_earlier_connection_closes() {
 #[test]
 fn an_inbox_expires_when_no_request_names_it_and_late_replies_are_counted() {
     let mut shard = open(ShardConfig { inbox_expiry_ms: 500, ..config() });
-    let waiting = send_await(&mut shard, &["a"], &wait_args(1_000));
+    let waiting = send_await_replies(&mut shard, &["a"], &wait_args(1_000));
     shard.advance(999);
     shard.advance(1);
     assert!(shard.take_response(waiting).is_some());
@@ -119,7 +122,7 @@ fn an_inbox_expires_when_no_request_names_it_and_late_replies_are_counted() {
     let metrics = shard.core.metrics();
     assert_eq!((metrics.inboxes, metrics.waiting_replies, metrics.replies_dropped), (0, 0, 1));
     assert_eq!(reply(&mut shard, "a", &body(2)), Status::NotFound);
-    send_await(&mut shard, &["a"], &AwaitRepliesArgs { unwanted: 3, ..wait_args(0) });
+    send_await_replies(&mut shard, &["a"], &AwaitRepliesArgs { unwanted: 3, ..wait_args(0) });
     assert_eq!((shard.core.metrics().replies, shard.core.metrics().replies_dropped), (1, 5));
 }
 
@@ -142,7 +145,7 @@ fn inboxes_replies_and_their_bytes_are_limited() {
     let limits = ShardConfig { inboxes: 2, waiting_replies: 2, ..config() };
     let mut shard = open(ShardConfig { reply_bytes: 3 * bytes, ..limits });
     poll(&mut shard, &["a", "b"], 0);
-    let rejected = send_await(&mut shard, &["b", "c"], &wait_args(0));
+    let rejected = send_await_replies(&mut shard, &["b", "c"], &wait_args(0));
     assert_eq!(shard.take_response(rejected).unwrap().status, Status::TooMany);
     assert_eq!(reply(&mut shard, "a", &body(1)), Status::Ok);
     assert_eq!(
@@ -164,7 +167,7 @@ fn bad_requests_are_rejected_and_change_nothing() {
     let many: Vec<String> = (0..1025).map(|number| number.to_string()).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     for inboxes in [&[][..], &[""], &[&long], &many] {
-        let rejected = send_await(&mut shard, inboxes, &wait_args(0));
+        let rejected = send_await_replies(&mut shard, inboxes, &wait_args(0));
         assert_eq!(shard.take_response(rejected).unwrap().status, Status::BadRequest);
     }
     assert_eq!(shard.core.metrics().inboxes, 0);
@@ -184,7 +187,7 @@ fn bad_requests_are_rejected_and_change_nothing() {
 #[test]
 fn a_shard_that_stops_completes_waiting_polls() {
     let mut shard = open(config());
-    let waiting = send_await(&mut shard, &["a"], &wait_args(10_000));
+    let waiting = send_await_replies(&mut shard, &["a"], &wait_args(10_000));
     shard.handle(Input::Stop);
     assert_eq!(parse_replies(&shard.take_response(waiting).expect("answered")), (0, vec![]));
 }

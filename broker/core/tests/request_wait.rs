@@ -16,7 +16,7 @@ fn send(
     number: u64,
     waited_ms: u64,
 ) -> Result<(), (Status, u32)> {
-    shard.waited_us = waited_ms * 1000;
+    shard.request_queue_wait_us = waited_ms * 1000;
     let sent = shard.produce(topic, 0, &build_batch(topic, 0, number, 1, 100), 1, Flush::Sync);
     shard.handle(Input::TurnEnd);
     let response = shard.take_response(sent).expect("a request is never dropped");
@@ -40,6 +40,6 @@ fn sends_that_waited_too_long_are_rejected_with_a_backoff_and_not_stored() {
         // Consumers are served all the same: their requests cost nothing that others wait for.
         let sent = shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
         shard.handle(Input::TurnEnd);
-        assert_eq!(crate::harness::body_numbers(&shard.take_response(sent).unwrap().run), [0]);
+        assert_eq!(crate::harness::body_numbers(&shard.take_response(sent).unwrap().records), [0]);
     }
 }

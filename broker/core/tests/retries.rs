@@ -37,18 +37,18 @@ struct RetryFixture {
 /// The group settings that these tests vary.
 #[derive(Debug, Clone, PartialEq)]
 struct RetrySettings {
-    delays: Vec<u64>,
+    retry_delays_ms: Vec<u64>,
     max_attempts: u16,
     consume_enabled: bool,
 }
 
 fn settings(delays_ms: &[u64], max_attempts: u16, consume_enabled: bool) -> RetrySettings {
-    RetrySettings { delays: delays_ms.to_vec(), max_attempts, consume_enabled }
+    RetrySettings { retry_delays_ms: delays_ms.to_vec(), max_attempts, consume_enabled }
 }
 
 fn create_group(
     shard: &mut TestShard,
-    RetrySettings { delays, max_attempts, consume_enabled }: RetrySettings,
+    RetrySettings { retry_delays_ms: delays, max_attempts, consume_enabled }: RetrySettings,
 ) -> TestResponse {
     shard.call(Opcode::CreateGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
@@ -66,7 +66,7 @@ fn create_group(
 
 fn alter_group(
     shard: &mut TestShard,
-    RetrySettings { delays, max_attempts, consume_enabled }: RetrySettings,
+    RetrySettings { retry_delays_ms: delays, max_attempts, consume_enabled }: RetrySettings,
 ) -> TestResponse {
     shard.call(Opcode::AlterGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
@@ -92,7 +92,7 @@ fn settings_of(shard: &mut TestShard) -> RetrySettings {
     let settings = response.group().unwrap().settings().unwrap();
     let delays: Vec<u64> = settings.retry_delays_ms().into_iter().flatten().collect();
     RetrySettings {
-        delays,
+        retry_delays_ms: delays,
         max_attempts: settings.max_attempts(),
         consume_enabled: settings.consume_enabled(),
     }
@@ -159,7 +159,7 @@ impl RetryFixture {
         RetryFixture { shard, topic, group, generation }
     }
 
-    fn args(&self, attempts: u16) -> RetryLaterArgs {
+    fn send_back_args(&self, attempts: u16) -> RetryLaterArgs {
         RetryLaterArgs {
             group: self.group,
             member_high: MEMBER.0,
@@ -175,17 +175,17 @@ impl RetryFixture {
         }
     }
 
-    fn retry(&mut self, args: &RetryLaterArgs) -> TestResponse {
+    fn send_back(&mut self, args: &RetryLaterArgs) -> TestResponse {
         let run = retry_record(self.topic);
         self.shard.call(Opcode::RetryLater, &run, |fbb| RetryLater::create(fbb, args))
     }
 
     /// Sends the message back successfully, twice if its retry or dead-letter topic must be created
     /// first. Returns whether it is a dead letter, and when it is redelivered.
-    fn retry_ok(&mut self, args: &RetryLaterArgs) -> (bool, i64) {
-        let mut response = self.retry(args);
+    fn send_back_expecting_ok(&mut self, args: &RetryLaterArgs) -> (bool, i64) {
+        let mut response = self.send_back(args);
         if response.status == Status::NotReady {
-            response = self.retry(args);
+            response = self.send_back(args);
         }
         assert_eq!(response.status, Status::Ok, "{:?}", String::from_utf8_lossy(&response.table));
         let response = read_table::<RetryLaterAnswer<'_>>(&response.table).unwrap();
@@ -205,7 +205,7 @@ impl RetryFixture {
     fn read(&mut self, name: &str) -> Vec<RecordHeader> {
         let topic = self.topic_id(name).expect("the topic is there");
         let fetch = self.shard.fetch(&[FetchQueue::new(topic, 0, 0, 0, 0, 0)], 0);
-        let run = self.shard.take_response(fetch).expect("answered at once").run;
+        let run = self.shard.take_response(fetch).expect("answered at once").records;
         let checked = records(&run).map(|found| {
             let found = found.unwrap();
             found.check_header().unwrap();
@@ -224,14 +224,14 @@ impl RetryFixture {
 #[test]
 fn only_the_owner_of_the_queue_sends_its_messages_back() {
     let mut fixture = RetryFixture::new(settings(&[100], 3, true));
-    let good = fixture.args(1);
+    let good = fixture.send_back_args(1);
     let non_owners = [
         RetryLaterArgs { member_low: 8, ..good },
         RetryLaterArgs { generation: good.generation + 1, ..good },
         RetryLaterArgs { generation: 0, ..good },
     ];
     for args in non_owners {
-        assert_eq!(fixture.retry(&args).status, Status::Fenced, "promise: one-owner");
+        assert_eq!(fixture.send_back(&args).status, Status::Fenced, "promise: one-owner");
     }
     for (args, status) in [
         (RetryLaterArgs { offset: 1, ..good }, Status::OffsetOutOfRange),
@@ -239,10 +239,10 @@ fn only_the_owner_of_the_queue_sends_its_messages_back() {
         (RetryLaterArgs { queue: 1, ..good }, Status::UnknownQueue),
         (RetryLaterArgs { delay_ms: u64::MAX, ..good }, Status::BadRequest),
     ] {
-        assert_eq!(fixture.retry(&args).status, status);
+        assert_eq!(fixture.send_back(&args).status, status);
     }
     assert_eq!(fixture.topic_id("%RETRY%billing"), None, "the retry topic was not needed");
-    let (dead_lettered, _) = fixture.retry_ok(&good);
+    let (dead_lettered, _) = fixture.send_back_expecting_ok(&good);
     assert!(!dead_lettered);
     assert_eq!(fixture.shard.core.metrics().timers_pending, 1);
 }
@@ -251,18 +251,18 @@ fn only_the_owner_of_the_queue_sends_its_messages_back() {
 fn the_backoff_grows_with_each_attempt_and_the_last_is_dead_lettered() {
     let mut fixture = RetryFixture::new(settings(&[100, 250], 4, true));
     let start_ms = fixture.shard.now.wall_ms;
-    assert_eq!(fixture.retry_ok(&fixture.args(1)), (false, start_ms + 100));
-    assert_eq!(fixture.retry_ok(&fixture.args(2)), (false, start_ms + 250));
+    assert_eq!(fixture.send_back_expecting_ok(&fixture.send_back_args(1)), (false, start_ms + 100));
+    assert_eq!(fixture.send_back_expecting_ok(&fixture.send_back_args(2)), (false, start_ms + 250));
     assert_eq!(
-        fixture.retry_ok(&fixture.args(3)),
+        fixture.send_back_expecting_ok(&fixture.send_back_args(3)),
         (false, start_ms + 250),
         "the last pause is used again"
     );
-    let given = RetryLaterArgs { delay_ms: 40, ..fixture.args(3) };
-    assert_eq!(fixture.retry_ok(&given), (false, start_ms + 40));
-    assert_eq!(fixture.retry_ok(&fixture.args(4)), (true, 0));
-    let at_once = RetryLaterArgs { dead_letter: true, ..fixture.args(1) };
-    assert_eq!(fixture.retry_ok(&at_once), (true, 0));
+    let given = RetryLaterArgs { delay_ms: 40, ..fixture.send_back_args(3) };
+    assert_eq!(fixture.send_back_expecting_ok(&given), (false, start_ms + 40));
+    assert_eq!(fixture.send_back_expecting_ok(&fixture.send_back_args(4)), (true, 0));
+    let at_once = RetryLaterArgs { dead_letter: true, ..fixture.send_back_args(1) };
+    assert_eq!(fixture.send_back_expecting_ok(&at_once), (true, 0));
     let attempts = |all: Vec<RecordHeader>| -> Vec<u16> {
         all.iter().map(|header| header.attempts.get()).collect()
     };
@@ -279,7 +279,7 @@ fn the_backoff_grows_with_each_attempt_and_the_last_is_dead_lettered() {
 #[test]
 fn a_message_sent_back_survives_a_crash_and_is_delivered_once() {
     let mut fixture = RetryFixture::new(settings(&[5_000], 3, true));
-    fixture.retry_ok(&fixture.args(1));
+    fixture.send_back_expecting_ok(&fixture.send_back_args(1));
     let files = fixture.shard.files.deep_copy();
     let RetryFixture { topic, group, generation, .. } = fixture;
     let shard = TestShard::open(config(), files);
@@ -291,7 +291,7 @@ fn a_message_sent_back_survives_a_crash_and_is_delivered_once() {
     assert_eq!(delivered.len(), 1);
     assert_eq!(delivered[0].attempts.get(), 1);
     // After the restart, the queue still has the same owner.
-    fixture.retry_ok(&fixture.args(2));
+    fixture.send_back_expecting_ok(&fixture.send_back_args(2));
     fixture.shard.advance(5_000);
     assert_eq!(fixture.read("%RETRY%billing").len(), 2);
 }
@@ -329,8 +329,8 @@ fn invalid_group_settings_are_rejected() {
 #[test]
 fn deleting_a_group_deletes_its_pending_retries_but_not_its_dead_letters() {
     let mut fixture = RetryFixture::new(settings(&[100], 2, true));
-    fixture.retry_ok(&fixture.args(1));
-    fixture.retry_ok(&fixture.args(2));
+    fixture.send_back_expecting_ok(&fixture.send_back_args(1));
+    fixture.send_back_expecting_ok(&fixture.send_back_args(2));
     let response = fixture.shard.call(Opcode::DeleteGroup, &[], |fbb| {
         let name = Some(fbb.create_string("billing"));
         DeleteGroup::create(fbb, &DeleteGroupArgs { name, change: 0 })
@@ -339,7 +339,7 @@ fn deleting_a_group_deletes_its_pending_retries_but_not_its_dead_letters() {
     assert_eq!(fixture.topic_id("%RETRY%billing"), None);
     fixture.shard.advance(1_000);
     assert_eq!(fixture.read("%DLQ%billing").len(), 1);
-    assert_eq!(fixture.retry(&fixture.args(1)).status, Status::UnknownGroup);
+    assert_eq!(fixture.send_back(&fixture.send_back_args(1)).status, Status::UnknownGroup);
 }
 
 /// The settings of a topic.
@@ -368,8 +368,8 @@ fn describe(shard: &mut TestShard, name: &str) -> admin::TopicArgs<'static> {
 #[test]
 fn only_the_retention_of_a_groups_own_topics_can_be_changed() {
     let mut fixture = RetryFixture::new(settings(&[100], 2, true));
-    fixture.retry_ok(&fixture.args(1));
-    fixture.retry_ok(&fixture.args(2));
+    fixture.send_back_expecting_ok(&fixture.send_back_args(1));
+    fixture.send_back_expecting_ok(&fixture.send_back_args(2));
     let alter = |shard: &mut TestShard, topic: &str, args: admin::TopicArgs<'_>| {
         let response = shard.call(Opcode::AlterTopic, &[], |fbb| {
             let name = Some(fbb.create_string(topic));
@@ -439,7 +439,7 @@ fn a_group_whose_consumption_is_switched_off_gets_nothing_and_can_commit() {
         });
         let fetched = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
         let fetched: &FetchedQueue = fetched.queues().unwrap().get(0);
-        (Status::from_code(fetched.status()), records(&response.run).count())
+        (Status::from_code(fetched.status()), records(&response.records).count())
     };
     assert_eq!(fetch(&mut fixture), (Status::Ok, 1));
     alter_group(&mut fixture.shard, settings(&[100], 2, false));

@@ -28,7 +28,7 @@ impl TestMember {
     }
 
     /// Sends a heartbeat, and returns the response's `awaits_revocation`.
-    fn heartbeat(&mut self, shard: &mut TestShard) -> bool {
+    fn heartbeat_awaits_revocation(&mut self, shard: &mut TestShard) -> bool {
         let response = shard.call(Opcode::GroupHeartbeat, &[], |fbb| {
             let args = SubscriptionArgs {
                 topic: Some(fbb.create_string("t")),
@@ -61,9 +61,9 @@ fn with_topic() -> TestShard {
 }
 
 /// The number of queues of each member after 2 s.
-fn queue_counts(shard: &mut TestShard, members: &mut [TestMember]) -> Vec<usize> {
+fn settled_queues_per_member(shard: &mut TestShard, members: &mut [TestMember]) -> Vec<usize> {
     for _ in 0..5 {
-        members.iter_mut().for_each(|member| _ = member.heartbeat(shard));
+        members.iter_mut().for_each(|member| _ = member.heartbeat_awaits_revocation(shard));
         shard.advance(400);
     }
     members.iter().map(|member| member.queues.len()).collect()
@@ -84,11 +84,17 @@ fn queues_go_to_the_filter_that_covers_the_others_whoever_came_first() {
         for first in 0..2 {
             let mut shard = with_topic();
             let mut members = [TestMember::new(1, filters[0]), TestMember::new(2, filters[1])];
-            assert_eq!(queue_counts(&mut shard, &mut members[first..=first]), [4]);
-            assert_eq!(queue_counts(&mut shard, &mut members), expected, "{filters:?}");
+            assert_eq!(settled_queues_per_member(&mut shard, &mut members[first..=first]), [4]);
+            assert_eq!(
+                settled_queues_per_member(&mut shard, &mut members),
+                expected,
+                "{filters:?}"
+            );
             // The other member's session ends.
-            (0..5).for_each(|_| _ = queue_counts(&mut shard, &mut members[first..=first]));
-            assert_eq!(queue_counts(&mut shard, &mut members[first..=first]), [4]);
+            (0..5).for_each(|_| {
+                _ = settled_queues_per_member(&mut shard, &mut members[first..=first])
+            });
+            assert_eq!(settled_queues_per_member(&mut shard, &mut members[first..=first]), [4]);
         }
     }
 }
@@ -97,12 +103,12 @@ fn queues_go_to_the_filter_that_covers_the_others_whoever_came_first() {
 fn a_new_member_learns_when_the_old_one_has_stopped_fetching() {
     let mut shard = with_topic();
     let mut old = [TestMember::new(1, "a")];
-    queue_counts(&mut shard, &mut old);
+    settled_queues_per_member(&mut shard, &mut old);
     for _ in ["the old member is told", "it confirms"] {
-        assert!(TestMember::new(2, "*").heartbeat(&mut shard));
-        old[0].heartbeat(&mut shard);
+        assert!(TestMember::new(2, "*").heartbeat_awaits_revocation(&mut shard));
+        old[0].heartbeat_awaits_revocation(&mut shard);
     }
-    assert!(!TestMember::new(2, "*").heartbeat(&mut shard));
+    assert!(!TestMember::new(2, "*").heartbeat_awaits_revocation(&mut shard));
 }
 
 #[test]
@@ -110,10 +116,10 @@ fn after_a_restart_the_first_member_to_return_skips_nothing() {
     for (filter, expected) in [("b", [0, 0]), ("*", [0, 4])] {
         let mut shard = with_topic();
         let mut members = [TestMember::new(1, "a"), TestMember::new(2, filter)];
-        assert_eq!(queue_counts(&mut shard, &mut members), expected);
+        assert_eq!(settled_queues_per_member(&mut shard, &mut members), expected);
         let mut shard = shard.reopen();
-        assert_eq!(queue_counts(&mut shard, &mut members[..1]), [0]);
-        assert_eq!(queue_counts(&mut shard, &mut members), expected);
+        assert_eq!(settled_queues_per_member(&mut shard, &mut members[..1]), [0]);
+        assert_eq!(settled_queues_per_member(&mut shard, &mut members), expected);
     }
 }
 

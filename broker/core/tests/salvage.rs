@@ -180,7 +180,7 @@ fn a_last_write_that_is_corrupt_on_every_replica_is_reassembled() {
         });
         // Both start as slaves, as they do with a controller.
         let slaves = files.each_ref().map(|files| TestSlave::open(files.clone(), pair.master.now));
-        assert!(slaves[elected].follower.replica_view().end <= messages[20], "it looks torn");
+        assert!(slaves[elected].follower.replica_view().log_end <= messages[20], "it looks torn");
         let others = vec![files[1 - elected].clone()];
         assert_eq!(
             start_and_read_all(files[elected].clone(), others, &pair),

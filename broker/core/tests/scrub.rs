@@ -47,7 +47,7 @@ impl ReplicaPair {
         pair.slave.connect(&mut pair.master);
         pair.advance(1000);
         assert_replicated(&pair.master, &pair.slave);
-        assert_eq!(pair.take_findings(), []);
+        assert_eq!(pair.take_corruption_events(), []);
         pair
     }
 
@@ -58,7 +58,7 @@ impl ReplicaPair {
             slave.pass_time(master, 50);
             while let Some((address, position, bytes)) = master.replica_reads.pop() {
                 assert_eq!(address, "slave:1");
-                if position + u64::from(bytes) > slave.follower.replica_view().end {
+                if position + u64::from(bytes) > slave.follower.replica_view().log_end {
                     master
                         .handle(Input::ReplicaResponse { result: Err("its log ends".to_owned()) });
                     continue;
@@ -81,9 +81,9 @@ impl ReplicaPair {
         self.slave.connect(&mut self.master);
     }
 
-    pub(crate) fn take_findings(&mut self) -> Vec<CorruptionEvent> {
-        let slave = std::mem::take(&mut self.slave.findings);
-        std::mem::take(&mut self.master.findings).into_iter().chain(slave).collect()
+    pub(crate) fn take_corruption_events(&mut self) -> Vec<CorruptionEvent> {
+        let slave = std::mem::take(&mut self.slave.corruption_events);
+        std::mem::take(&mut self.master.corruption_events).into_iter().chain(slave).collect()
     }
 }
 
@@ -132,14 +132,14 @@ fn read_queue_with(mut fetch: impl FnMut(u64, bool) -> TestResponse) -> Vec<u64>
         // verify them.
         let has_header =
             |record: Result<RecordRef<'_>, _>| record.is_ok_and(|r| r.check_header().is_ok());
-        checked = !records(&response.run).all(has_header);
+        checked = !records(&response.records).all(has_header);
         if checked {
             continue;
         }
         let table = frame::read_table::<FetchAnswer<'_>>(&response.table);
         let next = table.unwrap().queues().into_iter().flatten().next();
         let Some(next) = next.filter(|next| next.next_offset() > offset) else { return found };
-        for record in records(&response.run).flatten().filter(|r| r.check_payload().is_ok()) {
+        for record in records(&response.records).flatten().filter(|r| r.check_payload().is_ok()) {
             let body = record.message().unwrap().body().unwrap().bytes();
             found.push(u64::from_le_bytes(body[..8].try_into().unwrap()));
         }
@@ -154,7 +154,7 @@ fn corruption_in_a_sealed_segment_of_either_replica_is_found_and_repaired() {
         let files = if is_master { &pair.master.files } else { &pair.slave.files };
         let base = corrupt_segment(files, 2, 20_000..90_000);
         pair.advance(15_000);
-        let findings = pair.take_findings();
+        let findings = pair.take_corruption_events();
         let [
             CorruptionEvent::Detected(range),
             CorruptionEvent::Repaired { from, to, needs_replay: false, .. },
@@ -182,7 +182,7 @@ fn a_range_that_is_corrupt_on_every_replica_stays_tracked_and_is_reported_once()
     let base = corrupt_segment(&pair.master.files, 1, 50_000..51_000);
     corrupt_segment(&pair.slave.files, 1, 50_000..51_000);
     pair.advance(120_000);
-    let mut findings = pair.take_findings();
+    let mut findings = pair.take_corruption_events();
     findings.retain(|finding| !matches!(finding, CorruptionEvent::Detected(_)));
     let [CorruptionEvent::NotRepaired { from, to, reason }, CorruptionEvent::NotRepaired { .. }] =
         &findings[..]
@@ -211,7 +211,7 @@ fn a_master_does_not_mistake_zeroed_units_for_a_hole() {
         base
     });
     pair.advance(15_000);
-    let findings = pair.take_findings();
+    let findings = pair.take_corruption_events();
     let is_reported = |finding: &CorruptionEvent| matches!(finding, CorruptionEvent::NotRepaired { from, .. } if *from <= bases[0] + 8192);
     assert!(findings.iter().any(is_reported), "{findings:?}");
     assert!(pair.master.core.metrics().unrepaired_bytes >= 400_000);
@@ -228,11 +228,11 @@ fn corruption_that_a_consumer_hits_is_repaired_without_the_scrubber() {
     // The range is longer than a record, so it hits a record header.
     corrupt_segment(&pair.master.files, 1, 40_000..42_000);
     pair.advance(30_000);
-    assert_eq!(pair.take_findings(), []);
+    assert_eq!(pair.take_corruption_events(), []);
     assert!((read_all(&mut pair.master, topic).len() as u64) < MESSAGES);
     assert_eq!(pair.master.core.metrics().corrupt_reads, 0, "the consumer waits");
     pair.advance(5_000);
-    assert_eq!(pair.take_findings().len(), 2);
+    assert_eq!(pair.take_corruption_events().len(), 2);
     assert!(read_all(&mut pair.master, topic).into_iter().eq(0..MESSAGES));
 }
 
@@ -246,10 +246,10 @@ fn corruption_that_a_reader_hits_on_a_slave_is_repaired_there() {
     pair.restart_slave(0);
     corrupt_segment(&pair.slave.files, 1, 40_000..42_000);
     pair.advance(30_000);
-    assert_eq!(pair.take_findings(), []);
+    assert_eq!(pair.take_corruption_events(), []);
     assert!((read_all_from_slave(&mut pair).len() as u64) < MESSAGES);
     pair.advance(5_000);
-    let findings = pair.take_findings();
+    let findings = pair.take_corruption_events();
     assert!(matches!(findings[..], [_, CorruptionEvent::Repaired { .. }]), "{findings:?}");
     assert!(read_all_from_slave(&mut pair).into_iter().eq(0..MESSAGES));
 }
@@ -264,7 +264,7 @@ fn a_slave_that_started_with_corruption_serves_readers_after_the_repair() {
         pair.slave.files.1.borrow_mut().retain(|indexed, _| *indexed != base);
         pair.restart_slave(SCRUB_RATE);
         pair.advance(5_000);
-        assert!(pair.slave.wants_reopening, "{:?}", pair.take_findings());
+        assert!(pair.slave.wants_reopening, "{:?}", pair.take_corruption_events());
         assert_replicated(&pair.master, &pair.slave);
         pair.restart_slave(SCRUB_RATE);
         pair.advance(5_000);
@@ -289,7 +289,7 @@ fn messages_that_were_corrupt_at_startup_are_restored_without_a_restart() {
     assert!(lost > 0);
     pair.slave.connect(&mut pair.master);
     pair.advance(5_000);
-    let findings = pair.take_findings();
+    let findings = pair.take_corruption_events();
     let is_repaired =
         matches!(findings[..], [CorruptionEvent::Repaired { needs_replay: true, .. }]);
     assert!(is_repaired && pair.master.wants_reopening, "{findings:?}");
@@ -327,12 +327,12 @@ fn a_slave_does_not_mistake_a_hole_of_its_master_for_corruption() {
     pair.slave.files.write(from, &vec![0x77; bytes]);
     let scrubbed = pair.slave.follower.metrics().scrubbed_bytes;
     pair.advance(15_000);
-    assert_eq!(pair.take_findings(), []);
+    assert_eq!(pair.take_corruption_events(), []);
     let metrics = pair.slave.follower.metrics();
     assert!(metrics.scrubbed_bytes > scrubbed && metrics.unrepaired_bytes == 0);
     // Corruption next to the hole is still detected.
     pair.slave.files.write(from + bytes as u64, &[0; 64]);
     pair.advance(15_000);
-    let findings = pair.take_findings();
+    let findings = pair.take_corruption_events();
     assert!(matches!(findings[..], [CorruptionEvent::Repaired { .. }]), "{findings:?}");
 }

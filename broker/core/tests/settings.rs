@@ -4,7 +4,7 @@ use crate::harness::{MemoryFiles, START, TestShard, config};
 use crate::replicas::{
     SLAVE_LINK, TestSlave, client_response, fill, master_with, open_master, slave_config_for,
 };
-use ringmq_core::settings::{RetentionLimits, SettingsChange, SharedSettings};
+use ringmq_core::settings::{ReplicaSetSettings, RetentionLimits, SettingOverridesRequest};
 use ringmq_core::{DataFormat, Input, OpenError, Outbox, ReplicationConfig, Shard, ShardConfig};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::checksum::crc32;
@@ -25,30 +25,30 @@ fn set_retention(master: &mut TestShard, value: &str) {
     let mut response = Vec::new();
     FrameBuilder::new().empty_response(&mut response, Opcode::ChangeConfig.code(), CHANGE_ID);
     let overrides = vec![("retention".to_owned(), Some(value.to_owned()))];
-    let change = SettingsChange {
+    let change = SettingOverridesRequest {
         connection: 9,
         correlation: CHANGE_ID,
         overrides,
         dry_run: false,
-        response,
+        success_frame: response,
     };
     master.handle(Input::ChangeSettings(Box::new(change)));
 }
 
-fn retention_override(number: u64, value: &str) -> Arc<SharedSettings> {
+fn retention_override(number: u64, value: &str) -> Arc<ReplicaSetSettings> {
     let overrides = [("retention".to_owned(), value.to_owned())].into();
-    Arc::new(SharedSettings { number, overrides, ..SharedSettings::default() })
+    Arc::new(ReplicaSetSettings { version: number, overrides, ..ReplicaSetSettings::default() })
 }
 
 fn attach_slave(
     master: &mut TestShard,
     retention: [u64; 3],
-    known: Arc<SharedSettings>,
+    known: Arc<ReplicaSetSettings>,
 ) -> TestSlave {
     master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
     master.responses.clear();
     let mut config = slave_config_for(1);
-    (config.replication.retention, config.replication.settings) =
+    (config.replication.retention, config.replication.replica_set_settings) =
         (RetentionLimits(retention), known);
     let mut slave = TestSlave::open_with(config, MemoryFiles::default(), master.now);
     slave.connect(master);
@@ -69,15 +69,18 @@ fn a_change_is_acknowledged_once_replicated_and_outlives_its_segment() {
         TestShard::open(ShardConfig { snapshot_interval_ms: 0, ..short }, MemoryFiles::default());
     let topic = master.create_topic("t", 1);
     let mut slave = attach_slave(&mut master, [0; 3], Arc::default());
-    assert!(master.formats.is_empty() && slave.formats.is_empty(), "0.2.0 still reads both");
+    assert!(
+        master.recorded_formats.is_empty() && slave.formats_with_log_end.is_empty(),
+        "0.2.0 still reads both"
+    );
     let end = master.core.metrics().flushed;
     set_retention(&mut master, "30d");
     assert!(client_response(&mut master, CHANGE_ID).is_none());
     slave.pass_time(&mut master, 300);
     assert_eq!(client_response(&mut master, CHANGE_ID).unwrap().status, Status::Ok);
-    assert_eq!(master.formats, [DataFormat::V0_3]);
+    assert_eq!(master.recorded_formats, [DataFormat::V0_3]);
     assert!(
-        matches!(slave.formats[..], [(DataFormat::V0_3, at)] if at <= end),
+        matches!(slave.formats_with_log_end[..], [(DataFormat::V0_3, at)] if at <= end),
         "before the record"
     );
 
@@ -87,17 +90,19 @@ fn a_change_is_acknowledged_once_replicated_and_outlives_its_segment() {
     }
     assert!(!slave.files.0.borrow().contains_key(&0), "only snapshots have the settings");
     let promoted = master_with(ReplicationConfig::default(), slave.files, master.now);
-    assert_eq!(promoted.core.shared_settings(), Some(retention_override(1, "30d")));
+    assert_eq!(promoted.core.replica_set_settings(), Some(retention_override(1, "30d")));
 }
 
 #[test]
 fn a_slave_receives_the_settings_before_the_log_and_writes_them_if_promoted_early() {
     let settings = retention_override(4, "30d");
-    let replication =
-        ReplicationConfig { settings: Arc::clone(&settings), ..ReplicationConfig::default() };
+    let replication = ReplicationConfig {
+        replica_set_settings: Arc::clone(&settings),
+        ..ReplicationConfig::default()
+    };
     let mut master = master_with(replication, MemoryFiles::default(), START);
     master.advance(50);
-    assert_eq!(master.core.shared_settings(), Some(retention_override(5, "30d")));
+    assert_eq!(master.core.replica_set_settings(), Some(retention_override(5, "30d")));
     let mut slave = TestSlave::open(MemoryFiles::default(), master.now);
     slave.handle(&mut master, Input::MasterConnected);
     while slave.follower.metrics().flushed == 0 {
@@ -113,7 +118,7 @@ fn a_slave_receives_the_settings_before_the_log_and_writes_them_if_promoted_earl
 fn a_master_records_its_retention_only_for_a_slave_that_retains_less() {
     let own = RetentionLimits([30, 30, 30]);
     let with = |replica, retention| ReplicationConfig {
-        replica,
+        replica_number: replica,
         retention,
         ..ReplicationConfig::default()
     };
@@ -121,9 +126,12 @@ fn a_master_records_its_retention_only_for_a_slave_that_retains_less() {
         let mut master = master_with(with(0, own), MemoryFiles::default(), START);
         attach_slave(&mut master, own.0, Arc::default());
         attach_slave(&mut master, [99; 3], Arc::default());
-        assert!(master.core.shared_settings().is_none() && master.formats.is_empty());
+        assert!(master.core.replica_set_settings().is_none() && master.recorded_formats.is_empty());
         attach_slave(&mut master, shorter, Arc::default());
-        assert_eq!(master.core.shared_settings().unwrap().masters, [(0, own)].into());
+        assert_eq!(
+            master.core.replica_set_settings().unwrap().retention_by_master,
+            [(0, own)].into()
+        );
     }
 
     // Replica 1 was the master. It returns with the same configuration, and then with a shorter
@@ -136,7 +144,7 @@ fn a_master_records_its_retention_only_for_a_slave_that_retains_less() {
     let mut next = master_with(with(2, RetentionLimits([1; 3])), slave.files, master.now);
     for retention in [own.0, [1; 3]] {
         attach_slave(&mut next, retention, Arc::default());
-        let masters = next.core.shared_settings().unwrap().masters.clone();
+        let masters = next.core.replica_set_settings().unwrap().retention_by_master.clone();
         assert_eq!(masters, [(1, RetentionLimits(retention))].into());
     }
 }
@@ -144,14 +152,14 @@ fn a_master_records_its_retention_only_for_a_slave_that_retains_less() {
 #[test]
 fn local_overrides_are_written_to_the_log_when_a_slave_has_different_ones() {
     let replication = ReplicationConfig {
-        settings: retention_override(0, "30d"),
+        replica_set_settings: retention_override(0, "30d"),
         ..ReplicationConfig::default()
     };
     let mut master = master_with(replication, MemoryFiles::default(), START);
     attach_slave(&mut master, [0; 3], retention_override(0, "30d"));
-    assert!(master.formats.is_empty(), "a plain upgrade can be rolled back");
+    assert!(master.recorded_formats.is_empty(), "a plain upgrade can be rolled back");
     attach_slave(&mut master, [0; 3], Arc::default());
-    assert_eq!(master.core.shared_settings(), Some(retention_override(1, "30d")));
+    assert_eq!(master.core.replica_set_settings(), Some(retention_override(1, "30d")));
 }
 
 #[test]
@@ -161,7 +169,7 @@ fn a_slave_of_an_older_version_blocks_a_change_or_is_rejected() {
     assert_eq!(handshake_as_old_slave(&mut master), Status::Ok);
     set_retention(&mut master, "30d");
     assert_eq!(client_response(&mut master, CHANGE_ID).unwrap().status, Status::Unsupported);
-    assert!(master.formats.is_empty());
+    assert!(master.recorded_formats.is_empty());
 
     master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
     set_retention(&mut master, "30d");
@@ -169,7 +177,7 @@ fn a_slave_of_an_older_version_blocks_a_change_or_is_rejected() {
     assert_eq!(handshake_as_old_slave(&mut master), Status::VersionMismatch);
     let args = ReplicateFetchArgs::default();
     let fetched = master.call(Opcode::ReplicateFetch, &[], |f| ReplicateFetch::create(f, &args));
-    assert!(fetched.status != Status::Ok && fetched.run.is_empty());
+    assert!(fetched.status != Status::Ok && fetched.records.is_empty());
 }
 
 /// promise: prefix. The record is the last in the log, where corruption would be truncated.
@@ -196,12 +204,12 @@ fn an_intact_record_of_a_newer_version_is_neither_corruption_nor_a_torn_tail() {
             let payload = &mut payload[..length];
             change(header, payload);
             header.payload_checksum = crc32(payload).into();
-            header.seal();
+            header.update_checksum();
         }
         let before = files.0.borrow().clone();
         let opened = Shard::open(config(), SimMemory, &mut files, START, &mut Outbox::default());
         let error = opened.unwrap_err();
-        assert!(matches!(error, OpenError::Newer { .. }), "{error}");
+        assert!(matches!(error, OpenError::WrittenByNewerVersion { .. }), "{error}");
         assert!(*files.0.borrow() == before, "nothing was changed");
     }
 }

@@ -58,7 +58,7 @@ impl TestSlave {
             self.fetch(master, FetchQueue::new(topic, 0, offset, 0, 0, 0), 0, 0);
             let response = self.take_response().unwrap();
             assert_eq!(response.status, Status::Ok);
-            let found = body_numbers(&response.run);
+            let found = body_numbers(&response.records);
             if found.is_empty() {
                 return all;
             }
@@ -149,7 +149,7 @@ fn a_reader_sees_nothing_that_another_slave_is_missing() {
     other.receive_from(&mut master);
     master.advance(250);
     slave.receive_from(&mut master);
-    assert_eq!(body_numbers(&slave.take_response().unwrap().run), [100]);
+    assert_eq!(body_numbers(&slave.take_response().unwrap().records), [100]);
 }
 
 #[test]
@@ -160,7 +160,7 @@ fn a_fetch_waits_for_what_the_slave_has_not_replicated_yet() {
     assert!(slave.take_response().is_none());
     fill(&mut master, topic, 100, 1);
     slave.pass_time(&mut master, 300);
-    assert_eq!(body_numbers(&slave.take_response().unwrap().run), [119]);
+    assert_eq!(body_numbers(&slave.take_response().unwrap().records), [119]);
     // A generation that the slave does not know: the fetch waits until its timeout.
     let group = create_group(&mut master, &mut slave);
     slave.fetch(&mut master, FetchQueue::new(topic, 0, 0, 0, 0, 0), group, 0);
@@ -175,7 +175,7 @@ fn a_fetch_waits_for_what_the_slave_has_not_replicated_yet() {
     slave.pass_time(&mut master, 1100);
     let response = slave.take_response().unwrap();
     let queues = read_table::<FetchAnswer<'_>>(&response.table).unwrap().queues().unwrap();
-    assert_eq!((response.status, queues.len(), response.run.len()), (Status::Ok, 0, 0));
+    assert_eq!((response.status, queues.len(), response.records.len()), (Status::Ok, 0, 0));
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn a_master_sends_readers_of_old_messages_to_a_slave() {
             let sent = master.fetch(&[FetchQueue::new(topic, 0, offset, 0, 0, 0)], 0);
             master.handle(Input::TurnEnd);
             let response = crate::replicas::client_response(&mut master, sent).unwrap();
-            assert_eq!(body_numbers(&response.run).first(), Some(&offset));
+            assert_eq!(body_numbers(&response.records).first(), Some(&offset));
             read_table::<FetchAnswer<'_>>(&response.table).unwrap().slave()
         };
         assert_eq!(suggested(0), if read_from_slaves { 2 } else { 0 });

@@ -8,8 +8,8 @@ use crate::harness::{
 };
 use crate::replicas::TestSlave;
 use ringmq_core::{
-    DataFormat, DiskError, Input, LogFiles, Outbox, ReplicationConfig, Shard, ShardConfig,
-    SlaveShard, StagedUnits,
+    DataFormat, DiskError, Input, LogFiles, Outbox, RecoveredRingUnits, ReplicationConfig, Shard,
+    ShardConfig, SlaveShard,
 };
 use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::error::Status;
@@ -18,22 +18,22 @@ use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader, write_padding};
 use ringmq_sim::memory::SimMemory;
 
 /// A shard with one queue, whose messages are numbered.
-struct StagingFixture {
+struct StagingRingFixture {
     shard: TestShard,
     topic: u32,
-    sent: u64,
+    sent_count: u64,
 }
 
-impl StagingFixture {
+impl StagingRingFixture {
     /// Opens a shard, sends a first message to trigger creation of the staging ring, and lets the
     /// log go idle.
-    fn new(config: ShardConfig) -> StagingFixture {
+    fn new(config: ShardConfig) -> StagingRingFixture {
         let mut shard = TestShard::open(config, MemoryFiles::default());
         shard.staging_us = Some(2);
         let topic = shard.create_topic("orders", 1);
         assert!(shard.files.3.borrow().is_none(), "a start creates no ring");
-        let mut fixture = StagingFixture { shard, topic, sent: 0 };
-        assert!(fixture.send(10));
+        let mut fixture = StagingRingFixture { shard, topic, sent_count: 0 };
+        assert!(fixture.async_send_is_acked_at_once(10));
         fixture.shard.advance(1000);
         fixture.shard.advance(1000);
         fixture.shard.writes.clear();
@@ -42,10 +42,10 @@ impl StagingFixture {
     }
 
     /// Sends one message. Returns whether it is acknowledged immediately.
-    fn send_with(&mut self, flush: Flush, bytes: usize) -> bool {
-        let run = build_batch(self.topic, 0, self.sent, 1, bytes);
+    fn send_is_acked_at_once(&mut self, flush: Flush, bytes: usize) -> bool {
+        let run = build_batch(self.topic, 0, self.sent_count, 1, bytes);
         let request = self.shard.produce(self.topic, 0, &run, 1, flush);
-        self.sent += 1;
+        self.sent_count += 1;
         self.shard.handle(Input::TurnEnd);
         self.shard
             .take_response(request)
@@ -53,23 +53,23 @@ impl StagingFixture {
             .is_some()
     }
 
-    fn send(&mut self, bytes: usize) -> bool {
-        self.send_with(Flush::Async, bytes)
+    fn async_send_is_acked_at_once(&mut self, bytes: usize) -> bool {
+        self.send_is_acked_at_once(Flush::Async, bytes)
     }
 
     /// Sends one message. Returns whether it is acknowledged before the device has it.
-    fn try_stage(&mut self) -> bool {
+    fn send_is_acked_before_write(&mut self) -> bool {
         self.shard.hold_writes = true;
-        let is_staged = self.send(10);
+        let is_staged = self.async_send_is_acked_at_once(10);
         self.shard.hold_writes = false;
         self.shard.finish_writes();
         is_staged
     }
 
     /// Stalls disk writes, and returns how many 16 KiB units are still acknowledged.
-    fn fill_ring(&mut self) -> usize {
+    fn count_acks_while_disk_stalls(&mut self) -> usize {
         self.shard.hold_writes = true;
-        (0..10_000).take_while(|_| self.send(16_000)).count()
+        (0..10_000).take_while(|_| self.async_send_is_acked_at_once(16_000)).count()
     }
 
     /// Recovers a shard from `files` and counts its messages. Asserts that there is no gap.
@@ -81,7 +81,7 @@ impl StagingFixture {
         loop {
             let fetch = shard.fetch(&[FetchQueue::new(self.topic, 0, count, 0, 0, 0)], 0);
             shard.handle(Input::TurnEnd);
-            let found = body_numbers(&shard.take_response(fetch).unwrap().run);
+            let found = body_numbers(&shard.take_response(fetch).unwrap().records);
             if found.is_empty() {
                 return count;
             }
@@ -112,9 +112,9 @@ fn small_config() -> ShardConfig {
 
 #[test]
 fn staged_units_are_written_together_and_flushed_in_half_the_promised_time() {
-    let mut fixture = StagingFixture::new(config());
-    assert_eq!(fixture.shard.formats.last(), Some(&DataFormat::STAGING));
-    assert!((0..5).all(|_| fixture.send(10)));
+    let mut fixture = StagingRingFixture::new(config());
+    assert_eq!(fixture.shard.recorded_formats.last(), Some(&DataFormat::STAGING));
+    assert!((0..5).all(|_| fixture.async_send_is_acked_at_once(10)));
     let shard = &mut fixture.shard;
     assert_eq!(shard.writes, []);
     assert!(shard.core.next_wake().unwrap() <= shard.now.mono_us + 100_000);
@@ -127,15 +127,17 @@ fn staged_units_are_written_together_and_flushed_in_half_the_promised_time() {
 
 #[test]
 fn a_sync_message_or_a_consumer_drains_the_ring_with_one_durable_write() {
-    let mut fixture = StagingFixture::new(config());
-    assert!(fixture.send(10) && fixture.send_with(Flush::Sync, 10));
+    let mut fixture = StagingRingFixture::new(config());
+    assert!(
+        fixture.async_send_is_acked_at_once(10) && fixture.send_is_acked_at_once(Flush::Sync, 10)
+    );
     let fetch = fixture.shard.fetch(&[FetchQueue::new(fixture.topic, 0, 3, 0, 0, 0)], 10_000);
     fixture.shard.hold_writes = true;
-    assert!(fixture.send(10));
+    assert!(fixture.async_send_is_acked_at_once(10));
     let shard = &mut fixture.shard;
     assert!(shard.take_response(fetch).is_none(), "consumers see only durable messages");
     shard.finish_writes();
-    assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().run), [3]);
+    assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [3]);
     assert!(matches!(shard.writes[..], [(_, 8192, true), (_, 4096, true)]), "{:?}", shard.writes);
     assert_eq!(shard.syncs, 0);
 }
@@ -155,37 +157,37 @@ fn an_unfinalized_upgrade_a_sync_master_and_a_size_of_zero_get_no_ring() {
         },
         ShardConfig { staging_bytes: 0, ..config() },
     ] {
-        let mut fixture = StagingFixture::new(config);
-        assert!(!fixture.try_stage() && fixture.shard.files.3.borrow().is_none());
-        assert!(!fixture.shard.formats.contains(&DataFormat::STAGING));
+        let mut fixture = StagingRingFixture::new(config);
+        assert!(!fixture.send_is_acked_before_write() && fixture.shard.files.3.borrow().is_none());
+        assert!(!fixture.shard.recorded_formats.contains(&DataFormat::STAGING));
     }
 }
 
 #[test]
 fn staging_pauses_after_a_failure_a_stall_or_a_late_flush() {
-    let mut fixture = StagingFixture::new(config());
+    let mut fixture = StagingRingFixture::new(config());
     fixture.shard.staging_us = Some(20_000);
-    assert!(fixture.try_stage() && !fixture.try_stage());
+    assert!(fixture.send_is_acked_before_write() && !fixture.send_is_acked_before_write());
     fixture.shard.staging_us = Some(2);
     fixture.shard.advance(200);
-    assert!(fixture.try_stage());
+    assert!(fixture.send_is_acked_before_write());
 
     fixture.shard.staging_us = None;
-    assert!(!fixture.try_stage());
+    assert!(!fixture.send_is_acked_before_write());
     fixture.shard.staging_us = Some(2);
-    assert!(!fixture.try_stage() && !fixture.try_stage());
-    assert_eq!(fixture.count_recovered(fixture.shard.files.deep_copy()), fixture.sent);
+    assert!(!fixture.send_is_acked_before_write() && !fixture.send_is_acked_before_write());
+    assert_eq!(fixture.count_recovered(fixture.shard.files.deep_copy()), fixture.sent_count);
     fixture.shard.advance(10_000);
-    assert!(fixture.send(10) && fixture.try_stage());
+    assert!(fixture.async_send_is_acked_at_once(10) && fixture.send_is_acked_before_write());
 
     fixture.shard.hold_writes = true;
     fixture.shard.advance(400);
-    assert!(!fixture.try_stage());
+    assert!(!fixture.send_is_acked_before_write());
 }
 
 #[test]
 fn staging_is_limited_by_ring_capacity_and_recently_flushed_bytes() {
-    assert_eq!(StagingFixture::new(small_config()).fill_ring(), 4);
+    assert_eq!(StagingRingFixture::new(small_config()).count_acks_while_disk_stalls(), 4);
     let long = 8 << 20;
     let config = ShardConfig {
         segment_bytes: long,
@@ -193,11 +195,14 @@ fn staging_is_limited_by_ring_capacity_and_recently_flushed_bytes() {
         staging_bytes: long,
         ..small_config()
     };
-    assert_eq!(StagingFixture::new(config.clone()).fill_ring(), 8);
+    assert_eq!(StagingRingFixture::new(config.clone()).count_acks_while_disk_stalls(), 8);
     for (last, staged) in [(Flush::Async, 50..=100), (Flush::Sync, 8..=8)] {
-        let mut fixture = StagingFixture::new(config.clone());
-        assert!((0..100).all(|_| fixture.send(16_000)) && fixture.send_with(last, 10));
-        let count = fixture.fill_ring();
+        let mut fixture = StagingRingFixture::new(config.clone());
+        assert!(
+            (0..100).all(|_| fixture.async_send_is_acked_at_once(16_000))
+                && fixture.send_is_acked_at_once(last, 10)
+        );
+        let count = fixture.count_acks_while_disk_stalls();
         assert!(staged.contains(&count), "{count} after {last:?}");
     }
 }
@@ -205,12 +210,15 @@ fn staging_is_limited_by_ring_capacity_and_recently_flushed_bytes() {
 #[test]
 fn a_kill_loses_nothing_and_a_ring_of_any_age_is_a_torn_tail() {
     let mut random = XorShiftRng(88);
-    let mut fixture = StagingFixture::new(small_config());
+    let mut fixture = StagingRingFixture::new(small_config());
     let mut ring_versions = vec![fixture.ring_bytes()];
     for _ in 0..60 {
-        assert!(fixture.send(random.below(12_000) as usize));
+        assert!(fixture.async_send_is_acked_at_once(random.below(12_000) as usize));
         let mut ring = fixture.ring_bytes();
-        assert_eq!(fixture.count_recovered(fixture.files_with_ring(ring.clone())), fixture.sent);
+        assert_eq!(
+            fixture.count_recovered(fixture.files_with_ring(ring.clone())),
+            fixture.sent_count
+        );
         let written = fixture.count_recovered(fixture.files_with_ring(ring_versions[0].clone()));
         ring_versions.push(ring.clone());
         for _ in 0..random.below(20) {
@@ -225,26 +233,27 @@ fn a_kill_loses_nothing_and_a_ring_of_any_age_is_a_torn_tail() {
 
 #[test]
 fn a_replay_can_be_interrupted_and_a_slave_replays_too() {
-    let mut fixture = StagingFixture::new(small_config());
-    assert!(fixture.send(10) && fixture.send(10));
+    let mut fixture = StagingRingFixture::new(small_config());
+    assert!(fixture.async_send_is_acked_at_once(10) && fixture.async_send_is_acked_at_once(10));
     for calls in 0..4 {
-        let mut files = FailingFiles { files: fixture.shard.files.deep_copy(), calls };
+        let mut files =
+            FailingFiles { files: fixture.shard.files.deep_copy(), changes_until_failure: calls };
         drop(Shard::open(small_config(), SimMemory, &mut files, START, &mut Outbox::default()));
         assert_eq!(fixture.count_recovered(files.files), 3);
     }
     let mut files = fixture.shard.files.deep_copy();
     let slave = SlaveShard::open(small_config(), SimMemory, &mut files, START).unwrap();
     assert_eq!(slave.metrics().flushed, fixture.shard.core.metrics().appended);
-    assert_eq!(files.read_ring(), Ok(None), "a truncation may follow");
+    assert_eq!(files.read_staging_ring(), Ok(None), "a truncation may follow");
 }
 
 #[test]
 fn an_old_ring_does_not_fill_a_hole() {
-    let mut fixture = StagingFixture::new(small_config());
+    let mut fixture = StagingRingFixture::new(small_config());
     let position = fixture.shard.core.metrics().appended;
-    assert!(fixture.send(10));
+    assert!(fixture.async_send_is_acked_at_once(10));
     let ring = fixture.ring_bytes();
-    assert!((0..12).all(|_| fixture.send_with(Flush::Sync, 16_000)));
+    assert!((0..12).all(|_| fixture.send_is_acked_at_once(Flush::Sync, 16_000)));
     let files = fixture.files_with_ring(ring);
     files.write(position, &[0; 4096]);
     let mut block = [1; 4096];
@@ -254,30 +263,33 @@ fn an_old_ring_does_not_fill_a_hole() {
 
 #[test]
 fn a_ring_left_over_after_a_restore_overwrites_nothing_durable() {
-    let mut fixture = StagingFixture::new(small_config());
+    let mut fixture = StagingRingFixture::new(small_config());
     let backup = fixture.shard.files.deep_copy();
-    assert!((0..5).all(|_| fixture.send(10)));
-    let mut restored = StagingFixture {
+    assert!((0..5).all(|_| fixture.async_send_is_acked_at_once(10)));
+    let mut restored = StagingRingFixture {
         shard: TestShard::open(small_config(), backup),
         topic: fixture.topic,
-        sent: 1,
+        sent_count: 1,
     };
     // No later unit shows that the last one is durable.
     for _ in 0..3 {
-        assert!(restored.send_with(Flush::Sync, 16_000));
+        assert!(restored.send_is_acked_at_once(Flush::Sync, 16_000));
         assert_eq!(
             restored.count_recovered(restored.files_with_ring(fixture.ring_bytes())),
-            restored.sent
+            restored.sent_count
         );
     }
 }
 
 #[test]
 fn a_ring_that_is_newer_than_its_segments_is_a_torn_tail() {
-    let mut fixture = StagingFixture::new(small_config());
+    let mut fixture = StagingRingFixture::new(small_config());
     let copy = fixture.shard.files.deep_copy();
     for _ in 0..20 {
-        assert!(fixture.send_with(Flush::Sync, 16_000) && fixture.send(10));
+        assert!(
+            fixture.send_is_acked_at_once(Flush::Sync, 16_000)
+                && fixture.async_send_is_acked_at_once(10)
+        );
         copy.3.replace(Some(fixture.ring_bytes()));
         assert_eq!(fixture.count_recovered(copy.deep_copy()), 1);
         let metrics = TestShard::open(small_config(), copy.deep_copy()).core.metrics();
@@ -287,9 +299,11 @@ fn a_ring_that_is_newer_than_its_segments_is_a_torn_tail() {
 
 #[test]
 fn corruption_of_the_last_durable_unit_loses_no_staged_message() {
-    let mut fixture = StagingFixture::new(small_config());
+    let mut fixture = StagingRingFixture::new(small_config());
     let position = fixture.shard.core.metrics().appended;
-    assert!(fixture.send_with(Flush::Sync, 6000) && fixture.send(10));
+    assert!(
+        fixture.send_is_acked_at_once(Flush::Sync, 6000) && fixture.async_send_is_acked_at_once(10)
+    );
     for (at, bytes) in [(0, UNIT_HEADER_BYTES), (32, 500), (4096, 512)] {
         let files = fixture.shard.files.deep_copy();
         files.write(position + at, &vec![0xa5; bytes]);
@@ -297,18 +311,18 @@ fn corruption_of_the_last_durable_unit_loses_no_staged_message() {
         assert_eq!(shard.core.corrupt_ranges().len(), 1);
         let fetch = shard.fetch(&[FetchQueue::new(fixture.topic, 0, 2, 0, 0, 0)], 0);
         shard.handle(Input::TurnEnd);
-        assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().run), [2]);
+        assert_eq!(body_numbers(&shard.take_response(fetch).unwrap().records), [2]);
     }
 }
 
 #[test]
 fn old_padding_and_the_image_of_a_unit_are_not_replayed() {
-    let mut fixture = StagingFixture::new(small_config());
+    let mut fixture = StagingRingFixture::new(small_config());
     let position = fixture.shard.core.metrics().appended;
-    assert!(fixture.send(10));
+    assert!(fixture.async_send_is_acked_at_once(10));
     let unit_in = |ring: &[u8]| {
         let mut unit = vec![0; 4096];
-        StagedUnits::read(ring, None).unwrap().overlay(position, &mut unit);
+        RecoveredRingUnits::read(ring, None).unwrap().overlay_on_log_bytes(position, &mut unit);
         UnitHeader::read(&unit).is_some().then_some(unit)
     };
     let at = 4096 + position as usize;
@@ -322,22 +336,23 @@ fn old_padding_and_the_image_of_a_unit_are_not_replayed() {
 
 #[test]
 fn a_corrupt_or_foreign_ring_is_rejected_and_kept() {
-    let fixture = StagingFixture::new(small_config());
+    let fixture = StagingRingFixture::new(small_config());
     let mut flipped = fixture.ring_bytes();
     flipped[17] ^= 1;
-    let foreign = StagingFixture::new(ShardConfig { log_id: 5, ..small_config() }).ring_bytes();
+    let foreign = StagingRingFixture::new(ShardConfig { log_id: 5, ..small_config() }).ring_bytes();
     for ring in [flipped, foreign, fixture.ring_bytes()[..8192].to_vec(), Vec::new()] {
         let mut files = fixture.files_with_ring(ring);
         let opened =
             Shard::open(small_config(), SimMemory, &mut files, START, &mut Outbox::default());
         assert!(opened.unwrap_err().to_string().contains("staging.ring"));
-        assert!(files.read_ring().unwrap().is_some());
+        assert!(files.read_staging_ring().unwrap().is_some());
     }
 }
 
 #[test]
 fn staged_messages_count_as_lag_and_a_failed_master_sends_them() {
-    let mut fixture = StagingFixture::new(ShardConfig { tail_cache_bytes: 16 << 10, ..config() });
+    let mut fixture =
+        StagingRingFixture::new(ShardConfig { tail_cache_bytes: 16 << 10, ..config() });
     let mut slave = TestSlave::open(MemoryFiles::default(), fixture.shard.now);
     slave.connect(&mut fixture.shard);
     slave.pass_time(&mut fixture.shard, 1000);
@@ -370,23 +385,26 @@ fn the_ring_keeps_no_message_whose_log_space_was_reclaimed() {
     for has_hole in [false, true] {
         let config =
             ShardConfig { hole_bytes_min: 4096, snapshot_bytes: 64 << 10, ..small_config() };
-        let mut fixture = StagingFixture::new(config);
+        let mut fixture = StagingRingFixture::new(config);
         fixture.topic = fixture.shard.create_expiring_topic("brief", 1, 1000);
         if !has_hole {
             fixture.shard = TestShard::open(small_config(), MemoryFiles::default());
             fixture.shard.staging_us = Some(2);
             fixture.topic = fixture.shard.create_expiring_topic("brief", 1, 1000);
         }
-        assert!(fixture.send(10) && fixture.send(16_000));
-        assert!((0..30).all(|_| fixture.send_with(Flush::Sync, 16_000)));
+        assert!(
+            fixture.async_send_is_acked_at_once(10) && fixture.async_send_is_acked_at_once(16_000)
+        );
+        assert!((0..30).all(|_| fixture.send_is_acked_at_once(Flush::Sync, 16_000)));
         let body = numbered_body(2, 16_000);
-        let has_body =
-            |fixture: &StagingFixture| fixture.ring_bytes().windows(64).any(|it| it == &body[..64]);
+        let has_body = |fixture: &StagingRingFixture| {
+            fixture.ring_bytes().windows(64).any(|it| it == &body[..64])
+        };
         assert!(has_body(&fixture));
         (0..120).for_each(|_| fixture.shard.advance(1000));
         assert_eq!(fixture.shard.core.metrics().segments_retired == 0, has_hole);
         assert!(!has_hole || fixture.shard.core.metrics().punched_bytes > 0);
         assert!(!has_body(&fixture), "with a hole: {has_hole}");
-        assert!(fixture.try_stage());
+        assert!(fixture.send_is_acked_before_write());
     }
 }

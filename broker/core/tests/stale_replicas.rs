@@ -55,7 +55,7 @@ fn a_slave_with_a_truncated_segment_reports_it_and_replicates_it_again() {
     let (mut master, mut slave, topic) = filled_pair(10);
     slave.handle(&mut master, Input::Stop);
     master.handle(Input::ConnectionClosed { connection: SLAVE_LINK });
-    let end = slave.follower.replica_view().end;
+    let end = slave.follower.replica_view().log_end;
     {
         let mut segments = slave.files.0.borrow_mut();
         let (base, last) = segments.iter_mut().next_back().unwrap();
@@ -63,7 +63,7 @@ fn a_slave_with_a_truncated_segment_reports_it_and_replicates_it_again() {
     }
     let mut slave = TestSlave::open(slave.files, master.now);
     let view = slave.follower.replica_view();
-    assert!(view.end < end && view.watermark == end && !view.has_caught_up, "{view:?}");
+    assert!(view.log_end < end && view.watermark == end && !view.has_caught_up, "{view:?}");
 
     slave.connect(&mut master);
     assert!(slave.wants_reopening, "{:?}", slave.errors);
@@ -84,7 +84,7 @@ fn a_master_below_min_in_sync_stores_nothing_if_configured_to_reject() {
         epoch_id: 7,
         ..ReplicationConfig::default()
     };
-    let mut master = TestShard::one_of_several(
+    let mut master = TestShard::open_in_multi_shard_broker(
         ShardConfig { replication, ..config() },
         MemoryFiles::default(),
         START,
@@ -122,7 +122,7 @@ fn sync_master_config(epoch_id: u64) -> ShardConfig {
 /// returns the master's files without that write, and the send's correlation ID.
 fn slave_ahead_of_master() -> (TestShard, TestSlave, MemoryFiles, u64) {
     let mut master =
-        TestShard::one_of_several(sync_master_config(7), MemoryFiles::default(), START);
+        TestShard::open_in_multi_shard_broker(sync_master_config(7), MemoryFiles::default(), START);
     master.advance(2001);
     let topic = master.create_topic("t", 1);
     let mut slave = TestSlave::open(MemoryFiles::default(), master.now);

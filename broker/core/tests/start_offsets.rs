@@ -27,7 +27,7 @@ const SHARDS: u16 = 2;
 pub(crate) struct MultiShardBroker {
     pub(crate) shards: Vec<TestShard>,
     /// How many more messages between shards are delivered. Later ones are lost.
-    pub(crate) delivered_max: usize,
+    pub(crate) peer_deliveries_left: usize,
 }
 
 fn config(shard: u16) -> ShardConfig {
@@ -50,10 +50,16 @@ fn config(shard: u16) -> ShardConfig {
 impl MultiShardBroker {
     fn open(files: &[MemoryFiles], now: Now) -> MultiShardBroker {
         let open = |shard: u16| {
-            TestShard::one_of_several(config(shard), files[usize::from(shard)].clone(), now)
+            TestShard::open_in_multi_shard_broker(
+                config(shard),
+                files[usize::from(shard)].clone(),
+                now,
+            )
         };
-        let mut broker =
-            MultiShardBroker { shards: (0..SHARDS).map(open).collect(), delivered_max: usize::MAX };
+        let mut broker = MultiShardBroker {
+            shards: (0..SHARDS).map(open).collect(),
+            peer_deliveries_left: usize::MAX,
+        };
         broker.deliver_messages();
         assert!(broker.shards.iter().all(|test_shard| test_shard.core.is_ready()));
         broker
@@ -80,10 +86,10 @@ impl MultiShardBroker {
             let mut is_quiet = true;
             for from in 0..self.shards.len() {
                 for (to, message) in std::mem::take(&mut self.shards[from].peer_messages) {
-                    if self.delivered_max == 0 {
+                    if self.peer_deliveries_left == 0 {
                         continue;
                     }
-                    self.delivered_max -= 1;
+                    self.peer_deliveries_left -= 1;
                     is_quiet = false;
                     let to = &mut self.shards[usize::from(to)];
                     to.handle(Input::Peer { from: from as u16, message });
@@ -168,7 +174,7 @@ impl MultiShardBroker {
         group: &str,
         topic: &str,
         since_ms: u64,
-        only_ask: bool,
+        query_only: bool,
     ) -> Option<i64> {
         let shard = shard_of_group(group, SHARDS);
         let response = self.try_call(shard, Opcode::BeginGroup, &[], |fbb| {
@@ -176,7 +182,7 @@ impl MultiShardBroker {
             let topic = BeginTopic::create(fbb, &BeginTopicArgs { topic, since_ms });
             let group = Some(fbb.create_string(group));
             let topics = Some(fbb.create_vector(&[topic]));
-            BeginGroup::create(fbb, &BeginGroupArgs { group, topics, only_ask })
+            BeginGroup::create(fbb, &BeginGroupArgs { group, topics, only_ask: query_only })
         })?;
         assert_eq!(response.status, Status::Ok);
         let table = read_table::<BeginGroupAnswer<'_>>(&response.table).unwrap();
@@ -294,7 +300,7 @@ fn a_retry_after_any_failed_step_keeps_the_start_offsets() {
         let topic = broker.upsert_topic("orders", 2, Opcode::CreateTopic);
         let group = broker.create_group("billing");
         (0..2).for_each(|queue| broker.send(topic, queue, 10));
-        broker.delivered_max = delivered;
+        broker.peer_deliveries_left = delivered;
         let has_begun = broker.try_begin_group("billing", "orders", 0, false).is_some();
         let mut broker = broker.restart();
         let before = broker.start_offsets(group, topic, 2);
@@ -370,7 +376,7 @@ fn leaving_before_the_group_is_created_completes_the_pending_heartbeat() {
 #[test]
 fn a_group_missing_on_a_shard_is_not_returned_to_a_second_client() {
     let mut broker = MultiShardBroker::new();
-    broker.delivered_max = 0;
+    broker.peer_deliveries_left = 0;
     let mut create = || {
         broker.try_call(0, Opcode::CreateGroup, &[], |fbb| {
             let name = Some(fbb.create_string("billing"));

@@ -3,7 +3,7 @@
 use crate::harness::{MemoryFiles, TestShard, body_numbers, build_batch, config};
 use crate::lag::{commit, create_group};
 use crate::replicas::{TestSlave, open_master};
-use ringmq_core::{Input, ShardConfig, SpareMemory};
+use ringmq_core::{Input, ShardConfig, TailCacheAllowance};
 use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::produce::Flush;
 
@@ -11,14 +11,17 @@ const KEEP_MS: u64 = 60_000;
 /// Number of 4 KiB messages: 6 MiB in total, while the cache normally holds 1 MiB.
 const MESSAGES: u64 = 1500;
 
-/// Offers the shard `mib` MiB of spare memory. Returns the resulting cache size in MiB, rounded up.
-fn offer_memory(shard: &mut TestShard, mib: usize) -> u64 {
-    shard.handle(Input::SpareMemory(SpareMemory { bytes: mib << 20, keep_us: KEEP_MS * 1000 }));
+/// Offers the shard `spare_mib` MiB of spare memory. Returns the resulting cache size in MiB, rounded up.
+fn cache_mib_after_offering(shard: &mut TestShard, spare_mib: usize) -> u64 {
+    shard.handle(Input::SpareMemory(TailCacheAllowance {
+        extra_bytes: spare_mib << 20,
+        max_cached_age_us: KEEP_MS * 1000,
+    }));
     shard.core.metrics().tail_bytes.div_ceil(1 << 20)
 }
 
 /// Creates a consumer group whose committed offset is at the start of the topic.
-fn subscribe(shard: &mut TestShard, topic: u32) -> u32 {
+fn create_group_at_offset_zero(shard: &mut TestShard, topic: u32) -> u32 {
     let group = create_group(shard, "billing");
     commit(shard, group, topic, 0, 0);
     shard.advance(2000);
@@ -49,8 +52,8 @@ fn fill(
 fn filled_shard(spare_mib: usize, batch: u32) -> (TestShard, u32) {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
-    subscribe(&mut shard, topic);
-    offer_memory(&mut shard, spare_mib);
+    create_group_at_offset_zero(&mut shard, topic);
+    cache_mib_after_offering(&mut shard, spare_mib);
     fill(&mut shard, topic, batch, |_, _| {});
     (shard, topic)
 }
@@ -59,7 +62,7 @@ fn assert_all_readable(shard: &mut TestShard, topic: u32) {
     let mut found = Vec::new();
     while (found.len() as u64) < MESSAGES {
         let sent = shard.fetch(&[FetchQueue::new(topic, 0, found.len() as u64, 0, 0, 0)], 0);
-        let more = body_numbers(&shard.take_response(sent).unwrap().run);
+        let more = body_numbers(&shard.take_response(sent).unwrap().records);
         assert!(!more.is_empty());
         found.extend(more);
     }
@@ -70,7 +73,11 @@ fn assert_all_readable(shard: &mut TestShard, topic: u32) {
 fn the_cache_grows_only_for_bulk_writes_and_only_into_spare_memory() {
     for (spare_mib, batch, mib) in [(64, 20, 7), (2, 20, 3), (0, 20, 1), (64, 2, 1)] {
         let (mut shard, topic) = filled_shard(spare_mib, batch);
-        assert_eq!(offer_memory(&mut shard, 64), mib, "{spare_mib} MiB, batches of {batch}");
+        assert_eq!(
+            cache_mib_after_offering(&mut shard, 64),
+            mib,
+            "{spare_mib} MiB, batches of {batch}"
+        );
         assert_all_readable(&mut shard, topic);
     }
 }
@@ -79,10 +86,10 @@ fn the_cache_grows_only_for_bulk_writes_and_only_into_spare_memory() {
 fn the_cache_shrinks_when_memory_is_short_or_its_entries_expire() {
     let (mut shard, topic) = filled_shard(64, 20);
     shard.advance(KEEP_MS - 1000);
-    assert_eq!([64, 3].map(|mib| offer_memory(&mut shard, mib)), [7, 4]);
+    assert_eq!([64, 3].map(|mib| cache_mib_after_offering(&mut shard, mib)), [7, 4]);
     assert_all_readable(&mut shard, topic);
     shard.advance(2000);
-    assert_eq!(offer_memory(&mut shard, 64), 0);
+    assert_eq!(cache_mib_after_offering(&mut shard, 64), 0);
     assert_all_readable(&mut shard, topic);
 }
 
@@ -91,14 +98,14 @@ fn the_cache_does_not_grow_without_a_lagging_group() {
     for has_group in [false, true] {
         let mut shard = TestShard::open(config(), MemoryFiles::default());
         let topic = shard.create_topic("orders", 1);
-        let group = has_group.then(|| subscribe(&mut shard, topic));
-        offer_memory(&mut shard, 64);
+        let group = has_group.then(|| create_group_at_offset_zero(&mut shard, topic));
+        cache_mib_after_offering(&mut shard, 64);
         fill(&mut shard, topic, 20, |shard, end| {
             if let Some(group) = group {
                 commit(shard, group, topic, end, 0);
             }
         });
-        assert_eq!(offer_memory(&mut shard, 64), 1, "with a group: {has_group}");
+        assert_eq!(cache_mib_after_offering(&mut shard, 64), 1, "with a group: {has_group}");
         assert_all_readable(&mut shard, topic);
     }
 }
@@ -108,9 +115,9 @@ fn the_cache_grows_for_a_slave_that_is_behind() {
     let mut master = open_master();
     let topic = master.create_topic("orders", 1);
     TestSlave::open(MemoryFiles::default(), master.now).connect(&mut master);
-    offer_memory(&mut master, 64);
+    cache_mib_after_offering(&mut master, 64);
     fill(&mut master, topic, 20, |_, _| {});
-    assert_eq!(offer_memory(&mut master, 64), 7);
+    assert_eq!(cache_mib_after_offering(&mut master, 64), 7);
 }
 
 #[test]
@@ -120,9 +127,9 @@ fn single_messages_recycle_part_of_the_cache_unless_a_group_lags() {
         let mut shard = TestShard::open(config, MemoryFiles::default());
         let topic = shard.create_topic("orders", 1);
         if has_group {
-            subscribe(&mut shard, topic);
+            create_group_at_offset_zero(&mut shard, topic);
         }
         fill(&mut shard, topic, 1, |_, _| {});
-        assert_eq!(offer_memory(&mut shard, 64), mib);
+        assert_eq!(cache_mib_after_offering(&mut shard, 64), mib);
     }
 }

@@ -40,7 +40,7 @@ fn config() -> ShardConfig {
 }
 
 /// Encodes one message. With a producer group in `producer_group`, it is a half message.
-fn record(topic: u32, number: u64, half_of: Option<&str>, check_ms: i64) -> Vec<u8> {
+fn record(topic: u32, number: u64, transaction_group: Option<&str>, check_ms: i64) -> Vec<u8> {
     let mut builder = RecordBuilder::new();
     let mut out = Vec::new();
     let body = numbered_body(number, 100);
@@ -48,7 +48,7 @@ fn record(topic: u32, number: u64, half_of: Option<&str>, check_ms: i64) -> Vec<
     let spec = MessageSpec {
         body: &body,
         message_id,
-        producer_group: half_of,
+        producer_group: transaction_group,
         deliver_ms: check_ms,
         ..Default::default()
     };
@@ -101,7 +101,7 @@ pub(crate) fn fetch(shard: &mut TestShard, topic: u32, from: u64) -> Vec<u64> {
             next = range.min_offset();
             continue;
         }
-        let found = body_numbers(&response.run);
+        let found = body_numbers(&response.records);
         next += found.len() as u64;
         if found.is_empty() {
             return all;
@@ -112,20 +112,20 @@ pub(crate) fn fetch(shard: &mut TestShard, topic: u32, from: u64) -> Vec<u64> {
 
 /// Polls for the check-backs of these producer groups. Returns the transaction ID, check count and
 /// message number of each.
-fn poll_checks(shard: &mut TestShard, groups: &[&str]) -> Vec<(u64, u32, u64)> {
+fn poll_check_backs(shard: &mut TestShard, groups: &[&str]) -> Vec<(u64, u32, u64)> {
     let response = shard.call(Opcode::CheckBack, &[], |fbb| {
         let groups: Vec<_> = groups.iter().map(|group| fbb.create_string(group)).collect();
         let groups = Some(fbb.create_vector(&groups));
         CheckBack::create(fbb, &CheckBackArgs { groups, wait_ms: 0 })
     });
-    decode_checks(&response)
+    decode_check_backs(&response)
 }
 
-fn decode_checks(response: &TestResponse) -> Vec<(u64, u32, u64)> {
+fn decode_check_backs(response: &TestResponse) -> Vec<(u64, u32, u64)> {
     assert_eq!(response.status, Status::Ok);
     let table = read_table::<CheckBackAnswer<'_>>(&response.table).unwrap();
     let checks = table.transactions().into_iter().flatten();
-    let checks: Vec<_> = checks.zip(body_numbers(&response.run)).collect();
+    let checks: Vec<_> = checks.zip(body_numbers(&response.records)).collect();
     checks.iter().map(|(entry, number)| (entry.transaction(), entry.checks(), *number)).collect()
 }
 
@@ -224,11 +224,11 @@ fn check_backs_repeat_until_commit_or_rollback() {
     let later = record(topic, 3, Some("shop"), 20_000);
     assert_eq!(send(&mut shard, &later, topic).status, Status::Ok);
     run_for(&mut shard, 5_900);
-    assert_eq!(poll_checks(&mut shard, &["shop"]), []);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]), []);
     run_for(&mut shard, 200);
-    assert_eq!(poll_checks(&mut shard, &["bakery"]), []);
-    assert_eq!(poll_checks(&mut shard, &["bakery", "shop"]), [(first, 1, 1), (second, 1, 2)]);
-    assert_eq!(poll_checks(&mut shard, &["shop"]), []);
+    assert_eq!(poll_check_backs(&mut shard, &["bakery"]), []);
+    assert_eq!(poll_check_backs(&mut shard, &["bakery", "shop"]), [(first, 1, 1), (second, 1, 2)]);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]), []);
     resolve(&mut shard, first, Outcome::Committed).unwrap();
     // A long-polling producer gets the check-back as soon as it is due.
     let waiting = shard.send(Opcode::CheckBack, &[], |fbb| {
@@ -239,13 +239,13 @@ fn check_backs_repeat_until_commit_or_rollback() {
     run_for(&mut shard, 13_000);
     assert!(shard.take_response(waiting).is_none());
     run_for(&mut shard, 1_000);
-    assert_eq!(decode_checks(&shard.take_response(waiting).unwrap())[0].2, 3);
+    assert_eq!(decode_check_backs(&shard.take_response(waiting).unwrap())[0].2, 3);
     run_for(&mut shard, 16_000);
-    assert_eq!(poll_checks(&mut shard, &["shop"]), [(second, 2, 2)]);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]), [(second, 2, 2)]);
     // Check-backs resume after a restart.
     shard = shard.reopen();
     run_for(&mut shard, 7_000);
-    assert_eq!(poll_checks(&mut shard, &["shop"]).len(), 2);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]).len(), 2);
 }
 
 /// A registered client gets check-backs on its connection, without naming its producer groups in
@@ -283,13 +283,13 @@ fn registered_clients_get_the_check_backs_of_their_producer_groups() {
     register(&mut shard, "till 7", "shop");
     let response = shard.take_response(waiting).expect("asked");
     assert_eq!(
-        (decode_checks(&response), clients(&response)),
+        (decode_check_backs(&response), clients(&response)),
         (vec![(first, 1, 1)], vec!["till 7".into()])
     );
     run_for(&mut shard, 31_000);
     let waiting = wait(&mut shard);
     let response = shard.take_response(waiting).expect("asked again");
-    assert_eq!((decode_checks(&response)[0].1, clients(&response).len()), (2, 1));
+    assert_eq!((decode_check_backs(&response)[0].1, clients(&response).len()), (2, 1));
 }
 
 #[test]
@@ -303,7 +303,7 @@ fn an_unresolved_transaction_is_kept_for_an_operator() {
     assert_eq!(list_open(&mut shard, 10), [(transaction, false)]);
     for checks in 1..=3 {
         run_for(&mut shard, 31_000);
-        assert_eq!(poll_checks(&mut shard, &["shop"]), [(transaction, checks, 1)]);
+        assert_eq!(poll_check_backs(&mut shard, &["shop"]), [(transaction, checks, 1)]);
     }
     run_for(&mut shard, 40_000);
     assert_eq!(shard.core.metrics().transaction_checks, 3);
@@ -414,9 +414,9 @@ fn a_requested_check_back_delay_survives_a_restart() {
     run_for(&mut shard, 100_000);
     shard = shard.reopen();
     run_for(&mut shard, 490_000);
-    assert_eq!(poll_checks(&mut shard, &["shop"]), []);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]), []);
     run_for(&mut shard, 20_000);
-    assert_eq!(poll_checks(&mut shard, &["shop"]).len(), 1);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]).len(), 1);
 }
 
 #[test]
@@ -432,9 +432,9 @@ fn earlier_downtime_does_not_shorten_a_requested_check_back_delay() {
     );
     shard = shard.reopen();
     run_for(&mut shard, 115_000);
-    assert_eq!(poll_checks(&mut shard, &["shop"]), []);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]), []);
     run_for(&mut shard, 10_000);
-    assert_eq!(poll_checks(&mut shard, &["shop"]).len(), 1);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]).len(), 1);
 }
 
 /// If no producer polls for check-backs for a day, the transaction is left to an operator.
@@ -478,7 +478,7 @@ fn a_failed_shard_still_responds_to_check_back_polls() {
         CheckBack::create(fbb, &CheckBackArgs { groups, wait_ms: 500 })
     });
     run_for(&mut shard, 1_000);
-    assert_eq!(decode_checks(&shard.take_response(waiting).expect("its time is over")), []);
+    assert_eq!(decode_check_backs(&shard.take_response(waiting).expect("its time is over")), []);
 }
 
 #[test]
@@ -595,21 +595,24 @@ fn a_transaction_is_listed_and_checked_back_only_when_durable() {
     shard.handle(Input::TurnEnd);
     run_for(&mut shard, 7_000);
     assert_eq!(list_open(&mut shard, 10), []);
-    assert_eq!(poll_checks(&mut shard, &["shop"]), []);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]), []);
     shard.hold_writes = false;
     for write in std::mem::take(&mut shard.held_writes) {
         shard.handle(Input::Written { write, result: Ok(()) });
     }
     run_for(&mut shard, 2_000);
     assert_eq!(list_open(&mut shard, 10).len(), 1);
-    assert_eq!(poll_checks(&mut shard, &["shop"]).len(), 1);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]).len(), 1);
 }
 
 #[test]
 fn a_transaction_of_another_shard_is_rejected_and_its_shard_named() {
     let config = ShardConfig::new(0, 2, 77);
-    let mut shard =
-        TestShard::one_of_several(config, MemoryFiles::default(), crate::harness::START);
+    let mut shard = TestShard::open_in_multi_shard_broker(
+        config,
+        MemoryFiles::default(),
+        crate::harness::START,
+    );
     let foreign = StoredId { shard: 1, position: 4160 }.to_number(2);
     let only = ListTransactionsArgs { only: foreign, ..Default::default() };
     let end = EndTransactionArgs {
@@ -674,7 +677,7 @@ fn check_backs_are_on_time_after_the_clock_was_set_back() {
     shard.now.wall_ms -= 3_600_000;
     shard = shard.reopen();
     run_for(&mut shard, 7_000);
-    assert_eq!(poll_checks(&mut shard, &["shop"]).len(), 1);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]).len(), 1);
 }
 
 #[test]
@@ -687,7 +690,7 @@ fn a_clock_jump_gives_up_no_transaction_and_forgets_no_outcome() {
     shard.now.wall_ms += 4 * 86_400_000;
     let second = send_half(&mut shard, topic, 2);
     run_for(&mut shard, 7_000);
-    assert_eq!(poll_checks(&mut shard, &["shop"]), [(second, 1, 2)]);
+    assert_eq!(poll_check_backs(&mut shard, &["shop"]), [(second, 1, 2)]);
     assert_eq!(resolve(&mut shard, first, Outcome::RolledBack), Ok((Outcome::Committed, 0)));
 }
 
@@ -741,5 +744,5 @@ fn a_surplus_queue_stays_open_for_its_open_transaction() {
     assert_eq!(resolve(&mut shard, open, Outcome::Committed), Ok((Outcome::Committed, 0)));
     let fetched = shard.fetch(&[FetchQueue::new(topic, 1, 0, 0, 0, 0)], 0);
     shard.handle(Input::TurnEnd);
-    assert_eq!(body_numbers(&shard.take_response(fetched).unwrap().run), [7]);
+    assert_eq!(body_numbers(&shard.take_response(fetched).unwrap().records), [7]);
 }

@@ -11,7 +11,7 @@ use ringmq_core::offline::{LogWalker, TrashScan, VerifyLevel, WalkEvent};
 use ringmq_core::{DataFormat, HostStats, Input, SegmentFile, ShardConfig};
 use ringmq_schema::admin::*;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
-use ringmq_schema::compacted::write_permission;
+use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::consume::{CommitEntry, CommitOffsets, CommitOffsetsArgs};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::error::Status;
@@ -102,18 +102,18 @@ struct PeerTombstone<'a> {
     name: &'a str,
     is_group: bool,
     incarnation: u64,
-    changed: u64,
+    deletion_stamp: u64,
 }
 
 impl PeerTombstone<'_> {
     /// A tombstone for the current incarnation of `name`, newer than everything that the shard has
     /// stored so far.
-    fn now<'a>(shard: &mut TestShard, name: &'a str) -> PeerTombstone<'a> {
+    fn for_current_incarnation<'a>(shard: &mut TestShard, name: &'a str) -> PeerTombstone<'a> {
         let (incarnation, is_group) =
             definition(shard, name, |it| (it.life(), it.group().is_some())).unwrap();
         let changed = (shard.now.wall_ms as u64 + 5) << 16;
         shard.advance(10);
-        PeerTombstone { name, is_group, incarnation, changed }
+        PeerTombstone { name, is_group, incarnation, deletion_stamp: changed }
     }
 
     fn deliver_to(&self, shard: &mut TestShard) {
@@ -123,7 +123,7 @@ impl PeerTombstone<'_> {
                 deleted_topic: name.filter(|_| !self.is_group),
                 deleted_group: name.filter(|_| self.is_group),
                 life: self.incarnation,
-                changed: self.changed,
+                changed: self.deletion_stamp,
                 ..Default::default()
             };
             let definition = Definition::create(fbb, &args);
@@ -136,13 +136,13 @@ impl PeerTombstone<'_> {
 }
 
 fn delete_on_peer(shard: &mut TestShard, name: &str) {
-    PeerTombstone::now(shard, name).deliver_to(shard);
+    PeerTombstone::for_current_incarnation(shard, name).deliver_to(shard);
 }
 
 /// Delivers a peer's definition that places the queue of this incarnation of topic `t` on broker b.
 fn move_to_peer(shard: &mut TestShard, incarnation: u64) {
     let layout = TopicLayout::new(vec![("a".into(), 1)]).unwrap().to_bytes();
-    let place = QueuePlace { generation: 1, host: "b".into(), number: 0 };
+    let place = QueuePlace { generation: 1, host: "b".into(), number_on_host: 0 };
     let places = QueuePlaces::default().with_created_count(&"a".into(), 1, 1).with_created_count(
         &"b".into(),
         0,
@@ -191,7 +191,7 @@ fn list_trash<T>(shard: &mut TestShard, skip: u32, read: fn(ListTrashAnswer<'_>)
     read(read_table::<ListTrashAnswer<'_>>(&response.table).unwrap())
 }
 
-fn survivor_count(shard: &mut TestShard) -> usize {
+fn topics_surviving_deletion(shard: &mut TestShard) -> usize {
     list_trash(shard, 0, |it| it.survivors().unwrap().len())
 }
 
@@ -202,17 +202,21 @@ fn walk_records(shard: &TestShard, visit: &mut dyn FnMut(&RecordRef<'_>)) {
             let at = (position - base) as usize;
             file.get(at..at + out.len()).map(|bytes| out.copy_from_slice(bytes)).is_some()
         };
-        _ = walk.segment(SegmentFile { base, bytes: file.len() as u64 }, &mut read, &mut |event| {
-            if let WalkEvent::Record { record, .. } = event {
-                visit(&record);
-            }
-            ControlFlow::Continue(())
-        });
+        _ = walk.walk_segment(
+            SegmentFile { base, bytes: file.len() as u64 },
+            &mut read,
+            &mut |event| {
+                if let WalkEvent::Record { record, .. } = event {
+                    visit(&record);
+                }
+                ControlFlow::Continue(())
+            },
+        );
     }
 }
 
 /// The numbers of the messages that `ringmq log trash` finds in the files.
-fn export_trash(shard: &TestShard) -> Vec<u64> {
+fn trashed_numbers_in_files(shard: &TestShard) -> Vec<u64> {
     let mut trash = TrashScan::default();
     walk_records(shard, &mut |record| trash.add_record(record));
     let mut found = Vec::new();
@@ -236,14 +240,14 @@ fn read_queue(shard: &mut TestShard, topic: u32, queue: u32) -> Vec<u64> {
         let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
         match table.queues().and_then(|queues| queues.iter().next()) {
             Some(range) if range.min_offset() > next => first = range.min_offset(),
-            _ if response.run.is_empty() => return all,
-            _ => all.extend(body_numbers(&response.run)),
+            _ if response.records.is_empty() => return all,
+            _ => all.extend(body_numbers(&response.records)),
         }
     }
 }
 
 /// Writes several segments and snapshots, whose messages expire at once.
-fn churn(shard: &mut TestShard) {
+fn write_expiring_segments(shard: &mut TestShard) {
     let filler = shard.create_expiring_topic("filler", 1, 1_000);
     for _ in 0..16 {
         send(shard, filler, 0..5);
@@ -271,15 +275,18 @@ fn a_tombstone_covers_only_older_messages() {
         (0..20).for_each(|_| shard.advance(0));
         sync_definitions(&mut shard, &mut peer);
         assert_eq!(read_queue(&mut shard, topic, 0), Vec::from_iter(25..50));
-        assert_eq!((incarnation_of(&mut peer, "t"), survivor_count(&mut shard)), (None, 1));
-        churn(&mut shard);
-        assert_eq!(export_trash(&shard), Vec::from_iter(0..25));
+        assert_eq!(
+            (incarnation_of(&mut peer, "t"), topics_surviving_deletion(&mut shard)),
+            (None, 1)
+        );
+        write_expiring_segments(&mut shard);
+        assert_eq!(trashed_numbers_in_files(&shard), Vec::from_iter(0..25));
         shard = shard.reopen();
     }
     create_topic(&mut peer);
     sync_definitions(&mut peer, &mut shard);
     assert_eq!(
-        (incarnation_of(&mut shard, "t"), survivor_count(&mut shard)),
+        (incarnation_of(&mut shard, "t"), topics_surviving_deletion(&mut shard)),
         (incarnation_of(&mut peer, "t"), 0)
     );
     assert_eq!(read_queue(&mut shard, topic, 0).len(), 25);
@@ -304,15 +311,18 @@ fn a_topic_survives_a_tombstone_with_a_newer_alter_delayed_message_or_half_messa
         for is_newer in [false, true] {
             let mut shard = open_shard();
             let topic = create_topic(&mut shard);
-            let earlier = PeerTombstone::now(&mut shard, "t");
+            let earlier = PeerTombstone::for_current_incarnation(&mut shard, "t");
             use_topic(&mut shard, topic);
-            churn(&mut shard);
-            let later = PeerTombstone::now(&mut shard, "t");
+            write_expiring_segments(&mut shard);
+            let later = PeerTombstone::for_current_incarnation(&mut shard, "t");
             shard = shard.reopen();
             if is_newer { earlier } else { later }.deliver_to(&mut shard);
             assert_eq!(incarnation_of(&mut shard, "t").is_some(), is_newer, "{index}");
-            churn(&mut shard);
-            assert_eq!(export_trash(&shard), Vec::from_iter((index > 0 && !is_newer).then_some(1)));
+            write_expiring_segments(&mut shard);
+            assert_eq!(
+                trashed_numbers_in_files(&shard),
+                Vec::from_iter((index > 0 && !is_newer).then_some(1))
+            );
         }
     }
 }
@@ -365,7 +375,7 @@ fn a_group_survives_only_with_a_newer_commit_and_its_tombstone_keeps_its_timesta
         assert_eq!(response.status, Status::Ok);
     }
     let [mut idle, mut used] = shards;
-    let tombstone = PeerTombstone::now(&mut idle, "g");
+    let tombstone = PeerTombstone::for_current_incarnation(&mut idle, "g");
     idle.advance(1_000);
     tombstone.deliver_to(&mut idle);
     sync_definitions(&mut idle, &mut used);
@@ -384,11 +394,11 @@ fn a_group_survives_only_with_a_newer_pop_also_after_snapshots() {
         let groups = ["g", "other"].map(|name| pop::create_group(&mut shard, name));
         send(&mut shard, topic, 0..1);
         assert_eq!(PopSpec::new(groups[0], topic).pop(&mut shard).len(), 1);
-        let tombstone = PeerTombstone::now(&mut shard, "g");
+        let tombstone = PeerTombstone::for_current_incarnation(&mut shard, "g");
         send(&mut shard, topic, 1..2);
         assert!(!PopSpec::new(groups[usize::from(!is_newer)], topic).pop(&mut shard).is_empty());
         for _ in 0..restarts {
-            churn(&mut shard);
+            write_expiring_segments(&mut shard);
             shard = shard.reopen();
         }
         tombstone.deliver_to(&mut shard);
@@ -403,10 +413,10 @@ fn a_group_survives_only_with_a_newer_pop_also_after_snapshots() {
 #[test]
 fn a_compacted_topic_with_newer_messages_is_a_conflict_that_never_expires() {
     let mut shard = open_shard();
-    let permission = write_permission(6, true);
+    let permission = encode_permission(6, true);
     let args = TopicArgs { latest_per_key: true, permission, ..Default::default() };
     let topic = define_topic(&mut shard, Opcode::CreateTopic, &args);
-    let tombstone = PeerTombstone::now(&mut shard, "t");
+    let tombstone = PeerTombstone::for_current_incarnation(&mut shard, "t");
     let mut record = Vec::new();
     let spec = MessageSpec { body: &[0; 8], keys: &["k"], ..Default::default() };
     RecordBuilder::new().append(&mut record, topic, 0, &spec).unwrap();
@@ -437,19 +447,22 @@ fn a_crash_at_any_step_of_a_deletion_loses_nothing() {
             let topic = broker.upsert_topic("t", 2, Opcode::CreateTopic);
             let remote_queue = u32::from(shard_of_queue(topic, 0, 2) == 0);
             (0..2).for_each(|queue| broker.send(topic, queue, 3));
-            let tombstone = PeerTombstone::now(&mut broker.shards[0], "t");
+            let tombstone = PeerTombstone::for_current_incarnation(&mut broker.shards[0], "t");
             broker.advance(10);
             if is_used {
                 broker.send(topic, remote_queue, 1);
             }
             for delivered_max in [delivered_max, usize::MAX] {
-                broker.delivered_max = delivered_max;
+                broker.peer_deliveries_left = delivered_max;
                 tombstone.deliver_to(&mut broker.shards[0]);
                 broker.advance(0);
                 broker = broker.restart();
             }
             assert_eq!(incarnation_of(&mut broker.shards[0], "t").is_some(), is_used);
-            broker.shards.iter().for_each(|shard| assert_eq!(export_trash(shard), [0, 1, 2]));
+            broker
+                .shards
+                .iter()
+                .for_each(|shard| assert_eq!(trashed_numbers_in_files(shard), [0, 1, 2]));
             if is_used {
                 assert_eq!(read_queue(&mut broker.shards[1], topic, remote_queue), [0]);
             }
@@ -482,15 +495,15 @@ fn the_trash_pins_segments_across_restarts_until_its_deadline_and_no_longer() {
         // The trash entry is recovered first from its log record, then from snapshots.
         for _ in 0..3 {
             shard = shard.reopen();
-            churn(&mut shard);
-            assert_eq!(export_trash(&shard), Vec::from_iter(0..40));
+            write_expiring_segments(&mut shard);
+            assert_eq!(trashed_numbers_in_files(&shard), Vec::from_iter(0..40));
         }
         assert!(shard.core.metrics().punched_bytes > 4 * SEGMENT_BYTES, "later segments are freed");
         shard.advance(100_000);
         shard = shard.reopen();
         assert_eq!(trashed_count(&shard, reason), 0);
-        churn(&mut shard);
-        assert!(!has_first_segment(&shard) && export_trash(&shard).is_empty());
+        write_expiring_segments(&mut shard);
+        assert!(!has_first_segment(&shard) && trashed_numbers_in_files(&shard).is_empty());
     }
 }
 
@@ -526,7 +539,7 @@ fn an_explicit_request_frees_the_trash_entries_of_a_topic_name() {
         request(&mut shard);
         shard = shard.reopen();
         assert_eq!(trashed_count(&shard, DiscardReason::Deleted), 0);
-        churn(&mut shard);
+        write_expiring_segments(&mut shard);
         assert!(!has_first_segment(&shard));
     }
 }
@@ -535,12 +548,12 @@ fn an_explicit_request_frees_the_trash_entries_of_a_topic_name() {
 #[test]
 fn the_trash_is_evicted_before_the_disk_fills() {
     let mut shard = open_with_trash(config(), DiscardReason::Conflict);
-    shard.capacity = 40 * SEGMENT_BYTES;
+    shard.disk_capacity_bytes = 40 * SEGMENT_BYTES;
     let disk_reserve = 8 * SEGMENT_BYTES;
     let step = |shard: &mut TestShard, topic| {
-        let disk_free = shard.capacity - shard.used_bytes();
+        let disk_free = shard.disk_capacity_bytes - shard.used_bytes();
         assert!(disk_free >= disk_reserve, "sends are rejected with {disk_free} bytes free");
-        shard.core.set_host(HostStats { disk_free, disk_reserve, ..HostStats::default() });
+        shard.core.set_host_stats(HostStats { disk_free, disk_reserve, ..HostStats::default() });
         send(shard, topic, 0..2);
         shard.advance(1_000);
     };
@@ -559,10 +572,10 @@ fn the_trash_is_evicted_before_the_disk_fills() {
 #[test]
 fn a_disk_that_fills_without_warning_empties_the_trash() {
     let mut shard = open_with_trash(config(), DiscardReason::Conflict);
-    shard.capacity = shard.used_bytes() + 4 * SEGMENT_BYTES;
+    shard.disk_capacity_bytes = shard.used_bytes() + 4 * SEGMENT_BYTES;
     let kept = shard.create_topic("kept", 1);
     crate::full_disk::fill_disk(&mut shard, kept);
-    crate::full_disk::wait_for_space(&mut shard, kept, 10_000);
+    crate::full_disk::ms_until_send_accepted(&mut shard, kept, 10_000);
     assert_eq!(trashed_count(&shard, DiscardReason::Conflict), 0);
 }
 
@@ -574,7 +587,7 @@ fn the_trash_and_its_list_have_limits() {
         let args = TopicArgs { change: incarnation, ..Default::default() };
         let topic = define_topic(&mut shard, Opcode::CreateTopic, &args);
         let sent = shard.produce(topic, 0, &build_batch(topic, 0, 0, 1, 8), 1, Flush::Sync);
-        PeerTombstone { name: "t", is_group: false, incarnation, changed: incarnation + 1 }
+        PeerTombstone { name: "t", is_group: false, incarnation, deletion_stamp: incarnation + 1 }
             .deliver_to(&mut shard);
         shard.take_response(sent).unwrap();
         shard.advance(1);
@@ -591,9 +604,9 @@ fn before_an_upgrade_is_finalized_the_trash_pins_without_a_record() {
         ShardConfig { format_max: DataFormat::MOVES, ..config() },
         DiscardReason::Deleted,
     );
-    churn(&mut shard);
-    assert!(has_first_segment(&shard) && !shard.formats.contains(&DataFormat::METADATA));
-    assert!(export_trash(&shard).is_empty());
+    write_expiring_segments(&mut shard);
+    assert!(has_first_segment(&shard) && !shard.recorded_formats.contains(&DataFormat::METADATA));
+    assert!(trashed_numbers_in_files(&shard).is_empty());
 }
 
 #[test]
@@ -602,7 +615,7 @@ fn every_removal_is_counted_and_all_but_retention_logged() {
     let topic = shard.create_topic("u", 1);
     send(&mut shard, topic, 0..3);
     shard.delete_topic("u");
-    churn(&mut shard);
+    write_expiring_segments(&mut shard);
     let counts = shard.core.metrics().discarded;
     assert_eq!(
         [counts.count(DiscardReason::Deleted), counts.count(DiscardReason::Command)],
@@ -666,7 +679,7 @@ fn a_deletion_covers_a_topic_that_was_created_separately_before_it() {
 fn a_deleted_topic_with_moved_queues_keeps_its_later_alters() {
     let mut shard = open_shard();
     create_topic(&mut shard);
-    let tombstone = PeerTombstone::now(&mut shard, "t");
+    let tombstone = PeerTombstone::for_current_incarnation(&mut shard, "t");
     define_topic(
         &mut shard,
         Opcode::AlterTopic,
@@ -683,7 +696,7 @@ fn a_deleted_topic_with_moved_queues_keeps_its_later_alters() {
 #[test]
 fn a_deleted_compacted_topic_keeps_its_later_alters_and_compacts_no_plain_successor() {
     let args = |latest_per_key, retention_ms| {
-        let permission = write_permission(6, latest_per_key);
+        let permission = encode_permission(6, latest_per_key);
         TopicArgs { latest_per_key, permission, retention_ms, ..Default::default() }
     };
     for is_compacted in [false, true] {
@@ -715,13 +728,13 @@ fn a_deletion_without_trash_erases_nothing_that_clock_skew_makes_older() {
         shard.advance(2_000);
         send(&mut shard, topic, 2..4);
         shard.advance(59_000);
-        let mut tombstone = PeerTombstone::now(&mut shard, "t");
-        tombstone.changed |= 0xffff;
+        let mut tombstone = PeerTombstone::for_current_incarnation(&mut shard, "t");
+        tombstone.deletion_stamp |= 0xffff;
         send(&mut shard, topic, 4..4 + u64::from(survives));
         tombstone.deliver_to(&mut shard);
         (0..20).for_each(|_| shard.advance(0));
         assert_eq!(trashed_count(&shard, DiscardReason::Conflict), kept.end - kept.start);
-        assert_eq!(export_trash(&shard), Vec::from_iter(kept));
+        assert_eq!(trashed_numbers_in_files(&shard), Vec::from_iter(kept));
     }
 }
 
@@ -751,7 +764,7 @@ fn a_source_that_is_caught_up_cancels_a_move_that_only_its_target_knows() {
     assert_eq!(response.status, Status::Ok);
     for lease_us in [0, u64::MAX] {
         source.handle(Input::CatchUp(MetadataSyncStatus {
-            lease_us,
+            caught_up_for_us: lease_us,
             ..MetadataSyncStatus::default()
         }));
         sync_definitions(&mut target, &mut source);

@@ -4,12 +4,12 @@
 
 use crate::harness::{MemoryFiles, TestShard, config};
 use crate::pop::{
-    PopSpec, ack, attempts, committed_offset, create_group, grouped_batch, make_fifo, parse_popped,
-    produce, receipts, release,
+    PopSpec, ack, attempts, batch_with_message_groups, committed_offset, create_group, make_fifo,
+    parse_popped, produce, receipts, release,
 };
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::pop::{Popped, Receipt};
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::tag_hash;
@@ -19,7 +19,7 @@ const ODD: &str = "TAGS = 'odd'";
 const EVEN: &str = "TAGS LIKE 'e_en'";
 
 fn filtered_pop(group: u32, topic: u32, sql: &'static str) -> PopSpec<'static> {
-    PopSpec { sql: Some(sql), keep_unwanted: true, ..PopSpec::new(group, topic) }
+    PopSpec { sql: Some(sql), keeps_unmatched: true, ..PopSpec::new(group, topic) }
 }
 
 fn pop_and_ack_all(shard: &mut TestShard, request: PopSpec<'_>) -> Vec<u64> {
@@ -43,7 +43,7 @@ fn each_filter_gets_its_messages_in_order_and_a_pop_without_one_the_rest() {
     let group = create_group(&mut shard, "billing");
     produce(&mut shard, topic, 0, 100);
     let odd = [tag_hash("odd")];
-    let by_tag = PopSpec { tags: &odd, keep_unwanted: true, ..PopSpec::new(group, topic) };
+    let by_tag = PopSpec { tags: &odd, keeps_unmatched: true, ..PopSpec::new(group, topic) };
     assert_eq!(
         pop_and_ack_all(&mut shard, by_tag),
         (0..100).filter(|n| n % 2 == 1).collect::<Vec<u64>>()
@@ -134,7 +134,7 @@ fn an_unmatched_message_does_not_block_its_message_group() {
     let topic = shard.create_topic("orders", 1);
     let group = create_group(&mut shard, "billing");
     let messages: Vec<(u64, &str)> = (0..6).map(|number| (number, "a")).collect();
-    shard.produce(topic, 0, &grouped_batch(topic, &messages), 6, Flush::Sync);
+    shard.produce(topic, 0, &batch_with_message_groups(topic, &messages), 6, Flush::Sync);
     shard.handle(Input::TurnEnd);
     make_fifo(&mut shard, "orders");
     // These messages have no tag: one filter matches all of them, the other none.
@@ -160,7 +160,7 @@ fn whatever_happens_each_filter_gets_its_messages_and_none_is_lost_or_held_twice
         let mut state = seed << 32;
         let mut below = |end: u64| {
             state += 1;
-            mix(state) % end
+            mix_bits(state) % end
         };
         let config = || ShardConfig { pop_unmatched: 30, ..config() };
         let mut shard = TestShard::open(config(), MemoryFiles::default());

@@ -1,7 +1,7 @@
 //! Validates the settings of filter functions, and converts them for the shards.
 
 use super::{BrokerConfig, ConfigError, OnOff};
-use ringmq_core::{CallLimits, FunctionConfig};
+use ringmq_core::{CallLimits, FilterFunctionConfig};
 use ringmq_schema::limits::{BODY_BYTES_MAX, FUNCTION_BYTES_MAX};
 
 /// Function instances per shard, if there is enough memory.
@@ -29,22 +29,22 @@ impl BrokerConfig {
 
     /// Sets the default number of function instances, so that those of all shards use up to an
     /// eighth of `memory`.
-    pub(super) fn fit_functions(&mut self, memory: u64, shards: u16) {
+    pub(super) fn fit_function_instances(&mut self, memory: u64, shards: u16) {
         let fitting = memory / 8 / (u64::from(shards) * self.function_memory.0).max(1);
         let count = fitting.clamp(INSTANCES_MIN.into(), INSTANCES_DEFAULT.into()) as u16;
         self.function_instances.get_or_insert(count);
     }
 
-    pub(crate) fn function_config(&self) -> FunctionConfig {
-        FunctionConfig {
+    pub(crate) fn function_config(&self) -> FilterFunctionConfig {
+        FilterFunctionConfig {
             is_enabled: self.functions == OnOff::On,
-            needs_confirmation: self.confirm_functions == OnOff::On,
-            count: self.max_functions,
+            needs_confirmed_deploys: self.confirm_functions == OnOff::On,
+            functions_max: self.max_functions,
             module_bytes: self.max_function_bytes.as_usize(),
             total_bytes: self.max_function_total_bytes.as_usize(),
-            instances: self.function_instances.unwrap_or(INSTANCES_DEFAULT).into(),
-            share_percent: self.function_share,
-            call: CallLimits {
+            instances_max: self.function_instances.unwrap_or(INSTANCES_DEFAULT).into(),
+            shard_time_percent: self.function_share,
+            call_limits: CallLimits {
                 memory_bytes: self.function_memory.as_usize(),
                 body_bytes: self.function_body_bytes.as_usize(),
                 fuel: self.function_fuel.into(),
@@ -61,11 +61,11 @@ mod tests {
     /// `ringmq function test` runs with the engine's defaults.
     #[test]
     fn defaults_are_those_of_the_engine_and_instances_fit_the_memory() {
-        assert_eq!(BrokerConfig::default().function_config(), FunctionConfig::default());
+        assert_eq!(BrokerConfig::default().function_config(), FilterFunctionConfig::default());
         for (mib, instances) in [(64, 3), (512, 8), (4096, 16)] {
             let mut config = BrokerConfig::default();
             config.fit_memory(mib << 20, 2, 2);
-            assert_eq!(config.function_config().instances, instances);
+            assert_eq!(config.function_config().instances_max, instances);
         }
         let all = BrokerConfig { function_share: 100, ..BrokerConfig::default() };
         assert!(all.check_functions().unwrap_err().to_string().contains("1 to 90"));

@@ -62,8 +62,8 @@ pub fn command() -> clap::Command {
              set`, then the file given with --config. RINGMQ_LOG sets what is logged (default: info).",
         )
         .arg(path)
-        .args(ringmq_service::program::action_flags())
-        .args(settings::arguments::<BrokerConfig>())
+        .args(ringmq_service::program::print_and_check_config_flags())
+        .args(settings::setting_flags::<BrokerConfig>())
 }
 
 #[cfg(test)]

@@ -11,11 +11,11 @@
 //! - flags and environment variables take precedence over the file. So a setting that has one
 //!   cannot be changed here: the next start would revert the change.
 
-use super::overrides::{BaseConfig, EffectiveConfig, LIVE_KEYS};
+use super::overrides::{ConfigWithoutOverrides, EffectiveConfig, LIVE_KEYS};
 use super::{BrokerConfig, KEYS, Layers, SettingSource};
 use crate::directory::replace_file;
 use ringmq_core::ShardConfig;
-use ringmq_core::settings::SharedSettings;
+use ringmq_core::settings::ReplicaSetSettings;
 use ringmq_service::settings::{ConfigError, SettingKey, find_key, nearest_key};
 use std::fs;
 use std::path::Path;
@@ -36,7 +36,7 @@ pub(crate) struct SettingDescription {
     pub(crate) key: &'static str,
     pub(crate) value: String,
     pub(crate) source: String,
-    pub(crate) before: Option<String>,
+    pub(crate) previous_value: Option<String>,
 }
 
 /// A change of settings that has been validated but not applied.
@@ -53,7 +53,7 @@ pub(crate) struct ConfigChangePlan {
 /// The broker's current settings, including those changed at run time.
 #[derive(Debug)]
 pub(crate) struct LiveConfig {
-    base: BaseConfig,
+    base: ConfigWithoutOverrides,
     version: AtomicU64,
     /// Executors read it, so it is never locked for long.
     effective: Mutex<Arc<EffectiveConfig>>,
@@ -74,7 +74,7 @@ impl LiveConfig {
             layers.load_override_file(&file)?;
         }
         let from_file = SettingSource::File(file.clone());
-        let mut local = SharedSettings::default();
+        let mut local = ReplicaSetSettings::default();
         for key in KEYS.iter().filter(|key| layers.source(key.name) == from_file) {
             let value = layers.raw_value(key.name).unwrap_or_default().to_owned();
             (key.set)(config, &value).map_err(|reason| {
@@ -86,14 +86,14 @@ impl LiveConfig {
         }
         config.check()?;
         let settings = read_shared_settings(&file).unwrap_or_else(|| local.clone());
-        let mut base = BaseConfig::new(config, &local, base_layers, file);
+        let mut base = ConfigWithoutOverrides::new(config, &local, base_layers, file);
         let effective = base.apply(config, &local, Arc::new(settings));
         config.clone_from(&effective.config);
         base.connection_limit = config.max_connections;
         Ok(LiveConfig::new(base, effective))
     }
 
-    fn new(base: BaseConfig, effective: EffectiveConfig) -> LiveConfig {
+    fn new(base: ConfigWithoutOverrides, effective: EffectiveConfig) -> LiveConfig {
         let effective = Mutex::new(Arc::new(effective));
         LiveConfig { base, version: AtomicU64::new(0), effective, write_lock: Mutex::new(()) }
     }
@@ -105,7 +105,7 @@ impl LiveConfig {
             config: Arc::new(config.clone()),
             ..EffectiveConfig::clone(&self.current())
         };
-        LiveConfig::new(BaseConfig { connection_limit, ..self.base.clone() }, effective)
+        LiveConfig::new(ConfigWithoutOverrides { connection_limit, ..self.base.clone() }, effective)
     }
 
     fn current(&self) -> Arc<EffectiveConfig> {
@@ -123,15 +123,15 @@ impl LiveConfig {
     }
 
     /// Whether the overrides are those of a replica set, and so change only through its log.
-    pub(crate) fn is_shared(&self) -> bool {
-        self.current().settings.number > 0
+    pub(crate) fn is_managed_by_replica_set(&self) -> bool {
+        self.current().settings.version > 0
     }
 
     /// Fills in the retention and the shared settings, which a shard compares with those of other
     /// replicas.
     pub(crate) fn fill_shard_config(&self, shard: &mut ShardConfig) {
         shard.replication.retention = self.base.retention;
-        shard.replication.settings = Arc::clone(&self.current().settings);
+        shard.replication.replica_set_settings = Arc::clone(&self.current().settings);
     }
 
     /// Returns every setting with its source.
@@ -141,7 +141,7 @@ impl LiveConfig {
             key: key.name,
             value: redact_secret(key.name, (key.show)(&effective.config)),
             source: self.base.source(&effective, key.name),
-            before: None,
+            previous_value: None,
         };
         KEYS.iter().map(show).collect()
     }
@@ -153,8 +153,8 @@ impl LiveConfig {
         is_shared: bool,
     ) -> Result<ConfigChangePlan, String> {
         let before = self.current();
-        let mut next = SharedSettings::clone(&before.settings);
-        next.number = next.number.saturating_add(u64::from(is_shared));
+        let mut next = ReplicaSetSettings::clone(&before.settings);
+        next.version = next.version.saturating_add(u64::from(is_shared));
         let mut config = BrokerConfig::clone(&before.config);
         let mut keys = Vec::new();
         let mut overrides = Vec::new();
@@ -162,7 +162,7 @@ impl LiveConfig {
             let key = find_live_key(name)?;
             // An override that came from another replica can be removed whatever is set here.
             if *value != DEFAULT || !next.overrides.contains_key(key.name) {
-                self.base.check_unpinned(key.name)?;
+                self.base.check_not_set_by_flag_or_env(key.name)?;
             }
             if *value == DEFAULT {
                 next.overrides.remove(key.name);
@@ -190,7 +190,7 @@ impl LiveConfig {
             key: key.name,
             value: (key.show)(&after.config),
             source: self.base.source(&after, key.name),
-            before: Some((key.show)(&before.config)),
+            previous_value: Some((key.show)(&before.config)),
         });
         Ok(ConfigChangePlan { descriptions: shown.collect(), overrides, before, after })
     }
@@ -214,8 +214,9 @@ impl LiveConfig {
         if dry_run {
             return Ok(plan.descriptions);
         }
-        if plan.before.settings.number == 0 {
-            write_overrides(&self.base.file, &plan.after).map_err(|error| format!("{error:#}"))?;
+        if plan.before.settings.version == 0 {
+            write_overrides(&self.base.overrides_file, &plan.after)
+                .map_err(|error| format!("{error:#}"))?;
             let mut effective = lock(&self.effective);
             if Arc::ptr_eq(&effective, &plan.before) {
                 self.replace(&mut effective, plan.after);
@@ -231,19 +232,19 @@ impl LiveConfig {
 
     /// Applies the settings of the replica set without waiting for the disk. Returns whether they
     /// are new; if so, call [`LiveConfig::persist`].
-    pub(crate) fn adopt(&self, settings: Arc<SharedSettings>) -> bool {
+    pub(crate) fn adopt_replica_set_settings(&self, settings: Arc<ReplicaSetSettings>) -> bool {
         self.adopt_if(settings, |known, new| known != new)
     }
 
-    /// Like `adopt`, but ignores older settings, which a log may contain.
-    pub(crate) fn adopt_newer(&self, settings: Arc<SharedSettings>) -> bool {
-        self.adopt_if(settings, |known, new| known != new && known.number <= new.number)
+    /// Like `adopt_replica_set_settings`, but ignores older settings, which a log may contain.
+    pub(crate) fn adopt_settings_unless_older(&self, settings: Arc<ReplicaSetSettings>) -> bool {
+        self.adopt_if(settings, |known, new| known != new && known.version <= new.version)
     }
 
     fn adopt_if(
         &self,
-        settings: Arc<SharedSettings>,
-        is_new: fn(&SharedSettings, &SharedSettings) -> bool,
+        settings: Arc<ReplicaSetSettings>,
+        is_new: fn(&ReplicaSetSettings, &ReplicaSetSettings) -> bool,
     ) -> bool {
         let mut effective = lock(&self.effective);
         let is_new = is_new(&effective.settings, &settings);
@@ -270,7 +271,7 @@ impl LiveConfig {
     /// Writes the current overrides to the file.
     pub(crate) fn persist(&self) -> anyhow::Result<()> {
         let _writing = lock(&self.write_lock);
-        write_overrides(&self.base.file, &self.current())
+        write_overrides(&self.base.overrides_file, &self.current())
     }
 }
 
@@ -327,12 +328,12 @@ fn redact_secret(key: &str, value: String) -> String {
 
 /// Reads the replica set's settings from the file. If they are unreadable, its other lines apply
 /// until the log or the master supplies them again.
-fn read_shared_settings(file: &Path) -> Option<SharedSettings> {
+fn read_shared_settings(file: &Path) -> Option<ReplicaSetSettings> {
     let text = fs::read_to_string(file).ok()?;
     let digits = text.lines().find_map(|line| line.strip_prefix(SHARED_LINE_PREFIX))?;
     let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
     let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
-    SharedSettings::from_bytes(&bytes?)
+    ReplicaSetSettings::from_bytes(&bytes?)
 }
 
 /// Writes the file so that a crash leaves the old one or the new one.
@@ -341,12 +342,14 @@ fn write_overrides(file: &Path, effective: &EffectiveConfig) -> anyhow::Result<(
         "# Made by `ringmq config set`. Flags and variables of the environment win over it.\n"
             .to_owned();
     let settings = &effective.settings;
-    for (key, value) in
-        settings.overrides.iter().filter(|(key, _)| !effective.unused.contains(*key))
+    for (key, value) in settings
+        .overrides
+        .iter()
+        .filter(|(key, _)| !effective.unusable_override_keys.contains(*key))
     {
         text.push_str(&format!("{key} = {value:?}\n"));
     }
-    if settings.number > 0 {
+    if settings.version > 0 {
         text.push_str("# The next line decides. Change it with `ringmq config set` only.\n");
         text.push_str(SHARED_LINE_PREFIX);
         settings.to_bytes().iter().for_each(|byte| text.push_str(&format!("{byte:02x}")));
@@ -375,7 +378,7 @@ mod tests {
         let (_, first) = live(dir.path(), base_layers.clone());
         let requested = [("retention", "24 h"), ("max-topics", "7")];
         let shown = first.change(&requested, true).unwrap();
-        assert_eq!((shown[0].before.as_deref(), &*shown[0].value), (Some("2d"), "1d"));
+        assert_eq!((shown[0].previous_value.as_deref(), &*shown[0].value), (Some("2d"), "1d"));
         assert!(first.version() == 0 && !dir.path().join(OVERRIDES_FILE).exists(), "a dry run");
         first.change(&requested, false).unwrap();
         assert_eq!((first.version(), first.config().max_topics), (1, 7));
@@ -442,17 +445,22 @@ mod tests {
         let (_, first) = live(dir.path(), base_layers.clone());
         first.change(&[("max_topics", "7")], false).unwrap();
         let overrides = [("retention", "30d"), ("max_groups", "9"), ("of_the_future", "1")];
-        let settings = Arc::new(SharedSettings {
-            number: 3,
+        let settings = Arc::new(ReplicaSetSettings {
+            version: 3,
             overrides: overrides.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
-            masters: [(1, ringmq_core::settings::RetentionLimits([1, u64::MAX, 1]))].into(),
+            retention_by_master: [(1, ringmq_core::settings::RetentionLimits([1, u64::MAX, 1]))]
+                .into(),
         });
-        assert!(first.adopt(Arc::clone(&settings)) && !first.adopt(settings));
+        assert!(
+            first.adopt_replica_set_settings(Arc::clone(&settings))
+                && !first.adopt_replica_set_settings(settings)
+        );
         first.persist().unwrap();
         for live in [first, live(dir.path(), base_layers).1] {
-            assert!(
-                !live.adopt_newer(Arc::new(SharedSettings { number: 2, ..Default::default() }))
-            );
+            assert!(!live.adopt_settings_unless_older(Arc::new(ReplicaSetSettings {
+                version: 2,
+                ..Default::default()
+            })));
             let config = live.config();
             assert_eq!((config.retention.as_secs(), config.retention_bytes.0), (30 * 86_400, 0));
             assert_eq!((config.max_topics, config.max_groups), (100_000, 5));

@@ -4,7 +4,7 @@
 //! Invariant: a value that was set explicitly is never changed.
 
 use super::{BrokerConfig, ByteSize};
-use ringmq_core::SpareMemory;
+use ringmq_core::TailCacheAllowance;
 
 /// Default index cache size per shard, if there is enough memory.
 const INDEX_CACHE: ByteSize = ByteSize::mib(16);
@@ -28,7 +28,7 @@ pub(crate) struct MemoryBudget {
     pub(crate) index_cache: usize,
     pub(crate) read_cache: usize,
     pub(crate) tail_cache: usize,
-    pub(crate) backlog: usize,
+    pub(crate) write_backlog: usize,
     pub(crate) preallocated: usize,
 }
 
@@ -49,7 +49,7 @@ impl BrokerConfig {
             index_cache: part(self.index_cache_bytes, INDEX_CACHE),
             read_cache: part(self.read_cache_bytes, READ_CACHE),
             tail_cache: part(self.tail_cache_bytes, TAIL_CACHE),
-            backlog: part(self.backlog_bytes, BACKLOG),
+            write_backlog: part(self.backlog_bytes, BACKLOG),
             preallocated: part(self.ready_memory_bytes, PREALLOCATED),
         }
     }
@@ -72,23 +72,30 @@ impl BrokerConfig {
         fit(&mut self.tail_cache_bytes, TAIL_CACHE);
         fit(&mut self.backlog_bytes, BACKLOG);
         fit(&mut self.ready_memory_bytes, PREALLOCATED);
-        self.fit_functions(memory, shards);
+        self.fit_function_instances(memory, shards);
     }
 
     /// Returns how much each tail cache may grow while `available` bytes are free. A quarter of the
     /// remaining memory equals a fifth of the original amount, and lets several brokers on a host
     /// adapt to each other.
-    pub(crate) fn spare_memory(&self, available: u64, shards: u16) -> SpareMemory {
+    pub(crate) fn tail_cache_growth_allowance(
+        &self,
+        available: u64,
+        shards: u16,
+    ) -> TailCacheAllowance {
         let share = available.saturating_sub(AVAILABLE_MIN) / 4 / u64::from(shards);
         let max = self.tail_cache_growth_bytes.map_or(0, |max| max.0);
         let keep_us = u64::try_from(self.tail_cache_growth_time.as_micros()).unwrap_or(u64::MAX);
         // A cache counts bytes of the log, and its blocks can be little more than half full.
-        SpareMemory { bytes: ByteSize(share.min(max) / 2).as_usize(), keep_us }
+        TailCacheAllowance {
+            extra_bytes: ByteSize(share.min(max) / 2).as_usize(),
+            max_cached_age_us: keep_us,
+        }
     }
 
     /// Shrinks segments if the default size is a large part of the disk: space is freed by whole
     /// segments, and a log needs several. An explicit size is kept.
-    pub(crate) fn fit_disk(&mut self, disk: u64, shards: u16) {
+    pub(crate) fn fit_segment_size_to_disk(&mut self, disk: u64, shards: u16) {
         let default = BrokerConfig::default().segment_bytes;
         if self.segment_bytes != default || disk == 0 {
             return;
@@ -113,8 +120,13 @@ mod tests {
         let mut little =
             BrokerConfig { read_cache_bytes: Some(ByteSize::mib(20)), ..BrokerConfig::default() };
         little.fit_memory(512 << 20, 16, 4);
-        let MemoryBudget { index_cache, read_cache, tail_cache, backlog, preallocated: ready } =
-            little.memory_budget();
+        let MemoryBudget {
+            index_cache,
+            read_cache,
+            tail_cache,
+            write_backlog: backlog,
+            preallocated: ready,
+        } = little.memory_budget();
         assert_eq!(read_cache, 20 << 20);
         let all = 16 * (index_cache + tail_cache + 2 * backlog) + 4 * ready;
         assert!((100 << 20..256 << 20).contains(&all), "{all}");
@@ -126,7 +138,7 @@ mod tests {
             let mut config =
                 BrokerConfig { tail_cache_bytes, tail_cache_growth_bytes, ..Default::default() };
             config.fit_memory(64 << 30, 2, 2);
-            config.spare_memory(available_gib << 30, 2).bytes >> 20
+            config.tail_cache_growth_allowance(available_gib << 30, 2).extra_bytes >> 20
         };
         assert_eq!([0, 1, 9, 64].map(|gib| spare_mib(None, None, gib)), [0, 0, 512, 2048]);
         let configured = Some(ByteSize::mib(8));
@@ -136,7 +148,7 @@ mod tests {
     #[test]
     fn segments_fit_the_disk_and_an_explicit_size_is_kept() {
         let fitted = |mut config: BrokerConfig, disk, shards| {
-            config.fit_disk(disk, shards);
+            config.fit_segment_size_to_disk(disk, shards);
             config.segment_bytes
         };
         let default = BrokerConfig::default;

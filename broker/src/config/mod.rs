@@ -27,7 +27,7 @@ use ringmq_service::{MetricsToken, cluster_key};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
-use value::{FlushFormat, ListFormat};
+use value::{FlushModeTextFormat, ListSettingTextFormat};
 
 ringmq_service::settings! {
     /// All settings. Each field is a key of the file, `RINGMQ_NAME` in the environment, and `--name`
@@ -112,12 +112,12 @@ ringmq_service::settings! {
     certificate_users: OnOff = OnOff::Off;
     /// Certificate names of the cluster's servers, separated by `;`. A server that presents one of
     /// them is authenticated without the cluster key.
-    certificate_servers: Vec<String> as ListFormat = Vec::new();
+    certificate_servers: Vec<String> as ListSettingTextFormat = Vec::new();
     /// Audit log file. One JSON line is appended for each change to users, topics and groups, and
     /// for denied requests.
     audit_file: Option<PathBuf> = None;
     /// Name server addresses, separated by `;`, or an HTTP URL that returns this list.
-    namesrv: Vec<String> as ListFormat = Vec::new();
+    namesrv: Vec<String> as ListSettingTextFormat = Vec::new();
     /// HTTP URL that returns the list of name servers. Used only if namesrv is not set. Only
     /// http:// is supported, and redirects are not followed.
     namesrv_url: Option<String> = None;
@@ -133,7 +133,7 @@ ringmq_service::settings! {
     data_dir: PathBuf = PathBuf::from("ringmq-data");
     /// Directories on further disks, separated by `;` or `,`. When the data directory is created, the
     /// shards are spread over it and these. `ringmq log move` moves a shard later.
-    extra_data_dirs: Vec<PathBuf> as ListFormat = Vec::new();
+    extra_data_dirs: Vec<PathBuf> as ListSettingTextFormat = Vec::new();
     /// Number of shards, each with its own log. Fixed when the data directory is created (auto: one
     /// per available CPU, less one if they are then pinned; at most one per 256 MiB of memory, and at
     /// least one per directory).
@@ -157,7 +157,7 @@ ringmq_service::settings! {
     metrics_token_file: Option<PathBuf> = None;
     /// Flush mode. `sync`: acknowledge messages once they are durable on disk. `async`: acknowledge
     /// them once they survive a crash of the broker, and flush within async_flush.
-    flush: FlushMode as FlushFormat = FlushMode::Sync;
+    flush: FlushMode as FlushModeTextFormat = FlushMode::Sync;
     /// Maximum time between acknowledging a message and flushing it with `flush = "async"`.
     async_flush: Duration = Duration::from_millis(500);
     /// Maximum amount of written data that waits for a flush to begin.
@@ -462,9 +462,11 @@ impl BrokerConfig {
             };
             return reject("namesrv", reason);
         }
-        let guards =
-            PortProtection { tls: self.tls_cert.is_some(), access_control: self.checks_access() };
-        if let Err(reason) = exposure::check(self.listen, self.insecure, guards) {
+        let guards = PortProtection {
+            tls: self.tls_cert.is_some(),
+            access_control: self.is_access_control_on(),
+        };
+        if let Err(reason) = exposure::check_listen_address(self.listen, self.insecure, guards) {
             return reject("listen", reason);
         }
         if self.certificate_mapping().is_enabled() && self.tls_client_ca.is_none() {
@@ -610,16 +612,19 @@ impl BrokerConfig {
     }
 
     /// Reads the certificates, the metrics token and the cluster key, as a start does.
-    pub(crate) fn check_files(&self) -> Result<(), ConfigError> {
+    pub(crate) fn check_credential_files(&self) -> Result<(), ConfigError> {
         ServerTls::load(self.tls_files())?;
         MetricsToken::read(self.metrics_token_file.as_deref())?;
-        self.credentials().map(drop)
+        self.cluster_key_credentials().map(drop)
     }
 
     /// Returns how client certificates map to users and servers.
     pub(crate) fn certificate_mapping(&self) -> CertificateMapping {
         let servers = self.certificate_servers.clone();
-        CertificateMapping { are_users: self.certificate_users == OnOff::On, servers }
+        CertificateMapping {
+            authenticates_users: self.certificate_users == OnOff::On,
+            server_names: servers,
+        }
     }
 
     /// Returns the configured name server addresses. Empty if they come from an HTTP endpoint.
@@ -646,12 +651,12 @@ impl BrokerConfig {
 
     /// Whether access control is on.
     #[inline]
-    pub(crate) fn checks_access(&self) -> bool {
+    pub(crate) fn is_access_control_on(&self) -> bool {
         self.access == OnOff::On
     }
 
     /// Returns the credentials for connecting to other servers, if there is a cluster key.
-    pub(crate) fn credentials(&self) -> Result<Option<Credentials>, ConfigError> {
+    pub(crate) fn cluster_key_credentials(&self) -> Result<Option<Credentials>, ConfigError> {
         let Some(path) = &self.cluster_key_file else { return Ok(None) };
         let key = cluster_key::read(path)
             .map_err(|reason| ConfigError::Rejected { key: "cluster_key_file", reason })?;
@@ -659,7 +664,7 @@ impl BrokerConfig {
     }
 
     /// Returns the settings of one shard.
-    pub(crate) fn shard(&self, shard: u16, shards: u16, log_id: u64) -> ShardConfig {
+    pub(crate) fn to_shard_config(&self, shard: u16, shards: u16, log_id: u64) -> ShardConfig {
         let memory = self.memory_budget();
         // No `..Default::default()` here, so that a limit without a setting does not compile.
         ShardConfig {
@@ -677,7 +682,7 @@ impl BrokerConfig {
             small_units_in_flight: self.small_units_in_flight,
             unit_bytes: self.unit_bytes.as_usize(),
             units_in_flight: self.units_in_flight,
-            backlog_bytes: memory.backlog,
+            backlog_bytes: memory.write_backlog,
             tail_cache_bytes: memory.tail_cache,
             async_flush_ms: ms(self.async_flush),
             async_flush_bytes: self.async_flush_bytes.as_usize(),
@@ -702,8 +707,8 @@ impl BrokerConfig {
             timers_recalled: self.max_timers_recalled,
             idempotent_producers: self.max_idempotent_producers,
             idempotence_memory_ms: ms(self.idempotence_memory),
-            latest_keys: self.max_latest_keys,
-            deleted_keys_ms: ms(self.keep_deleted_keys),
+            compacted_keys_max: self.max_latest_keys,
+            tombstone_retention_ms: ms(self.keep_deleted_keys),
             transactions: self.max_open_transactions,
             transactions_resolved: self.max_ended_transactions,
             transaction_memory_ms: ms(self.transaction_memory),
@@ -715,11 +720,11 @@ impl BrokerConfig {
             pop_bindings: self.max_pop_bindings,
             pops_in_flight: self.max_pops_in_flight,
             scrub_rate: self.scrub_rate.0,
-            moves: ringmq_core::config::MoveConfig {
-                rate: self.move_rate.0,
+            moves: ringmq_core::config::QueueMoveConfig {
+                bytes_per_second: self.move_rate.0,
                 concurrency: self.max_moves,
-                release_ms: ms(self.move_release),
-                freeze_ms: ms(self.move_freeze),
+                consumer_release_timeout_ms: ms(self.move_release),
+                freeze_timeout_ms: ms(self.move_freeze),
                 timer_lead_ms: ms(self.move_timer_lead),
             },
             waiting_fetches: self.max_waiting_fetches,
@@ -749,15 +754,15 @@ impl BrokerConfig {
             reconnect_ms: ms(self.reconnect_time),
             create_groups: self.create_groups,
             replication: ReplicationConfig {
-                replica: self.broker_id,
+                replica_number: self.broker_id,
                 address: self.advertise.clone().unwrap_or_default(),
                 is_sync_master: self.role == BrokerRole::SyncMaster,
                 min_in_sync: self.min_in_sync,
                 rejects_below_min: self.reject_under_replicated,
                 heartbeat_ms: ms(self.replica_beat),
-                silence_ms: ms(self.replica_silence),
-                lag_ms: ms(self.replica_lag),
-                timeout_ms: ms(self.replica_timeout),
+                slave_silence_ms_max: ms(self.replica_silence),
+                slave_lag_ms_max: ms(self.replica_lag),
+                slave_ack_timeout_ms: ms(self.replica_timeout),
                 repair_wait_ms: ms(self.repair_wait),
                 skips_unrepaired: self.skip_unrepaired,
                 read_from_slaves: self.read_from_slaves,

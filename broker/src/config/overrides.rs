@@ -8,7 +8,7 @@
 //!   configured to.
 
 use super::{BrokerConfig, ByteSize, KEYS, Layers, SettingSource, ms};
-use ringmq_core::settings::{RetentionLimits, SharedSettings};
+use ringmq_core::settings::{ReplicaSetSettings, RetentionLimits};
 use ringmq_service::settings::SettingKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -57,11 +57,11 @@ const RETENTION_KEYS: [&str; 3] = ["retention", "retention_bytes", "keep_deleted
 
 /// A broker's own configuration, before overrides are applied.
 #[derive(Debug, Clone)]
-pub(super) struct BaseConfig {
+pub(super) struct ConfigWithoutOverrides {
     /// All settings without overrides.
     pub(super) layers: Layers,
     /// The file that stores the overrides.
-    pub(super) file: PathBuf,
+    pub(super) overrides_file: PathBuf,
     pub(super) retention: RetentionLimits,
     /// More connections than this would leave too few file descriptors for the log.
     pub(super) connection_limit: usize,
@@ -71,24 +71,29 @@ pub(super) struct BaseConfig {
 #[derive(Debug, Clone)]
 pub(super) struct EffectiveConfig {
     pub(super) config: Arc<BrokerConfig>,
-    pub(super) settings: Arc<SharedSettings>,
+    pub(super) settings: Arc<ReplicaSetSettings>,
     /// Source of each value that is not from the broker's own configuration.
     pub(super) sources: BTreeMap<&'static str, String>,
     /// Overrides that this broker does not know, or cannot use.
-    pub(super) unused: BTreeSet<String>,
+    pub(super) unusable_override_keys: BTreeSet<String>,
 }
 
-impl BaseConfig {
+impl ConfigWithoutOverrides {
     /// Derives the base configuration from `config`, which already includes the overrides in
     /// `applied`.
     pub(super) fn new(
         config: &BrokerConfig,
-        applied: &SharedSettings,
+        applied: &ReplicaSetSettings,
         layers: Layers,
         file: PathBuf,
-    ) -> BaseConfig {
+    ) -> ConfigWithoutOverrides {
         let retention = RetentionLimits::default();
-        let mut base = BaseConfig { layers, file, retention, connection_limit: usize::MAX };
+        let mut base = ConfigWithoutOverrides {
+            layers,
+            overrides_file: file,
+            retention,
+            connection_limit: usize::MAX,
+        };
         let mut config = config.clone();
         for key in KEYS.iter().filter(|key| applied.overrides.contains_key(key.name)) {
             base.reset(&mut config, key);
@@ -102,14 +107,14 @@ impl BaseConfig {
     pub(super) fn apply(
         &self,
         config: &BrokerConfig,
-        applied: &SharedSettings,
-        settings: Arc<SharedSettings>,
+        applied: &ReplicaSetSettings,
+        settings: Arc<ReplicaSetSettings>,
     ) -> EffectiveConfig {
         let mut config = config.clone();
         let mut sources = BTreeMap::new();
         let mut unused: BTreeSet<String> = settings.overrides.keys().cloned().collect();
-        let source = match settings.number {
-            0 => self.file.display().to_string(),
+        let source = match settings.version {
+            0 => self.overrides_file.display().to_string(),
             _ => "config set, for the replica set".to_owned(),
         };
         set_retention(&mut config, self.retention);
@@ -121,13 +126,15 @@ impl BaseConfig {
                 continue;
             };
             let mut next = config.clone();
-            let is_allowed = settings.number == 0 || LIVE_KEYS.contains(&key.name);
+            let is_allowed = settings.version == 0 || LIVE_KEYS.contains(&key.name);
             if !is_allowed || (key.set)(&mut next, value).is_err() || next.check().is_err() {
                 continue;
             }
             unused.remove(key.name);
             let mut limits = retention_of(&next).0.into_iter().zip(retention_of(&config).0);
-            if self.check_unpinned(key.name).is_ok() || limits.any(|(new, own)| new > own) {
+            if self.check_not_set_by_flag_or_env(key.name).is_ok()
+                || limits.any(|(new, own)| new > own)
+            {
                 config = next;
                 sources.insert(key.name, source.clone());
             }
@@ -137,7 +144,7 @@ impl BaseConfig {
             if settings.overrides.contains_key(key) && !unused.contains(key) {
                 continue;
             }
-            for (replica, promised) in &settings.masters {
+            for (replica, promised) in &settings.retention_by_master {
                 if *replica != config.broker_id && promised.0[index] > retention.0[index] {
                     retention.0[index] = promised.0[index];
                     sources.insert(key, format!("replica {replica}, an earlier or current master"));
@@ -152,7 +159,12 @@ impl BaseConfig {
         if !unused.is_empty() {
             tracing::warn!(?unused, "this broker cannot use some settings of its replica set");
         }
-        EffectiveConfig { config: Arc::new(config), settings, sources, unused }
+        EffectiveConfig {
+            config: Arc::new(config),
+            settings,
+            sources,
+            unusable_override_keys: unused,
+        }
     }
 
     /// Returns a human-readable source of a setting's value.
@@ -161,7 +173,7 @@ impl BaseConfig {
     }
 
     /// Rejects a setting that a flag or the environment sets.
-    pub(super) fn check_unpinned(&self, key: &str) -> Result<(), String> {
+    pub(super) fn check_not_set_by_flag_or_env(&self, key: &str) -> Result<(), String> {
         match self.layers.source(key) {
             source @ (SettingSource::Environment(_)
             | SettingSource::Flag(_)

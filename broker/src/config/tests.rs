@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn a_shard_has_the_brokers_settings_and_the_same_defaults() {
     let defaults = BrokerConfig::default();
-    let ours = defaults.shard(1, 3, 7);
+    let ours = defaults.to_shard_config(1, 3, 7);
     let cores = ShardConfig::new(1, 3, 7);
     assert_eq!(format!("{ours:?}"), format!("{cores:?}"));
     let mut config = defaults;
@@ -37,7 +37,7 @@ fn a_shard_has_the_brokers_settings_and_the_same_defaults() {
         (key.set)(&mut config, value).unwrap();
     }
     config.check().unwrap();
-    let shard = config.shard(1, 3, 7);
+    let shard = config.to_shard_config(1, 3, 7);
     assert_eq!((shard.idle_mark_ms, shard.hole_bytes_min), (2000, 3 << 20));
     assert_eq!(shard.holes_per_segment, 9);
     assert_eq!(shard.clock_hold_ms, 3000);

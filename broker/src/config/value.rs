@@ -6,9 +6,9 @@ use ringmq_service::settings::{SettingFormat, SettingValue};
 use std::path::PathBuf;
 
 /// Text format of the flush mode: `sync` or `async`.
-pub(super) struct FlushFormat;
+pub(super) struct FlushModeTextFormat;
 
-impl SettingFormat<FlushMode> for FlushFormat {
+impl SettingFormat<FlushMode> for FlushModeTextFormat {
     fn parse(text: &str) -> Result<FlushMode, String> {
         match text.to_ascii_lowercase().as_str() {
             "sync" => Ok(FlushMode::Sync),
@@ -104,9 +104,9 @@ impl SettingValue for BrokerRole {
 
 /// Text format of a list: paths or addresses, separated by `;` or `,`, or one URL, which may have
 /// these characters.
-pub(super) struct ListFormat;
+pub(super) struct ListSettingTextFormat;
 
-impl SettingFormat<Vec<String>> for ListFormat {
+impl SettingFormat<Vec<String>> for ListSettingTextFormat {
     fn parse(text: &str) -> Result<Vec<String>, String> {
         if ringmq_addresses::is_url(text) {
             return Ok(vec![text.trim().to_owned()]);
@@ -119,7 +119,7 @@ impl SettingFormat<Vec<String>> for ListFormat {
     }
 }
 
-impl SettingFormat<Vec<PathBuf>> for ListFormat {
+impl SettingFormat<Vec<PathBuf>> for ListSettingTextFormat {
     fn parse(text: &str) -> Result<Vec<PathBuf>, String> {
         if text.contains(":/") {
             return Err(format!("{text:?} has a colon between paths: separate them by `;`"));

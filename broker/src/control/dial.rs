@@ -23,7 +23,7 @@ pub(super) async fn connect(
         let options = socket2::SockRef::from(&socket);
         options.set_tcp_nodelay(true).context("setting TCP_NODELAY")?;
         options.set_tcp_user_timeout(Some(SILENCE_TIMEOUT)).context("setting TCP_USER_TIMEOUT")?;
-        dial.secure(server_name, socket).await.context("connecting with TLS")
+        dial.tls_handshake_if_enabled(server_name, socket).await.context("connecting with TLS")
     };
     timeout(CONNECT_TIMEOUT, connected)
         .await

@@ -1,10 +1,10 @@
 //! Election state shared between executors and control plane: the shards' status for the
 //! controller, and its decisions for the shards.
 
-use super::shared::{ControlState, lock};
+use super::shared::{ControlPlaneState, lock};
 use ringmq_core::config::{ElectedEpoch, InSyncSet};
-use ringmq_core::election::{DesiredRole, NextRole};
-use ringmq_core::replicate::view::ShardView;
+use ringmq_core::election::{DesiredRole, RestartRole};
+use ringmq_core::replicate::view::ShardReplicationView;
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,54 +20,54 @@ pub(crate) struct ControllerDirectives {
     /// A slave accepts no data from epochs below this one.
     pub(crate) promised_epoch: u32,
     /// The next master may be missing messages that consumers have seen.
-    pub(crate) may_lose: bool,
+    pub(crate) allows_message_loss: bool,
     /// A master waits for these slaves.
     pub(crate) in_sync: Option<Arc<InSyncSet>>,
-    /// See [`DesiredRole::roster`].
-    pub(crate) roster: Vec<u32>,
+    /// See [`DesiredRole::replica_numbers`].
+    pub(crate) known_replicas: Vec<u32>,
 }
 
 /// Election state that the executors and the control plane share.
 #[derive(Debug)]
 pub(super) struct SharedElectionState {
     /// A name server may run a controller, which needs the shards' views.
-    wants_views: AtomicBool,
+    needs_shard_views: AtomicBool,
     /// A controller elects the master.
     has_controller: AtomicBool,
-    /// See [`LocalReplica::is_confirmed`](ringmq_core::election::LocalReplica::is_confirmed).
-    is_confirmed: AtomicBool,
-    views: Vec<Mutex<ShardView>>,
+    /// See [`LocalReplica::has_had_complete_log`](ringmq_core::election::LocalReplica::has_had_complete_log).
+    has_had_complete_log: AtomicBool,
+    views: Vec<Mutex<ShardReplicationView>>,
     /// For each shard: when its executor began the current copy to the staging ring.
-    copy_starts: Vec<Mutex<Option<Instant>>>,
+    staging_copy_starts: Vec<Mutex<Option<Instant>>>,
     directives: Mutex<ControllerDirectives>,
     /// Incremented whenever the directives change.
-    version: AtomicU64,
-    next_role: Mutex<Option<NextRole>>,
+    directives_version: AtomicU64,
+    next_role: Mutex<Option<RestartRole>>,
     /// Sockets that wake the executors.
-    wakers: OnceLock<Vec<UnixStream>>,
+    executor_wakers: OnceLock<Vec<UnixStream>>,
 }
 
 impl SharedElectionState {
     pub(super) fn new(shards: u16) -> SharedElectionState {
         SharedElectionState {
-            wants_views: AtomicBool::new(false),
+            needs_shard_views: AtomicBool::new(false),
             has_controller: AtomicBool::new(false),
-            is_confirmed: AtomicBool::new(false),
+            has_had_complete_log: AtomicBool::new(false),
             views: (0..shards).map(|_| Mutex::default()).collect(),
-            copy_starts: (0..shards).map(|_| Mutex::default()).collect(),
+            staging_copy_starts: (0..shards).map(|_| Mutex::default()).collect(),
             directives: Mutex::default(),
-            version: AtomicU64::new(0),
+            directives_version: AtomicU64::new(0),
             next_role: Mutex::default(),
-            wakers: OnceLock::new(),
+            executor_wakers: OnceLock::new(),
         }
     }
 }
 
-impl ControlState {
+impl ControlPlaneState {
     /// Registers the sockets that wake the executors.
     pub(crate) fn set_wakers(&self, wakers: Vec<UnixStream>) {
         // A broker starts its executors once.
-        let _ = self.elections.wakers.set(wakers);
+        let _ = self.elections.executor_wakers.set(wakers);
     }
 
     /// Whether a controller elects the master.
@@ -76,18 +76,18 @@ impl ControlState {
     }
 
     /// Whether this process has had the complete log in its current role.
-    pub(crate) fn is_confirmed(&self) -> bool {
-        self.elections.is_confirmed.load(Ordering::Relaxed)
+    pub(crate) fn has_had_complete_log(&self) -> bool {
+        self.elections.has_had_complete_log.load(Ordering::Relaxed)
     }
 
     /// Whether the control plane reads the shards' views.
-    pub(crate) fn wants_views(&self) -> bool {
-        self.elections.wants_views.load(Ordering::Relaxed)
+    pub(crate) fn needs_shard_views(&self) -> bool {
+        self.elections.needs_shard_views.load(Ordering::Relaxed)
     }
 
     /// Publishes a shard's replication status for the controller. `is_urgent`: the controller is
     /// waiting for it.
-    pub(crate) fn publish_view(&self, shard: u16, view: ShardView, is_urgent: bool) {
+    pub(crate) fn publish_view(&self, shard: u16, view: ShardReplicationView, is_urgent: bool) {
         let Some(slot) = self.elections.views.get(usize::from(shard)) else { return };
         *lock(slot) = view;
         if is_urgent {
@@ -98,16 +98,16 @@ impl ControlState {
     /// Records the start (`Some`) or end (`None`) of a copy to the staging ring. An executor that
     /// is blocked in the copy cannot report that it is stuck.
     pub(crate) fn set_staging_copy_start(&self, shard: u16, since: Option<Instant>) {
-        *lock(&self.elections.copy_starts[usize::from(shard)]) = since;
+        *lock(&self.elections.staging_copy_starts[usize::from(shard)]) = since;
     }
 
     /// Returns the latest view of each shard, or `None` if some shards are not open yet.
-    pub(super) fn views(&self) -> Option<Vec<ShardView>> {
-        self.elections.wants_views.store(true, Ordering::Relaxed);
-        let mut views: Vec<ShardView> =
+    pub(super) fn shard_replication_views(&self) -> Option<Vec<ShardReplicationView>> {
+        self.elections.needs_shard_views.store(true, Ordering::Relaxed);
+        let mut views: Vec<ShardReplicationView> =
             self.elections.views.iter().map(|view| lock(view).clone()).collect();
-        for (view, since) in views.iter_mut().zip(&self.elections.copy_starts) {
-            view.is_stuck |=
+        for (view, since) in views.iter_mut().zip(&self.elections.staging_copy_starts) {
+            view.is_disk_stuck |=
                 lock(since).is_some_and(|since| since.elapsed() > STAGING_COPY_TIMEOUT);
         }
         views.iter().all(|view| view.is_open).then_some(views)
@@ -115,9 +115,16 @@ impl ControlState {
 
     /// Applies the controller's decision, and wakes the executors if their directives changed.
     pub(super) fn apply_desired_role(&self, desired: DesiredRole, is_confirmed: bool) {
-        let DesiredRole { promise, may_lose, master, in_sync, next, roster } = desired;
-        self.elections.is_confirmed.store(is_confirmed, Ordering::Relaxed);
-        let is_slave = in_sync.is_none() && next != Some(NextRole::Slave);
+        let DesiredRole {
+            epoch_to_promise: promise,
+            accepts_data_loss: may_lose,
+            master_address: master,
+            in_sync,
+            restart_as: next,
+            replica_numbers: roster,
+        } = desired;
+        self.elections.has_had_complete_log.store(is_confirmed, Ordering::Relaxed);
+        let is_slave = in_sync.is_none() && next != Some(RestartRole::Slave);
         self.elections.has_controller.store(true, Ordering::Relaxed);
         if is_slave && next.is_none() {
             self.set_master(master.as_deref());
@@ -127,18 +134,20 @@ impl ControlState {
         }
         let directives = ControllerDirectives {
             promised_epoch: promise,
-            may_lose,
+            allows_message_loss: may_lose,
             in_sync: in_sync.map(Arc::new),
-            roster,
+            known_replicas: roster,
         };
         let mut current = lock(&self.elections.directives);
         if *current == directives {
             return;
         }
         *current = directives;
-        self.elections.version.fetch_add(1, Ordering::Release);
+        self.elections.directives_version.fetch_add(1, Ordering::Release);
         drop(current);
-        for mut waker in self.elections.wakers.get().iter().flat_map(|wakers| wakers.iter()) {
+        for mut waker in
+            self.elections.executor_wakers.get().iter().flat_map(|wakers| wakers.iter())
+        {
             // A full socket already has a wake-up pending.
             let _ = waker.write(&[1]);
         }
@@ -146,27 +155,27 @@ impl ControlState {
 
     /// Returns the directives if they changed since `seen_version`, which it updates.
     pub(crate) fn poll_directives(&self, seen_version: &mut u64) -> Option<ControllerDirectives> {
-        let version = self.elections.version.load(Ordering::Acquire);
+        let version = self.elections.directives_version.load(Ordering::Acquire);
         (std::mem::replace(seen_version, version) != version)
             .then(|| lock(&self.elections.directives).clone())
     }
 
     /// If this master has lost its lease, schedules a restart in a new epoch without its slaves,
     /// which the controller cannot remove from the in-sync set. Returns whether it did.
-    pub(crate) fn continue_without_slaves(&self) -> bool {
-        let views = self.views().unwrap_or_default();
+    pub(crate) fn restart_alone_if_lease_lost(&self) -> bool {
+        let views = self.shard_replication_views().unwrap_or_default();
         let epoch = views.iter().map(|view| view.epoch).max().unwrap_or(0) + 1;
         let has_lost_lease = views.iter().any(|view| view.is_master && view.is_lease_expired);
         if has_lost_lease {
             let in_sync = InSyncSet { version: 1, members: Vec::new() };
-            let next = NextRole::Master(ElectedEpoch { epoch, in_sync }, 0);
+            let next = RestartRole::Master(ElectedEpoch { epoch, in_sync }, 0);
             lock(&self.elections.next_role).get_or_insert(next);
         }
         has_lost_lease
     }
 
     /// Returns the role in which the broker must restart, if any.
-    pub(crate) fn pending_role(&self) -> Option<NextRole> {
+    pub(crate) fn pending_role(&self) -> Option<RestartRole> {
         lock(&self.elections.next_role).clone()
     }
 }
@@ -177,11 +186,15 @@ mod tests {
 
     #[test]
     fn a_shard_is_stuck_while_a_copy_blocks_its_executor() {
-        let shared = ControlState::new(1);
-        shared.publish_view(0, ShardView { is_open: true, ..ShardView::default() }, false);
+        let shared = ControlPlaneState::new(1);
+        shared.publish_view(
+            0,
+            ShardReplicationView { is_open: true, ..ShardReplicationView::default() },
+            false,
+        );
         for since in [Some(Instant::now() - 2 * STAGING_COPY_TIMEOUT), None] {
             shared.set_staging_copy_start(0, since);
-            assert_eq!(shared.views().unwrap()[0].is_stuck, since.is_some());
+            assert_eq!(shared.shard_replication_views().unwrap()[0].is_disk_stuck, since.is_some());
         }
     }
 }

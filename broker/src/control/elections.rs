@@ -3,10 +3,12 @@
 //! This broker's election state is in [`ElectionParticipant`], which all connections share. Every request may
 //! be sent on several of them: duplicates have no effect.
 
-use super::ControlConfig;
+use super::ControlPlaneConfig;
 use super::session::NamesrvSession;
-use ringmq_core::election::{ElectionParticipant, InSyncChange, ReplicaSetEntry, ReplicaStanding};
-use ringmq_core::replicate::view::ShardView;
+use ringmq_core::election::{
+    ControllerRegistration, ElectionParticipant, InSyncChange, ReplicaSetEntry,
+};
+use ringmq_core::replicate::view::ShardReplicationView;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::controller::{
     ChangeInSync, ChangeInSyncArgs, PromiseEpoch, PromiseEpochArgs, RegisterReplica,
@@ -31,10 +33,10 @@ const WATCH_TIMEOUT_MS: u32 = 10_000;
 #[derive(Debug, Default)]
 pub(super) struct ControllerSession {
     /// The name server has no controller.
-    is_disabled: bool,
-    registered: Option<ReplicaStanding>,
+    has_no_controller: bool,
+    registered: Option<ControllerRegistration>,
     /// The registration got a response; `is_accepted` says whether it succeeded.
-    has_response: bool,
+    has_register_response: bool,
     is_accepted: bool,
     retry_at: Option<Instant>,
     is_watching: bool,
@@ -46,43 +48,48 @@ pub(super) struct ControllerSession {
     last_step_down: Option<(u64, Instant)>,
 }
 
-fn is_due<T: PartialEq>(last: &Option<(T, Instant)>, request: &T, now: Instant) -> bool {
+fn is_new_or_resend_due<T: PartialEq>(
+    last: &Option<(T, Instant)>,
+    request: &T,
+    now: Instant,
+) -> bool {
     last.as_ref().is_none_or(|(sent, at)| sent != request || now >= *at + RESEND_INTERVAL)
 }
 
 impl ControllerSession {
     /// Whether a controller has accepted this broker, and so expects heartbeats.
     pub(super) fn is_active(&self) -> bool {
-        self.is_accepted && !self.is_disabled
+        self.is_accepted && !self.has_no_controller
     }
 
     /// Whether the controller may still report that another broker is the master, in which case the
     /// name server would reject this one.
-    pub(super) fn is_pending(&self) -> bool {
-        !self.is_disabled && !self.has_response
+    pub(super) fn awaits_register_response(&self) -> bool {
+        !self.has_no_controller && !self.has_register_response
     }
 
     /// Appends all controller requests that are due to `out`.
     pub(super) fn append_due_requests(
         &mut self,
-        config: &ControlConfig,
+        config: &ControlPlaneConfig,
         candidate: &ElectionParticipant,
-        views: &[ShardView],
+        views: &[ShardReplicationView],
         session: &mut NamesrvSession,
         out: &mut Vec<u8>,
     ) {
         let now = Instant::now();
-        if self.is_disabled || self.retry_at.is_some_and(|retry| now < retry) {
+        if self.has_no_controller || self.retry_at.is_some_and(|retry| now < retry) {
             return;
         }
         let me = candidate.local_replica();
         let set = &config.broker;
         let address = &config.advertise;
         let id = views.first().map_or(0, |view| view.replica_id);
-        let shards: Vec<_> = views.iter().map(|view| ShardLog::new(view.end, view.epoch)).collect();
+        let shards: Vec<_> =
+            views.iter().map(|view| ShardLog::new(view.log_end, view.epoch)).collect();
         let watermarks: Vec<_> = views.iter().map(|view| view.watermark).collect();
         let leads = candidate.master_epoch(views);
-        if let Some(standing) = candidate.registration(views, self.registered) {
+        if let Some(standing) = candidate.registration_to_send(views, self.registered) {
             self.registered = Some(standing);
             self.retry_at = None;
             return session.request(out, Opcode::RegisterReplica, |fbb| {
@@ -90,17 +97,17 @@ impl ControllerSession {
                 let address = fbb.create_string(address);
                 let args = RegisterReplicaArgs {
                     set: Some(set),
-                    replica: me.replica,
+                    replica: me.replica_number,
                     id,
                     run: me.incarnation,
                     address: Some(address),
                     cluster: Some(fbb.create_string(&config.cluster)),
                     shards: Some(fbb.create_vector(&shards)),
-                    promised: standing.promised,
+                    promised: standing.promised_epoch,
                     leads: standing.master_epoch,
-                    claims: me.claims_master,
+                    claims: me.is_configured_master,
                     votes: true,
-                    roster: Some(fbb.create_vector(candidate.roster(views))),
+                    roster: Some(fbb.create_vector(candidate.replicas_controller_awaits(views))),
                 };
                 RegisterReplica::create(fbb, &args)
             });
@@ -122,12 +129,13 @@ impl ControllerSession {
         let has_lease = views.iter().all(|view| !view.is_lease_expired);
         if has_lease && self.reported_at.is_none_or(|at| now >= at + RESEND_INTERVAL) {
             self.reported_at = Some(now);
-            let reached = if leads > 0 { candidate.members_in_epoch(views) } else { Vec::new() };
+            let reached =
+                if leads > 0 { candidate.replicas_caught_up_to_epoch(views) } else { Vec::new() };
             let watermarks = if leads > 0 { &watermarks[..] } else { &[] };
             session.request(out, Opcode::ReportReplica, |fbb| {
                 let args = ReportReplicaArgs {
                     set: Some(fbb.create_string(set)),
-                    replica: me.replica,
+                    replica: me.replica_number,
                     id,
                     run: me.incarnation,
                     shards: Some(fbb.create_vector(&shards)),
@@ -136,17 +144,24 @@ impl ControllerSession {
                     watermarks: Some(fbb.create_vector(watermarks)),
                     reached: Some(fbb.create_vector(&reached)),
                     wall_ms: super::wall_ms(),
-                    full: views.iter().any(|view| view.is_full),
+                    full: views.iter().any(|view| view.is_disk_full),
                     lacks_master: views.iter().any(|view| view.is_master_silent),
                 };
                 ReportReplica::create(fbb, &args)
             });
         }
-        if let Some(change) =
-            candidate.requested_change().filter(|c| is_due(&self.last_change, c, now))
+        if let Some(change) = candidate
+            .in_sync_change_to_request()
+            .filter(|c| is_new_or_resend_due(&self.last_change, c, now))
         {
             self.last_change = Some((change, now));
-            let InSyncChange { epoch, version, replica, id, add } = change;
+            let InSyncChange {
+                epoch,
+                version,
+                replica_number: replica,
+                disk_id: id,
+                is_joining: add,
+            } = change;
             session.request(out, Opcode::ChangeInSync, |fbb| {
                 let set = Some(fbb.create_string(set));
                 let min_in_sync = views.first().map_or(0, |view| view.min_in_sync);
@@ -155,12 +170,15 @@ impl ControllerSession {
             });
         }
         let change = candidate.entry().revision;
-        if candidate.wants_failover(views) && is_due(&self.last_step_down, &change, now) {
+        if candidate.wants_failover(views)
+            && is_new_or_resend_due(&self.last_step_down, &change, now)
+        {
             self.last_step_down = Some((change, now));
             self.step_down(config, candidate, views, session, out);
         }
-        if let Some(epoch) =
-            candidate.promised_epoch(views).filter(|e| is_due(&self.last_promise, e, now))
+        if let Some(epoch) = candidate
+            .promised_epoch(views)
+            .filter(|e| is_new_or_resend_due(&self.last_promise, e, now))
         {
             self.last_promise = Some((epoch, now));
             let crashed = views.iter().any(|view| view.has_crashed);
@@ -168,12 +186,12 @@ impl ControllerSession {
                 let args = PromiseEpochArgs {
                     set: Some(fbb.create_string(set)),
                     epoch,
-                    replica: me.replica,
+                    replica: me.replica_number,
                     id,
                     shards: Some(fbb.create_vector(&shards)),
                     damaged: views.iter().any(|view| view.is_corrupt),
                     crashed,
-                    restarted: !me.is_confirmed,
+                    restarted: !me.has_had_complete_log,
                     watermarks: Some(fbb.create_vector(&watermarks)),
                 };
                 PromiseEpoch::create(fbb, &args)
@@ -185,9 +203,9 @@ impl ControllerSession {
     /// elected at once.
     pub(super) fn step_down(
         &self,
-        config: &ControlConfig,
+        config: &ControlPlaneConfig,
         candidate: &ElectionParticipant,
-        views: &[ShardView],
+        views: &[ShardReplicationView],
         session: &mut NamesrvSession,
         out: &mut Vec<u8>,
     ) {
@@ -196,8 +214,8 @@ impl ControllerSession {
             session.request(out, Opcode::StepDown, |fbb| {
                 let set = Some(fbb.create_string(&config.broker));
                 let epoch = entry.epoch;
-                let version = entry.version;
-                let replica = candidate.local_replica().replica;
+                let version = entry.in_sync_version;
+                let replica = candidate.local_replica().replica_number;
                 StepDown::create(fbb, &StepDownArgs { set, epoch, version, replica })
             });
         }
@@ -210,7 +228,7 @@ impl ControllerSession {
         frame: &Frame<'_>,
     ) -> Option<ReplicaSetEntry> {
         let status = frame.header.status();
-        self.has_response |= opcode == Opcode::RegisterReplica;
+        self.has_register_response |= opcode == Opcode::RegisterReplica;
         if opcode == Opcode::WatchSet {
             self.is_watching = false;
         }
@@ -229,7 +247,7 @@ impl ControllerSession {
         let reason =
             rejection.and_then(|rejection| rejection.message()).unwrap_or("no reason given");
         match (status, opcode) {
-            (Status::Unsupported | Status::UnknownOpcode, _) => self.is_disabled = true,
+            (Status::Unsupported | Status::UnknownOpcode, _) => self.has_no_controller = true,
             (_, Opcode::RegisterReplica) => {
                 let is_unexpected = !matches!(status, Status::NotReady | Status::EpochMismatch);
                 if is_unexpected && self.retry_at.is_none() {

@@ -4,7 +4,7 @@
 //! full disk, are reported by `/readyz`.
 
 use super::scrape::MetricsExporter;
-use super::{ControlConfig, ControlState, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState, until_stopped};
 use crate::net::listen::{self, PortReservation};
 use anyhow::Context as _;
 use ringmq_service::http::{self, StatusReporter};
@@ -27,8 +27,8 @@ pub(super) fn bind(
 /// Serves until the control plane stops. Returns at once if there is no listener.
 pub(super) async fn run(
     listener: Option<std::net::TcpListener>,
-    config: ControlConfig,
-    shared: Arc<ControlState>,
+    config: ControlPlaneConfig,
+    shared: Arc<ControlPlaneState>,
     mut stopped: watch::Receiver<bool>,
 ) {
     let Some(listener) = listener else { return };
@@ -43,8 +43,11 @@ pub(super) async fn run(
         shared.clone(),
         config.dial.clone(),
     );
-    let report =
-        Arc::new(BrokerHealthReport { scraper, shared, has_name_servers: !config.is_standalone() });
+    let report = Arc::new(BrokerHealthReport {
+        scraper,
+        shared,
+        has_name_servers: !config.has_no_name_server(),
+    });
     tokio::select! {
         () = http::serve(listener, config.dial.tls().cloned(), config.metrics_token, report) => {}
         () = until_stopped(&mut stopped) => {}
@@ -53,7 +56,7 @@ pub(super) async fn run(
 
 struct BrokerHealthReport {
     scraper: MetricsExporter,
-    shared: Arc<ControlState>,
+    shared: Arc<ControlPlaneState>,
     has_name_servers: bool,
 }
 
@@ -67,7 +70,7 @@ impl StatusReporter for BrokerHealthReport {
             return Err(reason);
         }
         // A restart would not cure this, and clients that know the broker are served.
-        if self.has_name_servers && self.shared.link_count() == 0 {
+        if self.has_name_servers && self.shared.namesrv_link_count() == 0 {
             let text =
                 "ready, but registered at no name server: new clients do not find this broker";
             return Ok(text.to_owned());

@@ -10,9 +10,9 @@
 
 use super::peer::ServerConnection;
 use super::shared::lock;
-use super::{ControlConfig, ControlState, missed_users, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState, missed_users, until_stopped};
 use anyhow::Context;
-use ringmq_core::metadata_sync::{MetadataSync, PeerBrokers, PeerLink};
+use ringmq_core::metadata_sync::{MetadataSync, MetadataSyncRuntime, PeerBrokers};
 use ringmq_core::moves::MoverTransport;
 use ringmq_schema::admin::Definitions;
 use ringmq_schema::frame;
@@ -48,41 +48,41 @@ pub(super) struct ListedBroker {
 
 /// One connection to each master, this one included.
 struct PeerConnections<'a> {
-    config: &'a ControlConfig,
-    shared: &'a ControlState,
-    listed: watch::Receiver<Option<Vec<ListedBroker>>>,
+    config: &'a ControlPlaneConfig,
+    shared: &'a ControlPlaneState,
+    listed_brokers: watch::Receiver<Option<Vec<ListedBroker>>>,
     /// Idle connections by broker name and instance. One that is in use is taken out, so that a
     /// cancelled request closes it.
     idle: RefCell<BTreeMap<(String, u64), ServerConnection>>,
 }
 
 struct MetadataSyncTask<'a> {
-    config: &'a ControlConfig,
-    shared: &'a Arc<ControlState>,
-    exchange: MetadataSync<PeerConnections<'a>>,
-    logged: LoggedWarnings,
+    config: &'a ControlPlaneConfig,
+    shared: &'a Arc<ControlPlaneState>,
+    metadata_sync: MetadataSync<PeerConnections<'a>>,
+    logged: AlreadyLoggedWarnings,
 }
 
 #[derive(Default)]
-struct LoggedWarnings {
-    functions: bool,
-    retention: bool,
-    file: bool,
+struct AlreadyLoggedWarnings {
+    functions_blocked: bool,
+    retention_blocked: bool,
+    peers_file_error: bool,
 }
 
 /// Runs until the control plane stops. `listed` is `None` until a name server has listed the
 /// brokers.
 pub(super) async fn run(
-    config: ControlConfig,
-    shared: Arc<ControlState>,
+    config: ControlPlaneConfig,
+    shared: Arc<ControlPlaneState>,
     mut listed: watch::Receiver<Option<Vec<ListedBroker>>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    if config.is_standalone() {
-        return shared.mark_synced();
+    if config.has_no_name_server() {
+        return shared.mark_metadata_synced();
     }
     if config.local_address.is_none() {
-        shared.mark_synced();
+        shared.mark_metadata_synced();
     }
     let config = &config;
     let shared = &shared;
@@ -92,7 +92,7 @@ pub(super) async fn run(
             sleep(READY_POLL_INTERVAL).await;
         }
         sleep(INITIAL_SYNC_TIMEOUT).await;
-        shared.roster.peers().finish_startup();
+        shared.peer_store.peers().finish_startup();
     };
     let work = async {
         while !shared.is_ready() {
@@ -100,11 +100,17 @@ pub(super) async fn run(
         }
         // An error means that the links have ended, and with them the control plane.
         let _ = listed.wait_for(Option::is_some).await;
-        let link = PeerConnections { config, shared, listed, idle: RefCell::default() };
+        let link =
+            PeerConnections { config, shared, listed_brokers: listed, idle: RefCell::default() };
         let exchange = MetadataSync::new(&config.broker, link);
-        MetadataSyncTask { config, shared, exchange, logged: LoggedWarnings::default() }
-            .run()
-            .await;
+        MetadataSyncTask {
+            config,
+            shared,
+            metadata_sync: exchange,
+            logged: AlreadyLoggedWarnings::default(),
+        }
+        .run()
+        .await;
     };
     tokio::select! {
         _ = async { tokio::join!(limit_start, work) } => {}
@@ -121,36 +127,38 @@ impl MetadataSyncTask<'_> {
                 "not all brokers reported their changes within {INITIAL_SYNC_TIMEOUT:?}; the broker registers now and keeps asking"
             );
         }
-        self.shared.roster.peers().finish_startup();
-        self.shared.mark_synced();
+        self.shared.peer_store.peers().finish_startup();
+        self.shared.mark_metadata_synced();
         loop {
             let needs_full_sync =
-                timeout(SYNC_INTERVAL, self.shared.roster.resync_needed.notified()).await.is_ok();
+                timeout(SYNC_INTERVAL, self.shared.peer_store.resync_needed.notified())
+                    .await
+                    .is_ok();
             if needs_full_sync {
                 self.merge_missed_users().await;
             }
             self.sync_round(needs_full_sync).await;
             self.persist_peer_names().await;
-            self.log_waits();
+            self.warn_about_unsynced_peers();
         }
     }
 
     async fn sync_round(&mut self, all: bool) {
         if self.config.local_address.is_some() {
-            for (peer, error) in self.exchange.sync_round(all).await {
+            for (peer, error) in self.metadata_sync.sync_round(all).await {
                 tracing::debug!("definitions of broker {peer}: {error}");
             }
         }
     }
 
     async fn persist_peer_names(&mut self) {
-        if self.shared.roster.is_stored() {
+        if self.shared.peer_store.are_files_up_to_date() {
             return;
         }
         let shared = Arc::clone(self.shared);
-        let stored = tokio::task::spawn_blocking(move || shared.roster.store()).await;
+        let stored = tokio::task::spawn_blocking(move || shared.peer_store.store()).await;
         let error = stored.map_err(anyhow::Error::from).flatten().err();
-        let was_logged = std::mem::replace(&mut self.logged.file, error.is_some());
+        let was_logged = std::mem::replace(&mut self.logged.peers_file_error, error.is_some());
         if let Some(error) = error.filter(|_| !was_logged) {
             tracing::warn!("the names of the other brokers are not stored: {error:#}");
         }
@@ -159,13 +167,13 @@ impl MetadataSyncTask<'_> {
     async fn merge_missed_users(&mut self) {
         let mut has_more = self.config.local_address.is_some();
         while std::mem::take(&mut has_more) {
-            for page in missed_users::query_all(self.config, self.shared).await {
+            for page in missed_users::query_all_name_servers(self.config, self.shared).await {
                 let is_truncated =
                     frame::read_large_table::<Definitions<'_>>(&page).is_ok_and(|it| it.more());
                 let before = lock(&self.shared.users).last_sequence();
-                match self.exchange.merge(&page).await {
+                match self.metadata_sync.merge(&page).await {
                     Ok(unmerged) => {
-                        has_more |= (is_truncated || unmerged.definitions)
+                        has_more |= (is_truncated || unmerged.has_unmerged_definitions)
                             && lock(&self.shared.users).last_sequence() > before;
                     }
                     Err(error) => tracing::warn!(
@@ -176,14 +184,14 @@ impl MetadataSyncTask<'_> {
         }
     }
 
-    fn log_waits(&mut self) {
-        let roster = &self.shared.roster;
+    fn warn_about_unsynced_peers(&mut self) {
+        let roster = &self.shared.peer_store;
         let now_us = roster.now_us();
         let unreached = roster.peers().unsynced_peers(now_us).join(",");
         let functions = self.shared.has_functions()
-            && !roster.calls_unconfirmed.load(Ordering::Relaxed)
+            && !roster.allows_unconfirmed_functions.load(Ordering::Relaxed)
             && !roster.peers().has_all_functions(now_us);
-        match (std::mem::replace(&mut self.logged.functions, functions), functions) {
+        match (std::mem::replace(&mut self.logged.functions_blocked, functions), functions) {
             (false, true) => tracing::warn!(
                 unreached,
                 "this broker may have missed a deploy, so consumers that call functions wait until it \
@@ -193,8 +201,8 @@ impl MetadataSyncTask<'_> {
             _ => {}
         }
         let retention =
-            !unreached.is_empty() && roster.peers().waited_us(now_us) >= WAIT_WARNING_US;
-        match (std::mem::replace(&mut self.logged.retention, retention), retention) {
+            !unreached.is_empty() && roster.peers().us_since_caught_up(now_us) >= WAIT_WARNING_US;
+        match (std::mem::replace(&mut self.logged.retention_blocked, retention), retention) {
             (false, true) => tracing::warn!(
                 unreached,
                 "this broker may have missed a change of a topic, so retention waits for the other \
@@ -210,7 +218,7 @@ impl PeerConnections<'_> {
     /// Returns a master as the name servers list it. Also closes the connections to those that are
     /// gone.
     fn find_master(&self, broker: &str) -> Option<ListedBroker> {
-        let listed = self.listed.borrow();
+        let listed = self.listed_brokers.borrow();
         let masters = || listed.iter().flatten().filter(|it| it.is_master);
         self.idle.borrow_mut().retain(|(name, instance), _| {
             *name == self.config.broker
@@ -220,7 +228,7 @@ impl PeerConnections<'_> {
     }
 
     async fn round_trip(&self, broker: &str, request: &[u8]) -> anyhow::Result<Vec<u8>> {
-        let ControlConfig { dial, advertise, cluster, broker: own_name, .. } = self.config;
+        let ControlPlaneConfig { dial, advertise, cluster, broker: own_name, .. } = self.config;
         let known = self.find_master(broker);
         let key = (broker.to_owned(), known.as_ref().map_or(0, |it| it.instance));
         let idle = self.idle.borrow_mut().remove(&key);
@@ -265,12 +273,12 @@ impl MoverTransport for PeerConnections<'_> {
     }
 
     fn now_us(&self) -> u64 {
-        self.shared.roster.now_us()
+        self.shared.peer_store.now_us()
     }
 }
 
-impl PeerLink for PeerConnections<'_> {
+impl MetadataSyncRuntime for PeerConnections<'_> {
     fn peers(&self) -> impl DerefMut<Target = PeerBrokers> {
-        self.shared.roster.peers()
+        self.shared.peer_store.peers()
     }
 }

@@ -4,9 +4,9 @@
 //! Names and labels are those of RocketMQ 5 where it has the same metric. Others start with
 //! `ringmq_`. The counters of a shard count from the time at which it was opened.
 
-use super::shared::{ControlState, PublishedMetrics, ShardLatencies};
+use super::shared::{ControlPlaneState, PublishedMetrics, ShardLatencies};
 use hdrhistogram::Histogram;
-use ringmq_core::FunctionUsage;
+use ringmq_core::FilterFunctionStats;
 use ringmq_core::discard::DiscardReason;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ pub enum MetricKind {
     /// Cumulative counts by size, in seconds.
     Histogram,
     /// Always 1. The information is in its labels.
-    Build,
+    BuildInfo,
 }
 
 /// Name, type and help text of one metric, and the source of its value.
@@ -44,11 +44,11 @@ impl fmt::Debug for BrokerMetric {
 
 /// A consumer group's lag on one topic, summed over all shards.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct TotalLag {
+pub(super) struct GroupTopicLagTotal {
     pub(super) messages: u64,
     pub(super) in_flight: u64,
     pub(super) oldest_ms: i64,
-    pub(super) attempts: ringmq_core::AttemptCounts,
+    pub(super) attempts: ringmq_core::DeliveryAttemptCounts,
 }
 
 /// Where a scrape reads the value of a metric.
@@ -58,13 +58,13 @@ pub(super) enum MetricSource {
     Latency(fn(&ShardLatencies) -> &Histogram<u64>),
     TimerLateness,
     MembersLeft,
-    ByReason(fn(&PublishedMetrics, DiscardReason) -> Option<u64>),
-    Function(fn(&FunctionUsage) -> u64),
+    ByDiscardReason(fn(&PublishedMetrics, DiscardReason) -> Option<u64>),
+    Function(fn(&FilterFunctionStats) -> u64),
     FunctionFaults,
-    Lag(fn(&TotalLag, i64) -> f64),
-    ShardFlags(fn(&ControlState) -> Vec<bool>),
-    Broker(fn(&ControlState) -> i64),
-    Total(fn(&ControlState) -> &AtomicU64),
+    Lag(fn(&GroupTopicLagTotal, i64) -> f64),
+    ShardFlags(fn(&ControlPlaneState) -> Vec<bool>),
+    BrokerGauge(fn(&ControlPlaneState) -> i64),
+    BrokerCounter(fn(&ControlPlaneState) -> &AtomicU64),
     AwaitedPeers,
     Certificate,
     Build,
@@ -81,7 +81,7 @@ const fn counter(
 const fn function_counter(
     name: &'static str,
     help: &'static str,
-    source: fn(&FunctionUsage) -> u64,
+    source: fn(&FilterFunctionStats) -> u64,
 ) -> BrokerMetric {
     BrokerMetric { name, kind: MetricKind::Counter, help, source: MetricSource::Function(source) }
 }
@@ -105,17 +105,22 @@ const fn histogram(
 const fn broker_gauge(
     name: &'static str,
     help: &'static str,
-    source: fn(&ControlState) -> i64,
+    source: fn(&ControlPlaneState) -> i64,
 ) -> BrokerMetric {
-    BrokerMetric { name, kind: MetricKind::Gauge, help, source: MetricSource::Broker(source) }
+    BrokerMetric { name, kind: MetricKind::Gauge, help, source: MetricSource::BrokerGauge(source) }
 }
 
 const fn broker_counter(
     name: &'static str,
     help: &'static str,
-    source: fn(&ControlState) -> &AtomicU64,
+    source: fn(&ControlPlaneState) -> &AtomicU64,
 ) -> BrokerMetric {
-    BrokerMetric { name, kind: MetricKind::Counter, help, source: MetricSource::Total(source) }
+    BrokerMetric {
+        name,
+        kind: MetricKind::Counter,
+        help,
+        source: MetricSource::BrokerCounter(source),
+    }
 }
 
 /// Every metric, in the order of a scrape.
@@ -129,11 +134,11 @@ pub const METRICS: &[BrokerMetric] = &[
     histogram(
         "ringmq_append_seconds",
         "Time from a record's arrival to its acknowledgement.",
-        |l| &l.append,
+        |l| &l.append_to_ack,
     ),
     histogram("ringmq_flush_seconds", "Duration of one durable write or sync.", |l| &l.flush),
     histogram("ringmq_index_write_seconds", "Time to write the index of one segment.", |l| {
-        &l.index
+        &l.index_write
     }),
     gauge("ringmq_log_appended_position", "End of the log in memory.", |p| p.stats.appended),
     gauge("ringmq_log_written_position", "End of the log that was written to the device.", |p| {
@@ -405,14 +410,14 @@ pub const METRICS: &[BrokerMetric] = &[
         kind: MetricKind::Counter,
         help: "Messages that this broker removed, by `reason`: command, retention, cancelled, \
                moved, deleted or conflict.",
-        source: MetricSource::ByReason(|p, reason| Some(p.stats.discarded.count(reason))),
+        source: MetricSource::ByDiscardReason(|p, reason| Some(p.stats.discarded.count(reason))),
     },
     BrokerMetric {
         name: "ringmq_trash_messages",
         kind: MetricKind::Gauge,
         help: "Messages in the trash, by `reason`: moved, deleted or conflict.",
-        source: MetricSource::ByReason(|p, reason| {
-            reason.is_trashed().then(|| p.stats.trashed.count(reason))
+        source: MetricSource::ByDiscardReason(|p, reason| {
+            reason.goes_to_trash().then(|| p.stats.trashed.count(reason))
         }),
     },
     counter("ringmq_snapshots_total", "Snapshots of the state written.", |p| p.stats.snapshots),
@@ -514,7 +519,7 @@ pub const METRICS: &[BrokerMetric] = &[
         kind: MetricKind::Gauge,
         help: "A group's delivery attempts of the last 20 to 40 s in which it was active, or its \
                last 10 to 20. It is 0 after 10 idle minutes.",
-        source: MetricSource::Lag(|lag, _| lag.attempts.all as f64),
+        source: MetricSource::Lag(|lag, _| lag.attempts.total as f64),
     },
     BrokerMetric {
         name: "ringmq_consumer_recent_failures",
@@ -532,24 +537,24 @@ pub const METRICS: &[BrokerMetric] = &[
         name: "ringmq_shard_failed",
         kind: MetricKind::Gauge,
         help: "1 when the shard stopped writing after a disk error.",
-        source: MetricSource::ShardFlags(ControlState::failed_shards),
+        source: MetricSource::ShardFlags(ControlPlaneState::failed_shards),
     },
     BrokerMetric {
         name: "ringmq_shard_refuses_messages",
         kind: MetricKind::Gauge,
         help: "1 while the shard rejects messages because its disk is full or its slaves are \
                unreachable.",
-        source: MetricSource::ShardFlags(ControlState::rejecting_shards),
+        source: MetricSource::ShardFlags(ControlPlaneState::rejecting_shards),
     },
     broker_gauge(
         "ringmq_disk_free_bytes",
         "Bytes free on the disk of the data directory, or on the fullest of several.",
-        |s| s.disk.0.load(Ordering::Relaxed),
+        |s| s.disk_free_and_min_bytes.0.load(Ordering::Relaxed),
     ),
     broker_gauge(
         "ringmq_disk_watermark_bytes",
         "Minimum free disk space, in bytes. Below it, messages are rejected.",
-        |s| s.disk.1.load(Ordering::Relaxed),
+        |s| s.disk_free_and_min_bytes.1.load(Ordering::Relaxed),
     ),
     broker_gauge(
         "ringmq_truncated_files",
@@ -563,26 +568,26 @@ pub const METRICS: &[BrokerMetric] = &[
         source: MetricSource::AwaitedPeers,
     },
     broker_counter("ringmq_transfer_bytes_total", "Bytes sent from file to socket.", |s| {
-        &s.transferred
+        &s.file_to_socket_bytes
     }),
     broker_counter(
         "ringmq_segments_recycled_total",
         "Removed segments whose files were reused for new segments.",
-        |s| &s.recycled,
+        |s| &s.recycled_segments,
     ),
     broker_counter(
         "ringmq_quota_refusals_total",
         "Requests rejected because their user exceeded a connection or byte rate quota.",
         |s| &s.over_quota,
     ),
-    broker_gauge("ringmq_connections", "Connections open.", ControlState::connection_count),
+    broker_gauge("ringmq_connections", "Connections open.", ControlPlaneState::connection_count),
     broker_gauge("ringmq_ready", "1 when the broker is ready to serve requests.", |s| {
         i64::from(s.unavailable_reason().is_none())
     }),
     broker_gauge(
         "ringmq_namesrv_links",
         "Name servers that the broker is registered with.",
-        ControlState::link_count,
+        ControlPlaneState::namesrv_link_count,
     ),
     BrokerMetric {
         name: "ringmq_certificate_expiry_seconds",
@@ -592,7 +597,7 @@ pub const METRICS: &[BrokerMetric] = &[
     },
     BrokerMetric {
         name: "ringmq_build_info",
-        kind: MetricKind::Build,
+        kind: MetricKind::BuildInfo,
         help: "Version of the broker.",
         source: MetricSource::Build,
     },

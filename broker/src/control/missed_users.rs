@@ -5,7 +5,7 @@
 
 use super::peer::ServerConnection;
 use super::shared::lock;
-use super::{ControlConfig, ControlState, users};
+use super::{ControlPlaneConfig, ControlPlaneState, users};
 use ringmq_schema::admin::Definitions;
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
@@ -19,14 +19,17 @@ use tokio::time::timeout;
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Queries all name servers. Returns encoded `Definitions` tables with the newer users.
-pub(super) async fn query_all(config: &ControlConfig, shared: &Arc<ControlState>) -> Vec<Vec<u8>> {
+pub(super) async fn query_all_name_servers(
+    config: &ControlPlaneConfig,
+    shared: &Arc<ControlPlaneState>,
+) -> Vec<Vec<u8>> {
     if config.dial.credentials().is_none() || lock(&shared.users).last_sequence() == 0 {
         return Vec::new();
     }
     let mut queries = JoinSet::new();
     let mut pages = Vec::new();
     for (address, (name, _)) in shared.name_servers() {
-        queries.spawn(query_one(config.clone(), Arc::clone(shared), address, name));
+        queries.spawn(query_one_name_server(config.clone(), Arc::clone(shared), address, name));
     }
     let mut max_wait = Duration::MAX;
     while let Ok(Some(Ok(result))) = timeout(max_wait, queries.join_next()).await {
@@ -41,9 +44,9 @@ pub(super) async fn query_all(config: &ControlConfig, shared: &Arc<ControlState>
     pages
 }
 
-async fn query_one(
-    config: ControlConfig,
-    shared: Arc<ControlState>,
+async fn query_one_name_server(
+    config: ControlPlaneConfig,
+    shared: Arc<ControlPlaneState>,
     address: SocketAddr,
     name: String,
 ) -> anyhow::Result<Vec<Vec<u8>>> {

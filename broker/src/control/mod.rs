@@ -2,7 +2,7 @@
 //!
 //! It registers at the name servers and receives their routes (`namesrv_link`), compares topics and
 //! groups with other brokers (`metadata_sync`), moves queues (`moves`), and serves metrics and
-//! health (`http`). Executors and this thread communicate only through [`ControlState`], which never
+//! health (`http`). Executors and this thread communicate only through [`ControlPlaneState`], which never
 //! makes an executor wait: a stalled executor does not block a scrape, and a stuck name server does
 //! not block an executor.
 
@@ -30,7 +30,7 @@ mod users;
 pub(crate) use election_state::ControllerDirectives;
 pub use metrics::{BrokerMetric, METRICS, MetricKind};
 pub(crate) use scrape::MetricsExporter;
-pub use shared::{ControlState, ShardLatencies};
+pub use shared::{ControlPlaneState, ShardLatencies};
 
 use crate::net::listen::PortReservation;
 use anyhow::{Context, anyhow, bail};
@@ -50,7 +50,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Identity of the broker, and the servers that it talks to.
 #[derive(Debug, Clone)]
-pub struct ControlConfig {
+pub struct ControlPlaneConfig {
     /// Cluster name.
     pub cluster: String,
     /// Broker name, shared by its replica set.
@@ -66,7 +66,7 @@ pub struct ControlConfig {
     /// host:port that clients use.
     pub advertise: String,
     /// ID of this incarnation, different at every start.
-    pub instance: u64,
+    pub incarnation_id: u64,
     /// Number of shards.
     pub shards: u16,
     /// Identity of the data directory.
@@ -86,7 +86,7 @@ pub struct ControlConfig {
     /// Interval for polling `endpoint`.
     pub namesrv_poll: Duration,
     /// Interval between DNS lookups of the name servers.
-    pub namesrv_lookup: Duration,
+    pub namesrv_dns_interval: Duration,
     /// Where to serve `/metrics`, `/healthz` and `/readyz`; port 0 picks one.
     pub http_listen: Option<SocketAddr>,
     /// Bearer token that `/metrics` requires.
@@ -95,18 +95,18 @@ pub struct ControlConfig {
     pub dial: PeerDialer,
 }
 
-impl ControlConfig {
+impl ControlPlaneConfig {
     /// Whether there will never be a name server.
-    fn is_standalone(&self) -> bool {
+    fn has_no_name_server(&self) -> bool {
         self.namesrv.is_empty() && self.endpoint.is_none()
     }
 }
 
 #[cfg(test)]
-impl ControlConfig {
+impl ControlPlaneConfig {
     /// A test configuration without name servers.
-    fn sample() -> ControlConfig {
-        ControlConfig {
+    fn sample() -> ControlPlaneConfig {
+        ControlPlaneConfig {
             local_address: None,
             peers_file: None,
             data_dir_id: 1,
@@ -114,21 +114,21 @@ impl ControlConfig {
             broker: "b".to_owned(),
             broker_id: 0,
             identity: LocalReplica {
-                replica: 0,
+                replica_number: 0,
                 incarnation: 1,
-                claims_master: true,
+                is_configured_master: true,
                 is_master: true,
-                is_confirmed: true,
+                has_had_complete_log: true,
             },
             elected: None,
             lease_ms: 1_000,
             advertise: "127.0.0.1:1".to_owned(),
-            instance: 1,
+            incarnation_id: 1,
             shards: 2,
             namesrv: Vec::new(),
             endpoint: None,
             namesrv_poll: Duration::from_secs(120),
-            namesrv_lookup: Duration::from_secs(5),
+            namesrv_dns_interval: Duration::from_secs(5),
             http_listen: None,
             metrics_token: None,
             dial: PeerDialer::default(),
@@ -149,9 +149,12 @@ pub struct ControlPlane {
 
 impl ControlPlane {
     /// Binds the port of metrics and health, then works on its own thread.
-    pub fn start(config: ControlConfig, shared: Arc<ControlState>) -> anyhow::Result<ControlPlane> {
-        let awaits_peers = config.local_address.is_some() && !config.is_standalone();
-        shared.roster.open(config.peers_file.clone(), awaits_peers)?;
+    pub fn start(
+        config: ControlPlaneConfig,
+        shared: Arc<ControlPlaneState>,
+    ) -> anyhow::Result<ControlPlane> {
+        let awaits_peers = config.local_address.is_some() && !config.has_no_name_server();
+        shared.peer_store.open(config.peers_file.clone(), awaits_peers)?;
         let (listener, http_port) = config.http_listen.map(http::bind).transpose()?.unzip();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -195,8 +198,8 @@ impl ControlPlane {
 }
 
 async fn run(
-    config: ControlConfig,
-    shared: Arc<ControlState>,
+    config: ControlPlaneConfig,
+    shared: Arc<ControlPlaneState>,
     listener: Option<std::net::TcpListener>,
     stopped: watch::Receiver<bool>,
 ) {

@@ -3,7 +3,7 @@
 
 use super::metadata_sync::ListedBroker;
 use super::peer::ServerConnection;
-use super::{ControlConfig, ControlState, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState, until_stopped};
 use anyhow::Context;
 use ringmq_addresses::Backoff;
 use ringmq_core::moves::{MoverTransport, QueueMove, QueueMover};
@@ -33,8 +33,8 @@ const IDLE_MAX: Duration = Duration::from_secs(5);
 /// The moves away from this broker, by topic.
 type OutgoingMoves = BTreeMap<String, Vec<QueueMove>>;
 
-struct MoverConnections {
-    config: ControlConfig,
+struct QueueMoverConnections {
+    config: ControlPlaneConfig,
     peers: watch::Receiver<Option<Vec<ListedBroker>>>,
     /// Connection pools by broker address and shard.
     pools: RefCell<BTreeMap<(String, u16), Rc<ShardConnectionPool>>>,
@@ -48,7 +48,7 @@ struct ShardConnectionPool {
 
 /// Updates a topic's outgoing moves from its changed settings.
 pub(super) fn handle_topic_change(
-    shared: &ControlState,
+    shared: &ControlPlaneState,
     TopicChange { settings, deleted, .. }: &TopicChange,
 ) {
     let moves: Vec<QueueMove> =
@@ -64,8 +64,8 @@ pub(super) fn handle_topic_change(
 
 /// Runs until the control plane stops. A slave moves nothing.
 pub(super) async fn run(
-    config: ControlConfig,
-    shared: Arc<ControlState>,
+    config: ControlPlaneConfig,
+    shared: Arc<ControlPlaneState>,
     peers: watch::Receiver<Option<Vec<ListedBroker>>>,
     mut stopped: watch::Receiver<bool>,
 ) {
@@ -76,8 +76,12 @@ pub(super) async fn run(
         {
             let pools = RefCell::default();
             let started = Instant::now();
-            let brokers =
-                MoverConnections { config: config.clone(), peers: peers.clone(), pools, started };
+            let brokers = QueueMoverConnections {
+                config: config.clone(),
+                peers: peers.clone(),
+                pools,
+                started,
+            };
             let mover = Rc::new(QueueMover::new(&config.broker, brokers));
             LocalSet::new().run_until(run_outgoing_moves(mover, &outgoing)).await;
         }
@@ -89,14 +93,14 @@ pub(super) async fn run(
 }
 
 async fn run_outgoing_moves(
-    mover: Rc<QueueMover<MoverConnections>>,
+    mover: Rc<QueueMover<QueueMoverConnections>>,
     outgoing: &watch::Receiver<OutgoingMoves>,
 ) {
     let mut tasks = JoinSet::new();
     let mut running = BTreeSet::new();
     let mut failed: BTreeMap<u64, (Instant, String)> = BTreeMap::new();
     loop {
-        for loss in mover.take_losses() {
+        for loss in mover.take_loss_descriptions() {
             tracing::error!("{loss}; the move skips them (--accept-loss)");
         }
         let all = outgoing.borrow().clone();
@@ -108,7 +112,7 @@ async fn run_outgoing_moves(
         // Failed moves go last, so that they do not starve the others.
         all.sort_by_key(|(_, it)| failed.get(&it.id).map(|(at, _)| *at));
         let mut copying =
-            all.iter().filter(|(_, it)| it.is_undecided() && running.contains(&it.id)).count();
+            all.iter().filter(|(_, it)| it.is_cancellable() && running.contains(&it.id)).count();
         for (topic, entry) in all {
             let is_copying = entry.stage == Stage::Copying;
             let backoff = if is_copying {
@@ -125,23 +129,25 @@ async fn run_outgoing_moves(
                 if let Some((at, reason)) = failed.get_mut(&entry.id)
                     && !reason.is_empty()
                     && at.elapsed() > backoff + REQUEUE_AFTER
-                    && mover.requeue(entry.id).await.is_ok()
+                    && mover.clear_reported_failure(entry.id).await.is_ok()
                 {
                     reason.clear();
                 }
                 continue;
             }
             running.insert(entry.id);
-            copying += usize::from(entry.is_undecided());
+            copying += usize::from(entry.is_cancellable());
             let mover = Rc::clone(&mover);
             let topic = topic.clone();
             let entry = entry.clone();
-            tasks.spawn_local(async move { (mover.advance(&topic, entry.id).await, topic, entry) });
+            tasks.spawn_local(async move {
+                (mover.drive_move_to_end(&topic, entry.id).await, topic, entry)
+            });
         }
         tokio::select! {
             Some(Ok((result, topic, entry))) = tasks.join_next() => {
                 running.remove(&entry.id);
-                let QueueMove { id, name: (broker, queue), peer, .. } = entry;
+                let QueueMove { id, name: (broker, queue), peer_broker: peer, .. } = entry;
                 let reason = result.err().map(|it| it.reason).unwrap_or_default();
                 let before = failed.insert(id, (Instant::now(), reason.clone()));
                 if reason.is_empty() {
@@ -155,7 +161,7 @@ async fn run_outgoing_moves(
     }
 }
 
-impl MoverConnections {
+impl QueueMoverConnections {
     /// Returns a master's address to connect to, and its advertised address.
     fn master_addresses(&self, broker: &str) -> Option<(String, String)> {
         if broker == self.config.broker {
@@ -180,7 +186,7 @@ impl MoverConnections {
         let _permit = pool.permits.acquire().await?;
         pool.idle.borrow_mut().retain(|(_, since)| since.elapsed() < IDLE_MAX);
         let idle = pool.idle.borrow_mut().pop();
-        let ControlConfig { dial, broker: own_name, cluster, .. } = &self.config;
+        let ControlPlaneConfig { dial, broker: own_name, cluster, .. } = &self.config;
         let mut peer = match idle {
             Some((peer, _)) => peer,
             None => {
@@ -199,7 +205,7 @@ impl MoverConnections {
     }
 }
 
-impl MoverTransport for MoverConnections {
+impl MoverTransport for QueueMoverConnections {
     async fn call(
         &self,
         broker: &str,

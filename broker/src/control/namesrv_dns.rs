@@ -10,9 +10,9 @@
 use super::metadata_sync::ListedBroker;
 use super::namesrv_link::{NamesrvAddress, NamesrvHost, NamesrvLinks, maintain_link};
 use super::shared::lock;
-use super::{ControlConfig, ControlState, namesrv_endpoint, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState, namesrv_endpoint, until_stopped};
 use ringmq_addresses::Backoff;
-use ringmq_addresses::DiscoveredAddresses;
+use ringmq_addresses::MissedLookupsByAddress;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -39,8 +39,8 @@ fn system_resolver() -> DnsResolver {
 
 /// Runs all links until the control plane stops.
 pub(super) async fn run(
-    config: ControlConfig,
-    shared: Arc<ControlState>,
+    config: ControlPlaneConfig,
+    shared: Arc<ControlPlaneState>,
     peers: watch::Sender<Option<Vec<ListedBroker>>>,
     mut stopped: watch::Receiver<bool>,
 ) {
@@ -52,7 +52,13 @@ pub(super) async fn run(
         let name = Arc::new(NamesrvHost::new(name));
         let links = links.clone();
         let resolver = resolver.clone();
-        tasks.spawn(track_host(name, links, resolver, changes.subscribe(), stopped.clone()));
+        tasks.spawn(keep_links_to_host(
+            name,
+            links,
+            resolver,
+            changes.subscribe(),
+            stopped.clone(),
+        ));
     }
     if let Some(endpoint) = links.config.endpoint.clone() {
         let links = links.clone();
@@ -77,7 +83,7 @@ pub(super) async fn run(
 }
 
 /// Keeps a link to every address of a host name until stopped.
-pub(super) async fn track_host(
+pub(super) async fn keep_links_to_host(
     name: Arc<NamesrvHost>,
     links: Arc<NamesrvLinks>,
     resolver: Arc<DnsResolver>,
@@ -85,7 +91,7 @@ pub(super) async fn track_host(
     mut stopped: watch::Receiver<bool>,
 ) {
     let host_port = &name.host_port;
-    let mut addresses = DiscoveredAddresses::default();
+    let mut addresses = MissedLookupsByAddress::default();
     let mut stop_senders: BTreeMap<SocketAddr, watch::Sender<bool>> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     let mut failures = 0;
@@ -126,13 +132,13 @@ pub(super) async fn track_host(
             let delay = if failures > 0 {
                 Backoff::NAME_SERVERS.delay_after(failures)
             } else {
-                links.config.namesrv_lookup
+                links.config.namesrv_dns_interval
             };
             due = Instant::now() + delay;
         }
         tokio::select! {
             () = tokio::time::sleep_until(due) => {}
-            () = name.failed.notified() => {}
+            () = name.link_failed.notified() => {}
             () = until_stopped(&mut stopped) => break,
         }
     }
@@ -150,10 +156,14 @@ mod tests {
     /// Returns the links of a broker that is ready and looks names up very often.
     fn links() -> Arc<NamesrvLinks> {
         let namesrv_lookup = Duration::from_millis(10);
-        let config = ControlConfig { shards: 1, namesrv_lookup, ..ControlConfig::sample() };
-        let shared = Arc::new(ControlState::new(1));
+        let config = ControlPlaneConfig {
+            shards: 1,
+            namesrv_dns_interval: namesrv_lookup,
+            ..ControlPlaneConfig::sample()
+        };
+        let shared = Arc::new(ControlPlaneState::new(1));
         shared.set_ready(true);
-        shared.mark_synced();
+        shared.mark_metadata_synced();
         let (peers, _) = watch::channel(None);
         Arc::new(NamesrvLinks::new(config, shared, peers))
     }
@@ -161,12 +171,12 @@ mod tests {
     /// Waits until the broker is registered at this many name servers.
     async fn wait_links(links: &NamesrvLinks, count: i64) {
         let waiting = async {
-            while links.shared.link_count() != count {
+            while links.shared.namesrv_link_count() != count {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
         let waited = tokio::time::timeout(Duration::from_secs(10), waiting).await;
-        assert!(waited.is_ok(), "{} links, not {count}", links.shared.link_count());
+        assert!(waited.is_ok(), "{} links, not {count}", links.shared.namesrv_link_count());
     }
 
     #[tokio::test]
@@ -192,7 +202,13 @@ mod tests {
             let links = links.clone();
             let resolver = resolver.clone();
             let name = Arc::new(NamesrvHost::new(name.to_owned()));
-            tokio::spawn(track_host(name, links, resolver, changes.clone(), stopped.clone()))
+            tokio::spawn(keep_links_to_host(
+                name,
+                links,
+                resolver,
+                changes.clone(),
+                stopped.clone(),
+            ))
         });
         wait_links(&links, 2).await;
         *dns_records.lock().unwrap() = at(&[0, 1, 2]);
@@ -203,7 +219,7 @@ mod tests {
         for task in following {
             task.await.unwrap();
         }
-        assert_eq!(links.shared.link_count(), 0);
+        assert_eq!(links.shared.namesrv_link_count(), 0);
         servers.into_iter().for_each(|server| server.stop().unwrap());
     }
 }

@@ -5,10 +5,10 @@
 //!   responses in a row without it. Clients have left it by then;
 //! - it leaves none before it is registered at one of the others.
 
-use super::namesrv_dns::{DnsResolver, track_host};
+use super::namesrv_dns::{DnsResolver, keep_links_to_host};
 use super::namesrv_link::{NamesrvHost, NamesrvLinks};
 use super::until_stopped;
-use ringmq_addresses::{DiscoveredAddresses, DiscoveryEndpoint, EndpointPoller};
+use ringmq_addresses::{DiscoveryEndpoint, EndpointPoller, MissedLookupsByAddress};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -26,7 +26,7 @@ pub(super) async fn run(
     mut stopped: watch::Receiver<bool>,
 ) {
     let mut poll = EndpointPoller::new(endpoint, links.config.namesrv_poll);
-    let mut listed = DiscoveredAddresses::default();
+    let mut listed = MissedLookupsByAddress::default();
     let mut hosts: BTreeMap<String, (Arc<NamesrvHost>, watch::Sender<bool>)> = BTreeMap::new();
     let mut tasks = JoinSet::new();
     loop {
@@ -39,7 +39,13 @@ pub(super) async fn run(
             let (sender, stop) = watch::channel(false);
             let name = Arc::new(NamesrvHost::new(address.clone()));
             hosts.insert(address, (name.clone(), sender));
-            tasks.spawn(track_host(name, links.clone(), resolver.clone(), changes.clone(), stop));
+            tasks.spawn(keep_links_to_host(
+                name,
+                links.clone(),
+                resolver.clone(),
+                changes.clone(),
+                stop,
+            ));
         }
         let is_registered =
             |address: &String| hosts.get(address).is_some_and(|(name, _)| name.is_registered());

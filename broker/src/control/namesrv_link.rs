@@ -15,12 +15,12 @@ use super::routes::WatchedRoutes;
 use super::session::{NamesrvEvent, NamesrvSession};
 use super::shared::lock;
 use super::topics::RegisteredTopics;
-use super::{ControlConfig, ControlState, moves, until_stopped};
+use super::{ControlPlaneConfig, ControlPlaneState, moves, until_stopped};
 use anyhow::{Context, bail};
 use bytes::{Buf, BytesMut};
 use ringmq_addresses::Backoff;
 use ringmq_core::election::{DesiredRole, ElectionParticipant};
-use ringmq_core::metadata_sync::{BrokerListing, PeerBrokers};
+use ringmq_core::metadata_sync::{MasterIncarnationByBroker, PeerBrokers};
 use ringmq_schema::{frame, limits};
 use ringmq_tls::MaybeTlsStream;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,17 +52,17 @@ struct RegistrationState {
     topics: RegisteredTopics,
     routes: WatchedRoutes,
     /// By link: the other brokers that its name server knows.
-    peers: BTreeMap<usize, Vec<ListedBroker>>,
+    brokers_by_link: BTreeMap<usize, Vec<ListedBroker>>,
     /// The links whose broker list is from their current connection.
-    listing: BTreeSet<usize>,
+    links_with_fresh_list: BTreeSet<usize>,
     /// By the name server's instance: the link that registers there.
-    registering_links: BTreeMap<u64, usize>,
+    link_by_namesrv_instance: BTreeMap<u64, usize>,
 }
 
 /// State shared by the links to all name servers.
 pub(super) struct NamesrvLinks {
-    pub(super) config: ControlConfig,
-    pub(super) shared: Arc<ControlState>,
+    pub(super) config: ControlPlaneConfig,
+    pub(super) shared: Arc<ControlPlaneState>,
     state: Mutex<RegistrationState>,
     candidate: Mutex<ElectionParticipant>,
     peers: watch::Sender<Option<Vec<ListedBroker>>>,
@@ -85,19 +85,23 @@ pub(super) struct NamesrvHost {
     /// `host:port`, as configured.
     pub(super) host_port: String,
     /// Number of addresses at which the broker is registered.
-    registered: AtomicUsize,
+    registered_addresses: AtomicUsize,
     /// Notified when a link fails, to trigger an early DNS lookup.
-    pub(super) failed: Notify,
+    pub(super) link_failed: Notify,
 }
 
 impl NamesrvHost {
     pub(super) fn new(host_port: String) -> NamesrvHost {
-        NamesrvHost { host_port, registered: AtomicUsize::new(0), failed: Notify::new() }
+        NamesrvHost {
+            host_port,
+            registered_addresses: AtomicUsize::new(0),
+            link_failed: Notify::new(),
+        }
     }
 
     /// Whether the broker is registered at one of the addresses.
     pub(super) fn is_registered(&self) -> bool {
-        self.registered.load(Ordering::Relaxed) > 0
+        self.registered_addresses.load(Ordering::Relaxed) > 0
     }
 }
 
@@ -123,8 +127,8 @@ impl NamesrvLinks {
     }
 
     pub(super) fn new(
-        config: ControlConfig,
-        shared: Arc<ControlState>,
+        config: ControlPlaneConfig,
+        shared: Arc<ControlPlaneState>,
         peers: watch::Sender<Option<Vec<ListedBroker>>>,
     ) -> NamesrvLinks {
         let candidate =
@@ -147,31 +151,32 @@ impl NamesrvLinks {
         session: &mut NamesrvSession,
         out: &mut Vec<u8>,
     ) -> bool {
-        let Some(views) = self.shared.views() else { return true };
+        let Some(views) = self.shared.shard_replication_views() else { return true };
         let mut candidate = self.candidate();
         let desired = candidate.desired_role(&views);
         if desired != DesiredRole::default() {
-            self.shared.apply_desired_role(desired, candidate.local_replica().is_confirmed);
+            self.shared.apply_desired_role(desired, candidate.local_replica().has_had_complete_log);
         }
         controller.append_due_requests(&self.config, &candidate, &views, session, out);
         // A rejection ends the connection, so a restored master would never learn that it must
         // become a slave.
         let may_be_replaced = self.shared.has_controller() || self.shared.has_rival_master();
-        !(may_be_replaced && controller.is_pending()) && self.shared.pending_role().is_none()
+        !(may_be_replaced && controller.awaits_register_response())
+            && self.shared.pending_role().is_none()
     }
 
     /// Collects topic changes and route subscriptions from the executors.
     pub(super) fn collect_changes(&self) {
         let outgoing = self.shared.take_outgoing();
         outgoing.topics.iter().for_each(|change| moves::handle_topic_change(&self.shared, change));
-        if self.config.is_standalone() {
+        if self.config.has_no_name_server() {
             return;
         }
         let mut view = self.state();
         for change in outgoing.topics {
             view.topics.apply(change);
         }
-        for (topic, shard) in outgoing.watches {
+        for (topic, shard) in outgoing.route_subscriptions {
             if let Some(known) = view.routes.watch(&topic, shard) {
                 self.shared.push_routes(shard, known);
             }
@@ -180,30 +185,30 @@ impl NamesrvLinks {
 
     /// Claims this name server instance for the link. Returns false if another link already
     /// registers there.
-    fn try_claim(&self, instance: u64, link_id: usize) -> bool {
+    fn try_claim_namesrv_instance(&self, instance: u64, link_id: usize) -> bool {
         // A name server that does not report its instance counts as a separate one.
         instance == 0
-            || *self.state().registering_links.entry(instance).or_insert(link_id) == link_id
+            || *self.state().link_by_namesrv_instance.entry(instance).or_insert(link_id) == link_id
     }
 
     /// Clears the state of a link that has lost its connection.
     fn handle_disconnect(&self, link_id: usize) {
         let mut view = self.state();
         view.routes.forget_server(link_id);
-        view.listing.remove(&link_id);
-        view.registering_links.retain(|_, holder| *holder != link_id);
+        view.links_with_fresh_list.remove(&link_id);
+        view.link_by_namesrv_instance.retain(|_, holder| *holder != link_id);
     }
 
     /// Whether name servers may forget this broker when it leaves. Nobody waits for a slave.
     /// Producers wait for the queues of a fixed topic even if they are drained and empty.
-    fn can_be_forgotten(&self, topics: &RegisteredTopics) -> bool {
+    fn may_namesrv_forget_broker(&self, topics: &RegisteredTopics) -> bool {
         self.config.broker_id > 0 || self.shared.is_fully_drained() && !topics.has_fixed_queues()
     }
 
     fn update_session(&self, session: &mut NamesrvSession, is_listed: bool, out: &mut Vec<u8>) {
         let view = self.state();
         let ready = is_listed && self.shared.should_register();
-        let can_be_forgotten = self.can_be_forgotten(&view.topics);
+        let can_be_forgotten = self.may_namesrv_forget_broker(&view.topics);
         session.append_updates(
             &self.config,
             ready,
@@ -214,13 +219,13 @@ impl NamesrvLinks {
         );
         // An awaited peer or the target of a move may be new, or get another master.
         let is_caught_up =
-            self.shared.roster.with_peers(|peers, now_us| peers.is_caught_up(now_us));
+            self.shared.peer_store.with_peers(|peers, now_us| peers.is_caught_up(now_us));
         if !is_caught_up || !self.shared.moves.borrow().is_empty() {
             session.query_brokers_soon();
         }
         // A user may have been deleted while this broker was offline.
-        if self.shared.is_synced() {
-            session.share_users(&lock(&self.shared.users), out);
+        if self.shared.is_metadata_synced() {
+            session.append_user_changes(&lock(&self.shared.users), out);
         }
     }
 
@@ -232,14 +237,14 @@ impl NamesrvLinks {
         }
         let is_master = self.config.broker_id == 0;
         let is_rival = |master: &ListedBroker| {
-            master.address != self.config.advertise && master.instance != self.config.instance
+            master.address != self.config.advertise && master.instance != self.config.incarnation_id
         };
         self.shared.set_rival_master(is_master && master.is_some_and(is_rival));
         peers.retain(|peer| peer.broker != self.config.broker);
         let mut view = self.state();
-        let is_first_list = view.listing.insert(link_id);
-        let earlier = view.peers.insert(link_id, peers).filter(|_| !is_first_list);
-        let mut all: Vec<_> = view.peers.values().flatten().collect();
+        let is_first_list = view.links_with_fresh_list.insert(link_id);
+        let earlier = view.brokers_by_link.insert(link_id, peers).filter(|_| !is_first_list);
+        let mut all: Vec<_> = view.brokers_by_link.values().flatten().collect();
         all.sort_by_key(|peer| peer.is_master);
         let all: BTreeMap<_, _> = all.into_iter().map(|peer| (&peer.broker, peer)).collect();
         let all: Vec<ListedBroker> = all.into_values().cloned().collect();
@@ -247,8 +252,8 @@ impl NamesrvLinks {
             |peer: &&ListedBroker| peer.cluster.is_empty() || peer.cluster == self.config.cluster;
         let entry =
             |peer: &ListedBroker| (peer.broker.clone(), peer.is_master.then_some(peer.instance));
-        let listing: BrokerListing = all.iter().filter(in_cluster).map(entry).collect();
-        self.shared.roster.with_peers(|peers, now_us| {
+        let listing: MasterIncarnationByBroker = all.iter().filter(in_cluster).map(entry).collect();
+        self.shared.peer_store.with_peers(|peers, now_us| {
             // A name server that has not restarted drops a broker only when it is retired or forgotten.
             // The file of an earlier release can have brokers of other clusters.
             for known in earlier.iter().flatten().chain(&all) {
@@ -265,7 +270,11 @@ impl NamesrvLinks {
         });
     }
 
-    fn routes(&self, link_id: usize, routes: Vec<(String, Vec<ringmq_core::route::BrokerRoute>)>) {
+    fn merge_and_publish_routes(
+        &self,
+        link_id: usize,
+        routes: Vec<(String, Vec<ringmq_core::route::BrokerRoute>)>,
+    ) {
         let mut view = self.state();
         for (topic, brokers) in routes {
             let Some((merged, shards)) = view.routes.merge_response(link_id, &topic, brokers)
@@ -288,7 +297,7 @@ pub(super) async fn maintain_link(
 ) {
     let link_id = links.next_link_id.fetch_add(1, Ordering::Relaxed);
     let label = &target.label;
-    let registered = &target.name.registered;
+    let registered = &target.name.registered_addresses;
     let mut attempts = 0;
     let mut reported = false;
     while !*stopped.borrow() {
@@ -306,10 +315,10 @@ pub(super) async fn maintain_link(
         let result = link.serve(&mut changes, &mut stopped).await;
         links.handle_disconnect(link_id);
         if accepted {
-            links.shared.add_links(-1);
-            if links.shared.link_count() == 0 {
-                links.shared.roster.with_peers(PeerBrokers::on_unregistered);
-                links.shared.roster.resync_needed.notify_one();
+            links.shared.add_namesrv_links(-1);
+            if links.shared.namesrv_link_count() == 0 {
+                links.shared.peer_store.with_peers(PeerBrokers::on_unregistered);
+                links.shared.peer_store.resync_needed.notify_one();
             }
             registered.fetch_sub(1, Ordering::Relaxed);
             attempts = 0;
@@ -325,14 +334,14 @@ pub(super) async fn maintain_link(
             tracing::debug!("name server {label}: {error:#}");
         }
         if !is_duplicate {
-            target.name.failed.notify_one();
+            target.name.link_failed.notify_one();
         }
         tokio::select! {
             () = tokio::time::sleep(Backoff::NAME_SERVERS.delay_after(attempts)) => {}
             () = until_stopped(&mut stopped) => {}
         }
     }
-    links.state().peers.remove(&link_id);
+    links.state().brokers_by_link.remove(&link_id);
 }
 
 struct NamesrvLink<'a> {
@@ -415,26 +424,28 @@ impl NamesrvLink<'_> {
                 NamesrvEvent::Nothing => {}
                 NamesrvEvent::HandshakeDone { instance, features } => {
                     self.links.shared.set_namesrv_features(self.target.address, features);
-                    if !self.links.try_claim(instance, self.link_id) {
+                    if !self.links.try_claim_namesrv_instance(instance, self.link_id) {
                         *self.is_duplicate = true;
                         bail!("the broker is registered there by another address");
                     }
                 }
                 NamesrvEvent::Accepted => {
-                    self.links.shared.roster.with_peers(PeerBrokers::on_namesrv_response);
+                    self.links.shared.peer_store.with_peers(PeerBrokers::on_namesrv_response);
                     if !std::mem::replace(self.accepted, true) {
-                        if self.links.shared.link_count() == 0 {
-                            self.links.shared.roster.with_peers(PeerBrokers::on_registered);
+                        if self.links.shared.namesrv_link_count() == 0 {
+                            self.links.shared.peer_store.with_peers(PeerBrokers::on_registered);
                         }
-                        self.links.shared.roster.resync_needed.notify_one();
-                        self.links.shared.add_links(1);
-                        self.target.name.registered.fetch_add(1, Ordering::Relaxed);
+                        self.links.shared.peer_store.resync_needed.notify_one();
+                        self.links.shared.add_namesrv_links(1);
+                        self.target.name.registered_addresses.fetch_add(1, Ordering::Relaxed);
                         tracing::info!("registered at name server {}", self.target.label);
                     }
                 }
-                NamesrvEvent::Routes(routes) => self.links.routes(self.link_id, routes),
+                NamesrvEvent::Routes(routes) => {
+                    self.links.merge_and_publish_routes(self.link_id, routes)
+                }
                 NamesrvEvent::Brokers(brokers) => {
-                    self.links.shared.roster.with_peers(PeerBrokers::on_namesrv_response);
+                    self.links.shared.peer_store.with_peers(PeerBrokers::on_namesrv_response);
                     self.links.handle_broker_list(self.link_id, brokers);
                 }
             }
@@ -452,11 +463,11 @@ impl NamesrvLink<'_> {
         input: &mut BytesMut,
     ) -> anyhow::Result<()> {
         let mut out = Vec::new();
-        if let Some(views) = self.links.shared.views() {
+        if let Some(views) = self.links.shared.shard_replication_views() {
             let candidate = self.links.candidate();
             controller.step_down(&self.links.config, &candidate, &views, session, &mut out);
         }
-        let permanently = self.links.can_be_forgotten(&self.links.state().topics);
+        let permanently = self.links.may_namesrv_forget_broker(&self.links.state().topics);
         if !session.unregister(permanently, &mut out)
             || send(stream, &mut out, UNREGISTER_TIMEOUT).await.is_err()
         {

@@ -69,7 +69,7 @@ impl ServerConnection {
 
     /// Sends an encoded frame, and returns the response frame. The caller applies the timeout.
     pub(super) async fn round_trip(&mut self, frame: &[u8]) -> std::io::Result<Vec<u8>> {
-        self.0.exchange(frame).await
+        self.0.exchange_raw_frame(frame).await
     }
 
     /// Returns the server's identity from the handshake.

@@ -3,7 +3,7 @@
 //! Invariant: the lock of the peers is never held while the file is written.
 
 use super::shared::lock;
-use crate::clock::BrokerClock;
+use crate::clock::BrokerUptimeClock;
 use crate::data_dir::{PEERS, REMOVED_PEERS};
 use crate::directory::replace_file;
 use anyhow::Context;
@@ -16,30 +16,30 @@ use tokio::sync::Notify;
 
 /// Shares the broker's peers between threads, and stores their names.
 #[derive(Debug)]
-pub(crate) struct PeerStore {
-    clock: BrokerClock,
+pub(crate) struct PeerBrokerStore {
+    clock: BrokerUptimeClock,
     peers: Mutex<PeerBrokers>,
     /// Path of the peers file. The lock is held while the file is written.
     file: Mutex<Option<PathBuf>>,
-    stored: Mutex<BTreeSet<String>>,
-    stored_removed: Mutex<BTreeSet<String>>,
+    names_on_disk: Mutex<BTreeSet<String>>,
+    removed_names_on_disk: Mutex<BTreeSet<String>>,
     /// Notified when a name server starts or stops listing the broker, because an admin command may
     /// have missed it.
     pub(super) resync_needed: Notify,
     /// The operator lets functions be called although a deploy may be missing.
-    pub(crate) calls_unconfirmed: AtomicBool,
+    pub(crate) allows_unconfirmed_functions: AtomicBool,
 }
 
-impl PeerStore {
-    pub(super) fn new() -> PeerStore {
-        PeerStore {
-            clock: BrokerClock::start(),
+impl PeerBrokerStore {
+    pub(super) fn new() -> PeerBrokerStore {
+        PeerBrokerStore {
+            clock: BrokerUptimeClock::start(),
             peers: Mutex::default(),
             file: Mutex::default(),
-            stored: Mutex::default(),
-            stored_removed: Mutex::default(),
+            names_on_disk: Mutex::default(),
+            removed_names_on_disk: Mutex::default(),
             resync_needed: Notify::new(),
-            calls_unconfirmed: AtomicBool::new(false),
+            allows_unconfirmed_functions: AtomicBool::new(false),
         }
     }
 
@@ -51,8 +51,8 @@ impl PeerStore {
         };
         *self.peers() = PeerBrokers::new(&names, waits, self.now_us());
         self.peers().merge_removed(removed.difference(&names).map(String::as_str));
-        *lock(&self.stored_removed) = removed;
-        *lock(&self.stored) = names;
+        *lock(&self.removed_names_on_disk) = removed;
+        *lock(&self.names_on_disk) = names;
         *lock(&self.file) = file;
         Ok(())
     }
@@ -72,19 +72,22 @@ impl PeerStore {
 
     /// Returns the peer names that are on disk.
     pub(crate) fn stored_names(&self) -> BTreeSet<String> {
-        lock(&self.stored).clone()
+        lock(&self.names_on_disk).clone()
     }
 
-    pub(super) fn is_stored(&self) -> bool {
+    pub(super) fn are_files_up_to_date(&self) -> bool {
         let (names, removed) = self.with_peers(|peers, _| (peers.names(), peers.removed().clone()));
-        names == self.stored_names() && removed == *lock(&self.stored_removed)
+        names == self.stored_names() && removed == *lock(&self.removed_names_on_disk)
     }
 
     /// Writes the files that are outdated. This blocks the thread.
     pub(crate) fn store(&self) -> anyhow::Result<()> {
         let file = lock(&self.file);
         let (names, removed) = self.with_peers(|peers, _| (peers.names(), peers.removed().clone()));
-        let files = [(REMOVED_PEERS, removed, &self.stored_removed), (PEERS, names, &self.stored)];
+        let files = [
+            (REMOVED_PEERS, removed, &self.removed_names_on_disk),
+            (PEERS, names, &self.names_on_disk),
+        ];
         for (name, names, stored) in files {
             if let Some(path) = file.as_ref().filter(|_| names != *lock(stored)) {
                 let text: String = names.iter().flat_map(|name| [name, "\n"]).collect();

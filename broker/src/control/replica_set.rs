@@ -5,7 +5,7 @@ use super::dial::connect;
 use super::peer::ServerConnection;
 use crate::advertise::advertised_address;
 use crate::config::{BrokerConfig, BrokerRole};
-use crate::data_dir::{DataDir, InitialLogs, random_id};
+use crate::data_dir::{DataDir, InitialLogIds, random_id};
 use anyhow::{Context, bail};
 use ringmq_access::handshake::ServerHello;
 use ringmq_addresses::Backoff;
@@ -67,9 +67,9 @@ pub(crate) fn startup_role(
         return match config.role {
             BrokerRole::Slave => Ok(BrokerRole::Slave),
             _ if DataDir::exists(&config.data_dir) => {
-                block_on(role_of_unreplicated(config, dial, advertised))?
+                block_on(role_for_unreplicated_log(config, dial, advertised))?
             }
-            _ => block_on(role_of_empty(config, dial, advertised))?,
+            _ => block_on(role_for_empty_data_dir(config, dial, advertised))?,
         };
     };
     // With a controller, the broker is a slave until it is elected.
@@ -93,7 +93,7 @@ pub(crate) fn startup_role(
 /// Returns the role of a broker that has a log and no replica page. It has never had a slave, or it
 /// was restored from a backup. Then it must acknowledge nothing that the master of its replica set
 /// would truncate.
-async fn role_of_unreplicated(
+async fn role_for_unreplicated_log(
     config: &BrokerConfig,
     dial: &PeerDialer,
     advertised: &str,
@@ -118,7 +118,7 @@ async fn role_of_unreplicated(
 
 /// Returns the role of a broker with an empty directory. If its replica set has messages, it
 /// replicates them: its disk was replaced.
-async fn role_of_empty(
+async fn role_for_empty_data_dir(
     config: &BrokerConfig,
     dial: &PeerDialer,
     advertised: &str,
@@ -201,10 +201,10 @@ pub(crate) fn master_role(configured: BrokerRole, page: Option<&ReplicaPage>) ->
 }
 
 /// Returns the log ids of the master, for a slave without a data directory. Waits for the master.
-pub(crate) fn wait_for_master_logs(
+pub(crate) fn wait_for_master_log_ids(
     config: &BrokerConfig,
     dial: &PeerDialer,
-) -> anyhow::Result<InitialLogs> {
+) -> anyhow::Result<InitialLogIds> {
     let disk = random_id();
     block_on(async {
         let started = Instant::now();
@@ -245,7 +245,7 @@ pub(crate) fn wait_for_master_logs(
                 Some(known) => known,
                 None => discover(config, dial).await,
             };
-            report_empty_disk(config, dial, &known.electing, disk).await;
+            report_empty_disk(config, dial, &known.servers_reporting_election, disk).await;
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
     })?
@@ -305,7 +305,7 @@ struct DiscoveredReplicaSet {
     /// A controller manages the replica set.
     has_controller: bool,
     /// The name servers that say that the controller is electing a master.
-    electing: Vec<String>,
+    servers_reporting_election: Vec<String>,
     /// A name server responded, and its controller, if it has one, has a leader.
     is_conclusive: bool,
     /// Addresses of all replicas.
@@ -337,7 +337,7 @@ async fn discover(config: &BrokerConfig, dial: &PeerDialer) -> DiscoveredReplica
                 all.master = all.master.or(known.master);
                 all.has_slaves |= known.has_slaves;
                 all.has_controller |= known.has_controller;
-                all.electing.extend(known.electing);
+                all.servers_reporting_election.extend(known.servers_reporting_election);
                 all.is_conclusive |= known.is_conclusive;
                 all.replicas.extend(known.replicas);
             }
@@ -380,7 +380,8 @@ async fn query_name_server(
         let table = frame::read_large_table::<QueryControllerAnswer<'_>>(&response)?;
         let entry = table.sets().into_iter().flatten().find(|entry| entry.set() == config.broker);
         (set.has_controller, set.is_conclusive) = (entry.is_some(), table.leader() != 0);
-        set.electing.extend(entry.filter(|entry| entry.electing() > 0).map(|_| server.to_owned()));
+        set.servers_reporting_election
+            .extend(entry.filter(|entry| entry.electing() > 0).map(|_| server.to_owned()));
         let replicas = entry.and_then(|entry| entry.replicas()).into_iter().flatten();
         set.replicas.extend(replicas.map(|replica| replica.address().to_owned()));
     }
@@ -392,7 +393,7 @@ async fn query_log_ids(
     config: &BrokerConfig,
     dial: &PeerDialer,
     address: &str,
-) -> anyhow::Result<(InitialLogs, bool)> {
+) -> anyhow::Result<(InitialLogIds, bool)> {
     let mut peer = ServerConnection::connect(dial, address, &config.broker).await?;
     let ServerHello { cluster, broker, broker_id: id, shards, .. } = peer.server().clone();
     if (broker.as_str(), id) != (config.broker.as_str(), 0) {
@@ -426,5 +427,5 @@ async fn query_log_ids(
     let report = peer.request(Opcode::QueryBroker, |fbb| QueryBroker::create(fbb, &args)).await?;
     let is_finalized =
         frame::read_table::<QueryBrokerAnswer<'_>>(&report)?.finalized() == Some(true);
-    Ok((InitialLogs { ids, is_finalized }, is_replicated))
+    Ok((InitialLogIds { ids, is_upgrade_finalized: is_finalized }, is_replicated))
 }

@@ -13,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 struct WatchedTopic {
-    shards: BTreeSet<u16>,
+    watching_shards: BTreeSet<u16>,
     /// By name server: the arrival number of its last response, and the routes in it.
-    responses: BTreeMap<usize, (u64, Vec<BrokerRoute>)>,
+    routes_by_name_server: BTreeMap<usize, (u64, Vec<BrokerRoute>)>,
     merged: Option<Vec<BrokerRoute>>,
 }
 
@@ -25,7 +25,7 @@ pub(crate) struct WatchedRoutes {
     watched: BTreeMap<String, WatchedTopic>,
     /// Topics in order of subscription. Each link remembers how many of them it has queried.
     names: Vec<String>,
-    arrivals: u64,
+    response_counter: u64,
 }
 
 impl WatchedRoutes {
@@ -35,7 +35,7 @@ impl WatchedRoutes {
             self.names.push(topic.to_owned());
         }
         let watched = self.watched.entry(topic.to_owned()).or_default();
-        watched.shards.insert(shard);
+        watched.watching_shards.insert(shard);
         let brokers = watched.merged.clone()?;
         Some(TopicRoutes { topic: topic.to_owned(), brokers })
     }
@@ -53,10 +53,10 @@ impl WatchedRoutes {
         topic: &str,
         brokers: Vec<BrokerRoute>,
     ) -> Option<(TopicRoutes, Vec<u16>)> {
-        self.arrivals += 1;
+        self.response_counter += 1;
         let watched = self.watched.get_mut(topic)?;
-        watched.responses.insert(server, (self.arrivals, brokers));
-        let mut responses: Vec<_> = watched.responses.values().collect();
+        watched.routes_by_name_server.insert(server, (self.response_counter, brokers));
+        let mut responses: Vec<_> = watched.routes_by_name_server.values().collect();
         responses.sort_by_key(|(arrival, _)| *arrival);
         let mut view: BTreeMap<(&str, u32), &BrokerRoute> = BTreeMap::new();
         for route in responses.into_iter().flat_map(|(_, routes)| routes) {
@@ -68,13 +68,13 @@ impl WatchedRoutes {
         }
         watched.merged = Some(view.clone());
         let routes = TopicRoutes { topic: topic.to_owned(), brokers: view };
-        Some((routes, watched.shards.iter().copied().collect()))
+        Some((routes, watched.watching_shards.iter().copied().collect()))
     }
 
     /// Drops the responses of a name server that has become unreachable.
     pub(crate) fn forget_server(&mut self, server: usize) {
         for watched in self.watched.values_mut() {
-            watched.responses.remove(&server);
+            watched.routes_by_name_server.remove(&server);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Encodes the metrics of `metrics.rs` for Prometheus.
 
-use super::metrics::{METRICS, MetricKind, MetricSource, TotalLag};
-use super::shared::{ControlState, PublishedMetrics};
+use super::metrics::{GroupTopicLagTotal, METRICS, MetricKind, MetricSource};
+use super::shared::{ControlPlaneState, PublishedMetrics};
 use super::wall_ms;
 use hdrhistogram::Histogram;
 use prometheus_client::collector::Collector;
@@ -10,7 +10,7 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use ringmq_core::discard::DiscardReason;
-use ringmq_core::{FunctionFaultKind, FunctionUsage, LATENESS_BOUNDS_MS, MemberLeaveReason};
+use ringmq_core::{FilterFunctionStats, FunctionFaultKind, LATENESS_BOUNDS_MS, MemberLeaveReason};
 use ringmq_service::tls::PeerDialer;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -54,7 +54,7 @@ impl MetricsExporter {
         cluster: &str,
         broker: &str,
         runtime: &'static str,
-        shared: Arc<ControlState>,
+        shared: Arc<ControlPlaneState>,
         dial: PeerDialer,
     ) -> MetricsExporter {
         let label =
@@ -62,7 +62,7 @@ impl MetricsExporter {
         let labels =
             [label("cluster", cluster), label("node_type", "broker"), label("node_id", broker)];
         let mut registry = Registry::with_labels(labels.into_iter());
-        registry.register_collector(Box::new(BrokerCollector { shared, runtime, dial }));
+        registry.register_collector(Box::new(BrokerPrometheusCollector { shared, runtime, dial }));
         MetricsExporter { registry }
     }
 
@@ -74,13 +74,13 @@ impl MetricsExporter {
 }
 
 #[derive(Debug)]
-struct BrokerCollector {
-    shared: Arc<ControlState>,
+struct BrokerPrometheusCollector {
+    shared: Arc<ControlPlaneState>,
     runtime: &'static str,
     dial: PeerDialer,
 }
 
-impl Collector for BrokerCollector {
+impl Collector for BrokerPrometheusCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let shards = self.shared.published_metrics();
         let behind = largest_lags(&shards);
@@ -92,18 +92,20 @@ impl Collector for BrokerCollector {
                 MetricKind::Counter => MetricType::Counter,
                 MetricKind::Gauge => MetricType::Gauge,
                 MetricKind::Histogram => MetricType::Histogram,
-                MetricKind::Build => MetricType::Info,
+                MetricKind::BuildInfo => MetricType::Info,
             };
             let mut out = encoder.encode_descriptor(name, metric.help, None, kind)?;
             match metric.source {
-                MetricSource::Broker(value) => out.encode_gauge(&value(&self.shared))?,
-                MetricSource::Total(value) => {
+                MetricSource::BrokerGauge(value) => out.encode_gauge(&value(&self.shared))?,
+                MetricSource::BrokerCounter(value) => {
                     let value = value(&self.shared).load(Ordering::Relaxed);
                     out.encode_counter::<NoLabelSet, _, u64>(&value, None)?;
                 }
                 MetricSource::AwaitedPeers => encode_awaited_peers(&mut out, &self.shared)?,
                 MetricSource::Certificate => {
-                    out.encode_gauge(&self.dial.tls().map_or(0, |tls| tls.expiry()))?;
+                    out.encode_gauge(
+                        &self.dial.tls().map_or(0, |tls| tls.certificate_expiry_unix_s()),
+                    )?;
                 }
                 MetricSource::Build => {
                     let version = ("version", env!("CARGO_PKG_VERSION"));
@@ -139,7 +141,7 @@ impl Collector for BrokerCollector {
                         }
                     }
                 }
-                MetricSource::ByReason(value) => {
+                MetricSource::ByDiscardReason(value) => {
                     for (shard, published) in shards.iter().enumerate() {
                         let shard = shard.to_string();
                         for reason in DiscardReason::ALL {
@@ -174,7 +176,7 @@ impl Collector for BrokerCollector {
     }
 }
 
-type LagByGroupTopic = BTreeMap<(Arc<str>, Arc<str>), TotalLag>;
+type LagByGroupTopic = BTreeMap<(Arc<str>, Arc<str>), GroupTopicLagTotal>;
 
 /// Returns the groups and topics with the most unconsumed or failed messages, up to the limit of a
 /// scrape.
@@ -185,8 +187,10 @@ fn largest_lags(shards: &[PublishedMetrics]) -> LagByGroupTopic {
         total.messages += lag.messages;
         total.in_flight += lag.in_flight;
         total.attempts += lag.attempts;
-        if lag.oldest_ms > 0 && (total.oldest_ms == 0 || lag.oldest_ms < total.oldest_ms) {
-            total.oldest_ms = lag.oldest_ms;
+        if lag.oldest_store_ms > 0
+            && (total.oldest_ms == 0 || lag.oldest_store_ms < total.oldest_ms)
+        {
+            total.oldest_ms = lag.oldest_store_ms;
         }
     }
     if all.len() > LAGS_MAX {
@@ -199,18 +203,20 @@ fn largest_lags(shards: &[PublishedMetrics]) -> LagByGroupTopic {
 }
 
 /// Returns the usage counters of all filter functions, each with the number of its shard.
-fn function_usages(shards: &[PublishedMetrics]) -> impl Iterator<Item = (String, &FunctionUsage)> {
+fn function_usages(
+    shards: &[PublishedMetrics],
+) -> impl Iterator<Item = (String, &FilterFunctionStats)> {
     let shards = shards.iter().enumerate();
     shards.flat_map(|(shard, it)| it.functions.iter().map(move |usage| (shard.to_string(), usage)))
 }
 
 fn encode_awaited_peers(
     out: &mut MetricEncoder<'_>,
-    shared: &ControlState,
+    shared: &ControlPlaneState,
 ) -> Result<(), fmt::Error> {
-    let now_us = shared.roster.now_us();
-    let awaited = shared.roster.peers().unsynced_peers(now_us);
-    let seconds = shared.roster.peers().waited_us(now_us) as f64 / 1e6;
+    let now_us = shared.peer_store.now_us();
+    let awaited = shared.peer_store.peers().unsynced_peers(now_us);
+    let seconds = shared.peer_store.peers().us_since_caught_up(now_us) as f64 / 1e6;
     for peer in awaited {
         let peer = peer.replace('\\', "\\\\").replace('"', "\\\"");
         out.encode_family(&[("peer", &*peer)])?.encode_gauge(&seconds)?;
@@ -282,7 +288,7 @@ mod tests {
     /// The list and a scrape name the same metrics, once each.
     #[test]
     fn a_scrape_has_every_metric_of_the_list_and_no_other() {
-        let shared = Arc::new(ControlState::new(2));
+        let shared = Arc::new(ControlPlaneState::new(2));
         let lag = |messages, oldest_ms| {
             let group = "billing".into();
             let topic = "orders".into();
@@ -291,14 +297,15 @@ mod tests {
                 topic,
                 messages,
                 in_flight: 1,
-                oldest_ms,
+                oldest_store_ms: oldest_ms,
                 attempts: Default::default(),
             }])
         };
         let offline = BTreeSet::from(["other".to_owned()]);
-        *shared.roster.peers() = ringmq_core::metadata_sync::PeerBrokers::new(&offline, true, 0);
+        *shared.peer_store.peers() =
+            ringmq_core::metadata_sync::PeerBrokers::new(&offline, true, 0);
         shared.publish_lags(0, lag(3, 0));
-        shared.publish_functions(0, vec![FunctionUsage::default()]);
+        shared.publish_functions(0, vec![FilterFunctionStats::default()]);
         shared.publish_lags(1, lag(4, i64::MAX));
         let text = MetricsExporter::new("c", "b", "io_uring", shared, PeerDialer::default())
             .scrape()
@@ -328,7 +335,7 @@ mod tests {
 
     #[test]
     fn metrics_are_exported_with_their_labels() {
-        let shared = Arc::new(ControlState::new(2));
+        let shared = Arc::new(ControlPlaneState::new(2));
         let mut latency = ShardLatencies::default();
         latency.flush.record(120_000).unwrap();
         latency.flush.record(9_000_000_000).unwrap();

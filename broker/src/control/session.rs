@@ -6,7 +6,7 @@
 //!   it. If the name server says that its table differs, or more has changed than is kept,
 //!   everything is sent again.
 
-use super::ControlConfig;
+use super::ControlPlaneConfig;
 use super::metadata_sync::ListedBroker;
 use super::routes::WatchedRoutes;
 use super::topics::RegisteredTopics;
@@ -37,7 +37,7 @@ const QUERY_TOPICS_MAX: usize = 1_024;
 #[derive(Debug, Clone, Copy)]
 struct SentRegistration {
     /// Number of the change after the last one that was sent.
-    end: u64,
+    next_change_sequence: u64,
     version: u64,
     /// Responses with a lower correlation ID do not concern this registration.
     first_correlation: u64,
@@ -64,18 +64,18 @@ pub(super) struct NamesrvSession {
     correlation: u64,
     registration: Option<SentRegistration>,
     queried_topics: usize,
-    topic_bytes: usize,
+    topic_bytes_per_frame: usize,
     /// Heartbeats until the name server is queried for the list of brokers.
     broker_query_countdown: u32,
     handshake: Handshake,
     /// Sequence number of the last user change sent; `None` if the name server does not accept
     /// users.
-    users_sent: Option<u64>,
+    last_sent_user_sequence: Option<u64>,
 }
 
 impl NamesrvSession {
     /// Starts a session, and appends its `Hello` request.
-    pub(super) fn begin(config: &ControlConfig, out: &mut Vec<u8>) -> NamesrvSession {
+    pub(super) fn begin(config: &ControlPlaneConfig, out: &mut Vec<u8>) -> NamesrvSession {
         let client = format!("ringmq-broker {} {}", env!("CARGO_PKG_VERSION"), config.broker);
         let features = frame::FEATURE_FIXED_TOPICS
             | frame::FEATURE_FUNCTIONS
@@ -89,10 +89,10 @@ impl NamesrvSession {
             correlation: 0,
             registration: None,
             queried_topics: 0,
-            topic_bytes: TOPIC_BYTES,
+            topic_bytes_per_frame: TOPIC_BYTES,
             broker_query_countdown: 0,
             handshake: Handshake::begin(hello, config.dial.credentials(), out),
-            users_sent: None,
+            last_sent_user_sequence: None,
         }
     }
 
@@ -104,7 +104,7 @@ impl NamesrvSession {
     /// leaves is forgotten.
     pub(super) fn append_updates(
         &mut self,
-        config: &ControlConfig,
+        config: &ControlPlaneConfig,
         ready: bool,
         can_be_forgotten: bool,
         topics: &RegisteredTopics,
@@ -119,7 +119,7 @@ impl NamesrvSession {
             Some(_) if !ready => {
                 self.unregister(can_be_forgotten, out);
             }
-            Some(sent) if sent.end != topics.next_sequence() => {
+            Some(sent) if sent.next_change_sequence != topics.next_sequence() => {
                 self.append_changes(config, sent, topics, out)
             }
             _ => {}
@@ -143,14 +143,16 @@ impl NamesrvSession {
 
     /// Appends the users that the name server does not know yet. The newest change wins there, so a
     /// broker may send them before it registers.
-    pub(super) fn share_users(&mut self, users: &UserChangeLog, out: &mut Vec<u8>) {
-        while let Some(sent) = self.users_sent.filter(|sent| *sent < users.last_sequence()) {
+    pub(super) fn append_user_changes(&mut self, users: &UserChangeLog, out: &mut Vec<u8>) {
+        while let Some(sent) =
+            self.last_sent_user_sequence.filter(|sent| *sent < users.last_sequence())
+        {
             let (changes, last) = users.changes_after(sent);
             let is_last = last == users.last_sequence();
             self.request(out, Opcode::ShareUsers, |fbb| {
                 users::encode_share_users(fbb, &changes, is_last)
             });
-            self.users_sent = Some(last);
+            self.last_sent_user_sequence = Some(last);
         }
     }
 
@@ -171,7 +173,7 @@ impl NamesrvSession {
     pub(super) fn heartbeat(&mut self, topics: &RegisteredTopics, out: &mut Vec<u8>) {
         self.broker_query_countdown = self.broker_query_countdown.saturating_sub(1);
         match self.registration {
-            Some(sent) if sent.end == topics.next_sequence() => {
+            Some(sent) if sent.next_change_sequence == topics.next_sequence() => {
                 let (version, hash) = topics.version_and_hash();
                 self.request(out, Opcode::BrokerHeartbeat, |fbb| {
                     BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash })
@@ -264,21 +266,26 @@ impl NamesrvSession {
     ) -> Result<NamesrvEvent, String> {
         let server =
             self.handshake.handle_response(frame, out).map_err(|error| error.to_string())?;
-        let &ServerHello { instance, frame_bytes_max, features, .. } = server;
+        let &ServerHello { incarnation: instance, frame_bytes_max, features, .. } = server;
         if !self.is_established() {
             return Ok(NamesrvEvent::Nothing);
         }
-        self.topic_bytes = TOPIC_BYTES.min(frame_bytes_max as usize / 4 * 3);
-        self.users_sent = (features & frame::FEATURE_AUTHENTICATE != 0).then_some(0);
+        self.topic_bytes_per_frame = TOPIC_BYTES.min(frame_bytes_max as usize / 4 * 3);
+        self.last_sent_user_sequence = (features & frame::FEATURE_AUTHENTICATE != 0).then_some(0);
         Ok(NamesrvEvent::HandshakeDone { instance, features })
     }
 
-    fn register(&mut self, config: &ControlConfig, topics: &RegisteredTopics, out: &mut Vec<u8>) {
+    fn register(
+        &mut self,
+        config: &ControlPlaneConfig,
+        topics: &RegisteredTopics,
+        out: &mut Vec<u8>,
+    ) {
         let (version, hash) = topics.version_and_hash();
         let all: Vec<_> = topics.all().collect();
-        let mut frames = split_into_frames(&all, self.topic_bytes).into_iter();
+        let mut frames = split_into_frames(&all, self.topic_bytes_per_frame).into_iter();
         self.registration = Some(SentRegistration {
-            end: topics.next_sequence(),
+            next_change_sequence: topics.next_sequence(),
             version,
             first_correlation: self.correlation + 1,
         });
@@ -289,7 +296,7 @@ impl NamesrvSession {
             let address = Some(fbb.create_string(&config.advertise));
             let topics = Some(encode_registrations(fbb, first));
             let broker_id = config.broker_id;
-            let instance = config.instance;
+            let instance = config.incarnation_id;
             let shards = config.shards;
             let args = RegisterBrokerArgs {
                 cluster,
@@ -312,20 +319,26 @@ impl NamesrvSession {
 
     fn append_changes(
         &mut self,
-        config: &ControlConfig,
+        config: &ControlPlaneConfig,
         sent: SentRegistration,
         topics: &RegisteredTopics,
         out: &mut Vec<u8>,
     ) {
-        let changes: Option<Vec<_>> = topics.changes_since(sent.end).map(Iterator::collect);
+        let changes: Option<Vec<_>> =
+            topics.changes_since(sent.next_change_sequence).map(Iterator::collect);
         // The hash is that of the table after all changes, so they go into one frame or not at all.
-        match changes.filter(|changes| split_into_frames(changes, self.topic_bytes).len() == 1) {
+        match changes
+            .filter(|changes| split_into_frames(changes, self.topic_bytes_per_frame).len() == 1)
+        {
             None => self.register(config, topics, out),
             Some(changes) => {
                 let (version, hash) = topics.version_and_hash();
                 self.append_change_frame(sent.version, version, hash, &changes, out);
-                self.registration =
-                    Some(SentRegistration { end: topics.next_sequence(), version, ..sent });
+                self.registration = Some(SentRegistration {
+                    next_change_sequence: topics.next_sequence(),
+                    version,
+                    ..sent
+                });
             }
         }
     }

@@ -6,12 +6,12 @@
 //! The state that concerns the controller is in `election_state`.
 
 use super::election_state::SharedElectionState;
-use super::peer_store::PeerStore;
+use super::peer_store::PeerBrokerStore;
 use super::users::UserChangeLog;
 use hdrhistogram::Histogram;
 use ringmq_core::moves::QueueMove;
 use ringmq_core::route::{TopicChange, TopicRoutes, UserChange};
-use ringmq_core::{FunctionUsage, GroupLag, ShardMetrics};
+use ringmq_core::{FilterFunctionStats, GroupLag, ShardMetrics};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
@@ -22,11 +22,11 @@ use tokio::sync::{Notify, watch};
 #[derive(Debug, Clone)]
 pub struct ShardLatencies {
     /// From a record's arrival to its acknowledgement.
-    pub append: Histogram<u64>,
+    pub append_to_ack: Histogram<u64>,
     /// Duration of one durable write or sync.
     pub flush: Histogram<u64>,
     /// Time to encode and write the index of one segment.
-    pub index: Histogram<u64>,
+    pub index_write: Histogram<u64>,
 }
 
 impl Default for ShardLatencies {
@@ -35,7 +35,7 @@ impl Default for ShardLatencies {
         let histogram = || {
             Histogram::new_with_bounds(1_000, 60_000_000_000, 2).expect("the bounds are in order")
         };
-        ShardLatencies { append: histogram(), flush: histogram(), index: histogram() }
+        ShardLatencies { append_to_ack: histogram(), flush: histogram(), index_write: histogram() }
     }
 }
 
@@ -46,14 +46,14 @@ pub(crate) struct PublishedMetrics {
     pub(crate) latency: ShardLatencies,
     /// Lag of the consumer groups on the shard's queues.
     pub(crate) lags: Arc<[GroupLag]>,
-    pub(crate) functions: Vec<FunctionUsage>,
+    pub(crate) functions: Vec<FilterFunctionStats>,
 }
 
 /// Topic changes and route subscriptions from the executors, waiting for the name server links.
 #[derive(Debug, Default)]
 pub(crate) struct NamesrvOutbox {
     pub(crate) topics: Vec<TopicChange>,
-    pub(crate) watches: Vec<(String, u16)>,
+    pub(crate) route_subscriptions: Vec<(String, u16)>,
 }
 
 #[derive(Debug, Default)]
@@ -62,10 +62,10 @@ struct SharedShardState {
     failure: Mutex<Option<String>>,
     /// Why the shard rejects messages although it can write.
     rejection: Mutex<Option<String>>,
-    has_routes: AtomicBool,
+    has_pending_routes: AtomicBool,
     /// Pending route updates by topic. Only the newest is kept, so their number is limited by the
     /// topics that the shard watches.
-    routes: Mutex<BTreeMap<String, TopicRoutes>>,
+    pending_routes: Mutex<BTreeMap<String, TopicRoutes>>,
 }
 
 /// The addresses of the name servers. Each has the name that it was looked up by, and the features
@@ -74,7 +74,7 @@ type KnownNameServers = BTreeMap<SocketAddr, (String, Option<u64>)>;
 
 /// State that the executors and the control plane share: metrics, health, routes and elections.
 #[derive(Debug)]
-pub struct ControlState {
+pub struct ControlPlaneState {
     shards: Vec<SharedShardState>,
     ready: AtomicBool,
     /// The initial metadata sync with other brokers has ended.
@@ -82,15 +82,15 @@ pub struct ControlState {
     pub(super) users: Mutex<UserChangeLog>,
     pub(super) name_servers: Mutex<KnownNameServers>,
     connections: AtomicI64,
-    links: AtomicI64,
+    namesrv_links: AtomicI64,
     /// Free bytes on the fullest disk, and its minimum free space.
-    pub(crate) disk: (AtomicI64, AtomicI64),
+    pub(crate) disk_free_and_min_bytes: (AtomicI64, AtomicI64),
     /// Number of files with messages that shards have truncated.
     pub(crate) truncated_files: AtomicI64,
     /// Bytes sent from file to socket.
-    pub(crate) transferred: AtomicU64,
+    pub(crate) file_to_socket_bytes: AtomicU64,
     /// Number of retired segment files reused for new segments.
-    pub(crate) recycled: AtomicU64,
+    pub(crate) recycled_segments: AtomicU64,
     /// Requests rejected because their user exceeded a quota.
     pub(crate) over_quota: AtomicU64,
     outgoing: Mutex<NamesrvOutbox>,
@@ -100,34 +100,34 @@ pub struct ControlState {
     /// host:port of the master of this broker's replica set.
     master: Mutex<Option<String>>,
     /// A name server has another master under this broker's name.
-    rival: AtomicBool,
+    has_rival_master: AtomicBool,
     pub(super) elections: SharedElectionState,
-    pub(crate) roster: PeerStore,
+    pub(crate) peer_store: PeerBrokerStore,
 }
 
-impl ControlState {
+impl ControlPlaneState {
     /// Creates the state of a broker that is not ready yet.
-    pub fn new(shards: u16) -> ControlState {
-        ControlState {
+    pub fn new(shards: u16) -> ControlPlaneState {
+        ControlPlaneState {
             shards: (0..shards).map(|_| SharedShardState::default()).collect(),
             ready: AtomicBool::new(false),
             synced: AtomicBool::new(false),
             users: Mutex::default(),
             name_servers: Mutex::default(),
             connections: AtomicI64::new(0),
-            links: AtomicI64::new(0),
-            disk: Default::default(),
+            namesrv_links: AtomicI64::new(0),
+            disk_free_and_min_bytes: Default::default(),
             truncated_files: AtomicI64::new(0),
-            transferred: AtomicU64::new(0),
-            recycled: AtomicU64::new(0),
+            file_to_socket_bytes: AtomicU64::new(0),
+            recycled_segments: AtomicU64::new(0),
             over_quota: AtomicU64::new(0),
             outgoing: Mutex::default(),
             changed: Notify::new(),
             moves: watch::Sender::default(),
             master: Mutex::default(),
-            rival: AtomicBool::new(false),
+            has_rival_master: AtomicBool::new(false),
             elections: SharedElectionState::new(shards),
-            roster: PeerStore::new(),
+            peer_store: PeerBrokerStore::new(),
         }
     }
 
@@ -148,22 +148,22 @@ impl ControlState {
     }
 
     pub(crate) fn set_rival_master(&self, exists: bool) {
-        self.rival.store(exists, Ordering::Relaxed);
+        self.has_rival_master.store(exists, Ordering::Relaxed);
     }
 
     pub(super) fn has_rival_master(&self) -> bool {
-        self.rival.load(Ordering::Relaxed)
+        self.has_rival_master.load(Ordering::Relaxed)
     }
 
     /// Whether another broker has become the master of this replica set. Without replication, a
     /// rival master is only a name clash.
-    pub(crate) fn is_replaced(&self) -> bool {
+    pub(crate) fn is_replaced_as_master(&self) -> bool {
         self.has_rival_master()
             && !self.has_controller()
             && self.shards.iter().any(|shard| lock(&shard.published).stats.is_replicated)
     }
 
-    pub(crate) fn master(&self) -> Option<String> {
+    pub(crate) fn master_address(&self) -> Option<String> {
         lock(&self.master).clone()
     }
 
@@ -174,9 +174,9 @@ impl ControlState {
         // A scrape is copying. The totals of the next second include these.
         let Ok(mut slot) = shard.published.try_lock() else { return };
         slot.stats = stats;
-        copy_histogram(&latency.append, &mut slot.latency.append);
+        copy_histogram(&latency.append_to_ack, &mut slot.latency.append_to_ack);
         copy_histogram(&latency.flush, &mut slot.latency.flush);
-        copy_histogram(&latency.index, &mut slot.latency.index);
+        copy_histogram(&latency.index_write, &mut slot.latency.index_write);
     }
 
     /// Publishes the lag of consumer groups on a shard's queues. Executors call this each second.
@@ -188,7 +188,7 @@ impl ControlState {
     }
 
     /// Publishes the counters of a shard's functions. Executors call this each second.
-    pub fn publish_functions(&self, shard: u16, functions: Vec<FunctionUsage>) {
+    pub fn publish_functions(&self, shard: u16, functions: Vec<FilterFunctionStats>) {
         let Some(shard) = self.shards.get(usize::from(shard)) else { return };
         if let Ok(mut slot) = shard.published.try_lock() {
             slot.functions = functions;
@@ -213,18 +213,18 @@ impl ControlState {
 
     /// Subscribes the shard to the current and future routes of this topic.
     pub fn watch_routes(&self, topic: String, shard: u16) {
-        lock(&self.outgoing).watches.push((topic, shard));
+        lock(&self.outgoing).route_subscriptions.push((topic, shard));
         self.changed.notify_one();
     }
 
     /// Takes the routes that arrived for the shard. This costs one relaxed load if there are none.
     pub fn take_routes(&self, shard: u16) -> Vec<TopicRoutes> {
         let Some(shard) = self.shards.get(usize::from(shard)) else { return Vec::new() };
-        if !shard.has_routes.load(Ordering::Relaxed) {
+        if !shard.has_pending_routes.load(Ordering::Relaxed) {
             return Vec::new();
         }
-        let mut routes = lock(&shard.routes);
-        shard.has_routes.store(false, Ordering::Relaxed);
+        let mut routes = lock(&shard.pending_routes);
+        shard.has_pending_routes.store(false, Ordering::Relaxed);
         std::mem::take(&mut *routes).into_values().collect()
     }
 
@@ -246,7 +246,7 @@ impl ControlState {
 
     /// Sets why the shard rejects messages, if it does. Returns whether that changed from or to
     /// `None`.
-    pub fn set_rejection(&self, shard: u16, reason: Option<String>) -> bool {
+    pub fn set_send_rejection_reason(&self, shard: u16, reason: Option<String>) -> bool {
         let Some(shard) = self.shards.get(usize::from(shard)) else { return false };
         let mut rejection = lock(&shard.rejection);
         let has_changed = rejection.is_some() != reason.is_some();
@@ -257,8 +257,8 @@ impl ControlState {
     /// Sets the free bytes of the fullest disk, and its minimum free space.
     pub(crate) fn set_disk_space(&self, free: u64, min_free: u64) {
         let to_gauge = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
-        self.disk.0.store(to_gauge(free), Ordering::Relaxed);
-        self.disk.1.store(to_gauge(min_free), Ordering::Relaxed);
+        self.disk_free_and_min_bytes.0.store(to_gauge(free), Ordering::Relaxed);
+        self.disk_free_and_min_bytes.1.store(to_gauge(min_free), Ordering::Relaxed);
     }
 
     /// Counts connections that were opened, or closed if `delta` is negative.
@@ -272,14 +272,14 @@ impl ControlState {
 
     pub(crate) fn push_routes(&self, shard: u16, routes: TopicRoutes) {
         let Some(shard) = self.shards.get(usize::from(shard)) else { return };
-        let mut waiting = lock(&shard.routes);
+        let mut waiting = lock(&shard.pending_routes);
         waiting.insert(routes.topic.clone(), routes);
-        shard.has_routes.store(true, Ordering::Relaxed);
+        shard.has_pending_routes.store(true, Ordering::Relaxed);
     }
 
     /// Marks the initial metadata sync as ended, so that the broker may register at the name
     /// servers.
-    pub(crate) fn mark_synced(&self) {
+    pub(crate) fn mark_metadata_synced(&self) {
         self.synced.store(true, Ordering::Relaxed);
         self.changed.notify_one();
     }
@@ -293,7 +293,7 @@ impl ControlState {
     }
 
     /// Whether the initial sync of what other brokers changed while this one was offline has ended.
-    pub(crate) fn is_synced(&self) -> bool {
+    pub(crate) fn is_metadata_synced(&self) -> bool {
         self.synced.load(Ordering::Relaxed)
     }
 
@@ -339,12 +339,12 @@ impl ControlState {
     }
 
     /// Counts links to name servers that began, or ended if `delta` is negative.
-    pub(crate) fn add_links(&self, delta: i64) {
-        self.links.fetch_add(delta, Ordering::Relaxed);
+    pub(crate) fn add_namesrv_links(&self, delta: i64) {
+        self.namesrv_links.fetch_add(delta, Ordering::Relaxed);
     }
 
-    pub(crate) fn link_count(&self) -> i64 {
-        self.links.load(Ordering::Relaxed)
+    pub(crate) fn namesrv_link_count(&self) -> i64 {
+        self.namesrv_links.load(Ordering::Relaxed)
     }
 
     pub(crate) fn published_metrics(&self) -> Vec<PublishedMetrics> {
@@ -378,7 +378,7 @@ mod tests {
 
     #[test]
     fn only_the_newest_routes_of_a_topic_are_kept() {
-        let shared = ControlState::new(2);
+        let shared = ControlPlaneState::new(2);
         assert!(shared.take_routes(1).is_empty());
         let routes = |topic: &str| TopicRoutes { topic: topic.to_owned(), brokers: Vec::new() };
         for topic in ["a", "b", "a"] {
@@ -392,7 +392,7 @@ mod tests {
 
     #[test]
     fn a_failed_shard_stays_failed_with_its_first_reason() {
-        let shared = ControlState::new(2);
+        let shared = ControlPlaneState::new(2);
         assert!(shared.unready_reason().is_some_and(|reason| reason.contains("starting")));
         shared.set_ready(true);
         assert_eq!(shared.unready_reason(), None);
@@ -404,32 +404,32 @@ mod tests {
 
     #[test]
     fn a_shard_that_rejects_messages_is_unready_until_it_accepts_them_again() {
-        let shared = ControlState::new(2);
+        let shared = ControlPlaneState::new(2);
         shared.set_ready(true);
-        assert!(shared.set_rejection(1, Some("the disk is full".to_owned())));
-        assert!(!shared.set_rejection(1, Some("the disk is full".to_owned())));
+        assert!(shared.set_send_rejection_reason(1, Some("the disk is full".to_owned())));
+        assert!(!shared.set_send_rejection_reason(1, Some("the disk is full".to_owned())));
         let reason = shared.unready_reason().unwrap();
         assert_eq!(reason, "shard 1 refuses messages: the disk is full");
         assert_eq!(
             (shared.unavailable_reason(), shared.rejecting_shards()),
             (None, vec![false, true])
         );
-        assert!(shared.set_rejection(1, None));
+        assert!(shared.set_send_rejection_reason(1, None));
         assert_eq!(shared.unready_reason(), None);
     }
 
     #[test]
     fn published_stats_replace_the_earlier_ones() {
-        let shared = ControlState::new(1);
+        let shared = ControlPlaneState::new(1);
         let mut latency = ShardLatencies::default();
         for round in 1..=3 {
-            latency.append.record(round * 1_000_000).unwrap();
+            latency.append_to_ack.record(round * 1_000_000).unwrap();
             let stats = ShardMetrics { messages_in: round, ..ShardMetrics::default() };
             shared.publish_stats(0, stats, &latency);
         }
         let published = shared.published_metrics();
         assert_eq!(published[0].stats.messages_in, 3);
-        assert_eq!(published[0].latency.append.len(), 3);
+        assert_eq!(published[0].latency.append_to_ack.len(), 3);
         shared.publish_stats(7, ShardMetrics::default(), &latency);
     }
 }

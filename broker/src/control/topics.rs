@@ -19,7 +19,7 @@ pub(crate) struct RegisteredTopics {
     live: BTreeMap<String, TopicChange>,
     version: u64,
     hash: u64,
-    recent: VecDeque<TopicChange>,
+    recent_changes: VecDeque<TopicChange>,
     /// Sequence number of the next change.
     next_sequence: u64,
 }
@@ -43,9 +43,9 @@ impl RegisteredTopics {
         }
         self.version = self.version.max(change.version);
         self.next_sequence += 1;
-        self.recent.push_back(change);
-        if self.recent.len() > CHANGES_KEPT {
-            self.recent.pop_front();
+        self.recent_changes.push_back(change);
+        if self.recent_changes.len() > CHANGES_KEPT {
+            self.recent_changes.pop_front();
         }
     }
 
@@ -75,8 +75,8 @@ impl RegisteredTopics {
     /// Returns the changes from number `from` on, or `None` if they are no longer kept.
     pub(crate) fn changes_since(&self, from: u64) -> Option<impl Iterator<Item = &TopicChange>> {
         let missing = usize::try_from(self.next_sequence.checked_sub(from)?).ok()?;
-        let skip = self.recent.len().checked_sub(missing)?;
-        Some(self.recent.iter().skip(skip))
+        let skip = self.recent_changes.len().checked_sub(missing)?;
+        Some(self.recent_changes.iter().skip(skip))
     }
 }
 
@@ -102,7 +102,7 @@ pub(crate) mod tests {
             retention_ms: 0,
             retention_bytes: 0,
             flush: 0,
-            closes_from: 0,
+            first_closing_queue: 0,
             latest_per_key: false,
             layout: None,
             moves: None,

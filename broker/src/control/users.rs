@@ -16,7 +16,7 @@ const PAGE_ENTRIES_BYTES: usize = 2 * ringmq_schema::entries::ENTRIES_BYTES_MAX;
 #[derive(Debug, Default)]
 pub(super) struct UserChangeLog {
     /// By user name: the last change and its sequence number.
-    all: BTreeMap<String, (u64, UserChange)>,
+    latest_by_user: BTreeMap<String, (u64, UserChange)>,
     /// Number of the newest change.
     last_sequence: u64,
 }
@@ -24,7 +24,7 @@ pub(super) struct UserChangeLog {
 impl UserChangeLog {
     pub(super) fn apply(&mut self, change: UserChange) {
         self.last_sequence += 1;
-        self.all.insert(change.name.clone(), (self.last_sequence, change));
+        self.latest_by_user.insert(change.name.clone(), (self.last_sequence, change));
     }
 
     /// Number of the newest change.
@@ -36,7 +36,7 @@ impl UserChangeLog {
     /// last of them.
     pub(super) fn changes_after(&self, last_sent: u64) -> (Vec<&UserChange>, u64) {
         let mut unsent: Vec<_> =
-            self.all.values().filter(|(sequence, _)| *sequence > last_sent).collect();
+            self.latest_by_user.values().filter(|(sequence, _)| *sequence > last_sent).collect();
         unsent.sort_unstable_by_key(|(sequence, _)| *sequence);
         let mut bytes = 0;
         let fitting = unsent.iter().take(PAGE_USERS_MAX).take_while(|(_, change)| {
@@ -60,7 +60,7 @@ pub(super) fn encode_share_users(
         let user = change.user.as_ref().map(|user| user.write(fbb, true));
         let deleted = change.user.is_none().then(|| fbb.create_string(&change.name));
         let entries = change.entries.write(fbb);
-        let args = UserChangeArgs { user, deleted, changed: change.changed, entries };
+        let args = UserChangeArgs { user, deleted, changed: change.changed_stamp, entries };
         users.push(ringmq_schema::access::UserChange::create(fbb, &args));
     }
     let users = Some(fbb.create_vector(&users));

@@ -30,14 +30,14 @@ pub struct SalvagePlan {
     path: PathBuf,
     identity: DataDirIdentity,
     /// Shard directories that need a symlink in the data directory.
-    unlinked: BTreeMap<u16, PathBuf>,
+    shard_dirs_to_symlink: BTreeMap<u16, PathBuf>,
     _locks: Vec<File>,
 }
 
 impl DataDir {
     /// Copies the identity to each shard on an extra disk, which [`SalvagePlan`] needs if the data
     /// directory is lost.
-    pub(super) fn copy_identity(&self) -> anyhow::Result<()> {
+    pub(super) fn copy_identity_to_extra_disks(&self) -> anyhow::Result<()> {
         let text = toml::to_string(&self.identity)?;
         let dirs = (0..self.shards()).map(|shard| self.shard_path(shard));
         for copy in dirs.filter(|it| it.is_symlink()).map(|it| it.join(IDENTITY_COPY)) {
@@ -118,13 +118,20 @@ impl SalvagePlan {
             "no shard of {} has a log",
             path.display()
         );
-        Ok(SalvagePlan { lost_shards, is_directory_lost, path, identity, unlinked, _locks: locks })
+        Ok(SalvagePlan {
+            lost_shards,
+            is_directory_lost,
+            path,
+            identity,
+            shard_dirs_to_symlink: unlinked,
+            _locks: locks,
+        })
     }
 
     /// Replaces the lost shards with empty ones in the data directory, and links the surviving
     /// ones.
     pub fn apply(&self) -> anyhow::Result<()> {
-        for shard in self.lost_shards.iter().chain(self.unlinked.keys()) {
+        for shard in self.lost_shards.iter().chain(self.shard_dirs_to_symlink.keys()) {
             let entry = self.path.join(shard_dir_name(*shard));
             let replace = || {
                 if entry.is_symlink() {
@@ -135,7 +142,7 @@ impl SalvagePlan {
                 if ring.exists() {
                     fs::remove_file(ring)?;
                 }
-                match self.unlinked.get(shard) {
+                match self.shard_dirs_to_symlink.get(shard) {
                     Some(dir) => std::os::unix::fs::symlink(dir, &entry),
                     None => fs::create_dir_all(&entry),
                 }

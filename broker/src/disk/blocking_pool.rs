@@ -9,7 +9,7 @@
 
 use super::file_check::check_segments_exist;
 use super::markers;
-use super::names::{disk_error, file_name, index_name, spare_index_paths, spare_name};
+use super::names::{disk_error, file_name, index_name, spare_index_paths, spare_segment_name};
 use super::recovery::IndexFileWriter;
 use super::removal::{
     FREE_CHUNK_BYTES, RemovalQueue, free_chunk, ignore_not_found, remove_if_exists,
@@ -32,13 +32,13 @@ use std::time::{Duration, Instant};
 pub(crate) enum FileJob {
     /// Write the index of a segment.
     WriteIndex { shard: u16, dir: PathBuf, rows: Arc<SegmentIndexRows> },
-    /// Punch a hole of `bytes` at `at` in the segment, where nothing reads. The first `done` bytes
+    /// Punch a hole of `bytes` at `at` in the segment, where nothing reads. The first `freed_bytes` bytes
     /// are already freed.
-    Punch { shard: u16, dir: PathBuf, base: u64, at: u64, bytes: u64, done: u64 },
+    PunchHole { shard: u16, dir: PathBuf, base: u64, at: u64, bytes: u64, freed_bytes: u64 },
     /// Check that the files of these segments exist.
-    CheckSegments { shard: u16, dir: PathBuf, segments: Vec<u64> },
+    CheckSegmentsExist { shard: u16, dir: PathBuf, segments: Vec<u64> },
     /// Keep a segment and its index to be used again, or remove both. Nothing uses them.
-    Retire { shard: u16, dir: PathBuf, segment: SegmentFile, keep: bool },
+    Retire { shard: u16, dir: PathBuf, segment: SegmentFile, keep_as_spare: bool },
     /// Stop the thread.
     Stop,
 }
@@ -135,20 +135,20 @@ pub(crate) fn run(
                 drop(rows);
                 on_result(shard, FileJobResult::Index { base, result, elapsed: started.elapsed() });
             }
-            FileJob::Punch { shard, dir, base, at, bytes, done } => {
+            FileJob::PunchHole { shard, dir, base, at, bytes, freed_bytes: done } => {
                 let result = match punch_chunk(&dir.join(file_name(base)), at + done, bytes - done)
                 {
                     Ok((more, took)) => {
                         paused_until = Instant::now() + took;
                         if done + more < bytes {
                             let done = done + more;
-                            deferred.push_front(FileJob::Punch {
+                            deferred.push_front(FileJob::PunchHole {
                                 shard,
                                 dir,
                                 base,
                                 at,
                                 bytes,
-                                done,
+                                freed_bytes: done,
                             });
                             continue;
                         }
@@ -158,11 +158,11 @@ pub(crate) fn run(
                 };
                 on_result(shard, FileJobResult::Punched { position: base + at, result });
             }
-            FileJob::CheckSegments { shard, dir, segments } => {
+            FileJob::CheckSegmentsExist { shard, dir, segments } => {
                 on_result(shard, FileJobResult::Checked(check_segments_exist(&dir, &segments)));
             }
-            FileJob::Retire { shard, dir, segment, keep } => {
-                let retired = retire(&dir, segment, keep, removals);
+            FileJob::Retire { shard, dir, segment, keep_as_spare: keep } => {
+                let retired = remove_or_keep_as_spare(&dir, segment, keep, removals);
                 let is_spare = retired.unwrap_or_else(|error| {
                     tracing::warn!(shard, "a retired segment stays until the next start: {error}");
                     false
@@ -232,7 +232,7 @@ fn evict_boundary_pages(file: &File, at: u64, bytes: u64) -> std::io::Result<()>
 }
 
 /// Removes a segment and its index, or keeps them as spares. Returns whether the segment was kept.
-fn retire(
+fn remove_or_keep_as_spare(
     dir: &Path,
     segment: SegmentFile,
     keep: bool,
@@ -240,7 +240,7 @@ fn retire(
 ) -> Result<bool, DiskError> {
     let path = dir.join(file_name(segment.base));
     let retire = || -> std::io::Result<bool> {
-        markers::move_start(dir, segment.base, segment.base + segment.bytes)?;
+        markers::move_log_start_marker(dir, segment.base, segment.base + segment.bytes)?;
         // The index goes first: it means nothing without its segment, and the name may be used
         // again.
         let index = dir.join(index_name(segment.base));
@@ -263,7 +263,7 @@ fn retire(
             // Otherwise each later write would have to drop what transfers left in the page cache.
             let advice = rustix::fs::Advice::DontNeed;
             rustix::fs::fadvise(File::open(&path)?, 0, None, advice)?;
-            fs::rename(&path, dir.join(spare_name(segment.base)))?;
+            fs::rename(&path, dir.join(spare_segment_name(segment.base)))?;
             None
         } else {
             Some(rename_for_removal(&path)?)
@@ -278,7 +278,7 @@ fn retire(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::names::start_name;
+    use crate::disk::names::start_marker_name;
     use std::cell::RefCell;
     use std::io::Read;
 
@@ -330,13 +330,13 @@ mod tests {
         write_segment(&folder, 0);
         let blocks = || fs::metadata(dir.path().join(file_name(0))).unwrap().blocks();
         let before = blocks();
-        let punch = |base| FileJob::Punch {
+        let punch = |base| FileJob::PunchHole {
             shard: 0,
             dir: folder.clone(),
             base,
             at: 4096,
             bytes: 8192,
-            done: 0,
+            freed_bytes: 0,
         };
         let results = run_jobs(vec![punch(0), punch(BYTES)]);
         let [(0, FileJobResult::Punched { position: 4096, result: Ok(()) }), (_, missing)] =
@@ -391,7 +391,8 @@ mod tests {
         fs::write(&path, vec![7; (2 * FREE_CHUNK_BYTES + 8192) as usize]).unwrap();
         let at = 4096;
         let bytes = 2 * FREE_CHUNK_BYTES;
-        let punch = FileJob::Punch { shard: 0, dir: folder(), base: 0, at, bytes, done: 0 };
+        let punch =
+            FileJob::PunchHole { shard: 0, dir: folder(), base: 0, at, bytes, freed_bytes: 0 };
         let rows = SegmentIndexRows { base: 4096, bytes: 4096, ..SegmentIndexRows::default() };
         let results = run_jobs(vec![
             punch,
@@ -423,7 +424,7 @@ mod tests {
             shard: 0,
             dir: dir.clone(),
             segment: segments[at],
-            keep,
+            keep_as_spare: keep,
         };
         let results = run_jobs(vec![retire(0, true), retire(1, true), retire(2, false)]);
         let spares = results.iter().map(|(_, done)| match done {
@@ -435,8 +436,9 @@ mod tests {
             let names = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name());
             names.collect::<std::collections::BTreeSet<_>>()
         };
-        let start = start_name(3 * BYTES);
-        let spares = [spare_name(0), "spare-0.index".to_owned(), start.clone()].map(Into::into);
+        let start = start_marker_name(3 * BYTES);
+        let spares =
+            [spare_segment_name(0), "spare-0.index".to_owned(), start.clone()].map(Into::into);
         assert_eq!(left(), spares.into());
         // The next index is written into the spare one, and has its own length.
         let spare = dir.join("spare-0.index");
@@ -448,6 +450,6 @@ mod tests {
         run_jobs(vec![FileJob::WriteIndex { shard: 0, dir: dir.clone(), rows: rows.into() }]);
         let index = dir.join(index_name(4096));
         assert_eq!((inode(&index), fs::read(&index).unwrap()), (was, bytes));
-        assert_eq!(left(), [index_name(4096), spare_name(0), start].map(Into::into).into());
+        assert_eq!(left(), [index_name(4096), spare_segment_name(0), start].map(Into::into).into());
     }
 }

@@ -60,7 +60,7 @@ pub(crate) fn missing_file_error(path: &Path) -> DiskError {
 
 /// Detects that a shard's directory was removed or replaced, or that its entries changed.
 #[derive(Debug)]
-pub(super) struct DirMonitor {
+pub(super) struct ShardDirMonitor {
     path: PathBuf,
     last_stamp: Cell<Option<DirStamp>>,
     had_changed: Cell<bool>,
@@ -69,19 +69,22 @@ pub(super) struct DirMonitor {
 /// A directory's device and inode, and when its entries last changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DirStamp {
-    id: (u64, u64),
+    device_and_inode: (u64, u64),
     mtime: (i64, i64),
 }
 
 fn read_stamp(path: &Path) -> std::io::Result<DirStamp> {
     let found = fs::metadata(path)?;
-    Ok(DirStamp { id: (found.dev(), found.ino()), mtime: (found.mtime(), found.mtime_nsec()) })
+    Ok(DirStamp {
+        device_and_inode: (found.dev(), found.ino()),
+        mtime: (found.mtime(), found.mtime_nsec()),
+    })
 }
 
-impl DirMonitor {
+impl ShardDirMonitor {
     /// Starts monitoring the directory that is now at `path`.
-    pub(super) fn new(path: PathBuf) -> DirMonitor {
-        DirMonitor {
+    pub(super) fn new(path: PathBuf) -> ShardDirMonitor {
+        ShardDirMonitor {
             last_stamp: Cell::new(read_stamp(&path).ok()),
             path,
             had_changed: Cell::new(false),
@@ -93,7 +96,7 @@ impl DirMonitor {
         self.checked_stamp().map(drop)
     }
 
-    /// Does the same as [`DirMonitor::check_present`]. Returns whether the directory's entries may have
+    /// Does the same as [`ShardDirMonitor::check_present`]. Returns whether the directory's entries may have
     /// changed since the last call.
     pub(super) fn poll_changed(&self) -> Result<bool, DiskError> {
         let now = self.checked_stamp()?;
@@ -105,7 +108,9 @@ impl DirMonitor {
 
     fn checked_stamp(&self) -> Result<Option<DirStamp>, DiskError> {
         match (read_stamp(&self.path), self.last_stamp.get()) {
-            (Ok(now), Some(before)) if now.id != before.id => Err(missing_file_error(&self.path)),
+            (Ok(now), Some(before)) if now.device_and_inode != before.device_and_inode => {
+                Err(missing_file_error(&self.path))
+            }
             (Ok(now), _) => Ok(Some(now)),
             (Err(error), _) if error.kind() == ErrorKind::NotFound => {
                 Err(missing_file_error(&self.path))
@@ -157,7 +162,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shard");
         fs::create_dir(&path).unwrap();
-        let monitor = DirMonitor::new(path.clone());
+        let monitor = ShardDirMonitor::new(path.clone());
         // More than one tick of the file system's clock.
         let was = fs::metadata(&path).unwrap().mtime_nsec();
         while fs::metadata(&path).unwrap().mtime_nsec() == was {

@@ -14,41 +14,41 @@ use std::sync::{Mutex, PoisonError};
 
 /// Tracks the free space of all disks that hold a broker's shards.
 #[derive(Debug)]
-pub(crate) struct DiskSpaces {
-    disks: Vec<DiskSpace>,
+pub(crate) struct FreeSpaceByDisk {
+    disks: Vec<FreeSpaceTracker>,
     /// For each shard, the index of its disk.
     disk_of_shard: Vec<usize>,
 }
 
-impl DiskSpaces {
+impl FreeSpaceByDisk {
     /// `shards` yields the directory of each shard and the device ID of its disk.
     pub(crate) fn new(
         config: &BrokerConfig,
         shards: impl Iterator<Item = (PathBuf, u64)>,
-    ) -> DiskSpaces {
+    ) -> FreeSpaceByDisk {
         let mut disks = Vec::new();
         let mut indexes = BTreeMap::new();
         let of_shard = shards.map(|(dir, disk)| {
             *indexes.entry(disk).or_insert_with(|| {
-                disks.push(DiskSpace::new(config, dir));
+                disks.push(FreeSpaceTracker::new(config, dir));
                 disks.len() - 1
             })
         });
-        DiskSpaces { disk_of_shard: of_shard.collect(), disks }
+        FreeSpaceByDisk { disk_of_shard: of_shard.collect(), disks }
     }
 
     /// Returns the tracker of a shard's disk.
-    pub(crate) fn for_shard(&self, shard: u16) -> &DiskSpace {
+    pub(crate) fn for_shard(&self, shard: u16) -> &FreeSpaceTracker {
         &self.disks[self.disk_of_shard[usize::from(shard)]]
     }
 
-    pub(crate) fn all(&self) -> &[DiskSpace] {
+    pub(crate) fn all(&self) -> &[FreeSpaceTracker] {
         &self.disks
     }
 
     /// Returns the size and the number of shards of the disk that has the least space per shard. A
     /// disk of unknown size counts as large.
-    pub(crate) fn tightest_disk(&self) -> Option<(u64, u16)> {
+    pub(crate) fn smallest_disk_per_shard(&self) -> Option<(u64, u16)> {
         let sizes = self.with_shard_counts().filter_map(|(space, shards)| {
             Some((space.measure().ok().filter(|found| found.total > 0)?.total, shards))
         });
@@ -66,7 +66,7 @@ impl DiskSpaces {
     }
 
     /// Each disk with the number of its shards.
-    fn with_shard_counts(&self) -> impl Iterator<Item = (&DiskSpace, u16)> {
+    fn with_shard_counts(&self) -> impl Iterator<Item = (&FreeSpaceTracker, u16)> {
         let count = |index| self.disk_of_shard.iter().filter(|disk| **disk == index).count() as u16;
         self.disks.iter().enumerate().map(move |(index, space)| (space, count(index)))
     }
@@ -74,10 +74,10 @@ impl DiskSpaces {
 
 /// Tracks the free space of one disk, and reservations against it.
 #[derive(Debug)]
-pub(crate) struct DiskSpace {
+pub(crate) struct FreeSpaceTracker {
     /// A directory on the disk.
     pub(crate) path: PathBuf,
-    /// The result of the last [`DiskSpace::refresh`].
+    /// The result of the last [`FreeSpaceTracker::refresh`].
     last_sample: Mutex<SpaceSample>,
     min_free_bytes: AtomicU64,
     min_free_percent: AtomicU64,
@@ -105,7 +105,7 @@ impl SpaceSample {
 /// Reserves disk space while a file is being created.
 #[derive(Debug)]
 pub(crate) struct SpaceReservation<'a> {
-    space: &'a DiskSpace,
+    space: &'a FreeSpaceTracker,
     bytes: u64,
 }
 
@@ -115,9 +115,9 @@ impl Drop for SpaceReservation<'_> {
     }
 }
 
-impl DiskSpace {
-    fn new(config: &BrokerConfig, path: PathBuf) -> DiskSpace {
-        DiskSpace {
+impl FreeSpaceTracker {
+    fn new(config: &BrokerConfig, path: PathBuf) -> FreeSpaceTracker {
+        FreeSpaceTracker {
             path,
             last_sample: Mutex::default(),
             min_free_bytes: AtomicU64::new(config.disk_free_bytes.0),
@@ -133,7 +133,7 @@ impl DiskSpace {
         self.min_free_percent.store(config.disk_free_percent.into(), Ordering::Relaxed);
     }
 
-    /// Measures the free space for [`DiskSpace::last_sample`], and logs if it has crossed the
+    /// Measures the free space for [`FreeSpaceTracker::last_sample`], and logs if it has crossed the
     /// minimum.
     pub(crate) fn refresh(&self) -> std::io::Result<SpaceSample> {
         let sample = self.measure()?;
@@ -206,7 +206,7 @@ impl DiskSpace {
         Ok(reservation)
     }
 
-    /// As [`DiskSpace::reserve_required`], for a file that the broker can do without: it leaves as much again for segments.
+    /// As [`FreeSpaceTracker::reserve_required`], for a file that the broker can do without: it leaves as much again for segments.
     pub(crate) fn reserve_optional(&self, bytes: u64) -> Result<SpaceReservation<'_>, DiskError> {
         self.reserve(2 * bytes, || ())
     }
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn the_disk_with_the_least_space_for_each_shard_limits_the_broker() {
         let shards = [0, 0, 1].into_iter().map(|disk| (PathBuf::new(), disk));
-        let spaces = DiskSpaces::new(&BrokerConfig::default(), shards);
+        let spaces = FreeSpaceByDisk::new(&BrokerConfig::default(), shards);
         for (space, free) in spaces.all().iter().zip([110, 80]) {
             *space.last_sample.lock().unwrap() = SpaceSample { total: 200, free, min_free: 10 };
         }
@@ -241,7 +241,7 @@ mod tests {
     fn space_is_not_reserved_below_the_minimum_or_twice() {
         let dir = tempfile::tempdir().unwrap();
         let config = BrokerConfig { disk_free_bytes: ByteSize(4096), ..BrokerConfig::default() };
-        let space = DiskSpace::new(&config, dir.path().to_owned());
+        let space = FreeSpaceTracker::new(&config, dir.path().to_owned());
         let found = space.measure().unwrap();
         assert_eq!(found.min_free, 4096);
         let large = found.free / 4 * 3;
@@ -251,8 +251,11 @@ mod tests {
         drop(first);
         drop(space.reserve_required(large).unwrap());
         assert_eq!(space.reserved.load(Ordering::Relaxed), 0);
-        let strict =
-            DiskSpace { min_free_bytes: u64::MAX.into(), min_free_percent: 99.into(), ..space };
+        let strict = FreeSpaceTracker {
+            min_free_bytes: u64::MAX.into(),
+            min_free_percent: 99.into(),
+            ..space
+        };
         assert!(strict.reserve_required(found.free / 10).is_err());
     }
 }

@@ -30,9 +30,9 @@ pub(crate) struct IndexFileCache {
     dir: PathBuf,
     runtime: IoRuntime,
     open: RefCell<BTreeMap<u64, OpenIndexFile>>,
-    uses: Cell<u64>,
+    lru_clock: Cell<u64>,
     /// Number of indexes that were replaced or removed.
-    changes: Cell<u64>,
+    invalidations: Cell<u64>,
 }
 
 impl IndexFileCache {
@@ -41,8 +41,8 @@ impl IndexFileCache {
             dir,
             runtime,
             open: RefCell::default(),
-            uses: Cell::new(0),
-            changes: Cell::new(0),
+            lru_clock: Cell::new(0),
+            invalidations: Cell::new(0),
         }
     }
 
@@ -56,20 +56,20 @@ impl IndexFileCache {
         let file = self.file(base).await?;
         let read = self.runtime.read(&file, new_buffer(bytes), at).await;
         drop(file);
-        self.close_surplus();
+        self.close_surplus_files();
         read.map(LogBlock::from).map_err(|error| {
             disk_error(format!("read {bytes} bytes at {at} of {}", index_name(base)), error)
         })
     }
 
     async fn file(&self, base: u64) -> Result<Rc<DirectFile>, DiskError> {
-        let used = self.uses.get() + 1;
-        self.uses.set(used);
+        let used = self.lru_clock.get() + 1;
+        self.lru_clock.set(used);
         if let Some(open) = self.open.borrow_mut().get_mut(&base) {
             open.last_use = used;
             return Ok(Rc::clone(&open.file));
         }
-        let changes = self.changes.get();
+        let changes = self.invalidations.get();
         let path = self.dir.join(index_name(base));
         let opening = path.clone();
         let opened =
@@ -77,7 +77,7 @@ impl IndexFileCache {
         let opened =
             opened.map_err(|error| disk_error(format!("open {}", path.display()), error))?;
         let opened = Rc::new(opened);
-        if changes != self.changes.get() {
+        if changes != self.invalidations.get() {
             // This may be an old file. It is good enough for this read, which was requested before
             // the change.
             return Ok(opened);
@@ -89,11 +89,11 @@ impl IndexFileCache {
 
     /// Drops the open file of an index that was replaced or is about to be removed.
     pub(crate) fn invalidate(&self, base: u64) {
-        self.changes.set(self.changes.get() + 1);
+        self.invalidations.set(self.invalidations.get() + 1);
         self.open.borrow_mut().remove(&base);
     }
 
-    fn close_surplus(&self) {
+    fn close_surplus_files(&self) {
         let mut open = self.open.borrow_mut();
         while open.len() > OPEN_MAX {
             let idle = open.iter().filter(|(_, open)| Rc::strong_count(&open.file) == 1);

@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// Counts the durable writes in flight, by shard.
 #[derive(Debug)]
-pub(crate) struct DurableWrites {
+pub(crate) struct DurableWritesInFlight {
     shards: Vec<PaddedCounter>,
 }
 
@@ -30,9 +30,9 @@ struct PaddedCounter(AtomicU32);
 #[derive(Debug)]
 pub(crate) struct DurableWriteGuard<'a>(&'a AtomicU32);
 
-impl DurableWrites {
-    pub(crate) fn new(shards: usize) -> DurableWrites {
-        DurableWrites { shards: (0..shards).map(|_| PaddedCounter::default()).collect() }
+impl DurableWritesInFlight {
+    pub(crate) fn new(shards: usize) -> DurableWritesInFlight {
+        DurableWritesInFlight { shards: (0..shards).map(|_| PaddedCounter::default()).collect() }
     }
 
     pub(crate) fn begin(&self, shard: u16) -> DurableWriteGuard<'_> {
@@ -51,9 +51,9 @@ impl Drop for DurableWriteGuard<'_> {
 /// Pauses a thread that reads from a disk in favour of durable writes.
 #[derive(Debug)]
 pub(crate) struct ReadThrottle {
-    writes: Arc<DurableWrites>,
+    writes: Arc<DurableWritesInFlight>,
     /// The shards on its disk.
-    shards: Vec<usize>,
+    shards_on_disk: Vec<usize>,
     blocks_read: u64,
     /// Time spent reading since bytes last came from the disk.
     read_time: Duration,
@@ -65,13 +65,20 @@ pub(crate) struct ReadThrottle {
 
 impl ReadThrottle {
     pub(crate) fn new(
-        writes: Arc<DurableWrites>,
+        writes: Arc<DurableWritesInFlight>,
         shards: Vec<usize>,
         pause_max: Duration,
     ) -> ReadThrottle {
         let read_time = Duration::ZERO;
         let pause_budget = Duration::ZERO;
-        ReadThrottle { writes, shards, blocks_read: 0, read_time, pause_budget, pause_max }
+        ReadThrottle {
+            writes,
+            shards_on_disk: shards,
+            blocks_read: 0,
+            read_time,
+            pause_budget,
+            pause_max,
+        }
     }
 
     /// Lets durable writes go first. Must be called before each read.
@@ -94,7 +101,9 @@ impl ReadThrottle {
     }
 
     fn has_writes_in_flight(&self) -> bool {
-        self.shards.iter().any(|shard| self.writes.shards[*shard].0.load(Ordering::Relaxed) > 0)
+        self.shards_on_disk
+            .iter()
+            .any(|shard| self.writes.shards[*shard].0.load(Ordering::Relaxed) > 0)
     }
 
     fn update_budget(&mut self, blocks_read: u64) {
@@ -112,8 +121,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn new_throttle() -> (Arc<DurableWrites>, ReadThrottle) {
-        let writes = Arc::new(DurableWrites::new(3));
+    fn new_throttle() -> (Arc<DurableWritesInFlight>, ReadThrottle) {
+        let writes = Arc::new(DurableWritesInFlight::new(3));
         let reader = ReadThrottle::new(Arc::clone(&writes), vec![0, 2], 20 * MS);
         (writes, reader)
     }

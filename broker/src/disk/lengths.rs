@@ -12,7 +12,9 @@
 //!   be restored.
 
 use super::markers;
-use super::names::{REPLICA_PAGE, disk_error, file_name, index_base_of, index_name, start_name};
+use super::names::{
+    REPLICA_PAGE, disk_error, file_name, index_base_of, index_name, start_marker_name,
+};
 use ringmq_core::index::{IndexHeader, PAGE_BYTES};
 use ringmq_core::{BLOCK_BYTES, DiskError, SegmentFile, ShardConfig};
 use std::fs::{File, OpenOptions};
@@ -24,14 +26,14 @@ use std::path::Path;
 const MISSING_MAX: usize = 1 << 16;
 
 /// Restores the lengths of these segments, in the order of the log.
-pub(super) fn restore(
+pub(super) fn restore_segment_lengths(
     dir: &Path,
     segments: &mut Vec<SegmentFile>,
     config: &ShardConfig,
 ) -> Result<(), DiskError> {
     let original = |at: usize| SegmentFile {
         base: segments[at].base,
-        bytes: original_bytes(dir, &segments[at..], config).max(segments[at].bytes),
+        bytes: original_segment_length(dir, &segments[at..], config).max(segments[at].bytes),
     };
     let mut originals: Vec<SegmentFile> = (0..segments.len()).map(original).collect();
     if is_replica(dir) {
@@ -39,7 +41,7 @@ pub(super) fn restore(
         originals.extend(missing.map_err(|e| disk_error(format!("list {}", dir.display()), e))?);
         originals.sort_by_key(|segment| segment.base);
     }
-    check_complete(dir, &originals)?;
+    check_no_segment_missing(dir, &originals)?;
     // Go backwards, so that after a crash the next segment gives the length of a new file.
     for &SegmentFile { base, bytes: was } in originals.iter().rev() {
         let found = segments.binary_search_by_key(&base, |segment| segment.base);
@@ -78,16 +80,18 @@ fn missing_segments(
     config: &ShardConfig,
 ) -> std::io::Result<Vec<SegmentFile>> {
     let Some(first) = segments.first() else { return Ok(Vec::new()) };
-    let adjoins = |base: &u64| indexed_bytes(dir, *base) == first.base.checked_sub(*base);
+    let adjoins =
+        |base: &u64| segment_length_from_index(dir, *base) == first.base.checked_sub(*base);
     let indexed = markers::list_bases(dir, index_base_of)?.into_iter();
     let indexed = indexed.filter(|base| *base < first.base).filter(adjoins);
-    let start = indexed.chain(markers::recorded_start(dir)?).min().unwrap_or(first.base);
+    let start = indexed.chain(markers::recorded_log_start(dir)?).min().unwrap_or(first.base);
     let ends = segments.iter().map(|segment| segment.base + segment.bytes);
     let mut missing = Vec::new();
     for (mut base, next) in [start].into_iter().chain(ends).zip(segments) {
         let mut gap = Vec::new();
         while base < next.base && gap.len() < MISSING_MAX {
-            let bytes = indexed_bytes(dir, base).unwrap_or(config.segment_bytes_at(base));
+            let bytes =
+                segment_length_from_index(dir, base).unwrap_or(config.segment_bytes_at(base));
             gap.push(SegmentFile { base, bytes });
             base = base.saturating_add(bytes);
         }
@@ -100,13 +104,13 @@ fn missing_segments(
 }
 
 /// Returns the length that the first of these segments had.
-fn original_bytes(dir: &Path, segments: &[SegmentFile], config: &ShardConfig) -> u64 {
+fn original_segment_length(dir: &Path, segments: &[SegmentFile], config: &ShardConfig) -> u64 {
     let SegmentFile { base, bytes } = segments[0];
     let distance_to_next = segments.get(1).map(|next| next.base - base);
     let fits = |indexed: &u64| {
         distance_to_next.is_none_or(|distance_to_next| *indexed <= distance_to_next)
     };
-    if let Some(indexed) = indexed_bytes(dir, base).filter(fits) {
+    if let Some(indexed) = segment_length_from_index(dir, base).filter(fits) {
         return indexed;
     }
     let is_block_aligned = bytes > 0 && bytes.is_multiple_of(BLOCK_BYTES as u64);
@@ -125,7 +129,7 @@ fn original_bytes(dir: &Path, segments: &[SegmentFile], config: &ShardConfig) ->
 
 /// Rejects a log with a missing segment. At either end of the log, a leftover marker or index
 /// reveals that, because a regular deletion removes those first.
-fn check_complete(dir: &Path, segments: &[SegmentFile]) -> Result<(), DiskError> {
+fn check_no_segment_missing(dir: &Path, segments: &[SegmentFile]) -> Result<(), DiskError> {
     let missing = |base: u64, otherwise: String| {
         let remedy = format!(
             "the segment is missing. Nothing was changed. Restore it from a backup; a replica can \
@@ -146,18 +150,18 @@ fn check_complete(dir: &Path, segments: &[SegmentFile]) -> Result<(), DiskError>
     }
     let list = |error| disk_error(format!("list {}", dir.display()), error);
     let is_lost = |start: &u64| segments.first().is_none_or(|first| first.base > *start);
-    if let Some(start) = markers::recorded_start(dir).map_err(list)?.filter(is_lost) {
+    if let Some(start) = markers::recorded_log_start(dir).map_err(list)?.filter(is_lost) {
         // A replica has a copy of the marker, so removing it is not enough.
         let step = match segments.first().filter(|_| is_replica(dir)) {
-            Some(first) => format!("create the empty file {}", start_name(first.base)),
-            None => format!("remove {}", start_name(start)),
+            Some(first) => format!("create the empty file {}", start_marker_name(first.base)),
+            None => format!("remove {}", start_marker_name(start)),
         };
         return missing(start, advice(step));
     }
     let Some((first, last)) = segments.first().zip(segments.last()) else { return Ok(()) };
     for base in markers::list_bases(dir, index_base_of).map_err(list)? {
         let is_outside = base < first.base || base == end(last);
-        let bytes = is_outside.then(|| indexed_bytes(dir, base)).flatten();
+        let bytes = is_outside.then(|| segment_length_from_index(dir, base)).flatten();
         if bytes.is_some_and(|bytes| base > first.base || base + bytes == first.base) {
             return missing(base, advice(format!("remove {}", index_name(base))));
         }
@@ -166,7 +170,7 @@ fn check_complete(dir: &Path, segments: &[SegmentFile]) -> Result<(), DiskError>
 }
 
 /// Returns the length of a segment according to its index.
-fn indexed_bytes(dir: &Path, base: u64) -> Option<u64> {
+fn segment_length_from_index(dir: &Path, base: u64) -> Option<u64> {
     let mut page = [0; PAGE_BYTES];
     let file = File::open(dir.join(index_name(base))).ok()?;
     file.read_exact_at(&mut page, 0).ok()?;
@@ -202,7 +206,7 @@ mod tests {
                 SegmentIndexRows { base, bytes, end: base + bytes, ..SegmentIndexRows::default() };
             std::fs::write(dir.path().join(index_name(base)), rows.encode()).unwrap();
         }
-        let restored = restore(dir.path(), &mut segments, &config());
+        let restored = restore_segment_lengths(dir.path(), &mut segments, &config());
         for (segment, &(base, bytes)) in segments.iter().zip(files) {
             let content = std::fs::read(dir.path().join(file_name(base))).unwrap();
             assert_eq!(content.len() as u64, segment.bytes);
@@ -228,13 +232,13 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let create = |name: &str| File::create(dir.path().join(name)).unwrap();
             create(REPLICA_PAGE);
-            create(&start_name(first));
+            create(&start_marker_name(first));
             files
                 .iter()
                 .for_each(|(base, bytes)| create(&file_name(*base)).set_len(*bytes).unwrap());
             let mut segments =
                 files.iter().map(|&(base, bytes)| SegmentFile { base, bytes }).collect();
-            let restored = restore(dir.path(), &mut segments, &config()).ok();
+            let restored = restore_segment_lengths(dir.path(), &mut segments, &config()).ok();
             assert_eq!(markers::list_bases(dir.path(), base_of).unwrap().len(), segments.len());
             let length = |base| std::fs::metadata(dir.path().join(file_name(base))).unwrap().len();
             restored.map(|()| segments.iter().map(|s| length(s.base)).collect::<Vec<_>>())

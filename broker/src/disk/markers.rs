@@ -13,7 +13,9 @@
 //! - a directory without markers is accepted, and gets them. So failing to create a marker is no
 //!   error.
 
-use super::names::{REPLICA_PAGE, REPLICATED, base_of, disk_error, start_base_of, start_name};
+use super::names::{
+    REPLICA_PAGE, REPLICATED, base_of, disk_error, start_marker_name, start_marker_position,
+};
 use super::removal::remove_if_exists;
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_core::{BLOCK_BYTES, DiskError};
@@ -40,41 +42,41 @@ pub(super) fn list_bases(
 }
 
 /// Returns an upper bound of the log's start position, if one is recorded.
-pub(super) fn recorded_start(shard_dir: &Path) -> io::Result<Option<u64>> {
+pub(super) fn recorded_log_start(shard_dir: &Path) -> io::Result<Option<u64>> {
     let copy = || {
         // A log without segments begins where its master says.
         list_bases(shard_dir, base_of).ok()?.first()?;
         let file = fs::read(shard_dir.join(REPLICA_PAGE)).ok()?;
         let copy = file.get(START_COPY_OFFSET..)?;
         let base = u64::from_le_bytes(*copy.first_chunk()?);
-        (copy == encode_start_copy(base, &file)?).then_some(base)
+        (copy == encode_log_start_copy(base, &file)?).then_some(base)
     };
-    Ok(marked_start(shard_dir)?.or_else(copy))
+    Ok(log_start_from_marker(shard_dir)?.or_else(copy))
 }
 
-fn marked_start(shard_dir: &Path) -> io::Result<Option<u64>> {
-    Ok(list_bases(shard_dir, start_base_of)?.into_iter().max())
+fn log_start_from_marker(shard_dir: &Path) -> io::Result<Option<u64>> {
+    Ok(list_bases(shard_dir, start_marker_position)?.into_iter().max())
 }
 
 /// Returns the newest valid replica page in the bytes of its file, with its counter.
-pub(super) fn newest_page(file: &[u8]) -> Option<(ReplicaPage, u64)> {
+pub(super) fn newest_replica_page(file: &[u8]) -> Option<(ReplicaPage, u64)> {
     file.chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode).max_by_key(|(_, counter)| *counter)
 }
 
-fn encode_start_copy(base: u64, file: &[u8]) -> Option<Vec<u8>> {
+fn encode_log_start_copy(base: u64, file: &[u8]) -> Option<Vec<u8>> {
     let base = base.to_le_bytes();
-    let counter = newest_page(file)?.1.to_le_bytes();
+    let counter = newest_replica_page(file)?.1.to_le_bytes();
     Some([&base[..], &crc32(&[base, counter].concat()).to_le_bytes()].concat())
 }
 
 /// Writes the copy of the log's start into the replica page file, which the caller has locked.
-pub(super) fn write_start_copy(
+pub(super) fn write_log_start_to_page(
     shard_dir: &Path,
     page: &File,
     start: Option<u64>,
 ) -> io::Result<()> {
     let file = fs::read(shard_dir.join(REPLICA_PAGE))?;
-    match start.and_then(|base| encode_start_copy(base, &file)) {
+    match start.and_then(|base| encode_log_start_copy(base, &file)) {
         Some(copy) => page.write_all_at(&copy, START_COPY_OFFSET as u64),
         None if file.len() > START_COPY_OFFSET => page.set_len(START_COPY_OFFSET as u64),
         None => Ok(()),
@@ -82,38 +84,40 @@ pub(super) fn write_start_copy(
 }
 
 /// Makes a replica's copy of the start equal to the marker.
-fn update_start_copy(shard_dir: &Path) -> io::Result<()> {
+fn sync_log_start_to_page(shard_dir: &Path) -> io::Result<()> {
     let page = match File::options().write(true).open(shard_dir.join(REPLICA_PAGE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         page => page?,
     };
     page.lock()?;
-    let start = marked_start(shard_dir)?;
-    write_start_copy(shard_dir, &page, start)?;
+    let start = log_start_from_marker(shard_dir)?;
+    write_log_start_to_page(shard_dir, &page, start)?;
     // With a marker no sync is needed, because the marker takes precedence.
     if start.is_none() { page.sync_data() } else { Ok(()) }
 }
 
 fn remove_start_markers(shard_dir: &Path) -> io::Result<()> {
-    let starts = list_bases(shard_dir, start_base_of)?;
-    starts.into_iter().try_for_each(|base| remove_if_exists(&shard_dir.join(start_name(base))))
+    let starts = list_bases(shard_dir, start_marker_position)?;
+    starts
+        .into_iter()
+        .try_for_each(|base| remove_if_exists(&shard_dir.join(start_marker_name(base))))
 }
 
 /// Forgets where the log begins.
-pub(super) fn clear_start(shard_dir: &Path) -> io::Result<()> {
+pub(super) fn clear_log_start_marker(shard_dir: &Path) -> io::Result<()> {
     remove_start_markers(shard_dir)?;
-    update_start_copy(shard_dir)
+    sync_log_start_to_page(shard_dir)
 }
 
 /// Records that the log begins with the first segment in the directory.
-pub(super) fn mark_start(shard_dir: &Path) {
+pub(super) fn write_log_start_marker(shard_dir: &Path) {
     let mark = || {
         let Some(first) = list_bases(shard_dir, base_of)?.into_iter().min() else { return Ok(()) };
-        if list_bases(shard_dir, start_base_of)? != [first] {
+        if list_bases(shard_dir, start_marker_position)? != [first] {
             remove_start_markers(shard_dir)?;
-            File::create(shard_dir.join(start_name(first)))?;
+            File::create(shard_dir.join(start_marker_name(first)))?;
         }
-        update_start_copy(shard_dir)
+        sync_log_start_to_page(shard_dir)
     };
     if let Err(error) = mark() {
         tracing::warn!("cannot mark the first segment in {}: {error}", shard_dir.display());
@@ -121,14 +125,14 @@ pub(super) fn mark_start(shard_dir: &Path) {
 }
 
 /// Moves the start of the log past a segment that is about to be deleted.
-pub(super) fn move_start(shard_dir: &Path, from: u64, to: u64) -> io::Result<()> {
-    let next = shard_dir.join(start_name(to));
-    if fs::rename(shard_dir.join(start_name(from)), &next).is_err() {
+pub(super) fn move_log_start_marker(shard_dir: &Path, from: u64, to: u64) -> io::Result<()> {
+    let next = shard_dir.join(start_marker_name(to));
+    if fs::rename(shard_dir.join(start_marker_name(from)), &next).is_err() {
         remove_start_markers(shard_dir)?;
         let _ = File::create(next);
     }
     // Ignore errors: the segment must be deleted even on a full disk.
-    let _ = update_start_copy(shard_dir);
+    let _ = sync_log_start_to_page(shard_dir);
     Ok(())
 }
 
@@ -171,39 +175,39 @@ mod tests {
         let write = |counter| write_replica_page(shard_dir, counter % 2, &page(counter)).unwrap();
         write(1);
         File::create(shard_dir.join(file_name(4096))).unwrap();
-        mark_start(shard_dir);
-        move_start(shard_dir, 4096, 8192).unwrap();
+        write_log_start_marker(shard_dir);
+        move_log_start_marker(shard_dir, 4096, 8192).unwrap();
         remove_start_markers(shard_dir).unwrap();
-        assert_eq!(recorded_start(shard_dir).unwrap(), Some(8192));
+        assert_eq!(recorded_log_start(shard_dir).unwrap(), Some(8192));
         write(2);
-        assert_eq!(recorded_start(shard_dir).unwrap(), Some(8192));
+        assert_eq!(recorded_log_start(shard_dir).unwrap(), Some(8192));
         let file = File::options().write(true).open(shard_dir.join(REPLICA_PAGE)).unwrap();
         file.write_all_at(&page(3), BLOCK_BYTES as u64).unwrap();
-        assert_eq!(recorded_start(shard_dir).unwrap(), None);
-        mark_start(shard_dir);
-        clear_start(shard_dir).unwrap();
+        assert_eq!(recorded_log_start(shard_dir).unwrap(), None);
+        write_log_start_marker(shard_dir);
+        clear_log_start_marker(shard_dir).unwrap();
         write(4);
-        assert_eq!(recorded_start(shard_dir).unwrap(), None);
+        assert_eq!(recorded_log_start(shard_dir).unwrap(), None);
     }
 
     #[test]
     fn the_start_follows_the_first_segment() {
         let dir = tempfile::tempdir().unwrap();
         let shard_dir = dir.path();
-        let starts = || list_bases(shard_dir, start_base_of).unwrap();
-        mark_start(shard_dir);
-        assert_eq!(recorded_start(shard_dir).unwrap(), None);
+        let starts = || list_bases(shard_dir, start_marker_position).unwrap();
+        write_log_start_marker(shard_dir);
+        assert_eq!(recorded_log_start(shard_dir).unwrap(), None);
         for base in [8192, 4096] {
             File::create(shard_dir.join(file_name(base))).unwrap();
-            mark_start(shard_dir);
+            write_log_start_marker(shard_dir);
             assert_eq!(starts(), [base]);
         }
-        move_start(shard_dir, 4096, 8192).unwrap();
+        move_log_start_marker(shard_dir, 4096, 8192).unwrap();
         assert_eq!(starts(), [8192]);
         // This also works if the marker names another position, or is missing.
-        move_start(shard_dir, 12_288, 16_384).unwrap();
+        move_log_start_marker(shard_dir, 12_288, 16_384).unwrap();
         assert_eq!(starts(), [16_384]);
-        clear_start(shard_dir).unwrap();
-        assert_eq!(recorded_start(shard_dir).unwrap(), None);
+        clear_log_start_marker(shard_dir).unwrap();
+        assert_eq!(recorded_log_start(shard_dir).unwrap(), None);
     }
 }

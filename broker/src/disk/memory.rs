@@ -13,9 +13,9 @@ pub(crate) struct LogBlock(Rc<DmaBuffer>);
 
 /// Allocates log blocks from the process's allocator, which recycles their memory.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct BlockMemory;
+pub(crate) struct LogBlockAllocator;
 
-impl Memory for BlockMemory {
+impl Memory for LogBlockAllocator {
     type Block = LogBlock;
 
     fn allocate(&mut self, bytes: usize) -> LogBlock {
@@ -23,8 +23,8 @@ impl Memory for BlockMemory {
         LogBlock(Rc::new(new_buffer(bytes)))
     }
 
-    fn has_reserve(&self) -> bool {
-        ringmq_blocks::has_reserve()
+    fn has_preallocated_blocks(&self) -> bool {
+        ringmq_blocks::has_ready_memory_reserve()
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn truncating_a_block_keeps_its_prefix() {
-        let mut memory = BlockMemory;
+        let mut memory = LogBlockAllocator;
         for (allocated, kept) in [(1 << 20, 4096), (1 << 20, 900 << 10), (8192, 8192)] {
             let mut block = memory.allocate(allocated);
             assert_eq!(block.bytes().len(), allocated);

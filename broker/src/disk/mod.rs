@@ -24,12 +24,12 @@ pub(crate) mod truncated;
 pub(crate) mod zero_fill;
 
 use blocking_pool::FileJob;
-use file_check::DirMonitor;
+use file_check::ShardDirMonitor;
 use index::IndexFileCache;
 use memory::{LogBlock, new_buffer, total_bytes};
 use names::{SPARES_MAX, disk_error};
 use ringmq_core::{Block, DiskError, SegmentFile};
-use segment::{SegmentGuard, ShardSegments};
+use segment::{SegmentUseGuard, ShardSegments};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -53,9 +53,9 @@ pub(crate) const FILES_OPEN_MAX: usize = 3 * segment::OPEN_MAX + index::OPEN_MAX
 pub(crate) struct DiskLimits {
     pub(crate) zero_ahead_bytes: u64,
     /// Maximum number of log reads in flight.
-    pub(crate) reads_max: usize,
+    pub(crate) reads_in_flight_max: usize,
     /// Maximum number of log writes in flight.
-    pub(crate) writes_max: usize,
+    pub(crate) writes_in_flight_max: usize,
     /// Length of new segments. Segments of another length are not kept when they are retired.
     pub(crate) segment_bytes: u64,
 }
@@ -64,15 +64,15 @@ pub(crate) struct DiskLimits {
 #[derive(Debug)]
 pub(crate) struct ShardDisk {
     segments: ShardSegments,
-    dir_monitor: DirMonitor,
+    dir_monitor: ShardDirMonitor,
     indexes: IndexFileCache,
     zero_fill: ZeroFiller,
-    ring: RefCell<Option<staging::StagingRing>>,
+    staging_ring: RefCell<Option<staging::StagingRing>>,
     limits: DiskLimits,
     runtime: IoRuntime,
     /// Total weight of the reads in flight.
-    read_weight: Cell<usize>,
-    readers: TaskWaiters,
+    read_weight_in_flight: Cell<usize>,
+    waiting_readers: TaskWaiters,
     /// Segments being retired, in order.
     retiring: RefCell<VecDeque<u64>>,
     retire_waiters: TaskWaiters,
@@ -89,17 +89,18 @@ impl ShardDisk {
         runtime: &IoRuntime,
     ) -> Rc<ShardDisk> {
         // With threads of its own, a disk that hangs delays no other.
-        let runtime = runtime.with_threads(limits.reads_max + limits.writes_max);
+        let runtime =
+            runtime.with_own_thread_pool(limits.reads_in_flight_max + limits.writes_in_flight_max);
         Rc::new(ShardDisk {
             indexes: IndexFileCache::new(dir.clone(), runtime.clone()),
-            dir_monitor: DirMonitor::new(dir.clone()),
+            dir_monitor: ShardDirMonitor::new(dir.clone()),
             segments: ShardSegments::new(dir, files, spares),
             zero_fill: ZeroFiller::new(limits.zero_ahead_bytes),
-            ring: RefCell::default(),
+            staging_ring: RefCell::default(),
             limits,
             runtime,
-            read_weight: Cell::new(0),
-            readers: TaskWaiters::default(),
+            read_weight_in_flight: Cell::new(0),
+            waiting_readers: TaskWaiters::default(),
             retiring: RefCell::default(),
             retire_waiters: TaskWaiters::default(),
             pending_spares: Cell::new(0),
@@ -108,7 +109,7 @@ impl ShardDisk {
 
     /// Announces a write, so that zero-filling avoids its range. Must be called in the order of the
     /// log, before anything is awaited.
-    pub(crate) fn announce_write(&self, position: u64, bytes: usize, durable: bool) {
+    pub(crate) fn exclude_from_zero_fill(&self, position: u64, bytes: usize, durable: bool) {
         self.zero_fill.announce_write(position, bytes as u64, durable);
     }
 
@@ -119,7 +120,7 @@ impl ShardDisk {
         blocks: &[impl Deref<Target = LogBlock>],
         durable: bool,
     ) -> Result<(), DiskError> {
-        self.zero_fill.wait_until_clear(position, total_bytes(blocks) as u64).await;
+        self.zero_fill.wait_for_overlapping_zeros(position, total_bytes(blocks) as u64).await;
         self.write_blocks(position, blocks, durable).await
     }
 
@@ -150,7 +151,7 @@ impl ShardDisk {
             }
         };
         match written {
-            Ok(written) if written == bytes => segment.check_file_path(&file),
+            Ok(written) if written == bytes => segment.check_file_still_at_path(&file),
             Ok(written) => Err(disk_error(operation(), format!("only {written} were written"))),
             Err(error) => Err(disk_error(operation(), error)),
         }
@@ -170,7 +171,7 @@ impl ShardDisk {
     }
 
     /// Whether the next segment needs no new space, because a retired one can be used again.
-    pub(crate) fn has_spare(&self) -> bool {
+    pub(crate) fn has_spare_segment(&self) -> bool {
         self.segments.spare_count() > 0
     }
 
@@ -181,7 +182,7 @@ impl ShardDisk {
         self.dir_monitor.check_present()?;
         if is_first {
             let dir = self.dir();
-            self.runtime.blocking(move || markers::mark_start(&dir)).await;
+            self.runtime.blocking(move || markers::write_log_start_marker(&dir)).await;
         }
         self.zero_fill.wake();
         Ok(is_recycled)
@@ -189,23 +190,26 @@ impl ShardDisk {
 
     /// Reads a range of one segment.
     pub(crate) async fn read(&self, position: u64, bytes: usize) -> Result<LogBlock, DiskError> {
-        let result = self.with_read_limit(READ_WEIGHT, self.read_now(position, bytes)).await;
-        self.segments.close_surplus();
+        let result =
+            self.with_read_limit(READ_WEIGHT, self.read_unthrottled(position, bytes)).await;
+        self.segments.close_surplus_files();
         result
     }
 
     /// Runs `read` once the limit on reads in flight allows it.
     async fn with_read_limit<T>(&self, weight: usize, read: impl Future<Output = T>) -> T {
-        let max_weight = self.limits.reads_max * READ_WEIGHT;
-        self.readers.wait_while(|| self.read_weight.get() + weight > max_weight).await;
-        self.read_weight.set(self.read_weight.get() + weight);
+        let max_weight = self.limits.reads_in_flight_max * READ_WEIGHT;
+        self.waiting_readers
+            .wait_while(|| self.read_weight_in_flight.get() + weight > max_weight)
+            .await;
+        self.read_weight_in_flight.set(self.read_weight_in_flight.get() + weight);
         let result = read.await;
-        self.read_weight.set(self.read_weight.get() - weight);
-        self.readers.wake();
+        self.read_weight_in_flight.set(self.read_weight_in_flight.get() - weight);
+        self.waiting_readers.wake();
         result
     }
 
-    async fn read_now(&self, position: u64, bytes: usize) -> Result<LogBlock, DiskError> {
+    async fn read_unthrottled(&self, position: u64, bytes: usize) -> Result<LogBlock, DiskError> {
         let operation = || format!("read {bytes} bytes at position {position}");
         let Some(segment) = self.segments.containing(position) else {
             return Err(disk_error(operation(), "no segment has the position"));
@@ -252,13 +256,13 @@ impl ShardDisk {
         let has_changed = self.dir_monitor.poll_changed()?;
         let dir = self.dir();
         let segments = self.segments.bases();
-        Ok(has_changed.then_some(FileJob::CheckSegments { shard, dir, segments }))
+        Ok(has_changed.then_some(FileJob::CheckSegmentsExist { shard, dir, segments }))
     }
 
     /// Removes a segment from the log once nothing uses it, and passes the job for its files to
     /// `submit`. Jobs are submitted in the order of the calls, so that a crash leaves no gap
     /// between segments.
-    pub(crate) async fn retire(
+    pub(crate) async fn retire_segment(
         &self,
         shard: u16,
         base: u64,
@@ -282,7 +286,7 @@ impl ShardDisk {
         if keep {
             self.pending_spares.set(self.pending_spares.get() + 1);
         }
-        FileJob::Retire { shard, dir: self.dir(), segment, keep }
+        FileJob::Retire { shard, dir: self.dir(), segment, keep_as_spare: keep }
     }
 
     /// Records that a retired segment's file was removed, or kept as a spare.
@@ -302,7 +306,7 @@ impl ShardDisk {
 
     /// Releases one spare segment, if more than a few were not needed since the last call. Returns
     /// the files to be removed.
-    pub(crate) fn drop_idle_spare(&self) -> Vec<PathBuf> {
+    pub(crate) fn release_idle_spare_segment(&self) -> Vec<PathBuf> {
         self.segments.take_idle_spare()
     }
 
@@ -320,17 +324,24 @@ impl ShardDisk {
             _ => return Err(disk_error(operation(), "no segment has the range")),
         };
         self.segments.wait_for_current_uses(base).await;
-        Ok(FileJob::Punch { shard, dir: self.dir(), base, at: position - base, bytes, done: 0 })
+        Ok(FileJob::PunchHole {
+            shard,
+            dir: self.dir(),
+            base,
+            at: position - base,
+            bytes,
+            freed_bytes: 0,
+        })
     }
 
     /// Pins the segment that contains this range, for a transfer.
-    pub(crate) fn pin_segment(&self, position: u64, bytes: u64) -> Option<SegmentGuard> {
+    pub(crate) fn pin_segment(&self, position: u64, bytes: u64) -> Option<SegmentUseGuard> {
         self.segments.containing(position).filter(|segment| position + bytes <= segment.end())
     }
 
     /// Closes files that transfers opened, if too many are open.
-    pub(crate) fn close_surplus(&self) {
-        self.segments.close_surplus();
+    pub(crate) fn close_surplus_files(&self) {
+        self.segments.close_surplus_files();
     }
 
     /// Keeps zeros ahead of the log until [`ShardDisk::stop_zero_fill`].
@@ -352,7 +363,7 @@ impl ShardDisk {
 
 #[cfg(test)]
 mod tests {
-    use super::memory::BlockMemory;
+    use super::memory::LogBlockAllocator;
     use super::names::{file_name, index_name};
     use super::segment::IDLE_SPARES;
     use super::*;
@@ -367,11 +378,15 @@ mod tests {
         on_runtime(async |runtime| test(dir.path().to_owned(), &runtime).await);
     }
 
-    const LIMITS: DiskLimits =
-        DiskLimits { zero_ahead_bytes: 0, reads_max: 2, writes_max: 2, segment_bytes: SEGMENT };
+    const LIMITS: DiskLimits = DiskLimits {
+        zero_ahead_bytes: 0,
+        reads_in_flight_max: 2,
+        writes_in_flight_max: 2,
+        segment_bytes: SEGMENT,
+    };
 
     fn filled_block(bytes: usize, byte: u8) -> LogBlock {
-        let mut block = BlockMemory.allocate(bytes);
+        let mut block = LogBlockAllocator.allocate(bytes);
         block.bytes_mut().fill(byte);
         block
     }
@@ -387,7 +402,7 @@ mod tests {
             }
             for (position, durable) in [(0, true), (SEGMENT - 8192, false), (SEGMENT, true)] {
                 let block = filled_block(8192, (position >> 12) as u8 | 1);
-                disk.announce_write(position, 8192, durable);
+                disk.exclude_from_zero_fill(position, 8192, durable);
                 disk.write(position, &[&block], durable).await.unwrap();
             }
             disk.sync(0, SEGMENT + 8192).await.unwrap();
@@ -412,7 +427,7 @@ mod tests {
                 let remaining = SEGMENT - position % SEGMENT;
                 let bytes = step.min(remaining) as usize;
                 let block = filled_block(bytes, 0xAB);
-                disk.announce_write(position, bytes, true);
+                disk.exclude_from_zero_fill(position, bytes, true);
                 disk.write(position, &[&block], true).await.unwrap();
                 position += bytes as u64;
                 step = if step > 200_000 { 4096 } else { step + 28_672 };
@@ -487,20 +502,22 @@ mod tests {
             }
             let block = filled_block(SEGMENT as usize, 9);
             for base in 0..3 {
-                disk.announce_write(base * SEGMENT, SEGMENT as usize, true);
+                disk.exclude_from_zero_fill(base * SEGMENT, SEGMENT as usize, true);
                 disk.write(base * SEGMENT, &[&block], true).await.unwrap();
                 disk.read_index(base * SEGMENT, 0, 4096).await.unwrap();
-                disk.retire(0, base * SEGMENT, || true, |job| run_job(&disk, job)).await;
+                disk.retire_segment(0, base * SEGMENT, || true, |job| run_job(&disk, job)).await;
                 assert!(disk.read(base * SEGMENT, 4096).await.is_err());
                 assert!(disk.read_index(base * SEGMENT, 0, 4096).await.is_err());
             }
-            disk.retire(0, 0, || true, |job| panic!("it is gone: {job:?}")).await;
+            disk.retire_segment(0, 0, || true, |job| panic!("it is gone: {job:?}")).await;
             // The log may soon need all spares. If it does not, all but a few are released.
-            assert!(disk.drop_idle_spare().is_empty(), "they have just come");
+            assert!(disk.release_idle_spare_segment().is_empty(), "they have just come");
             assert_eq!(disk.segments.spare_count(), 3);
-            disk.drop_idle_spare().iter().for_each(|path| removal::remove_if_exists(path).unwrap());
+            disk.release_idle_spare_segment()
+                .iter()
+                .for_each(|path| removal::remove_if_exists(path).unwrap());
             assert_eq!(disk.segments.spare_count(), IDLE_SPARES);
-            assert!(disk.drop_idle_spare().is_empty());
+            assert!(disk.release_idle_spare_segment().is_empty());
             assert_eq!(file_names(&path).iter().filter(|name| name.contains("spare")).count(), 4);
             let left = [3, 4].map(|base| file_name(base * SEGMENT));
             assert!(disk.create_segment(4 * SEGMENT, SEGMENT).await.unwrap(), "recycled");
@@ -510,7 +527,7 @@ mod tests {
             // there.
             let zero_fill = runtime.spawn_joinable(Rc::clone(&disk).run_zero_fill());
             let first = filled_block(4096, 1);
-            disk.announce_write(4 * SEGMENT, 4096, true);
+            disk.exclude_from_zero_fill(4 * SEGMENT, 4096, true);
             disk.write(4 * SEGMENT, &[&first], true).await.unwrap();
             disk.stop_zero_fill();
             zero_fill.await;
@@ -544,7 +561,10 @@ mod tests {
             let after = disk.pin_segment(4096, 4096).unwrap();
             assert_eq!(ended.get(), 0);
             drop(before);
-            assert!(matches!(punch.await, FileJob::Punch { base: 0, at: 8192, bytes: 4096, .. }));
+            assert!(matches!(
+                punch.await,
+                FileJob::PunchHole { base: 0, at: 8192, bytes: 4096, .. }
+            ));
             // A later segment is retired only after the one in use, because a crash would otherwise
             // leave a gap.
             disk.create_segment(SEGMENT, SEGMENT).await.unwrap();
@@ -553,13 +573,13 @@ mod tests {
                 let disk = Rc::clone(&disk);
                 let order = Rc::clone(&order);
                 let retired = move |job| match job {
-                    FileJob::Retire { segment, keep: false, .. } => {
+                    FileJob::Retire { segment, keep_as_spare: false, .. } => {
                         order.borrow_mut().push(segment.base);
                     }
                     other => panic!("{other:?}"),
                 };
                 runtime.spawn_joinable(async move {
-                    disk.retire(0, base, || false, retired).await;
+                    disk.retire_segment(0, base, || false, retired).await;
                 })
             });
             round().await;
@@ -604,7 +624,7 @@ mod tests {
                 let index = disk.read_index(file.base, 4096, 4096).await.unwrap();
                 assert_eq!((log.bytes()[0], index.bytes()[4095]), (1, 2));
                 disk.pin_segment(file.base, 8).unwrap().transfer_file().file().unwrap();
-                disk.close_surplus();
+                disk.close_surplus_files();
             }
             assert_eq!(disk.segments.open_files(), 32);
             assert_eq!(disk.indexes.open_files(), 96);

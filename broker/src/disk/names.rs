@@ -20,12 +20,12 @@ pub(super) const REPLICATED: &str = "replicated";
 /// Returns the name of the marker of a log that begins at `base`. Releases that do not move it remove
 /// every file that ends in `.new`, so it is not stale after a rollback. It does not begin like its
 /// segment, so that an operator who removes that by a pattern leaves it.
-pub(super) fn start_name(base: u64) -> String {
+pub(super) fn start_marker_name(base: u64) -> String {
     format!("start-{base:020}.new")
 }
 
 /// Parses the log position from the name of a start marker.
-pub(super) fn start_base_of(name: &str) -> Option<u64> {
+pub(super) fn start_marker_position(name: &str) -> Option<u64> {
     parse_base(name.strip_prefix("start-")?, ".new")
 }
 
@@ -45,7 +45,7 @@ pub(super) fn spare_index_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Returns the name of a retired segment that is kept to be used again.
-pub(crate) fn spare_name(base: u64) -> String {
+pub(crate) fn spare_segment_name(base: u64) -> String {
     format!("{base:020}.spare")
 }
 
@@ -84,8 +84,8 @@ mod tests {
     fn file_names_encode_the_base_position() {
         assert_eq!(file_name(4096), "00000000000000004096.log");
         assert_eq!(base_of(&file_name(u64::MAX)), Some(u64::MAX));
-        assert_eq!(spare_base_of(&spare_name(7)), Some(7));
-        let others = [index_name(4096), spare_name(4096)];
+        assert_eq!(spare_base_of(&spare_segment_name(7)), Some(7));
+        let others = [index_name(4096), spare_segment_name(4096)];
         let bad = ["1.log", "00000000000000004096.new", "0000000000000000409x.log", "a.log"];
         for bad in bad.into_iter().chain(others.iter().map(String::as_str)) {
             assert_eq!(base_of(bad), None, "{bad}");

@@ -4,19 +4,21 @@
 //! - nothing else has the files open. The kernel drops what this leaves in the page cache when
 //!   O_DIRECT writes follow;
 //! - a file gets its name only when it is complete. What a crash leaves incomplete ends with `.new`
-//!   and is removed at the next start. Only the marker of the first segment ([`start_base_of`]) stays.
+//!   and is removed at the next start. Only the marker of the first segment ([`start_marker_position`]) stays.
 
 use super::markers;
 use super::names::{
     REPLICA_PAGE, SPARES_MAX, STAGING_RING, base_of, disk_error, file_name, index_name,
-    spare_base_of, spare_index_paths, spare_name, start_base_of,
+    spare_base_of, spare_index_paths, spare_segment_name, start_marker_position,
 };
 use super::removal::{is_pending_removal, remove_if_exists};
 use crate::sys;
 use crate::sys::runtime::file::supports_direct_io;
 use anyhow::Context;
 use ringmq_core::replicate::page::ReplicaPage;
-use ringmq_core::{BLOCK_BYTES, DiskError, LogFiles, SegmentFile, ShardConfig, check_segment};
+use ringmq_core::{
+    BLOCK_BYTES, DiskError, LogFiles, SegmentFile, ShardConfig, check_segment_identity,
+};
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
@@ -56,7 +58,7 @@ impl RecoveryFiles {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if is_pending_removal(&entry.path()) {
                     to_remove.push(entry.path());
-                } else if name.ends_with(".new") && start_base_of(&name).is_none() {
+                } else if name.ends_with(".new") && start_marker_position(&name).is_none() {
                     fs::remove_file(entry.path())?;
                 } else if let Some(base) = base_of(&name) {
                     segments.push(SegmentFile { base, bytes: entry.metadata()?.len() });
@@ -70,7 +72,7 @@ impl RecoveryFiles {
         let (segments, spares, to_remove) =
             list().map_err(|e| disk_error(format!("list {}", shard_dir.display()), e))?;
         for segment in &segments {
-            wait_for_stale_writes(&shard_dir.join(file_name(segment.base)))?;
+            wait_for_old_process_writes(&shard_dir.join(file_name(segment.base)))?;
         }
         Ok(RecoveryFiles {
             dir: shard_dir,
@@ -84,12 +86,12 @@ impl RecoveryFiles {
 
     /// Restores the length of truncated segments, and rejects a log with a missing segment.
     pub(crate) fn restore_lengths(&mut self, config: &ShardConfig) -> Result<(), DiskError> {
-        super::lengths::restore(&self.dir, &mut self.segments, config)
+        super::lengths::restore_segment_lengths(&self.dir, &mut self.segments, config)
     }
 
     /// Writes the start and replication markers after recovery.
     pub(crate) fn write_markers(&self) {
-        markers::mark_start(&self.dir);
+        markers::write_log_start_marker(&self.dir);
         if read_replica_page(&self.dir).is_some() {
             markers::mark_replicated(&self.dir);
         }
@@ -103,7 +105,7 @@ impl RecoveryFiles {
             if spare.bytes == bytes && kept.len() < SPARES_MAX {
                 kept.push(spare)
             } else {
-                self.to_remove.push(self.dir.join(spare_name(spare.base)))
+                self.to_remove.push(self.dir.join(spare_segment_name(spare.base)))
             }
         }
         kept
@@ -138,7 +140,8 @@ impl RecoveryFiles {
 
 /// Returns the replica page of a shard; `None`: the shard was never replicated.
 pub(crate) fn read_replica_page(shard_dir: &Path) -> Option<ReplicaPage> {
-    markers::newest_page(&fs::read(shard_dir.join(REPLICA_PAGE)).ok()?).map(|(page, _)| page)
+    markers::newest_replica_page(&fs::read(shard_dir.join(REPLICA_PAGE)).ok()?)
+        .map(|(page, _)| page)
 }
 
 /// Writes a block of the replica page. When this returns, the block is durable, and the file's name
@@ -154,10 +157,10 @@ pub(crate) fn write_replica_page(
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
         // Retention moves the start from another thread.
         file.lock()?;
-        let start = markers::recorded_start(shard_dir)?;
+        let start = markers::recorded_log_start(shard_dir)?;
         file.write_all_at(bytes, block * bytes.len() as u64)?;
         // Ignore errors: the page must be written even on a full disk.
-        let _ = markers::write_start_copy(shard_dir, &file, start);
+        let _ = markers::write_log_start_to_page(shard_dir, &file, start);
         file.sync_data()?;
         if is_new {
             File::open(shard_dir)?.sync_all()?;
@@ -250,7 +253,7 @@ pub(crate) fn check_shard_dir(config: &ShardConfig, shard_dir: &Path) -> anyhow:
         let file = File::open(entry.path()).with_context(unreadable)?;
         // Recovery decides about a segment that cannot be read.
         if file.read_exact_at(&mut block, 0).is_ok() {
-            check_segment(config, base, &block).with_context(|| {
+            check_segment_identity(config, base, &block).with_context(|| {
                 format!("shard {shard} in {} does not open", shard_dir.display())
             })?;
         }
@@ -260,7 +263,7 @@ pub(crate) fn check_shard_dir(config: &ShardConfig, shard_dir: &Path) -> anyhow:
 
 /// Waits until all writes of an earlier process to a file have ended: each holds a shared lock
 /// until then.
-fn wait_for_stale_writes(path: &Path) -> Result<(), DiskError> {
+fn wait_for_old_process_writes(path: &Path) -> Result<(), DiskError> {
     let lock_error = |error: std::io::Error| disk_error(format!("lock {}", path.display()), error);
     let file = File::open(path).map_err(lock_error)?;
     let started = Instant::now();
@@ -301,7 +304,7 @@ impl LogFiles for RecoveryFiles {
         file.read_exact_at(out, at).map_err(|e| disk_error(operation, e))
     }
 
-    fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
+    fn write_zeros(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
         let (file, at) = self.file_at(position, bytes)?;
         let zeros = vec![0; WIPE_BYTES.min(usize::try_from(bytes).unwrap_or(WIPE_BYTES))];
         let write = || -> std::io::Result<()> {
@@ -360,7 +363,8 @@ impl LogFiles for RecoveryFiles {
     fn remove_segment(&mut self, base: u64) -> Result<(), DiskError> {
         if self.segments.first().is_some_and(|first| first.base == base) {
             let operation = || format!("unmark the first segment in {}", self.dir.display());
-            markers::clear_start(&self.dir).map_err(|error| disk_error(operation(), error))?;
+            markers::clear_log_start_marker(&self.dir)
+                .map_err(|error| disk_error(operation(), error))?;
         }
         self.remove_index(base)?;
         self.open = None;
@@ -384,7 +388,7 @@ impl LogFiles for RecoveryFiles {
         write_replica_page(&self.dir, block, bytes)
     }
 
-    fn read_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+    fn read_staging_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
         let path = self.dir.join(STAGING_RING);
         match fs::read(&path) {
             Ok(bytes) => Ok(Some(bytes)),
@@ -393,7 +397,7 @@ impl LogFiles for RecoveryFiles {
         }
     }
 
-    fn remove_ring(&mut self) -> Result<(), DiskError> {
+    fn remove_staging_ring(&mut self) -> Result<(), DiskError> {
         super::staging::remove_ring(&self.dir)
     }
 
@@ -426,7 +430,7 @@ mod tests {
         let mut out = [0; 100];
         files.read(8192 + 50, &mut out).unwrap();
         assert_eq!(out, [1; 100]);
-        files.wipe(4096, 4096).unwrap();
+        files.write_zeros(4096, 4096).unwrap();
         files.read(4050, &mut out).unwrap();
         assert_eq!((out[45], out[46]), (1, 0));
         assert!(files.read(8150, &mut out).is_err(), "across two segments");
@@ -460,7 +464,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let right = (1..20).map(|number| (number * 4096, 4096));
         for (base, bytes) in [(0, 8192)].into_iter().chain(right) {
-            fs::write(dir.path().join(spare_name(base)), vec![0; bytes]).unwrap();
+            fs::write(dir.path().join(spare_segment_name(base)), vec![0; bytes]).unwrap();
         }
         let mut files = RecoveryFiles::open(dir.path().to_owned()).unwrap();
         assert_eq!(files.segment_files(), []);

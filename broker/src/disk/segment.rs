@@ -6,14 +6,14 @@
 //!   and O_DSYNC for durable writes, several of which may be in progress; and buffered, for
 //!   transfers;
 //! - at most [`OPEN_MAX`] segments of a shard have open files, not counting those in use;
-//! - every use of a segment holds a [`SegmentGuard`]. A segment is removed or recycled only when nothing
+//! - every use of a segment holds a [`SegmentUseGuard`]. A segment is removed or recycled only when nothing
 //!   uses it;
 //! - each open file has a shared lock. The kernel keeps it until the last write on that descriptor
 //!   has ended, even if the process was killed. Recovery waits for it, so that no write of a dead
 //!   broker can overwrite its successor's.
 
 use super::file_check::{CHECK_INTERVAL, check_same_file, missing_file_error};
-use super::names::{disk_error, file_name, spare_index_paths, spare_name};
+use super::names::{disk_error, file_name, spare_index_paths, spare_segment_name};
 use crate::signal::TaskWaiters;
 use crate::sys::runtime::IoRuntime;
 use crate::sys::runtime::file::{DirectFile, OpenMode};
@@ -38,14 +38,14 @@ pub(super) const OPEN_MAX: usize = 32;
 pub(crate) const IDLE_SPARES: usize = 2;
 /// The file of a segment for transfers, opened by the first thread that needs it.
 #[derive(Debug)]
-pub(crate) struct TransferFile {
+pub(crate) struct LazySendfileSource {
     path: PathBuf,
     file: OnceLock<fs::File>,
 }
 
-impl TransferFile {
-    pub(crate) fn new(path: PathBuf) -> TransferFile {
-        TransferFile { path, file: OnceLock::new() }
+impl LazySendfileSource {
+    pub(crate) fn new(path: PathBuf) -> LazySendfileSource {
+        LazySendfileSource { path, file: OnceLock::new() }
     }
 
     /// Returns the file. Opening it blocks, so executors must not call this.
@@ -66,28 +66,28 @@ pub(crate) struct SegmentHandle {
     /// The file was another segment before, so all of its blocks were written once.
     pub(crate) is_recycled: bool,
     path: PathBuf,
-    plain: RefCell<Option<Rc<DirectFile>>>,
-    durable: RefCell<Option<Rc<DirectFile>>>,
-    transfer_file: RefCell<Arc<TransferFile>>,
+    plain_file: RefCell<Option<Rc<DirectFile>>>,
+    durable_write_file: RefCell<Option<Rc<DirectFile>>>,
+    transfer_file: RefCell<Arc<LazySendfileSource>>,
     last_use: Cell<u64>,
-    is_listed: Cell<bool>,
+    is_in_open_list: Cell<bool>,
     /// When the file was last verified to exist at its path.
     checked_at: Cell<Option<Instant>>,
     /// Number of uses that began in this generation, and in the one before: see
     /// [`SegmentHandle::wait_for_current_uses`].
-    uses: [Cell<usize>; 2],
+    uses_by_generation: [Cell<usize>; 2],
     generation: Cell<usize>,
     waiters: TaskWaiters,
 }
 
 /// Keeps a segment from being retired or closed while it is used.
 #[derive(Debug)]
-pub(crate) struct SegmentGuard {
+pub(crate) struct SegmentUseGuard {
     segment: Rc<SegmentHandle>,
     generation: usize,
 }
 
-impl Deref for SegmentGuard {
+impl Deref for SegmentUseGuard {
     type Target = SegmentHandle;
 
     fn deref(&self) -> &SegmentHandle {
@@ -95,9 +95,9 @@ impl Deref for SegmentGuard {
     }
 }
 
-impl Drop for SegmentGuard {
+impl Drop for SegmentUseGuard {
     fn drop(&mut self) {
-        let uses = &self.segment.uses[self.generation];
+        let uses = &self.segment.uses_by_generation[self.generation];
         uses.set(uses.get() - 1);
         if uses.get() == 0 {
             self.segment.waiters.wake();
@@ -112,38 +112,38 @@ impl SegmentHandle {
             base: file.base,
             bytes: file.bytes,
             is_recycled,
-            plain: RefCell::new(None),
-            durable: RefCell::new(None),
-            transfer_file: RefCell::new(Arc::new(TransferFile::new(path.clone()))),
+            plain_file: RefCell::new(None),
+            durable_write_file: RefCell::new(None),
+            transfer_file: RefCell::new(Arc::new(LazySendfileSource::new(path.clone()))),
             path,
             last_use: Cell::new(0),
-            is_listed: Cell::new(false),
+            is_in_open_list: Cell::new(false),
             checked_at: Cell::new(None),
-            uses: Default::default(),
+            uses_by_generation: Default::default(),
             generation: Cell::new(0),
             waiters: TaskWaiters::default(),
         })
     }
 
-    fn acquire(self: &Rc<Self>) -> SegmentGuard {
+    fn acquire(self: &Rc<Self>) -> SegmentUseGuard {
         let generation = self.generation.get();
-        self.uses[generation].set(self.uses[generation].get() + 1);
-        SegmentGuard { segment: Rc::clone(self), generation }
+        self.uses_by_generation[generation].set(self.uses_by_generation[generation].get() + 1);
+        SegmentUseGuard { segment: Rc::clone(self), generation }
     }
 
     fn is_used(&self) -> bool {
-        self.uses.iter().any(|uses| uses.get() > 0)
+        self.uses_by_generation.iter().any(|uses| uses.get() > 0)
     }
 
     /// Waits until all current uses have ended. Uses that begin meanwhile are not waited for.
     async fn wait_for_current_uses(&self) {
         // Only one task waits at a time: a generation must end before the one after the next
         // begins.
-        let other = || self.uses[1 - self.generation.get()].get() > 0;
+        let other = || self.uses_by_generation[1 - self.generation.get()].get() > 0;
         self.waiters.wait_while(other).await;
         let ending = self.generation.get();
         self.generation.set(1 - ending);
-        self.waiters.wait_while(|| self.uses[ending].get() > 0).await;
+        self.waiters.wait_while(|| self.uses_by_generation[ending].get() > 0).await;
     }
 
     pub(crate) fn end(&self) -> u64 {
@@ -156,7 +156,7 @@ impl SegmentHandle {
         runtime: &IoRuntime,
         durable: bool,
     ) -> Result<Rc<DirectFile>, DiskError> {
-        let slot = if durable { &self.durable } else { &self.plain };
+        let slot = if durable { &self.durable_write_file } else { &self.plain_file };
         if let Some(file) = slot.borrow().as_ref() {
             return Ok(Rc::clone(file));
         }
@@ -169,7 +169,7 @@ impl SegmentHandle {
 
     /// Returns an error if a restart would not find what was just written to this file of the
     /// segment.
-    pub(super) fn check_file_path(&self, file: &DirectFile) -> Result<(), DiskError> {
+    pub(super) fn check_file_still_at_path(&self, file: &DirectFile) -> Result<(), DiskError> {
         if self.checked_at.get().is_none_or(|checked_at| checked_at.elapsed() >= CHECK_INTERVAL) {
             check_same_file(&self.path, file)?;
             self.checked_at.set(Some(Instant::now()));
@@ -180,30 +180,31 @@ impl SegmentHandle {
     /// Returns an error if a restart would not find this segment. For a write unit that is not
     /// written yet.
     pub(super) fn check_path(&self) -> Result<(), DiskError> {
-        let open = self.plain.borrow().clone().or_else(|| self.durable.borrow().clone());
+        let open =
+            self.plain_file.borrow().clone().or_else(|| self.durable_write_file.borrow().clone());
         match open {
-            Some(file) => self.check_file_path(&file),
+            Some(file) => self.check_file_still_at_path(&file),
             None if self.path.exists() => Ok(()),
             None => Err(missing_file_error(&self.path)),
         }
     }
 
-    pub(crate) fn transfer_file(&self) -> Arc<TransferFile> {
+    pub(crate) fn transfer_file(&self) -> Arc<LazySendfileSource> {
         Arc::clone(&self.transfer_file.borrow())
     }
 
     #[cfg(test)]
     fn is_open(&self) -> bool {
-        self.plain.borrow().is_some()
-            || self.durable.borrow().is_some()
+        self.plain_file.borrow().is_some()
+            || self.durable_write_file.borrow().is_some()
             || self.transfer_file.borrow().file.get().is_some()
     }
 
     /// Drops its files. Each is closed when its last user drops it.
     fn close(&self) {
-        self.transfer_file.replace(Arc::new(TransferFile::new(self.path.clone())));
-        self.plain.take();
-        self.durable.take();
+        self.transfer_file.replace(Arc::new(LazySendfileSource::new(self.path.clone())));
+        self.plain_file.take();
+        self.durable_write_file.take();
     }
 }
 
@@ -233,7 +234,7 @@ pub(super) fn create_allocated(path: &Path, bytes: u64) -> io::Result<fs::File> 
 fn create_segment_file(dir: &Path, new: SegmentFile, spare: Option<SegmentFile>) -> io::Result<()> {
     let path = dir.join(file_name(new.base));
     if let Some(spare) = spare {
-        fs::rename(dir.join(spare_name(spare.base)), &path)?;
+        fs::rename(dir.join(spare_segment_name(spare.base)), &path)?;
     } else {
         // The file gets its name only with its whole length. What a crash leaves incomplete has the
         // other name, and is removed at the next start.
@@ -250,11 +251,11 @@ pub(crate) struct ShardSegments {
     pub(crate) dir: PathBuf,
     all: RefCell<BTreeMap<u64, Rc<SegmentHandle>>>,
     /// Segments that may have open files.
-    listed: RefCell<Vec<Rc<SegmentHandle>>>,
+    with_open_files: RefCell<Vec<Rc<SegmentHandle>>>,
     spares: RefCell<Vec<SegmentFile>>,
     /// The lowest number of spares since the last [`ShardSegments::take_idle_spare`].
-    idle_spares: Cell<usize>,
-    uses: Cell<u64>,
+    min_recent_spares: Cell<usize>,
+    lru_clock: Cell<u64>,
 }
 
 impl ShardSegments {
@@ -268,15 +269,15 @@ impl ShardSegments {
         ShardSegments {
             dir,
             all: RefCell::new(all),
-            listed: RefCell::default(),
-            idle_spares: Cell::new(spares.len()),
+            with_open_files: RefCell::default(),
+            min_recent_spares: Cell::new(spares.len()),
             spares: RefCell::new(spares),
-            uses: Cell::new(0),
+            lru_clock: Cell::new(0),
         }
     }
 
     /// Returns the segment that holds this position.
-    pub(crate) fn containing(&self, position: u64) -> Option<SegmentGuard> {
+    pub(crate) fn containing(&self, position: u64) -> Option<SegmentUseGuard> {
         let all = self.all.borrow();
         let (_, segment) = all.range(..=position).next_back()?;
         if position >= segment.end() {
@@ -285,11 +286,11 @@ impl ShardSegments {
         Some(self.acquire(segment))
     }
 
-    fn acquire(&self, segment: &Rc<SegmentHandle>) -> SegmentGuard {
-        self.uses.set(self.uses.get() + 1);
-        segment.last_use.set(self.uses.get());
-        if !segment.is_listed.replace(true) {
-            self.listed.borrow_mut().push(Rc::clone(segment));
+    fn acquire(&self, segment: &Rc<SegmentHandle>) -> SegmentUseGuard {
+        self.lru_clock.set(self.lru_clock.get() + 1);
+        segment.last_use.set(self.lru_clock.get());
+        if !segment.is_in_open_list.replace(true) {
+            self.with_open_files.borrow_mut().push(Rc::clone(segment));
         }
         segment.acquire()
     }
@@ -305,7 +306,7 @@ impl ShardSegments {
     }
 
     /// Returns the segments that hold bytes of this range.
-    pub(crate) fn overlapping(&self, from: u64, to: u64) -> Vec<SegmentGuard> {
+    pub(crate) fn overlapping(&self, from: u64, to: u64) -> Vec<SegmentUseGuard> {
         let all = self.all.borrow();
         let covers = |segment: &&Rc<SegmentHandle>| segment.end() > from;
         all.range(..to)
@@ -342,7 +343,7 @@ impl ShardSegments {
         guard.file(runtime, true).await?;
         drop(guard);
         self.all.borrow_mut().insert(base, segment);
-        self.close_surplus();
+        self.close_surplus_files();
         Ok(is_recycled)
     }
 
@@ -350,7 +351,7 @@ impl ShardSegments {
     pub(crate) async fn detach(&self, base: u64) -> Option<SegmentFile> {
         let segment = self.all.borrow_mut().remove(&base)?;
         segment.waiters.wait_while(|| segment.is_used()).await;
-        self.listed.borrow_mut().retain(|listed| !Rc::ptr_eq(listed, &segment));
+        self.with_open_files.borrow_mut().retain(|listed| !Rc::ptr_eq(listed, &segment));
         segment.close();
         Some(SegmentFile { base, bytes: segment.bytes })
     }
@@ -367,7 +368,7 @@ impl ShardSegments {
         let mut spares = self.spares.borrow_mut();
         let at = spares.iter().position(|spare| spare.bytes == bytes)?;
         let spare = spares.swap_remove(at);
-        self.idle_spares.set(self.idle_spares.get().min(spares.len()));
+        self.min_recent_spares.set(self.min_recent_spares.get().min(spares.len()));
         Some(spare)
     }
 
@@ -388,23 +389,24 @@ impl ShardSegments {
         if spares.len() <= keep {
             return Vec::new();
         }
-        let segments = spares.drain(keep..).map(|spare| self.dir.join(spare_name(spare.base)));
+        let segments =
+            spares.drain(keep..).map(|spare| self.dir.join(spare_segment_name(spare.base)));
         segments.chain(spare_index_paths(&self.dir).skip(keep)).collect()
     }
 
     /// Releases one spare and returns its files, if more than [`IDLE_SPARES`] were not needed
     /// since the last call.
     pub(crate) fn take_idle_spare(&self) -> Vec<PathBuf> {
-        let idle = self.idle_spares.get().min(self.spare_count());
+        let idle = self.min_recent_spares.get().min(self.spare_count());
         let paths = self.take_spares(self.spare_count() - usize::from(idle > IDLE_SPARES));
-        self.idle_spares.set(self.spare_count());
+        self.min_recent_spares.set(self.spare_count());
         paths
     }
 
     /// If too many files are open, closes the least recently used ones.
-    pub(crate) fn close_surplus(&self) {
+    pub(crate) fn close_surplus_files(&self) {
         let surplus: Vec<Rc<SegmentHandle>> = {
-            let mut listed = self.listed.borrow_mut();
+            let mut listed = self.with_open_files.borrow_mut();
             if listed.len() <= OPEN_MAX {
                 return;
             }
@@ -418,7 +420,7 @@ impl ShardSegments {
             listed.extract_if(.., evict).collect()
         };
         for segment in surplus {
-            segment.is_listed.set(false);
+            segment.is_in_open_list.set(false);
             segment.close();
         }
     }

@@ -12,7 +12,7 @@ use super::memory::LogBlock;
 use super::names::{STAGING_RING, disk_error};
 use super::removal::remove_if_exists;
 use super::segment::create_allocated;
-use ringmq_core::{DiskError, RingLayout, StagedUnit};
+use ringmq_core::{DiskError, StagedUnit, StagingRingLayout};
 use std::fs::{self, File};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::FileExt as _;
@@ -24,7 +24,7 @@ use std::time::Instant;
 pub(super) struct StagingRing {
     path: PathBuf,
     file: File,
-    layout: RingLayout,
+    layout: StagingRingLayout,
     /// When the file was last verified to exist at its path.
     checked_at: Instant,
 }
@@ -32,7 +32,7 @@ pub(super) struct StagingRing {
 impl StagingRing {
     /// Creates the ring file, blocking. The directory needs no sync: the ring guarantees nothing
     /// after a power loss.
-    fn create(path: PathBuf, layout: RingLayout) -> Result<StagingRing, DiskError> {
+    fn create(path: PathBuf, layout: StagingRingLayout) -> Result<StagingRing, DiskError> {
         let temp_path = path.with_added_extension("new");
         let create = || -> io::Result<File> {
             let file = create_allocated(&temp_path, layout.file_bytes())?;
@@ -75,20 +75,23 @@ pub(super) fn remove_ring(dir: &Path) -> Result<(), DiskError> {
 
 impl ShardDisk {
     /// Creates an empty ring, in place of an older one.
-    pub(crate) async fn open_ring(&self, layout: RingLayout) -> Result<(), DiskError> {
+    pub(crate) async fn open_ring(&self, layout: StagingRingLayout) -> Result<(), DiskError> {
         let path = self.dir().join(STAGING_RING);
         // Close the old ring before it is replaced: the last close of a removed file waits for the
         // disk.
-        self.ring.take();
+        self.staging_ring.take();
         let ring = self.runtime.blocking(move || StagingRing::create(path, layout)).await?;
-        self.ring.replace(Some(ring));
+        self.staging_ring.replace(Some(ring));
         Ok(())
     }
 
     /// Copies a unit to the ring.
-    pub(crate) fn stage(&self, unit: &StagedUnit<LogBlock>) -> Result<(), DiskError> {
+    pub(crate) fn copy_to_staging_ring(
+        &self,
+        unit: &StagedUnit<LogBlock>,
+    ) -> Result<(), DiskError> {
         let (Some(mut ring), Some(segment)) =
-            (self.ring.take(), self.segments.containing(unit.position))
+            (self.staging_ring.take(), self.segments.containing(unit.position))
         else {
             let operation = format!("stage position {}", unit.position);
             return Err(disk_error(operation, "the ring or the segment is not open"));
@@ -96,14 +99,14 @@ impl ShardDisk {
         crate::sys::end_copies_past_caches();
         ring.write_unit(unit)?;
         segment.check_path()?;
-        self.ring.replace(Some(ring));
+        self.staging_ring.replace(Some(ring));
         Ok(())
     }
 
     /// Removes the ring of a log that is durable to its end. This blocks.
     pub(crate) fn discard_ring(&self) {
         // A failed ring is already closed, but its file has messages too.
-        if (self.ring.take().is_some() || self.dir().join(STAGING_RING).exists())
+        if (self.staging_ring.take().is_some() || self.dir().join(STAGING_RING).exists())
             && let Err(error) = remove_ring(&self.dir())
         {
             tracing::warn!("{error}; the next start removes it");

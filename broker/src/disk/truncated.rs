@@ -37,8 +37,14 @@ pub(crate) fn save_messages(
         PendingTruncation::Resync(_) => watermark,
     };
     let temp_path = dir.join(format!("shard-{shard:04}.new"));
-    let mut saver =
-        TailSaver { dir, temp_path, watermark, bytes_max, topics: Vec::new(), saved: None };
+    let mut saver = TruncatedMessageSaver {
+        dir,
+        temp_path,
+        watermark,
+        bytes_max,
+        pending_topic_records: Vec::new(),
+        saved: None,
+    };
     let log = LogIdentity { id: page.log_id, shard: shard.into() };
     let saved = saver.scan_log(files, log, from).and_then(|()| saver.finish(shard));
     if saved.is_err() {
@@ -60,7 +66,7 @@ pub(crate) fn count_files(dir: &Path) -> usize {
 }
 
 /// Copies the messages at the end of a log into a file, which is created at the first message.
-struct TailSaver<'a> {
+struct TruncatedMessageSaver<'a> {
     dir: &'a Path,
     temp_path: PathBuf,
     /// Messages below this high watermark have expired, are replicated again, or were given up by
@@ -68,11 +74,11 @@ struct TailSaver<'a> {
     watermark: u64,
     bytes_max: u64,
     /// Records of topics since the last message. The master may give their ids to other topics.
-    topics: Vec<u8>,
-    saved: Option<SavedTailFile>,
+    pending_topic_records: Vec<u8>,
+    saved: Option<TruncatedMessagesFile>,
 }
 
-struct SavedTailFile {
+struct TruncatedMessagesFile {
     file: BufWriter<File>,
     messages: u64,
     bytes: u64,
@@ -80,7 +86,7 @@ struct SavedTailFile {
     last_checksum: u32,
 }
 
-impl TailSaver<'_> {
+impl TruncatedMessageSaver<'_> {
     fn scan_log(
         &mut self,
         files: &mut dyn LogFiles,
@@ -94,7 +100,7 @@ impl TailSaver<'_> {
             let base = segment.base.max(from);
             let bytes = (segment.base + segment.bytes).saturating_sub(base);
             let read = &mut |position, out: &mut [u8]| files.read(position, out).is_ok();
-            let walked = walk.segment(SegmentFile { base, bytes }, read, &mut |event| {
+            let walked = walk.walk_segment(SegmentFile { base, bytes }, read, &mut |event| {
                 match event {
                     WalkEvent::Record { position, record, .. } => {
                         written = self.save_record(position, &record)
@@ -120,9 +126,9 @@ impl TailSaver<'_> {
 
     fn save_record(&mut self, position: u64, record: &RecordRef<'_>) -> anyhow::Result<()> {
         if record.header.prefix.kind == RecordKind::Topic as u8 {
-            self.topics.extend_from_slice(record.bytes);
+            self.pending_topic_records.extend_from_slice(record.bytes);
         }
-        if position < self.watermark || !is_original(record.header) {
+        if position < self.watermark || !is_original_message(record.header) {
             return Ok(());
         }
         let saved = match &mut self.saved {
@@ -131,7 +137,7 @@ impl TailSaver<'_> {
                 fs::create_dir_all(self.dir)?;
                 let file = BufWriter::with_capacity(1 << 20, File::create(&self.temp_path)?);
                 let first_position = position;
-                none.insert(SavedTailFile {
+                none.insert(TruncatedMessagesFile {
                     file,
                     messages: 0,
                     bytes: 0,
@@ -149,13 +155,13 @@ impl TailSaver<'_> {
              and start the broker with a new, empty one",
             self.bytes_max
         );
-        saved.file.write_all(&std::mem::take(&mut self.topics))?;
+        saved.file.write_all(&std::mem::take(&mut self.pending_topic_records))?;
         Ok(saved.file.write_all(record.bytes)?)
     }
 
     fn finish(&mut self, shard: u16) -> anyhow::Result<()> {
         let Some(saved) = self.saved.take() else { return Ok(()) };
-        let SavedTailFile { file, messages, first_position, last_checksum, .. } = saved;
+        let TruncatedMessagesFile { file, messages, first_position, last_checksum, .. } = saved;
         file.into_inner()?.sync_all()?;
         let name = format!("shard-{shard:04}-{first_position:020}-{last_checksum:08x}.records");
         let path = self.dir.join(name);
@@ -180,7 +186,7 @@ impl TailSaver<'_> {
 }
 
 /// Whether a record is a message, and not a copy that retention or compaction made of an older one.
-fn is_original(header: &RecordHeader) -> bool {
+fn is_original_message(header: &RecordHeader) -> bool {
     match RecordKind::from_code(header.prefix.kind) {
         Some(RecordKind::Message) => header.flags.get() & FLAG_REAPPENDED == 0,
         Some(RecordKind::Timer | RecordKind::Half) => header.offset.get() == 0,
@@ -219,7 +225,7 @@ mod tests {
         header.flags = if number == 6 { FLAG_REAPPENDED } else { 0 }.into();
         (header.queue, header.epoch) = ((number as u32).into(), 1.into());
         header.position = (position + UNIT_HEADER_BYTES as u64).into();
-        header.seal();
+        header.update_checksum();
         let unit = UnitHeader::new(UNIT as u32, position, 1, 0, position, LOG_ID, 0, 1);
         let mut bytes = [unit.as_bytes(), header.as_bytes()].concat();
         bytes.resize(BLOCK_BYTES, 0);
@@ -301,7 +307,7 @@ mod tests {
     fn a_truncation_that_is_repeated_keeps_what_the_first_one_saved() {
         let mut replica = TestReplica::new();
         for wiped in [0, 0, 3] {
-            replica.files.wipe(wiped * UNIT, UNIT).unwrap();
+            replica.files.write_zeros(wiped * UNIT, UNIT).unwrap();
             assert_eq!(
                 replica.save(PendingTruncation::Truncate(2 * UNIT), 0, u64::MAX).unwrap(),
                 [[2, 3, 4, 7]]

@@ -9,7 +9,7 @@
 //! - zeros are never written at or below the highest position that a write was announced for;
 //! - a log write that overlaps a zero write in flight waits for it.
 
-use super::memory::{BlockMemory, new_buffer};
+use super::memory::{LogBlockAllocator, new_buffer};
 use super::names::disk_error;
 use super::segment::ShardSegments;
 use crate::signal::{TaskWaiters, WakeSignal};
@@ -41,11 +41,11 @@ pub(crate) struct ZeroFiller {
     /// How far ahead zeros are written; 0 switches this off.
     ahead_bytes: u64,
     /// End of the highest write that has begun.
-    end: Cell<u64>,
+    log_write_end: Cell<u64>,
     /// End of the highest write that is short enough to benefit from zeros. `None` before the
     /// first.
     short_write_end: Cell<Option<u64>>,
-    zeroed: Cell<u64>,
+    zeroed_to: Cell<u64>,
     in_flight: RefCell<Option<Range<u64>>>,
     waiters: TaskWaiters,
     signal: WakeSignal,
@@ -60,9 +60,9 @@ impl ZeroFiller {
     pub(crate) fn new(bytes: u64) -> ZeroFiller {
         ZeroFiller {
             ahead_bytes: bytes,
-            end: Cell::new(0),
+            log_write_end: Cell::new(0),
             short_write_end: Cell::new(None),
-            zeroed: Cell::new(0),
+            zeroed_to: Cell::new(0),
             in_flight: RefCell::new(None),
             waiters: TaskWaiters::default(),
             signal: WakeSignal::default(),
@@ -73,18 +73,18 @@ impl ZeroFiller {
 
     /// Records the range that the log is about to write. Must be called before anything is awaited.
     pub(crate) fn announce_write(&self, position: u64, bytes: u64, durable: bool) {
-        let end = (position + bytes).max(self.end.get());
-        self.end.set(end);
+        let end = (position + bytes).max(self.log_write_end.get());
+        self.log_write_end.set(end);
         if bytes <= SHORT_WRITE_BYTES || durable && bytes <= SHORT_DURABLE_BYTES {
             self.short_write_end.set(Some(end));
-            if !self.stopped.get() && self.zeroed.get() < end + self.ahead_bytes {
+            if !self.stopped.get() && self.zeroed_to.get() < end + self.ahead_bytes {
                 self.signal.set();
             }
         }
     }
 
     /// Waits until no zero write in flight overlaps this range.
-    pub(crate) async fn wait_until_clear(&self, position: u64, bytes: u64) {
+    pub(crate) async fn wait_for_overlapping_zeros(&self, position: u64, bytes: u64) {
         let overlaps = || {
             let in_flight = self.in_flight.borrow();
             in_flight.as_ref().is_some_and(|z| z.start < position + bytes && position < z.end)
@@ -114,15 +114,15 @@ impl ZeroFiller {
     /// Returns the next range to be zeroed, if there is one within a segment.
     fn next_range(&self, segments: &ShardSegments) -> Option<Range<u64>> {
         let target = self.short_write_end.get()? + self.ahead_bytes;
-        let end = self.end.get();
-        let zeroed = self.zeroed.get();
+        let end = self.log_write_end.get();
+        let zeroed = self.zeroed_to.get();
         // The log has overtaken the zeros. They continue a little ahead of it.
         let start = if zeroed < end + GAP_BYTES / 2 { end + GAP_BYTES } else { zeroed };
         let start = start.next_multiple_of(4096);
         let segment = segments.containing(start)?;
         if segment.is_recycled {
             // Blocks of a retired segment were written before.
-            self.zeroed.set(segment.end());
+            self.zeroed_to.set(segment.end());
             drop(segment);
             return self.next_range(segments);
         }
@@ -140,12 +140,12 @@ impl ZeroFiller {
                 self.signal.wait().await;
                 // The existing zeros suffice until the log's write rate is known, so a burst gets
                 // the whole disk.
-                window_start = (Instant::now(), self.end.get());
+                window_start = (Instant::now(), self.log_write_end.get());
                 runtime.sleep(RATE_WINDOW).await;
                 continue;
             };
             let since = window_start.0.elapsed();
-            let end = self.end.get();
+            let end = self.log_write_end.get();
             if since >= RATE_WINDOW {
                 let speed =
                     (end - window_start.1).saturating_mul(1000) / since.as_millis().max(1) as u64;
@@ -156,7 +156,7 @@ impl ZeroFiller {
                 }
             }
             let buffer = zeros.get_or_insert_with(|| {
-                let mut block = BlockMemory.allocate(CHUNK_BYTES as usize);
+                let mut block = LogBlockAllocator.allocate(CHUNK_BYTES as usize);
                 ringmq_core::Block::bytes_mut(&mut block).fill(0);
                 block.io_buffer()
             });
@@ -181,7 +181,7 @@ impl ZeroFiller {
         let Some(segment) = segments.containing(range.start) else { return Ok(()) };
         let file = segment.file(runtime, false).await?;
         // Opening the file took time, and the log may have reached this range.
-        let end = self.end.get();
+        let end = self.log_write_end.get();
         if range.start < end + GAP_BYTES / 2 {
             return Ok(());
         }
@@ -205,7 +205,7 @@ impl ZeroFiller {
             *self.failure.borrow_mut() = Some(error.clone());
             return Err(error);
         }
-        self.zeroed.set(range.end);
+        self.zeroed_to.set(range.end);
         Ok(())
     }
 }

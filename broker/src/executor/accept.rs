@@ -25,7 +25,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns how many connections beyond the limit `connections` are accepted to receive a rejection.
-pub(crate) fn surplus_max(connections: usize) -> usize {
+pub(crate) fn max_accepted_only_to_reject(connections: usize) -> usize {
     (connections / 8 + 1).min(SURPLUS_MAX)
 }
 
@@ -85,7 +85,7 @@ async fn accept_loop(executor: Rc<Executor>, listener: Rc<AsyncSocket>) {
                 "connections are refused: {max_connections} are open, the most allowed"
             ));
         }
-        if before >= max_connections + surplus_max(max_connections) {
+        if before >= max_connections + max_accepted_only_to_reject(max_connections) {
             executor.state.remove_connection();
             continue;
         }

@@ -8,11 +8,11 @@
 
 use super::executor::Executor;
 use crate::net::connection::Connection;
-use ringmq_access::authenticator::{claimed_user, claims_server};
+use ringmq_access::authenticator::{claimed_user, is_server_login_attempt};
 use ringmq_access::certificates::unknown_user_message;
 use ringmq_access::impersonation::unknown_number_message;
 use ringmq_access::scram::ScramKeys;
-use ringmq_access::{Caller, SERVER, UserQuotas};
+use ringmq_access::{Caller, SERVER_USER, UserQuotas};
 use ringmq_core::Input;
 use ringmq_schema::access::{SealSecret, SealSecretAnswer, SealSecretAnswerArgs};
 use ringmq_schema::connection::{AuthenticateAnswer, AuthenticateAnswerArgs};
@@ -47,7 +47,7 @@ pub(super) fn request_caller(
     match header.acting_user() {
         0 => Ok(connection_caller(connection)),
         actor => {
-            let actors = connection.identity.actors.borrow();
+            let actors = connection.identity.impersonated_users.borrow();
             actors
                 .get(actor)
                 .cloned()
@@ -74,7 +74,7 @@ impl Executor {
         let mut login = identity.login.borrow_mut();
         if !login.awaits_proof() {
             identity.claimed_user.replace(claimed_user(frame.table));
-            if !claims_server(frame.table) {
+            if !is_server_login_attempt(frame.table) {
                 self.check_users_synced()?;
             }
         }
@@ -87,17 +87,22 @@ impl Executor {
         let address = peer_ip(connection);
         let now_ms = state.now().mono_us / 1000;
         let keys_of = |name: &str| self.find_user(connection, name).map(|(keys, _)| keys);
-        let step =
-            state.guard.handle_authenticate(&mut login, frame.table, address, now_ms, keys_of);
+        let step = state.authenticator.handle_authenticate(
+            &mut login,
+            frame.table,
+            address,
+            now_ms,
+            keys_of,
+        );
         let (message, user) = step.map_err(|error| {
-            let (status, retry_after_ms) = error.status();
+            let (status, retry_after_ms) = error.status_and_backoff_ms();
             tracing::info!(%address, %error, "authentication failed");
             (status, error.to_string(), retry_after_ms)
         })?;
         drop(login);
         if let Some(user) = user {
             let (keys, quotas) = self.find_user(connection, &user).unzip();
-            if let Some(quotas) = quotas.filter(|_| state.checks_access()) {
+            if let Some(quotas) = quotas.filter(|_| state.is_access_control_on()) {
                 self.admit_connection(connection, &user, quotas)?;
             }
             self.notify_authenticated(connection, &user);
@@ -119,31 +124,32 @@ impl Executor {
     }
 
     /// Handles `ActFor`: registers a user on whose behalf a server of the cluster sends requests.
-    pub(super) fn handle_act_for(
+    pub(super) fn register_impersonated_user(
         &self,
         connection: &Connection,
         frame: &Frame<'_>,
     ) -> Result<(), Rejection> {
-        if self.state.checks_access() {
+        if self.state.is_access_control_on() {
             self.authorize(connection, frame)?;
         }
-        let result = connection.identity.actors.borrow_mut().handle_act_for(frame.table);
+        let result =
+            connection.identity.impersonated_users.borrow_mut().handle_act_for(frame.table);
         result.map_err(|error| (Status::BadRequest, error.to_string(), 0))
     }
 
     /// Encrypts the secret of an access key. The response goes to the administrator who stores it.
-    pub(super) fn seal_secret(
+    pub(super) fn encrypt_access_key_secret(
         self: &Rc<Self>,
         connection: &Rc<Connection>,
         frame: &Frame<'_>,
     ) -> Result<(), Rejection> {
-        if self.state.checks_access() {
+        if self.state.is_access_control_on() {
             self.authorize(connection, frame)?;
         }
         let bad_request = |text: String| (Status::BadRequest, text, 0);
         let request = frame::read_table::<SealSecret<'_>>(frame.table)
             .map_err(|_| bad_request("malformed SealSecret request".to_owned()))?;
-        let sealer = self.state.guard.sealer().ok_or_else(|| {
+        let sealer = self.state.authenticator.sealer().ok_or_else(|| {
             let text = "access keys need a cluster key: give all servers the same cluster_key_file";
             bad_request(text.to_owned())
         })?;
@@ -178,7 +184,7 @@ impl Executor {
         let Some(name) = connection.certificate_name() else { return Ok(()) };
         let Some(user) = state.certificates.user_of(&name) else { return Ok(()) };
         let user: Arc<str> = user.into();
-        if *user != *SERVER {
+        if *user != *SERVER_USER {
             self.check_users_synced()?;
             let Some((keys, quotas)) = self.find_user(connection, &user) else {
                 // The request that creates the first user cannot come from an existing one.
@@ -200,7 +206,11 @@ impl Executor {
     fn notify_authenticated(self: &Rc<Self>, connection: &Connection, user: &str) {
         if let Some(slot_index) = connection.shard.get().and_then(|shard| self.slot_of(shard)) {
             let connection = connection.id;
-            self.drive(slot_index, self.state.now(), Input::Authenticated { connection, user });
+            self.drive_shard(
+                slot_index,
+                self.state.now(),
+                Input::Authenticated { connection, user },
+            );
         }
     }
 
@@ -237,7 +247,9 @@ impl Executor {
         let unknown = shard.and_then(|shard| shard.user("").err());
         let reason = match unknown {
             Some(reason) => reason,
-            None if self.state.checks_access() && !self.state.control.is_synced() => {
+            None if self.state.is_access_control_on()
+                && !self.state.control.is_metadata_synced() =>
+            {
                 "the broker has just started and is synchronizing users with the other brokers"
                     .to_owned()
             }
@@ -263,8 +275,8 @@ impl Executor {
 
     /// Closes connections that did not authenticate in time, or whose user was deleted or has a new
     /// password. Refreshes the quotas of the others.
-    pub(super) fn revalidate_users(&self) {
-        if !self.state.checks_access() {
+    pub(super) fn revalidate_connection_users(&self) {
+        if !self.state.is_access_control_on() {
             return;
         }
         self.connections.for_each(|connection| {
@@ -286,15 +298,17 @@ impl Executor {
             if let (Ok(Some(user)), Some(seat)) = (&user, &*identity.quota_slot.borrow()) {
                 seat.usage().set_quotas(user.quotas);
             }
-            identity.usages.borrow_mut().retain(|name, usage| match shard.user(name) {
-                Ok(Some(user)) => {
-                    usage.set_quotas(user.quotas);
-                    true
+            identity.impersonated_quota_usages.borrow_mut().retain(|name, usage| {
+                match shard.user(name) {
+                    Ok(Some(user)) => {
+                        usage.set_quotas(user.quotas);
+                        true
+                    }
+                    _ => false,
                 }
-                _ => false,
             });
             let keys = user.map(|user| user.map(|user| &user.keys));
-            let is_valid = *caller.user == *SERVER
+            let is_valid = *caller.user == *SERVER_USER
                 || keys.map_or(true, |keys| keys == identity.keys.borrow().as_ref());
             if !is_valid {
                 tracing::info!(

@@ -12,7 +12,7 @@ use super::settings_diff;
 use crate::net::connection::Connection;
 use crate::peer_identity::PendingAuditEntry;
 use anyhow::Context as _;
-use ringmq_access::authorization::{NoResourceNames, Requirement, for_each_requirement};
+use ringmq_access::authorization::{AccessRequirement, NoResourceNames, for_each_requirement};
 use ringmq_access::{AclRule, User};
 use ringmq_core::ShardReplica;
 use ringmq_core::peer::FunctionModule;
@@ -45,9 +45,9 @@ const DETAILS_MAX: usize = 1000;
 /// Writes audit entries to the broker's log and to the optional audit file.
 #[derive(Debug, Default)]
 pub(crate) struct AuditLog {
-    lines: Option<SyncSender<String>>,
+    file_writer: Option<SyncSender<String>>,
     /// The second of the latest denials, and their count.
-    denials: (AtomicU64, AtomicU64),
+    denial_second_and_count: (AtomicU64, AtomicU64),
 }
 
 impl AuditLog {
@@ -67,7 +67,7 @@ impl AuditLog {
         };
         // The thread exits when the last sender is dropped.
         std::thread::Builder::new().name("ringmq-audit".to_owned()).spawn(write)?;
-        Ok(AuditLog { lines: Some(lines), ..AuditLog::default() })
+        Ok(AuditLog { file_writer: Some(lines), ..AuditLog::default() })
     }
 
     fn write(
@@ -81,7 +81,7 @@ impl AuditLog {
     ) {
         let user = if user.is_empty() { "-" } else { user };
         tracing::info!(target: "audit", user, address, action, resource, change, result);
-        if let Some(lines) = &self.lines {
+        if let Some(lines) = &self.file_writer {
             let ms = crate::control::wall_ms();
             let mut line = serde_json::json!({
                 "time_ms": ms, "user": user, "address": address, "action": action, "resource": resource, "result": result,
@@ -97,7 +97,7 @@ impl AuditLog {
 
     /// Counts a denial. Returns whether the rate limit allows logging it.
     fn should_log_denial(&self, second: u64) -> bool {
-        let (at, count) = &self.denials;
+        let (at, count) = &self.denial_second_and_count;
         if at.swap(second, Ordering::Relaxed) != second {
             let left_out = count.swap(0, Ordering::Relaxed).saturating_sub(DENIALS_MAX);
             if left_out > 0 {
@@ -156,7 +156,7 @@ fn action_and_resource(opcode: Opcode, table: &[u8]) -> Option<(&'static str, St
     let mut found = None;
     if is_change && !(opcode == Opcode::ChangeConfig && is_dry_run()) {
         let read = for_each_requirement(opcode, table, &NoResourceNames, &mut |need| {
-            if let Requirement::On(action, resource) = need {
+            if let AccessRequirement::OnResource(action, resource) = need {
                 found = Some((action.name(), resource.to_string()));
             }
             Ok(())
@@ -265,8 +265,13 @@ fn diff_user(request: &ChangeAccess<'_>, current: &User) -> Option<String> {
 
 impl Executor {
     /// Remembers what a request changes, to be logged when its response is sent.
-    pub(super) fn audit_request(&self, connection: &Connection, opcode: Opcode, frame: &Frame<'_>) {
-        let (found, removed) = match self.describe_removal(opcode, frame.table) {
+    pub(super) fn remember_request_for_audit(
+        &self,
+        connection: &Connection,
+        opcode: Opcode,
+        frame: &Frame<'_>,
+    ) {
+        let (found, removed) = match self.describe_purge_or_discard(opcode, frame.table) {
             Some((action, resource, change)) => (Some((action, resource)), Some(change)),
             None => (action_and_resource(opcode, frame.table), None),
         };
@@ -286,7 +291,7 @@ impl Executor {
     }
 
     /// Action, resource and details of a request that purges messages or discards dead letters.
-    fn describe_removal(
+    fn describe_purge_or_discard(
         &self,
         opcode: Opcode,
         table: &[u8],
@@ -336,7 +341,8 @@ impl Executor {
         while let Ok(Some(header)) = frame::parse_header(frames, u32::MAX) {
             let correlation = header.correlation.get();
             let status = header.status();
-            let delegated = connection.identity.delegated.borrow_mut().remove(&correlation);
+            let delegated =
+                connection.identity.impersonated_by_correlation.borrow_mut().remove(&correlation);
             let at = changes.iter().position(|change| change.correlation == correlation);
             let change = at.map(|at| changes.swap_remove(at));
             let is_denied = matches!(status, Status::Denied | Status::Unauthenticated);

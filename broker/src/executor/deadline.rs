@@ -32,14 +32,14 @@ pub(crate) enum DiskOperation {
 
 /// Tracks one shard's disk operations in flight, to time them out.
 #[derive(Debug, Default)]
-pub(crate) struct DiskDeadlines {
+pub(crate) struct DiskOperationTimeouts {
     next_ticket: Cell<u64>,
     last_check: Cell<Option<Instant>>,
     /// Operations by ticket, and so in the order in which they began.
     in_flight: RefCell<BTreeMap<u64, (Instant, DiskOperation)>>,
 }
 
-impl DiskDeadlines {
+impl DiskOperationTimeouts {
     /// Starts tracking an operation. Returns the ticket to pass to `end`.
     pub(crate) fn begin(&self, now: Instant, operation: DiskOperation) -> u64 {
         let ticket = self.next_ticket.get();
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn an_overdue_operation_is_reported_once_and_its_completion_ignored() {
-        let deadlines = DiskDeadlines::default();
+        let deadlines = DiskOperationTimeouts::default();
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
         let timeout = Duration::from_millis(100);
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_pause_of_the_executor_postpones_deadlines() {
-        let deadlines = DiskDeadlines::default();
+        let deadlines = DiskOperationTimeouts::default();
         let started = Instant::now();
         let at = |ms| started + Duration::from_millis(ms);
         let overdue = |ms| deadlines.pop_overdue(at(ms), Duration::from_secs(1));

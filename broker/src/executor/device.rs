@@ -32,13 +32,18 @@ impl Executor {
             return self.tasks.spawn(async move {
                 // Defer the completion, because the shard's actions are still being executed.
                 executor.runtime.sleep(Duration::from_millis(1)).await;
-                executor.complete(slot_index, Input::Written { write, result });
+                executor.pass_completion_to_shard(slot_index, Input::Written { write, result });
             });
         }
-        self.slots[slot_index].disk.announce_write(position, total_bytes(blocks.as_ref()), durable);
+        self.slots[slot_index].disk.exclude_from_zero_fill(
+            position,
+            total_bytes(blocks.as_ref()),
+            durable,
+        );
         let executor = Rc::clone(self);
         let started = Instant::now();
-        let ticket = self.slots[slot_index].deadlines.begin(started, DiskOperation::Write(write));
+        let ticket =
+            self.slots[slot_index].disk_timeouts.begin(started, DiskOperation::Write(write));
         self.tasks.spawn(async move {
             let slot = &executor.slots[slot_index];
             let writes = &executor.state.threads.transfers.writes;
@@ -66,7 +71,7 @@ impl Executor {
     pub(super) fn start_sync(self: &Rc<Self>, slot_index: usize, sync: u64, from: u64, to: u64) {
         let executor = Rc::clone(self);
         let started = Instant::now();
-        let ticket = self.slots[slot_index].deadlines.begin(started, DiskOperation::Sync(sync));
+        let ticket = self.slots[slot_index].disk_timeouts.begin(started, DiskOperation::Sync(sync));
         self.tasks.spawn(async move {
             let result = executor.slots[slot_index].disk.sync(from, to).await;
             executor.record_flush_latency(slot_index, started);
@@ -84,15 +89,16 @@ impl Executor {
 
     pub(super) fn create_segment(self: &Rc<Self>, slot_index: usize, base: u64, bytes: u64) {
         let executor = Rc::clone(self);
-        let ticket =
-            self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::Segment(base));
+        let ticket = self.slots[slot_index]
+            .disk_timeouts
+            .begin(Instant::now(), DiskOperation::Segment(base));
         self.tasks.spawn(async move {
             let slot = &executor.slots[slot_index];
             // A short segment is the reserve for work that frees space. It may use the minimum free
             // space.
             let is_full_size = bytes >= slot.shard.borrow().config().segment_bytes_at(base);
             let space = executor.state.disk_spaces.for_shard(slot.number);
-            let reservation = if is_full_size && !slot.disk.has_spare() { space.reserve_required(bytes).map(Some) } else { Ok(None) };
+            let reservation = if is_full_size && !slot.disk.has_spare_segment() { space.reserve_required(bytes).map(Some) } else { Ok(None) };
             let created = match &reservation {
                 Ok(_) => slot.disk.create_segment(base, bytes).await,
                 Err(error) => Err(error.clone()),
@@ -101,7 +107,7 @@ impl Executor {
             match &created {
                 Ok(is_recycled) => {
                     let recycled = u64::from(*is_recycled);
-                    executor.state.control.recycled.fetch_add(recycled, Ordering::Relaxed);
+                    executor.state.control.recycled_segments.fetch_add(recycled, Ordering::Relaxed);
                     if is_full_size {
                         slot.segment_failed.set(false);
                         space.clear_shortage();
@@ -127,7 +133,7 @@ impl Executor {
     ) {
         let executor = Rc::clone(self);
         let ticket =
-            self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::Read(read));
+            self.slots[slot_index].disk_timeouts.begin(Instant::now(), DiskOperation::Read(read));
         self.tasks.spawn_low_priority(async move {
             let result = executor.slots[slot_index].disk.read(position, bytes as usize).await;
             executor.finish_operation(
@@ -147,8 +153,9 @@ impl Executor {
         bytes: u32,
     ) {
         let executor = Rc::clone(self);
-        let ticket =
-            self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::IndexRead(read));
+        let ticket = self.slots[slot_index]
+            .disk_timeouts
+            .begin(Instant::now(), DiskOperation::IndexRead(read));
         self.tasks.spawn_low_priority(async move {
             let result =
                 executor.slots[slot_index].disk.read_index(base, from, bytes as usize).await;
@@ -173,7 +180,7 @@ impl Executor {
             let slot = &executor.slots[slot_index];
             let has_space = || executor.state.disk_spaces.for_shard(slot.number).can_keep_spares();
             slot.disk
-                .retire(slot.number, base, has_space, |job| {
+                .retire_segment(slot.number, base, has_space, |job| {
                     executor.submit_file_job(slot_index, job)
                 })
                 .await;
@@ -192,13 +199,18 @@ impl Executor {
     }
 
     /// Writes a block of the replica page, which happens rarely.
-    pub(super) fn write_page(self: &Rc<Self>, slot_index: usize, block: u64, bytes: Vec<u8>) {
+    pub(super) fn start_replica_page_write(
+        self: &Rc<Self>,
+        slot_index: usize,
+        block: u64,
+        bytes: Vec<u8>,
+    ) {
         let executor = Rc::clone(self);
         let dir = self.slots[slot_index].disk.dir();
         self.tasks.spawn(async move {
             let write = move || write_replica_page(&dir, block, &bytes);
             let result = executor.runtime.blocking(write).await;
-            executor.complete(slot_index, Input::PageWritten { result });
+            executor.pass_completion_to_shard(slot_index, Input::PageWritten { result });
         });
     }
 
@@ -208,24 +220,27 @@ impl Executor {
     }
 
     /// Removes all spare files, because the disk is short of space.
-    pub(super) fn drop_spares(&self, slot_index: usize) {
+    pub(super) fn remove_spare_segments(&self, slot_index: usize) {
         self.state.threads.removals.remove(self.slots[slot_index].disk.drop_spares());
     }
 
     /// Removes some spare files, if they were not needed since the last call.
-    pub(super) fn drop_idle_spare(&self, slot_index: usize) {
-        self.state.threads.removals.remove(self.slots[slot_index].disk.drop_idle_spare());
+    pub(super) fn remove_idle_spare_segment(&self, slot_index: usize) {
+        self.state
+            .threads
+            .removals
+            .remove(self.slots[slot_index].disk.release_idle_spare_segment());
     }
 
     /// Stops a shard if a restart would not find its files.
-    pub(super) fn check_files(self: &Rc<Self>, slot_index: usize) {
+    pub(super) fn fail_shard_if_files_missing(self: &Rc<Self>, slot_index: usize) {
         let slot = &self.slots[slot_index];
         if slot.shard.borrow().failure().is_some() {
             return;
         }
         match slot.disk.check_dir(slot.number) {
             Ok(job) => job.into_iter().for_each(|job| self.submit_file_job(slot_index, job)),
-            Err(error) => self.complete(slot_index, Input::DiskFailed { error }),
+            Err(error) => self.pass_completion_to_shard(slot_index, Input::DiskFailed { error }),
         }
     }
 
@@ -235,21 +250,21 @@ impl Executor {
         let slot = &self.slots[slot_index];
         match job_result {
             FileJobResult::Index { base, result, elapsed } => {
-                slot.latency.borrow_mut().index.saturating_record(nanos(elapsed));
+                slot.latency.borrow_mut().index_write.saturating_record(nanos(elapsed));
                 slot.disk.invalidate_index(base);
-                self.complete(slot_index, Input::IndexWritten { base, result });
+                self.pass_completion_to_shard(slot_index, Input::IndexWritten { base, result });
             }
             FileJobResult::Punched { position, result } => {
                 self.complete_punch(slot_index, position, result)
             }
             FileJobResult::Checked(Ok(())) => {}
             FileJobResult::Checked(Err(error)) => {
-                self.complete(slot_index, Input::DiskFailed { error })
+                self.pass_completion_to_shard(slot_index, Input::DiskFailed { error })
             }
             FileJobResult::Retired { segment, is_spare, keep_requested } => {
                 slot.disk.finish_retire(segment, is_spare, keep_requested);
                 if !self.state.disk_spaces.for_shard(slot.number).can_keep_spares() {
-                    self.drop_spares(slot_index);
+                    self.remove_spare_segments(slot_index);
                 }
             }
         }
@@ -271,11 +286,11 @@ impl Executor {
                  when whole segments are deleted"
             );
         }
-        self.complete(slot_index, Input::Punched { position, result });
+        self.pass_completion_to_shard(slot_index, Input::Punched { position, result });
     }
 
     /// Responds with a range of the log, from file to socket if this executor has the connection.
-    pub(super) fn transfer(
+    pub(super) fn respond_from_file(
         self: &Rc<Self>,
         slot_index: usize,
         connection: ConnectionId,
@@ -287,7 +302,7 @@ impl Executor {
         if (connection >> EXECUTOR_SHIFT) as usize != self.id
             || self.state.threads.transfers.is_empty()
         {
-            return self.respond_from_memory(
+            return self.read_range_and_respond(
                 slot_index,
                 connection,
                 head.to_vec(),
@@ -297,7 +312,7 @@ impl Executor {
         }
         let Some(connection) = self.connections.find(connection) else { return };
         if !connection.can_sendfile() {
-            return self.respond_from_memory(
+            return self.read_range_and_respond(
                 slot_index,
                 connection.id,
                 head.to_vec(),
@@ -306,11 +321,11 @@ impl Executor {
             );
         }
         self.charge_response(&connection, head, bytes as usize);
-        if !connection.identity.delegated.borrow().is_empty() {
+        if !connection.identity.impersonated_by_correlation.borrow().is_empty() {
             self.audit_responses(&connection, head);
         }
         if let Some(elapsed) = connection.track_responses(head) {
-            slot.latency.borrow_mut().append.saturating_record(elapsed);
+            slot.latency.borrow_mut().append_to_ack.saturating_record(elapsed);
         }
         let Some(segment) = slot.disk.pin_segment(position, u64::from(bytes)) else {
             tracing::error!(
@@ -327,7 +342,7 @@ impl Executor {
 
     /// Reads a range of the log into memory and responds with it, when it cannot go from file to
     /// socket.
-    fn respond_from_memory(
+    fn read_range_and_respond(
         self: &Rc<Self>,
         slot_index: usize,
         connection: ConnectionId,
@@ -337,13 +352,13 @@ impl Executor {
     ) {
         let executor = Rc::clone(self);
         let ticket = self.slots[slot_index]
-            .deadlines
+            .disk_timeouts
             .begin(Instant::now(), DiskOperation::Response(connection));
         self.tasks.spawn_low_priority(async move {
             let slot = &executor.slots[slot_index];
             let (from, length, range) = enclosing_blocks(position, bytes);
             let read = slot.disk.read(from, length).await;
-            if !slot.deadlines.end(ticket) {
+            if !slot.disk_timeouts.end(ticket) {
                 return;
             }
             match read {
@@ -357,14 +372,21 @@ impl Executor {
                         connection,
                         "closed: the data for its response cannot be read: {error}"
                     );
-                    executor.send_to_owner(connection, MeshMessage::Disconnect { connection });
+                    executor.send_to_connection_executor(
+                        connection,
+                        MeshMessage::Disconnect { connection },
+                    );
                 }
             }
         });
     }
 
     /// Sends a mesh message to the executor that owns the connection.
-    fn send_to_owner(self: &Rc<Self>, connection: ConnectionId, message: MeshMessage) {
+    fn send_to_connection_executor(
+        self: &Rc<Self>,
+        connection: ConnectionId,
+        message: MeshMessage,
+    ) {
         match (connection >> EXECUTOR_SHIFT) as usize {
             here if here == self.id => self.handle_mesh_message(message),
             there => self.state.mesh.send(there, message),
@@ -372,10 +394,10 @@ impl Executor {
     }
 
     /// Fails the disk operations that have exceeded `disk_timeout`.
-    pub(super) fn report_overdue(self: &Rc<Self>, slot_index: usize) {
+    pub(super) fn fail_overdue_disk_operations(self: &Rc<Self>, slot_index: usize) {
         let timeout = self.state.config.disk_timeout;
         while let Some(operation) =
-            self.slots[slot_index].deadlines.pop_overdue(Instant::now(), timeout)
+            self.slots[slot_index].disk_timeouts.pop_overdue(Instant::now(), timeout)
         {
             tracing::error!(
                 shard = self.slots[slot_index].number,
@@ -383,10 +405,11 @@ impl Executor {
                 "the disk is not responding"
             );
             match timeout_input(operation, timeout) {
-                Ok(input) => self.complete(slot_index, input),
-                Err(connection) => {
-                    self.send_to_owner(connection, MeshMessage::Disconnect { connection })
-                }
+                Ok(input) => self.pass_completion_to_shard(slot_index, input),
+                Err(connection) => self.send_to_connection_executor(
+                    connection,
+                    MeshMessage::Disconnect { connection },
+                ),
             }
         }
     }
@@ -398,15 +421,19 @@ impl Executor {
         ticket: u64,
         input: Input<'_, LogBlock>,
     ) {
-        if self.slots[slot_index].deadlines.end(ticket) {
-            self.complete(slot_index, input);
+        if self.slots[slot_index].disk_timeouts.end(ticket) {
+            self.pass_completion_to_shard(slot_index, input);
         }
     }
 
     /// Passes a completion to the shard, and schedules the end of the turn.
-    pub(super) fn complete(self: &Rc<Self>, slot_index: usize, input: Input<'_, LogBlock>) {
-        self.drive(slot_index, self.state.now(), input);
-        self.turn_signal.set();
+    pub(super) fn pass_completion_to_shard(
+        self: &Rc<Self>,
+        slot_index: usize,
+        input: Input<'_, LogBlock>,
+    ) {
+        self.drive_shard(slot_index, self.state.now(), input);
+        self.end_of_turn_signal.set();
     }
 }
 
@@ -453,7 +480,7 @@ mod tests {
     use super::*;
     use crate::config::live::LiveConfig;
     use crate::config::{BrokerConfig, ByteSize, Layers};
-    use crate::control::ControlState;
+    use crate::control::ControlPlaneState;
     use crate::data_dir::{DataDir, DataDirOwner};
     use crate::disk::blocking_pool::{self, BlockingPool};
     use crate::disk::names::{file_name, index_name};
@@ -495,7 +522,7 @@ mod tests {
         let (transfers, mut workers) = TransferPool::new(1, Duration::ZERO, &[0, 0]).unwrap();
         let (pool, mut jobs) = BlockingPool::new(2);
         let (removals, _) = RemovalQueue::new();
-        let shared = Arc::new(ControlState::new(2));
+        let shared = Arc::new(ControlPlaneState::new(2));
         let threads = BackgroundThreads { blocking_pool: pool, removals, transfers };
         let term = RoleState::new(config.role, config.role, None);
         let live = LiveConfig::open(&mut config, Layers::default()).unwrap();
@@ -525,7 +552,7 @@ mod tests {
         let executor = Executor::new(0, state, slots, runtime.clone());
         executor.loops.spawn(inbox::receive(Rc::clone(&executor), wake_sockets.remove(0)));
         executor.loops.spawn(Rc::clone(&executor).run_turn_loop());
-        executor.loops.spawn(Rc::clone(&executor).run_resume_loop());
+        executor.loops.spawn(Rc::clone(&executor).run_reader_resume_loop());
         executor.execute_actions(0);
         wait_until(runtime, || executor.slots[0].disk.pin_segment(0, SEGMENT).is_some()).await;
         let log = path.join("shard-0000").join(file_name(0));
@@ -548,7 +575,7 @@ mod tests {
         executor.connections.close_all();
         executor.state.threads.transfers.stop();
         wait_until(&executor.runtime, || executor.tasks.running() == 0).await;
-        executor.finish();
+        executor.end_event_loops();
         executor.loops.join_all().await;
         executor.slots[0].disk.close();
     }
@@ -581,7 +608,13 @@ mod tests {
                     let position = CONTENT_FROM + 8 * (number + round);
                     let bytes = (2 << 20) + 8 * round as usize;
                     let head = format!("head {number} {round}");
-                    executor.transfer(0, connection.id, head.as_bytes(), position, bytes as u32);
+                    executor.respond_from_file(
+                        0,
+                        connection.id,
+                        head.as_bytes(),
+                        position,
+                        bytes as u32,
+                    );
                     expected.extend_from_slice(head.as_bytes());
                     expected.extend(content(position, bytes));
                     connection.push(b"later", &[]);
@@ -608,7 +641,7 @@ mod tests {
                 assert!(read.await.unwrap() == 7 && &request[..7] == b"request");
                 drop(client);
             }
-            let sent = executor.state.control.transferred.load(Ordering::Relaxed);
+            let sent = executor.state.control.file_to_socket_bytes.load(Ordering::Relaxed);
             assert_eq!(sent, 3 * (3 * (2 << 20) + 24));
         });
     }
@@ -618,10 +651,10 @@ mod tests {
         on_executor(async |executor, jobs| {
             let (connection, client) = connect_client(&executor);
             for _ in 0..8 {
-                executor.transfer(0, connection.id, b"head", CONTENT_FROM, 3 << 20);
+                executor.respond_from_file(0, connection.id, b"head", CONTENT_FROM, 3 << 20);
             }
             executor.retire_segment(0, 0);
-            executor.flush();
+            executor.flush_connections();
             for _ in 0..20 {
                 executor.runtime.sleep(Duration::from_micros(200)).await;
                 assert!(jobs.try_recv().is_err(), "transfers wait for a client that reads nothing");
@@ -638,7 +671,10 @@ mod tests {
             })
             .await;
             let job = retired.take().unwrap();
-            assert!(matches!(job, FileJob::Retire { shard: 0, keep: true, .. }), "{job:?}");
+            assert!(
+                matches!(job, FileJob::Retire { shard: 0, keep_as_spare: true, .. }),
+                "{job:?}"
+            );
         });
     }
 
@@ -646,8 +682,8 @@ mod tests {
     fn a_connection_of_another_executor_gets_the_range_through_the_mesh() {
         on_executor(async |executor, _jobs| {
             let connection = (1 << EXECUTOR_SHIFT) + 5;
-            executor.transfer(0, connection, b"head", CONTENT_FROM + 8, 5000);
-            executor.transfer(0, connection, b"head", 9 * SEGMENT, 5000);
+            executor.respond_from_file(0, connection, b"head", CONTENT_FROM + 8, 5000);
+            executor.respond_from_file(0, connection, b"head", 9 * SEGMENT, 5000);
             wait_until(&executor.runtime, || executor.tasks.running() == 0).await;
             let messages = executor.state.mesh.take_messages(1);
             let mut responses = 0;
@@ -678,8 +714,10 @@ mod tests {
                     state.mesh.send(0, MeshMessage::FileJobDone { shard, done });
                 });
             });
-            wait_until(&executor.runtime, || executor.slots[0].latency.borrow().index.len() == 1)
-                .await;
+            wait_until(&executor.runtime, || {
+                executor.slots[0].latency.borrow().index_write.len() == 1
+            })
+            .await;
             thread.join().unwrap();
             assert!(executor.slots[0].disk.dir().join(index_name(0)).exists());
         });

@@ -11,7 +11,7 @@ use super::state::BrokerState;
 use crate::config::BrokerRole;
 use crate::control::wall_ms;
 use crate::net::connection::Connection;
-use crate::net::read_stall::ReadStall;
+use crate::net::read_stall::SocketReadPause;
 use ringmq_access::Caller;
 use ringmq_core::{ClientHello, Input, Now};
 use ringmq_schema::admin::ChangeRole;
@@ -36,9 +36,9 @@ const RETRY_AFTER_MS: u32 = 10;
 /// The result of dispatching a buffer of received bytes.
 pub(crate) enum DispatchResult {
     /// This many bytes were complete frames.
-    Consumed(usize),
-    /// The connection belongs to another executor. Its `Hello` begins at offset `at`.
-    HandOver { executor: usize, at: usize },
+    ConsumedBytes(usize),
+    /// The connection belongs to another executor. Its `Hello` begins at offset `hello_offset`.
+    HandOver { executor: usize, hello_offset: usize },
     /// The client violated the protocol. The connection is closed after the error response.
     Rejected,
 }
@@ -60,11 +60,12 @@ pub(crate) fn dispatch_frames(
             Ok(Some(frame)) => {
                 let length = frame.header.length.get() as usize;
                 let frame_bytes = &bytes[at..at + length];
-                let waited_us = ReadStall::next_wait_us(&mut stall, length, now.mono_us);
+                let waited_us =
+                    SocketReadPause::next_request_waited_us(&mut stall, length, now.mono_us);
                 match dispatch_frame(executor, connection, now, waited_us, frame, frame_bytes) {
                     FrameOutcome::Continue => at += length,
-                    FrameOutcome::HandOver(executor) => {
-                        return DispatchResult::HandOver { executor, at };
+                    FrameOutcome::HandOverToExecutor(executor) => {
+                        return DispatchResult::HandOver { executor, hello_offset: at };
                     }
                     FrameOutcome::Rejected => return DispatchResult::Rejected,
                 }
@@ -76,12 +77,12 @@ pub(crate) fn dispatch_frames(
         }
     }
     connection.stall.set(stall);
-    DispatchResult::Consumed(at)
+    DispatchResult::ConsumedBytes(at)
 }
 
 enum FrameOutcome {
     Continue,
-    HandOver(usize),
+    HandOverToExecutor(usize),
     Rejected,
 }
 
@@ -116,8 +117,8 @@ fn dispatch_frame(
     let request = IncomingRequest { executor, connection, opcode, frame };
     let serve = || {
         request.check_opcode_and_caller()?;
-        if let Some(shard) = request.route(own_shard)? {
-            let caller = request.admit(bytes.len(), now)?;
+        if let Some(shard) = request.target_shard_or_serve(own_shard)? {
+            let caller = request.check_limits_and_get_caller(bytes.len(), now)?;
             request.forward(shard, caller.as_ref(), RequestArrival { now, waited_us }, bytes);
         }
         Ok::<(), Rejection>(())
@@ -142,11 +143,16 @@ impl IncomingRequest<'_> {
     #[inline]
     fn check_opcode_and_caller(&self) -> Result<(), Rejection> {
         let IncomingRequest { executor, connection, opcode, frame: Frame { header, .. } } = *self;
-        let is_checked = executor.state.checks_access() && opcode.permission() != Permission::Open;
+        let is_checked =
+            executor.state.is_access_control_on() && opcode.permission() != Permission::Open;
         if header.acting_user() != 0 && is_checked {
             let caller = request_caller(connection, header)?;
             if !header.is_one_way() {
-                connection.identity.delegated.borrow_mut().insert(header.correlation.get(), caller);
+                connection
+                    .identity
+                    .impersonated_by_correlation
+                    .borrow_mut()
+                    .insert(header.correlation.get(), caller);
             }
         }
         if !opcode.is_served() {
@@ -158,11 +164,11 @@ impl IncomingRequest<'_> {
 
     /// Returns the shard of the request. `None`: it concerns the connection, and has been served.
     #[inline]
-    fn route(&self, own_shard: u16) -> Result<Option<u16>, Rejection> {
+    fn target_shard_or_serve(&self, own_shard: u16) -> Result<Option<u16>, Rejection> {
         let IncomingRequest { executor, opcode, frame: Frame { header, .. }, .. } = *self;
         let shard = match opcode.place() {
             // The same checks hold as for a request to a shard.
-            RequestTarget::Connection if operator::handles(opcode) => own_shard,
+            RequestTarget::Connection if operator::is_broker_admin_opcode(opcode) => own_shard,
             RequestTarget::Connection => return self.serve_on_executor().map(|()| None),
             RequestTarget::NameServer => {
                 let message =
@@ -186,15 +192,15 @@ impl IncomingRequest<'_> {
         match opcode {
             Opcode::Authenticate => executor.authenticate(connection, frame)?,
             Opcode::ActFor => {
-                executor.handle_act_for(connection, &frame)?;
+                executor.register_impersonated_user(connection, &frame)?;
                 respond_ok(executor, connection, frame.header);
             }
-            Opcode::SealSecret => executor.seal_secret(connection, &frame)?,
+            Opcode::SealSecret => executor.encrypt_access_key_secret(connection, &frame)?,
             Opcode::ChangeRole => {
-                if executor.state.checks_access() {
+                if executor.state.is_access_control_on() {
                     executor.authorize(connection, &frame)?;
                 }
-                executor.audit_request(connection, opcode, &frame);
+                executor.remember_request_for_audit(connection, opcode, &frame);
                 handle_change_role(executor, connection, frame);
             }
             _ => handle_ping(executor, connection, frame),
@@ -205,7 +211,11 @@ impl IncomingRequest<'_> {
     /// Checks the limits of the broker, the connection and the user. Returns the caller, if access is
     /// checked.
     #[inline]
-    fn admit(&self, bytes: usize, now: Now) -> Result<Option<Arc<Caller>>, Rejection> {
+    fn check_limits_and_get_caller(
+        &self,
+        bytes: usize,
+        now: Now,
+    ) -> Result<Option<Arc<Caller>>, Rejection> {
         let IncomingRequest { executor, connection, opcode, frame } = *self;
         let header = frame.header;
         // A master that stops waits until its slaves have everything.
@@ -225,7 +235,7 @@ impl IncomingRequest<'_> {
                 format!("this connection has {max} requests in flight; that is the limit");
             return Err((Status::TooManyInFlight, message, RETRY_AFTER_MS));
         }
-        if !executor.state.checks_access() {
+        if !executor.state.is_access_control_on() {
             return Ok(None);
         }
         let caller = request_caller(connection, header)?;
@@ -236,7 +246,7 @@ impl IncomingRequest<'_> {
             executor.check_users_synced().inspect_err(log)?;
         }
         executor.check_quota(connection, &caller.user, opcode, header, bytes, now.mono_us)?;
-        if operator::handles(opcode) {
+        if operator::is_broker_admin_opcode(opcode) {
             executor.authorize(connection, &frame)?;
         }
         Ok(Some(caller))
@@ -260,10 +270,10 @@ impl IncomingRequest<'_> {
                     Opcode::PurgeQueue | Opcode::DiscardLetters | Opcode::EmptyTrash
                 )
             {
-                executor.audit_request(connection, opcode, &frame);
+                executor.remember_request_for_audit(connection, opcode, &frame);
             }
         }
-        if operator::handles(opcode) {
+        if operator::is_broker_admin_opcode(opcode) {
             return operator::spawn_request(executor, connection, frame);
         }
         if executor.slot_of(shard).is_none() {
@@ -286,10 +296,10 @@ fn handle_hello(
     let Ok(hello) = frame::read_table::<Hello<'_>>(frame.table) else {
         return reject(Status::BadRequest, "malformed Hello request");
     };
-    if connection.lacks_tls() {
+    if connection.is_plaintext_on_tls_port() {
         return reject(Status::Denied, ringmq_tls::TLS_ONLY);
     }
-    if connection.is_surplus {
+    if connection.is_over_connection_limit {
         let max = executor.settings().max_connections;
         return reject(
             Status::TooManyConnections,
@@ -330,7 +340,7 @@ fn handle_hello(
     let before = connection.shard.get();
     let serving = executor.state.executor_of(shard);
     if before.is_none() && serving != executor.id {
-        return FrameOutcome::HandOver(serving);
+        return FrameOutcome::HandOverToExecutor(serving);
     }
     // A second `Hello` does not move the connection.
     let shard = before.unwrap_or(shard);
@@ -345,7 +355,7 @@ fn handle_hello(
             features: hello.features(),
         };
         let connection = connection.id;
-        executor.drive(
+        executor.drive_shard(
             slot_index,
             executor.state.now(),
             Input::Connected { connection, hello: greeting },
@@ -357,7 +367,7 @@ fn handle_hello(
 
 fn supported_features(state: &BrokerState) -> u64 {
     let creates = if state.config.auto_create_topics { FEATURE_CREATE_TOPICS } else { 0 };
-    let checks = if state.checks_access() { FEATURE_ACCESS } else { 0 };
+    let checks = if state.is_access_control_on() { FEATURE_ACCESS } else { 0 };
     let consumers =
         FEATURE_KEEP_UNWANTED | FEATURE_END_POPS | FEATURE_GATEWAY_STATE | FEATURE_FUNCTIONS;
     let users = FEATURE_AUTHENTICATE | FEATURE_ACT_FOR | FEATURE_USER_LIMITS;
@@ -422,7 +432,7 @@ fn handle_change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, fram
     }
     match (request.leads(), state.is_slave()) {
         _ if request.alone() => {
-            if state.is_slave() || !state.control.continue_without_slaves() {
+            if state.is_slave() || !state.control.restart_alone_if_lease_lost() {
                 let message = format!(
                     "this broker is not a master of {broker} that is waiting for unreachable slaves"
                 );
@@ -430,7 +440,7 @@ fn handle_change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, fram
             }
         }
         (true, true) => {
-            if let Some(master) = state.control.master().filter(|_| !request.force()) {
+            if let Some(master) = state.control.master_address().filter(|_| !request.force()) {
                 let message =
                     format!("{master} is the master of replica set {broker}: demote it first");
                 return reject(Status::Denied, &message);
@@ -446,9 +456,9 @@ fn handle_change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, fram
                                another one, or start the old master again";
                 return reject(Status::BadRequest, message);
             }
-            state.change_role(BrokerRole::AsyncMaster);
+            state.request_restart_in_role(BrokerRole::AsyncMaster);
         }
-        (false, false) => state.change_role(BrokerRole::Slave),
+        (false, false) => state.request_restart_in_role(BrokerRole::Slave),
         (true, false) => {
             return reject(
                 Status::BadRequest,

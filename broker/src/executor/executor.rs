@@ -6,24 +6,24 @@
 //! - no `RefCell` is borrowed across an `await`.
 
 use super::alarm::TickTimer;
-use super::deadline::DiskDeadlines;
+use super::deadline::DiskOperationTimeouts;
 use super::master_link::MasterLink;
 use super::mesh::MeshMessage;
 use super::repair;
-use super::staging::StagingProgress;
+use super::staging::UnreportedStagingCopies;
 use super::state::BrokerState;
-use super::transfer_tracker::TransferTracker;
+use super::transfer_tracker::SendfileTransferTracker;
 use crate::config::BrokerConfig;
 use crate::control::{ControllerDirectives, ShardLatencies};
 use crate::disk::ShardDisk;
-use crate::disk::memory::{BlockMemory, LogBlock, bytes_of};
+use crate::disk::memory::{LogBlock, LogBlockAllocator, bytes_of};
 use crate::net::connection::{Connection, ConnectionTable, OutputAction};
 use crate::signal::{TaskWaiters, WakeSignal};
 use crate::sys::runtime::{IoRuntime, TaskGroup};
 use ringmq_access::Caller;
 use ringmq_core::discard::{DiscardEvent, DiscardReason};
 use ringmq_core::peer::PeerMessage;
-use ringmq_core::replicate::view::ShardView;
+use ringmq_core::replicate::view::ShardReplicationView;
 use ringmq_core::{Action, BlockSlice, ConnectionId, DiskError, Input, Now, Outbox, ShardReplica};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::frame::Frame;
@@ -49,13 +49,13 @@ pub(super) const EXECUTOR_SHIFT: u32 = 48;
 /// A shard with its disk and the executor's state for it.
 pub(crate) struct ShardSlot {
     pub(crate) number: u16,
-    pub(crate) shard: RefCell<ShardReplica<BlockMemory>>,
+    pub(crate) shard: RefCell<ShardReplica<LogBlockAllocator>>,
     /// The connection to the master, if this broker is a slave.
-    pub(super) link: MasterLink,
+    pub(super) master_link: MasterLink,
     pub(crate) disk: Rc<ShardDisk>,
-    pub(super) ring: StagingProgress,
+    pub(super) staging_progress: UnreportedStagingCopies,
     pub(crate) latency: RefCell<ShardLatencies>,
-    pub(crate) deadlines: DiskDeadlines,
+    pub(crate) disk_timeouts: DiskOperationTimeouts,
     outbox: RefCell<Outbox<LogBlock>>,
     has_requests: Cell<bool>,
     pub(crate) was_ready: Cell<bool>,
@@ -66,43 +66,43 @@ pub(crate) struct ShardSlot {
     /// Whether retention is waiting after a jump of the system clock.
     pub(crate) clock_jumped: Cell<bool>,
     /// Number of queues already logged as shorter than consumers had read.
-    pub(crate) queues_set_back: Cell<u64>,
+    pub(crate) logged_rewound_queues: Cell<u64>,
     pub(crate) has_stopped: Cell<bool>,
     /// The error from recording a newer format in the data directory. While it is set, nothing is
     /// written.
     pub(super) format_failure: OnceCell<DiskError>,
     /// It has been logged that retention no longer waits for other brokers.
-    pub(super) ignores_peers: Cell<bool>,
+    pub(super) has_logged_ignoring_peers: Cell<bool>,
     /// [`ShardReplica::view_version`] when the shard's view was last published to the control plane.
-    published_version: Cell<u64>,
+    published_view_version: Cell<u64>,
 }
 
 impl ShardSlot {
     pub(crate) fn new(
         number: u16,
-        shard: ShardReplica<BlockMemory>,
+        shard: ShardReplica<LogBlockAllocator>,
         disk: Rc<ShardDisk>,
         outbox: Outbox<LogBlock>,
     ) -> ShardSlot {
         ShardSlot {
             number,
             shard: RefCell::new(shard),
-            link: MasterLink::default(),
+            master_link: MasterLink::default(),
             disk,
-            ring: StagingProgress::default(),
+            staging_progress: UnreportedStagingCopies::default(),
             latency: RefCell::new(ShardLatencies::default()),
-            deadlines: DiskDeadlines::default(),
+            disk_timeouts: DiskOperationTimeouts::default(),
             outbox: RefCell::new(outbox),
             has_requests: Cell::new(false),
             was_ready: Cell::new(false),
             clock_jumped: Cell::new(false),
-            queues_set_back: Cell::new(0),
+            logged_rewound_queues: Cell::new(0),
             segment_failed: Cell::new(false),
             punch_failed: Cell::new(false),
             has_stopped: Cell::new(false),
             format_failure: OnceCell::new(),
-            ignores_peers: Cell::new(false),
-            published_version: Cell::new(0),
+            has_logged_ignoring_peers: Cell::new(false),
+            published_view_version: Cell::new(0),
         }
     }
 }
@@ -127,20 +127,20 @@ pub(crate) struct Executor {
     /// table is faster than a division.
     slot_of: Vec<Option<usize>>,
     pub(crate) connections: ConnectionTable,
-    pub(crate) loans: TransferTracker,
+    pub(crate) transfers: SendfileTransferTracker,
     /// The buffer of every `recv` of the executor. Connections only keep unfinished frames.
     pub(crate) receive_buffer: RefCell<Vec<u8>>,
     pub(crate) frames: RefCell<FrameBuilder>,
     pub(crate) scratch: RefCell<Vec<u8>>,
     pub(crate) runtime: IoRuntime,
     /// Schedules the end of the event loop's turn: something is to be written, sent or checked.
-    pub(crate) turn_signal: WakeSignal,
+    pub(crate) end_of_turn_signal: WakeSignal,
     /// Readers that wait until a shard's backlog is shorter, or until the ring was entered.
-    pub(crate) congested: TaskWaiters,
+    pub(crate) paused_readers: TaskWaiters,
     /// Requests that paused readers resume after the ring is next entered.
     resume_signal: WakeSignal,
     /// Bytes of requests since the ring was entered.
-    round_bytes: Cell<usize>,
+    bytes_since_ring_entry: Cell<usize>,
     /// Tasks of disk operations and connections.
     pub(crate) tasks: Rc<TaskGroup>,
     /// Loops of the executor itself.
@@ -166,15 +166,15 @@ impl Executor {
     ) -> Rc<Executor> {
         // The log of any shard may have had newer settings than this one was opened with. Retention
         // must not run once without them.
-        let version = state.live.version();
-        let config = state.live.config();
+        let version = state.live_config.version();
+        let config = state.live_config.config();
         for slot in slots.iter().filter(|_| version > 0) {
             let input = state.settings_input(&config, slot.number);
             slot.shard.borrow_mut().handle(state.now(), input, &mut slot.outbox.borrow_mut());
         }
         // Nor may retention run before the shard knows whether it is caught up.
         let catch_up =
-            state.control.roster.with_peers(|peers, now_us| peers.catch_up_status(now_us));
+            state.control.peer_store.with_peers(|peers, now_us| peers.catch_up_status(now_us));
         for slot in &slots {
             let input = Input::CatchUp(catch_up);
             slot.shard.borrow_mut().handle(state.now(), input, &mut slot.outbox.borrow_mut());
@@ -189,17 +189,17 @@ impl Executor {
             slots,
             slot_of,
             connections: ConnectionTable::new((id as u64) << EXECUTOR_SHIFT),
-            loans: TransferTracker::default(),
+            transfers: SendfileTransferTracker::default(),
             receive_buffer: RefCell::new(vec![0; RECEIVE_BYTES + OVERFLOW_BYTES]),
             frames: RefCell::default(),
             scratch: RefCell::default(),
             tasks: runtime.task_group(),
             loops: runtime.task_group(),
             runtime,
-            turn_signal: WakeSignal::default(),
-            congested: TaskWaiters::default(),
+            end_of_turn_signal: WakeSignal::default(),
+            paused_readers: TaskWaiters::default(),
             resume_signal: WakeSignal::default(),
-            round_bytes: Cell::new(0),
+            bytes_since_ring_entry: Cell::new(0),
             tick_timer: TickTimer::default(),
             finished: WakeSignal::default(),
             has_finished: Cell::new(false),
@@ -217,17 +217,17 @@ impl Executor {
 
     /// Passes changed settings to the shards.
     pub(crate) fn refresh_settings(self: &Rc<Self>) {
-        let version = self.state.live.version();
+        let version = self.state.live_config.version();
         if self.settings_version.replace(version) == version {
             return;
         }
-        let config = self.state.live.config();
+        let config = self.state.live_config.config();
         let now = self.state.now();
         for (slot_index, slot) in self.slots.iter().enumerate() {
-            self.drive(slot_index, now, self.state.settings_input(&config, slot.number));
+            self.drive_shard(slot_index, now, self.state.settings_input(&config, slot.number));
         }
         *self.settings.borrow_mut() = config;
-        self.turn_signal.set();
+        self.end_of_turn_signal.set();
     }
 
     /// Returns the index of a shard in `slots`, if this executor runs it.
@@ -247,14 +247,14 @@ impl Executor {
         bytes: &[u8],
     ) {
         let RequestArrival { now, waited_us } = arrival;
-        self.round_bytes.set(self.round_bytes.get() + bytes.len());
-        if self.round_bytes.get() >= ROUND_BYTES {
+        self.bytes_since_ring_entry.set(self.bytes_since_ring_entry.get() + bytes.len());
+        if self.bytes_since_ring_entry.get() >= ROUND_BYTES {
             self.resume_signal.set();
         }
         match self.slot_of(shard) {
             Some(slot_index) => {
                 if !self.slots[slot_index].has_requests.replace(true) {
-                    self.turn_signal.set();
+                    self.end_of_turn_signal.set();
                 }
                 let input = match (waited_us, caller) {
                     (_, Some(caller)) => {
@@ -263,7 +263,7 @@ impl Executor {
                     (0, None) => Input::Request { connection, frame },
                     (_, None) => Input::LateRequest { connection, frame, waited_us },
                 };
-                self.drive(slot_index, now, input);
+                self.drive_shard(slot_index, now, input);
             }
             None => {
                 let mesh_message = MeshMessage::Request {
@@ -279,8 +279,13 @@ impl Executor {
 
     /// Passes one input to a shard, executes its actions, and delivers the resulting messages
     /// between this executor's shards.
-    pub(crate) fn drive(self: &Rc<Self>, slot_index: usize, now: Now, input: Input<'_, LogBlock>) {
-        self.step(slot_index, now, input);
+    pub(crate) fn drive_shard(
+        self: &Rc<Self>,
+        slot_index: usize,
+        now: Now,
+        input: Input<'_, LogBlock>,
+    ) {
+        self.step_shard(slot_index, now, input);
         if self.is_delivering.replace(true) {
             return;
         }
@@ -288,13 +293,13 @@ impl Executor {
             let next = self.peer_messages.borrow_mut().pop_front();
             let Some((from, to, message)) = next else { break };
             if let Some(slot_index) = self.slot_of(to) {
-                self.step(slot_index, now, Input::Peer { from, message });
+                self.step_shard(slot_index, now, Input::Peer { from, message });
             }
         }
         self.is_delivering.set(false);
     }
 
-    fn step(self: &Rc<Self>, slot_index: usize, now: Now, input: Input<'_, LogBlock>) {
+    fn step_shard(self: &Rc<Self>, slot_index: usize, now: Now, input: Input<'_, LogBlock>) {
         let slot = &self.slots[slot_index];
         {
             let mut out = slot.outbox.borrow_mut();
@@ -311,7 +316,7 @@ impl Executor {
     pub(crate) fn execute_actions(self: &Rc<Self>, slot_index: usize) {
         let slot = &self.slots[slot_index];
         let mut out = slot.outbox.take();
-        let Outbox { actions, heads, slices } = &mut out;
+        let Outbox { actions, response_heads: heads, record_slices: slices } = &mut out;
         for action in actions.drain(..) {
             match action {
                 Action::Write { write, position, block, durable } => {
@@ -320,8 +325,10 @@ impl Executor {
                 Action::WriteUnits { write, position, blocks, durable } => {
                     self.start_write(slot_index, write, position, blocks, durable);
                 }
-                Action::OpenRing { log_id, bytes } => self.open_ring(slot_index, log_id, bytes),
-                Action::Stage(unit) => self.stage(slot_index, &unit),
+                Action::OpenRing { log_id, bytes } => {
+                    self.open_staging_ring(slot_index, log_id, bytes)
+                }
+                Action::Stage(unit) => self.copy_to_staging_ring(slot_index, &unit),
                 Action::RaiseFormat(format) => self.raise_format(slot_index, format),
                 Action::Sync { sync, from, to } => self.start_sync(slot_index, sync, from, to),
                 Action::MakeSegment { base, bytes } => self.create_segment(slot_index, base, bytes),
@@ -337,7 +344,7 @@ impl Executor {
                     self.punch_hole(slot_index, position, bytes)
                 }
                 Action::Transfer { connection, head, position, bytes } => {
-                    self.transfer(slot_index, connection, &heads[head], position, bytes);
+                    self.respond_from_file(slot_index, connection, &heads[head], position, bytes);
                 }
                 Action::Respond { connection, head, slices: range } => {
                     self.send_response(slot, connection, &heads[head], &slices[range]);
@@ -347,13 +354,14 @@ impl Executor {
                         self.peer_messages.borrow_mut().push_back((slot.number, to, message))
                     }
                     None => {
-                        let mesh_message = MeshMessage::Peer { from: slot.number, to, message };
+                        let mesh_message =
+                            MeshMessage::ShardToShard { from: slot.number, to, message };
                         self.state.mesh.send(self.state.executor_of(to), mesh_message);
                     }
                 },
                 Action::Topic(change) => self.state.control.report_topic_change(change),
                 Action::User(change) => self.state.control.report_user_change(change),
-                Action::Settings(settings) => self.adopt_settings(settings),
+                Action::Settings(settings) => self.adopt_replica_set_settings(settings),
                 Action::WatchRoute { topic } => self.state.control.watch_routes(topic, slot.number),
                 Action::Discarded(event) => log_discard(self.slots[slot_index].number, &event),
                 Action::MemberLeft { group, member, client, reason: why } => {
@@ -361,19 +369,23 @@ impl Executor {
                     let why = why.name();
                     tracing::info!(group, %member, ?client, why, "a member left its group");
                 }
-                Action::WritePage { block, bytes } => self.write_page(slot_index, block, bytes),
-                Action::ToMaster { head } => slot.link.send(&heads[head]),
-                Action::DisconnectMaster { reason: why } => slot.link.abort(slot.number, why),
+                Action::WritePage { block, bytes } => {
+                    self.start_replica_page_write(slot_index, block, bytes)
+                }
+                Action::ToMaster { head } => slot.master_link.send(&heads[head]),
+                Action::DisconnectMaster { reason: why } => {
+                    slot.master_link.abort(slot.number, why)
+                }
                 Action::ReadFromReplica { address, position, bytes } => {
                     self.fetch_from_replica(slot_index, address, position, bytes);
                 }
                 Action::WriteRepair { position, block } => {
                     self.repair_range(slot_index, position, block)
                 }
-                Action::Report(finding) => repair::log_finding(slot.number, finding),
+                Action::Report(finding) => repair::log_corruption_event(slot.number, finding),
                 Action::Reopen { reason: why } => self.request_restart(slot.number, &why),
                 Action::Stopped => {
-                    slot.link.close();
+                    slot.master_link.close();
                     if !slot.has_stopped.replace(true) {
                         self.state.mark_shard_stopped();
                     }
@@ -404,13 +416,13 @@ impl Executor {
             return;
         }
         let Some(connection) = self.connections.find(connection) else { return };
-        if connection.identity.has_pending_audits.get() || self.state.checks_access() {
+        if connection.identity.has_pending_audits.get() || self.state.is_access_control_on() {
             let record_bytes = slices.iter().map(|slice| slice.range.len()).sum();
             self.charge_response(&connection, head, record_bytes);
             self.audit_responses(&connection, head);
         }
         if let Some(latency_ns) = connection.track_responses(head) {
-            slot.latency.borrow_mut().append.saturating_record(latency_ns);
+            slot.latency.borrow_mut().append_to_ack.saturating_record(latency_ns);
         }
         connection.push(head, slices);
         self.schedule_flush(connection);
@@ -420,16 +432,16 @@ impl Executor {
     pub(crate) fn schedule_flush(&self, connection: Rc<Connection>) {
         if !connection.is_flush_queued.replace(true) {
             self.flush_queue.borrow_mut().push(connection);
-            self.turn_signal.set();
+            self.end_of_turn_signal.set();
         }
     }
 
     /// Tells the shards of this executor that a connection is closed.
     pub(crate) fn notify_closed(self: &Rc<Self>, now: Now, connection: ConnectionId) {
         for slot_index in 0..self.slots.len() {
-            self.drive(slot_index, now, Input::ConnectionClosed { connection });
+            self.drive_shard(slot_index, now, Input::ConnectionClosed { connection });
         }
-        self.turn_signal.set();
+        self.end_of_turn_signal.set();
     }
 
     /// Ends each turn of the event loop: lets shards write what arrived together, sends responses,
@@ -437,17 +449,17 @@ impl Executor {
     /// connections share a turn.
     pub(crate) async fn run_turn_loop(self: Rc<Self>) {
         while !self.has_finished.get() {
-            self.turn_signal.wait().await;
+            self.end_of_turn_signal.wait().await;
             let now = self.state.now();
             for (slot_index, slot) in self.slots.iter().enumerate() {
                 if slot.has_requests.take() {
-                    self.drive(slot_index, now, Input::TurnEnd);
+                    self.drive_shard(slot_index, now, Input::TurnEnd);
                 }
                 self.report_staged(slot_index, now);
             }
-            self.flush();
-            self.publish_views(false);
-            if !self.congested.is_empty() {
+            self.flush_connections();
+            self.publish_replication_views(false);
+            if !self.paused_readers.is_empty() {
                 self.resume_signal.set();
             }
             let next = self.slots.iter().filter_map(|slot| slot.shard.borrow().next_wake()).min();
@@ -456,60 +468,70 @@ impl Executor {
     }
 
     /// Resumes paused readers each time the ring has been entered.
-    pub(crate) async fn run_resume_loop(self: Rc<Self>) {
+    pub(crate) async fn run_reader_resume_loop(self: Rc<Self>) {
         while !self.has_finished.get() {
             self.resume_signal.wait().await;
             self.runtime.yield_to_io().await;
-            self.round_bytes.set(0);
-            self.congested.wake();
+            self.bytes_since_ring_entry.set(0);
+            self.paused_readers.wake();
         }
     }
 
     /// Publishes each shard's replication status for the controller, if it changed or with `force`.
-    pub(crate) fn publish_views(&self, force: bool) {
-        if !self.state.control.wants_views() {
+    pub(crate) fn publish_replication_views(&self, force: bool) {
+        if !self.state.control.needs_shard_views() {
             return;
         }
         for slot in &self.slots {
             let shard = slot.shard.borrow();
             let has_changed =
-                slot.published_version.replace(shard.view_version()) != shard.view_version();
+                slot.published_view_version.replace(shard.view_version()) != shard.view_version();
             if has_changed || force {
                 let lease = Duration::from_millis(shard.config().replication.lease_ms);
                 let is_stuck = shard.failure().is_some()
-                    || slot.deadlines.has_stalled_write(Instant::now(), lease);
-                let view = ShardView { is_stuck, ..shard.controller_view() };
+                    || slot.disk_timeouts.has_stalled_write(Instant::now(), lease);
+                let view =
+                    ShardReplicationView { is_disk_stuck: is_stuck, ..shard.controller_view() };
                 self.state.control.publish_view(slot.number, view, has_changed);
             }
         }
     }
 
     /// Passes new controller directives to the shards.
-    pub(crate) fn apply_directives(self: &Rc<Self>) {
+    pub(crate) fn apply_controller_directives(self: &Rc<Self>) {
         let mut version = self.directives_version.get();
         let directives = self.state.control.poll_directives(&mut version);
         self.directives_version.set(version);
-        let Some(ControllerDirectives { promised_epoch, may_lose, in_sync, roster }) = directives
+        let Some(ControllerDirectives {
+            promised_epoch,
+            allows_message_loss: may_lose,
+            in_sync,
+            known_replicas: roster,
+        }) = directives
         else {
             return;
         };
         let now = self.state.now();
         for slot_index in 0..self.slots.len() {
             if !roster.is_empty() {
-                self.drive(slot_index, now, Input::Roster(&roster));
+                self.drive_shard(slot_index, now, Input::Roster(&roster));
             }
             match &in_sync {
-                Some(in_sync) => self.drive(slot_index, now, Input::InSync(Arc::clone(in_sync))),
-                None => {
-                    self.drive(slot_index, now, Input::Promise { epoch: promised_epoch, may_lose })
+                Some(in_sync) => {
+                    self.drive_shard(slot_index, now, Input::InSync(Arc::clone(in_sync)))
                 }
+                None => self.drive_shard(
+                    slot_index,
+                    now,
+                    Input::Promise { epoch: promised_epoch, may_lose },
+                ),
             }
         }
-        self.turn_signal.set();
+        self.end_of_turn_signal.set();
     }
 
     /// Sends all pending output.
-    pub(crate) fn flush(self: &Rc<Self>) {
+    pub(crate) fn flush_connections(self: &Rc<Self>) {
         let mut connections = self.flush_queue.take();
         for connection in connections.drain(..) {
             connection.is_flush_queued.set(false);
@@ -529,9 +551,9 @@ impl Executor {
         match next {
             OutputAction::Nothing => {}
             OutputAction::Flush => self.schedule_flush(connection),
-            OutputAction::Transfer => self.start_transfer(connection),
-            OutputAction::PipelineTransfer => self.pipeline_transfer(&connection),
-            OutputAction::Drain => {
+            OutputAction::StartFileTransfer => self.start_transfer(connection),
+            OutputAction::QueueNextFileTransfer => self.queue_next_transfer(&connection),
+            OutputAction::DrainInTask => {
                 let executor = Rc::clone(self);
                 self.tasks.spawn(async move {
                     let next = connection.drain().await;
@@ -543,17 +565,17 @@ impl Executor {
 
     /// Whether the reader of this shard's requests should pause: the shard has too much to write,
     /// or the ring is to be entered first.
-    pub(crate) fn is_congested(&self, shard: u16) -> bool {
-        self.round_bytes.get() >= ROUND_BYTES
-            || self
-                .slot_of(shard)
-                .is_some_and(|slot_index| self.slots[slot_index].shard.borrow().is_congested())
+    pub(crate) fn should_pause_reading(&self, shard: u16) -> bool {
+        self.bytes_since_ring_entry.get() >= ROUND_BYTES
+            || self.slot_of(shard).is_some_and(|slot_index| {
+                self.slots[slot_index].shard.borrow().is_write_backlog_full()
+            })
     }
 
     /// Ends the executor's loops.
-    pub(crate) fn finish(&self) {
+    pub(crate) fn end_event_loops(&self) {
         self.has_finished.set(true);
-        self.turn_signal.set();
+        self.end_of_turn_signal.set();
         self.resume_signal.set();
         self.tick_timer.notify();
         self.state.mesh.wake(self.id);
@@ -567,7 +589,7 @@ impl Executor {
 #[cold]
 fn log_discard(shard: u16, DiscardEvent { data: what, action, user }: &DiscardEvent) {
     let reason = what.reason.label();
-    let messages = what.messages();
+    let messages = what.message_count();
     let user = user.as_deref();
     if what.reason == DiscardReason::Conflict {
         tracing::warn!(shard, reason, messages, user, "{action}: {what}");

@@ -37,7 +37,7 @@ pub(crate) async fn receive(executor: Rc<Executor>, wake_socket: UnixStream) {
         for mesh_message in executor.state.mesh.take_messages(executor.id) {
             executor.handle_mesh_message(mesh_message);
         }
-        executor.apply_directives();
+        executor.apply_controller_directives();
         executor.refresh_settings();
     }
 }
@@ -46,7 +46,7 @@ impl Executor {
     pub(crate) fn handle_mesh_message(self: &Rc<Self>, mesh_message: MeshMessage) {
         let now = self.state.now();
         match mesh_message {
-            MeshMessage::Connection { fd, tls, head } => {
+            MeshMessage::AdoptConnection { fd, tls, already_received: head } => {
                 serve::adopt_connection(self, fd, tls, head)
             }
             MeshMessage::Request { shard, connection, caller, frame: bytes } => {
@@ -64,7 +64,8 @@ impl Executor {
             }
             MeshMessage::Response { connection, frame } => {
                 let Some(connection) = self.connections.find(connection) else { return };
-                if connection.identity.has_pending_audits.get() || self.state.checks_access() {
+                if connection.identity.has_pending_audits.get() || self.state.is_access_control_on()
+                {
                     self.charge_response(&connection, &frame, 0);
                     self.audit_responses(&connection, &frame);
                 }
@@ -74,10 +75,10 @@ impl Executor {
             }
             MeshMessage::Settings(change) => {
                 if let Some(slot_index) = self.slot_of(HOME_SHARD) {
-                    self.complete(slot_index, Input::ChangeSettings(change));
+                    self.pass_completion_to_shard(slot_index, Input::ChangeSettings(change));
                 }
             }
-            MeshMessage::Closed { connection } => self.notify_closed(now, connection),
+            MeshMessage::ConnectionClosed { connection } => self.notify_closed(now, connection),
             MeshMessage::Disconnect { connection } => {
                 if let Some(connection) = self.connections.find(connection) {
                     connection.kill();
@@ -85,10 +86,10 @@ impl Executor {
             }
             MeshMessage::FileJobDone { shard, done } => self.handle_job_result(shard, done),
             MeshMessage::TransferDone(completion) => self.finish_transfer(completion),
-            MeshMessage::Peer { from, to, message } => {
+            MeshMessage::ShardToShard { from, to, message } => {
                 if let Some(slot_index) = self.slot_of(to) {
-                    self.drive(slot_index, now, Input::Peer { from, message });
-                    self.turn_signal.set();
+                    self.drive_shard(slot_index, now, Input::Peer { from, message });
+                    self.end_of_turn_signal.set();
                 }
             }
         }

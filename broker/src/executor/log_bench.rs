@@ -9,7 +9,7 @@ use super::state::{AccessServices, BackgroundThreads, BrokerParts, BrokerState, 
 use super::{inbox, open_shards, shut_down, tick};
 use crate::config::live::LiveConfig;
 use crate::config::{BrokerConfig, Layers};
-use crate::control::ControlState;
+use crate::control::ControlPlaneState;
 use crate::data_dir::{DataDir, DataDirOwner};
 use crate::disk::blocking_pool::{self, BlockingPool};
 use crate::disk::removal::RemovalQueue;
@@ -69,7 +69,7 @@ impl BenchShard {
 
     /// Waits while too many bytes wait for the device, as the reader of a connection does.
     pub async fn wait_for_capacity(&self) {
-        self.executor.congested.wait_while(|| self.executor.is_congested(0)).await;
+        self.executor.paused_readers.wait_while(|| self.executor.should_pause_reading(0)).await;
     }
 
     /// Waits until `condition` holds for the shard's statistics.
@@ -86,7 +86,7 @@ impl BenchShard {
 
     /// Returns how many retired segments were reused.
     pub fn recycled_segments(&self) -> u64 {
-        self.executor.state.control.recycled.load(Ordering::Relaxed)
+        self.executor.state.control.recycled_segments.load(Ordering::Relaxed)
     }
 }
 
@@ -96,16 +96,22 @@ pub fn run<T>(
     work: impl AsyncFnOnce(&BenchShard) -> T,
 ) -> anyhow::Result<T> {
     config.check()?;
-    crate::sys::keep_freed_blocks();
-    ringmq_blocks::keep_ready(config.memory_budget().preallocated);
+    crate::sys::make_malloc_keep_freed_memory();
+    ringmq_blocks::keep_memory_prefaulted(config.memory_budget().preallocated);
     let owner = DataDirOwner { cluster: &config.cluster, broker: &config.broker, broker_id: 0 };
     let data = DataDir::open(&config.data_dir, owner, 1, Some(1))?;
-    let kind = crate::preflight::check(&data.probe_path(), config.runtime, 1, 1024)?.kind;
+    let kind = crate::preflight::check_host_and_choose_runtime(
+        &data.disk_probe_file(),
+        config.runtime,
+        1,
+        1024,
+    )?
+    .kind;
     let (mesh, mut wake_sockets) = ExecutorMesh::new(1)?;
     let (transfers, _) = TransferPool::new(0, Duration::ZERO, &[0])?;
     let (pool, jobs) = BlockingPool::new(1);
     let (removals, remover) = RemovalQueue::new();
-    let shared = Arc::new(ControlState::new(1));
+    let shared = Arc::new(ControlPlaneState::new(1));
     let threads = BackgroundThreads { blocking_pool: pool, removals, transfers };
     let term = RoleState::new(config.role, config.role, None);
     let live = LiveConfig::open(&mut config, Layers::default())?;
@@ -156,7 +162,7 @@ async fn drive<T>(
     let executor = Executor::new(0, Arc::clone(&state), slots, runtime.clone());
     executor.loops.spawn(inbox::receive(Rc::clone(&executor), wake_socket));
     executor.loops.spawn(Rc::clone(&executor).run_turn_loop());
-    executor.loops.spawn(Rc::clone(&executor).run_resume_loop());
+    executor.loops.spawn(Rc::clone(&executor).run_reader_resume_loop());
     executor.loops.spawn(Rc::clone(&executor.slots[0].disk).run_zero_fill());
     executor.execute_actions(0);
     executor.loops.spawn(tick::run(Rc::clone(&executor)));

@@ -57,7 +57,7 @@ impl MasterLink {
             (Some(socket), Some(session)) => {
                 let encrypted = session.encrypt(&[IoSlice::new(bytes)]);
                 encrypted.is_ok_and(|count| count == bytes.len())
-                    && session.send(&mut NonBlockingWriter::new(socket)).unwrap_or(false)
+                    && session.try_flush(&mut NonBlockingWriter::new(socket)).unwrap_or(false)
             }
         };
         if !is_sent {
@@ -73,7 +73,7 @@ impl MasterLink {
         loop {
             let read = session.read(|into| receive(socket, into), &mut into);
             // Send pending TLS output: a handshake message or an alert.
-            let _ = session.send(&mut NonBlockingWriter::new(socket));
+            let _ = session.try_flush(&mut NonBlockingWriter::new(socket));
             match read {
                 Ok(1..) if !into.is_empty() => {}
                 // Return the bytes read so far. An error or end of stream recurs in the next call.
@@ -115,14 +115,14 @@ impl Executor {
                 Some(address) => self.replicate_from(slot_index, &address).await,
                 None => Err("no name server knows one, and `master` is not set".to_owned()),
             };
-            slot.link.socket.replace(None);
-            slot.link.tls.replace(None);
-            self.drive(slot_index, self.state.now(), Input::MasterDisconnected);
-            if !slot.link.is_aborted.take()
+            slot.master_link.socket.replace(None);
+            slot.master_link.tls.replace(None);
+            self.drive_shard(slot_index, self.state.now(), Input::MasterDisconnected);
+            if !slot.master_link.is_aborted.take()
                 && let Err(reason) = result
                 && !self.state.is_stopping()
             {
-                slot.link.log_failure(slot.number, reason);
+                slot.master_link.log_failure(slot.number, reason);
             }
             self.runtime.sleep(RECONNECT_BACKOFF).await;
         }
@@ -143,8 +143,8 @@ impl Executor {
         let socket = Rc::new(connect_nonblocking(target).map_err(describe)?);
         let connector = self.state.dial.connector();
         let tls = connector.map(|connector| connector.new_session(address)).transpose();
-        slot.link.tls.replace(tls.map_err(describe)?);
-        slot.link.socket.replace(Some(Rc::clone(&socket)));
+        slot.master_link.tls.replace(tls.map_err(describe)?);
+        slot.master_link.socket.replace(Some(Rc::clone(&socket)));
         self.runtime.ready(&socket, PollFlags::OUT).await.map_err(describe)?;
         match rustix::net::sockopt::socket_error(&*socket) {
             Ok(Ok(())) => {}
@@ -152,7 +152,7 @@ impl Executor {
         }
         let mut hello = Vec::new();
         let mut handshake = begin_handshake(&self.state, slot.number, &mut hello);
-        slot.link.send(&hello);
+        slot.master_link.send(&hello);
         let mut buffer = vec![0; RECEIVE_BYTES];
         let mut filled = 0;
         let mut is_drained = true;
@@ -161,7 +161,7 @@ impl Executor {
             if is_drained {
                 self.runtime.ready(&socket, PollFlags::IN).await.map_err(describe)?;
             }
-            match slot.link.receive(&socket, &mut buffer[filled..]) {
+            match slot.master_link.receive(&socket, &mut buffer[filled..]) {
                 Ok(0) => return Err(format!("{address} closed the connection")),
                 Ok(bytes) => filled += bytes,
                 Err(error)
@@ -186,23 +186,25 @@ impl Executor {
                 let frame = frame::parse(&buffer[consumed..filled], FRAME_BYTES_MAX);
                 let Ok(Some(frame)) = frame else { break };
                 if handshake.is_done() {
-                    self.drive(slot_index, self.state.now(), Input::FromMaster { frame });
+                    self.drive_shard(slot_index, self.state.now(), Input::FromMaster { frame });
                     // The first response compares the logs, and the shard may reject it.
-                    if !slot.link.is_aborted.get() && !std::mem::replace(&mut is_accepted, true) {
-                        slot.link.last_failure.take();
+                    if !slot.master_link.is_aborted.get()
+                        && !std::mem::replace(&mut is_accepted, true)
+                    {
+                        slot.master_link.last_failure.take();
                         tracing::info!(shard = slot.number, "replicating from {address}");
                     }
                 } else {
-                    self.handle_master_handshake(&mut handshake, &frame, &slot.link)
+                    self.handle_master_handshake(&mut handshake, &frame, &slot.master_link)
                         .map_err(|reason| format!("{address}: {reason}"))?;
                     if handshake.is_done() {
-                        self.drive(slot_index, self.state.now(), Input::MasterConnected);
+                        self.drive_shard(slot_index, self.state.now(), Input::MasterConnected);
                     }
                 }
                 consumed += frame_bytes;
                 frame_bytes = 0;
             }
-            self.turn_signal.set();
+            self.end_of_turn_signal.set();
             buffer.copy_within(consumed..filled, 0);
             filled -= consumed;
             if frame_bytes > buffer.len() {

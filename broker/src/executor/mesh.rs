@@ -26,19 +26,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// A message to an executor from another thread.
 #[derive(Debug)]
 pub(crate) enum MeshMessage {
-    /// A connection that the receiver is to serve. `head` was already received; it begins with the
+    /// A connection that the receiver is to serve. `already_received` was already received; it begins with the
     /// `Hello`. Its TLS session may hold bytes that come after these.
-    Connection { fd: OwnedFd, tls: Option<Box<TlsSession>>, head: Vec<u8> },
+    AdoptConnection { fd: OwnedFd, tls: Option<Box<TlsSession>>, already_received: Vec<u8> },
     /// A frame for one of the receiver's shards. With a `caller`, the shard authorizes the request.
     Request { shard: u16, connection: ConnectionId, caller: Option<Arc<Caller>>, frame: Vec<u8> },
     /// A change of settings for the home shard, which the receiver runs.
-    Settings(Box<ringmq_core::settings::SettingsChange>),
+    Settings(Box<ringmq_core::settings::SettingOverridesRequest>),
     /// A response frame for one of the receiver's connections.
     Response { connection: ConnectionId, frame: Vec<u8> },
     /// A connection that had sent requests to the receiver is closed.
-    Closed { connection: ConnectionId },
+    ConnectionClosed { connection: ConnectionId },
     /// A message from shard to shard.
-    Peer { from: u16, to: u16, message: PeerMessage },
+    ShardToShard { from: u16, to: u16, message: PeerMessage },
     /// Close one of the receiver's connections, because its response cannot be produced.
     Disconnect { connection: ConnectionId },
     /// The result of a job of the blocking pool.

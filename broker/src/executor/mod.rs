@@ -34,7 +34,7 @@ mod transfer_handoff;
 pub(crate) mod transfer_tracker;
 
 use crate::data_dir::random_id;
-use crate::disk::memory::BlockMemory;
+use crate::disk::memory::LogBlockAllocator;
 use crate::disk::recovery::{RecoveryFiles, read_replica_page};
 use crate::disk::{DiskLimits, ShardDisk, truncated};
 use crate::sys::runtime::{IoRuntime, PanicExitGuard, RuntimeKind};
@@ -113,11 +113,11 @@ async fn run_executor(start: ExecutorParams, runtime: IoRuntime) {
     if start_signal.recv().is_err() {
         return;
     }
-    runtime.start_serving();
+    runtime.enable_low_latency_waiting();
     let executor = Executor::new(id, state, slots, runtime);
     executor.loops.spawn(inbox::receive(Rc::clone(&executor), wake_socket));
     executor.loops.spawn(Rc::clone(&executor).run_turn_loop());
-    executor.loops.spawn(Rc::clone(&executor).run_resume_loop());
+    executor.loops.spawn(Rc::clone(&executor).run_reader_resume_loop());
     for slot_index in 0..executor.slots.len() {
         executor.loops.spawn(Rc::clone(&executor.slots[slot_index].disk).run_zero_fill());
         executor.execute_actions(slot_index);
@@ -144,11 +144,12 @@ fn open_shards(
     let started = Instant::now();
     for number in (0..state.shards()).filter(|shard| state.executor_of(*shard) == id) {
         let dir = state.data_dir.shard_path(number);
-        let mut config = state.config.shard(number, state.shards(), state.data_dir.log_id(number));
+        let mut config =
+            state.config.to_shard_config(number, state.shards(), state.data_dir.log_id(number));
         config.rates = Arc::clone(&state.rates);
-        state.live.fill_shard_config(&mut config);
+        state.live_config.fill_shard_config(&mut config);
         config.format = state.data_dir.format();
-        config.format_max = state.data_dir.format_max();
+        config.format_max = state.data_dir.max_format_before_finalize();
         if state.disk_spaces.all().len() > 1 {
             // See `disk/staging.rs`.
             config.staging_bytes = 0;
@@ -159,13 +160,13 @@ fn open_shards(
         let mut files = RecoveryFiles::open(dir.clone())?;
         let limits = DiskLimits {
             zero_ahead_bytes: state.config.zero_ahead_bytes.0,
-            reads_max: state.config.reads_in_flight,
-            writes_max: state.config.units_in_flight,
+            reads_in_flight_max: state.config.reads_in_flight,
+            writes_in_flight_max: state.config.units_in_flight,
             segment_bytes: state.config.segment_bytes.0,
         };
         files.restore_lengths(&config)?;
         if let Some(page) = read_replica_page(&dir) {
-            let to = state.data_dir.truncated_path();
+            let to = state.data_dir.truncated_messages_dir();
             let bytes_max = state.config.save_truncated_bytes;
             truncated::save_messages(&mut files, &page, number, &to, bytes_max.0)?;
         }
@@ -177,7 +178,7 @@ fn open_shards(
         let opened = ShardReplica::open(
             config,
             state.is_slave(),
-            BlockMemory,
+            LogBlockAllocator,
             &mut files,
             others,
             now,
@@ -185,11 +186,11 @@ fn open_shards(
         );
         let shard =
             opened.with_context(|| format!("shard {number} in {} does not open", dir.display()))?;
-        if let Some(settings) = shard.shared_settings()
-            && state.live.adopt_newer(settings)
+        if let Some(settings) = shard.replica_set_settings()
+            && state.live_config.adopt_settings_unless_older(settings)
         {
             state.broadcast_settings();
-            state.store_settings();
+            state.persist_replica_set_settings();
         }
         files.write_markers();
         // A slave may have removed segments.
@@ -230,14 +231,14 @@ fn open_shards(
 /// Sends the last responses, then stops every task. All in-flight work has finished or timed out by
 /// now.
 async fn shut_down(executor: Rc<Executor>) {
-    executor.flush();
+    executor.flush_connections();
     wait_until(&executor, SHUTDOWN_STEP_TIMEOUT, || !executor.connections.have_output()).await;
     executor.connections.close_all();
     wait_until(&executor, SHUTDOWN_STEP_TIMEOUT, || executor.tasks.running() == 0).await;
     for slot in &executor.slots {
         slot.disk.stop_zero_fill();
     }
-    executor.finish();
+    executor.end_event_loops();
     wait_until(&executor, SHUTDOWN_STEP_TIMEOUT, || executor.loops.running() == 0).await;
     if executor.tasks.running() == 0 && executor.loops.running() == 0 {
         executor.loops.join_all().await;

@@ -12,8 +12,8 @@ use crate::config::overrides::LIVE_KEYS;
 use crate::control::{MetricsExporter, wall_ms};
 use crate::disk::recovery::read_replica_page;
 use crate::net::connection::Connection;
-use ringmq_core::metadata_sync::{add_peer_response, is_peer_name};
-use ringmq_core::settings::SettingsChange;
+use ringmq_core::metadata_sync::{add_peer_response, is_valid_broker_name};
+use ringmq_core::settings::SettingOverridesRequest;
 use ringmq_core::{ConnectionId, DataFormat};
 use ringmq_schema::admin::{
     ChangeConfig, ChangeConfigAnswer, ChangeConfigAnswerArgs, ForgetPeerAnswer,
@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Whether this module handles the opcode.
-pub(super) fn handles(opcode: Opcode) -> bool {
+pub(super) fn is_broker_admin_opcode(opcode: Opcode) -> bool {
     matches!(
         opcode,
         Opcode::QueryBroker | Opcode::ChangeConfig | Opcode::ForgetPeer | Opcode::AddPeer
@@ -45,7 +45,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 enum AdminOutcome {
     Response(Vec<u8>),
     /// The home shard responds once the replica set has the change.
-    Replicate(Box<SettingsChange>),
+    ReplicateSettingsFirst(Box<SettingOverridesRequest>),
 }
 
 /// Runs an admin request on another thread, and responds when it is done.
@@ -60,7 +60,7 @@ pub(super) fn spawn_request(
     let table = frame.table.to_vec();
     let state = Arc::clone(&executor.state);
     // Use a dedicated thread: the executor's threads may be needed for the log.
-    let runtime = executor.runtime.with_threads(1);
+    let runtime = executor.runtime.with_own_thread_pool(1);
     let executor = Rc::clone(executor);
     let connection = Rc::clone(connection);
     executor.clone().tasks.spawn(async move {
@@ -92,11 +92,11 @@ pub(super) fn spawn_request(
                 connection.track_responses(&response);
                 connection.push(&response, &[]);
                 executor.schedule_flush(connection);
-                executor.turn_signal.set();
+                executor.end_of_turn_signal.set();
             }
-            AdminOutcome::Replicate(mut change) => {
+            AdminOutcome::ReplicateSettingsFirst(mut change) => {
                 if is_one_way {
-                    change.response.clear();
+                    change.success_frame.clear();
                 }
                 let state = &executor.state;
                 state.mesh.send(state.executor_of(HOME_SHARD), MeshMessage::Settings(change));
@@ -115,13 +115,14 @@ fn query_broker(
     let metrics_text = request.metrics().then(|| scrape_metrics(state, runtime)).transpose()?;
     let mut out = Vec::new();
     FrameBuilder::new().response(&mut out, Opcode::QueryBroker.code(), correlation, 0, |fbb| {
-        let settings = request.settings().then(|| encode_settings(fbb, &state.live.describe()));
+        let settings =
+            request.settings().then(|| encode_settings(fbb, &state.live_config.describe()));
         let seen = state.control.name_servers().into_values().map(|(name, features)| {
             let name = Some(fbb.create_string(&name));
             SeenNameServer::create(fbb, &SeenNameServerArgs { name, features })
         });
         let seen: Vec<_> = seen.collect();
-        let peers = state.control.roster.stored_names();
+        let peers = state.control.peer_store.stored_names();
         let peers: Vec<_> = peers.iter().map(|name| fbb.create_string(name)).collect();
         let args = QueryBrokerAnswerArgs {
             version: Some(fbb.create_string(env!("CARGO_PKG_VERSION"))),
@@ -131,7 +132,7 @@ fn query_broker(
             metrics: metrics_text.map(|metrics_text| fbb.create_string(&metrics_text)),
             room_bytes: Some(state.disk_spaces.usable_bytes()),
             name_servers: Some(fbb.create_vector(&seen)),
-            finalized: Some(state.data_dir.format_max() >= DataFormat::NEWEST),
+            finalized: Some(state.data_dir.max_format_before_finalize() >= DataFormat::NEWEST),
             peers: Some(fbb.create_vector(&peers)),
         };
         QueryBrokerAnswer::create(fbb, &args)
@@ -141,14 +142,14 @@ fn query_broker(
 
 fn add_peer(state: &BrokerState, correlation: u64, table: &[u8]) -> Result<AdminOutcome, String> {
     let name = read_request::<PeerName<'_>>(table)?.broker();
-    if !is_peer_name(name) || name == state.config.broker {
+    if !is_valid_broker_name(name) || name == state.config.broker {
         return Err("this is not the name of another broker".to_owned());
     }
-    if !state.control.roster.with_peers(|peers, now_us| peers.add(name, now_us)) {
+    if !state.control.peer_store.with_peers(|peers, now_us| peers.try_add_peer(name, now_us)) {
         return Err(format!("broker {} has too many peers", state.config.broker));
     }
-    state.control.roster.store().map_err(|error| format!("{error:#}"))?;
-    Ok(AdminOutcome::Response(add_peer_response(&state.control.roster.peers(), correlation)))
+    state.control.peer_store.store().map_err(|error| format!("{error:#}"))?;
+    Ok(AdminOutcome::Response(add_peer_response(&state.control.peer_store.peers(), correlation)))
 }
 
 fn forget_peer(
@@ -157,8 +158,8 @@ fn forget_peer(
     table: &[u8],
 ) -> Result<AdminOutcome, String> {
     let name = read_request::<PeerName<'_>>(table)?.broker();
-    let was_known = state.control.roster.peers().forget(name);
-    state.control.roster.store().map_err(|error| format!("{error:#}"))?;
+    let was_known = state.control.peer_store.peers().forget(name);
+    state.control.peer_store.store().map_err(|error| format!("{error:#}"))?;
     let mut out = Vec::new();
     FrameBuilder::new().response(&mut out, Opcode::ForgetPeer.code(), correlation, 0, |fbb| {
         ForgetPeerAnswer::create(fbb, &ForgetPeerAnswerArgs { was_known })
@@ -194,7 +195,7 @@ fn change_config(
     let request = read_request::<ChangeConfig<'_>>(table)?;
     let requested = request.settings().into_iter().flatten();
     let requested: Vec<_> = requested.map(|setting| (setting.key(), setting.value())).collect();
-    let live = &state.live;
+    let live = &state.live_config;
     let dry_run = request.dry_run();
     let respond = |settings: &[SettingDescription]| {
         let mut out = Vec::new();
@@ -211,19 +212,25 @@ fn change_config(
         out
     };
     // A broker that never had a slave leaves its log readable for older releases.
-    let is_in_set =
-        live.is_shared() || read_replica_page(&state.data_dir.shard_path(HOME_SHARD)).is_some();
+    let is_in_set = live.is_managed_by_replica_set()
+        || read_replica_page(&state.data_dir.shard_path(HOME_SHARD)).is_some();
     if is_in_set && !state.is_slave() {
         let ConfigChangePlan { descriptions, overrides, .. } =
             live.plan_change(&requested, true)?;
         let response = respond(&descriptions);
-        let change = SettingsChange { connection, correlation, overrides, dry_run, response };
-        return Ok(AdminOutcome::Replicate(Box::new(change)));
+        let change = SettingOverridesRequest {
+            connection,
+            correlation,
+            overrides,
+            dry_run,
+            success_frame: response,
+        };
+        return Ok(AdminOutcome::ReplicateSettingsFirst(Box::new(change)));
     }
-    if live.is_shared() {
+    if live.is_managed_by_replica_set() {
         let plan = live.plan_change(&requested, true)?;
         if !dry_run {
-            await_master(state, &plan)?;
+            await_change_from_master(state, &plan)?;
         }
         return Ok(AdminOutcome::Response(respond(&plan.descriptions)));
     }
@@ -237,9 +244,9 @@ fn change_config(
 
 /// Waits until this slave has the change from its master. Tools send a change to every replica, the
 /// master first, and a slave only confirms it.
-fn await_master(state: &BrokerState, plan: &ConfigChangePlan) -> Result<(), String> {
+fn await_change_from_master(state: &BrokerState, plan: &ConfigChangePlan) -> Result<(), String> {
     let started = Instant::now();
-    while !state.live.is_applied(plan) {
+    while !state.live_config.is_applied(plan) {
         if started.elapsed() > CHANGE_TIMEOUT {
             return Err(format!(
                 "this slave takes its settings from the master of {}, and has not got this change \
@@ -264,7 +271,7 @@ fn encode_settings(
             value: Some(fbb.create_string(&setting.value)),
             source: Some(fbb.create_string(&setting.source)),
             changeable: LIVE_KEYS.contains(&setting.key),
-            before: setting.before.as_ref().map(|before| fbb.create_string(before)),
+            before: setting.previous_value.as_ref().map(|before| fbb.create_string(before)),
         };
         Setting::create(fbb, &args)
     });

@@ -9,7 +9,7 @@
 use super::access::Rejection;
 use super::executor::Executor;
 use crate::net::connection::Connection;
-use ringmq_access::SERVER;
+use ringmq_access::SERVER_USER;
 use ringmq_access::quotas::UserUsage;
 use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::error::Status;
@@ -41,10 +41,10 @@ impl Executor {
         if let Some(seat) = &*identity.quota_slot.borrow() {
             return Some(seat.usage());
         }
-        if user.is_empty() || **user == *SERVER {
+        if user.is_empty() || **user == *SERVER_USER {
             return None;
         }
-        let mut usages = identity.usages.borrow_mut();
+        let mut usages = identity.impersonated_quota_usages.borrow_mut();
         if let Some(usage) = usages.get(user) {
             return Some(Arc::clone(usage));
         }
@@ -69,9 +69,9 @@ impl Executor {
         }
         let Some(usage) = self.quota_usage(connection, user) else { return Ok(()) };
         let (flow, verb, option) = if sends_messages(opcode) {
-            (&usage.sent, "sent", "--max-bytes-in")
+            (&usage.bytes_in_limiter, "sent", "--max-bytes-in")
         } else {
-            (&usage.received, "received", "--max-bytes-out")
+            (&usage.bytes_out_limiter, "received", "--max-bytes-out")
         };
         if let (Some(pause_ms), Some(limit)) = (flow.backoff_ms(now_us), flow.limit()) {
             if !header.is_one_way() {
@@ -108,13 +108,15 @@ impl Executor {
         let usage = match &*identity.quota_slot.borrow() {
             Some(seat) => Some(seat.usage()),
             None => {
-                let delegated = identity.delegated.borrow();
+                let delegated = identity.impersonated_by_correlation.borrow();
                 let caller = delegated.get(&header.correlation.get());
-                caller.and_then(|caller| identity.usages.borrow().get(&caller.user).cloned())
+                caller.and_then(|caller| {
+                    identity.impersonated_quota_usages.borrow().get(&caller.user).cloned()
+                })
             }
         };
         if let Some(usage) = usage {
-            usage.received.consume(head.len() + record_bytes, self.state.now().mono_us);
+            usage.bytes_out_limiter.consume(head.len() + record_bytes, self.state.now().mono_us);
         }
     }
 
@@ -127,7 +129,7 @@ impl Executor {
             let now_us = self.state.now().mono_us;
             let pause_ms = {
                 let seat = connection.identity.quota_slot.borrow();
-                seat.as_ref().and_then(|seat| seat.usage().sent.backoff_ms(now_us))
+                seat.as_ref().and_then(|seat| seat.usage().bytes_in_limiter.backoff_ms(now_us))
             };
             let Some(pause_ms) = pause_ms.filter(|_| !connection.is_dead()) else { return };
             let pause_ms = pause_ms.min(HEARTBEAT_INTERVAL_MS);
@@ -142,7 +144,7 @@ impl Executor {
         out.clear();
         let ping = Opcode::Ping;
         let args = PingArgs { sent_ms: 0 };
-        self.frames.borrow_mut().request_head(
+        self.frames.borrow_mut().request_without_records(
             &mut out,
             ping,
             FLAG_ONE_WAY,

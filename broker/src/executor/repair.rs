@@ -10,8 +10,8 @@ use crate::control::replica_set::other_replicas;
 use crate::disk::memory::LogBlock;
 use anyhow::{Context as _, anyhow, bail};
 use ringmq_access::handshake::error_message;
-use ringmq_core::interface::AwaitedRepair;
-use ringmq_core::{CorruptRange, CorruptionEvent, DiskError, Input, OtherReplicas};
+use ringmq_core::interface::StartupRepairNeed;
+use ringmq_core::{CorruptRange, CorruptionEvent, DiskError, Input, StartupRepairReplicas};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame, HEADER_BYTES};
@@ -33,7 +33,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// A replica does not have a range, or cannot read it. Not retriable.
 #[derive(Debug, thiserror::Error)]
 #[error("it rejected the request: {0}")]
-struct RangeUnavailable(String);
+struct LogRangeUnavailable(String);
 
 /// Blocking access to the other replicas, to repair a shard's log while it is opened.
 pub(super) struct RepairSources<'a> {
@@ -60,7 +60,7 @@ impl RepairSources<'_> {
     }
 }
 
-impl OtherReplicas for RepairSources<'_> {
+impl StartupRepairReplicas for RepairSources<'_> {
     fn addresses(&mut self) -> Vec<String> {
         let config = &self.state.config;
         let dial = &self.state.dial;
@@ -77,21 +77,21 @@ impl OtherReplicas for RepairSources<'_> {
 
     fn read(&mut self, address: &str, position: u64, bytes: u32) -> Result<Vec<u8>, String> {
         fetch_range(self.state, self.shard, address, position, bytes).map_err(|error| {
-            self.has_unreachable |= !error.is::<RangeUnavailable>();
+            self.has_unreachable |= !error.is::<LogRangeUnavailable>();
             format!("{error:#}")
         })
     }
 
-    fn wait_for_retry(&mut self, awaited: AwaitedRepair) -> Result<bool, DiskError> {
+    fn wait_for_retry(&mut self, awaited: StartupRepairNeed) -> Result<bool, DiskError> {
         let config = &self.state.config;
         let (may_help, what) = match awaited {
             // Only a controller knows all replicas: name servers forget slaves.
-            AwaitedRepair::Range => (
+            StartupRepairNeed::CorruptRange => (
                 self.has_unreachable || self.state.role_state.elected.is_none(),
                 "the log has a corrupt range",
             ),
             // Without name servers, no slave would ever be found.
-            AwaitedRepair::LastWrite => (
+            StartupRepairNeed::TornLastWrite => (
                 self.has_unreachable
                     && (!config.namesrv.is_empty() || config.namesrv_url.is_some()),
                 "the last write of the log is torn or corrupt",
@@ -114,7 +114,7 @@ impl OtherReplicas for RepairSources<'_> {
     }
 
     fn report(&mut self, finding: CorruptionEvent) {
-        log_finding(self.shard, finding);
+        log_corruption_event(self.shard, finding);
     }
 }
 
@@ -125,7 +125,7 @@ impl Executor {
         // With a controller, only an election makes a master.
         let has_controller =
             self.state.control.has_controller() || self.state.role_state.elected.is_some();
-        self.state.change_role(if has_controller {
+        self.state.request_restart_in_role(if has_controller {
             BrokerRole::Slave
         } else {
             self.state.config.role
@@ -151,9 +151,9 @@ impl Executor {
                 fetch_range(&state, shard, &address, position, bytes)
             };
             // The response may take long, and others need the executor's own threads.
-            let fetched = executor.runtime.with_threads(1).blocking(fetch).await;
+            let fetched = executor.runtime.with_own_thread_pool(1).blocking(fetch).await;
             let result = fetched.as_deref().map_err(|error| format!("{error:#}"));
-            executor.complete(slot_index, Input::ReplicaResponse { result });
+            executor.pass_completion_to_shard(slot_index, Input::ReplicaResponse { result });
         });
     }
 
@@ -165,7 +165,8 @@ impl Executor {
         block: Rc<LogBlock>,
     ) {
         let executor = Rc::clone(self);
-        let ticket = self.slots[slot_index].deadlines.begin(Instant::now(), DiskOperation::Repair);
+        let ticket =
+            self.slots[slot_index].disk_timeouts.begin(Instant::now(), DiskOperation::Repair);
         self.tasks.spawn(async move {
             let result = executor.slots[slot_index].disk.repair(position, &block).await;
             executor.finish_operation(slot_index, ticket, Input::RepairWritten { result });
@@ -174,7 +175,7 @@ impl Executor {
 }
 
 /// Logs a shard's finding about corruption.
-pub(super) fn log_finding(shard: u16, finding: CorruptionEvent) {
+pub(super) fn log_corruption_event(shard: u16, finding: CorruptionEvent) {
     match finding {
         CorruptionEvent::Detected(CorruptRange { from, to, reason: what }) => tracing::error!(
             shard,
@@ -246,14 +247,14 @@ fn fetch_range(
     if response.header.status() != Status::Ok {
         let message = error_message(&response);
         if matches!(response.header.status(), Status::OffsetOutOfRange | Status::ReadFailed) {
-            return Err(RangeUnavailable(message.to_owned()).into());
+            return Err(LogRangeUnavailable(message.to_owned()).into());
         }
         bail!("it rejected the request: {message}");
     }
-    if response.run.len() != bytes as usize {
-        bail!("it sent {} bytes instead of {bytes}", response.run.len());
+    if response.records.len() != bytes as usize {
+        bail!("it sent {} bytes instead of {bytes}", response.records.len());
     }
-    Ok(response.run.to_vec())
+    Ok(response.records.to_vec())
 }
 
 fn receive_frame<'a>(

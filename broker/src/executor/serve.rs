@@ -40,29 +40,34 @@ pub(crate) fn adopt_connection(
 
 /// Serves a connection until it ends. `head` was already received.
 pub(crate) async fn serve(executor: Rc<Executor>, connection: Rc<Connection>, head: Vec<u8>) {
-    let mut handover = process_bytes(&executor, &connection, &head);
+    let mut handover = dispatch_or_hand_over(&executor, &connection, &head);
     drop(head);
     while handover.is_none() {
         executor.throttle_one_way(&connection).await;
         wait_for_capacity(&executor, &connection).await;
         match receive(&executor, &connection).await {
             Ok(SocketRead::Closed) | Err(_) => break,
-            Ok(SocketRead::SharedBuffer(bytes)) => {
-                handover = process_shared_buffer(&executor, &connection, bytes);
+            Ok(SocketRead::BytesInSharedBuffer(bytes)) => {
+                handover = dispatch_receive_buffer(&executor, &connection, bytes);
                 if bytes == RECEIVE_BYTES {
                     // There is more to read: other connections have their turn first.
                     executor.runtime.yield_to_io().await;
                 }
             }
-            Ok(SocketRead::LargeFrame) => handover = process_large_frame(&executor, &connection),
+            Ok(SocketRead::PartOfLargeFrame) => {
+                handover = process_large_frame(&executor, &connection)
+            }
         }
     }
     executor.connections.remove(connection.id);
     if let Some((to, head)) = handover {
-        match connection.duplicate() {
+        match connection.duplicate_socket() {
             Ok(fd) => {
                 let tls = connection.take_session();
-                return executor.state.mesh.send(to, MeshMessage::Connection { fd, tls, head });
+                return executor
+                    .state
+                    .mesh
+                    .send(to, MeshMessage::AdoptConnection { fd, tls, already_received: head });
             }
             Err(error) => tracing::warn!("cannot move a connection to executor {to}: {error}"),
         }
@@ -75,7 +80,10 @@ pub(crate) async fn serve(executor: Rc<Executor>, connection: Rc<Connection>, he
     }
     if connection.used_other_executors.get() {
         for other in (0..executor.state.executors).filter(|other| *other != executor.id) {
-            executor.state.mesh.send(other, MeshMessage::Closed { connection: connection.id });
+            executor
+                .state
+                .mesh
+                .send(other, MeshMessage::ConnectionClosed { connection: connection.id });
         }
     }
 }
@@ -85,16 +93,16 @@ async fn wait_for_capacity(executor: &Executor, connection: &Connection) {
     let is_full = || connection.is_backpressured(&executor.settings());
     let is_congested = || {
         let shard = connection.shard.get();
-        shard.is_some_and(|shard| executor.is_congested(shard)) && !connection.is_dead()
+        shard.is_some_and(|shard| executor.should_pause_reading(shard)) && !connection.is_dead()
     };
     if !is_full() && !is_congested() {
         return;
     }
     let since_us = executor.state.now().mono_us;
     connection.backpressure.wait_while(is_full).await;
-    executor.congested.wait_while(is_congested).await;
+    executor.paused_readers.wait_while(is_congested).await;
     if executor.state.now().mono_us - since_us >= STALL_US_MIN {
-        connection.record_stall(since_us);
+        connection.record_read_stall(since_us);
     }
 }
 
@@ -103,9 +111,9 @@ enum SocketRead {
     /// The connection ended.
     Closed,
     /// This many bytes are in the executor's buffer, including those that the connection had kept.
-    SharedBuffer(usize),
+    BytesInSharedBuffer(usize),
     /// More of a long frame, in the connection's own memory.
-    LargeFrame,
+    PartOfLargeFrame,
 }
 
 async fn receive(executor: &Rc<Executor>, connection: &Rc<Connection>) -> io::Result<SocketRead> {
@@ -119,7 +127,7 @@ async fn receive(executor: &Rc<Executor>, connection: &Rc<Connection>) -> io::Re
             let received = if bytes == 0 {
                 SocketRead::Closed
             } else {
-                SocketRead::SharedBuffer(filled + bytes)
+                SocketRead::BytesInSharedBuffer(filled + bytes)
             };
             return Poll::Ready(Ok(received));
         }
@@ -129,7 +137,7 @@ async fn receive(executor: &Rc<Executor>, connection: &Rc<Connection>) -> io::Re
         }
         let bytes = ready!(connection.poll_read(cx, &mut partial.bytes[filled..end]))?;
         partial.filled += bytes;
-        Poll::Ready(Ok(if bytes == 0 { SocketRead::Closed } else { SocketRead::LargeFrame }))
+        Poll::Ready(Ok(if bytes == 0 { SocketRead::Closed } else { SocketRead::PartOfLargeFrame }))
     })
     .await
 }
@@ -167,22 +175,22 @@ fn large_frame_read_end(bytes: &[u8]) -> usize {
     length.min((2 * bytes.len()).max(GROW_BYTES_MIN))
 }
 
-/// Like [`process_bytes`], for the first `end` bytes of the executor's receive buffer.
-fn process_shared_buffer(
+/// Like [`dispatch_or_hand_over`], for the first `end` bytes of the executor's receive buffer.
+fn dispatch_receive_buffer(
     executor: &Rc<Executor>,
     connection: &Rc<Connection>,
     end: usize,
 ) -> Option<(usize, Vec<u8>)> {
     let result =
         dispatch_or_discard(executor, connection, &executor.receive_buffer.borrow()[..end]);
-    if let DispatchResult::Consumed(consumed) = result
+    if let DispatchResult::ConsumedBytes(consumed) = result
         && end == RECEIVE_BYTES
     {
         let end = read_frame_rest(executor, connection, consumed, end);
         if consumed > 0 {
             connection.partial.borrow_mut().clear();
         }
-        return process_bytes(
+        return dispatch_or_hand_over(
             executor,
             connection,
             &executor.receive_buffer.borrow()[consumed..end],
@@ -193,7 +201,7 @@ fn process_shared_buffer(
 
 /// Handles every complete frame and keeps the rest. If another executor is to serve the connection,
 /// returns that executor and the bytes for it.
-fn process_bytes(
+fn dispatch_or_hand_over(
     executor: &Rc<Executor>,
     connection: &Rc<Connection>,
     bytes: &[u8],
@@ -208,7 +216,7 @@ fn dispatch_or_discard(
     bytes: &[u8],
 ) -> DispatchResult {
     if connection.is_rejected() {
-        DispatchResult::Consumed(bytes.len())
+        DispatchResult::ConsumedBytes(bytes.len())
     } else {
         dispatch::dispatch_frames(executor, connection, bytes)
     }
@@ -223,7 +231,7 @@ fn keep_remainder(
 ) -> Option<(usize, Vec<u8>)> {
     let mut partial = connection.partial.borrow_mut();
     match result {
-        DispatchResult::Consumed(consumed) => {
+        DispatchResult::ConsumedBytes(consumed) => {
             let since = partial.since.filter(|_| consumed == 0);
             partial.keep(&bytes[consumed..]);
             // The frame's age counts from its first byte, however slowly the others arrive.
@@ -236,7 +244,9 @@ fn keep_remainder(
             executor.schedule_flush(Rc::clone(connection));
             None
         }
-        DispatchResult::HandOver { executor: to, at } => Some((to, bytes[at..].to_vec())),
+        DispatchResult::HandOver { executor: to, hello_offset: at } => {
+            Some((to, bytes[at..].to_vec()))
+        }
     }
 }
 
@@ -255,7 +265,7 @@ fn process_large_frame(
     }
     // Its memory is taken out while the frame is handled, and is used again for the next long one.
     let mut partial = connection.partial.take();
-    let handover = process_bytes(executor, connection, &partial.bytes[..partial.filled]);
+    let handover = dispatch_or_hand_over(executor, connection, &partial.bytes[..partial.filled]);
     partial.clear();
     connection.partial.replace(partial);
     handover

@@ -13,8 +13,9 @@ const NO_CHANGES: &str = "no setting changes";
 /// Describes the differences between a topic's old and new settings.
 pub(super) fn diff_topic([old, new]: &[TopicSettings; 2]) -> String {
     let mut changes = differences(topic_fields(old), topic_fields(new));
-    if new.closes_from != 0 && new.closes_from != old.closes_from {
-        changes.push(format!("queues from {} on close when they are empty", new.closes_from));
+    if new.first_closing_queue != 0 && new.first_closing_queue != old.first_closing_queue {
+        changes
+            .push(format!("queues from {} on close when they are empty", new.first_closing_queue));
     }
     join_changes(&changes)
 }
@@ -54,7 +55,7 @@ pub(super) fn diff_limits(old: UserLimits, new: UserLimits) -> Vec<String> {
                 "stored bytes",
                 format_nonzero(limits.stored_bytes, |n| ByteSize(n).show(), "unlimited"),
             ),
-            ("delayed messages", count(limits.delayed)),
+            ("delayed messages", count(limits.delayed_messages)),
         ]
     };
     differences(fields(old), fields(new))

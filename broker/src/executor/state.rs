@@ -5,13 +5,13 @@
 
 use super::audit::AuditLog;
 use super::mesh::ExecutorMesh;
-use crate::clock::BrokerClock;
+use crate::clock::BrokerUptimeClock;
 use crate::config::live::LiveConfig;
 use crate::config::{BrokerConfig, BrokerRole};
 use crate::control;
 use crate::data_dir::{DataDir, random_id};
 use crate::disk::blocking_pool::BlockingPool;
-use crate::disk::free_space::DiskSpaces;
+use crate::disk::free_space::FreeSpaceByDisk;
 use crate::disk::removal::RemovalQueue;
 use crate::net::transfer::TransferPool;
 use ringmq_access::quotas::UsageByUser;
@@ -37,7 +37,7 @@ pub(crate) struct BackgroundThreads {
 /// The authenticator and the audit log.
 #[derive(Debug, Default)]
 pub(crate) struct AccessServices {
-    pub(crate) guard: Authenticator,
+    pub(crate) authenticator: Authenticator,
     pub(crate) audit: AuditLog,
 }
 
@@ -52,12 +52,12 @@ pub(crate) struct RoleState {
     /// A different number at each start, but an elected slave keeps it.
     pub(crate) incarnation: u64,
     /// The broker would be the master if there were no controller.
-    pub(crate) claims_master: bool,
+    pub(crate) is_master_without_controller: bool,
     /// The election result, if a controller elected this broker.
     pub(crate) elected: Option<ElectedEpoch>,
     /// This process has had the complete log in an earlier role, so its disk is not a restored
     /// backup.
-    pub(crate) is_confirmed: bool,
+    pub(crate) has_had_complete_log: bool,
 }
 
 impl RoleState {
@@ -76,9 +76,9 @@ impl RoleState {
             configured_role,
             replica_id,
             incarnation: random_id(),
-            claims_master,
+            is_master_without_controller: claims_master,
             elected: None,
-            is_confirmed: false,
+            has_had_complete_log: false,
         }
     }
 }
@@ -86,24 +86,24 @@ impl RoleState {
 /// State shared by all executors of a broker: settings, identity, channels and flags.
 #[derive(Debug)]
 pub(crate) struct BrokerState {
-    /// The settings at startup. [`BrokerState::live`] has what changed since.
+    /// The settings at startup. [`BrokerState::live_config`] has what changed since.
     pub(crate) config: BrokerConfig,
     /// The current settings, which survive a restart in another role.
-    pub(crate) live: Arc<LiveConfig>,
+    pub(crate) live_config: Arc<LiveConfig>,
     pub(crate) role_state: RoleState,
     pub(crate) data_dir: DataDir,
     pub(crate) executors: usize,
     /// A different number at every start.
     pub(crate) instance: u64,
-    pub(crate) control: Arc<control::ControlState>,
+    pub(crate) control: Arc<control::ControlPlaneState>,
     /// The certificate, and how other brokers are reached.
     pub(crate) dial: PeerDialer,
     pub(crate) mesh: ExecutorMesh,
     pub(crate) threads: BackgroundThreads,
-    pub(crate) disk_spaces: DiskSpaces,
-    pub(crate) clock: BrokerClock,
+    pub(crate) disk_spaces: FreeSpaceByDisk,
+    pub(crate) clock: BrokerUptimeClock,
     /// Checks names and passwords.
-    pub(crate) guard: Authenticator,
+    pub(crate) authenticator: Authenticator,
     pub(crate) audit: AuditLog,
     /// How client certificates map to users and servers.
     pub(crate) certificates: CertificateMapping,
@@ -119,7 +119,7 @@ pub(crate) struct BrokerState {
     stopped_shards: AtomicU32,
     connections: AtomicUsize,
     /// For each executor: whether it has ticked since the last liveness check.
-    alive: Vec<AtomicBool>,
+    executor_has_ticked: Vec<AtomicBool>,
     /// The role in which the broker must restart.
     next_role: Mutex<Option<BrokerRole>>,
 }
@@ -131,10 +131,10 @@ pub(crate) struct BrokerParts {
     pub(crate) role_state: RoleState,
     pub(crate) access: AccessServices,
     pub(crate) data_dir: DataDir,
-    pub(crate) disk_spaces: DiskSpaces,
+    pub(crate) disk_spaces: FreeSpaceByDisk,
     pub(crate) executors: usize,
     pub(crate) instance: u64,
-    pub(crate) control: Arc<control::ControlState>,
+    pub(crate) control: Arc<control::ControlPlaneState>,
     pub(crate) dial: PeerDialer,
     pub(crate) mesh: ExecutorMesh,
     pub(crate) threads: BackgroundThreads,
@@ -146,7 +146,7 @@ impl BrokerState {
             disk_spaces: parts.disk_spaces,
             certificates: parts.config.certificate_mapping(),
             config: parts.config,
-            live: Arc::new(parts.live),
+            live_config: Arc::new(parts.live),
             role_state: parts.role_state,
             data_dir: parts.data_dir,
             executors: parts.executors,
@@ -155,8 +155,8 @@ impl BrokerState {
             dial: parts.dial,
             mesh: parts.mesh,
             threads: parts.threads,
-            clock: BrokerClock::start(),
-            guard: parts.access.guard,
+            clock: BrokerUptimeClock::start(),
+            authenticator: parts.access.authenticator,
             audit: parts.access.audit,
             usages: UsageByUser::default(),
             rates: Arc::default(),
@@ -166,15 +166,15 @@ impl BrokerState {
             ready_shards: AtomicU32::new(0),
             stopped_shards: AtomicU32::new(0),
             connections: AtomicUsize::new(0),
-            alive: (0..parts.executors).map(|_| AtomicBool::new(false)).collect(),
+            executor_has_ticked: (0..parts.executors).map(|_| AtomicBool::new(false)).collect(),
             next_role: Mutex::new(None),
         }
     }
 
     /// Whether access control is on.
     #[inline]
-    pub(crate) fn checks_access(&self) -> bool {
-        self.config.checks_access()
+    pub(crate) fn is_access_control_on(&self) -> bool {
+        self.config.is_access_control_on()
     }
 
     pub(crate) fn is_slave(&self) -> bool {
@@ -183,11 +183,11 @@ impl BrokerState {
 
     /// Returns host:port of the master to replicate from.
     pub(crate) fn master_address(&self) -> Option<String> {
-        self.config.master.clone().or_else(|| self.control.master())
+        self.config.master.clone().or_else(|| self.control.master_address())
     }
 
     /// Requests a restart of the broker in this role.
-    pub(crate) fn change_role(&self, role: BrokerRole) {
+    pub(crate) fn request_restart_in_role(&self, role: BrokerRole) {
         *self.next_role.lock().unwrap_or_else(PoisonError::into_inner) = Some(role);
     }
 
@@ -246,15 +246,15 @@ impl BrokerState {
 
     /// Records that an executor's event loop is running.
     pub(crate) fn mark_alive(&self, executor: usize) {
-        self.alive[executor].store(true, Ordering::Relaxed);
+        self.executor_has_ticked[executor].store(true, Ordering::Relaxed);
     }
 
     /// Whether every executor has been marked alive. If so, clears the marks.
-    pub(crate) fn check_liveness(&self) -> bool {
-        if !self.alive.iter().all(|alive| alive.load(Ordering::Relaxed)) {
+    pub(crate) fn take_all_executors_alive(&self) -> bool {
+        if !self.executor_has_ticked.iter().all(|alive| alive.load(Ordering::Relaxed)) {
             return false;
         }
-        self.alive.iter().for_each(|alive| alive.store(false, Ordering::Relaxed));
+        self.executor_has_ticked.iter().for_each(|alive| alive.store(false, Ordering::Relaxed));
         true
     }
 

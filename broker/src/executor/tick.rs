@@ -30,23 +30,23 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         let now = executor.state.now();
         let is_second = now.mono_us >= next_second;
         // Functions are called only in ticks, so a broker that was frozen learns of it in time.
-        let peer_store = &executor.state.control.roster;
+        let peer_store = &executor.state.control.peer_store;
         let (is_confirmed, catch_up) = peer_store.with_peers(|peers, now_us| {
             (peers.has_all_functions(now_us), peers.catch_up_status(now_us))
         });
-        let state = (is_confirmed, catch_up.is_starting, catch_up.lease_us > 0);
+        let state = (is_confirmed, catch_up.is_starting, catch_up.caught_up_for_us > 0);
         let has_changed = last_state.replace(state) != Some(state);
         for (at, slot) in executor.slots.iter().enumerate() {
             if has_changed || is_second {
-                executor.drive(at, now, Input::FunctionsConfirmed(is_confirmed));
-                executor.drive(at, now, Input::CatchUp(catch_up));
+                executor.drive_shard(at, now, Input::FunctionsConfirmed(is_confirmed));
+                executor.drive_shard(at, now, Input::CatchUp(catch_up));
             }
             let due = slot.shard.borrow().next_wake();
             if is_second || due.is_some_and(|due| due <= now.mono_us) {
-                executor.drive(at, now, Input::Tick);
+                executor.drive_shard(at, now, Input::Tick);
             }
             for routes in executor.state.control.take_routes(slot.number) {
-                executor.drive(at, now, Input::Routes(routes));
+                executor.drive_shard(at, now, Input::Routes(routes));
             }
         }
         for (at, had_space) in had_space.iter_mut().enumerate() {
@@ -54,23 +54,23 @@ pub(crate) async fn run(executor: Rc<Executor>) {
             let has_space = space.last_sample().has_space();
             if std::mem::replace(had_space, has_space) != has_space {
                 if !has_space {
-                    executor.drop_spares(at);
+                    executor.remove_spare_segments(at);
                 }
-                executor.drive(at, now, Input::DiskHasSpace(has_space));
+                executor.drive_shard(at, now, Input::DiskHasSpace(has_space));
             }
-            executor.report_overdue(at);
+            executor.fail_overdue_disk_operations(at);
             if let Some(error) = executor.state.data_dir_error()
                 && executor.slots[at].shard.borrow().failure().is_none()
             {
-                executor.drive(at, now, Input::DiskFailed { error: error.clone() });
+                executor.drive_shard(at, now, Input::DiskFailed { error: error.clone() });
             }
             // Another shard may need the space now, while this one keeps spare segments.
-            if space.has_shortage() && executor.slots[at].disk.has_spare() {
-                executor.drop_spares(at);
+            if space.has_shortage() && executor.slots[at].disk.has_spare_segment() {
+                executor.remove_spare_segments(at);
             }
         }
         poll_shard_health(&executor);
-        executor.publish_views(true);
+        executor.publish_replication_views(true);
         if is_second {
             next_second = now.mono_us + SECOND_US;
             run_each_second(&executor);
@@ -78,7 +78,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         }
         if now.mono_us >= next_minute {
             next_minute = now.mono_us + 60 * SECOND_US;
-            (0..executor.slots.len()).for_each(|at| executor.drop_idle_spare(at));
+            (0..executor.slots.len()).for_each(|at| executor.remove_idle_spare_segment(at));
         }
         if executor.state.is_stopping() {
             let since = *stop_seen.get_or_insert_with(|| {
@@ -90,7 +90,7 @@ pub(crate) async fn run(executor: Rc<Executor>) {
                 executor.finished.set();
             }
         }
-        executor.turn_signal.set();
+        executor.end_of_turn_signal.set();
         let next_wake =
             executor.slots.iter().filter_map(|slot| slot.shard.borrow().next_wake()).min();
         // A shard whose disk fails immediately never becomes ready.
@@ -123,8 +123,8 @@ fn poll_shard_health(executor: &Rc<Executor>) {
                 &slot.latency.borrow(),
             );
         }
-        let rejection = shard.rejection_reason();
-        if executor.state.control.set_rejection(slot.number, rejection.clone()) {
+        let rejection = shard.send_rejection_reason();
+        if executor.state.control.set_send_rejection_reason(slot.number, rejection.clone()) {
             let shard = slot.number;
             match rejection {
                 Some(reason) => tracing::warn!(shard, reason, "messages are refused"),
@@ -146,12 +146,18 @@ fn poll_shard_health(executor: &Rc<Executor>) {
 
 fn run_each_second(executor: &Rc<Executor>) {
     executor.state.mark_alive(executor.id);
-    let is_waived = !executor.settings().function_config().needs_confirmation;
-    executor.state.control.roster.calls_unconfirmed.store(is_waived, Ordering::Relaxed);
+    let is_waived = !executor.settings().function_config().needs_confirmed_deploys;
+    executor
+        .state
+        .control
+        .peer_store
+        .allows_unconfirmed_functions
+        .store(is_waived, Ordering::Relaxed);
     let available = executor.state.available_memory.load(Ordering::Relaxed);
-    let spare = executor.state.config.spare_memory(available, executor.state.shards());
+    let spare =
+        executor.state.config.tail_cache_growth_allowance(available, executor.state.shards());
     for slot_index in 0..executor.slots.len() {
-        executor.drive(slot_index, executor.state.now(), Input::SpareMemory(spare));
+        executor.drive_shard(slot_index, executor.state.now(), Input::SpareMemory(spare));
     }
     let busy_us = cpu_time_us();
     for slot in &executor.slots {
@@ -159,26 +165,27 @@ fn run_each_second(executor: &Rc<Executor>) {
         let latency = slot.latency.borrow();
         let p99_us = |histogram: &Histogram<u64>| histogram.value_at_quantile(0.99) / 1000;
         let disk = executor.state.disk_spaces.for_shard(slot.number).last_sample();
-        shard.set_host(HostStats {
+        shard.set_host_stats(HostStats {
             connections: executor.connections.count_for_shard(slot.number),
             disk_bytes: disk.total,
             disk_free: disk.free,
             disk_reserve: disk.min_free,
-            append_p99_us: p99_us(&latency.append),
+            append_p99_us: p99_us(&latency.append_to_ack),
             flush_p99_us: p99_us(&latency.flush),
             busy_us,
         });
         let stats = shard.metrics();
         log_clock_jump(executor, slot, stats.clock_ahead_ms);
         log_rewound_queues(slot, stats.queues_rewound);
-        log_ignored_peers(slot, stats.ignores_peers);
+        log_retention_ignores_peers(slot, stats.ignores_peers);
         executor.state.control.publish_stats(slot.number, stats, &latency);
-        executor.state.control.publish_lags(slot.number, shard.lags());
+        executor.state.control.publish_lags(slot.number, shard.group_lags());
         executor.state.control.publish_functions(slot.number, shard.function_usage());
     }
-    (0..executor.slots.len()).for_each(|slot_index| executor.check_files(slot_index));
-    executor.connections.sweep(&executor.settings());
-    executor.revalidate_users();
+    (0..executor.slots.len())
+        .for_each(|slot_index| executor.fail_shard_if_files_missing(slot_index));
+    executor.connections.close_timed_out_and_shrink(&executor.settings());
+    executor.revalidate_connection_users();
     executor.abandon_overdue_transfers();
 }
 
@@ -235,7 +242,7 @@ fn log_clock_jump(executor: &Executor, slot: &ShardSlot, ahead_ms: u64) {
 
 /// Logs that consumers had read messages which the log does not have.
 fn log_rewound_queues(slot: &ShardSlot, queues: u64) {
-    let before = slot.queues_set_back.replace(queues);
+    let before = slot.logged_rewound_queues.replace(queues);
     if queues > before {
         tracing::warn!(
             shard = slot.number,
@@ -247,8 +254,8 @@ fn log_rewound_queues(slot: &ShardSlot, queues: u64) {
     }
 }
 
-fn log_ignored_peers(slot: &ShardSlot, ignores_peers: bool) {
-    if !slot.ignores_peers.replace(ignores_peers) && ignores_peers {
+fn log_retention_ignores_peers(slot: &ShardSlot, ignores_peers: bool) {
+    if !slot.has_logged_ignoring_peers.replace(ignores_peers) && ignores_peers {
         tracing::warn!(
             shard = slot.number,
             "retention resumes although other brokers may have newer settings: deletion_grace is \
@@ -261,6 +268,6 @@ fn begin_stop(executor: &Rc<Executor>) {
     super::accept::stop();
     let now = executor.state.now();
     for slot_index in 0..executor.slots.len() {
-        executor.drive(slot_index, now, Input::Stop);
+        executor.drive_shard(slot_index, now, Input::Stop);
     }
 }

@@ -12,12 +12,12 @@
 
 use super::output::{FileRange, OutputQueue};
 use super::partial::{KEPT_BYTES, PartialFrame};
-use super::read_stall::ReadStall;
+use super::read_stall::SocketReadPause;
 use super::tls_io::{NonBlockingWriter, receive};
 use super::transfer::{TransferResult, TransferStatus};
 use crate::config::BrokerConfig;
 use crate::disk::memory::LogBlock;
-use crate::disk::segment::SegmentGuard;
+use crate::disk::segment::SegmentUseGuard;
 use crate::sys::runtime::file::AsyncSocket;
 use crate::sys::runtime::{IoRuntime, SocketReadiness};
 use ringmq_core::{BlockSlice, ConnectionId};
@@ -49,10 +49,10 @@ use crate::signal::TaskWaiters;
 const LINGER: Duration = Duration::from_secs(2);
 /// How far sending got.
 enum SendProgress {
-    All,
-    Blocked,
+    AllSent,
+    SocketFull,
     /// A range of a file follows.
-    UpToFile,
+    FileRangeIsNext,
 }
 
 /// What the executor must do next to send a connection's output.
@@ -63,21 +63,21 @@ pub(crate) enum OutputAction {
     /// Send the output at the end of the turn.
     Flush,
     /// Run [`Connection::drain`] in a task.
-    Drain,
+    DrainInTask,
     /// Hand the file range at the front of the output to a transfer thread.
-    Transfer,
+    StartFileTransfer,
     /// Queue the next file range too, if it can follow the one in flight.
-    PipelineTransfer,
+    QueueNextFileTransfer,
 }
 
 /// The part of a connection's output that has been handed to a transfer thread.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct TransferHandoff {
+pub(crate) struct OutputAtTransferThread {
     pub(crate) jobs: usize,
     pub(crate) bytes: usize,
     /// The transfer thread, and the slot index of the shard whose log it reads.
     pub(crate) thread: usize,
-    pub(crate) slot: usize,
+    pub(crate) shard_slot: usize,
 }
 
 /// An accepted connection: its socket, TLS session, peer identity, buffers and deadlines.
@@ -91,22 +91,22 @@ pub(crate) struct Connection {
     has_tls: bool,
     tls: RefCell<Option<Box<TlsSession>>>,
     /// The wait for readability, while there is nothing to read.
-    reading: RefCell<Option<SocketReadiness>>,
+    readable_wait: RefCell<Option<SocketReadiness>>,
     /// The shard that serves the connection; `None` before `Hello`.
     pub(crate) shard: Cell<Option<u16>>,
     pub(crate) identity: PeerIdentity,
     /// The connection exceeds `max_connections`, and only receives a rejection.
-    pub(crate) is_surplus: bool,
+    pub(crate) is_over_connection_limit: bool,
     /// Requests went to other executors, which must learn when the connection closes.
     pub(crate) used_other_executors: Cell<bool>,
     pub(crate) partial: RefCell<PartialFrame>,
     pub(crate) is_flush_queued: Cell<bool>,
     output: RefCell<OutputQueue>,
     /// `drain` or a transfer thread uses the socket.
-    is_blocked: Cell<bool>,
+    is_socket_busy_sending: Cell<bool>,
     in_transfer: Cell<bool>,
     is_nonblocking: Cell<bool>,
-    pub(crate) handoff: Cell<TransferHandoff>,
+    pub(crate) handoff: Cell<OutputAtTransferThread>,
     /// Set when a transfer ends early; see [`TransferJob`](super::transfer::TransferJob).
     pub(crate) transfer_stopped: Arc<AtomicBool>,
     is_dead: Cell<bool>,
@@ -119,7 +119,7 @@ pub(crate) struct Connection {
     last_active: Cell<Instant>,
     last_progress: Cell<Instant>,
     /// Requests in the socket that waited while it was not read.
-    pub(crate) stall: Cell<Option<ReadStall>>,
+    pub(crate) stall: Cell<Option<SocketReadPause>>,
     /// The reading task waits here while there is too much unsent output or too many requests are
     /// in flight.
     pub(crate) backpressure: TaskWaiters,
@@ -140,15 +140,15 @@ impl Connection {
             runtime,
             has_tls: tls.is_some(),
             tls: RefCell::new(tls),
-            reading: RefCell::default(),
+            readable_wait: RefCell::default(),
             shard: Cell::new(None),
             identity: PeerIdentity::default(),
-            is_surplus,
+            is_over_connection_limit: is_surplus,
             used_other_executors: Cell::new(false),
             partial: RefCell::default(),
             is_flush_queued: Cell::new(false),
             output: RefCell::default(),
-            is_blocked: Cell::new(false),
+            is_socket_busy_sending: Cell::new(false),
             in_transfer: Cell::new(false),
             is_nonblocking: Cell::new(false),
             handoff: Cell::default(),
@@ -176,7 +176,7 @@ impl Connection {
             return Poll::Ready(Ok(0));
         }
         loop {
-            let mut reading = self.reading.borrow_mut();
+            let mut reading = self.readable_wait.borrow_mut();
             if let Some(operation) = reading.as_mut() {
                 let _ = ready!(Pin::new(operation).poll(cx));
                 *reading = None;
@@ -214,7 +214,7 @@ impl Connection {
             let read = session.read(|into| receive(&self.socket, into), &mut into);
             // Send pending TLS output: a handshake message or an alert. What does not fit goes out
             // with the next response.
-            let _ = session.send(&mut NonBlockingWriter::new(&self.socket));
+            let _ = session.try_flush(&mut NonBlockingWriter::new(&self.socket));
             match read {
                 Ok(0) => break Ok(0),
                 Ok(_) if into.is_empty() => return Ok(length),
@@ -242,7 +242,7 @@ impl Connection {
     }
 
     /// Whether the client sent plaintext to a TLS port.
-    pub(crate) fn lacks_tls(&self) -> bool {
+    pub(crate) fn is_plaintext_on_tls_port(&self) -> bool {
         self.has_tls && self.tls.borrow().as_ref().is_some_and(|session| session.is_plaintext())
     }
 
@@ -268,10 +268,10 @@ impl Connection {
 
     /// Records that the socket was not read since `since_us` (in `Now::mono_us`), and how much
     /// arrived meanwhile.
-    pub(crate) fn record_stall(&self, since_us: u64) {
+    pub(crate) fn record_read_stall(&self, since_us: u64) {
         let arrived = rustix::io::ioctl_fionread(&*self.socket).unwrap_or(0) as usize;
         let bytes = arrived + self.partial.borrow().filled;
-        self.stall.set(ReadStall::new(since_us, bytes));
+        self.stall.set(SocketReadPause::new(since_us, bytes));
     }
 
     /// Counts a request that expects a response as in flight.
@@ -351,7 +351,7 @@ impl Connection {
     pub(crate) fn push_file(
         &self,
         head: &[u8],
-        segment: SegmentGuard,
+        segment: SegmentUseGuard,
         position: u64,
         bytes: usize,
         slot: usize,
@@ -361,7 +361,12 @@ impl Connection {
         }
         let mut output = self.begin_push();
         output.push(head);
-        output.push_file(FileRange { segment: Rc::new(segment), position, bytes, slot });
+        output.push_file(FileRange {
+            segment: Rc::new(segment),
+            position,
+            bytes,
+            shard_slot: slot,
+        });
     }
 
     fn begin_push(&self) -> std::cell::RefMut<'_, OutputQueue> {
@@ -374,16 +379,16 @@ impl Connection {
 
     /// Returns the next file range that is not yet handed to a transfer thread, with the bytes that
     /// precede it.
-    pub(crate) fn next_file(&self, max_bytes: usize) -> Option<(Vec<u8>, FileRange)> {
+    pub(crate) fn next_range_to_transfer(&self, max_bytes: usize) -> Option<(Vec<u8>, FileRange)> {
         let output = self.output.borrow();
         output
-            .next_file(self.handoff.get().bytes, max_bytes)
+            .next_file_range_and_head(self.handoff.get().bytes, max_bytes)
             .map(|(head, file)| (head.to_vec(), file))
     }
 
     /// Returns a non-blocking duplicate of the socket for a transfer thread.
-    pub(crate) fn transfer_socket(&self) -> io::Result<OwnedFd> {
-        let socket = self.duplicate()?;
+    pub(crate) fn dup_socket_for_transfer(&self) -> io::Result<OwnedFd> {
+        let socket = self.duplicate_socket()?;
         if !self.is_nonblocking.replace(true) {
             // The executor's descriptor shares this flag. It does not matter there: glommio waits
             // for readiness, then receives and sends with MSG_DONTWAIT.
@@ -393,15 +398,15 @@ impl Connection {
     }
 
     fn begin_transfer(&self) -> OutputAction {
-        self.is_blocked.set(true);
+        self.is_socket_busy_sending.set(true);
         self.in_transfer.set(true);
-        OutputAction::Transfer
+        OutputAction::StartFileTransfer
     }
 
     /// Advances the output by what a transfer thread has sent.
     pub(crate) fn complete_transfer(&self, completion: &TransferResult) -> OutputAction {
-        let TransferHandoff { jobs, bytes, .. } = self.handoff.get();
-        let handoff = TransferHandoff {
+        let OutputAtTransferThread { jobs, bytes, .. } = self.handoff.get();
+        let handoff = OutputAtTransferThread {
             jobs: jobs - 1,
             bytes: bytes - completion.job_bytes,
             ..self.handoff.get()
@@ -424,19 +429,19 @@ impl Connection {
             self.backpressure.wake();
         }
         if handoff.jobs > 0 {
-            return OutputAction::PipelineTransfer;
+            return OutputAction::QueueNextFileTransfer;
         }
         self.transfer_stopped.store(false, Ordering::Relaxed);
         if matches!(completion.result, Ok(TransferStatus::SocketFull)) {
-            return OutputAction::Drain;
+            return OutputAction::DrainInTask;
         }
-        self.is_blocked.set(false);
+        self.is_socket_busy_sending.set(false);
         OutputAction::Flush
     }
 
     /// Sends as much as the socket accepts without blocking.
     pub(crate) fn flush(&self, config: &BrokerConfig) -> OutputAction {
-        if self.is_blocked.get() || self.is_dead.get() {
+        if self.is_socket_busy_sending.get() || self.is_dead.get() {
             let max_bytes = config.max_output_bytes.as_usize().saturating_mul(4);
             if self.unsent_bytes() > max_bytes {
                 tracing::info!(
@@ -445,14 +450,14 @@ impl Connection {
                 );
                 self.kill();
             }
-            return OutputAction::PipelineTransfer;
+            return OutputAction::QueueNextFileTransfer;
         }
         match self.send() {
-            Ok(SendProgress::All) => self.handle_all_sent(),
-            Ok(SendProgress::UpToFile) => return self.begin_transfer(),
-            Ok(SendProgress::Blocked) => {
-                self.is_blocked.set(true);
-                return OutputAction::Drain;
+            Ok(SendProgress::AllSent) => self.handle_all_sent(),
+            Ok(SendProgress::FileRangeIsNext) => return self.begin_transfer(),
+            Ok(SendProgress::SocketFull) => {
+                self.is_socket_busy_sending.set(true);
+                return OutputAction::DrainInTask;
             }
             Err(_) => self.kill(),
         }
@@ -469,7 +474,7 @@ impl Connection {
             let mut ranges: Vec<IoSlice<'_>> = Vec::with_capacity(8);
             let file_follows = output.fill_io_slices(&mut ranges);
             if ranges.is_empty() {
-                return Ok(SendProgress::UpToFile);
+                return Ok(SendProgress::FileRangeIsNext);
             }
             let mut flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
             flags.set(SendFlags::MORE, file_follows);
@@ -486,12 +491,12 @@ impl Connection {
                     self.last_active.set(now);
                     self.last_progress.set(now);
                 }
-                Err(rustix::io::Errno::WOULDBLOCK) => return Ok(SendProgress::Blocked),
+                Err(rustix::io::Errno::WOULDBLOCK) => return Ok(SendProgress::SocketFull),
                 Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(SendProgress::All)
+        Ok(SendProgress::AllSent)
     }
 
     /// Like `send`, with TLS. The output has no file ranges then.
@@ -501,17 +506,17 @@ impl Connection {
         let session = tls.as_mut().ok_or(ErrorKind::NotConnected)?;
         loop {
             let mut socket = NonBlockingWriter::new(&self.socket);
-            let is_sent = session.send(&mut socket)?;
+            let is_sent = session.try_flush(&mut socket)?;
             if socket.sent > 0 {
                 let now = Instant::now();
                 self.last_active.set(now);
                 self.last_progress.set(now);
             }
             if !is_sent {
-                return Ok(SendProgress::Blocked);
+                return Ok(SendProgress::SocketFull);
             }
             if output.bytes() == 0 {
-                return Ok(SendProgress::All);
+                return Ok(SendProgress::AllSent);
             }
             let mut ranges: Vec<IoSlice<'_>> = Vec::with_capacity(8);
             output.fill_io_slices(&mut ranges);
@@ -531,8 +536,8 @@ impl Connection {
         if let Ok(mut tls) = self.tls.try_borrow_mut()
             && let Some(session) = &mut *tls
         {
-            session.close();
-            let _ = session.send(&mut NonBlockingWriter::new(&self.socket));
+            session.queue_close_notify();
+            let _ = session.try_flush(&mut NonBlockingWriter::new(&self.socket));
         }
     }
 
@@ -561,16 +566,16 @@ impl Connection {
             let sent = self.send();
             self.backpressure.wake();
             match sent {
-                Ok(SendProgress::UpToFile) => {
+                Ok(SendProgress::FileRangeIsNext) => {
                     self.last_progress.set(Instant::now());
                     return self.begin_transfer();
                 }
-                Ok(SendProgress::All) => {
-                    self.is_blocked.set(false);
+                Ok(SendProgress::AllSent) => {
+                    self.is_socket_busy_sending.set(false);
                     self.handle_all_sent();
                     return OutputAction::Flush;
                 }
-                Ok(SendProgress::Blocked) => {}
+                Ok(SendProgress::SocketFull) => {}
                 Err(_) => self.kill(),
             }
         }
@@ -607,7 +612,7 @@ impl Connection {
     }
 
     /// Returns a second descriptor of the socket, for another executor.
-    pub(crate) fn duplicate(&self) -> io::Result<OwnedFd> {
+    pub(crate) fn duplicate_socket(&self) -> io::Result<OwnedFd> {
         Ok(rustix::io::fcntl_dupfd_cloexec(&*self.socket, 3)?)
     }
 
@@ -715,7 +720,7 @@ impl ConnectionTable {
     }
 
     /// Closes connections whose deadline has passed, and frees the memory of idle ones.
-    pub(crate) fn sweep(&self, config: &BrokerConfig) {
+    pub(crate) fn close_timed_out_and_shrink(&self, config: &BrokerConfig) {
         let now = Instant::now();
         for connection in self.all.borrow().values() {
             if let Some(reason) = connection.timeout_reason(config, now) {

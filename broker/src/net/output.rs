@@ -8,7 +8,7 @@
 //!   count and an entry in a system call's list cost more than 16 KiB of copying.
 
 use crate::disk::memory::{LogBlock, bytes_of};
-use crate::disk::segment::SegmentGuard;
+use crate::disk::segment::SegmentUseGuard;
 use ringmq_core::BlockSlice;
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -28,17 +28,17 @@ const KEPT_BYTES: usize = 16 << 10;
 /// A range of the log in one segment.
 #[derive(Debug, Clone)]
 pub(crate) struct FileRange {
-    pub(crate) segment: Rc<SegmentGuard>,
+    pub(crate) segment: Rc<SegmentUseGuard>,
     pub(crate) position: u64,
     pub(crate) bytes: usize,
     /// The index of its shard in the executor's slots.
-    pub(crate) slot: usize,
+    pub(crate) shard_slot: usize,
 }
 
 #[derive(Debug)]
 enum OutputChunk {
     /// This many bytes of `copied`.
-    Copied(usize),
+    CopiedBytes(usize),
     Shared(BlockSlice<LogBlock>),
     File(FileRange),
 }
@@ -46,7 +46,7 @@ enum OutputChunk {
 impl OutputChunk {
     fn len(&self) -> usize {
         match self {
-            OutputChunk::Copied(bytes) => *bytes,
+            OutputChunk::CopiedBytes(bytes) => *bytes,
             OutputChunk::Shared(slice) => slice.range.len(),
             OutputChunk::File(file) => file.bytes,
         }
@@ -77,8 +77,8 @@ impl OutputQueue {
         self.copied.extend_from_slice(bytes);
         self.bytes += bytes.len();
         match self.chunks.back_mut() {
-            Some(OutputChunk::Copied(length)) => *length += bytes.len(),
-            _ => self.chunks.push_back(OutputChunk::Copied(bytes.len())),
+            Some(OutputChunk::CopiedBytes(length)) => *length += bytes.len(),
+            _ => self.chunks.push_back(OutputChunk::CopiedBytes(bytes.len())),
         }
     }
 
@@ -106,7 +106,7 @@ impl OutputQueue {
     /// Returns the first range of a file after `handed_off` bytes, at most `max_bytes` bytes of it,
     /// and the few bytes in front of it. Returns `None` if there is none, or if more than the head
     /// of a response must be sent before it.
-    pub(crate) fn next_file(
+    pub(crate) fn next_file_range_and_head(
         &self,
         handed_off: usize,
         max_bytes: usize,
@@ -118,7 +118,7 @@ impl OutputQueue {
             let skipped = left.min(piece.len());
             left -= skipped;
             match piece {
-                OutputChunk::Copied(length) => {
+                OutputChunk::CopiedBytes(length) => {
                     (head, at) = (at + skipped..at + length, at + length);
                 }
                 OutputChunk::File(file) if skipped < file.bytes => {
@@ -140,7 +140,7 @@ impl OutputQueue {
         let mut copied = &self.copied[self.copied_sent..];
         for piece in self.chunks.iter().take(RANGES_MAX) {
             match piece {
-                OutputChunk::Copied(length) => {
+                OutputChunk::CopiedBytes(length) => {
                     let (now, later) = copied.split_at(*length);
                     into.push(IoSlice::new(now));
                     copied = later;
@@ -159,7 +159,7 @@ impl OutputQueue {
             let piece = self.chunks.front_mut().expect("no more is sent than waits");
             let part = bytes.min(piece.len());
             match piece {
-                OutputChunk::Copied(length) => {
+                OutputChunk::CopiedBytes(length) => {
                     *length -= part;
                     self.copied_sent += part;
                 }
@@ -195,13 +195,13 @@ impl OutputQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::memory::BlockMemory;
+    use crate::disk::memory::LogBlockAllocator;
     use crate::disk::segment::ShardSegments;
     use ringmq_core::{Block, Memory, SegmentFile};
 
     #[test]
     fn bytes_are_sent_in_order_however_the_writes_are_split() {
-        let mut block = BlockMemory.allocate(64 << 10);
+        let mut block = LogBlockAllocator.allocate(64 << 10);
         for (i, byte) in block.bytes_mut().iter_mut().enumerate() {
             *byte = (i / 7) as u8;
         }
@@ -238,7 +238,8 @@ mod tests {
         let segment = Rc::new(segments.containing(5000).unwrap());
         let mut output = OutputQueue::default();
         output.push(b"head");
-        let file = FileRange { segment: Rc::clone(&segment), position: 5000, bytes: 100, slot: 0 };
+        let file =
+            FileRange { segment: Rc::clone(&segment), position: 5000, bytes: 100, shard_slot: 0 };
         output.push_file(file);
         output.push(b"later");
         assert_eq!(output.bytes(), 109);
@@ -248,7 +249,7 @@ mod tests {
         );
         drop(ranges);
         let next = |output: &OutputQueue, handed_off, max_bytes| {
-            let found = output.next_file(handed_off, max_bytes);
+            let found = output.next_file_range_and_head(handed_off, max_bytes);
             found.map(|(head, file)| (head.to_vec(), file.position, file.bytes))
         };
         assert_eq!(next(&output, 0, 70), Some((b"head".to_vec(), 5000, 70)));
@@ -260,7 +261,7 @@ mod tests {
             segment: Rc::clone(&segment),
             position: 6000,
             bytes: 9,
-            slot: 0,
+            shard_slot: 0,
         });
         assert_eq!(next(&output, 100, 1000), Some((b"later".to_vec(), 6000, 9)));
         output.push(&[0; HEAD_BYTES_MAX + 1]);
@@ -268,7 +269,7 @@ mod tests {
             segment: Rc::clone(&segment),
             position: 6009,
             bytes: 1,
-            slot: 0,
+            shard_slot: 0,
         });
         assert_eq!(next(&output, 114, 1000), None, "more than a head");
         assert!(output.fill_io_slices(&mut Vec::new()));

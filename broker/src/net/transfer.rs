@@ -15,8 +15,8 @@
 //! - a job's file stays unchanged while the job is in flight, because the executor pins the
 //!   segment.
 
-use crate::disk::io_priority::{DurableWrites, ReadThrottle};
-use crate::disk::segment::TransferFile;
+use crate::disk::io_priority::{DurableWritesInFlight, ReadThrottle};
+use crate::disk::segment::LazySendfileSource;
 use ringmq_core::ConnectionId;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
@@ -50,20 +50,20 @@ pub(crate) struct TransferJob {
     /// Another descriptor of the connection's socket, with O_NONBLOCK.
     pub(crate) socket: OwnedFd,
     /// Bytes to be sent before the range.
-    pub(crate) head: Vec<u8>,
-    pub(crate) file: Arc<TransferFile>,
+    pub(crate) response_head: Vec<u8>,
+    pub(crate) file: Arc<LazySendfileSource>,
     /// Offset of the range in the file.
     pub(crate) offset: u64,
     pub(crate) bytes: usize,
     /// Shared by the connection's jobs. Set when one was not sent completely: no later one may be
     /// sent until all have returned.
-    pub(crate) stopped: Arc<AtomicBool>,
+    pub(crate) earlier_job_incomplete: Arc<AtomicBool>,
 }
 
 impl TransferJob {
     /// Returns the number of bytes to be sent.
     pub(crate) fn len(&self) -> usize {
-        self.head.len() + self.bytes
+        self.response_head.len() + self.bytes
     }
 }
 
@@ -93,7 +93,7 @@ pub(crate) enum TransferStatus {
 
 /// The job queue that one transfer thread shares with the executors.
 #[derive(Debug, Default)]
-struct TransferQueue {
+struct TransferThreadJobQueue {
     waiting: Vec<TransferJob>,
     /// Jobs that have not returned yet, including the waiting ones.
     in_flight: usize,
@@ -103,14 +103,14 @@ struct TransferQueue {
 /// The executors' end of one transfer thread's queue.
 #[derive(Debug)]
 struct TransferThreadInbox {
-    queue: Arc<Mutex<TransferQueue>>,
+    queue: Arc<Mutex<TransferThreadJobQueue>>,
     waker: UnixStream,
 }
 
 /// The state of one transfer thread.
 #[derive(Debug)]
 pub(crate) struct TransferWorker {
-    queue: Arc<Mutex<TransferQueue>>,
+    queue: Arc<Mutex<TransferThreadJobQueue>>,
     wake_socket: UnixStream,
     throttle: ReadThrottle,
 }
@@ -121,14 +121,14 @@ pub(crate) struct TransferPool {
     /// The threads of the first disk, then those of the next.
     inboxes: Vec<TransferThreadInbox>,
     /// Number of threads for each disk.
-    threads: usize,
+    threads_per_disk: usize,
     /// By shard: the index of its disk.
-    disks: Vec<usize>,
+    disk_index_by_shard: Vec<usize>,
     /// Durable writes have priority over the threads.
-    pub(crate) writes: Arc<DurableWrites>,
+    pub(crate) writes: Arc<DurableWritesInFlight>,
 }
 
-fn lock(queue: &Mutex<TransferQueue>) -> MutexGuard<'_, TransferQueue> {
+fn lock(queue: &Mutex<TransferThreadJobQueue>) -> MutexGuard<'_, TransferThreadJobQueue> {
     queue.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -144,7 +144,7 @@ impl TransferPool {
         distinct.dedup();
         let disks = devices.iter().map(|device| distinct.partition_point(|other| other < device));
         let disks: Vec<usize> = disks.collect();
-        let writes = Arc::new(DurableWrites::new(disks.len()));
+        let writes = Arc::new(DurableWritesInFlight::new(disks.len()));
         let mut inboxes = Vec::new();
         let mut workers = Vec::new();
         for thread in 0..threads * distinct.len() {
@@ -158,7 +158,10 @@ impl TransferPool {
             let throttle = ReadThrottle::new(Arc::clone(&writes), shards, pause_max);
             workers.push(TransferWorker { queue, wake_socket, throttle });
         }
-        Ok((TransferPool { inboxes, threads, disks, writes }, workers))
+        Ok((
+            TransferPool { inboxes, threads_per_disk: threads, disk_index_by_shard: disks, writes },
+            workers,
+        ))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -169,9 +172,10 @@ impl TransferPool {
     /// thread for a connection, whose CPU has the socket cached. A job that follows another of its
     /// connection goes to `same_thread`. Returns the thread.
     pub(crate) fn submit(&self, shard: u16, job: TransferJob, same_thread: Option<usize>) -> usize {
-        let first = self.disks[usize::from(shard)] * self.threads;
-        let preferred = job.connection as usize % self.threads;
-        let candidates = (preferred..self.threads).chain(0..preferred).map(|thread| first + thread);
+        let first = self.disk_index_by_shard[usize::from(shard)] * self.threads_per_disk;
+        let preferred = job.connection as usize % self.threads_per_disk;
+        let candidates =
+            (preferred..self.threads_per_disk).chain(0..preferred).map(|thread| first + thread);
         let load = |thread: &usize| lock(&self.inboxes[*thread].queue).in_flight;
         let thread = same_thread.or_else(|| candidates.min_by_key(load)).unwrap_or(first);
         let inbox = &self.inboxes[thread];
@@ -207,9 +211,9 @@ struct ActiveTransfer {
     sent: usize,
     started: Instant,
     last_progress: Instant,
-    is_ready: bool,
+    is_socket_writable: bool,
     /// Later jobs of the same connection.
-    queued: VecDeque<TransferJob>,
+    later_jobs_of_connection: VecDeque<TransferJob>,
 }
 
 impl TransferWorker {
@@ -225,7 +229,7 @@ impl TransferWorker {
                 for job in queue.waiting.drain(..) {
                     let owner = |job: &TransferJob| (job.executor, job.connection);
                     match running.iter_mut().find(|active| owner(&active.job) == owner(&job)) {
-                        Some(before) => before.queued.push_back(job),
+                        Some(before) => before.later_jobs_of_connection.push_back(job),
                         None => running.push(ActiveTransfer::new(job)),
                     }
                 }
@@ -236,16 +240,19 @@ impl TransferWorker {
                     at += 1;
                     continue;
                 };
-                let ActiveTransfer { job, sent, mut queued, .. } = running.swap_remove(at);
+                let ActiveTransfer { job, sent, later_jobs_of_connection: mut queued, .. } =
+                    running.swap_remove(at);
                 if sent < job.len() {
-                    job.stopped.store(true, Ordering::Relaxed);
+                    job.earlier_job_incomplete.store(true, Ordering::Relaxed);
                 }
                 // The next job begins at once, so that the executor's work causes no delay.
                 let next = queued.pop_front().map(ActiveTransfer::new);
-                running.extend(next.map(|next| ActiveTransfer { queued, ..next }));
+                running.extend(
+                    next.map(|next| ActiveTransfer { later_jobs_of_connection: queued, ..next }),
+                );
                 lock(&self.queue).in_flight -= 1;
                 let job_bytes = job.len();
-                let file_bytes_sent = sent.saturating_sub(job.head.len());
+                let file_bytes_sent = sent.saturating_sub(job.response_head.len());
                 let TransferJob { executor, connection, id, .. } = job;
                 on_result(TransferResult {
                     executor,
@@ -257,7 +264,7 @@ impl TransferWorker {
                     result,
                 });
             }
-            if running.is_empty() || running.iter().any(|active| !active.is_ready) {
+            if running.is_empty() || running.iter().any(|active| !active.is_socket_writable) {
                 self.wait(&mut running);
             }
         }
@@ -280,7 +287,7 @@ impl TransferWorker {
             // At worst memory is short. Then the sockets are tried one after another.
             tracing::warn!("transfer threads cannot wait for sockets: {error}");
             std::thread::park_timeout(Duration::from_millis(10));
-            return running.iter_mut().for_each(|active| active.is_ready = true);
+            return running.iter_mut().for_each(|active| active.is_socket_writable = true);
         }
         if is_ready[0] {
             let mut wake_ups = [0; 256];
@@ -289,7 +296,7 @@ impl TransferWorker {
             }
         }
         for (active, is_ready) in running.iter_mut().zip(&is_ready[1..]) {
-            active.is_ready = *is_ready;
+            active.is_socket_writable = *is_ready;
         }
     }
 }
@@ -303,21 +310,21 @@ impl ActiveTransfer {
             sent: 0,
             started: now,
             last_progress: now,
-            is_ready: true,
-            queued: VecDeque::new(),
+            is_socket_writable: true,
+            later_jobs_of_connection: VecDeque::new(),
         }
     }
 
     /// Sends a part of a job. Returns how it ended, if it did.
     fn step(&mut self, throttle: &mut ReadThrottle) -> Option<io::Result<TransferStatus>> {
-        if self.sent == 0 && self.job.stopped.load(Ordering::Relaxed) {
+        if self.sent == 0 && self.job.earlier_job_incomplete.load(Ordering::Relaxed) {
             return Some(Ok(TransferStatus::SocketFull));
         }
         // Checked before sending, because a slow disk does not mean that the socket is stalled.
         let now = Instant::now();
-        if self.is_ready {
+        if self.is_socket_writable {
             match self.send(throttle) {
-                Ok(0) => self.is_ready = false,
+                Ok(0) => self.is_socket_writable = false,
                 Ok(bytes) => {
                     self.sent += bytes;
                     self.last_progress = Instant::now();
@@ -338,9 +345,13 @@ impl ActiveTransfer {
     /// Sends what the socket accepts without blocking, when durable writes permit it. Rust programs
     /// ignore SIGPIPE.
     fn send(&self, throttle: &mut ReadThrottle) -> io::Result<usize> {
-        let Some(sent) = self.sent.checked_sub(self.job.head.len()) else {
+        let Some(sent) = self.sent.checked_sub(self.job.response_head.len()) else {
             let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL | SendFlags::MORE;
-            return match rustix::net::send(&self.job.socket, &self.job.head[self.sent..], flags) {
+            return match rustix::net::send(
+                &self.job.socket,
+                &self.job.response_head[self.sent..],
+                flags,
+            ) {
                 Err(Errno::WOULDBLOCK | Errno::INTR) => Ok(0),
                 sent => Ok(sent?),
             };
@@ -390,11 +401,11 @@ mod tests {
         (server.into(), client)
     }
 
-    fn file(bytes: usize) -> (tempfile::NamedTempFile, Arc<TransferFile>, Vec<u8>) {
+    fn file(bytes: usize) -> (tempfile::NamedTempFile, Arc<LazySendfileSource>, Vec<u8>) {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let content: Vec<u8> = (0..bytes).map(|at| (at / 13) as u8).collect();
         file.write_all(&content).unwrap();
-        let buffered = Arc::new(TransferFile::new(file.path().to_owned()));
+        let buffered = Arc::new(LazySendfileSource::new(file.path().to_owned()));
         (file, buffered, content)
     }
 
@@ -442,7 +453,7 @@ mod tests {
     fn new_job(
         connection: u64,
         socket: &OwnedFd,
-        file: &Arc<TransferFile>,
+        file: &Arc<LazySendfileSource>,
         bytes: usize,
     ) -> TransferJob {
         TransferJob {
@@ -450,11 +461,11 @@ mod tests {
             connection,
             id: 0,
             socket: socket.try_clone().unwrap(),
-            head: Vec::new(),
+            response_head: Vec::new(),
             file: Arc::clone(file),
             offset: 0,
             bytes,
-            stopped: Arc::default(),
+            earlier_job_incomplete: Arc::default(),
         }
     }
 
@@ -467,7 +478,16 @@ mod tests {
             let head = vec![number as u8; 50];
             let stopped = Arc::clone(stopped);
             let job = new_job(3, &socket, &buffered, 4 << 20);
-            transfers.submit(0, TransferJob { id: number, head, stopped, ..job }, Some(0));
+            transfers.submit(
+                0,
+                TransferJob {
+                    id: number,
+                    response_head: head,
+                    earlier_job_incomplete: stopped,
+                    ..job
+                },
+                Some(0),
+            );
             50 + (4 << 20)
         };
         let stopped = Arc::default();
@@ -508,7 +528,7 @@ mod tests {
     #[test]
     fn each_disk_has_threads_of_its_own() {
         let (transfers, workers) = TransferPool::new(2, Duration::ZERO, &[70, 50, 70]).unwrap();
-        assert_eq!((workers.len(), &transfers.disks[..]), (4, &[1, 0, 1][..]));
+        assert_eq!((workers.len(), &transfers.disk_index_by_shard[..]), (4, &[1, 0, 1][..]));
         let (_file, file, _) = file(4096);
         let submit = |shard, connection| {
             transfers.submit(shard, new_job(connection, &socket_pair().0, &file, 1), None);
@@ -519,7 +539,7 @@ mod tests {
         assert_eq!(queued(), [0, 1, 0, 0]);
         for _ in 0..3 {
             submit(0, 5);
-            *lock(&workers[3].queue) = TransferQueue::default();
+            *lock(&workers[3].queue) = TransferThreadJobQueue::default();
         }
         assert_eq!(queued(), [0, 1, 0, 0], "one connection's go to one thread");
         submit(0, 5);
@@ -532,7 +552,7 @@ mod tests {
     fn a_job_that_cannot_be_sent_returns_an_error() {
         let (transfers, returned, thread) = start_pool();
         let (temp_file, buffered, _) = file(1 << 20);
-        let submit = |socket: &OwnedFd, file: &Arc<TransferFile>, at| {
+        let submit = |socket: &OwnedFd, file: &Arc<LazySendfileSource>, at| {
             transfers.submit(
                 0,
                 TransferJob { offset: at, ..new_job(0, socket, file, 1 << 20) },
@@ -543,7 +563,7 @@ mod tests {
         };
         let (socket, client) = socket_pair();
         assert_eq!(submit(&socket, &buffered, 1 << 20), Err(io::ErrorKind::UnexpectedEof));
-        let gone = Arc::new(TransferFile::new(temp_file.path().with_extension("gone")));
+        let gone = Arc::new(LazySendfileSource::new(temp_file.path().with_extension("gone")));
         assert_eq!(submit(&socket, &gone, 0), Err(io::ErrorKind::NotFound));
         // A stalled socket is no error: its connection can continue later.
         assert!((0..64).any(|_| submit(&socket, &buffered, 0) == Ok(TransferStatus::SocketFull)));

@@ -79,13 +79,13 @@ pub(crate) fn copy_record(to: &mut [u8], record: &[u8], stamp: &AppendStamp) -> 
     let (from, payload) = record.split_first_chunk().expect("a record begins with its header");
     let header = RecordHeader::ref_from_bytes(from).expect("it is as long as one");
     #[cfg(target_arch = "x86_64")]
-    let is_there = header::copy_stamped(to_header, from, stamp);
+    let is_there = header::try_copy_stamped_header(to_header, from, stamp);
     #[cfg(not(target_arch = "x86_64"))]
     let is_there = false;
     if !is_there {
         let mut header = *header;
         stamp.fill_in(&mut header);
-        header.seal();
+        header.update_checksum();
         copy_past_caches(to_header, header.as_bytes());
     }
     copy_with_crc(to_payload, payload, header.payload_bytes.get() as usize)
@@ -162,7 +162,7 @@ mod tests {
             }
             record[..HEADER_BYTES].copy_from_slice(header.as_bytes());
             stamp.fill_in(&mut header);
-            header.seal();
+            header.update_checksum();
             // Aligned to a word, and to nothing larger.
             let mut to = vec![0u64; record.len() / 8 + 3];
             for at in [8, 16] {

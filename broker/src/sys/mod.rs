@@ -46,7 +46,7 @@ pub(crate) fn direct_io_alignment(path: &Path) -> io::Result<Option<(u32, u32)>>
 
 /// Makes the allocator keep freed buffers of requests instead of returning them to the system: each
 /// fresh block of 1 MiB from the kernel costs 256 page faults.
-pub(crate) fn keep_freed_blocks() {
+pub(crate) fn make_malloc_keep_freed_memory() {
     #[cfg(target_env = "gnu")]
     {
         /// Blocks up to this length are kept.

@@ -140,7 +140,7 @@ impl RawConnection {
     }
 
     /// Creates a consumer group and commits offset 0 for the topic's first queue, on shard 0.
-    pub fn subscribe(&mut self, name: &str, topic: u32) {
+    pub fn create_group_at_offset_zero(&mut self, name: &str, topic: u32) {
         let response = self.request(Opcode::CreateGroup, ANY_SHARD, &[], |fbb| {
             let name = Some(fbb.create_string(name));
             CreateGroup::create(fbb, &CreateGroupArgs { name, settings: None })
@@ -198,7 +198,7 @@ impl RawConnection {
         let response = self.receive().expect("the broker answers").expect_ok();
         assert_eq!(response.frame().header.correlation.get(), sent);
         frame::read_table::<FetchAnswer<'_>>(response.frame().table).unwrap();
-        let records = record::records(response.frame().run);
+        let records = record::records(response.frame().records);
         let body = |record: Result<_, _>| {
             let record: record::RecordRef<'_> = record.unwrap();
             record.check_payload().unwrap();

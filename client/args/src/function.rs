@@ -28,7 +28,7 @@ pub enum FunctionVerb {
     Deploy {
         /// The function.
         #[command(flatten)]
-        source: FunctionSource,
+        source: FunctionCodeAndInputArgs,
         /// In scripts, require --yes if the result changes for a message of --topic
         #[arg(long, requires = "topic")]
         strict: bool,
@@ -63,7 +63,7 @@ pub enum FunctionLanguage {
 
 /// Where the code of a function is, and on which messages it is tried.
 #[derive(Debug, Args)]
-pub struct FunctionSource {
+pub struct FunctionCodeAndInputArgs {
     /// Name of the function
     #[arg(value_parser = parse_function_name)]
     pub name: String,
@@ -85,7 +85,7 @@ pub struct FunctionSource {
 pub struct FunctionTestArgs {
     /// The function.
     #[command(flatten)]
-    pub source: FunctionSource,
+    pub source: FunctionCodeAndInputArgs,
     /// File with sample messages as JSON [default: samples.jsonl beside the code]
     #[arg(long, value_name = "FILE", conflicts_with = "topic")]
     pub samples: Option<PathBuf>,

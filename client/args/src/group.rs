@@ -19,7 +19,7 @@ pub enum GroupVerb {
     /// Create a group; consumers also create a group that does not exist
     Create(GroupSettingsArgs),
     /// Change a group's settings; omitted settings are unchanged
-    #[command(mut_args(super::without_default))]
+    #[command(mut_args(super::strip_default_from_help))]
     Alter(GroupSettingsArgs),
     /// Show a group's settings
     Settings {

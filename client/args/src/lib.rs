@@ -43,24 +43,24 @@ pub use clients::ClusterClientsArgs;
 pub use context::ContextVerb;
 pub use dashboard::DashboardArgs;
 pub use dlq::{DlqExportArgs, DlqSelectionArgs, DlqShowArgs, DlqVerb};
-pub use function::{FunctionLanguage, FunctionSource, FunctionTestArgs, FunctionVerb};
+pub use function::{FunctionCodeAndInputArgs, FunctionLanguage, FunctionTestArgs, FunctionVerb};
 pub use group::{
     ConsumeSwitch, GroupPopArgs, GroupResetArgs, GroupSettingsArgs, GroupVerb, OrderlySwitch,
 };
 #[cfg(target_os = "linux")]
 pub use log::{
-    LogCopyArgs, LogDumpArgs, LogMoveArgs, LogSalvageArgs, LogTrashArgs, LogTruncatedArgs, LogVerb,
-    ObjectStoreAuthArgs, TruncatedKind,
+    ExportedMessageKind, ListTruncatedMessagesArgs, LogBackupRestoreArgs, LogDumpArgs,
+    LogTrashArgs, LogVerb, MoveShardToDiskArgs, ObjectStoreAuthArgs, SalvageLostDiskArgs,
 };
 pub use message::{MessageFindArgs, MessageGetArgs, MessagePrintArgs, MessageVerb};
 #[cfg(target_os = "linux")]
 pub use mirror::{MirrorArgs, MirrorStep, MirrorVerb};
 pub use operate::{ConfigVerb, SupportBundleArgs, TopArgs};
 pub use ringmq_terminal::options::{FlushArg, QuickstartArgs};
-pub use server::{DevClusterArgs, ServerFlags};
+pub use server::{DevClusterArgs, PassThroughServerArgs};
 pub use timer::{TimerListArgs, TimerRecallArgs, TimerVerb};
 pub use topic::{
-    InputFormat, MessageTypeArg, PermissionArg, TopicConsumeArgs, TopicCreateArgs,
+    InputFormat, MessageTypeArg, PermissionArg, TopicConsumeArgs, TopicCreateOrAlterArgs,
     TopicProduceArgs, TopicRequestArgs, TopicSettingsArgs, TopicVerb,
 };
 pub use transaction::{TxListArgs, TxResolveArgs, TxVerb};
@@ -68,7 +68,7 @@ pub use trash::TrashVerb;
 #[cfg(target_os = "linux")]
 pub use tune::{BenchArgs, TuneCheckArgs, TuneVerb};
 pub use user::{
-    AccessKeyVerb, AclActionArg, AclCreateArgs, AclVerb, UserChangeArgs, UserVerb, YesNo,
+    AccessKeyVerb, AclActionArg, AclCreateArgs, AclVerb, UserCreateOrAlterArgs, UserVerb, YesNo,
 };
 
 use ringmq_terminal::output::OutputFormat;
@@ -149,7 +149,7 @@ pub struct GlobalOptions {
 
 /// Removes the default from an option's help, for commands that change settings: an option that is
 /// left out keeps the present value.
-fn without_default(option: clap::Arg) -> clap::Arg {
+fn strip_default_from_help(option: clap::Arg) -> clap::Arg {
     let help = option.get_help().map(ToString::to_string).unwrap_or_default();
     match help.split_once(" [default: ") {
         Some((help, _)) if option.get_id() != "brokers" => option.help(help.to_owned()),
@@ -169,15 +169,15 @@ pub enum TopLevelCommand {
     /// Run a name server: the same as ringmq-namesrv, with its flags and exit codes
     #[cfg(target_os = "linux")]
     #[command(disable_help_flag = true)]
-    Namesrv(ServerFlags),
+    Namesrv(PassThroughServerArgs),
     /// Run a broker: the same as ringmq-broker, with its flags and exit codes
     #[cfg(target_os = "linux")]
     #[command(disable_help_flag = true)]
-    Broker(ServerFlags),
+    Broker(PassThroughServerArgs),
     /// Run a gateway for RocketMQ, MQTT and JMS: the same as ringmq-gateway, with its flags and exit codes
     #[cfg(target_os = "linux")]
     #[command(disable_help_flag = true)]
-    Gateway(ServerFlags),
+    Gateway(PassThroughServerArgs),
     /// Find what needs attention in the cluster, and say what to do first
     #[command(after_help = "Exits with 1 if something needs attention.")]
     Doctor,
@@ -326,7 +326,7 @@ pub enum ClusterVerb {
         topics: Vec<String>,
         /// How the plan is carried out
         #[command(flatten)]
-        options: MoveOptions,
+        options: QueueMoveOptions,
     },
     /// Move everything off a broker, so that it can be decommissioned
     Retire {
@@ -337,7 +337,7 @@ pub enum ClusterVerb {
         to: Vec<String>,
         /// How the plan is carried out
         #[command(flatten)]
-        options: MoveOptions,
+        options: QueueMoveOptions,
     },
     /// Show the queues that are moving between brokers, or cancel their moves
     Moves {
@@ -468,7 +468,7 @@ pub struct CertificatesArgs {
 
 /// What `cluster rebalance` and `cluster retire` share.
 #[derive(Debug, clap::Args)]
-pub struct MoveOptions {
+pub struct QueueMoveOptions {
     /// Show the plan, and change nothing
     #[arg(long)]
     pub dry_run: bool,

@@ -28,11 +28,11 @@ pub enum LogVerb {
         access: ObjectStoreAuthArgs,
     },
     /// Back up a broker's data directory, even while the broker is running, or restore it
-    Copy(LogCopyArgs),
+    Copy(LogBackupRestoreArgs),
     /// Move a shard of a stopped broker to a directory on another disk
-    Move(LogMoveArgs),
+    Move(MoveShardToDiskArgs),
     /// Let a stopped broker without replicas start without a lost disk
-    Salvage(LogSalvageArgs),
+    Salvage(SalvageLostDiskArgs),
     /// Compare the logs of two brokers of a replica set; exits with 1 if they differ
     Diff {
         /// Data directory of one broker, or one shard's folder in it
@@ -51,7 +51,7 @@ pub enum LogVerb {
     /// List the records of a segment; `-o wide` also lists padding and unit headers
     Dump(LogDumpArgs),
     /// List or export the messages that a replica saved before it truncated its log
-    Truncated(LogTruncatedArgs),
+    Truncated(ListTruncatedMessagesArgs),
     /// List or export the messages in a broker's trash, even while the broker is running
     Trash(LogTrashArgs),
 }
@@ -66,12 +66,12 @@ pub struct LogTrashArgs {
     pub export: Option<String>,
     /// Kind of messages to export
     #[arg(long, value_enum, default_value_t, requires = "export")]
-    pub kind: TruncatedKind,
+    pub kind: ExportedMessageKind,
 }
 
 /// `log truncated`.
 #[derive(Debug, Args)]
-pub struct LogTruncatedArgs {
+pub struct ListTruncatedMessagesArgs {
     /// The replica's data directory, or a copy of the folder `truncated` in it
     pub dir: PathBuf,
     /// Only messages stored at or after this time
@@ -82,12 +82,12 @@ pub struct LogTruncatedArgs {
     pub export: Option<String>,
     /// Kind of messages to export
     #[arg(long, value_enum, default_value_t, requires = "export")]
-    pub kind: TruncatedKind,
+    pub kind: ExportedMessageKind,
 }
 
 /// The state of a message when it was truncated or trashed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum TruncatedKind {
+pub enum ExportedMessageKind {
     /// Messages of a queue, including those of committed transactions
     #[default]
     Normal,
@@ -99,7 +99,7 @@ pub enum TruncatedKind {
 
 /// `log copy`.
 #[derive(Debug, Args)]
-pub struct LogCopyArgs {
+pub struct LogBackupRestoreArgs {
     /// A broker's data directory, or the URL of a backup to restore
     pub from: PathBuf,
     /// A new or empty directory, or the URL of an incremental backup: `s3://BUCKET/PREFIX` or `file:///DIR`
@@ -149,7 +149,7 @@ pub struct ObjectStoreAuthArgs {
 
 /// `log move`.
 #[derive(Debug, Args)]
-pub struct LogMoveArgs {
+pub struct MoveShardToDiskArgs {
     /// The broker's data directory
     pub dir: PathBuf,
     /// Number of the shard
@@ -162,7 +162,7 @@ pub struct LogMoveArgs {
 
 /// `log salvage`.
 #[derive(Debug, Args)]
-pub struct LogSalvageArgs {
+pub struct SalvageLostDiskArgs {
     /// The broker's data directory; a new one if that was on the lost disk
     pub dir: PathBuf,
     /// With a new data directory: all of the broker's `extra_data_dirs` that are left

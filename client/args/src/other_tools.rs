@@ -55,7 +55,7 @@ pub fn rewrite_help_or_version(words: &[OsString], error: &clap::Error) -> Optio
 }
 
 /// Our spelling for each word of a rejected command line that another tool knows.
-pub fn hints(words: &[OsString], error: &clap::Error) -> Vec<&'static str> {
+pub fn hints_for_other_tools_words(words: &[OsString], error: &clap::Error) -> Vec<&'static str> {
     let (path, foreign) = unrecognized_words(words, error);
     let mut found = Vec::new();
     for word in &foreign {

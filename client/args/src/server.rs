@@ -74,7 +74,7 @@ pub struct DevClusterArgs {
 
 /// `broker`, `namesrv` and `gateway`.
 #[derive(Debug, Args)]
-pub struct ServerFlags {
+pub struct PassThroughServerArgs {
     /// Flags of the server: its --help lists them
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAG")]
     pub arguments: Vec<OsString>,

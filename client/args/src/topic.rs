@@ -14,7 +14,7 @@ use crate::values::{self, QueuePositionArg};
 #[derive(Debug, Subcommand)]
 pub enum TopicVerb {
     /// Create a topic
-    Create(TopicCreateArgs),
+    Create(TopicCreateOrAlterArgs),
     /// List topics
     Ls {
         /// List only names that begin with this
@@ -37,11 +37,11 @@ pub enum TopicVerb {
     /// queue and be consumed before earlier ones. A fixed topic gets more queues with
     /// `topic grow`.
     #[command(
-        mut_args(super::without_default),
+        mut_args(super::strip_default_from_help),
         // An existing topic cannot get it.
         mut_arg("latest_per_key", |arg| arg.hide(true))
     )]
-    Alter(TopicCreateArgs),
+    Alter(TopicCreateOrAlterArgs),
     /// Multiply the queues of a fixed topic
     ///
     /// Message groups change their queues, so a FIFO topic must be read-only and fully consumed.
@@ -106,7 +106,7 @@ pub struct TopicRequestArgs {
 
 /// A topic and its settings.
 #[derive(Debug, Args)]
-pub struct TopicCreateArgs {
+pub struct TopicCreateOrAlterArgs {
     /// The topic
     pub topic: String,
     /// The settings.

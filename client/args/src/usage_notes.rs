@@ -29,12 +29,15 @@ pub fn print_notes(arguments: &CliArgs) {
     };
     let mut notes = Vec::new();
     if let Some((expression, query)) = filter {
-        notes.extend(tags_note(expression).or_else(|| sql_note(query.as_ref()?)));
+        notes.extend(
+            tag_looks_like_list_note(expression)
+                .or_else(|| unquoted_sql_string_note(query.as_ref()?)),
+        );
     }
     notes.extend(properties.and_then(|all| duplicate_property_note(all)));
     if !arguments.global.quiet {
         notes.extend(format.and_then(RecordFormat::likely_mistake).map(str::to_owned));
-        notes.extend(properties.into_iter().flatten().find_map(property_list_note));
+        notes.extend(properties.into_iter().flatten().find_map(comma_in_property_value_note));
     }
     if matches!(&arguments.noun, TopLevelCommand::Topic(TopicVerb::Consume(args)) if args.count == Some(0))
     {
@@ -51,7 +54,7 @@ fn duplicate_property_note(properties: &[(String, String)]) -> Option<String> {
 }
 
 /// A note about a tag that looks like a list or a pattern.
-pub fn tags_note(expression: &str) -> Option<String> {
+pub fn tag_looks_like_list_note(expression: &str) -> Option<String> {
     let separates = |c: char| c.is_whitespace() || ",;|&".contains(c);
     expression.split("||").map(str::trim).find_map(|tag| {
         let parts = tag.split(separates).filter(|part| !["", "OR", "or"].contains(part));
@@ -74,7 +77,7 @@ pub fn tags_note(expression: &str) -> Option<String> {
 
 /// A note about a property name where a string was probably meant: `r = "eu"`, or `r = eu` after a
 /// shell has removed the quotes.
-pub fn sql_note(expression: &str) -> Option<String> {
+pub fn unquoted_sql_string_note(expression: &str) -> Option<String> {
     // An invalid expression gets an error instead of a note.
     Filter::sql(expression).check().ok()?;
     let words = tokenize(expression);
@@ -126,7 +129,7 @@ fn tokenize(expression: &str) -> Vec<&str> {
 }
 
 /// A note about `-p a=1,b=2`.
-fn property_list_note((key, value): &(String, String)) -> Option<String> {
+fn comma_in_property_value_note((key, value): &(String, String)) -> Option<String> {
     let (_, rest) = value.split_once(',')?;
     rest.contains('=')
         .then(|| format!("{value:?} is read as the one value of {key}: repeat -p for several"))

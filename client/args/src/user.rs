@@ -18,7 +18,7 @@ pub enum UserVerb {
         prefix: String,
     },
     /// Create a user; the first one must be an administrator
-    Create(UserChangeArgs),
+    Create(UserCreateOrAlterArgs),
     /// Show a user, its limits and its ACLs
     Describe {
         /// The user [default: your own]
@@ -32,8 +32,8 @@ pub enum UserVerb {
         new_password_file: Option<PathBuf>,
     },
     /// Change a user's password or limits, or whether it is an administrator
-    #[command(mut_args(super::without_default))]
-    Alter(UserChangeArgs),
+    #[command(mut_args(super::strip_default_from_help))]
+    Alter(UserCreateOrAlterArgs),
     /// Delete a user; its connections end within a second
     Rm {
         /// The user
@@ -72,7 +72,7 @@ pub enum AccessKeyVerb {
 
 /// `user create` and `user alter`.
 #[derive(Debug, Args)]
-pub struct UserChangeArgs {
+pub struct UserCreateOrAlterArgs {
     /// The user
     pub name: String,
     /// Whether the user is an administrator, with all permissions [default: no]

@@ -73,7 +73,7 @@ pub fn queue_position(text: &str) -> Result<QueuePositionArg, String> {
                 "{text} is read as {ago} seconds ago, not as a number of messages: write {text}s \
                  for the time; `ringmq topic consume TOPIC --last {ago}` prints the newest messages"
             ));
-        } else if let Some(warning) = ringmq_units::duration_ambiguity(ago) {
+        } else if let Some(warning) = ringmq_units::ambiguous_duration_warning(ago) {
             print_note(&warning);
         }
         return Ok(QueuePositionArg::Ago(time));

@@ -47,7 +47,11 @@ pub fn main(argv: Vec<OsString>) -> ExitCode {
 
 /// Reports a usage error, with RingMQ's syntax if the command line uses that of another tool.
 fn report_usage_error(argv: &[OsString], error: &clap::Error) -> ExitCode {
-    let hints = if error.use_stderr() { other_tools::hints(argv, error) } else { Vec::new() };
+    let hints = if error.use_stderr() {
+        other_tools::hints_for_other_tools_words(argv, error)
+    } else {
+        Vec::new()
+    };
     if hints.is_empty() {
         error.exit();
     }

@@ -2,14 +2,15 @@
 
 use ringmq_inspect::findings::FindingKind;
 use ringmq_inspect::thresholds::{
-    CERTIFICATE_EXPIRY_WARNING, CLOCK_JUMP, GROUP_FAILURES, GROUP_LAG, MIN_FREE_FACTOR, SLAVE_LAG,
+    CERTIFICATE_EXPIRY_WARNING, CLOCK_JUMP, FAILING_GROUP_MIN_FAILURES, GROUP_LAG, MIN_FREE_FACTOR,
+    SLAVE_LAG,
 };
 
 const ALERTS: &str = include_str!("../assets/alerts.yml");
 
 /// The first line of the expression of a kind's alert.
 fn alert_expression(kind: FindingKind) -> &'static str {
-    let name = kind.alert().expect("it has an alert");
+    let name = kind.prometheus_alert_name().expect("it has an alert");
     let (_, rule) = ALERTS.split_once(&format!("- alert: {name}\n")).expect(name);
     rule.lines().next().and_then(|line| line.trim().strip_prefix("expr: ")).expect(name)
 }
@@ -20,7 +21,7 @@ fn alerts_have_the_thresholds_of_the_findings() {
     for (kind, end) in [
         (FindingKind::DiskSpace, format!("< {MIN_FREE_FACTOR} * ringmq_disk_watermark_bytes")),
         (FindingKind::GroupLag, format!("(ringmq_consumer_lag_seconds) > {}", GROUP_LAG.as_secs())),
-        (FindingKind::GroupFailing, format!("/ 2) >= {GROUP_FAILURES}")),
+        (FindingKind::GroupFailing, format!("/ 2) >= {FAILING_GROUP_MIN_FAILURES}")),
         (
             FindingKind::SlaveBehind,
             format!("(ringmq_replica_lag_seconds) > {}", SLAVE_LAG.as_secs()),

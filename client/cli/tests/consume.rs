@@ -275,7 +275,8 @@ async fn a_member_that_joins_gets_nothing_that_was_printed() {
     let second = FollowProcess::start(&fake, &["--group", "g"]);
     fake.wait_until("the members share the queues", |world| {
         let group = &world.brokers[0].groups["g"];
-        group.members.len() == 2 && group.members.values().all(|member| member.held.len() == 2)
+        group.members.len() == 2
+            && group.members.values().all(|member| member.held_queues.len() == 2)
     })
     .await;
     for queue in 0..QUEUES {

@@ -186,7 +186,7 @@ fn hints_do_not_panic_on_random_invalid_command_lines() {
         let start = &["ringmq", "topic", "consume"][..1 + next(3)];
         let line: Vec<_> = start.iter().chain(&picked).map(Into::into).collect();
         if let Err(error) = parser.try_get_matches_from_mut(&line) {
-            hinted += ringmq_args::other_tools::hints(&line, &error).len();
+            hinted += ringmq_args::other_tools::hints_for_other_tools_words(&line, &error).len();
         }
     }
     assert!(hinted > 0);

@@ -35,12 +35,12 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
 fn the_tutorial_works_as_printed() {
-    run_page("docs/start/tutorial.md");
+    run_commands_of_doc_page("docs/start/tutorial.md");
 }
 
 #[test]
 fn the_command_line_page_works_as_printed() {
-    run_page("docs/start/command-line.md");
+    run_commands_of_doc_page("docs/start/command-line.md");
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn the_http_page_works_as_printed() {
         assert!(std::env::var_os("CI").is_none(), "{tool} is not installed");
         return eprintln!("skipped: {tool} is not installed");
     }
-    run_page("docs/clients/http.md");
+    run_commands_of_doc_page("docs/clients/http.md");
 }
 
 #[test]
@@ -88,12 +88,12 @@ fn only_values_that_vary_are_ignored() {
 struct DocumentedCommand {
     line: usize,
     command: String,
-    expected: String,
-    repeats: bool,
+    expected_output: String,
+    may_be_retried: bool,
 }
 
 /// Runs all commands of a page, and reports every difference.
-fn run_page(page: &str) {
+fn run_commands_of_doc_page(page: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
     let steps = parse_commands(&std::fs::read_to_string(path).unwrap());
     assert!(steps.first().is_some_and(|step| step.command == "ringmq dev"), "{page}: no cluster");
@@ -105,7 +105,7 @@ fn run_page(page: &str) {
         let location = format!("{page}:{}: $ {}", step.line, step.command);
         let may_fail = steps.get(index + 1).is_some_and(|next| next.command == "echo $?");
         let is_right = |(actual, code): &(String, i32)| {
-            (*code == 0 || may_fail) && output_matches(&step.expected, actual)
+            (*code == 0 || may_fail) && output_matches(&step.expected_output, actual)
         };
         let mut run = |command: &str| {
             shell.run(command).unwrap_or_else(|output| {
@@ -129,14 +129,17 @@ fn run_page(page: &str) {
             let started_at = Instant::now();
             loop {
                 let result = run(&command);
-                if is_right(&result) || !step.repeats || started_at.elapsed() > COMMAND_TIMEOUT {
+                if is_right(&result)
+                    || !step.may_be_retried
+                    || started_at.elapsed() > COMMAND_TIMEOUT
+                {
                     break result;
                 }
                 std::thread::park_timeout(Duration::from_millis(50));
             }
         };
         if !is_right(&result) {
-            let expected = &step.expected;
+            let expected = &step.expected_output;
             let (actual, code) = result;
             differences +=
                 &format!("\n{location}\n--- expected\n{expected}--- actual, exit {code}\n{actual}");
@@ -171,10 +174,15 @@ fn parse_commands(page: &str) -> Vec<DocumentedCommand> {
         for (line, text) in lines.by_ref().take_while(|(_, text)| text.trim() != "```") {
             if let Some(command) = text.trim_start().strip_prefix("$ ") {
                 let command = command.to_owned();
-                steps.push(DocumentedCommand { line, command, expected: String::new(), repeats });
+                steps.push(DocumentedCommand {
+                    line,
+                    command,
+                    expected_output: String::new(),
+                    may_be_retried: repeats,
+                });
             } else {
                 let step = steps.last_mut().expect("a block starts with a command");
-                step.expected += &format!("{text}\n");
+                step.expected_output += &format!("{text}\n");
             }
         }
         repeats = false;

@@ -76,18 +76,18 @@ fn a_start_that_an_existing_group_ignores_is_reported() {
 #[test]
 fn only_filters_that_look_like_mistakes_cause_a_warning() {
     for tags in ["a,b", "a b", "a|b", "a OR b", "a && b", "x || a;b", "a*"] {
-        assert!(usage_notes::tags_note(tags).is_some(), "{tags}");
+        assert!(usage_notes::tag_looks_like_list_note(tags).is_some(), "{tags}");
     }
     for tags in ["*", "", "a", " a || b ", "a.b-c", "or"] {
-        assert_eq!(usage_notes::tags_note(tags), None, "{tags}");
+        assert_eq!(usage_notes::tag_looks_like_list_note(tags), None, "{tags}");
     }
     for sql in ["r = \"eu\"", "r<>eu", "r IN (\"eu\", \"us\")", "n > 1 AND (\"a-b\" = \"it's\")"] {
-        assert!(usage_notes::sql_note(sql).is_some(), "{sql}");
+        assert!(usage_notes::unquoted_sql_string_note(sql).is_some(), "{sql}");
     }
     let plain = ["r = 'a = b'", "'eu' = r", "\"a-b\" = 'x'", "a = TRUE", "a > b", "+a = +b"];
     let more = ["a = b + 1", "a + b = c", "a = 1e3", "r IN ('x', 'it''s')", "r = \"eu"];
     for sql in plain.into_iter().chain(more) {
-        assert_eq!(usage_notes::sql_note(sql), None, "{sql}");
+        assert_eq!(usage_notes::unquoted_sql_string_note(sql), None, "{sql}");
     }
 }
 
@@ -97,8 +97,11 @@ fn a_string_in_single_quotes_never_causes_a_warning() {
     let mut next = seeded_random(2);
     for _ in 0..2_000 {
         let text: String = (0..next(8)).map(|_| parts[next(parts.len())]).collect();
-        assert_eq!(usage_notes::sql_note(&format!("r = '{text}'")), None, "{text}");
-        assert!(usage_notes::sql_note(&format!("r = '{text}' OR s = eu")).is_some(), "{text}");
+        assert_eq!(usage_notes::unquoted_sql_string_note(&format!("r = '{text}'")), None, "{text}");
+        assert!(
+            usage_notes::unquoted_sql_string_note(&format!("r = '{text}' OR s = eu")).is_some(),
+            "{text}"
+        );
     }
 }
 

@@ -227,7 +227,7 @@ fn wait_until_read(pipe: impl AsFd, unread_max: u64) {
     });
 }
 
-fn freeze_after_a_message(dev: &DevCluster) {
+fn freeze_broker_after_a_message(dev: &DevCluster) {
     dev.run_ok(&split_args("topic consume t --from first --follow -n 1"));
     freeze(&dev.child);
 }
@@ -240,7 +240,7 @@ fn the_rest_of_a_file_is_kept_after_an_interrupt() {
     let lines: String = (0..400_000).map(|number| number.to_string() + "\n").collect();
     fs::write(&input, &lines).unwrap();
     let child = start_sending(&dev, fs::File::open(input).unwrap().into(), &failed);
-    freeze_after_a_message(&dev);
+    freeze_broker_after_a_message(&dev);
     send_signal(&child, Signal::TERM);
     send_signal(&dev.child, Signal::CONT);
     let text = expect_exit(&child.wait_with_output().unwrap(), 1);
@@ -278,7 +278,7 @@ fn interrupt_within_a_line(closes_pipe: bool) -> (String, String) {
     let child =
         start_sending(&dev, rest.try_clone().unwrap().into(), &directory.path().join("failed"));
     pipe.write_all(b"first\n").unwrap();
-    freeze_after_a_message(&dev);
+    freeze_broker_after_a_message(&dev);
     // More lines than may be in flight, so the last ones stay in the command's buffer.
     let lines = "ab\n".repeat(4200);
     pipe.write_all(format!("{lines}unfinished").as_bytes()).unwrap();
@@ -325,7 +325,7 @@ fn each_line_of_an_interrupted_pipe_is_stored_or_kept_or_still_in_the_pipe() {
     let (rest, mut pipe) = std::io::pipe().unwrap();
     let child = start_sending(&dev, rest.try_clone().unwrap().into(), &failed);
     pipe.write_all(b"first\n").unwrap();
-    freeze_after_a_message(&dev);
+    freeze_broker_after_a_message(&dev);
     // The lines fit into the pipe, are more than may be in flight, and no read ends at a line
     // boundary.
     let lines: String = (100_000..108_000).map(|number| number.to_string() + "\n").collect();

@@ -24,8 +24,8 @@ const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?1049l";
 /// `top` on a pseudo-terminal. It is killed if it is dropped.
 struct TopProcess {
     child: Child,
-    keyboard: File,
-    terminal: OwnedFd,
+    pty_master: File,
+    pty_slave: OwnedFd,
     original_modes: LocalModes,
     output: Receiver<Vec<u8>>,
     unread: Vec<u8>,
@@ -54,7 +54,14 @@ impl TopProcess {
                 let _ = sender.send(buffer[..count].to_vec());
             }
         });
-        TopProcess { child, keyboard, terminal, original_modes: modes, output, unread: Vec::new() }
+        TopProcess {
+            child,
+            pty_master: keyboard,
+            pty_slave: terminal,
+            original_modes: modes,
+            output,
+            unread: Vec::new(),
+        }
     }
 
     /// Returns the output before the next occurrence of a text.
@@ -76,13 +83,13 @@ impl TopProcess {
         frame.expect("it fits").split('\n').map(|line| line.trim_end().to_owned()).collect()
     }
 
-    fn assert_restored(&mut self, code: i32) {
+    fn assert_exit_restores_terminal(&mut self, code: i32) {
         assert_eq!(wait_for_exit(&mut self.child, TIMEOUT), Some(code));
         assert!(
             self.read_until(LEAVE_ALTERNATE_SCREEN).ends_with("\x1b[?25h"),
             "the cursor is shown"
         );
-        assert_eq!(tcgetattr(&self.terminal).unwrap().local_modes, self.original_modes);
+        assert_eq!(tcgetattr(&self.pty_slave).unwrap().local_modes, self.original_modes);
     }
 }
 
@@ -115,7 +122,7 @@ fn top_fits_the_terminal_and_restores_it() {
 
     let mut top = TopProcess::start(&dev, "--every 100ms --rows 50");
     for (height, width) in [(24, 80), (8, 60)] {
-        set_size(&top.terminal, height, width);
+        set_size(&top.pty_slave, height, width);
         let lines = top.next_frame(height.into());
         let at = |start: &str| lines.iter().position(|line| line.starts_with(start));
         assert!(lines.iter().all(|line| line.chars().count() <= width.into()), "{lines:#?}");
@@ -124,24 +131,24 @@ fn top_fits_the_terminal_and_restores_it() {
         assert!(lines[at("z-long").unwrap()].ends_with(" B"), "numbers stay: {lines:#?}");
         assert!(at("GROUP").is_some() && at("broker-a/0").is_some(), "{lines:#?}");
     }
-    top.keyboard.write_all(b"xq").unwrap();
-    top.assert_restored(0);
+    top.pty_master.write_all(b"xq").unwrap();
+    top.assert_exit_restores_terminal(0);
 
     // `top` also quits between two refreshes.
     let endings: [fn(&mut TopProcess); 2] = [
-        |top| top.keyboard.write_all(b"\x03").unwrap(),
+        |top| top.pty_master.write_all(b"\x03").unwrap(),
         |top| send_signal(&top.child, Signal::TERM),
     ];
     for end in endings {
         let mut top = TopProcess::start(&dev, "--every 1h");
         top.read_until("measuring");
         end(&mut top);
-        top.assert_restored(0);
+        top.assert_exit_restores_terminal(0);
     }
 
     let mut top = TopProcess::start(&dev, "--every 100ms --timeout 2s");
     top.next_frame(24);
     dev.stop(Signal::TERM);
-    top.assert_restored(5);
+    top.assert_exit_restores_terminal(5);
     top.read_until("error: ");
 }

@@ -28,7 +28,7 @@ const LOG_BYTES_MAX: u64 = 4 << 20;
 struct BundleArchive {
     tar: tar::Builder<GzEncoder<File>>,
     root_dir: String,
-    parts: Vec<BundleFileRow>,
+    files: Vec<BundleFileRow>,
     modified_s: u64,
 }
 
@@ -57,7 +57,7 @@ impl BundleArchive {
         header.set_mode(0o644);
         header.set_mtime(self.modified_s);
         self.tar.append_data(&mut header, format!("{}/{name}", self.root_dir), text.as_bytes())?;
-        self.parts.push(BundleFileRow { name: name.to_owned(), bytes: text.len() as u64, about });
+        self.files.push(BundleFileRow { name: name.to_owned(), bytes: text.len() as u64, about });
         Ok(())
     }
 }
@@ -77,10 +77,10 @@ pub(super) async fn run(
     })?;
     let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     let modified_s = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let mut archive = BundleArchive { tar, root_dir: directory, parts: Vec::new(), modified_s };
+    let mut archive = BundleArchive { tar, root_dir: directory, files: Vec::new(), modified_s };
     let filled = collect_diagnostics(&mut archive, args, check_host, global).await;
     let done = filled.and_then(|()| {
-        let BundleArchive { tar, parts, .. } = archive;
+        let BundleArchive { tar, files: parts, .. } = archive;
         tar.into_inner()?.finish()?.flush()?;
         Ok(parts)
     });

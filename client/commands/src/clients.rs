@@ -125,10 +125,11 @@ pub(super) async fn run(
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let response = offline::query_brokers(admin, global, async || match &args.broker {
-        Some(broker) => admin.clients_of(broker).await,
-        None => admin.clients().await,
-    });
+    let response =
+        offline::query_waiting_out_silent_brokers(admin, global, async || match &args.broker {
+            Some(broker) => admin.clients_of(broker).await,
+            None => admin.clients().await,
+        });
     let response = response.await;
     let mut offline = OfflineBrokers::in_cluster(admin).await?;
     if let Some(broker) = &args.broker {
@@ -138,7 +139,7 @@ pub(super) async fn run(
         if failure.exit == CommandExit::NotFound {
             failure.advice = BROKERS_ADVICE.to_owned();
         }
-        offline.qualify_not_found(failure)
+        offline.not_found_to_unreachable(failure)
     })?;
     clients.retain(|client| {
         args.topic.as_ref().is_none_or(|topic| client.consumes(topic))

@@ -44,18 +44,18 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
             moves::retire(broker, to, options, &admin, global).await
         }
         ClusterVerb::Moves { topic, cancel } => {
-            moves::list(topic.as_deref(), *cancel, &admin, global).await
+            moves::list_or_cancel_moves(topic.as_deref(), *cancel, &admin, global).await
         }
-        ClusterVerb::Finalize => finalize(&admin, global).await,
+        ClusterVerb::Finalize => finalize_upgrade(&admin, global).await,
         ClusterVerb::Undrain { broker } => {
-            admin.undrain(broker).await.map_err(broker_failure)?;
+            admin.undrain(broker).await.map_err(with_unknown_broker_advice)?;
             if !global.quiet {
                 eprintln!("{broker} accepts new messages and topics again");
             }
             Ok(())
         }
         ClusterVerb::Demote { broker } => {
-            admin.demote(broker).await.map_err(broker_failure)?;
+            admin.demote(broker).await.map_err(with_unknown_broker_advice)?;
             if !global.quiet {
                 let name = shell_quote(broker);
                 eprintln!("{broker} has no master: `ringmq cluster promote {name}` makes one");
@@ -72,7 +72,7 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
         ClusterVerb::Promote { broker, number, force } => {
             admin.promote(broker, *number, *force).await.map_err(|error| {
                 let has_controller = error.kind() == ringmq::ErrorKind::Unsupported;
-                let mut failure = broker_failure(error);
+                let mut failure = with_unknown_broker_advice(error);
                 if has_controller || failure.exit == CommandExit::Denied {
                     failure.advice = String::new();
                 } else if failure.exit != CommandExit::NotFound && !force {
@@ -96,9 +96,9 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
     }
 }
 
-async fn finalize(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
+async fn finalize_upgrade(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
     let effect = "makes the data directories of all brokers unreadable for 0.3.0";
-    ringmq_terminal::confirm::destructive(effect, global.yes)?;
+    ringmq_terminal::confirm::require_confirmation(effect, global.yes)?;
     admin.finalize_upgrade().await?;
     if !global.quiet {
         eprintln!("the upgrade is finalized");
@@ -110,7 +110,7 @@ async fn finalize(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandEr
 pub(super) const BROKERS_ADVICE: &str = "`ringmq cluster status` lists the brokers";
 
 /// The failure of a command that names a broker: "not found" means the broker.
-fn broker_failure(error: ringmq::Error) -> CommandError {
+fn with_unknown_broker_advice(error: ringmq::Error) -> CommandError {
     let mut failure = CommandError::from(error);
     if failure.exit == CommandExit::NotFound {
         failure.advice = BROKERS_ADVICE.to_owned();
@@ -128,7 +128,7 @@ pub(super) fn permission_denied(rejection: &QueryFailure) -> CommandError {
 }
 
 async fn drain(broker: &str, admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
-    admin.drain(broker).await.map_err(broker_failure)?;
+    admin.drain(broker).await.map_err(with_unknown_broker_advice)?;
     if !global.quiet {
         eprintln!(
             "{broker} accepts no new messages or topics; `ringmq cluster status` shows how much \
@@ -141,7 +141,7 @@ async fn drain(broker: &str, admin: &Admin, global: &GlobalOptions) -> Result<()
                 "it still accepts messages of fixed topics, which need this broker: {topics}"
             );
         }
-        let topics = table_locations::topics_on(admin, broker).await.join(", ");
+        let topics = table_locations::compacted_topics_on(admin, broker).await.join(", ");
         if !topics.is_empty() {
             eprintln!(
                 "warning: it keeps the gateways' state ({topics}). Without \
@@ -346,9 +346,12 @@ pub(super) async fn broker_states(admin: &Admin) -> Result<BrokerStates, Command
     let mut health = ClusterHealth::fetch(admin).await?;
     for BrokerProbe { status, shards, .. } in &mut health.probes {
         if let Some(shard) = shards.iter_mut().flatten().find(|shard| shard.drained) {
-            shard.behind +=
-                unstarted_backlog::count_on_drained(admin, &health.roster.connected, status)
-                    .await?;
+            shard.behind += unstarted_backlog::unstarted_backlog_on_drained(
+                admin,
+                &health.roster.connected,
+                status,
+            )
+            .await?;
         }
     }
     let connected = health.probes.iter().map(|probe| connected_row(probe, &health));
@@ -378,7 +381,7 @@ async fn show_status(admin: &Admin, global: &GlobalOptions) -> Result<(), Comman
 }
 
 /// The exit code of `cluster status` for a finding. Only `doctor` reports the other kinds.
-fn exit_code(kind: FindingKind) -> CommandExit {
+fn exit_code_for_finding(kind: FindingKind) -> CommandExit {
     match kind {
         FindingKind::BrokerOffline | FindingKind::BrokerUnresponsive | FindingKind::NoMaster => {
             CommandExit::Unreachable
@@ -389,13 +392,14 @@ fn exit_code(kind: FindingKind) -> CommandExit {
         | FindingKind::MessagesLost
         | FindingKind::SlaveFull
         | FindingKind::NotReplicating => CommandExit::Failed,
-        _ => CommandExit::Done,
+        _ => CommandExit::OutputClosed,
     }
 }
 
 /// Names all findings with this exit code, and gives the advice of the most urgent one.
 fn failure_from_findings(findings: &[Finding], exit: CommandExit) -> Option<CommandError> {
-    let found: Vec<&Finding> = findings.iter().filter(|it| exit_code(it.kind) == exit).collect();
+    let found: Vec<&Finding> =
+        findings.iter().filter(|it| exit_code_for_finding(it.kind) == exit).collect();
     let advice = found.first()?.advice.clone();
     let sentence = |it: &&Finding| {
         let link = if it.found.starts_with("offline") { " is" } else { ":" };
@@ -408,16 +412,18 @@ fn failure_from_findings(findings: &[Finding], exit: CommandExit) -> Option<Comm
 fn offline_row(offline: &OfflineBroker) -> BrokerStatusRow {
     let away_ms = offline.offline_for.map_or(0, milliseconds);
     let only_at_controller = || BrokerRow {
-        broker: offline.set.clone(),
-        broker_id: offline.number.map_or(0, |number| number.saturating_add(1)),
-        number: offline.number,
+        broker: offline.replica_set.clone(),
+        broker_id: offline.slave_number.map_or(0, |number| number.saturating_add(1)),
+        number: offline.slave_number,
         role: "slave",
         address: offline.address.clone(),
         last_heartbeat_ms: away_ms,
         ..BrokerRow::default()
     };
     let state = match offline.offline_for {
-        _ if offline.is_running => "away: not registered with the name servers".to_owned(),
+        _ if offline.heartbeats_to_controller => {
+            "away: not registered with the name servers".to_owned()
+        }
         Some(absent) => format!("away for {}", age(absent)),
         None => "away".to_owned(),
     };
@@ -448,15 +454,15 @@ fn connected_row(probe: &BrokerProbe, health: &ClusterHealth) -> BrokerStatusRow
 fn slave_state(slave: &BrokerProbe, replication: ReplicaSyncState) -> String {
     let state = match replication {
         ReplicaSyncState::InSync => "in sync".to_owned(),
-        ReplicaSyncState::Behind(lag_bytes) => format!("behind by {}", bytes(lag_bytes)),
-        ReplicaSyncState::Detached => {
+        ReplicaSyncState::BehindByBytes(lag_bytes) => format!("behind by {}", bytes(lag_bytes)),
+        ReplicaSyncState::NotFullyConnected => {
             "copies nothing: it is not connected to its master, or their logs conflict".to_owned()
         }
         ReplicaSyncState::NoMaster => "copies nothing: it has no master".to_owned(),
         ReplicaSyncState::Unknown(reason) => format!("unknown: {reason}"),
     };
     match (&slave.report, findings::slave_disk_full_reason(slave)) {
-        (Err(failure), _) if !failure.is_rejection() => failure.reason.clone(),
+        (Err(failure), _) if !failure.is_denied_or_unsupported() => failure.reason.clone(),
         (_, Some(full)) => format!("{state}: {full}"),
         (_, None) => state,
     }

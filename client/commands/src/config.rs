@@ -142,7 +142,7 @@ fn parse_retention(key: &str, text: &str) -> Option<u128> {
 #[derive(Debug, PartialEq, Eq)]
 enum RetentionCut {
     /// Most stored messages would be deleted.
-    Sharp,
+    DeletesMostMessages,
     /// There was no limit, so it is unknown whether any message would be deleted.
     FromUnlimited,
 }
@@ -152,12 +152,12 @@ fn retention_cut(key: &str, before: &str, after: &str) -> Option<RetentionCut> {
     match (parse_retention(key, before)?, parse_retention(key, after)?) {
         (_, 0) => None,
         (0, _) => Some(RetentionCut::FromUnlimited),
-        (before, after) => (after < before / factor).then_some(RetentionCut::Sharp),
+        (before, after) => (after < before / factor).then_some(RetentionCut::DeletesMostMessages),
     }
 }
 
 /// Asks once for confirmation if these changes cut the retention of a broker.
-fn confirm_retention(
+fn confirm_retention_cut(
     name: &str,
     changes: &[&BrokerSetting],
     yes: bool,
@@ -166,10 +166,10 @@ fn confirm_retention(
     for BrokerSetting { key, value, before, .. } in changes {
         let before = before.as_deref().unwrap_or_default();
         match retention_cut(key, before, value) {
-            Some(RetentionCut::Sharp) => {
+            Some(RetentionCut::DeletesMostMessages) => {
                 let effect =
                     format!("deletes messages of {name}: {key} falls from {before} to {value}");
-                return confirm::destructive(&effect, yes);
+                return confirm::require_confirmation(&effect, yes);
             }
             Some(RetentionCut::FromUnlimited) => {
                 possible_effect = Some(format!(
@@ -179,7 +179,7 @@ fn confirm_retention(
             None => {}
         }
     }
-    possible_effect.map_or(Ok(()), |effect| confirm::if_interactive(&effect, yes))
+    possible_effect.map_or(Ok(()), |effect| confirm::confirm_if_interactive(&effect, yes))
 }
 
 async fn change_settings(
@@ -214,14 +214,14 @@ async fn change_settings(
         match dry_run_result {
             Ok(changed) => planned.push((broker, changed)),
             Err(error) if is_replicated && broker.broker_id != 0 && error.is_retryable() => {
-                warn_unconfirmed(broker, &error);
+                warn_slave_missed_change(broker, &error);
             }
             Err(error) => return Err(rejected(error)),
         }
     }
     if !dry_run {
         let changes: Vec<_> = planned.iter().flat_map(|(_, changed)| changed).collect();
-        confirm_retention(name, &changes, global.yes)?;
+        confirm_retention_cut(name, &changes, global.yes)?;
     }
     let mut rows = Vec::new();
     for (broker, mut changed) in planned {
@@ -231,7 +231,7 @@ async fn change_settings(
                 Ok(_) if is_replicated && broker.broker_id != 0 => {}
                 Ok(done) => changed = done,
                 Err(error) if is_replicated && broker.broker_id != 0 => {
-                    warn_unconfirmed(broker, &error);
+                    warn_slave_missed_change(broker, &error);
                     continue;
                 }
                 Err(error) => return Err(rejected(error)),
@@ -253,7 +253,7 @@ async fn change_settings(
 /// The release whose replicas each have their own settings.
 const UNREPLICATED_RELEASE: &str = "0.2.0";
 
-fn warn_unconfirmed(slave: &BrokerStatus, error: &ringmq::Error) {
+fn warn_slave_missed_change(slave: &BrokerStatus, error: &ringmq::Error) {
     eprintln!(
         "warning: slave {} gets the change when it replicates from its master again: {}",
         slave.broker_id - 1,
@@ -269,7 +269,10 @@ mod tests {
     fn a_retention_of_zero_is_unlimited() {
         assert_eq!(retention_cut("retention", "72h", "0s"), None);
         assert_eq!(retention_cut("retention", "0s", "72h"), Some(RetentionCut::FromUnlimited));
-        assert_eq!(retention_cut("retention", "24h", "10m"), Some(RetentionCut::Sharp));
+        assert_eq!(
+            retention_cut("retention", "24h", "10m"),
+            Some(RetentionCut::DeletesMostMessages)
+        );
         assert_eq!(retention_cut("retention", "72h", "24h"), None);
     }
 }

@@ -77,7 +77,7 @@ pub fn resolve_tls(global: &GlobalOptions) -> Result<Option<Tls>, CommandError> 
 
 /// Connects to the cluster. Waits for the name server and the first broker of one that is starting.
 pub async fn connect(global: &GlobalOptions) -> Result<Client, CommandError> {
-    connect_tracing(global, false).await
+    connect_with_message_trace(global, false).await
 }
 
 /// Connects to the name servers. Waits for one that is starting. With `trace`, the client traces
@@ -124,7 +124,7 @@ pub(crate) async fn connect_name_servers(
 }
 
 /// Like [`connect`]. With `trace`, the client traces all of its messages.
-pub(crate) async fn connect_tracing(
+pub(crate) async fn connect_with_message_trace(
     global: &GlobalOptions,
     trace: bool,
 ) -> Result<Client, CommandError> {

@@ -23,7 +23,7 @@ use ringmq::{
 };
 
 use super::offline::OfflineBrokers;
-use super::{CLOSE_TIMEOUT, close_client, connect_tracing, stdout};
+use super::{CLOSE_TIMEOUT, close_client, connect_with_message_trace, stdout};
 use ringmq_args::values::QueuePositionArg;
 use ringmq_args::{GlobalOptions, TopicConsumeArgs};
 use ringmq_inspect::record_json::write_json;
@@ -43,7 +43,7 @@ pub(super) async fn run(
     args: &TopicConsumeArgs,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let client = connect_tracing(global, args.trace).await?;
+    let client = connect_with_message_trace(global, args.trace).await?;
     let admin = client.admin();
     let from = range::resolve_start(args)?;
     let is_whole_topic = args.queues.is_empty() && args.broker.is_none();
@@ -56,7 +56,7 @@ pub(super) async fn run(
     let ends =
         if needs_ends { range::end_offsets(args, global, &admin).await? } else { HashMap::new() };
     let offline = if args.follow {
-        OfflineBrokers::or_silent_with_topic(&args.topic, &admin).await?
+        OfflineBrokers::offline_or_silent_with_topic(&args.topic, &admin).await?
     } else {
         OfflineBrokers::with_topic(&args.topic, &admin).await?
     };
@@ -92,10 +92,10 @@ pub(super) async fn run(
         consumer,
         args,
         global,
-        ends,
+        end_offsets: ends,
         missed_log: missed_log.clone(),
-        printed: 0,
-        first_unprinted: BTreeMap::new(),
+        printed_count: 0,
+        first_unprinted_offsets: BTreeMap::new(),
         pending_write: None,
         uncommitted_since: None,
     };
@@ -123,11 +123,11 @@ struct MessagePrinter<'a> {
     consumer: PullConsumer,
     args: &'a TopicConsumeArgs,
     global: &'a GlobalOptions,
-    ends: EndOffsetTracker,
+    end_offsets: EndOffsetTracker,
     missed_log: MissedMessageLog,
-    printed: u64,
+    printed_count: u64,
     /// First offset of each queue's messages that were polled and are not printed yet.
-    first_unprinted: BTreeMap<Queue, u64>,
+    first_unprinted_offsets: BTreeMap<Queue, u64>,
     /// Text that is being written, and for each queue the first offset that was polled with it and
     /// is not in the text.
     pending_write: Option<(stdout::PendingStdoutWrite, BTreeMap<Queue, u64>)>,
@@ -164,8 +164,8 @@ impl MessagePrinter<'_> {
             () = deadline => {}
         }
         self.warn_filtered_consumed();
-        let elsewhere = self.ends.unread_queue_count();
-        if copied.is_some() && elsewhere > 0 && !self.args.follow && self.is_below_count() {
+        let elsewhere = self.end_offsets.unfinished_queue_count();
+        if copied.is_some() && elsewhere > 0 && !self.args.follow && self.is_below_message_limit() {
             let queues = count(elsewhere as u64, "queue");
             eprintln!("{queues} not read: other members of the group own them");
         }
@@ -185,15 +185,16 @@ impl MessagePrinter<'_> {
     }
 
     /// Whether more messages may be printed.
-    fn is_below_count(&self) -> bool {
-        self.args.count.is_none_or(|max| self.printed < max)
+    fn is_below_message_limit(&self) -> bool {
+        self.args.count.is_none_or(|max| self.printed_count < max)
     }
 
     async fn poll_and_print(&mut self) -> Result<(), CommandError> {
         let commits_skipped =
             self.args.group.is_some() && filter_from_args(self.args) != Filter::all();
         let mut positions = Vec::new();
-        while self.is_below_count() && (self.args.follow || !self.ends.are_reached(&self.consumer))
+        while self.is_below_message_limit()
+            && (self.args.follow || !self.end_offsets.are_reached(&self.consumer))
         {
             let records = match self.consumer.poll(POLL_TIMEOUT).await {
                 Err(error) => {
@@ -222,7 +223,7 @@ impl MessagePrinter<'_> {
                 self.missed_log.print_pending();
             }
             if is_idle && !self.args.follow {
-                self.ends.check_progress(&mut self.consumer, self.printed).await?;
+                self.end_offsets.check_progress(&mut self.consumer, self.printed_count).await?;
             }
         }
         Ok(())
@@ -232,16 +233,16 @@ impl MessagePrinter<'_> {
         let mut text = Vec::new();
         let mut unprinted = BTreeMap::new();
         let mut requests = Vec::new();
-        let before = self.printed;
+        let before = self.printed_count;
         for record in &records {
             let queue = record.queue();
             let offset = record.offset();
-            record_first_offset(&mut self.first_unprinted, queue, offset);
-            let is_past_end = !self.args.follow && self.ends.is_past_end(queue, offset);
-            if is_past_end || !self.is_below_count() {
+            record_first_offset(&mut self.first_unprinted_offsets, queue, offset);
+            let is_past_end = !self.args.follow && self.end_offsets.is_past_end(queue, offset);
+            if is_past_end || !self.is_below_message_limit() {
                 record_first_offset(&mut unprinted, queue, offset);
             } else {
-                self.printed += 1;
+                self.printed_count += 1;
                 format_record(record, self.args, self.global.output, &mut text);
                 if record.wants_reply() {
                     requests.push(record);
@@ -249,12 +250,12 @@ impl MessagePrinter<'_> {
             }
         }
         if text.is_empty() {
-            self.first_unprinted = unprinted;
+            self.first_unprinted_offsets = unprinted;
         } else {
             self.pending_write = Some((stdout::begin_write(text), unprinted));
             self.finish_writing().await?;
         }
-        if self.args.group.is_some() && self.printed > before {
+        if self.args.group.is_some() && self.printed_count > before {
             self.uncommitted_since.get_or_insert_with(Instant::now);
         }
         self.rewind_unprinted().await?;
@@ -281,21 +282,21 @@ impl MessagePrinter<'_> {
         if let Some((_, unprinted)) = self.pending_write.take()
             && written.is_ok()
         {
-            self.first_unprinted = unprinted;
+            self.first_unprinted_offsets = unprinted;
         }
         Ok(written?)
     }
 
     /// Seeks back to messages that were polled and not printed, and pauses their queues.
     async fn rewind_unprinted(&mut self) -> Result<(), CommandError> {
-        while let Some((queue, offset)) = self.first_unprinted.first_key_value() {
+        while let Some((queue, offset)) = self.first_unprinted_offsets.first_key_value() {
             self.consumer.pause(queue);
             match self.consumer.seek(queue, SeekTo::Offset(*offset)).await {
                 // Another member has the queue now, and starts at the last commit.
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 sought => sought?,
             }
-            self.first_unprinted.pop_first();
+            self.first_unprinted_offsets.pop_first();
         }
         Ok(())
     }

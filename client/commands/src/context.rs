@@ -93,7 +93,7 @@ fn warn_if_overridden(all: &ContextsFile) {
     let Some(current) = &all.current else { return };
     let other = contexts::env_var(contexts::CONTEXT_ENV_VAR).filter(|name| name != current);
     if let Some(variable) =
-        other.map(|_| contexts::CONTEXT_ENV_VAR).or_else(contexts::address_variable)
+        other.map(|_| contexts::CONTEXT_ENV_VAR).or_else(contexts::active_namesrv_env_var)
     {
         print_note(&format!("commands do not use the context {current} while {variable} is set"));
     }

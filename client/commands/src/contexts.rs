@@ -59,7 +59,7 @@ impl ContextsFile {
                           which password_file names";
             CommandError::new(format!("cannot read {}: {reason}", path.display()), advice)
         };
-        let text = match ringmq_service::settings::read(&path) {
+        let text = match ringmq_service::settings::read_config_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
             read => read.map_err(|error| read_error(error.to_string()))?,
         };
@@ -114,13 +114,13 @@ impl ContextsFile {
 
 /// Fills in, from the selected context, the connection options that neither flags nor the
 /// environment set.
-pub fn apply(
+pub fn fill_options_from_context(
     noun: &TopLevelCommand,
     mut global: GlobalOptions,
 ) -> Result<GlobalOptions, CommandError> {
     let chosen = global.context.clone().or_else(|| env_var(CONTEXT_ENV_VAR));
-    let has_address = global.namesrv.is_some() || has_own_address(noun);
-    let overriding = address_variable();
+    let has_address = global.namesrv.is_some() || has_pass_through_namesrv(noun);
+    let overriding = active_namesrv_env_var();
     if !connects_to_cluster(noun) || (chosen.is_none() && (has_address || overriding.is_some())) {
         return Ok(global);
     }
@@ -204,7 +204,7 @@ pub fn check_password_file(file: &Path) -> Result<(), CommandError> {
 }
 
 /// The environment variable that gives commands an address, if one is set.
-pub fn address_variable() -> Option<&'static str> {
+pub fn active_namesrv_env_var() -> Option<&'static str> {
     ["NAMESRV_ADDR", "RINGMQ_NAMESRV_URL"].into_iter().find(|name| env_var(name).is_some())
 }
 
@@ -235,7 +235,7 @@ fn connects_to_cluster(noun: &TopLevelCommand) -> bool {
 }
 
 /// Whether the address is among options that are passed on unparsed.
-fn has_own_address(noun: &TopLevelCommand) -> bool {
+fn has_pass_through_namesrv(noun: &TopLevelCommand) -> bool {
     match noun {
         #[cfg(target_os = "linux")]
         TopLevelCommand::Bench(bench) => {

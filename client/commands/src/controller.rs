@@ -3,7 +3,7 @@
 use ringmq::{
     Admin, BrokerSetStatus, ControllerServer, ControllerStatus, ErrorKind, ReplicaStatus,
 };
-pub(super) use ringmq_inspect::elections::{is_unreachable, master_fault};
+pub(super) use ringmq_inspect::elections::{is_unreachable, master_fault_and_advice};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -107,12 +107,15 @@ impl From<&BrokerSetStatus> for ReplicaSetRow {
             _ if !rivals.is_empty() => {
                 format!("replicas {} both claim to be the master", rivals.join(" and "))
             }
-            Some(epoch) => match master_fault(set) {
+            Some(epoch) => match master_fault_and_advice(set) {
                 Some((fault, _)) => fault,
                 None => format!("elects a master for epoch {epoch}"),
             },
             None => {
-                match master_fault(set).map(|(fault, _)| fault).or_else(|| describe_degraded(set)) {
+                match master_fault_and_advice(set)
+                    .map(|(fault, _)| fault)
+                    .or_else(|| describe_degraded(set))
+                {
                     Some(fault) => fault,
                     None if set.loss_accepted => "ok, a loss was accepted".to_owned(),
                     None => "ok".to_owned(),
@@ -204,7 +207,7 @@ const REPLICA_COLUMNS: &[ListColumn<ReplicaTableRow>] = &[
 pub(super) async fn show(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
     let status = admin.controller().await.map_err(controller_failure)?;
     let are_all_named =
-        names_at_least(&resolve_name_servers(global)?.addresses, status.servers.len());
+        lists_at_least_n_servers(&resolve_name_servers(global)?.addresses, status.servers.len());
     let name_server = |server| ControllerNodeRow::new(server, status.leader, are_all_named);
     let row = ControllerRow {
         leader: status.leader,
@@ -225,7 +228,7 @@ pub(super) async fn show(admin: &Admin, global: &GlobalOptions) -> Result<(), Co
         }
     }
     check_quorum(&status)?;
-    let found = status.sets.iter().find_map(|set| Some((&set.name, master_fault(set)?)));
+    let found = status.sets.iter().find_map(|set| Some((&set.name, master_fault_and_advice(set)?)));
     found.map_or(Ok(()), |(name, (fault, advice))| {
         Err(CommandError {
             exit: CommandExit::Unreachable,
@@ -235,7 +238,7 @@ pub(super) async fn show(admin: &Admin, global: &GlobalOptions) -> Result<(), Co
 }
 
 /// Whether a value of `--namesrv` names this many name servers. A URL is taken to list all of them.
-fn names_at_least(addresses: &str, count: usize) -> bool {
+fn lists_at_least_n_servers(addresses: &str, count: usize) -> bool {
     ringmq_addresses::is_url(addresses) || ringmq_addresses::split(addresses).count() >= count
 }
 
@@ -285,7 +288,7 @@ pub(super) async fn continue_unreplicated(
         "lets the master of {set} accept messages without replication; they are lost if another \
          broker of the replica set becomes the master"
     );
-    confirm::destructive(&effect, global.yes)?;
+    confirm::require_confirmation(&effect, global.yes)?;
     admin.go_on_alone(set).await?;
     if !global.quiet {
         eprintln!("the master of {set} accepts messages again; start the name servers soon");
@@ -308,12 +311,12 @@ pub(super) fn controller_failure(error: ringmq::Error) -> CommandError {
 
 #[cfg(test)]
 mod tests {
-    use super::names_at_least;
+    use super::lists_at_least_n_servers;
 
     #[test]
     fn name_servers_are_counted_as_the_client_does() {
-        assert!(names_at_least("a:1,b:1;c:1", 3));
-        assert!(names_at_least("http://names.example/list", 3));
-        assert!(!names_at_least("a:1;b:1;", 3));
+        assert!(lists_at_least_n_servers("a:1,b:1;c:1", 3));
+        assert!(lists_at_least_n_servers("http://names.example/list", 3));
+        assert!(!lists_at_least_n_servers("a:1;b:1;", 3));
     }
 }

@@ -83,7 +83,10 @@ async fn ls(client: &Client, global: &GlobalOptions) -> Result<(), CommandError>
     let queries = topics.map(async |topic| {
         let group = topic.strip_prefix(PREFIX).unwrap_or(&topic).to_owned();
         (
-            offline::query_brokers(&admin, global, async || admin.dead_letters(&group).await).await,
+            offline::query_waiting_out_silent_brokers(&admin, global, async || {
+                admin.dead_letters(&group).await
+            })
+            .await,
             group,
         )
     });
@@ -218,7 +221,8 @@ async fn resend(
         |(dead_letter, _): &(Record, bool)| args.all || seen.insert(dead_letter.message_id());
     let dead_letters: Vec<Record> =
         dead_letters.into_iter().filter(should_resend).map(|it| it.0).collect();
-    let other_groups = other_groups(&client.admin(), &args.group, &dead_letters).await.ok();
+    let other_groups =
+        other_groups_of_origin_topics(&client.admin(), &args.group, &dead_letters).await.ok();
     let affected = match &other_groups {
         Some(groups) if groups.is_empty() => None,
         Some(groups) => Some(Vec::from_iter(groups.iter().cloned()).join(", ")),
@@ -229,7 +233,7 @@ async fn resend(
         eprintln!(
             "warning: the messages also reach {affected} again; `ringmq dlq retry` reaches only {group}"
         );
-        confirm::if_interactive("sends duplicates to other groups", global.yes)?;
+        confirm::confirm_if_interactive("sends duplicates to other groups", global.yes)?;
     }
     let messages = resend_records(client, &dead_letters, global).await?;
     if global.output == OutputFormat::Json {
@@ -245,7 +249,7 @@ async fn resend(
 }
 
 /// The other groups that consume the topics which these dead letters came from.
-async fn other_groups(
+async fn other_groups_of_origin_topics(
     admin: &Admin,
     group: &str,
     dead_letters: &[Record],
@@ -281,7 +285,7 @@ async fn select_dead_letters(
     .await?;
     let found: HashSet<MessageId> = dead_letters.iter().map(|(it, _)| it.message_id()).collect();
     match args.ids.iter().find(|id| !found.contains(&MessageId::of(id))) {
-        Some(missing) => Err(offline.qualify_not_found(CommandError::not_found(
+        Some(missing) => Err(offline.not_found_to_unreachable(CommandError::not_found(
             format!("{group} has no dead letter {missing}; nothing was changed"),
             format!("`ringmq dlq show {group}` lists them"),
         ))),
@@ -356,12 +360,16 @@ async fn locate_dead_letters(
     group: &str,
     global: &GlobalOptions,
 ) -> Result<(Vec<DeadLetters>, OfflineBrokers), CommandError> {
-    match offline::query_brokers(admin, global, async || admin.dead_letters(group).await).await {
+    match offline::query_waiting_out_silent_brokers(admin, global, async || {
+        admin.dead_letters(group).await
+    })
+    .await
+    {
         Ok(queues) => {
             Ok((queues, OfflineBrokers::with_topic(&format!("{PREFIX}{group}"), admin).await?))
         }
         Err(failure) if failure.exit == CommandExit::NotFound => {
-            Err(OfflineBrokers::in_cluster(admin).await?.qualify_not_found(
+            Err(OfflineBrokers::in_cluster(admin).await?.not_found_to_unreachable(
                 CommandError::not_found(
                     format!("the group {group} has no dead letters"),
                     "`ringmq dlq ls` lists the groups that have some",

@@ -13,7 +13,9 @@ use ringmq_terminal::failure::{CommandError, CommandExit, error_chain};
 use ringmq_terminal::output::age;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::controller::{check_quorum, controller_failure, is_unreachable, master_fault};
+use super::controller::{
+    check_quorum, controller_failure, is_unreachable, master_fault_and_advice,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -62,7 +64,7 @@ pub(super) async fn run(
     let timeout_message =
         format!("replica {number} of {set} was elected, but did not serve within {}", age(timeout));
     let check = async || {
-        let serving = check_serving(admin, set, &master.address, epoch).await;
+        let serving = check_new_master_serves(admin, set, &master.address, epoch).await;
         serving.map_err(|reason| CommandError::new(reason, START_ADVICE))
     };
     poll_until_ok(timeout, &timeout_message, check).await?;
@@ -113,7 +115,7 @@ async fn elected_master(
 
 /// Describes what the election of a replica set is waiting for.
 fn election_blocker(set: &BrokerSetStatus) -> CommandError {
-    if let Some((fault, advice)) = master_fault(set) {
+    if let Some((fault, advice)) = master_fault_and_advice(set) {
         return CommandError::new(fault, advice);
     }
     let members = set.replicas.iter().filter(|replica| replica.in_sync).map(|replica| {
@@ -127,7 +129,12 @@ fn election_blocker(set: &BrokerSetStatus) -> CommandError {
 }
 
 /// Checks that clients find the master of this epoch at its address, and that it accepts messages.
-async fn check_serving(admin: &Admin, set: &str, address: &str, epoch: u32) -> Result<(), String> {
+async fn check_new_master_serves(
+    admin: &Admin,
+    set: &str,
+    address: &str,
+    epoch: u32,
+) -> Result<(), String> {
     let brokers = admin.brokers().await.map_err(|error| error_chain(&error))?;
     if !brokers.iter().any(|it| it.broker == set && it.broker_id == 0 && it.address == address) {
         return Err("it has not registered as the master with the name servers".to_owned());

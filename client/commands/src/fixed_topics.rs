@@ -15,15 +15,15 @@ const NAMES_MAX: usize = 10;
 #[derive(Debug, Default)]
 pub(crate) struct OrderedTopicSurvey {
     /// FIFO and compacted topics that are not fixed, each with its number of brokers.
-    pub(crate) unfixed: BTreeMap<String, usize>,
+    pub(crate) unfixed_topic_broker_counts: BTreeMap<String, usize>,
     /// Brokers that no name server knows, each with the fixed topics that have queues there.
-    pub(crate) missing: BTreeMap<String, Vec<String>>,
+    pub(crate) topics_by_missing_broker: BTreeMap<String, Vec<String>>,
     /// Fixed topics, each with the brokers outside its layout that have messages of it. Brokers
     /// resolve conflicting layouts when they sync, so these messages are the only sign of a
     /// conflict.
-    pub(crate) conflicts: BTreeMap<String, Vec<String>>,
+    pub(crate) brokers_outside_layout: BTreeMap<String, Vec<String>>,
     /// The routes of all fixed topics.
-    routes: Vec<TopicRoute>,
+    fixed_topic_routes: Vec<TopicRoute>,
 }
 
 impl OrderedTopicSurvey {
@@ -37,22 +37,26 @@ impl OrderedTopicSurvey {
         for topic in lists.into_iter().flatten().flatten() {
             if topic.fixed {
                 fixed.insert(topic.name);
-            } else if is_ordered(&topic) {
-                *survey.unfixed.entry(topic.name).or_default() += 1;
+            } else if is_fifo_or_compacted(&topic) {
+                *survey.unfixed_topic_broker_counts.entry(topic.name).or_default() += 1;
             }
         }
-        survey.unfixed.retain(|name, _| !fixed.contains(name));
+        survey.unfixed_topic_broker_counts.retain(|name, _| !fixed.contains(name));
         let queries = fixed.iter().map(async |topic| admin.route(topic).await);
         let routes: Vec<_> = stream::iter(queries).buffered(CONCURRENT_QUERIES).collect().await;
         for route in routes.into_iter().flatten() {
             for broker in missing_brokers(&route) {
-                survey.missing.entry(broker).or_default().push(route.topic.to_string());
+                survey
+                    .topics_by_missing_broker
+                    .entry(broker)
+                    .or_default()
+                    .push(route.topic.to_string());
             }
             let outside = brokers_outside_layout(admin, &route).await;
             if !outside.is_empty() {
-                survey.conflicts.insert(route.topic.to_string(), outside);
+                survey.brokers_outside_layout.insert(route.topic.to_string(), outside);
             }
-            survey.routes.push(route);
+            survey.fixed_topic_routes.push(route);
         }
         survey
     }
@@ -76,13 +80,13 @@ async fn brokers_outside_layout(admin: &Admin, route: &TopicRoute) -> Vec<String
 pub(super) async fn topics_only_on(admin: &Admin, broker: &str) -> Vec<String> {
     let is_only_there =
         |route: &&TopicRoute| route.queues().iter().all(|queue| **queue.host() == *broker);
-    let routes = OrderedTopicSurvey::collect(admin).await.routes;
+    let routes = OrderedTopicSurvey::collect(admin).await.fixed_topic_routes;
     routes.iter().filter(is_only_there).map(|route| route.topic.to_string()).collect()
 }
 
 /// Whether a topic is FIFO or compacted. System topics are excluded: each is on one broker, so its
 /// keys never move.
-fn is_ordered(topic: &TopicDescription) -> bool {
+fn is_fifo_or_compacted(topic: &TopicDescription) -> bool {
     (topic.message_type == MessageType::Fifo || topic.latest_per_key)
         && !topic.name.starts_with("RMQ_SYS_")
 }

@@ -136,9 +136,11 @@ fn delay_sparkline(delays_ms: &[u64]) -> String {
 }
 
 async fn ls(prefix: &str, admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
-    let names = offline::query_brokers(admin, global, async || admin.groups(prefix).await)
-        .await?
-        .into_iter();
+    let names = offline::query_waiting_out_silent_brokers(admin, global, async || {
+        admin.groups(prefix).await
+    })
+    .await?
+    .into_iter();
     // The plain table needs only the names. Older brokers do not provide the statistics.
     let known = match global.output {
         OutputFormat::Table => Vec::new(),
@@ -395,22 +397,26 @@ async fn describe(
 ) -> Result<(), CommandError> {
     let bounds = LagBounds::default();
     let bounds = at_most.map_or(bounds, |messages| bounds.messages(messages));
-    let response =
-        offline::query_brokers(admin, global, async || admin.lag_within(group, bounds).await).await;
+    let response = offline::query_waiting_out_silent_brokers(admin, global, async || {
+        admin.lag_within(group, bounds).await
+    })
+    .await;
     let offline = OfflineBrokers::in_cluster(admin).await?;
-    let lag = response.map_err(|failure| offline.qualify_not_found(failure))?;
+    let lag = response.map_err(|failure| offline.not_found_to_unreachable(failure))?;
     let mut rows: Vec<QueueLagRow> = lag.iter().map(lag_row).collect();
     let mut total = total_row(&GroupLag::of(group, &lag));
     total.lag_is_at_least |= !offline.names().is_empty();
     // Errors are ignored: offline brokers are reported below.
-    for stats in unstarted_backlog::unread_queues(admin, &lag).await.unwrap_or_default() {
-        let row = unread_row(stats);
+    for stats in unstarted_backlog::queues_missing_from_lag(admin, &lag).await.unwrap_or_default() {
+        let row = never_consumed_queue_row(stats);
         total.lag_messages += row.lag_messages;
         total.ready_messages += row.ready_messages;
         rows.push(row);
     }
     // The lag is shown even if its cause cannot be determined.
-    let cause = ringmq_inspect::cause::explain(admin, group, late_after).await.unwrap_or_default();
+    let cause = ringmq_inspect::cause::explain_group_lag(admin, group, late_after)
+        .await
+        .unwrap_or_default();
     if global.output == OutputFormat::Json {
         let cause_text = cause.map(|cause| cause.to_string());
         let total = serde_json::json!(total);
@@ -450,7 +456,7 @@ fn total_row(all: &GroupLag) -> LagTotalRow {
 }
 
 /// The row of a queue that the group has not begun to read.
-fn unread_row(stats: QueueStats) -> QueueLagRow {
+fn never_consumed_queue_row(stats: QueueStats) -> QueueLagRow {
     let messages = stats.max_offset - stats.min_offset;
     QueueLagRow {
         topic: stats.queue.topic.to_string(),
@@ -578,10 +584,12 @@ async fn show_members(
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let response =
-        offline::query_brokers(admin, global, async || admin.describe_group(group).await).await;
+    let response = offline::query_waiting_out_silent_brokers(admin, global, async || {
+        admin.describe_group(group).await
+    })
+    .await;
     let offline = OfflineBrokers::in_cluster(admin).await?;
-    let description = response.map_err(|failure| offline.qualify_not_found(failure))?;
+    let description = response.map_err(|failure| offline.not_found_to_unreachable(failure))?;
     offline.warn("members and queues there are not shown");
     // Older brokers cannot list clients. Their members are shown without client details.
     let clients = admin.clients().await.unwrap_or_default();
@@ -665,7 +673,7 @@ async fn rm(group: &str, admin: &Admin, global: &GlobalOptions) -> Result<(), Co
         "deletes the group {group}, which has {}, and its committed offsets",
         output::count(description.members.len() as u64, "member")
     );
-    confirm::destructive(&effect, global.yes)?;
+    confirm::require_confirmation(&effect, global.yes)?;
     admin.delete_group(group).await?;
     if !global.quiet {
         eprintln!("deleted {group}");

@@ -24,7 +24,7 @@ pub(super) async fn run(
             "permanently gives {topic} {queues} queues instead of {before}, and sends message \
              groups to other queues"
         );
-        confirm::destructive(&effect, global.yes)?;
+        confirm::require_confirmation(&effect, global.yes)?;
     }
     admin.grow_topic(topic, factor).await?;
     if global.output == OutputFormat::Json {

@@ -49,7 +49,7 @@ mod unstarted_backlog;
 mod user;
 
 use connection::{
-    CLOSE_TIMEOUT, close_client, connect_name_servers, connect_tracing, with_wait_notice,
+    CLOSE_TIMEOUT, close_client, connect_name_servers, connect_with_message_trace, with_wait_notice,
 };
 pub use connection::{
     NameServerTarget, block_on_command, connect, connect_admin, resolve_name_servers, resolve_tls,

@@ -17,8 +17,8 @@ pub(super) struct LineReader<R> {
     /// Longest allowed line, without its newline.
     bytes_max: usize,
     has_ended: bool,
-    /// Whether [`LineReader::next_bytes`] has returned only the beginning of a line that is too long.
-    is_split: bool,
+    /// Whether [`LineReader::next_raw_line_or_part`] has returned only the beginning of a line that is too long.
+    is_within_overlong_line: bool,
 }
 
 /// Input that was read from the stream, but not yet returned.
@@ -26,7 +26,7 @@ pub(super) struct LineReader<R> {
 pub(super) struct BufferedInput {
     pub(super) lines: Vec<Vec<u8>>,
     /// The bytes after these lines, if they cannot be sent.
-    pub(super) rejected: Vec<u8>,
+    pub(super) unsendable_tail: Vec<u8>,
 }
 
 /// Why there is no next line.
@@ -45,7 +45,7 @@ impl<R: AsyncRead + Unpin> LineReader<R> {
             partial_line: Vec::new(),
             bytes_max,
             has_ended: false,
-            is_split: false,
+            is_within_overlong_line: false,
         }
     }
 
@@ -86,20 +86,20 @@ impl<R: AsyncRead + Unpin> LineReader<R> {
         let mut lines: Vec<_> =
             self.partial_line.split(|byte| *byte == b'\n').map(Vec::from).collect();
         self.partial_line = lines.pop().unwrap_or_default();
-        self.is_split &= lines.is_empty();
-        lines.extend(self.finish_line());
+        self.is_within_overlong_line &= lines.is_empty();
+        lines.extend(self.finish_line_without_waiting());
         let mut rejected = Vec::new();
         if is_rejected || self.is_too_long() {
             rejected = std::mem::take(&mut self.partial_line);
         } else if self.has_ended && !self.partial_line.is_empty() {
             lines.push(std::mem::take(&mut self.partial_line));
         }
-        BufferedInput { lines, rejected }
+        BufferedInput { lines, unsendable_tail: rejected }
     }
 
     /// Reads up to the newline of the partial line if that needs no wait, so that the stream's next
     /// reader starts with a complete line. A line that is too long may never end, and stays split.
-    fn finish_line(&mut self) -> Option<Vec<u8>> {
+    fn finish_line_without_waiting(&mut self) -> Option<Vec<u8>> {
         while !self.partial_line.is_empty() && !self.has_ended && !self.is_too_long() {
             let mut byte = [0];
             match unconstrained(self.reader.get_mut().read(&mut byte)).now_or_never()?.ok()? {
@@ -112,7 +112,7 @@ impl<R: AsyncRead + Unpin> LineReader<R> {
     }
 
     fn is_too_long(&self) -> bool {
-        self.is_split || self.partial_line.len() > self.bytes_max
+        self.is_within_overlong_line || self.partial_line.len() > self.bytes_max
     }
 
     /// Undoes the last [`LineReader::next`], which returned this line.
@@ -122,7 +122,7 @@ impl<R: AsyncRead + Unpin> LineReader<R> {
     }
 
     /// The next line with its newline, or the next part of one that is too long. Empty at the end.
-    pub(super) async fn next_bytes(&mut self) -> io::Result<Vec<u8>> {
+    pub(super) async fn next_raw_line_or_part(&mut self) -> io::Result<Vec<u8>> {
         if !self.has_ended && !self.partial_line.ends_with(b"\n") {
             let capacity = (self.bytes_max + 1).saturating_sub(self.partial_line.len());
             (&mut self.reader)
@@ -130,8 +130,9 @@ impl<R: AsyncRead + Unpin> LineReader<R> {
                 .read_until(b'\n', &mut self.partial_line)
                 .await?;
             let lacks_newline = !self.partial_line.ends_with(b"\n");
-            self.is_split = lacks_newline && self.partial_line.len() > self.bytes_max;
-            self.has_ended = lacks_newline && !self.is_split;
+            self.is_within_overlong_line =
+                lacks_newline && self.partial_line.len() > self.bytes_max;
+            self.has_ended = lacks_newline && !self.is_within_overlong_line;
         }
         Ok(std::mem::take(&mut self.partial_line))
     }
@@ -195,7 +196,7 @@ mod tests {
         let with_newline = |line: Vec<u8>| line.into_iter().chain(*b"\n");
         for _ in 0..steps {
             if is_rejected {
-                copy.extend(lines.next_bytes().await.unwrap());
+                copy.extend(lines.next_raw_line_or_part().await.unwrap());
             } else if let Ok(line) = lines.next().await {
                 copy.extend(line.into_iter().flat_map(with_newline));
             } else {
@@ -203,7 +204,9 @@ mod tests {
             }
         }
         let buffered = lines.take_buffered(is_rejected);
-        copy.extend(buffered.lines.into_iter().flat_map(with_newline).chain(buffered.rejected));
+        copy.extend(
+            buffered.lines.into_iter().flat_map(with_newline).chain(buffered.unsendable_tail),
+        );
         (copy, lines.reader.into_inner())
     }
 

@@ -61,7 +61,8 @@ async fn find_by_id(
     global: &GlobalOptions,
 ) -> Result<Record, CommandError> {
     let request = async || admin.message(topic, id.clone()).await;
-    let mut failure = match offline::query_brokers(admin, global, request).await {
+    let mut failure = match offline::query_waiting_out_silent_brokers(admin, global, request).await
+    {
         Err(failure) if failure.exit == CommandExit::NotFound => failure,
         result => return result,
     };
@@ -71,7 +72,7 @@ async fn find_by_id(
     if let MessageRef::Stored(stored) = id {
         offline.retain_only(&stored.broker);
     }
-    Err(offline.qualify_not_found(failure))
+    Err(offline.not_found_to_unreachable(failure))
 }
 
 async fn find_by_key(
@@ -87,7 +88,7 @@ async fn find_by_key(
         query = query.until(until);
     }
     let request = async || admin.find_messages(&args.topic, query.clone()).await;
-    let found = offline::query_brokers(admin, global, request).await?;
+    let found = offline::query_waiting_out_silent_brokers(admin, global, request).await?;
     let offline = OfflineBrokers::with_topic(&args.topic, admin).await?;
     if found.unreadable > 0 && !found.records.is_empty() {
         eprintln!("{}", unreadable_warning(found.unreadable));
@@ -95,7 +96,7 @@ async fn find_by_key(
     if found.records.is_empty() {
         // An unreadable part of the log may have the message, so this is not "not found".
         return Err(match found.unreadable {
-            0 => offline.qualify_not_found(CommandError::not_found(
+            0 => offline.not_found_to_unreachable(CommandError::not_found(
                 format!("no message of {} has the key {}", args.topic, args.key),
                 "use an earlier --from, or another key",
             )),
@@ -154,8 +155,10 @@ async fn resolve_queue(
     global: &GlobalOptions,
 ) -> Result<Queue, CommandError> {
     let MessagePrintArgs { topic, queue, broker, .. } = args;
-    let stats =
-        offline::query_brokers(admin, global, async || admin.topic_stats(topic).await).await?;
+    let stats = offline::query_waiting_out_silent_brokers(admin, global, async || {
+        admin.topic_stats(topic).await
+    })
+    .await?;
     let mut found: Vec<Queue> = stats.into_iter().map(|stats| stats.queue).collect();
     found.retain(|q| q.id == *queue && broker.as_ref().is_none_or(|b| **b == *q.broker));
     found.dedup();
@@ -166,7 +169,7 @@ async fn resolve_queue(
             if let Some(broker) = broker {
                 offline.retain_only(broker);
             }
-            Err(offline.qualify_not_found(CommandError::not_found(
+            Err(offline.not_found_to_unreachable(CommandError::not_found(
                 format!("no broker has queue {queue} of the topic {topic}"),
                 format!("`ringmq topic route {topic}` shows the brokers and queues of the topic"),
             )))

@@ -61,7 +61,7 @@ impl OfflineBrokers {
     }
 
     /// Brokers with this topic that are offline, or connected but send no heartbeats.
-    pub(super) async fn or_silent_with_topic(
+    pub(super) async fn offline_or_silent_with_topic(
         topic: &str,
         admin: &Admin,
     ) -> Result<OfflineBrokers, CommandError> {
@@ -90,7 +90,7 @@ impl OfflineBrokers {
     }
 
     /// Turns "not found" into "unreachable" while an offline broker may have the object.
-    pub(super) fn qualify_not_found(&self, failure: CommandError) -> CommandError {
+    pub(super) fn not_found_to_unreachable(&self, failure: CommandError) -> CommandError {
         if self.0.is_empty() || failure.exit != CommandExit::NotFound {
             return failure;
         }
@@ -110,7 +110,7 @@ impl OfflineBrokers {
 
 /// Runs a request that queries every connected broker. A silent broker would fail the whole
 /// request, so this waits until it responds or the name servers drop it, and then retries.
-pub(super) async fn query_brokers<T>(
+pub(super) async fn query_waiting_out_silent_brokers<T>(
     admin: &Admin,
     global: &GlobalOptions,
     request: impl AsyncFn() -> ringmq::Result<T>,

@@ -91,7 +91,7 @@ pub fn read_access_key(file: &Path) -> Result<AccessKey, CommandError> {
 fn read_new_password(file: &Path) -> Result<String, CommandError> {
     let password = read_password(file)?;
     if password.contains('\0') {
-        return Err(read_error(file, &TextDecodeError::Nul(1).into()));
+        return Err(read_error(file, &TextDecodeError::NulInLine(1).into()));
     }
     let Some(unmarked) = password.strip_prefix(BOM) else { return Ok(password) };
     eprintln!(

@@ -115,7 +115,8 @@ async fn pop_and_print(
         };
         if received.is_empty() {
             if is_interrupted
-                || !may_wait && is_finished(client, consumer, args, global, offline).await?
+                || !may_wait
+                    && should_stop_after_empty_pop(client, consumer, args, global, offline).await?
             {
                 break;
             }
@@ -161,7 +162,7 @@ async fn receive(
 }
 
 /// Whether to stop after an empty result. Warns if a broker may have more.
-async fn is_finished(
+async fn should_stop_after_empty_pop(
     client: &Client,
     consumer: &SimpleConsumer,
     args: &GroupPopArgs,

@@ -23,7 +23,7 @@ use ringmq_terminal::interrupt::InterruptListener;
 use ringmq_terminal::output::{self, OutputFormat, count};
 use serde::Serialize;
 
-use super::{CLOSE_TIMEOUT, close_client, connect_tracing};
+use super::{CLOSE_TIMEOUT, close_client, connect_with_message_trace};
 use parser::InputMessageParser;
 use source::ProduceInput;
 use unsent::UnsentMessages;
@@ -55,7 +55,13 @@ pub(super) async fn run(
     let (client, producer) = match connect_producer(args, global).await {
         Ok(connected) => connected,
         Err(failure) => {
-            return Err(save_all_input(failure, &mut unsent, &mut source, &mut interrupt).await);
+            return Err(save_all_input_to_failed_file(
+                failure,
+                &mut unsent,
+                &mut source,
+                &mut interrupt,
+            )
+            .await);
         }
     };
     let start = Instant::now();
@@ -63,7 +69,7 @@ pub(super) async fn run(
     let sent = sender.send_all(source, &mut interrupt).await;
     // Only a second interrupt leaves messages in flight, and it means not to wait for them.
     let timeout = if sender.in_flight.is_empty() { CLOSE_TIMEOUT } else { Duration::ZERO };
-    let InputSender { stored, bytes, ids, .. } = sender;
+    let InputSender { stored_count: stored, bytes, first_and_last_id: ids, .. } = sender;
     close_client(&client, timeout, sent).await?;
     let topic = args.topic.clone();
     let elapsed = start.elapsed();
@@ -85,7 +91,7 @@ async fn connect_producer(
     args: &TopicProduceArgs,
     global: &GlobalOptions,
 ) -> Result<(Client, Producer), CommandError> {
-    let client = connect_tracing(global, args.trace).await?;
+    let client = connect_with_message_trace(global, args.trace).await?;
     let producer = client
         .producer("ringmq-cli")
         .topic(args.topic.as_str())
@@ -95,7 +101,7 @@ async fn connect_producer(
 }
 
 /// Nothing can be sent: with `--failed` the whole input goes to the file.
-async fn save_all_input(
+async fn save_all_input_to_failed_file(
     failure: CommandError,
     unsent: &mut UnsentMessages<'_>,
     source: &mut ProduceInput,
@@ -137,19 +143,19 @@ fn print_summary(
 }
 
 /// A message in flight, with its number in the input, from 1.
-struct NumberedDelivery {
-    number: u64,
+struct InFlightInputMessage {
+    input_number: u64,
     /// The input line, kept for the file of `--failed`.
     line: Bytes,
     delivery: Delivery,
 }
 
-impl Future for NumberedDelivery {
+impl Future for InFlightInputMessage {
     type Output = Result<(), (u64, Bytes, ringmq::Error)>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let sent = Pin::new(&mut self.delivery).poll(context).map_ok(drop);
-        sent.map_err(|error| (self.number, std::mem::take(&mut self.line), error))
+        sent.map_err(|error| (self.input_number, std::mem::take(&mut self.line), error))
     }
 }
 
@@ -160,14 +166,14 @@ struct InputSender<'a> {
     args: &'a TopicProduceArgs,
     parser: InputMessageParser<'a>,
     /// IDs of the first and the last message.
-    ids: Option<(MessageId, MessageId)>,
+    first_and_last_id: Option<(MessageId, MessageId)>,
     /// Whether an empty message still calls for a warning about tombstones.
     warns_of_tombstone: bool,
-    in_flight: FuturesUnordered<NumberedDelivery>,
+    in_flight: FuturesUnordered<InFlightInputMessage>,
     /// Number of bodies read from the input.
     bodies_read: u64,
     /// Number of acknowledged messages.
-    stored: u64,
+    stored_count: u64,
     /// Bytes of all bodies read.
     bytes: u64,
     /// Whether the input was read to its end.
@@ -176,11 +182,11 @@ struct InputSender<'a> {
     malformed_line: Option<u64>,
     unsent: UnsentMessages<'a>,
     /// Number of messages that failed.
-    failed: u64,
+    failed_count: u64,
     /// Number of messages that were stored, but under-replicated or not flushed.
-    degraded: u64,
+    not_fully_durable_count: u64,
     /// Number of failed messages that may be stored all the same.
-    unknown: u64,
+    maybe_stored_count: u64,
     /// The failed message that comes first in the input.
     first_failure: Option<(u64, CommandError)>,
 }
@@ -198,19 +204,19 @@ impl<'a> InputSender<'a> {
             admin,
             args,
             parser,
-            ids: None,
+            first_and_last_id: None,
             // In JSON, an empty body is explicit.
             warns_of_tombstone: !args.tombstone && args.input != InputFormat::Json,
             in_flight: FuturesUnordered::new(),
             bodies_read: 0,
-            stored: 0,
+            stored_count: 0,
             bytes: 0,
             reached_eof: false,
             malformed_line: None,
             unsent,
-            failed: 0,
-            degraded: 0,
-            unknown: 0,
+            failed_count: 0,
+            not_fully_durable_count: 0,
+            maybe_stored_count: 0,
             first_failure: None,
         }
     }
@@ -236,7 +242,7 @@ impl<'a> InputSender<'a> {
                 // Polled before the input, so that a failure is seen at once while a read is
                 // pending.
                 Some(sent) = self.in_flight.next(), if !self.in_flight.is_empty() => match sent {
-                    Ok(()) => self.stored += 1,
+                    Ok(()) => self.stored_count += 1,
                     Err((number, line, error)) => self.handle_send_error(number, line, error),
                 },
                 body = source.next(), if has_capacity => match body {
@@ -245,10 +251,10 @@ impl<'a> InputSender<'a> {
                     Err(failure) => self.record_failure(self.bodies_read + 1, failure),
                 },
             }
-            stops_reading |= self.failed + self.degraded > 0;
+            stops_reading |= self.failed_count + self.not_fully_durable_count > 0;
         }
         for abandoned in &self.in_flight {
-            self.unsent.add(abandoned.number, abandoned.line.clone());
+            self.unsent.add(abandoned.input_number, abandoned.line.clone());
         }
         self.finish(source, interrupt, interrupts > 0).await
     }
@@ -275,8 +281,12 @@ impl<'a> InputSender<'a> {
         match self.producer.enqueue(message).await {
             Ok(delivery) => {
                 let id = delivery.message_id();
-                self.ids.get_or_insert((id, id)).1 = id;
-                self.in_flight.push(NumberedDelivery { number: self.bodies_read, line, delivery });
+                self.first_and_last_id.get_or_insert((id, id)).1 = id;
+                self.in_flight.push(InFlightInputMessage {
+                    input_number: self.bodies_read,
+                    line,
+                    delivery,
+                });
             }
             Err(error) => self.handle_send_error(self.bodies_read, line, error),
         }
@@ -302,8 +312,8 @@ impl<'a> InputSender<'a> {
         // An error with a receipt means that the message is stored, but under-replicated or not
         // flushed.
         if error.receipt().is_some() {
-            self.stored += 1;
-            self.degraded += 1;
+            self.stored_count += 1;
+            self.not_fully_durable_count += 1;
             let advice = "the message is stored, but under-replicated or not flushed; `ringmq \
                           cluster status` shows what is wrong";
             return self.keep_earliest_failure(
@@ -312,7 +322,7 @@ impl<'a> InputSender<'a> {
             );
         }
         self.unsent.add(number, line);
-        self.unknown += u64::from(error.kind() == ErrorKind::Unknown);
+        self.maybe_stored_count += u64::from(error.kind() == ErrorKind::Unknown);
         let mut failure = CommandError::from(error);
         // The broker has no status of its own for this.
         if failure.message.contains("has no key") {
@@ -322,7 +332,7 @@ impl<'a> InputSender<'a> {
     }
 
     fn record_failure(&mut self, number: u64, failure: CommandError) {
-        self.failed += 1;
+        self.failed_count += 1;
         self.keep_earliest_failure(number, failure);
     }
 
@@ -334,9 +344,9 @@ impl<'a> InputSender<'a> {
 
     /// Counts the lines that were read ahead as not stored, because they cannot be read from a pipe
     /// again.
-    fn keep_buffered(&mut self, source: &mut ProduceInput) {
+    fn mark_read_ahead_as_unsent(&mut self, source: &mut ProduceInput) {
         let buffered = source.take_buffered();
-        self.unsent.set_rejected_tail(buffered.rejected);
+        self.unsent.set_rejected_tail(buffered.unsendable_tail);
         for line in buffered.lines {
             self.bodies_read += 1;
             if !self.parser.should_skip(&line) {
@@ -347,15 +357,21 @@ impl<'a> InputSender<'a> {
 
     /// How many messages had each outcome.
     fn outcome_counts(&self) -> Vec<String> {
-        let mut notes = vec![format!("{} stored", count(self.stored, "message"))];
-        if self.degraded > 0 {
-            notes.push(format!("{} of them under-replicated or not flushed", self.degraded));
+        let mut notes = vec![format!("{} stored", count(self.stored_count, "message"))];
+        if self.not_fully_durable_count > 0 {
+            notes.push(format!(
+                "{} of them under-replicated or not flushed",
+                self.not_fully_durable_count
+            ));
         }
-        if self.failed + self.degraded > 1 && self.failed > 0 {
-            notes.push(format!("{} failed", self.failed));
+        if self.failed_count + self.not_fully_durable_count > 1 && self.failed_count > 0 {
+            notes.push(format!("{} failed", self.failed_count));
         }
-        if self.unknown > 0 {
-            notes.push(format!("{} of the failed may still have been stored", self.unknown));
+        if self.maybe_stored_count > 0 {
+            notes.push(format!(
+                "{} of the failed may still have been stored",
+                self.maybe_stored_count
+            ));
         }
         if !self.in_flight.is_empty() {
             notes.push(format!("{} more may be stored", self.in_flight.len()));
@@ -393,7 +409,7 @@ impl<'a> InputSender<'a> {
         let keeps_rest = self.unsent.path().is_some() && (!interrupted || source.is_regular_file());
         let leaves_input = !keeps_rest && !self.reached_eof;
         if leaves_input {
-            self.keep_buffered(&mut source);
+            self.mark_read_ahead_as_unsent(&mut source);
         }
         let mut notes = self.outcome_counts();
         let mut advice = None;
@@ -428,7 +444,7 @@ impl<'a> InputSender<'a> {
         }
         if leaves_input {
             // A part of a rejected line was read.
-            let verb = if source.is_rejected() { "sent" } else { "read" };
+            let verb = if source.has_rejected_line() { "sent" } else { "read" };
             notes.push(format!("nothing after {unit} {} was {verb}", self.bodies_read));
             if interrupted {
                 notes.extend(source.last_line_warning().map(str::to_owned));

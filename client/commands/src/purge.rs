@@ -12,7 +12,7 @@ use ringmq_terminal::output::{self, OutputFormat, count};
 use serde::Serialize;
 
 use super::offline::OfflineBrokers;
-use super::trash::TrashSelection;
+use super::trash::TrashEntriesToFree;
 
 const CONCURRENT_PURGES: usize = 32;
 
@@ -47,8 +47,8 @@ pub(super) async fn run(
         "permanently removes {} from the topic {topic}, also those that groups have not consumed",
         count(stored, "message")
     );
-    let trash = TrashSelection::for_topic(topic, admin).await?;
-    confirm::destructive(&trash.extend_prompt(effect), global.yes)?;
+    let trash = TrashEntriesToFree::for_topic(topic, admin).await?;
+    confirm::require_confirmation(&trash.extend_prompt(effect), global.yes)?;
     let purging = queues.iter().map(|queue| admin.purge(&queue.queue, queue.max_offset));
     let results: Vec<_> = stream::iter(purging).buffered(CONCURRENT_PURGES).collect().await;
     let messages = results.iter().flatten().sum();

@@ -85,8 +85,10 @@ impl TopicQueueTable {
         admin: &Admin,
         global: &GlobalOptions,
     ) -> Result<TopicQueueTable, CommandError> {
-        let stats =
-            offline::query_brokers(admin, global, async || admin.topic_stats(topic).await).await;
+        let stats = offline::query_waiting_out_silent_brokers(admin, global, async || {
+            admin.topic_stats(topic).await
+        })
+        .await;
         // The settings are still worth showing.
         let stats = stats.inspect_err(|failure| eprintln!("{}", failure.message));
         let mut rows = BTreeMap::new();

@@ -51,7 +51,7 @@ async fn list(args: &TimerListArgs, global: &GlobalOptions) -> Result<(), Comman
     let topic = args.topic.as_deref();
     let max = args.max as usize;
     let request = async || admin.pending_messages(topic, max).await;
-    let found = offline::query_brokers(&admin, global, request).await?;
+    let found = offline::query_waiting_out_silent_brokers(&admin, global, request).await?;
     if found.unreadable > 0 {
         eprintln!("{} could not be read", count(found.unreadable, "delayed message"));
     }

@@ -137,7 +137,7 @@ pub(super) async fn run(args: &TopArgs, global: &GlobalOptions) -> Result<(), Co
         // Keys are handled even while a slow broker is queried.
         let mut now = loop {
             if let Some(screen) = &screen {
-                let (height, width) = screen.size();
+                let (height, width) = screen.height_and_width();
                 screen.draw(&layout::render_lines(
                     shown.as_ref(),
                     args,

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use ringmq::{Admin, Flush, Permission, QueueStats, TopicDescription, TopicSpec};
-use ringmq_args::{GlobalOptions, TopicCreateArgs, TopicSettingsArgs, TopicVerb};
+use ringmq_args::{GlobalOptions, TopicCreateOrAlterArgs, TopicSettingsArgs, TopicVerb};
 use ringmq_inspect::lists::TopicListEntry;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::CommandError;
@@ -52,7 +52,7 @@ pub(super) async fn run(verb: &TopicVerb, global: &GlobalOptions) -> Result<(), 
 const JMS_PRIORITIES: u32 = 10;
 
 async fn create(
-    args: &TopicCreateArgs,
+    args: &TopicCreateOrAlterArgs,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
@@ -84,7 +84,7 @@ async fn create(
 }
 
 async fn alter(
-    args: &TopicCreateArgs,
+    args: &TopicCreateOrAlterArgs,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
@@ -102,7 +102,7 @@ async fn alter(
 }
 
 async fn change_settings(
-    args: &TopicCreateArgs,
+    args: &TopicCreateOrAlterArgs,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
@@ -120,9 +120,9 @@ async fn change_settings(
     if let Some(retention) = args.settings.retention
         && !global.yes
         && confirm::has_terminal()
-        && let Some(effect) = describe_retention_cut(admin, &present, retention).await
+        && let Some(effect) = retention_cut_warning(admin, &present, retention).await
     {
-        confirm::if_interactive(&effect, global.yes)?;
+        confirm::confirm_if_interactive(&effect, global.yes)?;
     }
     let readable = present.iter().map(|d| d.read_queues).max().unwrap_or(0);
     let spec = with_settings(TopicSpec::new(args.topic.as_str()), &args.settings, readable);
@@ -130,7 +130,7 @@ async fn change_settings(
 }
 
 /// The effect of a new retention time, if it may be a mistake. Zero means the broker's setting.
-async fn describe_retention_cut(
+async fn retention_cut_warning(
     admin: &Admin,
     present: &[TopicDescription],
     requested: Duration,
@@ -291,16 +291,15 @@ async fn ls(
         |name: String| TopicListRow { figures: known.remove(&name).map(topic_stats_row), name };
     let rows: Vec<TopicListRow> = names.filter(|name| all || !internal(name)).map(row).collect();
     if rows.is_empty() && !unregistered.names().is_empty() {
-        return Err(
-            unregistered.qualify_not_found(CommandError::not_found("no topic was found", ""))
-        );
+        return Err(unregistered
+            .not_found_to_unreachable(CommandError::not_found("no topic was found", "")));
     }
     unregistered.warn("topics that exist only there are not shown");
     output::list(global.output, "topics", &rows, LIST_COLUMNS)
 }
 
 fn topic_stats_row(topic: TopicListEntry) -> TopicStatsRow {
-    let (slowest_group, slowest) = topic.slowest.unzip();
+    let (slowest_group, slowest) = topic.slowest_group.unzip();
     TopicStatsRow {
         message_type: topic.message_type.to_string(),
         messages: topic.messages,
@@ -385,8 +384,10 @@ async fn describe_with_queues(
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let described =
-        offline::query_brokers(admin, global, async || admin.describe_topic(topic).await).await?;
+    let described = offline::query_waiting_out_silent_brokers(admin, global, async || {
+        admin.describe_topic(topic).await
+    })
+    .await?;
     let rows: Vec<TopicSettingsRow> = described.into_iter().map(settings_row).collect();
     let queues = TopicQueueTable::query(topic, admin, global).await?;
     if global.output == OutputFormat::Json {
@@ -520,8 +521,8 @@ async fn rm(
     OfflineBrokers::with_topic(topic, admin)
         .await?
         .warn("messages there are not counted, and are deleted later");
-    let trash = super::trash::TrashSelection::for_topic(topic, admin).await?;
-    confirm::destructive(&trash.extend_prompt(effect), global.yes)?;
+    let trash = super::trash::TrashEntriesToFree::for_topic(topic, admin).await?;
+    confirm::require_confirmation(&trash.extend_prompt(effect), global.yes)?;
     if no_trash {
         admin.delete_topic_without_trash(topic).await?;
     } else {
@@ -574,8 +575,10 @@ async fn show_stats(
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let mut queues =
-        offline::query_brokers(admin, global, async || admin.topic_stats(topic).await).await?;
+    let mut queues = offline::query_waiting_out_silent_brokers(admin, global, async || {
+        admin.topic_stats(topic).await
+    })
+    .await?;
     queues.sort_by(|a, b| a.queue.cmp(&b.queue));
     let rows: Vec<QueueStatsRow> = queues.iter().map(queue_stats_row).collect();
     let offline = OfflineBrokers::with_topic(topic, admin).await?;

@@ -20,7 +20,7 @@ pub(super) async fn run(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let request = async || admin.message_trace(id.clone()).await;
-    let traced = offline::query_brokers(admin, global, request).await;
+    let traced = offline::query_waiting_out_silent_brokers(admin, global, request).await;
     let offline = OfflineBrokers::in_cluster(admin).await?;
     let traced = traced.map_err(|mut failure| {
         if failure.exit == CommandExit::NotFound {
@@ -29,7 +29,7 @@ pub(super) async fn run(
                               message in 100"
                 .to_owned();
         }
-        offline.qualify_not_found(failure)
+        offline.not_found_to_unreachable(failure)
     })?;
     offline.warn("trace events there are not shown");
     if traced.unreadable > 0 {

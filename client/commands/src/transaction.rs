@@ -50,8 +50,8 @@ pub(super) async fn run(verb: &TxVerb, global: &GlobalOptions) -> Result<(), Com
     match verb {
         TxVerb::Ls(args) => list(args, global).await,
         TxVerb::Show { id } => show(id, global).await,
-        TxVerb::Commit(args) => resolve_all(args, true, global).await,
-        TxVerb::Rollback(args) => resolve_all(args, false, global).await,
+        TxVerb::Commit(args) => resolve_transactions(args, true, global).await,
+        TxVerb::Rollback(args) => resolve_transactions(args, false, global).await,
     }
 }
 
@@ -59,11 +59,12 @@ async fn list(args: &TxListArgs, global: &GlobalOptions) -> Result<(), CommandEr
     let admin = connect_admin(global).await?;
     let max = args.max as usize;
     let request = async || admin.open_transactions(max).await;
-    let rows: Vec<OpenTransactionRow> = offline::query_brokers(&admin, global, request)
-        .await?
-        .iter()
-        .map(transaction_row)
-        .collect();
+    let rows: Vec<OpenTransactionRow> =
+        offline::query_waiting_out_silent_brokers(&admin, global, request)
+            .await?
+            .iter()
+            .map(transaction_row)
+            .collect();
     let offline = OfflineBrokers::in_cluster(&admin).await?;
     if global.output == OutputFormat::Json {
         output::json_with_offline("transactions", &rows, offline.names(), None)?;
@@ -115,7 +116,7 @@ async fn show(id: &StoredMessageId, global: &GlobalOptions) -> Result<(), Comman
 }
 
 /// Commits or rolls back the given transactions, and continues if some fail.
-async fn resolve_all(
+async fn resolve_transactions(
     args: &TxResolveArgs,
     commits: bool,
     global: &GlobalOptions,

@@ -114,12 +114,12 @@ fn entry_row(entry: TrashEntry) -> TrashEntryRow {
 async fn remove(
     name: &str,
     is_group: bool,
-    only: Option<&str>,
+    only_broker: Option<&str>,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let mut offline = OfflineBrokers::in_cluster(admin).await?;
-    only.into_iter().for_each(|broker| offline.retain_only(broker));
+    only_broker.into_iter().for_each(|broker| offline.retain_only(broker));
     if !offline.names().is_empty() {
         return Err(CommandError {
             exit: CommandExit::Unreachable,
@@ -133,7 +133,7 @@ async fn remove(
     }
     let mut entries = Vec::new();
     for (broker, trash) in query_trash(admin, Some(name)).await? {
-        if only.is_none_or(|only| only == broker) {
+        if only_broker.is_none_or(|only_broker| only_broker == broker) {
             entries.extend(trash?.entries.into_iter().filter(|it| it.is_group == is_group));
         }
     }
@@ -146,11 +146,11 @@ async fn remove(
         let message = format!("the trash has nothing of the {subject}");
         return Err(CommandError::not_found(message, "`ringmq trash ls` lists it"));
     }
-    let selection = TrashSelection(entries);
-    confirm::destructive(
+    let selection = TrashEntriesToFree(entries);
+    confirm::require_confirmation(
         &format!(
             "permanently removes the {subject} from the trash, with {}",
-            selection.format_size()
+            selection.format_message_count()
         ),
         global.yes,
     )?;
@@ -165,15 +165,15 @@ async fn remove(
 }
 
 /// Trash entries that a command is about to free.
-pub(super) struct TrashSelection(Vec<TrashEntry>);
+pub(super) struct TrashEntriesToFree(Vec<TrashEntry>);
 
-impl TrashSelection {
+impl TrashEntriesToFree {
     /// A topic's trash entries, for `topic rm` and `topic purge`. The query includes brokers from
     /// which all queues have moved, so one that does not respond does not stop these commands.
     pub(super) async fn for_topic(
         topic: &str,
         admin: &Admin,
-    ) -> Result<TrashSelection, CommandError> {
+    ) -> Result<TrashEntriesToFree, CommandError> {
         let mut entries = Vec::new();
         for (broker, trash) in query_trash(admin, Some(topic)).await? {
             match trash {
@@ -183,10 +183,10 @@ impl TrashSelection {
                 }
             }
         }
-        Ok(TrashSelection(entries))
+        Ok(TrashEntriesToFree(entries))
     }
 
-    fn format_size(&self) -> String {
+    fn format_message_count(&self) -> String {
         count(self.0.iter().map(|entry| entry.messages).sum(), "message")
     }
 
@@ -195,7 +195,7 @@ impl TrashSelection {
         if self.0.is_empty() {
             effect
         } else {
-            format!("{effect}, and {} in the trash", self.format_size())
+            format!("{effect}, and {} in the trash", self.format_message_count())
         }
     }
 
@@ -211,7 +211,7 @@ impl TrashSelection {
 
 /// Findings for `doctor` about deleted topics that survive on a broker. Unresponsive brokers are
 /// reported separately.
-pub(super) async fn surviving_topics(admin: &Admin) -> Vec<Finding> {
+pub(super) async fn missed_deletion_findings(admin: &Admin) -> Vec<Finding> {
     let mut found = Vec::new();
     for (broker, trash) in query_trash(admin, None).await.unwrap_or_default() {
         for topic in trash.unwrap_or_default().surviving_topics {

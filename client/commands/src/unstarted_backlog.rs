@@ -9,7 +9,7 @@ use std::sync::Arc;
 /// Counts the messages on `drained` once for each group that consumes their topic on one of
 /// `brokers` but has not started on `drained`. The broker itself counts messages that no group has
 /// read once, so those count once less here.
-pub(super) async fn count_on_drained(
+pub(super) async fn unstarted_backlog_on_drained(
     admin: &Admin,
     brokers: &[BrokerStatus],
     drained: &BrokerStatus,
@@ -46,7 +46,7 @@ pub(super) async fn count_on_drained(
 
 /// Returns the queues that hold messages of the group's topics and are not in its `lag`: their broker does not
 /// know the group.
-pub(super) async fn unread_queues(
+pub(super) async fn queues_missing_from_lag(
     admin: &Admin,
     lag: &[QueueLag],
 ) -> ringmq::Result<Vec<QueueStats>> {

@@ -3,8 +3,8 @@
 use ringmq::access::{AccessKey, Action, Rule, User, UserSpec};
 use ringmq::{Admin, ErrorKind};
 use ringmq_args::{
-    AccessKeyVerb, AclActionArg, AclCreateArgs, AclVerb, GlobalOptions, UserChangeArgs, UserVerb,
-    YesNo,
+    AccessKeyVerb, AclActionArg, AclCreateArgs, AclVerb, GlobalOptions, UserCreateOrAlterArgs,
+    UserVerb, YesNo,
 };
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, CommandExit};
@@ -35,7 +35,7 @@ pub(super) async fn run(verb: &UserVerb, global: &GlobalOptions) -> Result<(), C
                 return output::json("user", &description);
             }
             show_users(std::slice::from_ref(&user), global)?;
-            show_limits(&user, global)?;
+            show_quotas(&user, global)?;
             if !user.rules.is_empty() {
                 output::print("\n")?;
                 show_rules(&[user], global)?;
@@ -56,16 +56,16 @@ pub(super) async fn run(verb: &UserVerb, global: &GlobalOptions) -> Result<(), C
             let user = find_user(name, &admin).await?;
             let rules = output::count(user.rules.len() as u64, "ACL");
             let effect = format!("deletes user {name} with {rules}, and ends its connections");
-            confirm::destructive(&effect, global.yes)?;
+            confirm::require_confirmation(&effect, global.yes)?;
             admin.delete_user(name).await?;
             print_status(global, &format!("deleted {name}"));
             Ok(())
         }
-        UserVerb::Key(verb) => run_key(verb, &admin, global).await,
+        UserVerb::Key(verb) => run_access_key_command(verb, &admin, global).await,
     }
 }
 
-async fn run_key(
+async fn run_access_key_command(
     verb: &AccessKeyVerb,
     admin: &Admin,
     global: &GlobalOptions,
@@ -106,7 +106,7 @@ async fn run_key(
             let effect = format!(
                 "revokes the access key {access_key} of {user} for all clients that use it"
             );
-            confirm::destructive(&effect, global.yes)?;
+            confirm::require_confirmation(&effect, global.yes)?;
             admin.delete_access_key(user, access_key).await?;
             print_status(global, &format!("deleted {access_key}"));
             Ok(())
@@ -165,7 +165,7 @@ pub(super) async fn run_acl(verb: &AclVerb, global: &GlobalOptions) -> Result<()
                 "deletes the ACL of {name}: {effect} {} {resource} {pattern}",
                 actions.join(",")
             );
-            confirm::destructive(effect.trim_end(), global.yes)?;
+            confirm::require_confirmation(effect.trim_end(), global.yes)?;
             admin.update_user(UserSpec::new(name).without_rule(user.rules.remove(index))).await?;
             show_rules(&[user], global)
         }
@@ -196,14 +196,14 @@ async fn find_user_or_self(name: &str, admin: &Admin) -> Result<User, CommandErr
 }
 
 async fn create(
-    args: &UserChangeArgs,
+    args: &UserCreateOrAlterArgs,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let password = new_password(args)?;
+    let password = read_or_generate_password(args)?;
     let is_administrator = args.administrator == Some(YesNo::Yes);
     let spec = UserSpec::new(&*args.name).password(password).administrator(is_administrator);
-    admin.create_user(with_limits(spec, args)).await?;
+    admin.create_user(with_quotas(spec, args)).await?;
     print_status(global, &format!("created {}", args.name));
     if !is_administrator {
         print_status(
@@ -215,7 +215,7 @@ async fn create(
 }
 
 /// Reads the new password. With `--no-password`, the user gets a random one that nobody knows.
-fn new_password(args: &UserChangeArgs) -> Result<String, CommandError> {
+fn read_or_generate_password(args: &UserCreateOrAlterArgs) -> Result<String, CommandError> {
     if args.no_password {
         let random = ringmq_access::scram::random::<32>();
         return Ok(random.iter().map(|byte| format!("{byte:02x}")).collect());
@@ -224,7 +224,7 @@ fn new_password(args: &UserChangeArgs) -> Result<String, CommandError> {
 }
 
 /// Applies the quota options to `spec`. Omitted ones change nothing.
-fn with_limits(mut spec: UserSpec, args: &UserChangeArgs) -> UserSpec {
+fn with_quotas(mut spec: UserSpec, args: &UserCreateOrAlterArgs) -> UserSpec {
     if let Some(max) = args.max_connections {
         spec = spec.max_connections(max);
     }
@@ -250,7 +250,7 @@ fn with_limits(mut spec: UserSpec, args: &UserChangeArgs) -> UserSpec {
 }
 
 async fn alter(
-    args: &UserChangeArgs,
+    args: &UserCreateOrAlterArgs,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
@@ -262,12 +262,12 @@ async fn alter(
         }
         failure
     })?;
-    let mut spec = with_limits(UserSpec::new(user.name), args);
+    let mut spec = with_quotas(UserSpec::new(user.name), args);
     if let Some(administrator) = args.administrator {
         spec = spec.administrator(administrator == YesNo::Yes);
     }
     if args.new_password || args.new_password_file.is_some() || args.no_password {
-        spec = spec.password(new_password(args)?);
+        spec = spec.password(read_or_generate_password(args)?);
     }
     admin.update_user(spec).await.map_err(|error| {
         let is_rejected = error.kind() == ErrorKind::Invalid;
@@ -329,7 +329,7 @@ fn show_users(users: &[User], global: &GlobalOptions) -> Result<(), CommandError
 }
 
 /// Shows a user's quotas on topics, groups, storage and delayed messages, if it has any.
-fn show_limits(user: &User, global: &GlobalOptions) -> Result<(), CommandError> {
+fn show_quotas(user: &User, global: &GlobalOptions) -> Result<(), CommandError> {
     fn limit_or_dash(max: Option<impl ToString>) -> String {
         max.map_or_else(|| "-".to_owned(), |max| max.to_string())
     }

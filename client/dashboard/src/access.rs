@@ -18,7 +18,7 @@ use crate::server::{DashboardConfig, DashboardState};
 use axum::http::HeaderMap;
 use axum::http::StatusCode;
 use axum::http::header::HOST;
-use ringmq_service::exposure::is_own_host;
+use ringmq_service::exposure::is_allowed_host_header;
 use std::sync::Arc;
 
 /// The header that marks a page's automatic refresh requests.
@@ -35,7 +35,7 @@ pub(crate) struct DashboardUser {
     /// The CSRF token, which every form that makes a change must carry.
     pub(crate) token: Arc<str>,
     /// The cluster state that this user sees.
-    pub(crate) watch: Arc<ClusterPoller>,
+    pub(crate) poller: Arc<ClusterPoller>,
 }
 
 /// Why a request is not served.
@@ -52,14 +52,14 @@ pub(crate) async fn authenticate(
 ) -> Result<DashboardUser, AccessRejection> {
     let config = &app.config;
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let is_own = is_own_host(host, &config.hosts);
+    let is_own = is_allowed_host_header(host, &config.allowed_hosts);
     if !config.insecure && !is_own {
         return Err(AccessRejection::Denied(PageError::forbidden(
             format!("This dashboard is not served as {host}"),
             "Open it at localhost, or name the host with --host when you start it.",
         )));
     }
-    let session = cookie(headers, &app.cookie).and_then(|id| {
+    let session = cookie(headers, &app.session_cookie_name).and_then(|id| {
         let is_used = !headers.contains_key(LIVE_REFRESH_HEADER);
         app.sessions.find(id, config.idle_timeout, is_used)
     });
@@ -70,11 +70,11 @@ pub(crate) async fn authenticate(
             can_sign_in: false,
             may_change: config.writable,
             token: session.token,
-            watch,
+            poller: watch,
         });
     }
     let seen = app.poller.last_result().await;
-    if seen.rejected_since.is_some() {
+    if seen.auth_failed_since.is_some() {
         return Err(AccessRejection::SignInRequired);
     }
     let is_guarded = seen.snapshot.as_ref().is_some_and(|snapshot| snapshot.has_access_control);
@@ -103,7 +103,7 @@ pub(crate) fn anonymous_user(app: &DashboardState) -> DashboardUser {
         can_sign_in: false,
         may_change: false,
         token: Arc::clone(&app.token),
-        watch: Arc::clone(&app.poller),
+        poller: Arc::clone(&app.poller),
     }
 }
 

@@ -4,7 +4,7 @@
 use crate::pages::PageError;
 
 /// The verb shown for each ACL action.
-const VERBS: [(&str, &str); 7] = [
+const VERBS_BY_ACL_ACTION: [(&str, &str); 7] = [
     ("publish", "send messages to"),
     ("subscribe", "read"),
     ("create", "create"),
@@ -30,7 +30,7 @@ pub(crate) fn to_page_error(text: &str) -> PageError {
 /// Derives a title from `user ann may not alter group billing from 10.0.0.1. ...`.
 fn denial_title(text: &str) -> Option<String> {
     let (action, rest) = text.split_once(" may not ")?.1.split_once(' ')?;
-    let (_, verb) = VERBS.iter().find(|(name, _)| *name == action)?;
+    let (_, verb) = VERBS_BY_ACL_ACTION.iter().find(|(name, _)| *name == action)?;
     let resource = rest.split_once(" from ")?.0;
     let name = ["topic ", "group "].iter().find_map(|kind| resource.strip_prefix(kind));
     Some(format!("You may not {verb} {}", name.unwrap_or(resource)))

@@ -34,14 +34,14 @@ static ASSETS: LazyLock<Vec<StaticAsset>> = LazyLock::new(|| {
         ("icon.svg", "image/svg+xml", include_str!("../assets/icon.svg")),
     ];
     let read = |(name, content_type, text): (_, _, &'static str)| {
-        let compressed = compress(text.as_bytes(), Compression::best());
+        let compressed = gzip(text.as_bytes(), Compression::best());
         StaticAsset { name, content_type, text, compressed }
     };
     files.into_iter().map(read).collect()
 });
 
 /// Compresses bytes with gzip.
-pub(crate) fn compress(bytes: &[u8], level: Compression) -> Vec<u8> {
+pub(crate) fn gzip(bytes: &[u8], level: Compression) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), level);
     let written = encoder.write_all(bytes).and_then(|()| encoder.finish());
     written.expect("writing to memory does not fail")

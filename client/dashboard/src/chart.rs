@@ -52,7 +52,7 @@ struct ChartJson<'a> {
 enum ChartUnit {
     Rate,
     /// An age in seconds, with the lag threshold.
-    Age(Duration),
+    AgeWithLagThreshold(Duration),
     Percent,
 }
 
@@ -91,7 +91,15 @@ impl Chart {
             true => "under 1s".to_owned(),
             false => text::age(Duration::from_secs_f64(seconds)),
         };
-        Chart::new(id, title, size, at, lines, ChartUnit::Age(lag_threshold), format_value)
+        Chart::new(
+            id,
+            title,
+            size,
+            at,
+            lines,
+            ChartUnit::AgeWithLagThreshold(lag_threshold),
+            format_value,
+        )
     }
 
     fn new(
@@ -114,11 +122,11 @@ impl Chart {
             keys.iter().map(|key| format!("{} {}", key.name, key.now)).collect();
         let label = format!("{title}: {}", labels.join(", "));
         let limit = match unit {
-            ChartUnit::Age(limit) => Some(limit),
+            ChartUnit::AgeWithLagThreshold(limit) => Some(limit),
             _ => None,
         };
         if let Some(limit) = limit {
-            let name = format!("lag threshold {}", text::span(limit));
+            let name = format!("lag threshold {}", text::format_duration_setting(limit));
             keys.push(LegendEntry { name, tone: "limit", now: String::new() });
         }
         let limit = limit.map(|limit| limit.as_secs_f64());

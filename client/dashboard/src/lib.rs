@@ -33,7 +33,7 @@ mod table;
 
 pub use limits::SearchLimits;
 use ringmq_inspect::cause;
-pub use ringmq_inspect::cause::{LagCause, explain};
+pub use ringmq_inspect::cause::{LagCause, explain_group_lag};
 pub use ringmq_inspect::lists::{GroupListEntry, TopicListEntry, list_groups_and_topics};
 pub use ringmq_inspect::{record_json, text};
 pub use server::{DashboardConfig, DashboardServer, LoginCredentials, start};

@@ -62,7 +62,7 @@ pub struct DashboardConfig {
     /// Path under which a proxy shows the dashboard, as in `/ringmq`; empty: none.
     pub base_path: String,
     /// Names of hosts under which the dashboard is reached, besides `localhost`.
-    pub hosts: Vec<String>,
+    pub allowed_hosts: Vec<String>,
     /// A group is lagging when its oldest message has waited longer than this.
     pub lag_threshold: Duration,
     /// Whether pages can change the cluster.
@@ -86,14 +86,14 @@ pub struct LoginCredentials {
     pub password: String,
     /// A file with the password in its first line. It is read again when the cluster rejects the
     /// password.
-    pub file: Option<PathBuf>,
+    pub password_file: Option<PathBuf>,
 }
 
 impl LoginCredentials {
     /// Returns these credentials with the password reread from its file. An unreadable file changes
     /// nothing.
     pub(crate) fn reload_password(&self) -> LoginCredentials {
-        let password = self.file.as_deref().and_then(|file| read_password_file(file).ok());
+        let password = self.password_file.as_deref().and_then(|file| read_password_file(file).ok());
         // An empty file is about to be written.
         let password = password.filter(|password| !password.is_empty());
         let password = password.unwrap_or_else(|| self.password.clone());
@@ -118,7 +118,7 @@ impl Default for DashboardConfig {
             insecure: false,
             certificate: None,
             base_path: String::new(),
-            hosts: Vec::new(),
+            allowed_hosts: Vec::new(),
             lag_threshold: Duration::from_secs(60),
             writable: false,
             idle_timeout: Duration::from_secs(30 * 60),
@@ -137,7 +137,7 @@ pub(crate) struct DashboardState {
     pub(crate) sessions: SessionStore,
     /// Name of the cookie with the session. Browsers send cookies to all ports of a host, so each
     /// dashboard has its own.
-    pub(crate) cookie: String,
+    pub(crate) session_cookie_name: String,
     /// CSRF token for users without a session.
     pub(crate) token: Arc<str>,
     pub(crate) undos: ResetUndoStore,
@@ -204,7 +204,7 @@ pub fn start(mut config: DashboardConfig) -> BoxFuture<'static, anyhow::Result<D
             poller: Arc::new(ClusterPoller::new(config.login.clone(), None)),
             config,
             sessions: SessionStore::new(),
-            cookie: format!("ringmq-session-{}", address.port()),
+            session_cookie_name: format!("ringmq-session-{}", address.port()),
             token: random_token().into(),
             undos: ResetUndoStore::default(),
         });
@@ -278,7 +278,9 @@ async fn handle_request(app: &DashboardState, request: Request, accepts_gzip: bo
             };
             (None, response)
         }
-        (Err(AccessRejection::SignInRequired), _) => (None, Ok(sign_in::redirect(&request))),
+        (Err(AccessRejection::SignInRequired), _) => {
+            (None, Ok(sign_in::redirect_to_sign_in(&request)))
+        }
         (Ok(viewer), ["sign-out"]) if is_post => {
             let response = match SubmittedForm::read(body)
                 .await
@@ -294,7 +296,7 @@ async fn handle_request(app: &DashboardState, request: Request, accepts_gzip: bo
             if !(app.config.writable && viewer.can_sign_in) {
                 return read_only();
             }
-            (None, Ok(sign_in::redirect(&request)))
+            (None, Ok(sign_in::redirect_to_sign_in(&request)))
         }
         (Ok(viewer), _) if is_post => {
             let response = handle_post(app, &request, &viewer, body).await;
@@ -309,10 +311,10 @@ async fn handle_request(app: &DashboardState, request: Request, accepts_gzip: bo
         Ok(PageResponse::Page(html)) => html_response(StatusCode::OK, html, accepts_gzip),
         Ok(PageResponse::Rejected(status, html)) => html_response(status, html, accepts_gzip),
         Ok(PageResponse::Redirect(to)) => (StatusCode::SEE_OTHER, [(LOCATION, to)]).into_response(),
-        Ok(PageResponse::Cookie { to, cookie }) => {
+        Ok(PageResponse::RedirectWithCookie { to, cookie }) => {
             (StatusCode::SEE_OTHER, [(LOCATION, to), (SET_COOKIE, cookie)]).into_response()
         }
-        Ok(PageResponse::File { name, content_type, body }) => {
+        Ok(PageResponse::Download { name, content_type, body }) => {
             let headers = [
                 (CONTENT_TYPE, content_type.to_owned()),
                 (CONTENT_DISPOSITION, format!("attachment; filename=\"{name}\"")),
@@ -340,10 +342,10 @@ async fn handle_post(
 ) -> pages::Result<PageResponse> {
     let form = SubmittedForm::read(body).await?;
     viewer.check_csrf_token(&form)?;
-    let context = pages::context(app, request, viewer).await?;
+    let context = pages::build_page_context(app, request, viewer).await?;
     let response = changes::submit_form(&context, &form).await;
     // Poll whatever the outcome, so that the next page shows the current state.
-    viewer.watch.poll_now();
+    viewer.poller.poll_now();
     response
 }
 
@@ -354,7 +356,7 @@ fn html_response(status: StatusCode, html: String, accepts_gzip: bool) -> Respon
     // Keep message contents out of the browser's cache.
     let headers = [(CONTENT_TYPE, "text/html; charset=utf-8"), (CACHE_CONTROL, "no-store")];
     if accepts_gzip && html.len() >= COMPRESS_MIN_BYTES {
-        let compressed = assets::compress(html.as_bytes(), Compression::fast());
+        let compressed = assets::gzip(html.as_bytes(), Compression::fast());
         (status, headers, [(CONTENT_ENCODING, "gzip")], compressed).into_response()
     } else {
         (status, headers, html).into_response()

@@ -107,7 +107,8 @@ impl SessionStore {
             Err(error) => return Err(SignInError::Unavailable(error.to_string())),
         };
         let existing = self.lock().values().map(|session| &session.account).find_map(|account| {
-            let is_same = account.poller.login() == Some(&login) && !account.poller.is_rejected();
+            let is_same =
+                account.poller.login() == Some(&login) && !account.poller.has_auth_failed();
             is_same.then(|| Arc::clone(account))
         });
         let account = existing.unwrap_or_else(|| {
@@ -147,7 +148,7 @@ impl SessionStore {
     ) -> Option<BrowserSession> {
         let mut open = self.lock();
         open.retain(|_, session| {
-            session.last_used.elapsed() < idle_timeout && !session.account.poller.is_rejected()
+            session.last_used.elapsed() < idle_timeout && !session.account.poller.has_auth_failed()
         });
         let session = open.get_mut(id)?;
         if is_activity {

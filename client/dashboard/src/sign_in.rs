@@ -2,7 +2,7 @@
 
 use crate::assets::VERSION;
 use crate::form::SubmittedForm;
-use crate::pages::{PageResponse, local_url, render};
+use crate::pages::{PageResponse, render, safe_redirect_url};
 use crate::request::{PageRequest, cookie};
 use crate::server::{DashboardState, LoginCredentials};
 use crate::sessions::SignInError;
@@ -30,7 +30,7 @@ struct SignInPage {
 }
 
 /// Redirects to the sign-in page, which then returns to the requested one.
-pub(crate) fn redirect(request: &PageRequest) -> PageResponse {
+pub(crate) fn redirect_to_sign_in(request: &PageRequest) -> PageResponse {
     let back = text::url_encode(&request.here);
     let query = if back.is_empty() { back } else { format!("?back={back}") };
     PageResponse::Redirect(format!("{}sign-in{query}", request.root))
@@ -47,7 +47,7 @@ pub(crate) fn show_form(
         version: VERSION,
         theme: request.theme.attribute(),
         back: text::url_encode(request.param("back")),
-        back_link: local_url(&request.root, request.param("back")),
+        back_link: safe_redirect_url(&request.root, request.param("back")),
         token: app.token.to_string(),
         user: user.to_owned(),
         error: error.to_owned(),
@@ -61,10 +61,10 @@ pub(crate) fn show_form(
 
 /// What is wrong with the dashboard's own user, if it has one. The log names the user.
 fn rejected_login_note(app: &DashboardState) -> String {
-    let (Some(login), Some(since)) = (&app.config.login, app.poller.rejected_since()) else {
+    let (Some(login), Some(since)) = (&app.config.login, app.poller.auth_failed_since()) else {
         return String::new();
     };
-    let advice = match login.file {
+    let advice = match login.password_file {
         Some(_) => "Pages open again when its password file has the right one.",
         None => "Start the dashboard again with the right one.",
     };
@@ -87,12 +87,16 @@ pub(crate) async fn handle_sign_in(
     let login = LoginCredentials {
         name: name.to_owned(),
         password: form.untrimmed("password").to_owned(),
-        file: None,
+        password_file: None,
     };
     match app.sessions.sign_in(app, login).await {
-        Ok(id) => PageResponse::Cookie {
-            to: local_url(&request.root, request.param("back")),
-            cookie: format!("{}={id}; {}", app.cookie, cookie_attributes(app, headers)),
+        Ok(id) => PageResponse::RedirectWithCookie {
+            to: safe_redirect_url(&request.root, request.param("back")),
+            cookie: format!(
+                "{}={id}; {}",
+                app.session_cookie_name,
+                cookie_attributes(app, headers)
+            ),
         },
         Err(SignInError::InvalidCredentials) => {
             show_form(app, request, name, "Wrong name or password")
@@ -112,11 +116,12 @@ pub(crate) fn handle_sign_out(
     request: &PageRequest,
     headers: &HeaderMap,
 ) -> PageResponse {
-    if let Some(id) = cookie(headers, &app.cookie) {
+    if let Some(id) = cookie(headers, &app.session_cookie_name) {
         app.sessions.remove(id);
     }
-    let cookie = format!("{}=; Max-Age=0; {}", app.cookie, cookie_attributes(app, headers));
-    PageResponse::Cookie { to: request.root.clone(), cookie }
+    let cookie =
+        format!("{}=; Max-Age=0; {}", app.session_cookie_name, cookie_attributes(app, headers));
+    PageResponse::RedirectWithCookie { to: request.root.clone(), cookie }
 }
 
 /// Attributes of the session cookie: hidden from scripts, and not sent with cross-site requests.

@@ -9,10 +9,10 @@ use jiff::Timestamp;
 use std::time::SystemTime;
 
 /// Rows of a page of a long table.
-pub(crate) const ROWS: usize = 50;
+pub(crate) const ROWS_PER_PAGE: usize = 50;
 /// Longest text of a cell, in characters. Users choose keys, filters and errors of any length.
 const CELL_CHARACTERS: usize = 300;
-const SHORT_CHARACTERS: usize = 14;
+const NO_WRAP_CHARACTERS_MAX: usize = 14;
 
 /// A table on a dashboard page, with its pager and the text for when it is empty.
 #[derive(Debug, Default, Template)]
@@ -163,7 +163,7 @@ impl HtmlCell {
     /// A cell with a count, muted if it is 0.
     pub(crate) fn count(number: u64) -> HtmlCell {
         let tone = if number == 0 { "quiet" } else { "" };
-        HtmlCell::from(crate::text::count(number)).tone(tone)
+        HtmlCell::from(crate::text::format_count(number)).tone(tone)
     }
 
     pub(crate) fn muted(text: impl Into<String>) -> HtmlCell {
@@ -172,7 +172,7 @@ impl HtmlCell {
 
     /// Whether the text may wrap. Short ones, such as numbers, never do.
     fn is_long(&self) -> bool {
-        self.text.chars().count() > SHORT_CHARACTERS
+        self.text.chars().count() > NO_WRAP_CHARACTERS_MAX
     }
 
     pub(crate) fn time(at: SystemTime) -> HtmlCell {

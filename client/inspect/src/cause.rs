@@ -57,11 +57,11 @@ struct LagEvidence<'a> {
     lag_threshold: Duration,
     consume_enabled: bool,
     /// The rate limit that throttles the group, and its topic unless it is the group's own limit.
-    throttled: Option<(u32, Option<String>)>,
+    rate_limit_and_topic: Option<(u32, Option<String>)>,
     /// The group's members. `None` if a broker did not respond.
     members: Option<Vec<MemberActivity>>,
     /// Brokers that are offline, and since when.
-    offline: &'a [(String, SystemTime)],
+    offline_brokers: &'a [(String, SystemTime)],
     last_error: Option<String>,
     last_left: Option<LeftMember>,
     /// The functions that the group's filters call, by name; `None` for one that is not deployed.
@@ -75,7 +75,7 @@ struct MemberActivity {
     name: String,
     queues: usize,
     /// Queue, offset and processing time of the member's longest-running message.
-    running: Option<(Queue, u64, Duration)>,
+    longest_running_message: Option<(Queue, u64, Duration)>,
     blocked_bytes: u64,
 }
 
@@ -86,7 +86,7 @@ impl LagCause {
         LagCause { title, summary, detail, has_command: false, message: None, remedy: None }
     }
 
-    fn with_command(self) -> LagCause {
+    fn mark_has_command(self) -> LagCause {
         LagCause { has_command: true, ..self }
     }
 
@@ -126,7 +126,7 @@ fn find_cause(evidence: &LagEvidence<'_>) -> LagCause {
     {
         return cause;
     }
-    check_blocked(evidence.group)
+    check_unmatched_backlog(evidence.group)
         .or_else(|| check_no_consumer(evidence))
         .or_else(|| check_consumption_disabled(evidence))
         .or_else(|| check_broker_offline(evidence))
@@ -154,8 +154,8 @@ fn find_cause(evidence: &LagEvidence<'_>) -> LagCause {
 
 /// Detects a group blocked by messages that match no filter. Checked first, because consumers that
 /// select one reply each are connected only briefly.
-pub(crate) fn check_blocked(group: &GroupRow) -> Option<LagCause> {
-    let topic = group.blocked_in.as_ref()?;
+pub(crate) fn check_unmatched_backlog(group: &GroupRow) -> Option<LagCause> {
+    let topic = group.blocked_topic.as_ref()?;
     let title = format!("Too many messages of {topic} match no consumer's filter");
     let detail =
         "Consumers with filters get no later ones. Consume these, or raise max_pop_unwanted.";
@@ -194,7 +194,9 @@ fn check_no_consumer(evidence: &LagEvidence<'_>) -> Option<LagCause> {
 
 fn check_unsubscribed(evidence: &LagEvidence<'_>) -> Option<LagCause> {
     let topic = &*slowest_queue(evidence)?.queue.topic;
-    if evidence.group.subscribed.is_empty() || evidence.group.subscribed.contains_key(topic) {
+    if evidence.group.consumer_filters_by_topic.is_empty()
+        || evidence.group.consumer_filters_by_topic.contains_key(topic)
+    {
         return None;
     }
     let detail = format!(
@@ -203,14 +205,16 @@ fn check_unsubscribed(evidence: &LagEvidence<'_>) -> Option<LagCause> {
         text::shell_quote(topic)
     );
     let title = format!("No member subscribes to {topic}");
-    let cause = LagCause::new(title, format!("has no consumer of {topic}"), detail).with_command();
+    let cause =
+        LagCause::new(title, format!("has no consumer of {topic}"), detail).mark_has_command();
     Some(cause.with_link("See consumers", members_path(evidence)))
 }
 
 fn check_filter_mismatch(evidence: &LagEvidence<'_>) -> Option<LagCause> {
     let slowest = slowest_queue(evidence)?;
     let topic = &*slowest.queue.topic;
-    let filters = evidence.group.subscribed.get(topic).filter(|filters| filters.len() > 1)?;
+    let filters =
+        evidence.group.consumer_filters_by_topic.get(topic).filter(|filters| filters.len() > 1)?;
     let detail = match evidence.members.as_ref()?.as_slice() {
         [] if slowest.consume_rate > 0.0 => return None,
         [] => "Messages that match none stay in their queue, and block it at max_pop_unwanted.",
@@ -230,13 +234,13 @@ fn check_consumption_disabled(evidence: &LagEvidence<'_>) -> Option<LagCause> {
     (!evidence.consume_enabled).then(|| {
         let path = format!("{}/consuming", group_path(evidence));
         LagCause::new(off, "has consumption disabled", on)
-            .with_command()
+            .mark_has_command()
             .with_fix_link("Enable consumption…", path)
     })
 }
 
 fn check_rate_limit(evidence: &LagEvidence<'_>) -> Option<LagCause> {
-    let (rate, topic) = evidence.throttled.as_ref()?;
+    let (rate, topic) = evidence.rate_limit_and_topic.as_ref()?;
     let (kind, name) =
         topic.as_deref().map_or(("group", &*evidence.group.name), |name| ("topic", name));
     let rate = text::pluralize((*rate).into(), "message");
@@ -246,17 +250,20 @@ fn check_rate_limit(evidence: &LagEvidence<'_>) -> Option<LagCause> {
          changes that.",
         text::shell_quote(name)
     );
-    Some(LagCause::new(title, "is throttled by a rate limit", detail).with_command())
+    Some(LagCause::new(title, "is throttled by a rate limit", detail).mark_has_command())
 }
 
 fn check_broker_offline(evidence: &LagEvidence<'_>) -> Option<LagCause> {
     let waits_for = |name: &str| {
         let queues = evidence.group.queues.iter();
         queues
-            .filter(|queue| **queue.queue.host() == *name && queue.delay > evidence.lag_threshold)
+            .filter(|queue| {
+                **queue.queue.host() == *name
+                    && queue.oldest_unconsumed_age > evidence.lag_threshold
+            })
             .count()
     };
-    let (broker, since) = evidence.offline.iter().find(|(name, _)| waits_for(name) > 0)?;
+    let (broker, since) = evidence.offline_brokers.iter().find(|(name, _)| waits_for(name) > 0)?;
     let title = format!("{broker} has not responded since {}", text::time(*since));
     let queues = evidence.group.queues.len();
     let detail = format!("{} of {queues} queues wait for it.", waits_for(broker));
@@ -309,13 +316,13 @@ fn check_stuck_message(evidence: &LagEvidence<'_>) -> Option<LagCause> {
     // The queue's oldest message is the one being processed, unless it waited long before it was
     // received.
     let holds_up = |member: &&MemberActivity| {
-        let running = member.running.as_ref();
+        let running = member.longest_running_message.as_ref();
         running.is_some_and(|(queue, _, elapsed)| {
-            *queue == slowest.queue && *elapsed >= slowest.delay / 2
+            *queue == slowest.queue && *elapsed >= slowest.oldest_unconsumed_age / 2
         })
     };
     let member = evidence.members.as_ref()?.iter().find(holds_up)?;
-    let (queue, offset, elapsed) = member.running.clone()?;
+    let (queue, offset, elapsed) = member.longest_running_message.clone()?;
     let title =
         format!("Queue {}/{} of {} is stuck on one message", queue.broker, queue.id, queue.topic);
     let received = text::time(evidence.now - elapsed);
@@ -438,8 +445,12 @@ fn check_consume_rate(evidence: &LagEvidence<'_>) -> Option<LagCause> {
 
 /// The queue with the longest delay, if it is lagging.
 fn slowest_queue<'a>(evidence: &LagEvidence<'a>) -> Option<&'a GroupQueueRow> {
-    let queues = evidence.group.queues.iter().filter(|queue| queue.delay > evidence.lag_threshold);
-    queues.max_by_key(|queue| queue.delay)
+    let queues = evidence
+        .group
+        .queues
+        .iter()
+        .filter(|queue| queue.oldest_unconsumed_age > evidence.lag_threshold);
+    queues.max_by_key(|queue| queue.oldest_unconsumed_age)
 }
 
 /// Diagnoses why a group is lagging. Failed queries are ignored.
@@ -466,9 +477,9 @@ pub async fn diagnose(
         group,
         lag_threshold,
         consume_enabled,
-        throttled,
+        rate_limit_and_topic: throttled,
         members,
-        offline,
+        offline_brokers: offline,
         last_error,
         last_left,
         functions,
@@ -497,7 +508,8 @@ fn member_activity(description: GroupDescription) -> Vec<MemberActivity> {
             name: member.client,
             queues: member.queues.len(),
             blocked_bytes: member.blocked_bytes,
-            running: running.map(|running| (running.queue, running.offset, running.lasts + since)),
+            longest_running_message: running
+                .map(|running| (running.queue, running.offset, running.lasts + since)),
         }
     };
     description.members.into_iter().map(read).collect()
@@ -511,7 +523,7 @@ async fn last_error(admin: &Admin, queue: &Queue, next: u64) -> Option<String> {
 
 /// Returns why a group needs attention: it is failing or blocked, or a message has waited for
 /// longer than `lag_threshold`. For such a group it takes a second, because rates need two samples.
-pub async fn explain(
+pub async fn explain_group_lag(
     admin: &Admin,
     group: &str,
     lag_threshold: Duration,
@@ -525,7 +537,7 @@ pub async fn explain(
             add_clients(&mut found, &admin.clients().await.unwrap_or_default());
         }
         let Some(row) = found.pop().filter(|row| {
-            row.oldest > lag_threshold || row.is_failing() || row.blocked_in.is_some()
+            row.oldest > lag_threshold || row.is_failing() || row.blocked_topic.is_some()
         }) else {
             return Ok(None);
         };

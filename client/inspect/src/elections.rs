@@ -10,7 +10,7 @@ pub fn is_unreachable(replica: &ReplicaStatus) -> bool {
 }
 
 /// Why a replica set has no working master, and advice for the operator.
-pub fn master_fault(set: &BrokerSetStatus) -> Option<(String, String)> {
+pub fn master_fault_and_advice(set: &BrokerSetStatus) -> Option<(String, String)> {
     let (fault, advice) = diagnose(set)?;
     let offline = set.replicas.iter().filter(|replica| is_unreachable(replica));
     Some((fault, add_loss_warning(advice, offline.map(|replica| replica.number))))

@@ -4,7 +4,7 @@ use ringmq::{ConnectedClient, Filter, FunctionFault};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// By function, deployed or not: the consumer groups that call it, and the clients without a group.
-pub fn callers(clients: &[ConnectedClient]) -> BTreeMap<String, BTreeSet<&str>> {
+pub fn callers_by_function(clients: &[ConnectedClient]) -> BTreeMap<String, BTreeSet<&str>> {
     let mut all = BTreeMap::<_, BTreeSet<_>>::new();
     for client in clients {
         // Most filters are tags, and need no parsing.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 pub(crate) struct LagDetector {
     is_lagging: bool,
     /// Since when the age of the oldest message has contradicted `is_lagging`.
-    since: Option<Instant>,
+    flip_pending_since: Option<Instant>,
 }
 
 /// The state changes after the lag threshold divided by this: 15 s for one minute.
@@ -16,17 +16,22 @@ const HYSTERESIS_DIVISOR: u32 = 4;
 
 impl LagDetector {
     /// Records the age of the oldest message, and returns whether the group is lagging.
-    pub(crate) fn update(&mut self, oldest: Duration, threshold: Duration, now: Instant) -> bool {
-        if (oldest > threshold) == self.is_lagging {
-            self.since = None;
+    pub(crate) fn update(
+        &mut self,
+        oldest_unconsumed_age: Duration,
+        threshold: Duration,
+        now: Instant,
+    ) -> bool {
+        if (oldest_unconsumed_age > threshold) == self.is_lagging {
+            self.flip_pending_since = None;
             return self.is_lagging;
         }
-        let since = *self.since.get_or_insert(now);
+        let since = *self.flip_pending_since.get_or_insert(now);
         // A message this old has been above the threshold for long enough.
         if now.duration_since(since) >= threshold / HYSTERESIS_DIVISOR
-            || oldest > threshold + threshold / HYSTERESIS_DIVISOR
+            || oldest_unconsumed_age > threshold + threshold / HYSTERESIS_DIVISOR
         {
-            *self = LagDetector { is_lagging: !self.is_lagging, since: None };
+            *self = LagDetector { is_lagging: !self.is_lagging, flip_pending_since: None };
         }
         self.is_lagging
     }

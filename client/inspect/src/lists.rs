@@ -47,7 +47,7 @@ pub struct TopicListEntry {
     /// Number of groups that consume the topic.
     pub groups: u64,
     /// The group with the longest delay in this topic.
-    pub slowest: Option<(String, Duration)>,
+    pub slowest_group: Option<(String, Duration)>,
     /// Whether the topic is compacted: the newest message of each key is kept for ever.
     pub is_compacted: bool,
 }
@@ -58,7 +58,7 @@ pub fn list_groups_and_topics(
 ) -> BoxFuture<'_, ringmq::Result<(Vec<GroupListEntry>, Vec<TopicListEntry>)>> {
     Box::pin(async move {
         // The lag state is not needed here, so the threshold is effectively infinite.
-        let snapshot = ClusterInspector::new(InspectionMode::List)
+        let snapshot = ClusterInspector::new(InspectionMode::GroupsAndTopicsOnce)
             .snapshot(admin, true, Duration::MAX / 8)
             .await?;
         let is_partial = !snapshot.offline_masters().is_empty();
@@ -82,7 +82,7 @@ pub fn list_groups_and_topics(
             retention: topic.retention,
             groups: topic.groups,
             is_compacted: topic.is_compacted,
-            slowest: topic.slowest.map(|(group, delay)| (group.to_string(), delay)),
+            slowest_group: topic.slowest_group.map(|(group, delay)| (group.to_string(), delay)),
             name: topic.name,
         });
         Ok((groups, topics.collect()))

@@ -19,7 +19,7 @@ use crate::record_json::SCHEMA_VERSION;
 pub enum MessageJsonError {
     /// The line has the schema version of another release.
     #[error("it has schema {0}, and this release reads schema {SCHEMA_VERSION}")]
-    Schema(u32),
+    UnsupportedSchemaVersion(u32),
     /// The line is not JSON, or has wrong fields.
     #[error("it is not a message in JSON: {0}")]
     Invalid(String),
@@ -27,11 +27,11 @@ pub enum MessageJsonError {
 
 /// What a line says.
 #[derive(Debug)]
-pub struct MessageLine {
+pub struct ParsedMessageLine {
     /// Its message.
     pub message: Message,
     /// Its message group, or else its first key, whose last value a compacted topic keeps.
-    pub ordered_by: Option<String>,
+    pub ordering_key: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -50,12 +50,12 @@ struct MessageJsonLine {
     others: BTreeMap<String, IgnoredAny>,
 }
 
-/// Parses a line of JSON into a message. `replaced` are properties that the caller sets.
+/// Parses a line of JSON into a message. `overridden_properties` are properties that the caller sets.
 pub fn read_json(
     topic: Arc<str>,
     text: &[u8],
-    replaced: &[(String, String)],
-) -> Result<MessageLine, MessageJsonError> {
+    overridden_properties: &[(String, String)],
+) -> Result<ParsedMessageLine, MessageJsonError> {
     let line: MessageJsonLine = serde_json::from_slice(text).map_err(|error| {
         // The caller adds the line number.
         MessageJsonError::Invalid(error.to_string().replace(" at line 1 column ", " at column "))
@@ -90,11 +90,11 @@ pub fn read_json(
     if let Some(group) = line.group {
         message = message.group(group);
     }
-    properties.retain(|name, _| replaced.iter().all(|(other, _)| name != other));
+    properties.retain(|name, _| overridden_properties.iter().all(|(other, _)| name != other));
     let message = properties
         .into_iter()
         .fold(message.keys(keys), |it, (name, value)| it.property(name, value));
-    Ok(MessageLine { message, ordered_by })
+    Ok(ParsedMessageLine { message, ordering_key: ordered_by })
 }
 
 /// A line with our schema may have further fields, also those of a later release. In any other, an
@@ -102,7 +102,7 @@ pub fn read_json(
 fn check_fields(line: &MessageJsonLine) -> Result<(), MessageJsonError> {
     match (line.schema, line.others.keys().next()) {
         (Some(SCHEMA_VERSION), _) | (None, None) => Ok(()),
-        (Some(schema), _) => Err(MessageJsonError::Schema(schema)),
+        (Some(schema), _) => Err(MessageJsonError::UnsupportedSchemaVersion(schema)),
         (None, Some(field)) => {
             let shown = &field[..field.floor_char_boundary(40)];
             Err(MessageJsonError::Invalid(format!("the field {shown:?} is unknown")))

@@ -19,7 +19,7 @@ enum FormatToken {
     Offset,
     Keys,
     Body,
-    BodyBytes,
+    BodySize,
     Tag,
     MessageId,
     StoredId,
@@ -89,7 +89,7 @@ impl RecordFormat {
         if matches!(&self.parts[..], [FormatToken::Text(text)] if text.eq_ignore_ascii_case("json"))
         {
             Some("-f json prints the word json for each message; -o json prints JSON")
-        } else if has(FormatToken::BodyBytes) && !has(FormatToken::Body) {
+        } else if has(FormatToken::BodySize) && !has(FormatToken::Body) {
             Some("%s is the size of the body; %v is the body")
         } else if has(FormatToken::Properties)
             && has(FormatToken::Offset)
@@ -112,7 +112,7 @@ impl RecordFormat {
                 FormatToken::Offset => out.extend(record.offset().to_string().bytes()),
                 FormatToken::Keys => out.extend(record.keys().join(" ").bytes()),
                 FormatToken::Body => out.extend(record.body()),
-                FormatToken::BodyBytes => out.extend(record.body().len().to_string().bytes()),
+                FormatToken::BodySize => out.extend(record.body().len().to_string().bytes()),
                 FormatToken::Tag => out.extend(record.tag().unwrap_or_default().bytes()),
                 FormatToken::MessageId => out.extend(record.message_id().to_string().bytes()),
                 FormatToken::StoredId => out.extend(record.stored_id().to_string().bytes()),
@@ -139,7 +139,7 @@ fn parse_placeholder(name: char) -> Result<FormatToken, String> {
         'o' => FormatToken::Offset,
         'k' => FormatToken::Keys,
         'v' => FormatToken::Body,
-        's' => FormatToken::BodyBytes,
+        's' => FormatToken::BodySize,
         'g' => FormatToken::Tag,
         'i' => FormatToken::MessageId,
         'I' => FormatToken::StoredId,

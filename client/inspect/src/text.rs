@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Groups the digits of a count with a narrow space. Offsets and ids stay as they are, because people
 /// copy them.
-pub fn count(number: u64) -> String {
+pub fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() * 2);
     for (at, digit) in digits.chars().enumerate() {
@@ -22,7 +22,7 @@ pub fn count(number: u64) -> String {
 
 /// Formats a number with its noun: `1 message`, `2 messages`.
 pub fn pluralize(number: u64, noun: &str) -> String {
-    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+    format!("{} {noun}{}", format_count(number), if number == 1 { "" } else { "s" })
 }
 
 /// Formats a number with its noun and a verb: `1 group gets`, `2 groups get`.
@@ -33,7 +33,7 @@ pub fn pluralize_with_verb(number: u64, noun: &str, verb: &str) -> String {
 /// Formats a rate in messages per second. Small rates keep one decimal.
 pub fn rate(per_second: f64) -> String {
     if !(0.05..9.95).contains(&per_second) {
-        count(per_second.round() as u64)
+        format_count(per_second.round() as u64)
     } else {
         format!("{per_second:.1}")
     }
@@ -45,7 +45,7 @@ pub fn age(duration: Duration) -> String {
 }
 
 /// Formats a duration setting, as in `72h` or `1m`: without units that are zero.
-pub fn span(duration: Duration) -> String {
+pub fn format_duration_setting(duration: Duration) -> String {
     let text = age(duration);
     match duration.as_secs() {
         seconds @ 3_600..=864_000 if seconds.is_multiple_of(3_600) => {
@@ -130,9 +130,9 @@ mod tests {
 
     #[test]
     fn numbers_are_formatted_for_humans() {
-        assert_eq!(count(1_234_567), "1\u{202f}234\u{202f}567");
+        assert_eq!(format_count(1_234_567), "1\u{202f}234\u{202f}567");
         assert_eq!(
-            (count(999), pluralize(1, "message")),
+            (format_count(999), pluralize(1, "message")),
             ("999".to_owned(), "1 message".to_owned())
         );
         assert_eq!(
@@ -141,8 +141,8 @@ mod tests {
         );
         assert_eq!(age(Duration::from_millis(2_140)), "2.1s");
         assert_eq!(age(Duration::from_secs(252)), "4m 12s");
-        assert_eq!(span(Duration::from_secs(72 * 3600)), "72h");
-        assert_eq!(span(Duration::from_secs(60)), "1m");
+        assert_eq!(format_duration_setting(Duration::from_secs(72 * 3600)), "72h");
+        assert_eq!(format_duration_setting(Duration::from_secs(60)), "1m");
         assert_eq!(bytes(318), "318 B");
         let about = |hours: u64| rough_duration(Duration::from_secs(hours * 3600));
         assert_eq!(

@@ -10,7 +10,7 @@ pub const MIN_FREE_FACTOR: u64 = 2;
 /// A group is lagging when its oldest message has waited for longer than this.
 pub const GROUP_LAG: Duration = Duration::from_secs(600);
 /// A group is failing when most of its recent attempts have failed, and at least this many.
-pub const GROUP_FAILURES: u64 = 10;
+pub const FAILING_GROUP_MIN_FAILURES: u64 = 10;
 /// A slave is lagging when it has been behind for longer than this.
 pub const SLAVE_LAG: Duration = Duration::from_secs(30);
 /// A certificate is to be renewed when it expires within this time.

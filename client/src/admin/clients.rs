@@ -21,9 +21,9 @@ use std::time::Duration;
 
 const LIST: &str = "list clients";
 /// Prefix of the name with which brokers connect to each other. They are not listed as clients.
-pub(super) const BROKER_NAME: &str = "ringmq-broker ";
+pub(super) const BROKER_NAME_PREFIX: &str = "ringmq-broker ";
 /// Prefix of the name with which dashboards connect. They only observe, so they are not listed.
-const DASHBOARD_NAME: &str = "ringmq-dashboard/";
+const DASHBOARD_NAME_PREFIX: &str = "ringmq-dashboard/";
 
 /// A client that is connected to the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl ConnectedClient {
 enum ClientKey {
     Id(String),
     /// A client without an id: its name and host.
-    Legacy(String, Option<IpAddr>),
+    NameAndHost(String, Option<IpAddr>),
 }
 
 /// A client connection, as a broker lists it.
@@ -135,7 +135,8 @@ impl Admin {
 
     async fn collect_clients(&self, brokers: Vec<BrokerStatus>) -> Result<Vec<ConnectedClient>> {
         let requests = brokers.iter().map(|broker| async {
-            let shards = (0..broker.shards).map(|shard| self.list_clients(&broker.broker, shard));
+            let shards =
+                (0..broker.shards).map(|shard| self.fetch_client_list_pages(&broker.broker, shard));
             futures_util::future::try_join_all(shards).await
         });
         let mut clients = ClientsByKey::new();
@@ -167,7 +168,7 @@ impl Admin {
     }
 
     /// Fetches all pages of a shard's client list.
-    pub(super) async fn list_clients(
+    pub(super) async fn fetch_client_list_pages(
         &self,
         broker: &str,
         shard: u16,
@@ -212,14 +213,14 @@ fn merge_pages(broker: &str, pages: &[ResponseFrame], clients: &mut ClientsByKey
     let mut connections: HashMap<u64, ListedConnection> = HashMap::new();
     for entry in entries().filter(|entry| entry.registration().is_none()) {
         let name = entry.name().unwrap_or_default();
-        let is_broker = name.starts_with(BROKER_NAME) && entry.client().is_none();
-        if is_broker || name.starts_with(DASHBOARD_NAME) {
+        let is_broker = name.starts_with(BROKER_NAME_PREFIX) && entry.client().is_none();
+        if is_broker || name.starts_with(DASHBOARD_NAME_PREFIX) {
             continue;
         }
         let address: Option<SocketAddr> = entry.address().and_then(|text| text.parse().ok());
         let key = match entry.client() {
             Some(id) => ClientKey::Id(id.to_owned()),
-            None => ClientKey::Legacy(name.to_owned(), address.map(|address| address.ip())),
+            None => ClientKey::NameAndHost(name.to_owned(), address.map(|address| address.ip())),
         };
         let client = upsert_client(clients, &key, broker, address);
         client.name = name.to_owned();
@@ -252,7 +253,7 @@ fn merge_pages(broker: &str, pages: &[ResponseFrame], clients: &mut ClientsByKey
         if let Some(carrier) = connection.filter(|connection| connection.key != key) {
             client.through = Some(match &carrier.key {
                 ClientKey::Id(id) => id.clone(),
-                ClientKey::Legacy(name, _) => name.clone(),
+                ClientKey::NameAndHost(name, _) => name.clone(),
             });
         }
     }

@@ -26,7 +26,7 @@ const ONE_CLUSTER_TTL: Duration = Duration::from_secs(1);
 impl Admin {
     /// Brokers that are connected to the name servers, sorted by name.
     pub async fn brokers(&self) -> Result<Vec<BrokerStatus>> {
-        Ok(self.query_cluster().await?.0)
+        Ok(self.online_and_offline_brokers().await?.0)
     }
 
     /// Brokers that were connected to the name servers and are offline, sorted by name.
@@ -36,18 +36,18 @@ impl Admin {
     /// A replica set that has had no master since the name servers started is listed as a master
     /// with 0 [shards](BrokerStatus::shards). The name servers do not know its topics.
     pub async fn brokers_away(&self) -> Result<Vec<BrokerStatus>> {
-        Ok(self.query_cluster().await?.1)
+        Ok(self.online_and_offline_brokers().await?.1)
     }
 
     /// Fails if several clusters share the name servers, and the client has not
     /// [selected one](crate::ClientBuilder::cluster_name). Changes of topics, queues, groups, users and
     /// functions check this themselves.
     pub async fn check_one_cluster(&self) -> Result<()> {
-        let seen_at = *self.one_cluster_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen_at = *self.single_cluster_seen_at.lock().unwrap_or_else(PoisonError::into_inner);
         if seen_at.is_some_and(|at| at.elapsed() < ONE_CLUSTER_TTL) {
             return Ok(());
         }
-        let (online, offline) = self.query_cluster().await?;
+        let (online, offline) = self.online_and_offline_brokers().await?;
         let names = cluster_names(online.iter().chain(&offline));
         if names.len() <= 1 {
             return Ok(());
@@ -62,7 +62,7 @@ impl Admin {
 
     /// Returns the brokers that are connected to at least one name server, and those that are
     /// offline for all.
-    pub(super) fn query_cluster(
+    pub(super) fn online_and_offline_brokers(
         &self,
     ) -> BoxFuture<'_, Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)>> {
         Box::pin(async move {
@@ -73,18 +73,18 @@ impl Admin {
                 for broker in table.brokers().into_iter().flatten() {
                     // Prefer a broker's later incarnation, and within one the latest heartbeat.
                     let order = |b: &BrokerStatus| (b.instance, std::cmp::Reverse(b.idle));
-                    keep_greatest(&mut connected, read_broker(&broker), order);
+                    insert_if_greater(&mut connected, read_broker(&broker), order);
                 }
                 for broker in table.away().into_iter().flatten() {
                     // A name server that has seen the broker knows more than one that has only a
                     // placeholder for it.
                     let order = |b: &BrokerStatus| (b.shards > 0, std::cmp::Reverse(b.idle));
-                    keep_greatest(&mut offline, read_broker(&broker), order);
+                    insert_if_greater(&mut offline, read_broker(&broker), order);
                 }
             }
             offline.retain(|identity, _| !connected.contains_key(identity));
             let is_one = cluster_names(connected.values().chain(offline.values())).len() == 1;
-            *self.one_cluster_at.lock().unwrap_or_else(PoisonError::into_inner) =
+            *self.single_cluster_seen_at.lock().unwrap_or_else(PoisonError::into_inner) =
                 is_one.then(Instant::now);
             Ok((connected.into_values().collect(), offline.into_values().collect()))
         })
@@ -105,19 +105,25 @@ impl Admin {
         operation: &'static str,
     ) -> BoxFuture<'_, Result<Vec<BrokerStatus>>> {
         Box::pin(async move {
-            Ok(self.await_cluster(operation).await?.0.into_iter().filter(is_master).collect())
+            Ok(self
+                .brokers_once_master_online(operation)
+                .await?
+                .0
+                .into_iter()
+                .filter(is_master)
+                .collect())
         })
     }
 
-    /// Polls [`Admin::query_cluster`] until a master is online.
-    pub(super) fn await_cluster(
+    /// Polls [`Admin::online_and_offline_brokers`] until a master is online.
+    pub(super) fn brokers_once_master_online(
         &self,
         operation: &'static str,
     ) -> BoxFuture<'_, Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)>> {
         Box::pin(async move {
             let deadline = tokio::time::Instant::now() + self.request_timeout();
             loop {
-                let (brokers, offline) = self.query_cluster().await?;
+                let (brokers, offline) = self.online_and_offline_brokers().await?;
                 if brokers.iter().any(is_master) {
                     return Ok((brokers, offline));
                 }
@@ -159,7 +165,7 @@ impl Admin {
         if older.is_empty() {
             return Ok(());
         }
-        let server = match self.routes().older_server() {
+        let server = match self.routes().old_version_name_server() {
             Some(address) => format!("name server {address}"),
             None => format!("a replica of {older}"),
         };
@@ -242,7 +248,7 @@ impl Admin {
     pub(super) async fn forget_route(&self, broker: &str, broker_id: u32) -> Result<()> {
         let request = RequestHeader::new(Opcode::ForgetBroker, "forget broker");
         let routes = self.routes();
-        let acts_for = self.acts_for();
+        let acts_for = self.impersonated_user();
         let sent = routes.broadcast(acts_for.as_ref(), request, |fbb| {
             let broker = Some(fbb.create_string(broker));
             ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id })
@@ -257,7 +263,7 @@ impl Admin {
     pub async fn register_gateway(&self, port: u16) -> Result<()> {
         let request = RequestHeader::new(Opcode::RegisterGateway, "register gateway");
         let routes = self.routes();
-        let acts_for = self.acts_for();
+        let acts_for = self.impersonated_user();
         let sent = routes.broadcast(acts_for.as_ref(), request, |fbb| {
             RegisterGateway::create(fbb, &RegisterGatewayArgs { port })
         });
@@ -327,7 +333,7 @@ fn read_slave(slave: &wire::Slave<'_>) -> SlaveStatus {
 }
 
 /// Keeps, for each broker, the entry that is greatest by `order`.
-fn keep_greatest<K: Ord>(
+fn insert_if_greater<K: Ord>(
     known: &mut BTreeMap<(String, u32), BrokerStatus>,
     broker: BrokerStatus,
     order: impl Fn(&BrokerStatus) -> K,

@@ -92,7 +92,7 @@ impl Admin {
         let request = RequestHeader::new(Opcode::QueryController, operation);
         let build = |fbb: &mut TableBuilder| QueryController::create(fbb, &QueryControllerArgs {});
         let routes = self.routes();
-        let acts_for = self.acts_for();
+        let acts_for = self.impersonated_user();
         let started = Instant::now();
         let responses = loop {
             let responses = routes.call_each(acts_for.as_ref(), request, build).await?;
@@ -142,10 +142,10 @@ impl Admin {
     pub async fn fail_over(&self, set: &str, to: Option<u32>, accept_loss: bool) -> Result<()> {
         let request = RequestHeader::new(Opcode::FailOver, "fail over");
         let routes = self.routes();
-        let acts_for = self.acts_for();
+        let acts_for = self.impersonated_user();
         // A name server forwards the request to the leader. A duplicate would start a second
         // election.
-        let response = routes.call_one(acts_for.as_ref(), request, |fbb| {
+        let response = routes.call_first_reachable(acts_for.as_ref(), request, |fbb| {
             let set = Some(fbb.create_string(set));
             let to = to.map_or(-1, i64::from);
             FailOver::create(fbb, &FailOverArgs { set, to, accept_loss })
@@ -157,12 +157,12 @@ impl Admin {
     /// replica set as a new replica.
     pub async fn forget_replica(&self, set: &str, number: u32) -> Result<()> {
         // In routes, a slave's broker id is its replica number + 1: the master has 0.
-        self.forget_everywhere(set, i64::from(number), number.saturating_add(1)).await
+        self.forget_in_controller_and_routes(set, i64::from(number), number.saturating_add(1)).await
     }
 
     /// Removes a replica from the controller and from the routes. It is no error if only one of
     /// them knows it.
-    pub(super) async fn forget_everywhere(
+    pub(super) async fn forget_in_controller_and_routes(
         &self,
         set: &str,
         replica: i64,
@@ -170,8 +170,8 @@ impl Admin {
     ) -> Result<()> {
         let request = RequestHeader::new(Opcode::ForgetReplica, "forget replica");
         let routes = self.routes();
-        let acts_for = self.acts_for();
-        let by_controller = routes.call_one(acts_for.as_ref(), request, |fbb| {
+        let acts_for = self.impersonated_user();
+        let by_controller = routes.call_first_reachable(acts_for.as_ref(), request, |fbb| {
             let set = Some(fbb.create_string(set));
             ForgetReplica::create(fbb, &ForgetReplicaArgs { set, replica })
         });

@@ -19,8 +19,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) struct CountQuery<'a> {
     pub(super) broker: &'a Arc<str>,
     pub(super) shard: u16,
-    pub(super) topic: u32,
-    pub(super) queue: u32,
+    pub(super) topic_id: u32,
+    pub(super) queue_id: u32,
     pub(super) filter: CountFilter<'a>,
 }
 
@@ -29,7 +29,7 @@ pub(super) struct CountQuery<'a> {
 pub(super) enum CountFilter<'a> {
     Filter(&'a Filter),
     /// By the filter of this group's last pop.
-    PoppedBy(u32),
+    LastPopFilterOfGroup(u32),
 }
 
 /// The result of counting the matching messages of a queue.
@@ -38,11 +38,11 @@ pub(super) struct MessageCount {
     pub(super) messages: u64,
     pub(super) unreadable: u64,
     /// When the first message was stored, ms since the epoch; 0: there is none.
-    pub(super) first_ms: i64,
+    pub(super) first_stored_ms: i64,
     /// Counting stopped early, so `messages` is a lower bound.
-    pub(super) at_least: bool,
+    pub(super) is_lower_bound: bool,
     /// Filter of the group's last pop, or how many tags it has.
-    pub(super) filter: Option<String>,
+    pub(super) pop_filter_text: Option<String>,
 }
 
 impl Admin {
@@ -51,10 +51,10 @@ impl Admin {
         &self,
         query: &CountQuery<'_>,
         range: Range<u64>,
-        bounds: LagBounds,
+        counting_limits: LagBounds,
     ) -> MessageCount {
         let mut count = MessageCount::default();
-        let deadline = crate::deadline::after(bounds.time);
+        let deadline = crate::deadline::after(counting_limits.time);
         let mut at = range.start;
         while at < range.end {
             match self.count_page(query, at..range.end, &mut count).await {
@@ -66,16 +66,17 @@ impl Admin {
                     if !is_transient || Instant::now() >= deadline {
                         // What was counted so far is still worth returning.
                         tracing::warn!(%error, "cannot count to the end");
-                        count.at_least = true;
+                        count.is_lower_bound = true;
                         break;
                     }
                     tokio::time::sleep(error.retry_after().unwrap_or(RETRY_BACKOFF)).await;
                     continue;
                 }
             }
-            let is_enough = at - range.start >= bounds.messages || Instant::now() >= deadline;
+            let is_enough =
+                at - range.start >= counting_limits.messages || Instant::now() >= deadline;
             if is_enough && query.is_by_expression(&count) {
-                count.at_least = true;
+                count.is_lower_bound = true;
                 break;
             }
         }
@@ -93,7 +94,7 @@ impl Admin {
         let response = self
             .call_broker(query.broker, request, |fbb| {
                 let (filter, popped_by) = match query.filter {
-                    CountFilter::PoppedBy(group) => (None, group),
+                    CountFilter::LastPopFilterOfGroup(group) => (None, group),
                     CountFilter::Filter(filter) if filter.is_all() => (None, 0),
                     CountFilter::Filter(filter) => {
                         let hashes = filter.tag_hashes().map(|hashes| fbb.create_vector(&hashes));
@@ -103,8 +104,8 @@ impl Admin {
                     }
                 };
                 let args = wire::CountMessagesArgs {
-                    topic: query.topic,
-                    queue: query.queue,
+                    topic: query.topic_id,
+                    queue: query.queue_id,
                     begin: range.start,
                     end: range.end,
                     filter,
@@ -116,8 +117,9 @@ impl Admin {
         let table = response.read::<wire::CountMessagesAnswer<'_>>(OPERATION)?;
         into.messages += table.matching();
         into.unreadable += table.unreadable();
-        into.first_ms = if into.first_ms == 0 { table.first_ms() } else { into.first_ms };
-        into.filter = match (table.sql(), table.tags()) {
+        into.first_stored_ms =
+            if into.first_stored_ms == 0 { table.first_ms() } else { into.first_stored_ms };
+        into.pop_filter_text = match (table.sql(), table.tags()) {
             (Some(text), _) => Some(text.to_owned()),
             (None, 0) => None,
             (None, 1) => Some("1 tag".to_owned()),
@@ -137,7 +139,7 @@ impl CountQuery<'_> {
     fn is_by_expression(&self, count: &MessageCount) -> bool {
         match self.filter {
             CountFilter::Filter(filter) => filter.sql_text().is_some(),
-            CountFilter::PoppedBy(_) => count.filter.is_some(),
+            CountFilter::LastPopFilterOfGroup(_) => count.pop_filter_text.is_some(),
         }
     }
 }

@@ -85,7 +85,7 @@ impl Admin {
                 outcome = self
                     .send_dead_letter_retry(
                         dead_letter,
-                        self.find_original(dead_letter).await?,
+                        self.find_original_topic_id(dead_letter).await?,
                         false,
                     )
                     .await?;
@@ -140,8 +140,11 @@ impl Admin {
         let routes = self.routes();
         let response = rpc.call_following_moves(&routes, queue, |at| async move {
             let request = RequestHeader::new(Opcode::PurgeQueue, operation).shard(at.place.shard);
-            let args =
-                wire::PurgeQueueArgs { topic: at.topic_id, queue: at.queue.number(), before };
+            let args = wire::PurgeQueueArgs {
+                topic: at.topic_id,
+                queue: at.queue.number_on_host(),
+                before,
+            };
             self.call_broker(&at.place.broker, request, |fbb| wire::PurgeQueue::create(fbb, &args))
                 .await
         });
@@ -187,8 +190,8 @@ impl Admin {
     fn send_dead_letter_retry<'a>(
         &'a self,
         dead_letter: &'a Record,
-        original: u32,
-        to_retries: bool,
+        original_topic_id: u32,
+        to_retry_topic: bool,
     ) -> BoxFuture<'a, Result<wire::Retried>> {
         Box::pin(async move {
             let rpc = self.rpc();
@@ -209,8 +212,13 @@ impl Admin {
             built.map_err(|error| Error::invalid(RETRY, error))?;
             let run = Bytes::from(run);
             let offset = dead_letter.offset();
-            let args =
-                wire::RetryLetterArgs { topic, queue: queue.id, offset, original, to_retries };
+            let args = wire::RetryLetterArgs {
+                topic,
+                queue: queue.id,
+                offset,
+                original: original_topic_id,
+                to_retries: to_retry_topic,
+            };
             let key = ConnectionKey::broker(&place.broker, place.shard, ConnectionPurpose::Produce);
             let mut retry = RetryDeadline::new(rpc.timeout);
             loop {
@@ -231,7 +239,7 @@ impl Admin {
     }
 
     /// Returns the id of the topic that a dead letter came from, if its message is still there.
-    fn find_original<'a>(&'a self, dead_letter: &'a Record) -> BoxFuture<'a, Result<u32>> {
+    fn find_original_topic_id<'a>(&'a self, dead_letter: &'a Record) -> BoxFuture<'a, Result<u32>> {
         Box::pin(async move {
             let gone = || {
                 let text = "the group pops, so it needs the original message, which has expired \
@@ -272,8 +280,8 @@ impl Admin {
                     continue;
                 }
                 let again = rpc.call_following_moves(&routes, &queue, |at| async move {
-                    let group = rpc.group_id(&at.place.broker, group).await?;
-                    let (topic, queue) = at.ids();
+                    let group = rpc.get_or_create_group_id(&at.place.broker, group).await?;
+                    let (topic, queue) = at.topic_and_queue_id();
                     let args = wire::RetryLaterArgs {
                         group,
                         topic,

@@ -29,7 +29,7 @@ impl Admin {
     /// it fails with [`ErrorKind::Unreachable`], as for any other that is offline.
     pub async fn gone(&self, queue: &Queue) -> Result<Option<Gone>> {
         let operation = "find queue";
-        let route = self.routes().cached(&queue.topic);
+        let route = self.routes().cached_if_online(&queue.topic);
         if route.is_some_and(|route| route.queue(&queue.broker, queue.id).has_moved()) {
             return Ok(None);
         }

@@ -17,9 +17,9 @@ pub(super) struct FanOutRequest<'a> {
     pub(super) opcode: Opcode,
     pub(super) operation: &'static str,
     /// Name of the topic or group that changes.
-    pub(super) name: &'a str,
+    pub(super) topic_or_group: &'a str,
     /// Brokers that are not reached get the change from the others later.
-    pub(super) propagates: bool,
+    pub(super) spreads_between_brokers: bool,
 }
 
 /// Id of a new change, the same on all brokers: ms since the epoch × 65536, plus a random part.
@@ -41,7 +41,12 @@ impl Admin {
         brokers: &[&'a str],
         build: impl Fn(&mut TableBuilder) -> WIPOffset<T> + Sync,
     ) -> Result<Vec<&'a str>> {
-        let FanOutRequest { opcode, operation, name, propagates } = change;
+        let FanOutRequest {
+            opcode,
+            operation,
+            topic_or_group: name,
+            spreads_between_brokers: propagates,
+        } = change;
         let requests = brokers
             .iter()
             .map(|broker| self.call_broker(broker, RequestHeader::new(opcode, operation), &build));

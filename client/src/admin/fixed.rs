@@ -35,20 +35,23 @@ impl Admin {
         self.pin_existing_layout(topic, false).await
     }
 
-    /// Pins the layout of an existing topic. With `to_move`, also if it accepts no messages at the
+    /// Pins the layout of an existing topic. With `allow_read_only`, also if it accepts no messages at the
     /// moment.
     pub(super) fn pin_existing_layout<'a>(
         &'a self,
         topic: &'a str,
-        to_move: bool,
+        allow_read_only: bool,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let Some(route) = self.unfixed_route(topic).await.map_err(|error| error.during(FIX))?
+            let Some(route) =
+                self.route_if_not_fixed(topic).await.map_err(|error| error.during(FIX))?
             else {
                 return Ok(());
             };
-            let unregistered =
-                self.routes().unregistered_sets(Instant::now() + self.rpc().timeout).await?;
+            let unregistered = self
+                .routes()
+                .sets_with_unregistered_master(Instant::now() + self.rpc().timeout)
+                .await?;
             if !unregistered.is_empty() {
                 let text = format!(
                     "{}, and may have queues of the topic",
@@ -56,17 +59,17 @@ impl Admin {
                 );
                 return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
             }
-            let layout = current_layout(&route, to_move)?;
+            let layout = current_layout(&route, allow_read_only)?;
             self.check_feature(FIX, FEATURE_FIXED_TOPICS).await.map_err(|error| error.on(topic))?;
             let brokers: Vec<&str> = route.masters().map(|master| &*master.broker).collect();
             self.send_layout(Opcode::AlterTopic, FIX, topic, &layout, &brokers).await?;
-            self.wait_visible(FIX, topic, |route| route.layout.is_some()).await
+            self.wait_until_route_matches(FIX, topic, |route| route.layout.is_some()).await
         })
     }
 
     /// The route of a topic without a layout. `None`: it is fixed on all online brokers. If only some have
     /// a layout, it may be that of a deleted incarnation, and only the brokers can tell.
-    async fn unfixed_route(&self, topic: &str) -> Result<Option<TopicRoute>> {
+    async fn route_if_not_fixed(&self, topic: &str) -> Result<Option<TopicRoute>> {
         let mut retry = RetryDeadline::new(self.rpc().timeout);
         loop {
             let route = self.route(topic).await?;
@@ -110,9 +113,9 @@ impl Admin {
     pub(super) async fn resolve_moved_brokers(&self, mut spec: TopicSpec) -> TopicSpec {
         if !spec.brokers.is_empty()
             && let Ok(Some(route)) =
-                self.routes().query_route_once(self.acts_for().as_ref(), &spec.name).await
+                self.routes().query_route_once(self.impersonated_user().as_ref(), &spec.name).await
         {
-            let follow = |named: String| match hosts_of(&route, Some(&named)) {
+            let follow = |named: String| match brokers_hosting_queues(&route, Some(&named)) {
                 hosts if hosts.is_empty() => BTreeSet::from([named]),
                 hosts => hosts,
             };
@@ -129,7 +132,12 @@ impl Admin {
         layout: &TopicLayout,
         brokers: &[&str],
     ) -> Result<()> {
-        let change = FanOutRequest { opcode, operation, name, propagates: true };
+        let change = FanOutRequest {
+            opcode,
+            operation,
+            topic_or_group: name,
+            spreads_between_brokers: true,
+        };
         let sent = self.fan_out(change, brokers, |fbb| {
             let args = wire::TopicArgs {
                 name: Some(fbb.create_string(name)),
@@ -146,7 +154,7 @@ impl Admin {
 }
 
 /// The layout over which producers hash while the topic is not fixed.
-fn current_layout(route: &TopicRoute, to_move: bool) -> Result<TopicLayout> {
+fn current_layout(route: &TopicRoute, allow_read_only: bool) -> Result<TopicLayout> {
     let topic = &*route.topic;
     // An offline broker's queues may have changed since it last reported them.
     if let Some(offline) = route.away.iter().find(|broker| broker.broker_id == 0) {
@@ -158,7 +166,7 @@ fn current_layout(route: &TopicRoute, to_move: bool) -> Result<TopicLayout> {
         return Err(Error::new(ErrorKind::Unreachable, FIX, text).on(topic));
     }
     let mut writable = route.write_queue_counts();
-    if writable.is_empty() && to_move {
+    if writable.is_empty() && allow_read_only {
         writable.extend(route.masters().map(|on| (on.broker.clone(), on.write_queues)));
     }
     if writable.is_empty() {
@@ -169,7 +177,10 @@ fn current_layout(route: &TopicRoute, to_move: bool) -> Result<TopicLayout> {
 }
 
 /// The brokers that have the queues of a layout: all of them, or those that were created on one broker.
-pub(super) fn hosts_of(route: &TopicRoute, created_on: Option<&str>) -> BTreeSet<String> {
+pub(super) fn brokers_hosting_queues(
+    route: &TopicRoute,
+    created_on: Option<&str>,
+) -> BTreeSet<String> {
     let names = route.layout().into_iter().flatten();
     let names = names.filter(|(name, _)| created_on.is_none_or(|it| *it == **name));
     let places = names.flat_map(|(name, count)| (0..*count).map(|id| route.places.place(name, id)));
@@ -183,7 +194,7 @@ pub(super) fn restrict_to_layout(
     brokers: &mut Vec<&str>,
 ) -> Result<()> {
     let Some(layout) = &route.layout else { return Ok(()) };
-    let hosts = hosts_of(route, None);
+    let hosts = brokers_hosting_queues(route, None);
     brokers.retain(|broker| hosts.contains(*broker));
     let (kind, text) = match spec.brokers.iter().find(|named| !hosts.contains(*named)) {
         Some(named) => (ErrorKind::Exists, format!("it cannot get queues on {named}")),

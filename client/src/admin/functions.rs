@@ -80,7 +80,7 @@ impl Admin {
             );
             return Err(Error::invalid(operation, text).on(name));
         }
-        self.change_function(operation, name, Some(wasm)).await
+        self.deploy_or_delete_function(operation, name, Some(wasm)).await
     }
 
     /// Deletes a filter function. Only for administrators. Without `force`, it fails while a connected
@@ -103,7 +103,7 @@ impl Admin {
             let text = format!("it is in use by {}", Vec::from_iter(callers).join(", "));
             return Err(Error::invalid(operation, text).on(name));
         }
-        self.change_function(operation, name, None).await
+        self.deploy_or_delete_function(operation, name, None).await
     }
 
     /// Returns the filter functions, sorted by name.
@@ -140,15 +140,15 @@ impl Admin {
         mistake.map_or(Ok(()), |text| Err(Error::new(ErrorKind::BadFilter, "subscribe", text)))
     }
 
-    /// Returns an error text if no master has one of `names` as a function, or if one of `bare` is
+    /// Returns an error text if no master has one of `called_names` as a function, or if one of `uncalled_names` is
     /// a function. `None` also if that cannot be determined.
     fn function_name_error(
         &self,
-        mut names: Vec<String>,
-        bare: Vec<String>,
+        mut called_names: Vec<String>,
+        uncalled_names: Vec<String>,
     ) -> BoxFuture<'_, Option<String>> {
         Box::pin(async move {
-            names.first().or(bare.first())?;
+            called_names.first().or(uncalled_names.first())?;
             let masters = self.masters(LIST).await.ok()?;
             let mut pending = FuturesUnordered::new();
             for master in &masters {
@@ -160,22 +160,25 @@ impl Admin {
                 let table = response.read::<wire::ListFunctionsAnswer<'_>>(LIST).ok()?;
                 known
                     .extend(table.functions().into_iter().flatten().map(|it| it.name().to_owned()));
-                if let Some(name) = bare.iter().find(|name| known.contains(*name)) {
+                if let Some(name) = uncalled_names.iter().find(|name| known.contains(*name)) {
                     return Some(format!(
                         "{name} is a function: write `{name}()` to call it, or `{name} = TRUE` for the property"
                     ));
                 }
-                names.retain(|name| !known.contains(name));
+                called_names.retain(|name| !known.contains(name));
                 // The other brokers are not waited for.
-                names.first()?;
+                called_names.first()?;
             }
             let known =
                 if known.is_empty() { "none".to_owned() } else { Vec::from_iter(known).join(", ") };
-            Some(format!("there is no function {}; deployed functions: {known}", names.first()?))
+            Some(format!(
+                "there is no function {}; deployed functions: {known}",
+                called_names.first()?
+            ))
         })
     }
 
-    fn change_function<'a>(
+    fn deploy_or_delete_function<'a>(
         &'a self,
         operation: &'static str,
         name: &'a str,
@@ -189,8 +192,12 @@ impl Admin {
                 .map_err(|error| error.on(name))?;
             let masters = self.masters(operation).await?;
             let brokers: Vec<&str> = masters.iter().map(|master| &*master.broker).collect();
-            let request =
-                FanOutRequest { opcode: Opcode::ChangeFunction, operation, name, propagates: true };
+            let request = FanOutRequest {
+                opcode: Opcode::ChangeFunction,
+                operation,
+                topic_or_group: name,
+                spreads_between_brokers: true,
+            };
             let change = new_change_id();
             let deletes = wasm.is_none();
             let build = |dry_run| {

@@ -72,43 +72,43 @@ pub struct GroupSpec {
     pub(super) name: String,
     /// `None`: no setting is named.
     pub(super) settings: Option<GroupSettings>,
-    pub(super) named: FieldSet,
+    pub(super) explicit_fields: FieldSet,
 }
 
 impl GroupSpec {
     /// A group with this name.
     pub fn new(name: impl Into<String>) -> GroupSpec {
-        GroupSpec { name: name.into(), settings: None, named: FieldSet::default() }
+        GroupSpec { name: name.into(), settings: None, explicit_fields: FieldSet::default() }
     }
 
     /// Sets all settings.
     pub fn settings(mut self, settings: GroupSettings) -> GroupSpec {
         self.settings = Some(settings);
-        self.named = field::ALL;
+        self.explicit_fields = field::ALL;
         self
     }
 
     /// Switches consumption on or off.
     pub fn consume_enabled(mut self, enabled: bool) -> GroupSpec {
-        self.mark_named(field::CONSUME_ENABLED).consume_enabled = enabled;
+        self.mark_explicit(field::CONSUME_ENABLED).consume_enabled = enabled;
         self
     }
 
     /// Sets after how many failed attempts a message becomes a dead letter.
     pub fn max_attempts(mut self, attempts: u16) -> GroupSpec {
-        self.mark_named(field::MAX_ATTEMPTS).max_attempts = attempts;
+        self.mark_explicit(field::MAX_ATTEMPTS).max_attempts = attempts;
         self
     }
 
     /// Sets the backoff after failed attempts.
     pub fn retry(mut self, backoff: RetryPauses) -> GroupSpec {
-        self.mark_named(field::RETRY).retry = backoff;
+        self.mark_explicit(field::RETRY).retry = backoff;
         self
     }
 
     /// Sets the backoff delay after each failed attempt. The last one repeats.
     pub fn retry_pauses(mut self, delays: impl IntoIterator<Item = Duration>) -> GroupSpec {
-        self.mark_named(field::RETRY).retry = RetryPauses::List(delays.into_iter().collect());
+        self.mark_explicit(field::RETRY).retry = RetryPauses::List(delays.into_iter().collect());
         self
     }
 
@@ -120,33 +120,33 @@ impl GroupSpec {
         factor_percent: u32,
         longest: Duration,
     ) -> GroupSpec {
-        self.mark_named(field::RETRY).retry =
+        self.mark_explicit(field::RETRY).retry =
             RetryPauses::Growing { first, factor_percent, longest };
         self
     }
 
     /// Sets application data that is stored with the group.
     pub fn note(mut self, note: impl Into<String>) -> GroupSpec {
-        self.mark_named(field::NOTE).note = note.into();
+        self.mark_explicit(field::NOTE).note = note.into();
         self
     }
 
     /// Sets the shortest invisible time of simple consumers.
     pub fn shortest_invisible(mut self, time: Duration) -> GroupSpec {
-        self.mark_named(field::SHORTEST_INVISIBLE).shortest_invisible = time;
+        self.mark_explicit(field::SHORTEST_INVISIBLE).shortest_invisible = time;
         self
     }
 
     /// Sets how many messages a second each broker delivers to the group at most; 0 removes the limit.
     pub fn max_consume_rate(mut self, messages: u32) -> GroupSpec {
-        self.mark_named(field::CONSUME_RATE).max_consume_rate = Some(messages);
+        self.mark_explicit(field::CONSUME_RATE).max_consume_rate = Some(messages);
         self
     }
 
     /// Sets whether simple consumers get each queue [in order](GroupSettings::orderly). It needs brokers
     /// of 0.4.0.
     pub fn orderly(mut self, orderly: bool) -> GroupSpec {
-        self.mark_named(field::ORDERLY).orderly = orderly;
+        self.mark_explicit(field::ORDERLY).orderly = orderly;
         self
     }
 
@@ -154,32 +154,32 @@ impl GroupSpec {
     /// replace all.
     pub(super) fn merged_with(&self, current: GroupSettings) -> GroupSettings {
         let given = self.settings.clone().unwrap_or_default();
-        let named = self.named;
+        let named = self.explicit_fields;
         GroupSettings {
-            consume_enabled: named.choose(
+            consume_enabled: named.requested_or_current(
                 field::CONSUME_ENABLED,
                 given.consume_enabled,
                 current.consume_enabled,
             ),
-            max_attempts: named.choose(
+            max_attempts: named.requested_or_current(
                 field::MAX_ATTEMPTS,
                 given.max_attempts,
                 current.max_attempts,
             ),
-            retry: named.choose(field::RETRY, given.retry, current.retry),
-            note: named.choose(field::NOTE, given.note, current.note),
-            shortest_invisible: named.choose(
+            retry: named.requested_or_current(field::RETRY, given.retry, current.retry),
+            note: named.requested_or_current(field::NOTE, given.note, current.note),
+            shortest_invisible: named.requested_or_current(
                 field::SHORTEST_INVISIBLE,
                 given.shortest_invisible,
                 current.shortest_invisible,
             ),
             max_consume_rate: given.max_consume_rate,
-            orderly: named.choose(field::ORDERLY, given.orderly, current.orderly),
+            orderly: named.requested_or_current(field::ORDERLY, given.orderly, current.orderly),
         }
     }
 
-    fn mark_named(&mut self, field: u8) -> &mut GroupSettings {
-        self.named.add(field);
+    fn mark_explicit(&mut self, field: u8) -> &mut GroupSettings {
+        self.explicit_fields.add(field);
         self.settings.get_or_insert_default()
     }
 }
@@ -222,8 +222,8 @@ impl GroupSettings {
     pub(super) fn write(
         &self,
         fbb: &mut FlatBufferBuilder<'static>,
-        named: FieldSet,
-        change: u64,
+        explicit_fields: FieldSet,
+        change_id: u64,
     ) -> WIPOffset<wire::GroupSettings<'static>> {
         let mut args = wire::GroupSettingsArgs {
             consume_enabled: self.consume_enabled,
@@ -231,9 +231,9 @@ impl GroupSettings {
             shortest_invisible_ms: u32::try_from(self.shortest_invisible.as_millis())
                 .unwrap_or(u32::MAX),
             max_consume_rate: self.max_consume_rate,
-            orderly: named.has(field::ORDERLY).then_some(self.orderly),
-            named: Some(named.0),
-            change,
+            orderly: explicit_fields.has(field::ORDERLY).then_some(self.orderly),
+            named: Some(explicit_fields.0),
+            change: change_id,
             ..Default::default()
         };
         args.note = (!self.note.is_empty()).then(|| fbb.create_string(&self.note));

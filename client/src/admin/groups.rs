@@ -29,7 +29,7 @@ pub(super) struct GroupOnBroker {
     pub(super) group_id: u32,
     settings: GroupSettings,
     pub(super) members: Vec<MemberOnBroker>,
-    last_left: Option<LeftMember>,
+    last_departed_member: Option<LeftMember>,
     throttled: Option<Throttled>,
 }
 
@@ -39,10 +39,10 @@ pub(super) struct MemberOnBroker {
     client: String,
     pub(super) subscriptions: Vec<(String, Filter)>,
     /// Topic id, queue, generation.
-    queues: Vec<(u32, u32, u32)>,
+    owned_queues: Vec<(u32, u32, u32)>,
     idle: Duration,
     /// The message that has been in processing longest: topic, queue, offset and duration.
-    running: Option<(String, u32, u64, Duration)>,
+    longest_running_message: Option<(String, u32, u64, Duration)>,
     blocked_bytes: u64,
 }
 
@@ -87,12 +87,23 @@ impl Admin {
             settings.get_or_insert(on.settings);
             throttled = throttled.or(on.throttled);
             let known = last_left.as_ref().map(|left: &LeftMember| left.ago);
-            if on.last_left.as_ref().is_some_and(|left| known.is_none_or(|ago| left.ago < ago)) {
-                last_left = on.last_left;
+            if on
+                .last_departed_member
+                .as_ref()
+                .is_some_and(|left| known.is_none_or(|ago| left.ago < ago))
+            {
+                last_left = on.last_departed_member;
             }
             for member in on.members {
                 let queues = self.owned_queues(&on.broker, &member).await;
-                let MemberOnBroker { id, client, subscriptions, idle, running, .. } = member;
+                let MemberOnBroker {
+                    id,
+                    client,
+                    subscriptions,
+                    idle,
+                    longest_running_message: running,
+                    ..
+                } = member;
                 let known = members.entry(id).or_insert_with(|| GroupMember {
                     id: format_member_id(id.0, id.1),
                     client,
@@ -111,8 +122,9 @@ impl Admin {
                 if let Some((topic, queue, offset, lasts)) = running
                     && known.longest_running.as_ref().is_none_or(|known| known.lasts < lasts)
                 {
-                    let route = self.routes().cached(&topic);
-                    let named = route.and_then(|route| route.queue_at(&on.broker.broker, queue));
+                    let route = self.routes().cached_if_online(&topic);
+                    let named = route
+                        .and_then(|route| route.queue_by_host_number(&on.broker.broker, queue));
                     let queue = named
                         .unwrap_or_else(|| Queue::new(topic, on.broker.broker.as_str(), queue));
                     known.longest_running = Some(RunningMessage { queue, offset, lasts });
@@ -141,8 +153,8 @@ impl Admin {
                 topics.insert(master.topic_id, Arc::clone(&route));
             }
         }
-        let named = member.queues.iter().filter_map(|(topic, queue, generation)| {
-            let queue = topics.get(topic)?.queue_at(&broker.broker, *queue)?;
+        let named = member.owned_queues.iter().filter_map(|(topic, queue, generation)| {
+            let queue = topics.get(topic)?.queue_by_host_number(&broker.broker, *queue)?;
             Some(OwnedQueue { queue, generation: *generation })
         });
         named.collect()
@@ -191,7 +203,7 @@ impl Admin {
                     group_id: group.id(),
                     settings,
                     members,
-                    last_left,
+                    last_departed_member: last_left,
                     throttled,
                 });
             }
@@ -217,19 +229,24 @@ impl Admin {
     /// ```
     pub async fn create_group(&self, group: impl Into<GroupSpec>) -> Result<()> {
         let operation = "create group";
-        let GroupSpec { name, settings, named } = group.into();
+        let GroupSpec { name, settings, explicit_fields: named } = group.into();
         let name = name.as_str();
         let settings = settings.as_ref();
         names::check_group(name).map_err(|error| Error::invalid(operation, error).on(name))?;
         let has_limit = settings.is_some_and(|settings| settings.max_consume_rate > Some(0));
-        self.check_flow_control(operation, name, has_limit).await?;
-        self.check_orderly(operation, name, settings).await?;
+        self.check_flow_control_supported(operation, name, has_limit).await?;
+        self.check_orderly_supported(operation, name, settings).await?;
         let masters = self.masters(operation).await?;
         let brokers: Vec<_> = masters.iter().map(|m| &*m.broker).collect();
         let opcode = Opcode::CreateGroup;
         let stamp = new_change_id();
         self.fan_out(
-            FanOutRequest { opcode, operation, name, propagates: true },
+            FanOutRequest {
+                opcode,
+                operation,
+                topic_or_group: name,
+                spreads_between_brokers: true,
+            },
             &brokers,
             |fbb| {
                 let name = Some(fbb.create_string(name));
@@ -256,16 +273,22 @@ impl Admin {
         let name = spec.name.as_str();
         let found = self.group_on_brokers(operation, name).await?;
         let settings = spec.merged_with(found[0].settings.clone());
-        self.check_flow_control(operation, name, settings.max_consume_rate > Some(0)).await?;
-        self.check_orderly(operation, name, spec.settings.as_ref()).await?;
+        self.check_flow_control_supported(operation, name, settings.max_consume_rate > Some(0))
+            .await?;
+        self.check_orderly_supported(operation, name, spec.settings.as_ref()).await?;
         let opcode = Opcode::AlterGroup;
         let stamp = new_change_id();
         self.fan_out(
-            FanOutRequest { opcode, operation, name, propagates: true },
+            FanOutRequest {
+                opcode,
+                operation,
+                topic_or_group: name,
+                spreads_between_brokers: true,
+            },
             &broker_names(&found),
             |fbb| {
                 let name = Some(fbb.create_string(name));
-                let settings = Some(settings.write(fbb, spec.named, stamp));
+                let settings = Some(settings.write(fbb, spec.explicit_fields, stamp));
                 wire::AlterGroup::create(fbb, &wire::AlterGroupArgs { name, settings })
             },
         )
@@ -274,7 +297,7 @@ impl Admin {
     }
 
     /// Fails if an older broker would ignore that a group is orderly.
-    async fn check_orderly(
+    async fn check_orderly_supported(
         &self,
         operation: &'static str,
         group: &str,
@@ -296,7 +319,12 @@ impl Admin {
         let name = group;
         let change = new_change_id();
         self.fan_out(
-            FanOutRequest { opcode, operation, name, propagates: true },
+            FanOutRequest {
+                opcode,
+                operation,
+                topic_or_group: name,
+                spreads_between_brokers: true,
+            },
             &broker_names(&found),
             |fbb| {
                 let name = Some(fbb.create_string(group));
@@ -411,7 +439,7 @@ impl Admin {
         reset: &mut BTreeMap<Queue, u64>,
     ) -> Result<()> {
         let operation = "reset offsets";
-        let route = self.route_to_queues(operation, topic).await?;
+        let route = self.route_with_online_queues(operation, topic).await?;
         let on_brokers = self.group_on_brokers(operation, group).await?;
         let rpc = self.rpc();
         let closed =
@@ -421,7 +449,8 @@ impl Admin {
             let on = on_brokers.iter().find(|on| on.broker.broker == *master.broker);
             let mut by_shard: HashMap<u16, Vec<u32>> = HashMap::new();
             let is_remaining = |it: &Queue| chosen(&it.broker, it.id) && !reset.contains_key(it);
-            for queue in route.queues_on(master).filter(is_remaining).map(|it| it.number()) {
+            for queue in route.queues_on(master).filter(is_remaining).map(|it| it.number_on_host())
+            {
                 by_shard.entry(master.shard_of(queue)).or_default().push(queue);
             }
             for (shard, queues) in by_shard {
@@ -465,8 +494,9 @@ impl Admin {
                 self.reset_on_shard(&master.broker, shard, group_id, &entries)
                     .await
                     .map_err(|error| error.on(format!("{group} on {topic}/{}", master.broker)))?;
-                let named =
-                    |(number, offset)| Some((route.queue_at(&master.broker, number)?, offset));
+                let named = |(number, offset)| {
+                    Some((route.queue_by_host_number(&master.broker, number)?, offset))
+                };
                 reset.extend(offsets.into_iter().filter_map(named));
             }
         }
@@ -524,12 +554,16 @@ fn read_member(member: &wire::GroupMember<'_>) -> MemberOnBroker {
         id: (member.member_high(), member.member_low()),
         client: member.client().unwrap_or_default().to_owned(),
         subscriptions: subscriptions.collect(),
-        queues: queues.map(|queue| (queue.topic(), queue.queue(), queue.generation())).collect(),
+        owned_queues: queues
+            .map(|queue| (queue.topic(), queue.queue(), queue.generation()))
+            .collect(),
         idle: Duration::from_millis(member.idle_ms()),
         blocked_bytes: member.blocked_bytes(),
-        running: member.running_topic().filter(|_| member.running_ms() > 0).map(|topic| {
-            let lasts = Duration::from_millis(member.running_ms());
-            (topic.to_owned(), member.running_queue(), member.running_offset(), lasts)
-        }),
+        longest_running_message: member.running_topic().filter(|_| member.running_ms() > 0).map(
+            |topic| {
+                let lasts = Duration::from_millis(member.running_ms());
+                (topic.to_owned(), member.running_queue(), member.running_offset(), lasts)
+            },
+        ),
     }
 }

@@ -5,7 +5,7 @@
 
 use super::Admin;
 use super::fan_out::FanOutRequest;
-use super::fixed::hosts_of;
+use super::fixed::brokers_hosting_queues;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::route::TopicRoute;
@@ -42,8 +42,10 @@ impl Admin {
             let route = self.route(topic).await.map_err(|error| error.during(GROW))?;
             let text = "the topic is not fixed: use `ringmq topic alter --queues`";
             let before = route.layout.as_ref().ok_or_else(|| invalid(text))?;
-            let after = before.multiplied(factor).map_err(|error| invalid(&error.to_string()))?;
-            let hosts = hosts_of(&route, None);
+            let after = before
+                .with_queues_multiplied(factor)
+                .map_err(|error| invalid(&error.to_string()))?;
+            let hosts = brokers_hosting_queues(&route, None);
             let hosts = Vec::from_iter(hosts.iter().map(String::as_str));
             if let Some(offline) = hosts.iter().find(|host| route.master(host).is_none()) {
                 let text = format!("broker {offline} has queues of the topic, and is offline");
@@ -55,8 +57,8 @@ impl Admin {
                 let change = FanOutRequest {
                     opcode: Opcode::GrowTopic,
                     operation: GROW,
-                    name: topic,
-                    propagates: opens,
+                    topic_or_group: topic,
+                    spreads_between_brokers: opens,
                 };
                 let sent = self.fan_out(change, &hosts, |fbb| {
                     let topic = Some(fbb.create_string(topic));
@@ -65,9 +67,10 @@ impl Admin {
                 });
                 sent.await?;
                 let is_shown = |route: &TopicRoute| {
-                    has_queues(route, &after) && (!opens || route.layout.as_ref() >= Some(&after))
+                    has_all_layout_queues(route, &after)
+                        && (!opens || route.layout.as_ref() >= Some(&after))
                 };
-                self.wait_visible(GROW, topic, is_shown).await?;
+                self.wait_until_route_matches(GROW, topic, is_shown).await?;
             }
             Ok(())
         })
@@ -107,9 +110,9 @@ impl Admin {
 }
 
 /// Whether every queue of a layout has been created.
-fn has_queues(route: &TopicRoute, layout: &TopicLayout) -> bool {
+fn has_all_layout_queues(route: &TopicRoute, layout: &TopicLayout) -> bool {
     layout.brokers().iter().all(|(name, count)| {
-        route.places.created_count(name).or(route.master(name).map(|on| on.read_queues))
+        route.places.created_queue_count(name).or(route.master(name).map(|on| on.read_queues))
             >= Some(*count)
     })
 }

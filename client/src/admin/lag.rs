@@ -28,10 +28,10 @@ pub(super) struct GroupQueueOffsets {
     pub(super) queue: Queue,
     pub(super) reported: offsets::QueueLag,
     /// The group's start offset, if the broker recorded one. It applies until the first commit.
-    start: Option<u64>,
+    start_offset: Option<u64>,
     /// Whether the group consumes this queue: members subscribe to its topic, or the group has a
     /// start offset or a commit in it, or has owned it.
-    pub(super) is_consumed: bool,
+    pub(super) is_used_by_group: bool,
     filter: Filter,
     shard: u16,
     group_id: u32,
@@ -43,21 +43,21 @@ impl GroupQueueOffsets {
         let min = self.reported.min_offset();
         let max = self.reported.max_offset();
         let committed = u64::try_from(self.reported.committed()).ok();
-        committed.or(self.start).unwrap_or(0).clamp(min, max.max(min))
+        committed.or(self.start_offset).unwrap_or(0).clamp(min, max.max(min))
     }
 
     /// Number of messages after [`GroupQueueOffsets::next_offset`] that were popped and are fully
     /// consumed.
-    pub(super) fn consumed_ahead(&self) -> u64 {
+    pub(super) fn acked_out_of_order_count(&self) -> u64 {
         if self.reported.popped() < 0 {
             return 0;
         }
         let open = u64::from(self.reported.in_flight()) + u64::from(self.reported.back());
-        (self.delivered_offset() - self.next_offset()).saturating_sub(open)
+        (self.first_undelivered_offset() - self.next_offset()).saturating_sub(open)
     }
 
     /// No message from this offset on was delivered.
-    pub(super) fn delivered_offset(&self) -> u64 {
+    pub(super) fn first_undelivered_offset(&self) -> u64 {
         let popped = self.reported.popped();
         let begin = self.next_offset();
         let handed_out = if popped >= 0 { popped } else { self.reported.fetched() };
@@ -76,17 +76,21 @@ impl Admin {
     }
 
     /// Like [`Admin::lag`], with your own limits for counting with an SQL filter.
-    pub async fn lag_within(&self, group: &str, bounds: LagBounds) -> Result<Vec<QueueLag>> {
+    pub async fn lag_within(
+        &self,
+        group: &str,
+        counting_limits: LagBounds,
+    ) -> Result<Vec<QueueLag>> {
         let mut all = Vec::new();
         let mut topics = BTreeSet::new();
         let mut brokers = Vec::new();
         let retry_topic = names::retry_topic(group);
         for on in self.group_on_brokers("query lag", group).await? {
             let mut found = self.group_offsets_on(&on, &retry_topic, None).await?;
-            let counted = found.iter().filter(|found| found.is_consumed);
+            let counted = found.iter().filter(|found| found.is_used_by_group);
             topics.extend(counted.map(|found| Arc::clone(&found.queue.topic)));
             found.retain(|found| {
-                found.is_consumed || found.reported.max_offset() > found.reported.min_offset()
+                found.is_used_by_group || found.reported.max_offset() > found.reported.min_offset()
             });
             brokers.push((on, found));
         }
@@ -96,7 +100,7 @@ impl Admin {
             let clock = self.rpc().clock(&on.broker.broker.as_str().into()).await?;
             let lags = found
                 .into_iter()
-                .map(async |found| self.measure_queue_lag(found, bounds, clock).await);
+                .map(async |found| self.measure_queue_lag(found, counting_limits, clock).await);
             all.extend(
                 stream::iter(lags)
                     .buffer_unordered(CONCURRENT_COUNTS)
@@ -114,7 +118,7 @@ impl Admin {
         let mut topics = BTreeSet::new();
         for on in self.group_on_brokers("reset offsets", group).await? {
             let mut found = self.group_offsets_on(&on, &retry_topic, None).await?;
-            found.retain(|found| found.is_consumed);
+            found.retain(|found| found.is_used_by_group);
             topics.extend(found.into_iter().map(|found| Arc::clone(&found.queue.topic)));
         }
         Ok(topics)
@@ -195,8 +199,8 @@ impl Admin {
                             found.push(GroupQueueOffsets {
                                 queue,
                                 reported,
-                                start,
-                                is_consumed,
+                                start_offset: start,
+                                is_used_by_group: is_consumed,
                                 filter,
                                 shard,
                                 group_id,
@@ -213,7 +217,7 @@ impl Admin {
     async fn measure_queue_lag(
         &self,
         found: GroupQueueOffsets,
-        bounds: LagBounds,
+        counting_limits: LagBounds,
         clock: ServerClock,
     ) -> QueueLag {
         let GroupQueueOffsets { reported, .. } = &found;
@@ -221,18 +225,18 @@ impl Admin {
         let query = CountQuery {
             broker: found.queue.host(),
             shard: found.shard,
-            topic: reported.topic(),
-            queue: reported.queue(),
+            topic_id: reported.topic(),
+            queue_id: reported.queue(),
             filter: if has_popped {
-                CountFilter::PoppedBy(found.group_id)
+                CountFilter::LastPopFilterOfGroup(found.group_id)
             } else {
                 CountFilter::Filter(&found.filter)
             },
         };
         let max = reported.max_offset();
         let begin = found.next_offset();
-        let delivered_end = found.delivered_offset();
-        let undelivered = self.count_matching(&query, delivered_end..max, bounds).await;
+        let delivered_end = found.first_undelivered_offset();
+        let undelivered = self.count_matching(&query, delivered_end..max, counting_limits).await;
         let mut lag = read_lag(found.queue.clone(), reported);
         let delivered = if has_popped {
             // Expired and purged messages stay in flight until the broker sweeps them.
@@ -242,9 +246,12 @@ impl Admin {
             let first = CountQuery { filter: CountFilter::Filter(&all), ..query };
             // The first unconsumed message is in flight, or came back unacknowledged.
             let end = if messages > 0 { begin + 1 } else { begin };
-            MessageCount { messages, ..self.count_matching(&first, begin..end, bounds).await }
+            MessageCount {
+                messages,
+                ..self.count_matching(&first, begin..end, counting_limits).await
+            }
         } else {
-            self.count_matching(&query, begin..delivered_end, bounds).await
+            self.count_matching(&query, begin..delivered_end, counting_limits).await
         };
         lag.in_flight = if has_popped {
             delivered.messages.min(reported.in_flight().into())
@@ -254,13 +261,13 @@ impl Admin {
         lag.messages = undelivered.messages + delivered.messages;
         lag.ready = lag.messages - lag.in_flight;
         lag.unreadable = undelivered.unreadable + delivered.unreadable;
-        lag.at_least = undelivered.at_least || delivered.at_least;
+        lag.at_least = undelivered.is_lower_bound || delivered.is_lower_bound;
         lag.filter = if has_popped {
-            undelivered.filter
+            undelivered.pop_filter_text
         } else {
             (!found.filter.is_all()).then(|| found.filter.expression())
         };
-        let firsts = [delivered.first_ms, undelivered.first_ms];
+        let firsts = [delivered.first_stored_ms, undelivered.first_stored_ms];
         lag.age = firsts.into_iter().find(|ms| *ms > 0).map(|ms| clock.age(ms));
         lag
     }

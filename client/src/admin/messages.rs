@@ -102,7 +102,8 @@ impl LookupShard {
         let route = Arc::new(route);
         let mut all = Vec::new();
         for on in route.masters() {
-            let numbers = route.queues_on(on).map(|queue| queue.number()).chain(0..on.write_queues);
+            let numbers =
+                route.queues_on(on).map(|queue| queue.number_on_host()).chain(0..on.write_queues);
             for shard in numbers.map(|number| on.shard_of(number)).collect::<BTreeSet<_>>() {
                 let broker = Arc::clone(&on.broker);
                 let route = Some(Arc::clone(&route));
@@ -117,7 +118,7 @@ impl LookupShard {
     }
 
     /// Decodes the records of a response, and counts the corrupt ones.
-    fn decode_records(
+    fn decode_and_count_corrupt(
         &self,
         topic: &str,
         route: Option<&TopicRoute>,
@@ -131,7 +132,7 @@ impl LookupShard {
             let bytes = Bytes::copy_from_slice(found.bytes);
             let number = found.header.queue.get();
             let queue = match route.filter(|route| route.has_moves()) {
-                Some(route) => route.queue_at(&self.broker, number),
+                Some(route) => route.queue_by_host_number(&self.broker, number),
                 None => Some(Queue::new(topic, Arc::clone(&self.broker), number)),
             };
             let Some(queue) = queue else { continue };
@@ -165,7 +166,7 @@ impl Admin {
         query: impl Into<KeyQuery>,
     ) -> Result<FoundMessages> {
         let query = query.into();
-        let route = self.route_to_queues(FIND, topic).await?;
+        let route = self.route_with_online_queues(FIND, topic).await?;
         let mut found = FoundMessages { records: Vec::new(), unreadable: 0 };
         for shard in LookupShard::for_route(route) {
             let result = self.find_on_shard(&shard, topic, &query, &mut found).await;
@@ -204,7 +205,7 @@ impl Admin {
             let response = response.await?;
             let table = response.read::<wire::FindMessagesAnswer<'_>>(FIND)?;
             let (records, corrupt) =
-                shard.decode_records(topic, shard.route.as_deref(), &response)?;
+                shard.decode_and_count_corrupt(topic, shard.route.as_deref(), &response)?;
             found.unreadable += u64::from(table.unreadable()) + corrupt;
             remaining = remaining.saturating_sub(records.len());
             found.records.extend(records);
@@ -268,7 +269,7 @@ impl Admin {
             let route = self.route(topic).await.map_err(|error| error.during(GET))?;
             route.queues().iter().map(|queue| queue.host().to_string()).collect()
         } else {
-            let (connected, offline) = self.query_cluster().await?;
+            let (connected, offline) = self.online_and_offline_brokers().await?;
             connected.into_iter().chain(offline).map(|status| status.broker).collect()
         };
         Ok(names.into_iter().collect())
@@ -323,7 +324,8 @@ impl Admin {
             if route.is_none() && !response.records().is_empty() {
                 route = self.routes().get(name).await.ok();
             }
-            let (records, corrupt) = shard.decode_records(name, route.as_deref(), &response)?;
+            let (records, corrupt) =
+                shard.decode_and_count_corrupt(name, route.as_deref(), &response)?;
             if let Some(record) = records.into_iter().next() {
                 return Ok(Some(record));
             }
@@ -344,10 +346,10 @@ impl Admin {
     /// Returns at most `max` messages of a queue from `offset` on, without waiting. No group is
     /// affected.
     pub async fn pull(&self, queue: &Queue, offset: u64, max: usize) -> Result<Pulled> {
-        self.pull_within(queue, offset, max, Duration::ZERO).await
+        self.pull_with_long_poll(queue, offset, max, Duration::ZERO).await
     }
 
-    pub(crate) async fn pull_within(
+    pub(crate) async fn pull_with_long_poll(
         &self,
         queue: &Queue,
         offset: u64,
@@ -369,7 +371,7 @@ impl Admin {
         let routes = self.routes();
         match to.offset_or_timestamp() {
             Ok(offset) => rpc.locate_queue(&routes, queue).await.map(|_| offset),
-            Err(at_ms) => rpc.search_queue(&routes, queue, at_ms).await,
+            Err(at_ms) => rpc.search_queue_offset_at_time(&routes, queue, at_ms).await,
         }
     }
 }

@@ -69,13 +69,13 @@ use std::time::{Duration, Instant};
 pub struct Admin {
     client: Client,
     /// When the name servers last listed only one cluster.
-    one_cluster_at: Arc<Mutex<Option<Instant>>>,
+    single_cluster_seen_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Client {
     /// Returns a handle for administration: topics, groups, offsets, messages and brokers.
     pub fn admin(&self) -> Admin {
-        Admin { client: self.clone(), one_cluster_at: Arc::default() }
+        Admin { client: self.clone(), single_cluster_seen_at: Arc::default() }
     }
 }
 
@@ -89,8 +89,8 @@ impl Admin {
     }
 
     /// The user on whose behalf requests are sent, if not the client's own.
-    fn acts_for(&self) -> Option<Arc<ImpersonatedUser>> {
-        self.client.inner.pool().acts_for().cloned()
+    fn impersonated_user(&self) -> Option<Arc<ImpersonatedUser>> {
+        self.client.inner.pool().impersonated_user().cloned()
     }
 
     fn request_timeout(&self) -> Duration {

@@ -35,8 +35,8 @@ impl Admin {
             let change = FanOutRequest {
                 opcode: Opcode::DeleteOffsets,
                 operation: OPERATION,
-                name: group,
-                propagates: false,
+                topic_or_group: group,
+                spreads_between_brokers: false,
             };
             let deleted = self.fan_out(change, &brokers, |fbb| {
                 let group = Some(fbb.create_string(group));
@@ -62,7 +62,7 @@ impl Admin {
     }
 
     async fn check_all_online(&self, topic: &str) -> Result<()> {
-        let route = self.route_to_queues(OPERATION, topic).await?;
+        let route = self.route_with_online_queues(OPERATION, topic).await?;
         let queues = route.queues();
         let Some(queue) = queues.iter().find(|it| route.master(it.host()).is_none()) else {
             return Ok(());

@@ -19,7 +19,7 @@ impl Admin {
     /// so that neither clients nor brokers wait for it. If it does return, it registers again with all its
     /// topics.
     pub async fn forget_broker(&self, broker: &str) -> Result<()> {
-        let mut result = self.forget_everywhere(broker, -1, 0).await;
+        let mut result = self.forget_in_controller_and_routes(broker, -1, 0).await;
         // Restarted name servers do not know it, while brokers still do.
         if result.as_ref().is_err_and(|error| error.kind() != ErrorKind::NotFound) {
             return result;
@@ -69,7 +69,7 @@ impl Admin {
         let deadline = Instant::now() + SYNC_TIME_PER_BROKER * masters.len() as u32;
         for master in masters.iter().filter(|master| master.broker != broker) {
             let has_dropped = |it: &BrokerReport| it.peers.iter().all(|peer| peer != broker);
-            if !self.await_report(master, deadline, has_dropped).await? {
+            if !self.poll_report_until(master, deadline, has_dropped).await? {
                 let text = format!("{} has not read its definitions yet", master.broker);
                 return Err(Error::new(ErrorKind::Timeout, operation, text).on(broker));
             }

@@ -27,7 +27,7 @@ pub struct QueuePosition {
     /// Whether the group ever committed or popped here.
     pub has_consumed: bool,
     /// Messages after `next_offset` that a group which pops has consumed already.
-    pub(super) consumed_ahead: u64,
+    pub(super) acked_out_of_order_count: u64,
 }
 
 impl Admin {
@@ -43,20 +43,20 @@ impl Admin {
             all.extend(self.group_offsets_on(&on, &retry_topic, topic).await?);
         }
         if topic.is_none() {
-            let consumed = all.iter().filter(|found| found.is_consumed);
+            let consumed = all.iter().filter(|found| found.is_used_by_group);
             let consumed: BTreeSet<Arc<str>> =
                 consumed.map(|found| Arc::clone(&found.queue.topic)).collect();
             all.retain(|found| consumed.contains(&found.queue.topic));
         }
         let position = |found: super::lag::GroupQueueOffsets| QueuePosition {
             next_offset: found.next_offset(),
-            delivered_offset: found.delivered_offset(),
+            delivered_offset: found.first_undelivered_offset(),
             min_offset: found.reported.min_offset(),
             max_offset: found.reported.max_offset(),
             committed_at: (found.reported.committed_ms() > 0)
                 .then(|| from_unix_ms(found.reported.committed_ms())),
             has_consumed: found.reported.committed() >= 0,
-            consumed_ahead: found.consumed_ahead(),
+            acked_out_of_order_count: found.acked_out_of_order_count(),
             queue: found.queue,
         };
         let mut all: Vec<QueuePosition> = all.into_iter().map(position).collect();

@@ -22,9 +22,9 @@ pub struct QueueReset {
     pub to_offset: u64,
     /// Offset of the next message.
     pub max_offset: u64,
-    /// A group that pops has consumed `consumed_ahead` of the messages from `from_offset` up to here.
+    /// A group that pops has consumed `acked_out_of_order_count` of the messages from `from_offset` up to here.
     delivered_offset: u64,
-    consumed_ahead: u64,
+    acked_out_of_order_count: u64,
 }
 
 impl QueueReset {
@@ -32,14 +32,14 @@ impl QueueReset {
     /// is among its messages in flight, this is an upper bound.
     pub fn again(&self) -> u64 {
         let later = self.delivered_offset.saturating_sub(self.to_offset);
-        self.from_offset.saturating_sub(self.to_offset) + self.consumed_ahead.min(later)
+        self.from_offset.saturating_sub(self.to_offset) + self.acked_out_of_order_count.min(later)
     }
 
     /// Messages that the group has not consumed, and will not get. It is an upper bound when
     /// [`QueueReset::again`] is one.
     pub fn skipped(&self) -> u64 {
         let later = self.delivered_offset.saturating_sub(self.to_offset);
-        let consumed = self.consumed_ahead.saturating_sub(later);
+        let consumed = self.acked_out_of_order_count.saturating_sub(later);
         self.to_offset.saturating_sub(self.from_offset).saturating_sub(consumed)
     }
 }
@@ -73,7 +73,7 @@ impl Admin {
                 to_offset,
                 max_offset: max,
                 delivered_offset: position.delivered_offset,
-                consumed_ahead: position.consumed_ahead,
+                acked_out_of_order_count: position.acked_out_of_order_count,
                 queue: position.queue,
             })
         });

@@ -39,7 +39,7 @@ impl Admin {
         let is_master = |found: &BrokerStatus| found.broker == broker && found.broker_id == 0;
         for slave in self.brokers().await? {
             if slave.broker == broker && slave.broker_id > 0 {
-                slaves.push((self.slave_log_end(operation, &slave).await, slave));
+                slaves.push((self.slave_epoch_and_log_end(operation, &slave).await, slave));
             }
         }
         let longest = slaves.iter().map(|(end, _)| *end).max();
@@ -175,7 +175,11 @@ impl Admin {
 
     /// A slave's highest epoch, and the sum of its shards' flushed positions; zeros if it does not
     /// respond.
-    async fn slave_log_end(&self, operation: &'static str, slave: &BrokerStatus) -> (u32, u64) {
+    async fn slave_epoch_and_log_end(
+        &self,
+        operation: &'static str,
+        slave: &BrokerStatus,
+    ) -> (u32, u64) {
         let Ok(connection) = self.connect_to_replica(slave).await else { return (0, 0) };
         let mut epoch = 0;
         let mut end = 0;

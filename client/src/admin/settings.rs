@@ -40,7 +40,7 @@ pub struct BrokerReport {
     /// Usable free space. Older brokers do not report it.
     pub(super) free_bytes: Option<u64>,
     /// The broker's name servers, with the features of those that it has reached.
-    pub(super) name_servers: Vec<(String, Option<u64>)>,
+    pub(super) name_server_features: Vec<(String, Option<u64>)>,
 }
 
 /// A setting of a broker.
@@ -86,12 +86,14 @@ impl Admin {
             is_finalized: table.finalized(),
             peers: table.peers().into_iter().flatten().map(str::to_owned).collect(),
             free_bytes: table.room_bytes(),
-            name_servers: name_servers.map(|it| (it.name().to_owned(), it.features())).collect(),
+            name_server_features: name_servers
+                .map(|it| (it.name().to_owned(), it.features()))
+                .collect(),
         })
     }
 
     /// Returns whether a broker's report meets a condition before the deadline.
-    pub(super) async fn await_report(
+    pub(super) async fn poll_report_until(
         &self,
         broker: &BrokerStatus,
         deadline: Instant,

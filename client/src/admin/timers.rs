@@ -42,7 +42,7 @@ pub struct PendingMessages {
 }
 
 /// A shard that is queried for delayed messages.
-struct TimerShard {
+struct TimerQueryShard {
     broker: Arc<str>,
     shard: u16,
     /// 0: any topic.
@@ -55,9 +55,9 @@ impl Admin {
     /// Recalls a delayed message. See [`Producer::recall`](crate::Producer::recall).
     pub async fn recall(&self, handle: &RecallHandle) -> Result<()> {
         let Queue { topic, broker, id, .. } = &handle.queue;
-        let route = self.route_to_queues(RECALL, topic).await?;
+        let route = self.route_with_online_queues(RECALL, topic).await?;
         let recalled = if route.has_moves() {
-            Box::pin(self.recall_moved(route, handle)).await
+            Box::pin(self.recall_from_moved_queue(route, handle)).await
         } else {
             let master = route.master(broker).ok_or_else(|| {
                 let text = format!("broker {broker} does not have topic {topic}, or is offline");
@@ -70,7 +70,11 @@ impl Admin {
 
     /// Recalls a message of a topic with moved queues. It is on the queue's current host or still
     /// on an earlier one. It only moves towards the current host, so that is tried again last.
-    async fn recall_moved(&self, mut route: TopicRoute, handle: &RecallHandle) -> Result<()> {
+    async fn recall_from_moved_queue(
+        &self,
+        mut route: TopicRoute,
+        handle: &RecallHandle,
+    ) -> Result<()> {
         let Queue { topic, broker, id, .. } = &handle.queue;
         let is_not_found =
             |result: &Result<()>| result.as_ref().is_err_and(|it| it.kind() == ErrorKind::NotFound);
@@ -84,16 +88,16 @@ impl Admin {
                 )
             };
             let host = route.master(queue.host()).ok_or_else(|| offline(queue.host()))?;
-            let place = (host, host.shard_of(queue.number()));
+            let place = (host, host.shard_of(queue.number_on_host()));
             let mut others = Vec::new();
             let may_have = |on: &BrokerRoute| {
-                queue.has_moved() && route.places.created_count(&on.broker).is_some()
+                queue.has_moved() && route.places.created_queue_count(&on.broker).is_some()
             };
             for on in route.masters().chain([host]) {
                 others.extend((0..on.shards).map(|shard| (on, shard)).filter(|_| may_have(on)));
             }
             let mut result =
-                self.recall_on_shard(place.0, place.1, Some(queue.number()), handle).await;
+                self.recall_on_shard(place.0, place.1, Some(queue.number_on_host()), handle).await;
             for (on, shard) in others {
                 if is_not_found(&result) {
                     result = self.recall_on_shard(on, shard, None, handle).await;
@@ -102,7 +106,7 @@ impl Admin {
             if !is_not_found(&result) {
                 return result;
             }
-            let newer = self.route_to_queues(RECALL, topic).await?;
+            let newer = self.route_with_online_queues(RECALL, topic).await?;
             if !newer.queue(broker, *id).has_newer_place(&queue) {
                 let missed = route.away.iter().find(|on| on.broker_id == 0 && may_have(on));
                 return missed.map_or(result, |on| Err(offline(&on.broker)));
@@ -156,13 +160,13 @@ impl Admin {
         Ok(found)
     }
 
-    async fn timer_shards(&self, topic: Option<&str>) -> Result<Vec<TimerShard>> {
+    async fn timer_shards(&self, topic: Option<&str>) -> Result<Vec<TimerQueryShard>> {
         let mut shards = Vec::new();
         if let Some(topic) = topic {
-            let route = self.route_to_queues(LIST, topic).await?;
+            let route = self.route_with_online_queues(LIST, topic).await?;
             for master in route.masters() {
                 let names = Arc::new(BTreeMap::from([(master.topic_id, topic.to_owned())]));
-                shards.extend((0..master.shards).map(|shard| TimerShard {
+                shards.extend((0..master.shards).map(|shard| TimerQueryShard {
                     broker: Arc::clone(&master.broker),
                     shard,
                     topic_id: master.topic_id,
@@ -178,7 +182,7 @@ impl Admin {
             let names: BTreeMap<u32, String> =
                 topics.map(|topic| (topic.id(), topic.name().to_owned())).collect();
             let names = Arc::new(names);
-            shards.extend((0..broker.shards).map(|shard| TimerShard {
+            shards.extend((0..broker.shards).map(|shard| TimerQueryShard {
                 broker: broker.broker.as_str().into(),
                 shard,
                 topic_id: 0,
@@ -191,7 +195,7 @@ impl Admin {
     /// Adds the pending delayed messages of one shard to `found`.
     async fn list_shard_timers(
         &self,
-        shard: &TimerShard,
+        shard: &TimerQueryShard,
         max: usize,
         found: &mut PendingMessages,
     ) -> Result<()> {
@@ -229,7 +233,7 @@ impl Admin {
     }
 }
 
-impl TimerShard {
+impl TimerQueryShard {
     fn pending_message(&self, timer: &wire::PendingTimer, broker: Option<&str>) -> PendingMessage {
         let name = self.topic_names.get(&timer.topic()).cloned();
         // The topic was created after the topics were listed.

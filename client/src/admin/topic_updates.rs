@@ -5,7 +5,7 @@
 
 use super::Admin;
 use super::fan_out::{FanOutRequest, new_change_id};
-use super::topics::{check_queues, encode_topic};
+use super::topics::{check_queue_counts, encode_topic};
 use super::types::TopicDescription;
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
@@ -56,7 +56,7 @@ impl Admin {
     /// readable.
     pub async fn alter_topic(&self, mut spec: TopicSpec) -> Result<()> {
         let route = self.route_to_alter(&spec).await?;
-        spec.named = field::ALL.with(field::RESIZE, spec.closes_from > 0);
+        spec.explicit_fields = field::ALL.with(field::RESIZE, spec.first_closed_queue > 0);
         self.send_settings(spec, &route).await
     }
 
@@ -97,7 +97,7 @@ impl Admin {
         Box::pin(async move {
             let masters: Vec<_> =
                 route.masters().filter(|on| spec.applies_to(&on.broker)).collect();
-            if spec.closes_from > 0 {
+            if spec.first_closed_queue > 0 {
                 let current = masters.iter().map(|master| master.read_queues).max();
                 spec.read_queues = current.unwrap_or(0).max(spec.write_queues);
             }
@@ -106,22 +106,27 @@ impl Admin {
             let is_read =
                 spec.write_queues == 0 || route.has_moves() && route.masters().any(is_hosted);
             if let Some([(_, queues), ..]) = route.layout().filter(|_| is_read) {
-                spec = TopicSpec { closes_from: 0, ..spec.queues(*queues) };
+                spec = TopicSpec { first_closed_queue: 0, ..spec.queues(*queues) };
             }
             let name = spec.name.as_str();
-            check_queues(ALTER, &spec)?;
-            self.check_flow_control(ALTER, name, spec.has_flow_control()).await?;
+            check_queue_counts(ALTER, &spec)?;
+            self.check_flow_control_supported(ALTER, name, spec.has_rate_limits_or_priorities())
+                .await?;
             let brokers: Vec<_> = masters.iter().map(|master| &*master.broker).collect();
             let propagates = spec.brokers.is_empty();
-            let change =
-                FanOutRequest { opcode: Opcode::AlterTopic, operation: ALTER, name, propagates };
+            let change = FanOutRequest {
+                opcode: Opcode::AlterTopic,
+                operation: ALTER,
+                topic_or_group: name,
+                spreads_between_brokers: propagates,
+            };
             let stamp = new_change_id();
             self.fan_out(change, &brokers, |fbb| {
                 let topic = Some(encode_topic(fbb, &spec, stamp, false));
                 wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
             })
             .await?;
-            self.wait_visible(ALTER, name, |route| spec.is_visible_in(route)).await
+            self.wait_until_route_matches(ALTER, name, |route| spec.is_visible_in(route)).await
         })
     }
 }
@@ -133,7 +138,7 @@ impl TopicSpec {
 
     /// These settings, with a broker's values for those that are not named.
     fn merged_with(&self, on: &TopicDescription, route: &TopicRoute) -> TopicSpec {
-        let named = self.named;
+        let named = self.explicit_fields;
         let resizes = named.has(field::RESIZE);
         // Brokers keep their queues of a fixed topic, so one request serves all, whatever each has.
         let (read, write) = match route.layout() {
@@ -141,33 +146,42 @@ impl TopicSpec {
             _ => (on.read_queues, on.write_queues),
         };
         let mut spec = TopicSpec {
-            permission: named.choose(field::PERMISSION, self.permission, on.permission),
-            message_type: named.choose(field::MESSAGE_TYPE, self.message_type, on.message_type),
-            retention: named.choose(field::RETENTION, self.retention, on.retention),
-            retention_bytes: named.choose(
+            permission: named.requested_or_current(
+                field::PERMISSION,
+                self.permission,
+                on.permission,
+            ),
+            message_type: named.requested_or_current(
+                field::MESSAGE_TYPE,
+                self.message_type,
+                on.message_type,
+            ),
+            retention: named.requested_or_current(field::RETENTION, self.retention, on.retention),
+            retention_bytes: named.requested_or_current(
                 field::RETENTION_BYTES,
                 self.retention_bytes,
                 on.retention_bytes,
             ),
-            flush: named.choose(field::FLUSH, self.flush, on.flush),
+            flush: named.requested_or_current(field::FLUSH, self.flush, on.flush),
             ..self.clone()
         };
         if !resizes {
-            spec.read_queues = named.choose(field::READ_QUEUES, self.read_queues, read);
-            spec.write_queues = named.choose(field::QUEUES, self.write_queues, write);
+            spec.read_queues =
+                named.requested_or_current(field::READ_QUEUES, self.read_queues, read);
+            spec.write_queues = named.requested_or_current(field::QUEUES, self.write_queues, write);
         } else if route.layout.is_none() {
-            spec.closes_from = self.write_queues;
+            spec.first_closed_queue = self.write_queues;
         }
         spec
     }
 
     /// Whether a route has the named settings, as far as routes have them.
     fn is_visible_in(&self, route: &TopicRoute) -> bool {
-        let shows = |field, is_equal| is_equal || !self.named.has(field);
+        let shows = |field, is_equal| is_equal || !self.explicit_fields.has(field);
         let permission = self.permission.code();
         route.masters().filter(|master| self.applies_to(&master.broker)).all(|master| {
             let has_write_queues = master.write_queues == self.write_queues;
-            let has_queues = match self.named.has(field::RESIZE) {
+            let has_queues = match self.explicit_fields.has(field::RESIZE) {
                 true => has_write_queues,
                 false => {
                     shows(field::QUEUES, has_write_queues)

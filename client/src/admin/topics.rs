@@ -2,7 +2,7 @@
 
 use super::Admin;
 use super::fan_out::{FanOutRequest, new_change_id};
-use super::fixed::{hosts_of, restrict_to_layout};
+use super::fixed::{brokers_hosting_queues, restrict_to_layout};
 use super::types::{QueueStats, TopicDescription};
 use crate::boxed::BoxFuture;
 use crate::connection::{RequestHeader, ResponseFrame, TableBuilder};
@@ -14,12 +14,12 @@ use crate::types::{
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringmq_schema::admin as wire;
-use ringmq_schema::compacted::write_permission;
+use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::names;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::{fnv1a, mix};
+use ringmq_schema::placement::{fnv1a, mix_bits};
 use ringmq_schema::places::QueuePlaces;
 use ringmq_schema::route::{QueryTopics, QueryTopicsAnswer, QueryTopicsArgs};
 use std::collections::BTreeSet;
@@ -45,12 +45,12 @@ impl Admin {
         self.create_everywhere(spec, None).await
     }
 
-    /// Creates a topic. With an `owner`, the topic is fixed and only that broker has queues. The
+    /// Creates a topic. With an `only_queue_host`, the topic is fixed and only that broker has queues. The
     /// others learn of it, so that it is not taken for missing while the owner is offline.
     fn create_everywhere<'a>(
         &'a self,
         spec: TopicSpec,
-        owner: Option<&'a str>,
+        only_queue_host: Option<&'a str>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let operation = "create topic";
@@ -58,12 +58,20 @@ impl Admin {
             let name = spec.name.as_str();
             names::check_new_topic(name)
                 .map_err(|error| Error::invalid(operation, error).on(name))?;
-            check_queues(operation, &spec)?;
-            self.check_flow_control(operation, name, spec.has_flow_control()).await?;
+            check_queue_counts(operation, &spec)?;
+            self.check_flow_control_supported(
+                operation,
+                name,
+                spec.has_rate_limits_or_priorities(),
+            )
+            .await?;
             let brokers = self.target_masters(operation, &spec).await?;
             let mut targets: Vec<_> = brokers.iter().map(|b| &*b.broker).collect();
-            targets.retain(|target| owner.is_none_or(|owner| owner == *target));
-            let before = self.routes().query_route_once(self.acts_for().as_ref(), name).await;
+            targets.retain(|target| {
+                only_queue_host.is_none_or(|only_queue_host| only_queue_host == *target)
+            });
+            let before =
+                self.routes().query_route_once(self.impersonated_user().as_ref(), name).await;
             // Creating needs no permission to see the route.
             let (is_new, route) = match before {
                 Ok(None) => (true, None),
@@ -75,20 +83,21 @@ impl Admin {
                 Err(error) => return Err(error.during(operation)),
             };
             if spec.latest_per_key {
-                self.check_compaction(operation, name, &targets).await?;
+                self.check_compaction_supported(operation, name, &targets).await?;
             }
             let created = self.send_creation(&spec, &targets, route.as_deref()).await?;
-            let is_ordered =
-                spec.message_type == MessageType::Fifo || spec.latest_per_key || owner.is_some();
+            let is_ordered = spec.message_type == MessageType::Fifo
+                || spec.latest_per_key
+                || only_queue_host.is_some();
             let is_fixed = is_new && is_ordered && self.pin_new_layout(&spec, &created).await?;
-            if is_new && owner.is_some() && !is_fixed {
+            if is_new && only_queue_host.is_some() && !is_fixed {
                 tracing::warn!(
                     topic = name,
                     "the new topic is not fixed, so its order is not kept when it spreads to other \
                      brokers: upgrade all servers to 0.3.0, then run `ringmq topic alter --fixed`"
                 );
             }
-            self.wait_visible(operation, &spec.name, |route| {
+            self.wait_until_route_matches(operation, &spec.name, |route| {
                 created.iter().all(|broker| route.master(broker).is_some())
                     && (route.layout.is_some() || !is_fixed)
             })
@@ -109,8 +118,8 @@ impl Admin {
         let change = FanOutRequest {
             opcode: Opcode::CreateTopic,
             operation: "create topic",
-            name: spec.name.as_str(),
-            propagates,
+            topic_or_group: spec.name.as_str(),
+            spreads_between_brokers: propagates,
         };
         let stamp = new_change_id();
         let (having, lacking): (Vec<&str>, Vec<&str>) = brokers
@@ -134,7 +143,7 @@ impl Admin {
     }
 
     /// Fails if a change needs rate limits or priorities, and a broker does not support them.
-    pub(super) async fn check_flow_control(
+    pub(super) async fn check_flow_control_supported(
         &self,
         operation: &'static str,
         name: &str,
@@ -148,7 +157,7 @@ impl Admin {
     }
 
     /// Fails if one of these brokers would reject a compacted topic that the others create.
-    async fn check_compaction(
+    async fn check_compaction_supported(
         &self,
         operation: &'static str,
         topic: &str,
@@ -165,7 +174,7 @@ impl Admin {
             brokers.iter().zip(futures_util::future::join_all(connecting).await)
         {
             // The request itself reports a broker that is unreachable.
-            if connection.is_ok_and(|connection| !connection.has_compacted_topics()) {
+            if connection.is_ok_and(|connection| !connection.supports_compacted_topics()) {
                 old.push(*name);
             }
         }
@@ -237,7 +246,7 @@ impl Admin {
     async fn create_on_one_broker(&self, spec: TopicSpec) -> Result<()> {
         let mut brokers: Vec<String> =
             self.masters("send").await?.into_iter().map(|master| master.broker).collect();
-        brokers.sort_by_key(|broker| mix(fnv1a(format!("{}/{broker}", spec.name).as_bytes())));
+        brokers.sort_by_key(|broker| mix_bits(fnv1a(format!("{}/{broker}", spec.name).as_bytes())));
         loop {
             let owner = brokers.pop();
             match self.create_everywhere(spec.clone(), owner.as_deref()).await {
@@ -269,12 +278,21 @@ impl Admin {
         let name = topic;
         let propagates = true;
         let change = new_change_id();
-        self.fan_out(FanOutRequest { opcode, operation, name, propagates }, &targets, |fbb| {
-            let name = Some(fbb.create_string(topic));
-            wire::DeleteTopic::create(fbb, &wire::DeleteTopicArgs { name, no_trash, change })
-        })
+        self.fan_out(
+            FanOutRequest {
+                opcode,
+                operation,
+                topic_or_group: name,
+                spreads_between_brokers: propagates,
+            },
+            &targets,
+            |fbb| {
+                let name = Some(fbb.create_string(topic));
+                wire::DeleteTopic::create(fbb, &wire::DeleteTopicArgs { name, no_trash, change })
+            },
+        )
         .await?;
-        self.wait_visible(operation, topic, |route| route.brokers.is_empty()).await
+        self.wait_until_route_matches(operation, topic, |route| route.brokers.is_empty()).await
     }
 
     /// Returns the names of all topics that start with `prefix`, sorted. Name servers learn topics
@@ -282,7 +300,8 @@ impl Admin {
     /// [`ErrorKind::Unreachable`]. [`Admin::brokers_away`] shows whether other masters are missing.
     pub async fn topics(&self, prefix: &str) -> Result<Vec<String>> {
         let operation = "list topics";
-        let (connected, offline) = self.query_cluster().await.map_err(|e| e.during(operation))?;
+        let (connected, offline) =
+            self.online_and_offline_brokers().await.map_err(|e| e.during(operation))?;
         if !connected
             .iter()
             .chain(&offline)
@@ -292,7 +311,7 @@ impl Admin {
         }
         let request = RequestHeader::new(Opcode::QueryTopics, operation);
         let routes = self.routes();
-        let acts_for = self.acts_for();
+        let acts_for = self.impersonated_user();
         // One name server may have just started.
         let responses = routes.call_each(acts_for.as_ref(), request, |fbb| {
             let prefix = Some(fbb.create_string(prefix));
@@ -363,25 +382,26 @@ impl Admin {
     /// Returns a topic's route, as the name servers know it at the moment.
     pub async fn route(&self, topic: &str) -> Result<TopicRoute> {
         names::check_topic(topic).map_err(|e| Error::invalid("query route", e).on(topic))?;
-        let found = self.routes().query_online_route(self.acts_for().as_ref(), topic).await?;
+        let found =
+            self.routes().query_online_route(self.impersonated_user().as_ref(), topic).await?;
         found.ok_or_else(|| unknown_topic(topic))
     }
 
     /// Returns the route for an operation that needs the topic's queues.
-    pub(super) async fn route_to_queues(
+    pub(super) async fn route_with_online_queues(
         &self,
         operation: &'static str,
         topic: &str,
     ) -> Result<TopicRoute> {
         let route = self.route(topic).await.map_err(|error| error.during(operation))?;
-        route.check_online(operation)?;
+        route.check_any_queue_online(operation)?;
         Ok(route)
     }
 
     /// Returns statistics of each queue of a topic.
     pub async fn topic_stats(&self, topic: &str) -> Result<Vec<QueueStats>> {
         let operation = "query queues";
-        let route = self.route_to_queues(operation, topic).await?;
+        let route = self.route_with_online_queues(operation, topic).await?;
         let mut all = Vec::new();
         for master in route.masters() {
             let clock = self.rpc().clock(&master.broker).await?;
@@ -396,7 +416,7 @@ impl Admin {
                 let table = response.read::<wire::QueryQueuesAnswer<'_>>(operation)?;
                 all.extend(table.queues().into_iter().flatten().filter_map(|stat| {
                     Some(QueueStats {
-                        queue: route.queue_at(&master.broker, stat.queue())?,
+                        queue: route.queue_by_host_number(&master.broker, stat.queue())?,
                         shard,
                         min_offset: stat.min_offset(),
                         max_offset: stat.max_offset(),
@@ -423,12 +443,12 @@ impl Admin {
             let mut masters = self.masters(operation).await?;
             for named in &spec.brokers {
                 if !masters.iter().any(|master| master.broker == *named) {
-                    let acts_for = self.acts_for();
+                    let acts_for = self.impersonated_user();
                     let route = self.routes().query_route_once(acts_for.as_ref(), &spec.name).await;
                     if route
                         .ok()
                         .flatten()
-                        .is_some_and(|route| hosts_of(&route, None).contains(named))
+                        .is_some_and(|route| brokers_hosting_queues(&route, None).contains(named))
                     {
                         let text = format!("the topic exists, and its broker {named} is offline");
                         let error = Error::new(ErrorKind::Unreachable, operation, text);
@@ -450,7 +470,7 @@ impl Admin {
     }
 
     /// Waits until the name servers show the change.
-    pub(super) async fn wait_visible(
+    pub(super) async fn wait_until_route_matches(
         &self,
         operation: &'static str,
         topic: &str,
@@ -460,7 +480,7 @@ impl Admin {
         let is_deletion = operation == DELETE;
         let gone = TopicRoute::unknown(topic.into());
         let routes = self.routes();
-        let acts_for = self.acts_for();
+        let acts_for = self.impersonated_user();
         loop {
             // A deletion does not wait for replica sets that might have the topic: they learn of it.
             let route = match is_deletion {
@@ -487,7 +507,7 @@ impl Admin {
     }
 }
 
-pub(super) fn check_queues(operation: &'static str, spec: &TopicSpec) -> Result<()> {
+pub(super) fn check_queue_counts(operation: &'static str, spec: &TopicSpec) -> Result<()> {
     let max = ringmq_schema::limits::QUEUES_PER_TOPIC_MAX;
     let allowed = 1..=max;
     if !allowed.contains(&spec.read_queues) || !allowed.contains(&spec.write_queues) {
@@ -515,18 +535,22 @@ pub(super) fn encode_topic(
         name,
         read_queues: spec.read_queues,
         write_queues: spec.write_queues,
-        permission: write_permission(spec.permission.code(), spec.latest_per_key),
+        permission: encode_permission(spec.permission.code(), spec.latest_per_key),
         message_type: wire::MessageType(spec.message_type.code()),
         retention_ms: u64::try_from(retention).unwrap_or(u64::MAX),
         retention_bytes: spec.retention_bytes,
         flush: spec.flush.code(),
-        closes_from: if spec.closes_from < spec.read_queues { spec.closes_from } else { 0 },
+        closes_from: if spec.first_closed_queue < spec.read_queues {
+            spec.first_closed_queue
+        } else {
+            0
+        },
         latest_per_key: spec.latest_per_key,
         max_send_rate: spec.max_send_rate,
         max_consume_rate: spec.max_consume_rate,
         shared: spec.brokers.is_empty(),
         change,
-        named: Some(spec.named.0),
+        named: Some(spec.explicit_fields.0),
         provisional,
         ..wire::TopicArgs::default()
     };
@@ -535,8 +559,9 @@ pub(super) fn encode_topic(
 
 fn read_topic(topic: &wire::Topic<'_>, broker: &str) -> TopicDescription {
     let retention_ms = topic.retention_ms();
-    let places =
-        QueuePlaces::read(topic.places()).ok().filter(|it| it.created_count(broker).is_some());
+    let places = QueuePlaces::read(topic.places())
+        .ok()
+        .filter(|it| it.created_queue_count(broker).is_some());
     let hosted = places.map(|it| it.hosted_queues(&broker.into(), 0).count() as u32);
     TopicDescription {
         name: topic.name().to_owned(),

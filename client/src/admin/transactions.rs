@@ -76,8 +76,13 @@ impl Admin {
         id: &StoredMessageId,
     ) -> Result<(OpenTransaction, Record)> {
         let location = self.locate_transaction(id).await?;
-        let args = wire::ListTransactionsArgs { only: location.number(), ..Default::default() };
-        let result = self.list_transactions(&location.broker, location.at.shard, args, SHOW).await;
+        let args = wire::ListTransactionsArgs {
+            only: location.packed_shard_and_position(),
+            ..Default::default()
+        };
+        let result = self
+            .list_transactions(&location.broker, location.half_message_id.shard, args, SHOW)
+            .await;
         let response = result.map_err(|error| error.on(id.to_string()))?;
         let table = response.read::<wire::ListTransactionsAnswer<'_>>(SHOW)?;
         let run = response.records();
@@ -88,7 +93,8 @@ impl Admin {
             return Err(Error::protocol(SHOW, "the response has no transaction"));
         };
         let half = half.map_err(|error| Error::protocol(SHOW, error))?;
-        let transaction = read_transaction(&location.broker, location.shards, &transaction);
+        let transaction =
+            read_transaction(&location.broker, location.broker_shard_count, &transaction);
         let queue = Arc::new(transaction.queue.clone());
         let record = Record::verify(&queue, id.shard, Bytes::copy_from_slice(half.bytes));
         let record = record.map_err(|error| Error::new(ErrorKind::Corrupt, SHOW, error))?;
@@ -101,7 +107,8 @@ impl Admin {
     pub async fn commit_transaction(&self, id: &StoredMessageId) -> Result<(Queue, u64)> {
         let location = self.locate_transaction(id).await?;
         let ended = location.resolve(&self.rpc(), wire::Outcome::Committed).await?;
-        let ResolvedTransaction { topic, broker, queue, offset, .. } = ended;
+        let ResolvedTransaction { topic, origin_broker_if_moved: broker, queue, offset, .. } =
+            ended;
         Ok((Queue::new(topic, broker.unwrap_or(location.broker), queue), offset))
     }
 
@@ -141,8 +148,8 @@ impl Admin {
         }
         Ok(TransactionLocation {
             broker: Arc::clone(&id.broker),
-            shards: broker.shards,
-            at,
+            broker_shard_count: broker.shards,
+            half_message_id: at,
             message_id: None,
         })
     }

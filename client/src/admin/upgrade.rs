@@ -15,7 +15,7 @@ impl Admin {
     /// cannot open. All brokers must be online and upgraded. It can be repeated.
     pub async fn finalize_upgrade(&self) -> Result<()> {
         let operation = "finalize upgrade";
-        let (online, offline) = self.await_cluster(operation).await?;
+        let (online, offline) = self.brokers_once_master_online(operation).await?;
         if let Some(replica) = offline.first() {
             let text = "a replica is offline: start it, or forget it. Nothing was changed";
             return Err(Error::new(ErrorKind::Unreachable, operation, text).on(&*replica.broker));
@@ -32,7 +32,10 @@ impl Admin {
             });
             response.await.map_err(|error| error.on(&*replica.broker))?;
             let deadline = Instant::now() + self.request_timeout();
-            if !self.await_report(replica, deadline, |it| it.is_finalized == Some(true)).await? {
+            if !self
+                .poll_report_until(replica, deadline, |it| it.is_finalized == Some(true))
+                .await?
+            {
                 let text =
                     format!("{} has not stored the new format: see its log", replica.address);
                 return Err(Error::new(ErrorKind::Timeout, operation, text).on(&*replica.broker));

@@ -70,7 +70,7 @@ impl Admin {
         let user = self.own_user().await;
         let user = user.map_err(|error| error.during(operation))?;
         let keys = ScramKeys::new(password);
-        self.rpc().pool.expect_password(&user.name, password);
+        self.rpc().pool.add_upcoming_password(&user.name, password);
         self.change_access(operation, &user.name, |fbb| {
             let own_keys = Some(keys.write(fbb));
             wire::ChangeAccess::create(
@@ -81,7 +81,11 @@ impl Admin {
         .await
     }
 
-    async fn list_users(&self, prefix: &str, own: bool) -> Result<Vec<ringmq_access::User>> {
+    async fn list_users(
+        &self,
+        prefix: &str,
+        only_own_user: bool,
+    ) -> Result<Vec<ringmq_access::User>> {
         let operation = "list users";
         let mut masters = self.masters(operation).await?.into_iter();
         let mut pending = FuturesUnordered::new();
@@ -91,7 +95,10 @@ impl Admin {
                 RequestHeader::new(Opcode::ListUsers, operation),
                 |fbb| {
                     let prefix = Some(fbb.create_string(prefix));
-                    wire::ListUsers::create(fbb, &wire::ListUsersArgs { prefix, own })
+                    wire::ListUsers::create(
+                        fbb,
+                        &wire::ListUsersArgs { prefix, own: only_own_user },
+                    )
                 },
             );
             response.await.map_err(|error| error.on(broker.as_str()))
@@ -112,7 +119,8 @@ impl Admin {
             response.read::<wire::ListUsersAnswer<'_>>(operation)?.users().into_iter().flatten()
         {
             // Responses contain no password keys, and none are needed here.
-            let user = ringmq_access::User::read(&user, Some(&ScramKeys::decoy(&[], "")));
+            let user =
+                ringmq_access::User::read(&user, Some(&ScramKeys::decoy_for_unknown_user(&[], "")));
             users.push(user.map_err(|error| Error::protocol(operation, error))?);
         }
         Ok(users)
@@ -282,11 +290,18 @@ impl Admin {
     }
 
     /// The users that have changed on a broker after a version of its definitions. Only for servers.
-    pub(crate) async fn changed_users(&self, broker: &str, after: u64) -> Result<ChangedUsers> {
+    pub(crate) async fn changed_users(
+        &self,
+        broker: &str,
+        after_version: u64,
+    ) -> Result<ChangedUsers> {
         let operation = "follow users";
         let request = RequestHeader::new(Opcode::QueryDefinitions, operation);
         let response = self.call_broker(broker, request, |fbb| {
-            admin::QueryDefinitions::create(fbb, &admin::QueryDefinitionsArgs { after })
+            admin::QueryDefinitions::create(
+                fbb,
+                &admin::QueryDefinitionsArgs { after: after_version },
+            )
         });
         let response = response.await.map_err(|error| error.on(broker))?;
         let page = response.read::<admin::Definitions<'_>>(operation)?;
@@ -316,19 +331,21 @@ impl Admin {
         let inner = |rules: &[Rule]| Vec::from_iter(rules.iter().map(|rule| rule.inner().clone()));
         let mut user = ringmq_access::User {
             name: spec.name.clone(),
-            keys: keys.clone().unwrap_or_else(|| ScramKeys::decoy(&[], "")),
+            keys: keys.clone().unwrap_or_else(|| ScramKeys::decoy_for_unknown_user(&[], "")),
             is_administrator: spec.is_administrator,
             rules: inner(&spec.rules),
             quotas: spec.quotas,
             limits: spec.limits,
             // Brokers keep the user's existing access keys.
             access_keys: Vec::new(),
-            created: 0,
+            creation_stamp: 0,
         };
         let invalid = |error| Error::invalid(operation, error).on(&*spec.name);
         user.check().map_err(invalid)?;
         let (named, removed, added) = match request {
-            UserChangeKind::Update => (spec.named, inner(&spec.removed_rules), inner(&spec.rules)),
+            UserChangeKind::Update => {
+                (spec.explicit_fields, inner(&spec.removed_rules), inner(&spec.rules))
+            }
             UserChangeKind::Create | UserChangeKind::Replace => {
                 (field::ALL, Vec::new(), Vec::new())
             }
@@ -344,14 +361,14 @@ impl Admin {
             user = UserEdit::new(current, &user, named, &removed, &added).map_err(invalid)?.user;
             user.access_keys.clear();
         }
-        if user.needs_0_3() {
+        if user.needs_release_0_3() {
             self.check_feature(operation, FEATURE_USER_LIMITS)
                 .await
                 .map_err(|error| error.on(&*spec.name))?;
         }
         if let Some(password) = &spec.password {
             // Brokers close connections that use the old password, perhaps before they respond.
-            self.rpc().pool.expect_password(&spec.name, password);
+            self.rpc().pool.add_upcoming_password(&spec.name, password);
         }
         let change = new_change_id();
         self.change_access(operation, &spec.name, |fbb| {
@@ -387,8 +404,12 @@ impl Admin {
         // The first user goes to one broker only: once it has propagated, the others require
         // authentication.
         let (targets, others) = names.split_at(if is_known { names.len() } else { 1 });
-        let change =
-            FanOutRequest { opcode: Opcode::ChangeAccess, operation, name, propagates: true };
+        let change = FanOutRequest {
+            opcode: Opcode::ChangeAccess,
+            operation,
+            topic_or_group: name,
+            spreads_between_brokers: true,
+        };
         self.fan_out(change, targets, build).await?;
         // Until they have the user, the others would reject the next command. The user exists
         // whether or not this ends in time.

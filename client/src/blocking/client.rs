@@ -70,7 +70,7 @@ impl Client {
     /// See [`ringmq::Client::producer`](crate::Client::producer).
     pub fn producer(&self, name: impl Into<String>) -> ProducerBuilder {
         let inner = self.inner.producer(name);
-        ProducerBuilder { inner, check: None, runtime: Arc::clone(&self.runtime) }
+        ProducerBuilder { inner, check_back_handler: None, runtime: Arc::clone(&self.runtime) }
     }
 
     /// See [`ringmq::Client::push_consumer`](crate::Client::push_consumer).

@@ -89,7 +89,9 @@ impl PushConsumerBuilder {
         L: Fn(Record) -> Result<(), E> + Send + Sync + 'static,
         E: Display + Send + 'static,
     {
-        let inner = self.runtime.wait(self.inner.blocking().listen(to_async_listener(listener)))?;
+        let inner = self
+            .runtime
+            .wait(self.inner.with_blocking_listener().listen(to_async_listener(listener)))?;
         Ok(PushConsumer::new(inner, self.runtime))
     }
 
@@ -100,8 +102,9 @@ impl PushConsumerBuilder {
         L: Fn(Record) -> Result<(), E> + Send + Sync + 'static,
         E: Display + Send + 'static,
     {
-        let inner =
-            self.runtime.wait(self.inner.blocking().listen_orderly(to_async_listener(listener)))?;
+        let inner = self.runtime.wait(
+            self.inner.with_blocking_listener().listen_orderly(to_async_listener(listener)),
+        )?;
         Ok(PushConsumer::new(inner, self.runtime))
     }
 
@@ -112,8 +115,9 @@ impl PushConsumerBuilder {
         L: Fn(Vec<Record>) -> Result<(), E> + Send + Sync + 'static,
         E: Display + Send + 'static,
     {
-        let inner =
-            self.runtime.wait(self.inner.blocking().listen_batch(to_async_listener(listener)))?;
+        let inner = self
+            .runtime
+            .wait(self.inner.with_blocking_listener().listen_batch(to_async_listener(listener)))?;
         Ok(PushConsumer::new(inner, self.runtime))
     }
 
@@ -124,9 +128,9 @@ impl PushConsumerBuilder {
         L: Fn(Vec<Record>) -> Result<(), E> + Send + Sync + 'static,
         E: Display + Send + 'static,
     {
-        let inner = self
-            .runtime
-            .wait(self.inner.blocking().listen_orderly_batch(to_async_listener(listener)))?;
+        let inner = self.runtime.wait(
+            self.inner.with_blocking_listener().listen_orderly_batch(to_async_listener(listener)),
+        )?;
         Ok(PushConsumer::new(inner, self.runtime))
     }
 }
@@ -144,7 +148,7 @@ fn to_async_listener<I: Send + 'static, T: Send + 'static>(
 
 impl PushConsumer {
     fn new(inner: crate::PushConsumer, runtime: Arc<BlockingRuntime>) -> PushConsumer {
-        let closing = CloseOnDrop { consumer: inner.closing(), runtime: Arc::clone(&runtime) };
+        let closing = CloseOnDrop { consumer: inner.as_closeable(), runtime: Arc::clone(&runtime) };
         PushConsumer { _closing: Arc::new(closing), inner, runtime }
     }
 }
@@ -180,7 +184,7 @@ impl PullConsumerBuilder {
     pub fn build(self) -> Result<PullConsumer> {
         let inner = self.runtime.wait(self.inner.build())?;
         let _closing =
-            CloseOnDrop { consumer: inner.closing(), runtime: Arc::clone(&self.runtime) };
+            CloseOnDrop { consumer: inner.as_closeable(), runtime: Arc::clone(&self.runtime) };
         Ok(PullConsumer { inner, _closing, runtime: self.runtime })
     }
 }

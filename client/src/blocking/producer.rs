@@ -19,7 +19,7 @@ type CheckBackHandler = Arc<dyn Fn(Record) -> Resolution + Send + Sync>;
 #[derive(Clone)]
 pub struct Producer {
     inner: crate::Producer,
-    _check: Option<CheckBackHandler>,
+    _check_back_handler: Option<CheckBackHandler>,
     runtime: Arc<BlockingRuntime>,
 }
 
@@ -28,7 +28,7 @@ pub struct Producer {
 #[must_use]
 pub struct ProducerBuilder {
     pub(super) inner: crate::ProducerBuilder,
-    pub(super) check: Option<CheckBackHandler>,
+    pub(super) check_back_handler: Option<CheckBackHandler>,
     pub(super) runtime: Arc<BlockingRuntime>,
 }
 
@@ -70,7 +70,7 @@ impl ProducerBuilder {
         mut self,
         check: impl Fn(Record) -> Resolution + Send + Sync + 'static,
     ) -> ProducerBuilder {
-        let check = Arc::downgrade(self.check.insert(Arc::new(check)));
+        let check = Arc::downgrade(self.check_back_handler.insert(Arc::new(check)));
         self.inner = self.inner.transactional(move |record| {
             let check = check.clone();
             run_blocking(move || check.upgrade().map_or(Resolution::Unknown, |check| check(record)))
@@ -81,7 +81,7 @@ impl ProducerBuilder {
     /// See [`ringmq::ProducerBuilder::build`](crate::ProducerBuilder::build).
     pub fn build(self) -> Result<Producer> {
         let inner = self.runtime.wait(self.inner.build())?;
-        Ok(Producer { inner, _check: self.check, runtime: self.runtime })
+        Ok(Producer { inner, _check_back_handler: self.check_back_handler, runtime: self.runtime })
     }
 }
 

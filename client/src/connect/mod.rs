@@ -3,7 +3,7 @@
 mod registering;
 mod trace_reporter;
 
-use crate::access::{credentials, credentials_from_env};
+use crate::access::{bom_tolerant_credentials, credentials_from_env};
 use crate::boxed::BoxFuture;
 use crate::client::{Client, ClientInner};
 use crate::connection::PingInterval;
@@ -26,13 +26,13 @@ use tokio::task::JoinSet;
 #[must_use]
 pub struct ClientBuilder {
     name_servers: String,
-    name: String,
+    application_name: String,
     cluster_name: String,
     connect_timeout: Duration,
     request_timeout: Duration,
     ping_interval: Duration,
     name_server_poll: Option<Duration>,
-    trace: f64,
+    trace_sample_rate: f64,
     #[cfg(feature = "tls")]
     tls: Option<Tls>,
     credentials: Option<Credentials>,
@@ -63,13 +63,13 @@ impl Client {
     pub fn builder(name_servers: impl Into<String>) -> ClientBuilder {
         ClientBuilder {
             name_servers: name_servers.into(),
-            name: format!("ringmq/{}", env!("CARGO_PKG_VERSION")),
+            application_name: format!("ringmq/{}", env!("CARGO_PKG_VERSION")),
             cluster_name: std::env::var("RINGMQ_CLUSTER_NAME").unwrap_or_default(),
             connect_timeout: Duration::from_secs(3),
             request_timeout: Duration::from_secs(5),
             ping_interval: PingInterval::DEFAULT,
             name_server_poll: None,
-            trace: 0.0,
+            trace_sample_rate: 0.0,
             #[cfg(feature = "tls")]
             tls: None,
             credentials: None,
@@ -80,7 +80,7 @@ impl Client {
 impl ClientBuilder {
     /// Name of the application. Brokers show it where they list the members of a group.
     pub fn name(mut self, name: impl Into<String>) -> ClientBuilder {
-        self.name = name.into();
+        self.application_name = name.into();
         self
     }
 
@@ -104,7 +104,7 @@ impl ClientBuilder {
         user: impl Into<Arc<str>>,
         password: impl Into<Arc<str>>,
     ) -> ClientBuilder {
-        self.credentials = Some(credentials(user.into(), &password.into()));
+        self.credentials = Some(bom_tolerant_credentials(user.into(), &password.into()));
         self
     }
 
@@ -146,8 +146,8 @@ impl ClientBuilder {
     /// Reports are sent in the background, to the topic `RMQ_SYS_TRACE_TOPIC`, which the first one
     /// creates. Reports that the brokers do not accept are dropped
     /// ([`Client::dropped_trace_reports`]).
-    pub fn trace(mut self, share: f64) -> ClientBuilder {
-        self.trace = share;
+    pub fn trace(mut self, sample_rate: f64) -> ClientBuilder {
+        self.trace_sample_rate = sample_rate;
         self
     }
 
@@ -186,16 +186,18 @@ impl ClientBuilder {
                     (servers, Some(endpoint))
                 }
             };
-            let trace = MessageTracer::start(self.trace, &self.name, |waiting, counts| {
-                trace_reporter::run(self.clone().trace(0.0), waiting, counts)
-            })?;
+            let trace = MessageTracer::start(
+                self.trace_sample_rate,
+                &self.application_name,
+                |waiting, counts| trace_reporter::run(self.clone().trace(0.0), waiting, counts),
+            )?;
             let credentials = match &self.credentials {
                 Some(credentials) => Some(credentials.clone()),
                 None => credentials_from_env()?,
             };
             let cluster = (!self.cluster_name.is_empty()).then(|| Arc::from(&*self.cluster_name));
             let pool = Arc::new(ConnectionPool::new(
-                self.name.clone(),
+                self.application_name.clone(),
                 cluster,
                 self.connect_timeout,
                 ping,
@@ -210,8 +212,14 @@ impl ClientBuilder {
             tasks.spawn(Arc::clone(&routes).run_address_refresh());
             tasks.spawn(keep_registered(Arc::clone(&pool), self.request_timeout));
             routes.wait_connected(timeout).await?;
-            let inner =
-                ClientInner::new(self.name, self.request_timeout, pool, routes, trace, tasks);
+            let inner = ClientInner::new(
+                self.application_name,
+                self.request_timeout,
+                pool,
+                routes,
+                trace,
+                tasks,
+            );
             Ok(Client { inner: Arc::new(inner) })
         })
     }

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 /// Keeps this client registered with every broker that it is connected to.
 pub(super) async fn keep_registered(pool: Arc<ConnectionPool>, timeout: Duration) {
-    let mut opened = pool.opened.subscribe();
+    let mut opened = pool.connections_opened.subscribe();
     let mut known = HashSet::new();
     let mut tasks = JoinSet::new();
     loop {
@@ -25,7 +25,7 @@ pub(super) async fn keep_registered(pool: Arc<ConnectionPool>, timeout: Duration
 }
 
 async fn keep_registered_at(pool: Arc<ConnectionPool>, broker: Arc<str>, timeout: Duration) {
-    let mut opened = pool.opened.subscribe();
+    let mut opened = pool.connections_opened.subscribe();
     loop {
         opened.borrow_and_update();
         let Some(connection) = pool.any_connected(&broker) else {

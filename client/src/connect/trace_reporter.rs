@@ -31,7 +31,7 @@ struct TraceReporter {
     client: Client,
     producer: Producer,
     /// Address of this host, as name servers see it unless there is NAT in between.
-    address: Option<String>,
+    local_address: Option<String>,
 }
 
 /// Sends reports until all senders are gone. The type of the future is hidden: connecting starts
@@ -47,10 +47,10 @@ pub(super) fn run(
         while waiting.recv_many(&mut reports, BATCH_REPORTS_MAX).await > 0 {
             let count = reports.len() as u64;
             let sent = send_reports(&settings, &mut reporter, reports.drain(..)).await;
-            counts.waiting.fetch_sub(count, Ordering::Relaxed);
+            counts.pending_reports.fetch_sub(count, Ordering::Relaxed);
             let Err((lost, error)) = sent else { continue };
             let lost = lost.min(count);
-            counts.dropped.fetch_add(lost, Ordering::Relaxed);
+            counts.dropped_reports.fetch_add(lost, Ordering::Relaxed);
             tracing::warn!(lost, %error, "reports of the message trace were dropped");
             // The topic may be gone, or be on other brokers now.
             reporter = None;
@@ -78,7 +78,7 @@ async fn send_reports(
         }
     };
     let sending = reports.map(|(id, report)| {
-        let report = TraceReport { address: reporter.address.clone(), ..report };
+        let report = TraceReport { address: reporter.local_address.clone(), ..report };
         reporter.producer.send(report.to_message(id))
     });
     let sent = futures_util::future::join_all(sending).await;
@@ -102,7 +102,7 @@ async fn connect_reporter(settings: &ClientBuilder) -> Result<TraceReporter> {
     }
     let producer = client.producer("ringmq-trace").build().await?;
     let address = local_address_towards(&settings.name_servers).await;
-    Ok(TraceReporter { client, producer, address })
+    Ok(TraceReporter { client, producer, local_address: address })
 }
 
 /// The address from which this host reaches the first of these servers. Nothing is sent for that.

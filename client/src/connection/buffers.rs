@@ -27,7 +27,7 @@ pub(super) struct ReceiveBuffers {
     /// Buffers that are free again, or will be. Their frames may still be in use.
     pooled: VecDeque<BytesMut>,
     /// Length of the partly read frame, or otherwise of the last one: the next is often as long.
-    frame_bytes: usize,
+    expected_frame_bytes: usize,
     /// Decaying maximum of recent frame lengths.
     recent_max_bytes: usize,
 }
@@ -35,7 +35,12 @@ pub(super) struct ReceiveBuffers {
 impl ReceiveBuffers {
     pub(super) fn new() -> ReceiveBuffers {
         let current = BytesMut::with_capacity(BUFFER_UNIT_BYTES);
-        ReceiveBuffers { current, pooled: VecDeque::new(), frame_bytes: 0, recent_max_bytes: 0 }
+        ReceiveBuffers {
+            current,
+            pooled: VecDeque::new(),
+            expected_frame_bytes: 0,
+            recent_max_bytes: 0,
+        }
     }
 
     /// Returns what was read and not yet handed out.
@@ -45,7 +50,7 @@ impl ReceiveBuffers {
 
     /// Returns space for the next read.
     pub(super) fn read_space(&mut self) -> Limit<&mut BytesMut> {
-        let needed = self.frame_bytes.max(FREE_BYTES_MIN);
+        let needed = self.expected_frame_bytes.max(FREE_BYTES_MIN);
         if self.current.capacity() < needed {
             self.reserve(needed.next_multiple_of(BUFFER_UNIT_BYTES));
         }
@@ -54,21 +59,21 @@ impl ReceiveBuffers {
     }
 
     /// Records the length of the partly read frame, or of the last one.
-    pub(super) fn expect_frame(&mut self, frame: usize) {
-        self.frame_bytes = frame;
-        self.recent_max_bytes = frame.max(self.recent_max_bytes - self.recent_max_bytes / 16);
+    pub(super) fn set_expected_frame_len(&mut self, frame_len: usize) {
+        self.expected_frame_bytes = frame_len;
+        self.recent_max_bytes = frame_len.max(self.recent_max_bytes - self.recent_max_bytes / 16);
         if self.recent_max_bytes <= BUFFER_UNIT_BYTES {
             self.pooled.clear();
         }
     }
 
-    /// Whether there is memory that [`ReceiveBuffers::release`] would return.
+    /// Whether there is memory that [`ReceiveBuffers::free_pooled_buffers`] would return.
     pub(super) fn has_pooled(&self) -> bool {
         !self.pooled.is_empty()
     }
 
     /// Keeps only the current buffer.
-    pub(super) fn release(&mut self) {
+    pub(super) fn free_pooled_buffers(&mut self) {
         self.pooled.clear();
     }
 
@@ -100,7 +105,7 @@ mod tests {
     /// Reads a frame in two parts.
     fn read_frame(buffers: &mut ReceiveBuffers, length: usize) -> Bytes {
         buffers.read_space().put_slice(&[1; 100]);
-        buffers.expect_frame(length);
+        buffers.set_expected_frame_len(length);
         assert!(buffers.read_space().get_ref().capacity() >= length);
         buffers.read_space().put_bytes(2, length - 100);
         buffers.unread().split_to(length).freeze()

@@ -4,7 +4,7 @@ use super::secured::{SharedTlsSession, explain_tls_error};
 use super::{
     BrokerIdentity, ConnectOptions, PipelinedSocket, RequestHeader, TableBuilder, io_error,
 };
-use crate::background::spawn_guarded;
+use crate::background::spawn_with_shutdown_hook;
 use crate::boxed::BoxFuture;
 use crate::clock::ServerClock;
 use crate::deadline;
@@ -36,15 +36,17 @@ impl PipelinedSocket {
         Box::pin(async move {
             let timeout = options.timeout;
             let mut until = deadline::after(timeout);
-            let opened =
-                deadline::within(&mut until, pin!(PipelinedSocket::open_any(&address, &options)))
-                    .await;
+            let opened = deadline::timeout_excluding_stalls(
+                &mut until,
+                pin!(PipelinedSocket::open_any_resolved_address(&address, &options)),
+            )
+            .await;
             match opened {
                 Ok(Ok(connection)) => {
                     tokio::spawn(Arc::clone(&connection).watch_liveness(options));
                     Ok(connection)
                 }
-                Ok(Err(error)) => Err(error.unsent()),
+                Ok(Err(error)) => Err(error.mark_never_sent()),
                 Err(cause) => {
                     let text = format!("no response within {timeout:?}");
                     Err(Error::new(ErrorKind::Unreachable, "connect", text)
@@ -56,7 +58,7 @@ impl PipelinedSocket {
     }
 
     /// Tries every address that the name resolves to.
-    pub(super) async fn open_any(
+    pub(super) async fn open_any_resolved_address(
         address: &Arc<str>,
         options: &ConnectOptions,
     ) -> Result<Arc<PipelinedSocket>> {
@@ -102,8 +104,8 @@ impl PipelinedSocket {
             tls: secured,
             address,
             peer,
-            clock: Mutex::new(ServerClock::from_now_ms(unix_ms(SystemTime::now()))),
-            instance: AtomicU64::new(0),
+            server_clock: Mutex::new(ServerClock::from_now_ms(unix_ms(SystemTime::now()))),
+            server_incarnation: AtomicU64::new(0),
             features: AtomicU64::new(0),
             state: Mutex::default(),
             activity_count: AtomicU64::new(0),
@@ -114,11 +116,14 @@ impl PipelinedSocket {
         let pushes = options.pushes.clone();
         let socket = Arc::clone(&connection);
         // A client that outlives this runtime then opens another connection.
-        spawn_guarded(Arc::clone(&connection).read_frames(incoming, pushes), move || {
-            let text = "the Tokio runtime that opened the connection has ended";
-            let error = Error::new(ErrorKind::Unknown, "read", text).on(&*socket.address);
-            socket.close(error.caused_by(Error::closed("read")));
-        });
+        spawn_with_shutdown_hook(
+            Arc::clone(&connection).read_frames(incoming, pushes),
+            move || {
+                let text = "the Tokio runtime that opened the connection has ended";
+                let error = Error::new(ErrorKind::Unknown, "read", text).on(&*socket.address);
+                socket.close(error.caused_by(Error::closed("read")));
+            },
+        );
         tokio::spawn(Arc::clone(&connection).write_frames());
         let guard = CloseOnDropGuard(Some(&connection));
         let server = connection.exchange_hello(options).await?;
@@ -153,7 +158,7 @@ impl PipelinedSocket {
                     features: ringmq_schema::frame::FEATURE_MOVES,
                     version: u16::from(frame::VERSION),
                     shard: options.shard,
-                    client: Some(fbb.create_string(&options.client)),
+                    client: Some(fbb.create_string(&options.client_name)),
                     client_id: Some(fbb.create_string(&options.client_id)),
                     cluster: options.cluster.as_ref().map(|name| fbb.create_string(name)),
                     ..HelloArgs::default()
@@ -164,7 +169,7 @@ impl PipelinedSocket {
             .await?;
         let hello = response.read::<HelloAnswer<'_>>("connect")?;
         self.set_clock(hello.server_ms());
-        self.instance.store(hello.instance(), Ordering::Relaxed);
+        self.server_incarnation.store(hello.instance(), Ordering::Relaxed);
         self.features.store(hello.features(), Ordering::Relaxed);
         Ok(BrokerIdentity {
             cluster: hello.cluster().unwrap_or_default().into(),

@@ -19,7 +19,7 @@ use ringmq_access::handshake::Credentials;
 use ringmq_schema::connection::{ActFor, ActForArgs};
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::frame::{ANY_SHARD, FEATURE_ACCESS, FEATURE_ACT_FOR, FLAG_ONE_WAY};
-use ringmq_schema::limits::ACTORS_MAX;
+use ringmq_schema::limits::ACTING_USERS_MAX;
 use ringmq_schema::opcode::Opcode;
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -40,7 +40,7 @@ pub(crate) struct ImpersonatedUser {
 #[derive(Clone)]
 pub(crate) struct Connection {
     socket: Arc<PipelinedSocket>,
-    acts_for: Option<Arc<ImpersonatedUser>>,
+    impersonated_user: Option<Arc<ImpersonatedUser>>,
 }
 
 impl Connection {
@@ -49,9 +49,9 @@ impl Connection {
         address: Arc<str>,
         options: ConnectOptions,
     ) -> Result<Arc<Connection>> {
-        let acts_for = options.acts_for.clone();
+        let acts_for = options.impersonated_user.clone();
         let socket = PipelinedSocket::open(address, options).await?;
-        Ok(Arc::new(Connection { socket, acts_for }))
+        Ok(Arc::new(Connection { socket, impersonated_user: acts_for }))
     }
 
     /// Returns a handle to the same socket that sends requests on behalf of this user.
@@ -63,7 +63,7 @@ impl Connection {
             None => Arc::clone(self),
             Some(_) => Arc::new(Connection {
                 socket: Arc::clone(&self.socket),
-                acts_for: acts_for.cloned(),
+                impersonated_user: acts_for.cloned(),
             }),
         }
     }
@@ -87,7 +87,7 @@ impl Connection {
         build: impl FnOnce(&mut TableBuilder) -> WIPOffset<T>,
     ) -> Result<ResponseFrame> {
         self.socket
-            .call_with_records(request, self.acts_for.as_ref(), timeout, records, build)
+            .call_with_records(request, self.impersonated_user.as_ref(), timeout, records, build)
             .await
     }
 
@@ -101,7 +101,14 @@ impl Connection {
         callback: Option<ResponseCallback>,
         corked: bool,
     ) -> Result<u64> {
-        self.socket.send_request(request, self.acts_for.as_ref(), build, records, callback, corked)
+        self.socket.send_request(
+            request,
+            self.impersonated_user.as_ref(),
+            build,
+            records,
+            callback,
+            corked,
+        )
     }
 
     /// Writes the bytes of corked requests.
@@ -115,8 +122,8 @@ impl Connection {
     }
 
     /// Range of the unwritten bytes within the stream of all bytes ever queued.
-    pub(crate) fn queued_range(&self) -> std::ops::Range<u64> {
-        self.socket.queued_range()
+    pub(crate) fn unwritten_stream_range(&self) -> std::ops::Range<u64> {
+        self.socket.unwritten_stream_range()
     }
 
     /// Stops waiting for a response.
@@ -140,8 +147,8 @@ impl Connection {
     }
 
     /// Identifies the server's incarnation: it changes with each restart.
-    pub(crate) fn instance(&self) -> u64 {
-        self.socket.instance()
+    pub(crate) fn server_incarnation(&self) -> u64 {
+        self.socket.server_incarnation()
     }
 
     /// Whether the broker wants producers to create topics that no broker has.
@@ -150,27 +157,27 @@ impl Connection {
     }
 
     /// Whether the broker can end pending pop long polls on request.
-    pub(crate) fn supports_end_pops(&self) -> bool {
-        self.socket.supports_end_pops()
+    pub(crate) fn can_end_pop_long_polls(&self) -> bool {
+        self.socket.can_end_pop_long_polls()
     }
 
     /// Whether the broker holds the locks and resets of gateways' consumers.
-    pub(crate) fn has_gateway_state(&self) -> bool {
-        self.socket.has_gateway_state()
+    pub(crate) fn supports_gateway_state(&self) -> bool {
+        self.socket.supports_gateway_state()
     }
 
     /// Whether the broker can keep non-matching messages for other filters of a consumer group.
-    pub(crate) fn keeps_unmatched(&self) -> bool {
-        self.socket.keeps_unmatched()
+    pub(crate) fn can_keep_unmatched_messages(&self) -> bool {
+        self.socket.can_keep_unmatched_messages()
     }
 
-    pub(crate) fn has_compacted_topics(&self) -> bool {
-        self.socket.has_compacted_topics()
+    pub(crate) fn supports_compacted_topics(&self) -> bool {
+        self.socket.supports_compacted_topics()
     }
 
     /// Whether the name server passes on the features of brokers.
-    pub(crate) fn reports_features(&self) -> bool {
-        self.socket.reports_features()
+    pub(crate) fn reports_broker_features(&self) -> bool {
+        self.socket.reports_broker_features()
     }
 
     /// Whether the server has access control enabled.
@@ -211,30 +218,30 @@ impl Connection {
 
 /// The numbers that identify impersonated users on a socket, with LRU eviction.
 #[derive(Default)]
-pub(super) struct UserNumbers {
-    /// Each user's number, and the value of `use_count` at that user's last request.
-    by_user: HashMap<Arc<ImpersonatedUser>, (u16, u64)>,
-    use_count: u64,
+pub(super) struct ImpersonatedUserNumbers {
+    /// Each user's number, and the value of `lru_clock` at that user's last request.
+    number_and_last_use_by_user: HashMap<Arc<ImpersonatedUser>, (u16, u64)>,
+    lru_clock: u64,
 }
 
-impl UserNumbers {
+impl ImpersonatedUserNumbers {
     /// Returns the number of a user, and whether it is new to the server. If all are taken, the
     /// least recently active user loses its number.
     fn lookup_or_assign(&mut self, actor: &Arc<ImpersonatedUser>) -> (u16, bool) {
-        self.use_count += 1;
-        if let Some((number, used)) = self.by_user.get_mut(actor) {
-            *used = self.use_count;
+        self.lru_clock += 1;
+        if let Some((number, used)) = self.number_and_last_use_by_user.get_mut(actor) {
+            *used = self.lru_clock;
             return (*number, false);
         }
-        let mut number = self.by_user.len() as u16 + 1;
-        if self.by_user.len() >= ACTORS_MAX {
-            let oldest = self.by_user.iter().min_by_key(|(_, (_, used))| *used);
+        let mut number = self.number_and_last_use_by_user.len() as u16 + 1;
+        if self.number_and_last_use_by_user.len() >= ACTING_USERS_MAX {
+            let oldest = self.number_and_last_use_by_user.iter().min_by_key(|(_, (_, used))| *used);
             let oldest = oldest.map(|(actor, (number, _))| (Arc::clone(actor), *number));
             let (actor, freed) = oldest.expect("the limit is above 0");
-            self.by_user.remove(&actor);
+            self.number_and_last_use_by_user.remove(&actor);
             number = freed;
         }
-        self.by_user.insert(Arc::clone(actor), (number, self.use_count));
+        self.number_and_last_use_by_user.insert(Arc::clone(actor), (number, self.lru_clock));
         (number, true)
     }
 }
@@ -242,7 +249,7 @@ impl UserNumbers {
 impl PipelinedSocket {
     /// Returns this user's number, and prepends an `ActFor` request if the number is new to the
     /// server. Returns 0 for a server with neither impersonation nor access control.
-    pub(super) fn announce_user(
+    pub(super) fn announce_user_number(
         &self,
         state: &mut SocketState,
         actor: &Arc<ImpersonatedUser>,
@@ -258,13 +265,21 @@ impl PipelinedSocket {
         }
         let (number, is_new) = state.user_numbers.lookup_or_assign(actor);
         if is_new {
-            let head = &mut state.head;
+            let head = &mut state.frame_head;
             let opcode = Opcode::ActFor;
-            state.frames.request_head(head, opcode, FLAG_ONE_WAY, ANY_SHARD, 0, 0, |fbb| {
-                let user = Some(fbb.create_string(&actor.user));
-                let address = Some(fbb.create_string(&actor.address.to_string()));
-                ActFor::create(fbb, &ActForArgs { number, user, address, mqtt: actor.is_mqtt })
-            });
+            state.frames.request_without_records(
+                head,
+                opcode,
+                FLAG_ONE_WAY,
+                ANY_SHARD,
+                0,
+                0,
+                |fbb| {
+                    let user = Some(fbb.create_string(&actor.user));
+                    let address = Some(fbb.create_string(&actor.address.to_string()));
+                    ActFor::create(fbb, &ActForArgs { number, user, address, mqtt: actor.is_mqtt })
+                },
+            );
         }
         Ok(number)
     }
@@ -283,13 +298,13 @@ mod tests {
                 is_mqtt: false,
             })
         };
-        let mut numbers = UserNumbers::default();
-        for user in 0..ACTORS_MAX {
+        let mut numbers = ImpersonatedUserNumbers::default();
+        for user in 0..ACTING_USERS_MAX {
             assert_eq!(numbers.lookup_or_assign(&actor(user)), (user as u16 + 1, true));
         }
         assert_eq!(numbers.lookup_or_assign(&actor(0)), (1, false));
         assert_eq!(
-            numbers.lookup_or_assign(&actor(ACTORS_MAX)),
+            numbers.lookup_or_assign(&actor(ACTING_USERS_MAX)),
             (2, true),
             "user 1 was silent for longest"
         );

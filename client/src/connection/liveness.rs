@@ -27,7 +27,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 const BUSY_PING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes in flight from which [`BUSY_PING_TIMEOUT`] applies: half of a broker's
 /// `max_in_flight_bytes`.
-const BUSY_BYTES: usize = 16 << 20;
+const BUSY_IN_FLIGHT_BYTES: usize = 16 << 20;
 /// Last chance for the old connection, after the new one got a response.
 const GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Timeout for opening and pinging the new connection. A frozen server gets at most one new
@@ -97,7 +97,7 @@ impl PipelinedSocket {
 
     async fn wait_until_dead(&self, options: &ConnectOptions) -> Error {
         loop {
-            let activity = self.wait_for_missed_ping(options.ping_interval).await;
+            let activity = self.activity_at_next_missed_ping(options.ping_interval).await;
             match timeout(PROBE_TIMEOUT, self.probe_new_connection(options)).await {
                 Ok(Ok(())) => {
                     sleep(GRACE_PERIOD).await;
@@ -117,13 +117,16 @@ impl PipelinedSocket {
     }
 
     /// Waits until a ping gets no response. Returns the activity count at that point.
-    async fn wait_for_missed_ping(&self, interval: PingInterval) -> u64 {
+    async fn activity_at_next_missed_ping(&self, interval: PingInterval) -> u64 {
         let mut used = Instant::now();
         loop {
             let before = self.activity_count.load(Ordering::Relaxed);
             let (is_due, is_used) = {
                 let mut state = self.lock();
-                (state.update_watched(), std::mem::take(&mut state.is_used))
+                (
+                    state.refresh_is_response_due(),
+                    std::mem::take(&mut state.used_since_liveness_check),
+                )
             };
             if is_used {
                 used = Instant::now();
@@ -139,7 +142,7 @@ impl PipelinedSocket {
             {
                 continue;
             }
-            let is_busy = self.lock().in_flight_bytes() >= BUSY_BYTES;
+            let is_busy = self.lock().in_flight_bytes() >= BUSY_IN_FLIGHT_BYTES;
             let activity = self.activity_count.load(Ordering::Relaxed);
             let result = self.ping(if is_busy { BUSY_PING_TIMEOUT } else { PING_TIMEOUT }).await;
             // Something else may arrive first: a large response, for example.
@@ -153,7 +156,7 @@ impl PipelinedSocket {
     /// Whether the server responds to a ping on a new connection to the same shard. The handshake
     /// is not enough: a server completes it even when it reads no more requests.
     pub(crate) async fn probe_new_connection(&self, options: &ConnectOptions) -> Result<()> {
-        let other = PipelinedSocket::open_any(&self.address, options).await?;
+        let other = PipelinedSocket::open_any_resolved_address(&self.address, options).await?;
         let _guard = CloseOnDropGuard(Some(&other));
         other.ping(PROBE_TIMEOUT).await
     }

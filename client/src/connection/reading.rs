@@ -60,7 +60,7 @@ impl PipelinedSocket {
                 },
                 () = poll_fn(|context| idle_timer.poll_expired(context)) => {
                     if buffers.has_pooled() {
-                        buffers.release();
+                        buffers.free_pooled_buffers();
                         continue;
                     }
                     let text = format!("nothing arrived for {READ_IDLE_TIMEOUT:?}");
@@ -70,7 +70,7 @@ impl PipelinedSocket {
             }
             match self.dispatch_frames(buffers.unread(), pushes.as_ref()) {
                 Ok(None) => {}
-                Ok(Some(length)) => buffers.expect_frame(length),
+                Ok(Some(length)) => buffers.set_expected_frame_len(length),
                 Err(error) => break error,
             }
         };

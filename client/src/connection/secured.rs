@@ -63,7 +63,7 @@ impl SharedTlsSession {
                 let read =
                     session.read(|into| socket.try_read(into), &mut (&mut *into).limit(space));
                 // TLS data that the socket does not accept now is sent with the next request.
-                let _ = session.send(&mut NonBlockingWriter(socket));
+                let _ = session.try_flush(&mut NonBlockingWriter(socket));
                 match read {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                     read => return read,
@@ -83,7 +83,7 @@ impl SharedTlsSession {
         let mut session = self.session();
         let mut taken = 0;
         loop {
-            if !session.send(&mut NonBlockingWriter(socket))? {
+            if !session.try_flush(&mut NonBlockingWriter(socket))? {
                 return Ok((taken, false));
             }
             if bytes.iter().all(|part| part.is_empty()) {
@@ -106,8 +106,8 @@ impl SharedTlsSession {
     /// Notifies the peer that the TLS session is closing.
     pub(super) fn close(&self, socket: &TcpStream) {
         let mut session = self.session();
-        session.close();
-        let _ = session.send(&mut NonBlockingWriter(socket));
+        session.queue_close_notify();
+        let _ = session.try_flush(&mut NonBlockingWriter(socket));
     }
 }
 

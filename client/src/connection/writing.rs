@@ -14,9 +14,9 @@ const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 impl PipelinedSocket {
     /// Applies [`UNSENT_BYTES_MAX`] before a frame with this many bytes of records.
-    pub(super) fn limit_unsent(&self, state: &mut SocketState, record_bytes: usize) {
+    pub(super) fn limit_kernel_unsent_bytes(&self, state: &mut SocketState, record_bytes: usize) {
         if record_bytes > UNSENT_BYTES_MAX as usize
-            && !std::mem::replace(&mut state.limits_unsent, true)
+            && !std::mem::replace(&mut state.is_unsent_limit_set, true)
         {
             // Without the option, large messages only need a longer timeout on a slow link.
             #[cfg(target_os = "linux")]
@@ -29,15 +29,15 @@ impl PipelinedSocket {
     /// bytes written.
     pub(super) fn write_now(&self, state: &mut SocketState, records: &Bytes) -> usize {
         if let Some(tls) = &self.tls {
-            let frame = &mut [IoSlice::new(&state.head), IoSlice::new(records)];
+            let frame = &mut [IoSlice::new(&state.frame_head), IoSlice::new(records)];
             let written = tls.write(self.stream.as_ref(), frame);
             return self.handle_tls_write(state, written);
         }
-        let total = state.head.len() + records.len();
+        let total = state.frame_head.len() + records.len();
         let mut written = 0;
         while written < total {
-            let head = &state.head[written.min(state.head.len())..];
-            let rest = &records[written.saturating_sub(state.head.len())..];
+            let head = &state.frame_head[written.min(state.frame_head.len())..];
+            let rest = &records[written.saturating_sub(state.frame_head.len())..];
             let wrote = if head.is_empty() {
                 self.stream.try_write(rest)
             } else {
@@ -77,7 +77,7 @@ impl PipelinedSocket {
     }
 
     fn has_unwritten(&self) -> bool {
-        !self.lock().out.is_empty()
+        !self.lock().write_queue.is_empty()
             || self.tls.as_ref().is_some_and(SharedTlsSession::has_unwritten)
     }
 
@@ -89,15 +89,15 @@ impl PipelinedSocket {
                 let written = tls.write(self.stream.as_ref(), &mut slices);
                 match self.handle_tls_write(state, written) {
                     0 => return,
-                    bytes => state.advance(bytes),
+                    bytes => state.dequeue_written_bytes(bytes),
                 }
             }
         }
-        while !state.out.is_empty() {
+        while !state.write_queue.is_empty() {
             let slices = state.next_slices();
-            let count = state.out.len().min(slices.len());
+            let count = state.write_queue.len().min(slices.len());
             match self.stream.try_write_vectored(&slices[..count]) {
-                Ok(bytes) => state.advance(bytes),
+                Ok(bytes) => state.dequeue_written_bytes(bytes),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.wake_writer.notify_one();
                     return;
@@ -138,10 +138,10 @@ impl PipelinedSocket {
                     }
                 }
                 let mut state = self.lock();
-                let before = state.out_written;
+                let before = state.total_dequeued_bytes;
                 self.write_queued(&mut state);
                 // On a slow link a ping waits behind these bytes, and the connection is not dead.
-                if was_full && state.out_written > before {
+                if was_full && state.total_dequeued_bytes > before {
                     self.activity_count.fetch_add(1, Ordering::Relaxed);
                 }
                 was_full = true;
@@ -152,36 +152,36 @@ impl PipelinedSocket {
 
 impl SocketState {
     /// Queues the part of the frame's head and records that was not written.
-    pub(super) fn queue_rest(&mut self, written: usize, records: &Bytes) {
-        let head = self.head.len();
+    pub(super) fn queue_unwritten_part(&mut self, written: usize, records: &Bytes) {
+        let head = self.frame_head.len();
         if written < head {
-            self.out.push_back(Bytes::copy_from_slice(&self.head[written..]));
+            self.write_queue.push_back(Bytes::copy_from_slice(&self.frame_head[written..]));
         }
         if written < head + records.len() && !records.is_empty() {
-            self.out.push_back(records.slice(written.saturating_sub(head)..));
+            self.write_queue.push_back(records.slice(written.saturating_sub(head)..));
         }
-        self.out_bytes += head + records.len() - written;
+        self.write_queue_bytes += head + records.len() - written;
     }
 
     /// The queued bytes that are to be written next.
     fn next_slices(&self) -> [IoSlice<'_>; 32] {
         let mut slices = [IoSlice::new(&[]); 32];
-        for (slice, bytes) in slices.iter_mut().zip(&self.out) {
+        for (slice, bytes) in slices.iter_mut().zip(&self.write_queue) {
             *slice = IoSlice::new(bytes);
         }
         slices
     }
 
-    fn advance(&mut self, mut bytes: usize) {
-        self.out_bytes -= bytes;
-        self.out_written += bytes as u64;
-        while let Some(front) = self.out.front_mut() {
+    fn dequeue_written_bytes(&mut self, mut bytes: usize) {
+        self.write_queue_bytes -= bytes;
+        self.total_dequeued_bytes += bytes as u64;
+        while let Some(front) = self.write_queue.front_mut() {
             if bytes < front.len() {
                 front.advance(bytes);
                 return;
             }
             bytes -= front.len();
-            self.out.pop_front();
+            self.write_queue.pop_front();
         }
     }
 }

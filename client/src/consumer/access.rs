@@ -5,7 +5,7 @@
 //!   (promise: one-owner);
 //! - a group's id on a broker is looked up again when the broker no longer knows it.
 
-use super::retry::{SendBackContent, SendBackRequest, return_record};
+use super::retry::{SendBackContent, SendBackRequest, send_back_to_broker};
 use super::simple::{AckSender, ReceiptHandle, SettleAction, check_invisible_time};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
@@ -40,8 +40,8 @@ pub struct GroupAccess {
     /// Distinguishes the applications that act for consumers of the group.
     pub(super) id: wire::MemberId,
     /// Cached id of the group on each broker.
-    group_ids: Arc<Mutex<HashMap<Arc<str>, u32>>>,
-    receipts: Arc<AckSender>,
+    group_id_by_broker: Arc<Mutex<HashMap<Arc<str>, u32>>>,
+    ack_sender: Arc<AckSender>,
 }
 
 /// A gateway's consumer for which an offset is committed.
@@ -49,7 +49,7 @@ pub struct GroupAccess {
 pub(super) struct CommittingMember {
     pub(super) id: wire::MemberId,
     /// Whether the commit may move the offset back.
-    pub(super) rewinds: bool,
+    pub(super) may_rewind: bool,
 }
 
 impl GroupAccess {
@@ -59,7 +59,7 @@ impl GroupAccess {
         let receipts = Arc::new(AckSender::new(pool, timeout));
         let (high, low) = Uuid::new_v4().as_u64_pair();
         let id = wire::MemberId::new(high, low);
-        GroupAccess { client, group, id, group_ids: Arc::default(), receipts }
+        GroupAccess { client, group, id, group_id_by_broker: Arc::default(), ack_sender: receipts }
     }
 
     /// Returns at most `max` records of a queue from `offset` on. If there are none yet, it waits
@@ -87,7 +87,7 @@ impl GroupAccess {
     ) -> Result<Pulled> {
         self.pull_with(PullRequest {
             wait,
-            unowned: true,
+            requires_unowned_queue: true,
             ..PullRequest::new(queue, filter, offset, max)
         })
         .await
@@ -95,14 +95,14 @@ impl GroupAccess {
 
     pub(super) async fn pull_with(&self, pull: PullRequest<'_>) -> Result<Pulled> {
         let rpc = self.client.admin().rpc();
-        self.call_queue(&rpc, pull.queue, |at, group| {
-            rpc.pull_at(at, PullRequest { group, ..pull })
+        self.call_queue_host_with_group_id(&rpc, pull.queue, |at, group| {
+            rpc.pull_at(at, PullRequest { group_id: group, ..pull })
         })
         .await
     }
 
     /// Sends a request to the broker that hosts a queue, with the group's id on that broker.
-    pub(super) async fn call_queue<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn call_queue_host_with_group_id<T, F: Future<Output = Result<T>>>(
         &self,
         rpc: &BrokerRpc,
         queue: &Queue,
@@ -111,13 +111,16 @@ impl GroupAccess {
         let routes = self.client.inner.routes();
         let request = &request;
         let with_group_id = |at: QueueLocation| async move {
-            self.call_broker(rpc, &at.place.broker, |group| request(at.clone(), group)).await
+            self.call_broker_with_group_id(rpc, &at.place.broker, |group| {
+                request(at.clone(), group)
+            })
+            .await
         };
         rpc.call_following_moves(&routes, queue, with_group_id).await
     }
 
     /// Sends a request with the group's id on a broker.
-    pub(super) async fn call_broker<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn call_broker_with_group_id<T, F: Future<Output = Result<T>>>(
         &self,
         rpc: &BrokerRpc,
         broker: &Arc<str>,
@@ -126,7 +129,7 @@ impl GroupAccess {
         loop {
             let resolved = self.resolve_group_id(rpc, broker).await?;
             let result = request(resolved.id).await;
-            if !self.evict_if_stale(&result, &resolved) {
+            if !self.evict_group_id_if_stale(&result, &resolved) {
                 return result;
             }
         }
@@ -136,8 +139,8 @@ impl GroupAccess {
     /// [`ErrorKind::Fenced`](crate::ErrorKind::Fenced) while a member owns the queue.
     pub async fn committed(&self, queue: &Queue) -> Result<Option<u64>> {
         let rpc = &self.client.admin().rpc();
-        let offsets = self.call_queue(rpc, queue, |at, group| async move {
-            rpc.group_queue_offsets(&at.place, group, at.topic_id, at.queue.number()).await
+        let offsets = self.call_queue_host_with_group_id(rpc, queue, |at, group| async move {
+            rpc.group_queue_offsets(&at.place, group, at.topic_id, at.queue.number_on_host()).await
         });
         let offsets = offsets.await.map_err(|error| error.on(queue.to_string()))?;
         if offsets.is_owned {
@@ -161,8 +164,9 @@ impl GroupAccess {
         by: Option<CommittingMember>,
     ) -> Result<()> {
         let rpc = &self.client.admin().rpc();
-        let committed = self.call_queue(rpc, queue, |at, group| async move {
-            let entry = wire::CommitEntry::new(at.topic_id, at.queue.number(), offset, 0, 0, 0);
+        let committed = self.call_queue_host_with_group_id(rpc, queue, |at, group| async move {
+            let entry =
+                wire::CommitEntry::new(at.topic_id, at.queue.number_on_host(), offset, 0, 0, 0);
             commit(rpc, &at.place, group, entry, by).await
         });
         committed.await.map_err(|error| error.on(queue.to_string()))
@@ -191,8 +195,9 @@ impl GroupAccess {
     pub(super) async fn send_back(&self, request: SendBackRequest<'_>) -> Result<bool> {
         let rpc = &self.client.admin().rpc();
         let queue = request.content.queue();
-        let returned =
-            self.call_queue(rpc, queue, |at, group| return_record(rpc, at, group, request));
+        let returned = self.call_queue_host_with_group_id(rpc, queue, |at, group| {
+            send_back_to_broker(rpc, at, group, request)
+        });
         returned.await.map_err(|error| error.on(queue.to_string()))
     }
 
@@ -217,8 +222,11 @@ impl GroupAccess {
         keeps_receipt: bool,
     ) -> Result<ReceiptHandle> {
         let ms = check_invisible_time("hide", time, 0)?;
-        let action =
-            if keeps_receipt { SettleAction::Renew(ms) } else { SettleAction::Hide("hide", ms) };
+        let action = if keeps_receipt {
+            SettleAction::RenewForMs(ms)
+        } else {
+            SettleAction::HideForMs("hide", ms)
+        };
         Ok(ReceiptHandle { receipt: self.settle(handle, action).await?, ..handle.clone() })
     }
 
@@ -245,39 +253,41 @@ impl GroupAccess {
                 rpc.pool.any_connected(&handle.broker).is_none().then_some(())?;
                 // Routes list it for a while after its stop. A new broker with its name has other topic ids.
                 let is_same = |on: &BrokerRoute| on.topic_id == receipt.topic();
-                self.moved_route(handle)
+                self.route_if_queues_moved(handle)
                     .filter(|route| route.master(&handle.broker).is_none_or(is_same))
             };
-            let topic = match handle.topic.clone().or_else(|| Some(Arc::clone(&retired()?.topic))) {
-                Some(topic) => topic,
-                None => {
-                    let target = |group| (Arc::clone(&handle.broker), handle.shard, group);
-                    let sent = self.call_broker(rpc, &handle.broker, |group| {
-                        self.receipts.settle(target(group), receipt, action)
-                    });
-                    let sent = sent.await.map_err(with_target);
-                    match self.moved_topic(handle, &sent).await {
-                        Some(topic) => topic,
-                        None => return sent,
+            let topic =
+                match handle.topic_if_moved.clone().or_else(|| Some(Arc::clone(&retired()?.topic)))
+                {
+                    Some(topic) => topic,
+                    None => {
+                        let target = |group| (Arc::clone(&handle.broker), handle.shard, group);
+                        let sent = self.call_broker_with_group_id(rpc, &handle.broker, |group| {
+                            self.ack_sender.settle(target(group), receipt, action)
+                        });
+                        let sent = sent.await.map_err(with_target);
+                        match self.topic_if_failed_by_move(handle, &sent).await {
+                            Some(topic) => topic,
+                            None => return sent,
+                        }
                     }
-                }
-            };
+                };
             let queue = Queue::new(topic, Arc::clone(&handle.broker), receipt.queue());
-            let sent = self.call_queue(rpc, &queue, |at, group| {
-                self.receipts.settle_at(at, group, receipt, action)
+            let sent = self.call_queue_host_with_group_id(rpc, &queue, |at, group| {
+                self.ack_sender.settle_at(at, group, receipt, action)
             });
             sent.await.map_err(with_target)
         })
     }
 
     /// The route of a handle's topic, if queues of its broker have moved.
-    fn moved_route(&self, handle: &ReceiptHandle) -> Option<Arc<TopicRoute>> {
+    fn route_if_queues_moved(&self, handle: &ReceiptHandle) -> Option<Arc<TopicRoute>> {
         let mut routes = self.client.inner.routes().changed_since(0).into_iter();
         routes.find(|route| route.places.topic_id(&handle.broker) == Some(handle.receipt.topic()))
     }
 
     /// The topic of a handle whose request has failed because its queue moved.
-    async fn moved_topic(
+    async fn topic_if_failed_by_move(
         &self,
         handle: &ReceiptHandle,
         sent: &Result<Receipt>,
@@ -285,7 +295,7 @@ impl GroupAccess {
         sent.as_ref().err().filter(|error| error.is_retryable() || error.status().is_none())?;
         let broker = &handle.broker;
         let id = handle.receipt.topic();
-        match self.moved_route(handle) {
+        match self.route_if_queues_moved(handle) {
             Some(route) => Some(Arc::clone(&route.topic)),
             None if may_be_moving(sent) => {
                 let topics = self.client.admin().topic_ids(broker, "").await.ok()?;
@@ -307,19 +317,19 @@ impl GroupAccess {
         let broker = Arc::clone(broker);
         let cached = self.lock().get(&broker).copied();
         if let Some(id) = cached {
-            return Ok(ResolvedGroupId { broker, id, is_new: false });
+            return Ok(ResolvedGroupId { broker, id, is_fresh_lookup: false });
         }
         self.client.admin().discover_broker(&broker).await?;
         let id = rpc.group_id_with_retry(&broker, &self.group).await?;
         self.lock().insert(Arc::clone(&broker), id);
-        Ok(ResolvedGroupId { broker, id, is_new: true })
+        Ok(ResolvedGroupId { broker, id, is_fresh_lookup: true })
     }
 
     /// Whether a request failed because the group was deleted, and perhaps created again, since its
     /// id was looked up. If so, the cached id is evicted.
-    fn evict_if_stale<T>(&self, result: &Result<T>, resolved: &ResolvedGroupId) -> bool {
+    fn evict_group_id_if_stale<T>(&self, result: &Result<T>, resolved: &ResolvedGroupId) -> bool {
         let status = result.as_ref().err().and_then(Error::status);
-        let is_outdated = status == Some(Status::UnknownGroup) && !resolved.is_new;
+        let is_outdated = status == Some(Status::UnknownGroup) && !resolved.is_fresh_lookup;
         if is_outdated {
             self.lock().remove(&resolved.broker);
         }
@@ -327,7 +337,7 @@ impl GroupAccess {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, u32>> {
-        self.group_ids.lock().expect("nothing panics with it locked")
+        self.group_id_by_broker.lock().expect("nothing panics with it locked")
     }
 }
 
@@ -336,7 +346,7 @@ struct ResolvedGroupId {
     broker: Arc<str>,
     id: u32,
     /// The id was just looked up, not taken from the cache.
-    is_new: bool,
+    is_fresh_lookup: bool,
 }
 
 async fn commit(
@@ -350,7 +360,7 @@ async fn commit(
     let request = RequestHeader::new(Opcode::CommitOffsets, operation).shard(at.shard);
     let response = rpc.call(&at.broker, request, |fbb| {
         let entries = Some(fbb.create_vector(&[entry]));
-        let CommittingMember { id, rewinds } = by.unwrap_or_default();
+        let CommittingMember { id, may_rewind: rewinds } = by.unwrap_or_default();
         let follows_resets = by.is_some();
         let member = Some(&id);
         let args = wire::CommitOffsetsArgs { group, member, entries, follows_resets, rewinds };

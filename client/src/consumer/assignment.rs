@@ -32,11 +32,11 @@ const HEARTBEAT_BACKOFF: Duration = Duration::from_millis(200);
 struct MemberAssignment {
     group_id: u32,
     version: u64,
-    owned: HashMap<(u32, u32), u32>,
+    generation_by_owned_queue: HashMap<(u32, u32), u32>,
     lease: QueueLease,
     connection: Arc<Connection>,
     /// A member with another filter may still skip messages.
-    awaits_revocation: bool,
+    awaits_other_filter_revocation: bool,
 }
 
 impl QueueConsumer {
@@ -53,8 +53,8 @@ impl QueueConsumer {
                     route => drop(route.map_err(|error| error.during("subscribe"))?),
                 }
             }
-            self.start_group().await?;
-            let brokers = self.brokers();
+            self.record_group_start_offsets().await?;
+            let brokers = self.subscribed_brokers();
             let mut joining = Vec::new();
             for broker in &brokers {
                 joining.push(async move {
@@ -65,7 +65,7 @@ impl QueueConsumer {
             let mut awaits_revocation = false;
             let joined =
                 join_with_grace(joining, HEAD_START, |(broker, assigned)| match assigned {
-                    Ok(assigned) if assigned.awaits_revocation => {
+                    Ok(assigned) if assigned.awaits_other_filter_revocation => {
                         awaits_revocation = true;
                         true
                     }
@@ -90,7 +90,8 @@ impl QueueConsumer {
                 return Err(error.during("subscribe").on(self.settings.group.as_str()));
             }
             if awaits_revocation {
-                let waits = brokers.iter().map(|broker| self.await_revocation(broker));
+                let waits =
+                    brokers.iter().map(|broker| self.begin_session_after_revocation(broker));
                 futures_util::future::join_all(waits).await;
             }
             brokers.into_iter().for_each(|broker| self.begin_session(broker));
@@ -98,7 +99,7 @@ impl QueueConsumer {
             self.spawn(async move {
                 let mut changes = reader.routes.changes();
                 while changes.changed().await.is_ok() {
-                    for broker in reader.brokers() {
+                    for broker in reader.subscribed_brokers() {
                         reader.begin_session(broker);
                     }
                 }
@@ -109,13 +110,13 @@ impl QueueConsumer {
 
     /// Begins the session once no other member can skip a message that this one wants. The broker
     /// waits for such a member no longer than its session timeout.
-    async fn await_revocation(self: &Arc<Self>, broker: &BrokerRoute) {
+    async fn begin_session_after_revocation(self: &Arc<Self>, broker: &BrokerRoute) {
         let has_session = self.sessions().contains_key(&broker.broker);
         while !has_session
             && self
                 .send_heartbeat(broker, 0, Duration::ZERO)
                 .await
-                .is_ok_and(|it| it.awaits_revocation)
+                .is_ok_and(|it| it.awaits_other_filter_revocation)
         {
             tokio::time::sleep(HEARTBEAT_BACKOFF).await;
         }
@@ -123,10 +124,10 @@ impl QueueConsumer {
     }
 
     /// Returns the brokers that have a subscribed topic.
-    pub(super) fn brokers(&self) -> Vec<BrokerRoute> {
+    pub(super) fn subscribed_brokers(&self) -> Vec<BrokerRoute> {
         let mut brokers: Vec<BrokerRoute> = Vec::new();
         for subscription in &self.settings.subscriptions {
-            let Some(route) = self.routes.cached(&subscription.topic) else { continue };
+            let Some(route) = self.routes.cached_if_online(&subscription.topic) else { continue };
             for master in route.masters() {
                 if !brokers.iter().any(|known| known.broker == master.broker) {
                     brokers.push(master.clone());
@@ -145,7 +146,7 @@ impl QueueConsumer {
         let heartbeat_now = Arc::new(Notify::new());
         sessions.insert(
             Arc::clone(&name),
-            MemberSession { heartbeat_now: Arc::clone(&heartbeat_now), shards },
+            MemberSession { heartbeat_now: Arc::clone(&heartbeat_now), broker_shard_count: shards },
         );
         self.spawn(run_session(Arc::clone(self), name, heartbeat_now));
     }
@@ -163,23 +164,32 @@ impl QueueConsumer {
             Some(_) => wire::Model::Broadcasting,
             None => wire::Model::Clustering,
         };
-        let held = self.buffer.assignments_on(&broker.broker);
-        let longest = self.running_calls.longest(|id| held.iter().find(|(held, ..)| *held == id));
+        let held = self.buffer.assignments_with_revoked_flag(&broker.broker);
+        let longest = self
+            .running_calls
+            .longest_running_call(|id| held.iter().find(|(held, ..)| *held == id));
         let longest = longest.map(|((_, held, _), offset, elapsed)| {
             let running_ms = elapsed.as_millis() as u64;
-            wire::RunningMessage::new(held.topic_id, held.queue.number(), offset, running_ms)
+            wire::RunningMessage::new(
+                held.topic_id,
+                held.queue.number_on_host(),
+                offset,
+                running_ms,
+            )
         });
-        let blocked_bytes = self.buffer.blocked_bytes(&broker.broker);
+        let blocked_bytes = self.buffer.bytes_of_stuck_full_queues(&broker.broker);
         // A broadcasting member reads all queues, and releases none.
         let reported = if self.settings.local_offsets.is_some() { &[][..] } else { &held[..] };
         let listed: Vec<wire::OwnedQueue> = reported
             .iter()
-            .map(|(_, h, _)| wire::OwnedQueue::new(h.topic_id, h.queue.number(), h.generation, 0))
+            .map(|(_, h, _)| {
+                wire::OwnedQueue::new(h.topic_id, h.queue.number_on_host(), h.generation, 0)
+            })
             .collect();
         let connection = self.background_rpc.control_connection(&broker.broker).await?;
         // The response may revoke queues, which discards their read positions. So first determine
         // which messages a broker that restarted with older data has lost.
-        self.sync_incarnation(&broker.broker, &connection).await?;
+        self.adjust_positions_after_restart(&broker.broker, &connection).await?;
         let sent_at = Instant::now();
         let timeout = self.settings.session_timeout;
         let revoked = held.iter().filter(|(.., revoked)| *revoked).filter_map(|it| it.1.lease);
@@ -205,7 +215,7 @@ impl QueueConsumer {
                     client: Some(fbb.create_string(&self.client_name)),
                     model,
                     subscriptions: Some(fbb.create_vector(&subscriptions)),
-                    session_timeout_ms: timeout.requested_ms(revoked_for),
+                    session_timeout_ms: timeout.timeout_to_request_ms(revoked_for),
                     known_version,
                     wait_ms: wait.as_millis() as u32,
                     held: Some(fbb.create_vector(&listed)),
@@ -220,7 +230,7 @@ impl QueueConsumer {
         self.set_max_attempts(table.max_attempts());
         let owned = table.queues().into_iter().flatten();
         let owned = match self.settings.local_offsets {
-            Some(_) => self.all_queues(broker),
+            Some(_) => self.all_subscribed_queues(broker),
             None => owned.map(|o| ((o.topic(), o.queue()), o.generation())).collect(),
         };
         // A broker responds before the wait is over only with a new version.
@@ -229,23 +239,26 @@ impl QueueConsumer {
         Ok(MemberAssignment {
             group_id: table.group(),
             version: table.version(),
-            owned,
+            generation_by_owned_queue: owned,
             lease,
             connection,
-            awaits_revocation: table.awaits_revocation(),
+            awaits_other_filter_revocation: table.awaits_revocation(),
         })
     }
 
     /// Returns every queue of the subscribed topics on a broker. Broadcasting members do not own
     /// them.
-    fn all_queues(&self, broker: &BrokerRoute) -> HashMap<(u32, u32), u32> {
+    fn all_subscribed_queues(&self, broker: &BrokerRoute) -> HashMap<(u32, u32), u32> {
         let topics = self.settings.subscriptions.iter();
-        let routes = topics.filter_map(|subscription| self.routes.cached(&subscription.topic));
+        let routes =
+            topics.filter_map(|subscription| self.routes.cached_if_online(&subscription.topic));
         let mut all = HashMap::new();
         for route in routes {
             if let Some(master) = route.master(&broker.broker) {
                 all.extend(
-                    route.queues_on(master).map(|queue| ((master.topic_id, queue.number()), 0)),
+                    route
+                        .queues_on(master)
+                        .map(|queue| ((master.topic_id, queue.number_on_host()), 0)),
                 );
             }
         }
@@ -254,16 +267,16 @@ impl QueueConsumer {
 
     /// Acquires and releases queues to match the broker's assignment. Returns whether the member
     /// must request the assignment again.
-    async fn apply_assignment(
+    async fn apply_assignment_needs_retry(
         self: &Arc<Self>,
         broker: &BrokerRoute,
         assigned: &MemberAssignment,
         releases: &mut JoinSet<AssignmentId>,
     ) -> bool {
         let mut held: HashMap<(u32, u32), (AssignmentId, u32)> = HashMap::new();
-        for (id, assignment, revoked) in self.buffer.assignments_on(&broker.broker) {
-            let key = (assignment.topic_id, assignment.queue.number());
-            match assigned.owned.get(&key) {
+        for (id, assignment, revoked) in self.buffer.assignments_with_revoked_flag(&broker.broker) {
+            let key = (assignment.topic_id, assignment.queue.number_on_host());
+            match assigned.generation_by_owned_queue.get(&key) {
                 // The group was deleted and created again: the earlier assignment no longer counts.
                 _ if assignment.group_id != assigned.group_id && !revoked => {
                     self.buffer.unassign(id)
@@ -281,11 +294,11 @@ impl QueueConsumer {
                 Some(_) => self.buffer.unassign(id),
                 // The queue has moved: the consumer follows it to its new broker, and keeps its
                 // position.
-                None if self.follows_move(&assignment) => {}
+                None if self.is_moved_unowned_queue(&assignment) => {}
                 None => {
                     held.insert(key, (id, assignment.generation));
                     let reader = Arc::clone(self);
-                    self.buffer.revoke(id);
+                    self.buffer.begin_revoking_queue(id);
                     releases.spawn(async move {
                         reader.release_queue(id).await;
                         id
@@ -293,7 +306,8 @@ impl QueueConsumer {
                 }
             }
         }
-        let new = assigned.owned.iter().filter(|(key, _)| !held.contains_key(key));
+        let new =
+            assigned.generation_by_owned_queue.iter().filter(|(key, _)| !held.contains_key(key));
         let mut needs_retry = false;
         let mut openings = Vec::new();
         for ((topic_id, queue), generation) in new {
@@ -304,7 +318,7 @@ impl QueueConsumer {
                         && self
                             .buffer
                             .find(&new.queue)
-                            .is_some_and(|(_, old)| self.follows_move(&old)) => {}
+                            .is_some_and(|(_, old)| self.is_moved_unowned_queue(&old)) => {}
                 Some(assignment) => openings.push(self.acquire_queue(assignment)),
                 None => needs_retry = true,
             }
@@ -327,8 +341,9 @@ impl QueueConsumer {
         session: QueueLease,
     ) {
         if assignment.lease.is_none_or(|lease| lease.is_valid(Instant::now())) {
-            self.buffer
-                .update_lease(id, |lease| self.settings.session_timeout.prolong(lease, session));
+            self.buffer.update_lease(id, |lease| {
+                self.settings.session_timeout.prolong_revoked_lease(lease, session)
+            });
         } else {
             self.buffer.stop_delivering(Some(id));
         }
@@ -343,10 +358,10 @@ impl QueueConsumer {
         generation: u32,
     ) -> Option<QueueAssignment> {
         self.settings.subscriptions.iter().find_map(|subscription| {
-            let route = self.routes.cached(&subscription.topic)?;
+            let route = self.routes.cached_if_online(&subscription.topic)?;
             let master = route.master(&broker.broker).filter(|m| m.topic_id == topic_id)?;
             Some(QueueAssignment {
-                queue: Arc::new(route.queue_at(&broker.broker, queue)?),
+                queue: Arc::new(route.queue_by_host_number(&broker.broker, queue)?),
                 place: BrokerShard {
                     broker: Arc::clone(&broker.broker),
                     shard: master.shard_of(queue),
@@ -376,7 +391,7 @@ async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: 
             let until = Instant::now() + RECONNECT_GRACE;
             reader
                 .buffer
-                .assignments_on(&name)
+                .assignments_with_revoked_flag(&name)
                 .iter()
                 .for_each(|it| reader.buffer.shorten_lease(it.0, until));
         }
@@ -385,7 +400,9 @@ async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: 
         }
     };
     loop {
-        let Some(broker) = reader.brokers().into_iter().find(|broker| broker.broker == name) else {
+        let Some(broker) =
+            reader.subscribed_brokers().into_iter().find(|broker| broker.broker == name)
+        else {
             // The broker is not in the routes: it restarts, or its topics were deleted.
             master_failed(&mut connection);
             tokio::time::sleep(HEARTBEAT_BACKOFF).await;
@@ -414,7 +431,8 @@ async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: 
         };
         match assigned {
             Ok(assigned) => {
-                let needs_retry = reader.apply_assignment(&broker, &assigned, &mut releases).await;
+                let needs_retry =
+                    reader.apply_assignment_needs_retry(&broker, &assigned, &mut releases).await;
                 let same = assigned.version == version;
                 version = assigned.version;
                 // The response that revokes a queue does not renew its lease.
@@ -422,8 +440,10 @@ async fn run_session(reader: Arc<QueueConsumer>, name: Arc<str>, heartbeat_now: 
                 connection = Some(assigned.connection);
                 if needs_retry {
                     if has_no_running_task(&mut refreshing) {
-                        refreshing
-                            .spawn_on(Arc::clone(&reader).refresh_routes(), &reader.application);
+                        refreshing.spawn_on(
+                            Arc::clone(&reader).refresh_routes(),
+                            &reader.application_runtime,
+                        );
                     }
                     version = 0;
                 }
@@ -464,8 +484,8 @@ impl QueueConsumer {
             ?limit,
             "no poll within max_poll_interval: leaving until the next one"
         );
-        for (id, ..) in self.buffer.assignments_on(&broker.broker) {
-            self.buffer.revoke(id);
+        for (id, ..) in self.buffer.assignments_with_revoked_flag(&broker.broker) {
+            self.buffer.begin_revoking_queue(id);
             self.commit_and_drop(id).await;
         }
         self.leave_group(&broker.broker, broker.shards).await;
@@ -474,7 +494,7 @@ impl QueueConsumer {
         }
     }
 
-    fn follows_move(&self, assignment: &QueueAssignment) -> bool {
+    fn is_moved_unowned_queue(&self, assignment: &QueueAssignment) -> bool {
         assignment.generation == 0 && self.routes.moved_queue(&assignment.queue).is_some()
     }
 

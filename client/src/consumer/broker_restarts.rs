@@ -30,18 +30,18 @@ pub(super) struct FetchPosition {
 impl QueueConsumer {
     /// Adjusts the positions in a broker's queues to the incarnation of the broker on this
     /// connection.
-    pub(super) async fn sync_incarnation(
+    pub(super) async fn adjust_positions_after_restart(
         &self,
         broker: &Arc<str>,
         connection: &Connection,
     ) -> Result<()> {
-        let incarnation = connection.instance();
+        let incarnation = connection.server_incarnation();
         // Without a lock, which a task of a blocked application could hold against the heartbeats.
         while let known = self.buffer.incarnation_of(broker)
             && known != Some(incarnation)
         {
             let control = self.background_rpc.control_connection(broker).await?;
-            if control.instance() != incarnation {
+            if control.server_incarnation() != incarnation {
                 let text = "the broker is restarting";
                 return Err(Error::new(ErrorKind::Unreachable, "fetch", text).on(&**broker));
             }
@@ -53,11 +53,13 @@ impl QueueConsumer {
             for (shard, queues) in &by_shard {
                 for queues in queues.chunks(QUEUES_PER_REQUEST_MAX) {
                     ends.extend(
-                        self.background_rpc.end_offsets_at_start(&control, *shard, queues).await?,
+                        self.background_rpc
+                            .end_offsets_at_broker_start(&control, *shard, queues)
+                            .await?,
                     );
                 }
             }
-            let missed = self.buffer.set_incarnation(broker, known, incarnation, &ends);
+            let missed = self.buffer.apply_broker_incarnation(broker, known, incarnation, &ends);
             self.buffer.on_missed.notify(missed);
         }
         Ok(())
@@ -66,7 +68,7 @@ impl QueueConsumer {
 
 impl BrokerRpc {
     /// Returns where queues of a shard ended when the broker started.
-    async fn end_offsets_at_start(
+    async fn end_offsets_at_broker_start(
         &self,
         connection: &Connection,
         shard: u16,

@@ -27,16 +27,16 @@ pub(super) struct BufferUsage {
     pub(super) bytes: usize,
     pub(super) queue_count: usize,
     /// No record can be delivered: all are in listener calls, paused or behind others.
-    pub(super) is_starved: bool,
+    pub(super) has_nothing_deliverable: bool,
 }
 
 impl BufferLimits {
     /// Whether the budget allows a fetch for a queue that has `queue_bytes`.
-    pub(super) fn admits(&self, queue_bytes: usize, usage: BufferUsage) -> bool {
+    pub(super) fn allows_fetch(&self, queue_bytes: usize, usage: BufferUsage) -> bool {
         let half = self.budget_bytes / 2;
         usage.bytes <= half
             || (usage.bytes < self.budget_bytes && queue_bytes <= half / usage.queue_count)
-            || (usage.is_starved && queue_bytes == 0)
+            || (usage.has_nothing_deliverable && queue_bytes == 0)
     }
 }
 
@@ -52,7 +52,8 @@ pub(super) fn decoded_bytes(record: &RecordRef<'_>) -> u32 {
 
 /// The length that a compressed body states. Decompressing never yields more.
 fn declared_body_bytes(record: &RecordRef<'_>, codec: u16) -> Option<u64> {
-    let body = record.only_body().or_else(|| Some(record.message().ok()?.body()?.bytes()))?;
+    let body =
+        record.body_if_only_field().or_else(|| Some(record.message().ok()?.body()?.bytes()))?;
     match codec {
         FLAG_COMPRESSION_LZ4 => Some(u32::from_le_bytes(*body.first_chunk()?).into()),
         _ => zstd::decompressed_size(body),
@@ -66,10 +67,18 @@ mod tests {
     #[test]
     fn a_full_budget_admits_only_the_empty_queues_of_a_starved_consumer() {
         let limits = BufferLimits { queue_records: 1, queue_bytes: 1, budget_bytes: 100 };
-        let usage = |bytes, is_starved| BufferUsage { bytes, queue_count: 5, is_starved };
-        assert!(limits.admits(50, usage(50, false)));
-        assert!(limits.admits(10, usage(99, false)) && !limits.admits(11, usage(51, false)));
-        assert!(!limits.admits(0, usage(100, false)));
-        assert!(limits.admits(0, usage(100, true)) && !limits.admits(1, usage(100, true)));
+        let usage = |bytes, is_starved| BufferUsage {
+            bytes,
+            queue_count: 5,
+            has_nothing_deliverable: is_starved,
+        };
+        assert!(limits.allows_fetch(50, usage(50, false)));
+        assert!(
+            limits.allows_fetch(10, usage(99, false)) && !limits.allows_fetch(11, usage(51, false))
+        );
+        assert!(!limits.allows_fetch(0, usage(100, false)));
+        assert!(
+            limits.allows_fetch(0, usage(100, true)) && !limits.allows_fetch(1, usage(100, true))
+        );
     }
 }

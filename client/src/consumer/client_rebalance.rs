@@ -69,7 +69,7 @@ impl GroupAccess {
             let moved = self.client.inner.routes().moved_queue(named);
             let queue = moved.as_ref().unwrap_or(named);
             if **queue.host() == *broker.broker {
-                kept.entry(&named.topic).or_default().push(queue.number());
+                kept.entry(&named.topic).or_default().push(queue.number_on_host());
             }
         }
         let connection = rpc.control_connection(&broker.broker.as_str().into()).await?;

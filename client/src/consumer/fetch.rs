@@ -86,7 +86,8 @@ fn handle_fetch_result(
     plan: &FetchPlan,
     response: Result<ResponseFrame>,
 ) {
-    let applied = response.and_then(|response| reader.buffer.apply_response(plan, &response));
+    let applied = response
+        .and_then(|response| reader.buffer.buffer_response_and_drop_fenced(plan, &response));
     match applied {
         Ok(fenced) => {
             let place = BrokerShard { broker: Arc::clone(broker), shard };
@@ -128,7 +129,7 @@ async fn fetch_from_replica(
     plan: &FetchPlan,
     wait: Duration,
 ) -> Result<ResponseFrame> {
-    let connection = match reader.choose_replica(broker, shard, plan).await? {
+    let connection = match reader.choose_master_or_fetch_slave(broker, shard, plan).await? {
         FetchSource::Master(connection) => connection,
         FetchSource::SlaveResponse(response) => return Ok(response),
     };
@@ -150,7 +151,7 @@ pub(super) async fn send_fetch(
         .queues
         .iter()
         .map(|entry| {
-            let filter = filter_number(&mut filters, &entry.filter);
+            let filter = intern_filter(&mut filters, &entry.filter);
             let topic = entry.topic_id;
             let queue = entry.queue;
             wire::FetchQueue::new(topic, queue, entry.offset, entry.generation, filter, 0)
@@ -189,7 +190,7 @@ pub(super) async fn send_fetch(
 
 /// Returns 0 for a filter that selects everything, or the filter's index in the list, counted from
 /// 1.
-fn filter_number<'a>(filters: &mut Vec<&'a Filter>, filter: &'a Filter) -> u16 {
+fn intern_filter<'a>(filters: &mut Vec<&'a Filter>, filter: &'a Filter) -> u16 {
     if filter.is_all() {
         return 0;
     }

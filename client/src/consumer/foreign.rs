@@ -31,7 +31,7 @@ use std::time::Duration;
 const LOCK: &str = "lock queues";
 
 /// A broker and its number of shards.
-type HostBroker = (Arc<str>, u16);
+type BrokerAndShardCount = (Arc<str>, u16);
 /// Queues by the id of their topic and their number on one broker.
 type QueuesById = HashMap<(u32, u32), Queue>;
 
@@ -89,7 +89,7 @@ impl Foreign {
                 return Ok(true);
             }
             admin.discover_broker(broker).await?;
-            Ok(admin.rpc().control_connection(broker).await?.has_gateway_state())
+            Ok(admin.rpc().control_connection(broker).await?.supports_gateway_state())
         })
     }
 
@@ -109,14 +109,15 @@ impl Foreign {
             let rpc = &access.client.admin().rpc();
             let group_starts =
                 &GroupStartTracker::new(&access.group, ConsumeFrom::Last, rpc.clone());
-            let first = access.call_queue(rpc, queue, |at, group| async move {
+            let first = access.call_queue_host_with_group_id(rpc, queue, |at, group| async move {
                 let route = access.client.inner.routes().get(&queue.topic).await?;
                 let master = route.master(&at.place.broker).ok_or_else(|| {
                     Error::new(ErrorKind::Unreachable, "begin group", "the broker is offline")
                 })?;
-                let has_begun = group_starts.start_on_broker(master, &queue.topic, group).await?;
+                let has_begun =
+                    group_starts.record_start_on_broker(master, &queue.topic, group).await?;
                 let offsets = rpc
-                    .group_queue_offsets(&at.place, group, at.topic_id, at.queue.number())
+                    .group_queue_offsets(&at.place, group, at.topic_id, at.queue.number_on_host())
                     .await?;
                 let is_new = has_begun && offsets.end_at_group_start.unwrap_or(0) <= offsets.min;
                 Ok(is_new.then_some(offsets.min))
@@ -136,8 +137,15 @@ impl Foreign {
         Box::pin(async move {
             let pull = PullRequest::new(queue, filter, offset, max);
             let holder = Some(self.holder.0);
-            let pulled =
-                self.access.pull_with(PullRequest { wait, unowned: true, holder, ..pull }).await?;
+            let pulled = self
+                .access
+                .pull_with(PullRequest {
+                    wait,
+                    requires_unowned_queue: true,
+                    lock_holder: holder,
+                    ..pull
+                })
+                .await?;
             Ok(if pulled.was_reset {
                 Fetched::Reset(pulled.next_offset)
             } else {
@@ -155,7 +163,7 @@ impl Foreign {
         rewinds: bool,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let member = CommittingMember { id: self.holder.0, rewinds };
+            let member = CommittingMember { id: self.holder.0, may_rewind: rewinds };
             match self.access.commit_as(queue, offset, Some(member)).await {
                 Err(error) if error.status() == Some(Status::WasReset) => Ok(()),
                 committed => committed,
@@ -176,7 +184,8 @@ impl Foreign {
         Box::pin(async move {
             let mut retry = RetryDeadline::new(self.access.client.inner.request_timeout());
             loop {
-                let (mut locked, by_host) = self.find_hosts(queues, lease.is_some()).await?;
+                let (mut locked, by_host) =
+                    self.split_missing_and_by_host(queues, lease.is_some()).await?;
                 let request: Vec<_> = by_host
                     .iter()
                     .map(|(host, by_id)| self.lock_at(host, by_id, lease, sequence))
@@ -204,15 +213,15 @@ impl Foreign {
     }
 
     /// Returns the queues of topics that do not exist, if they count as locked, and where the others are.
-    async fn find_hosts(
+    async fn split_missing_and_by_host(
         &self,
         queues: &[Queue],
-        locks: bool,
-    ) -> Result<(HashSet<Queue>, HashMap<HostBroker, QueuesById>)> {
+        is_locking: bool,
+    ) -> Result<(HashSet<Queue>, HashMap<BrokerAndShardCount, QueuesById>)> {
         let client = &self.access.client;
         let mut locked = HashSet::new();
         let mut absent = HashSet::new();
-        let mut by_host: HashMap<HostBroker, QueuesById> = HashMap::new();
+        let mut by_host: HashMap<BrokerAndShardCount, QueuesById> = HashMap::new();
         for queue in queues {
             if !absent.contains(&queue.topic) {
                 match client.inner.routes().get(&queue.topic).await {
@@ -221,7 +230,7 @@ impl Foreign {
                         if let Some(on) = route.master(queue.host()) {
                             let there =
                                 by_host.entry((Arc::clone(&on.broker), on.shards)).or_default();
-                            there.insert((on.topic_id, queue.number()), queue);
+                            there.insert((on.topic_id, queue.number_on_host()), queue);
                         }
                         continue;
                     }
@@ -233,14 +242,14 @@ impl Foreign {
                     Err(error) => return Err(error),
                 };
             }
-            locked.extend(locks.then(|| queue.clone()));
+            locked.extend(is_locking.then(|| queue.clone()));
         }
         Ok((locked, by_host))
     }
 
     async fn lock_at(
         &self,
-        (broker, shards): &HostBroker,
+        (broker, shards): &BrokerAndShardCount,
         by_id: &QueuesById,
         lease: Option<Duration>,
         sequence: i32,
@@ -263,7 +272,7 @@ impl Foreign {
             wire::LockQueues::create(fbb, &args)
         };
         // This creates the group.
-        let response = access.call_broker(rpc, broker, |_| async {
+        let response = access.call_broker_with_group_id(rpc, broker, |_| async {
             rpc.control_connection(broker).await?.call(request, rpc.timeout, build).await
         });
         let response = response.await.map_err(|error| error.on(&**broker))?;
@@ -370,8 +379,8 @@ pub fn pop_backlog<'a>(
     Box::pin(async move {
         let operation = "query lag";
         let rpc = &access.client.admin().rpc();
-        let request = access.call_queue(rpc, queue, |at, group| async move {
-            let (topic, number) = at.ids();
+        let request = access.call_queue_host_with_group_id(rpc, queue, |at, group| async move {
+            let (topic, number) = at.topic_and_queue_id();
             let request = RequestHeader::new(Opcode::QueryLag, operation).shard(at.place.shard);
             let response = rpc.call(&at.place.broker, request, |fbb| {
                 let queues = Some(fbb.create_vector(&[wire::QueueRef::new(topic, number)]));
@@ -400,6 +409,6 @@ pub fn has_moves<'a>(client: &'a Client, topic: &'a str, broker: &'a str) -> Box
             None => routes.get(topic).await.ok(),
             known => known,
         };
-        route.is_some_and(|route| route.places.created_count(broker).is_some())
+        route.is_some_and(|route| route.places.created_queue_count(broker).is_some())
     })
 }

@@ -37,12 +37,12 @@ type BrokerIncarnation = (Arc<str>, u64);
 #[derive(Debug, Clone, Copy)]
 struct GroupStartAge {
     measured_at: Instant,
-    measured: Duration,
+    age_when_measured: Duration,
 }
 
 impl GroupStartAge {
     fn current(self) -> Duration {
-        self.measured + self.measured_at.elapsed()
+        self.age_when_measured + self.measured_at.elapsed()
     }
 }
 
@@ -61,11 +61,11 @@ pub(super) struct GroupStartTracker {
 #[derive(Default)]
 struct KnownGroupStarts {
     /// How long ago the group started in each topic, at its first broker.
-    ages: HashMap<Arc<str>, GroupStartAge>,
+    start_age_by_topic: HashMap<Arc<str>, GroupStartAge>,
     /// Brokers and topics where the group has started, with the group's id there.
-    started: HashMap<(BrokerIncarnation, Arc<str>), u32>,
+    group_id_where_started: HashMap<(BrokerIncarnation, Arc<str>), u32>,
     /// Older brokers, which do not record start offsets.
-    unsupported: HashSet<BrokerIncarnation>,
+    older_brokers: HashSet<BrokerIncarnation>,
 }
 
 /// A broker's response to `BeginGroup`.
@@ -73,7 +73,7 @@ struct GroupStartResponse {
     /// The group's id on the broker; 0 if it does not exist there.
     group_id: u32,
     /// For each topic, how long ago the group started, in ms; below 0: it has not started.
-    since_ms: Vec<i64>,
+    start_age_ms_by_topic: Vec<i64>,
 }
 
 fn incarnation_of(broker: &BrokerRoute) -> BrokerIncarnation {
@@ -90,16 +90,16 @@ impl KnownGroupStarts {
         group_id: u32,
     ) -> Option<bool> {
         let broker = incarnation_of(broker);
-        if self.unsupported.contains(&broker) {
+        if self.older_brokers.contains(&broker) {
             return Some(false);
         }
-        let begun = self.started.get(&(broker, Arc::clone(topic)))?;
+        let begun = self.group_id_where_started.get(&(broker, Arc::clone(topic)))?;
         if *begun == group_id {
             return Some(true);
         }
         // The group was deleted and created again, so it starts again everywhere.
-        self.started.retain(|(_, other), _| other != topic);
-        self.ages.remove(topic);
+        self.group_id_where_started.retain(|(_, other), _| other != topic);
+        self.start_age_by_topic.remove(topic);
         None
     }
 
@@ -110,21 +110,22 @@ impl KnownGroupStarts {
         requested_at: Instant,
         response: &GroupStartResponse,
     ) {
-        for (topic, since_ms) in topics.iter().zip(&response.since_ms) {
+        for (topic, since_ms) in topics.iter().zip(&response.start_age_ms_by_topic) {
             let Ok(since_ms) = u64::try_from(*since_ms) else { continue };
             self.keep_oldest_age(
                 topic,
                 GroupStartAge {
                     measured_at: requested_at,
-                    measured: Duration::from_millis(since_ms),
+                    age_when_measured: Duration::from_millis(since_ms),
                 },
             );
-            self.started.insert((incarnation_of(broker), Arc::clone(topic)), response.group_id);
+            self.group_id_where_started
+                .insert((incarnation_of(broker), Arc::clone(topic)), response.group_id);
         }
     }
 
     fn keep_oldest_age(&mut self, topic: &Arc<str>, age: GroupStartAge) {
-        let known = self.ages.entry(Arc::clone(topic)).or_insert(age);
+        let known = self.start_age_by_topic.entry(Arc::clone(topic)).or_insert(age);
         if age.current() > known.current() {
             *known = age;
         }
@@ -149,7 +150,7 @@ impl GroupStartTracker {
     /// Starts the group in topics, as of the same moment on every broker that has them. Skips
     /// unresponsive and unreachable brokers: there, the group is started before a queue is
     /// acquired.
-    pub(super) async fn start_on_all(
+    pub(super) async fn record_start_on_all_brokers(
         &self,
         routes: &RouteCache,
         topics: impl Iterator<Item = &Arc<str>>,
@@ -159,7 +160,7 @@ impl GroupStartTracker {
         }
         let mut brokers = TopicsByBroker::new();
         for topic in topics {
-            let Some(route) = routes.cached(topic) else { continue };
+            let Some(route) = routes.cached_if_online(topic) else { continue };
             for master in route.masters() {
                 let name = Arc::clone(&master.broker);
                 let (_, here) = brokers.entry(name).or_insert_with(|| (master.clone(), Vec::new()));
@@ -172,7 +173,7 @@ impl GroupStartTracker {
             for topic in brokers.values().flat_map(|(_, topics)| topics) {
                 known.keep_oldest_age(
                     topic,
-                    GroupStartAge { measured_at: requested_at, measured: Duration::ZERO },
+                    GroupStartAge { measured_at: requested_at, age_when_measured: Duration::ZERO },
                 );
             }
         };
@@ -192,7 +193,7 @@ impl GroupStartTracker {
         }
         let responsive = brokers.values().filter(|(broker, _)| responsive.contains(&broker.broker));
         let requests = responsive
-            .map(|(broker, topics)| self.request_with_retry(broker, topics, false, backdate));
+            .map(|(broker, topics)| self.begin_group_with_retry(broker, topics, false, backdate));
         let results = futures_util::future::join_all(requests).await;
         record_ages();
         match results.into_iter().filter_map(Result::err).find(|error| !error.is_retryable()) {
@@ -213,14 +214,14 @@ impl GroupStartTracker {
                 (
                     broker,
                     topics,
-                    self.request_with_retry(broker, topics, true, Duration::ZERO).await,
+                    self.begin_group_with_retry(broker, topics, true, Duration::ZERO).await,
                 )
             });
         }
         let all_ended = join_with_grace(queries, STRAGGLER_TIMEOUT, |(broker, topics, result)| {
             let (has_responded, is_known) = match result {
                 Ok(group_id) => {
-                    let ages = &self.lock().ages;
+                    let ages = &self.lock().start_age_by_topic;
                     (true, group_id == 0 || topics.iter().all(|topic| ages.contains_key(topic)))
                 }
                 // A rejection counts as a response: the broker may be starting.
@@ -237,7 +238,7 @@ impl GroupStartTracker {
 
     /// Starts the group in a topic on one broker, unless it has started there. Returns whether the
     /// broker has recorded the start offsets; older brokers do not.
-    pub(super) async fn start_on_broker(
+    pub(super) async fn record_start_on_broker(
         &self,
         broker: &BrokerRoute,
         topic: &Arc<str>,
@@ -255,7 +256,7 @@ impl GroupStartTracker {
         if let Some(has_started) = has_started() {
             return Ok(has_started);
         }
-        self.request_with_retry(broker, std::slice::from_ref(topic), false, BACKDATE_MARGIN)
+        self.begin_group_with_retry(broker, std::slice::from_ref(topic), false, BACKDATE_MARGIN)
             .await?;
         has_started().ok_or_else(|| {
             let text = "the broker does not have the topic at the moment";
@@ -266,7 +267,7 @@ impl GroupStartTracker {
     /// Queries a broker for how long ago the group started in topics. Unless `query_only` is set,
     /// also starts it where it has not started, as of `backdate` before its start on the first
     /// broker. Returns the group's id on the broker; 0 if it does not exist there.
-    async fn request_with_retry(
+    async fn begin_group_with_retry(
         &self,
         broker: &BrokerRoute,
         topics: &[Arc<str>],
@@ -285,7 +286,7 @@ impl GroupStartTracker {
             };
             match error.status() {
                 Some(Status::UnknownOpcode | Status::Unsupported) => {
-                    self.lock().unsupported.insert(incarnation_of(broker));
+                    self.lock().older_brokers.insert(incarnation_of(broker));
                     return Ok(0);
                 }
                 // The broker is creating the group, or is starting.
@@ -309,7 +310,9 @@ impl GroupStartTracker {
         let request = RequestHeader::new(Opcode::BeginGroup, operation).shard(shard);
         let since_ms: Vec<u64> = {
             let known = self.lock();
-            let age = |topic: &Arc<str>| known.ages.get(topic).map(|age| age.current() + backdate);
+            let age = |topic: &Arc<str>| {
+                known.start_age_by_topic.get(topic).map(|age| age.current() + backdate)
+            };
             topics.iter().map(|topic| age(topic).map_or(0, |age| age.as_millis() as u64)).collect()
         };
         let connection = self.rpc.control_connection(&broker.broker).await?;
@@ -335,7 +338,7 @@ impl GroupStartTracker {
         let table = response.read::<wire::BeginGroupAnswer<'_>>(operation)?;
         let since_ms: Vec<i64> = table.since_ms().into_iter().flatten().collect();
         if since_ms.len() == topics.len() {
-            Ok(GroupStartResponse { group_id: table.group(), since_ms })
+            Ok(GroupStartResponse { group_id: table.group(), start_age_ms_by_topic: since_ms })
         } else {
             Err(Error::protocol(operation, "the response names other topics"))
         }

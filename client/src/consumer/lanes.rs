@@ -6,7 +6,7 @@
 //! Invariants:
 //! - a lane is in `busy` from when one of its records is delivered until no further one waits;
 //! - records of a lane are delivered in the order of their offsets, also after failures;
-//! - `stuck_count` is the number of records that wait in stuck lanes. These records have memory of
+//! - `stuck_record_count` is the number of records that wait in stuck lanes. These records have memory of
 //!   their own, so that they do not pin the responses that they came with.
 
 use super::queue_buffer::BufferedPayload;
@@ -18,10 +18,10 @@ use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Hash of a message group. Two groups with the same hash share a lane, which breaks no order.
-pub(super) type LaneId = u64;
+pub(super) type MessageGroupLaneId = u64;
 
 /// The lane of messages without a group.
-const NO_GROUP: LaneId = 0;
+const NO_GROUP: MessageGroupLaneId = 0;
 /// A message group is stuck if it consumes nothing between two checks that are this far apart.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
 
@@ -30,26 +30,26 @@ pub(super) struct BufferedRecord {
     pub(super) offset: u64,
     /// Bytes charged to the consumer's memory budget.
     pub(super) bytes: u32,
-    is_copied: bool,
+    is_copied_from_response: bool,
     pub(super) payload: BufferedPayload,
 }
 
 /// The buffered records of one queue. For an orderly consumer, each message group is a lane with
 /// one call at a time.
 #[derive(Default)]
-pub(super) struct DeliveryLanes {
+pub(super) struct MessageGroupLanes {
     orderly: bool,
     /// Records in the order of their arrival.
     arrived: VecDeque<BufferedRecord>,
     /// Records that may be delivered. Their lanes are reserved for them.
-    ready: VecDeque<(LaneId, BufferedRecord)>,
-    busy: HashMap<LaneId, BusyLane>,
-    stuck_count: usize,
-    checked_at: Option<Instant>,
+    ready: VecDeque<(MessageGroupLaneId, BufferedRecord)>,
+    busy: HashMap<MessageGroupLaneId, BusyMessageGroupLane>,
+    stuck_record_count: usize,
+    progress_checked_at: Option<Instant>,
 }
 
 #[derive(Default)]
-struct BusyLane {
+struct BusyMessageGroupLane {
     /// Number of the lane's records that are ready, in a call or in a backoff.
     active_count: usize,
     /// Records that wait for the lane's active ones.
@@ -67,7 +67,7 @@ enum LaneProgress {
 
 impl BufferedRecord {
     pub(super) fn new(offset: u64, bytes: u32, payload: BufferedPayload) -> BufferedRecord {
-        BufferedRecord { offset, bytes, is_copied: false, payload }
+        BufferedRecord { offset, bytes, is_copied_from_response: false, payload }
     }
 
     pub(super) fn is_retry(&self) -> bool {
@@ -76,22 +76,22 @@ impl BufferedRecord {
 
     fn copy_out_of_response(&mut self) {
         if let BufferedPayload::Raw(raw) = &mut self.payload
-            && !std::mem::replace(&mut self.is_copied, true)
+            && !std::mem::replace(&mut self.is_copied_from_response, true)
         {
             *raw = Bytes::copy_from_slice(raw);
         }
     }
 }
 
-impl BusyLane {
-    fn stuck_count(&self) -> usize {
+impl BusyMessageGroupLane {
+    fn stuck_record_count(&self) -> usize {
         if self.progress == LaneProgress::Stuck { self.blocked.len() } else { 0 }
     }
 }
 
-impl DeliveryLanes {
-    pub(super) fn new(orderly: bool) -> DeliveryLanes {
-        DeliveryLanes { orderly, ..DeliveryLanes::default() }
+impl MessageGroupLanes {
+    pub(super) fn new(orderly: bool) -> MessageGroupLanes {
+        MessageGroupLanes { orderly, ..MessageGroupLanes::default() }
     }
 
     pub(super) fn add(&mut self, record: BufferedRecord) {
@@ -105,43 +105,52 @@ impl DeliveryLanes {
 
     /// Returns the first record of a listener call.
     #[inline]
-    pub(super) fn take(&mut self) -> Option<(LaneId, BufferedRecord)> {
+    pub(super) fn take(&mut self) -> Option<(MessageGroupLaneId, BufferedRecord)> {
         self.ready.pop_front().or_else(|| self.take_arrived(&[]))
     }
 
     /// Returns a further record for a call that has these lanes, but no retry.
-    pub(super) fn take_more(&mut self, lanes: &[LaneId]) -> Option<(LaneId, BufferedRecord)> {
+    pub(super) fn take_next_for_batch(
+        &mut self,
+        lanes: &[MessageGroupLaneId],
+    ) -> Option<(MessageGroupLaneId, BufferedRecord)> {
         if let Some(lane) = lanes.last()
             && let Some(busy) = self.busy.get_mut(lane)
             && let Some(next) = busy.blocked.pop_front_if(|next| !next.is_retry())
         {
             busy.active_count += 1;
-            self.stuck_count -= usize::from(busy.progress == LaneProgress::Stuck);
+            self.stuck_record_count -= usize::from(busy.progress == LaneProgress::Stuck);
             return Some((*lane, next));
         }
         self.ready.pop_front_if(|(_, next)| !next.is_retry()).or_else(|| self.take_arrived(lanes))
     }
 
     #[inline]
-    fn take_arrived(&mut self, own: &[LaneId]) -> Option<(LaneId, BufferedRecord)> {
+    fn take_arrived(
+        &mut self,
+        own: &[MessageGroupLaneId],
+    ) -> Option<(MessageGroupLaneId, BufferedRecord)> {
         if self.orderly {
-            return self.sort_arrived(own);
+            return self.sort_into_lanes_until_ready(own);
         }
         self.arrived.pop_front().map(|record| (NO_GROUP, record))
     }
 
-    /// Moves records to their lanes, until one is the next of a free lane or of an `own` one.
-    fn sort_arrived(&mut self, own: &[LaneId]) -> Option<(LaneId, BufferedRecord)> {
+    /// Moves records to their lanes, until one is the next of a free lane or of an `batch_lanes` one.
+    fn sort_into_lanes_until_ready(
+        &mut self,
+        batch_lanes: &[MessageGroupLaneId],
+    ) -> Option<(MessageGroupLaneId, BufferedRecord)> {
         while let Some(mut record) = self.arrived.pop_front() {
             let lane = lane_of(&record.payload);
             let busy = self.busy.entry(lane).or_default();
-            if busy.active_count == 0 || (busy.blocked.is_empty() && own.contains(&lane)) {
+            if busy.active_count == 0 || (busy.blocked.is_empty() && batch_lanes.contains(&lane)) {
                 busy.active_count += 1;
                 return Some((lane, record));
             }
             if busy.progress == LaneProgress::Stuck {
                 record.copy_out_of_response();
-                self.stuck_count += 1;
+                self.stuck_record_count += 1;
             }
             busy.blocked.push_back(record);
         }
@@ -150,25 +159,25 @@ impl DeliveryLanes {
 
     /// Marks a lane's record as consumed, so that the next one may follow.
     #[inline]
-    pub(super) fn finish(&mut self, lane: LaneId) {
+    pub(super) fn finish(&mut self, lane: MessageGroupLaneId) {
         if self.orderly {
-            self.advance(lane, None);
+            self.advance_lane(lane, None);
         }
     }
 
     /// Delivers a record again, before the later ones of its lane.
-    pub(super) fn requeue(&mut self, lane: LaneId, record: BufferedRecord) {
+    pub(super) fn requeue(&mut self, lane: MessageGroupLaneId, record: BufferedRecord) {
         if self.orderly {
-            self.advance(lane, Some(record));
+            self.advance_lane(lane, Some(record));
         } else {
             self.ready.push_front((lane, record));
         }
     }
 
-    fn advance(&mut self, lane: LaneId, retry: Option<BufferedRecord>) {
+    fn advance_lane(&mut self, lane: MessageGroupLaneId, retry: Option<BufferedRecord>) {
         let Entry::Occupied(mut entry) = self.busy.entry(lane) else { return };
         let busy = entry.get_mut();
-        self.stuck_count -= busy.stuck_count();
+        self.stuck_record_count -= busy.stuck_record_count();
         match retry {
             Some(retry) => {
                 let index = busy.blocked.partition_point(|other| other.offset < retry.offset);
@@ -184,7 +193,7 @@ impl DeliveryLanes {
             entry.remove();
             return;
         }
-        self.stuck_count += busy.stuck_count();
+        self.stuck_record_count += busy.stuck_record_count();
     }
 
     /// Drops the waiting records from this offset on. Their lanes stay blocked.
@@ -194,26 +203,27 @@ impl DeliveryLanes {
         for busy in self.busy.values_mut() {
             busy.blocked.retain(|record| record.offset < offset);
         }
-        self.stuck_count = self.busy.values().map(BusyLane::stuck_count).sum();
+        self.stuck_record_count =
+            self.busy.values().map(BusyMessageGroupLane::stuck_record_count).sum();
     }
 
-    pub(super) fn stuck_count(&self) -> usize {
-        self.stuck_count
+    pub(super) fn stuck_record_count(&self) -> usize {
+        self.stuck_record_count
     }
 
     /// Finds the stuck message groups, if listeners have nothing else to do in this queue.
-    pub(super) fn check_progress(&mut self, now: Instant) {
-        if self.may_deliver() || self.checked_at.is_some_and(|at| now < at + STUCK_AFTER) {
+    pub(super) fn mark_stuck_lanes(&mut self, now: Instant) {
+        if self.may_deliver() || self.progress_checked_at.is_some_and(|at| now < at + STUCK_AFTER) {
             return;
         }
-        self.checked_at = Some(now);
+        self.progress_checked_at = Some(now);
         for (_, busy) in self.busy.iter_mut().filter(|(lane, _)| **lane != NO_GROUP) {
             match busy.progress {
                 LaneProgress::Recent => busy.progress = LaneProgress::NoneSinceCheck,
                 LaneProgress::NoneSinceCheck => {
                     busy.progress = LaneProgress::Stuck;
                     busy.blocked.iter_mut().for_each(BufferedRecord::copy_out_of_response);
-                    self.stuck_count += busy.blocked.len();
+                    self.stuck_record_count += busy.blocked.len();
                 }
                 LaneProgress::Stuck => {}
             }
@@ -221,7 +231,7 @@ impl DeliveryLanes {
     }
 }
 
-fn lane_of(payload: &BufferedPayload) -> LaneId {
+fn lane_of(payload: &BufferedPayload) -> MessageGroupLaneId {
     let hash_group = |group: Option<&str>| group.map_or(NO_GROUP, |group| fnv1a(group.as_bytes()));
     match payload {
         BufferedPayload::Retry(record) => hash_group(record.group()),

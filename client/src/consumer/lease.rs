@@ -50,7 +50,7 @@ impl SessionTimeout {
     }
 
     /// The timeout to ask for, to keep a queue that was revoked at most `revoked_for` ago.
-    pub(super) fn requested_ms(self, revoked_for: Option<Duration>) -> u32 {
+    pub(super) fn timeout_to_request_ms(self, revoked_for: Option<Duration>) -> u32 {
         let extra = revoked_for.map_or(Duration::ZERO, |time| time + self.heartbeat_interval());
         u32::try_from((self.0 + extra).as_millis()).unwrap_or(u32::MAX)
     }
@@ -62,7 +62,11 @@ impl SessionTimeout {
     }
 
     /// The lease of a revoked queue, after a heartbeat that asked to keep it and granted `session`.
-    pub(super) fn prolong(self, revoked: QueueLease, session: QueueLease) -> QueueLease {
+    pub(super) fn prolong_revoked_lease(
+        self,
+        revoked: QueueLease,
+        session: QueueLease,
+    ) -> QueueLease {
         let last = revoked.confirmed_at + SESSION_TIMEOUT_MAX - self.margin();
         QueueLease { expires_at: session.expires_at.min(last), ..revoked }
     }
@@ -83,7 +87,8 @@ mod tests {
         for seconds in [0, 1, 10, 300, u64::MAX] {
             let timeout = SessionTimeout::new(Duration::from_secs(seconds));
             let granted = |revoked_for| {
-                let requested = Duration::from_millis(timeout.requested_ms(revoked_for).into());
+                let requested =
+                    Duration::from_millis(timeout.timeout_to_request_ms(revoked_for).into());
                 start + requested.min(SESSION_TIMEOUT_MAX)
             };
             let lease = timeout.lease(start);
@@ -91,7 +96,9 @@ mod tests {
             assert!(!lease.is_valid(granted(None)));
             for sent in [0, 20, 299, 400].map(Duration::from_secs) {
                 let session = timeout.lease(start + sent + timeout.heartbeat_interval());
-                assert!(!timeout.prolong(lease, session).is_valid(granted(Some(sent))));
+                assert!(
+                    !timeout.prolong_revoked_lease(lease, session).is_valid(granted(Some(sent)))
+                );
             }
         }
     }

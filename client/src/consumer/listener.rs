@@ -11,7 +11,7 @@ use super::feed::AssignmentId;
 use super::queue_buffer::{BufferedPayload, DecodedRecord, DeliveryTicket, UnreadableRecord};
 use super::reader::QueueConsumer;
 use super::retry::FailedDelivery;
-use crate::pacing::{YieldPacer, spend_one_operation};
+use crate::pacing::{YieldPacer, consume_coop_budget_unit};
 use crate::record::Record;
 use crate::replies::REQUESTER_GONE;
 use crate::telemetry;
@@ -79,7 +79,7 @@ enum InterruptReason {
 }
 
 /// The number of records in the current listener call of this consumer, or 0 outside one.
-pub(super) fn current_call_records(reader: &QueueConsumer) -> usize {
+pub(super) fn current_call_record_count(reader: &QueueConsumer) -> usize {
     let count =
         |it: &ListenerContext| if it.member == reader.member { it.record_count.get() } else { 0 };
     CALLER.try_with(count).unwrap_or(0)
@@ -145,9 +145,9 @@ impl ListenerWorker {
                 coop::consume_budget().await;
                 continue;
             }
-            spend_one_operation();
-            if !self.refill(&mut batch, now) {
-                self.reader.buffer.ready.notified().await;
+            consume_coop_budget_unit();
+            if !self.finish_and_take_next_batch(&mut batch, now) {
+                self.reader.buffer.records_ready.notified().await;
                 pacer = YieldPacer::new();
             } else if !batch.is_empty() && !self.call_listener(&*listener, &batch, now).await {
                 batch.clear();
@@ -157,18 +157,18 @@ impl ListenerWorker {
 
     /// Replaces the consumed records with those of the next call. Returns `false` if none can be
     /// delivered.
-    fn refill(&self, batch: &mut Vec<ListenerDelivery>, now: Instant) -> bool {
+    fn finish_and_take_next_batch(&self, batch: &mut Vec<ListenerDelivery>, now: Instant) -> bool {
         let feed = &self.reader.buffer;
         if self.settings.records_max == 1 {
             let consumed = batch.first().map(|delivery| delivery.ticket);
             batch.clear();
-            let Some(taken) = feed.take_one(consumed, now) else { return false };
+            let Some(taken) = feed.finish_and_take_next_record(consumed, now) else { return false };
             self.add_to_batch(batch, taken);
             return true;
         }
         self.finish(batch);
         let bytes_max = feed.limits.budget_bytes / self.reader.settings.concurrency;
-        let taken = feed.take_batch(now, self.settings.records_max, bytes_max);
+        let taken = feed.take_batch_of_one_queue(now, self.settings.records_max, bytes_max);
         let has_taken = taken.len() > 0;
         taken.for_each(|taken| self.add_to_batch(batch, taken));
         CALLER.with(|caller| caller.record_count.set(batch.len()));
@@ -176,7 +176,7 @@ impl ListenerWorker {
     }
 
     fn finish(&self, batch: &mut Vec<ListenerDelivery>) {
-        self.reader.buffer.finish_all(batch.iter().map(|delivery| delivery.ticket));
+        self.reader.buffer.finish_deliveries(batch.iter().map(|delivery| delivery.ticket));
         batch.clear();
     }
 
@@ -190,12 +190,12 @@ impl ListenerWorker {
                     record: record.with_reply_rpc(&self.reader.rpc),
                 });
             }
-            Ok(_) => self.reader.buffer.finish(ticket),
-            Err(unreadable) => self.discard_unreadable(ticket, unreadable),
+            Ok(_) => self.reader.buffer.finish_delivery(ticket),
+            Err(unreadable) => self.dead_letter_unreadable(ticket, unreadable),
         }
     }
 
-    fn discard_unreadable(&self, ticket: DeliveryTicket, unreadable: UnreadableRecord) {
+    fn dead_letter_unreadable(&self, ticket: DeliveryTicket, unreadable: UnreadableRecord) {
         let UnreadableRecord { reason, raw } = unreadable;
         let offset = ticket.offset;
         tracing::error!(
@@ -205,7 +205,7 @@ impl ListenerWorker {
         );
         if self.reader.settings.local_offsets.is_some() {
             self.reader.buffer.report_corrupt(&ticket);
-            return self.reader.buffer.finish(ticket);
+            return self.reader.buffer.finish_delivery(ticket);
         }
         let error = format!("it cannot be read: {reason}");
         let payload = BufferedPayload::Raw(raw);
@@ -238,8 +238,11 @@ impl ListenerWorker {
                 // Pinned, because each wrapper would copy it with its timers.
                 let watched = pin!(async {
                     // The second future starts its timer only if the call waits.
-                    match select(calling.as_mut(), pin!(self.wait_for_interrupt(ticket.id, now)))
-                        .await
+                    match select(
+                        calling.as_mut(),
+                        pin!(self.wait_for_interrupt(ticket.assignment_id, now)),
+                    )
+                    .await
                     {
                         Either::Left((Ok(result), _)) => result.map_err(|error| error.to_string()),
                         Either::Left((Err(_panic), _)) => Err("the listener panicked".to_owned()),
@@ -303,7 +306,7 @@ impl ListenerWorker {
         interrupt: Option<InterruptReason>,
     ) {
         let feed = &self.reader.buffer;
-        let is_final = is_abandoned_request(batch, error);
+        let is_final = is_requester_gone(batch, error);
         for ListenerDelivery { ticket, record } in batch {
             if interrupt == Some(InterruptReason::LeaseExpired) {
                 let queue = record.queue();
@@ -334,7 +337,7 @@ impl ListenerWorker {
         if is_local {
             // It must not go to the retry topic: the other members already have it.
             tracing::error!(offset, attempt, "a message has failed too often and is left out");
-            return feed.finish(ticket);
+            return feed.finish_delivery(ticket);
         }
         self.reader.send_back(FailedDelivery {
             ticket,
@@ -367,7 +370,7 @@ impl ListenerWorker {
             let failure = match (interrupt, result) {
                 (Some(InterruptReason::Timeout), _) => Some(TraceResult::TimedOut),
                 (Some(InterruptReason::LeaseExpired), _) => Some(TraceResult::Dropped),
-                (_, Err(error)) if is_abandoned_request(batch, error) => Some(last),
+                (_, Err(error)) if is_requester_gone(batch, error) => Some(last),
                 _ => is_last.then_some(last),
             };
             trace.end_after_listener(result, self.settings.timeout, failure);
@@ -377,19 +380,19 @@ impl ListenerWorker {
 
 /// Whether a call failed because nobody waits for its reply, which no retry can change. Listeners
 /// wrap errors in types of their own, so only the text is known.
-fn is_abandoned_request(batch: &[ListenerDelivery], error: &str) -> bool {
+fn is_requester_gone(batch: &[ListenerDelivery], error: &str) -> bool {
     matches!(batch, [only] if only.record.wants_reply()) && error.contains(REQUESTER_GONE)
 }
 
 /// Redelivers failed records when their backoff is over.
 async fn run_redelivery_loop(reader: Arc<QueueConsumer>) {
     loop {
-        match reader.buffer.redeliver_due() {
+        match reader.buffer.redeliver_due_retries() {
             Some(next) => tokio::select! {
                 () = tokio::time::sleep_until(next.into()) => {}
-                () = reader.buffer.delayed.notified() => {}
+                () = reader.buffer.retry_scheduled.notified() => {}
             },
-            None => reader.buffer.delayed.notified().await,
+            None => reader.buffer.retry_scheduled.notified().await,
         }
     }
 }

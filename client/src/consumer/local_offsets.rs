@@ -52,8 +52,8 @@ pub(super) struct QueueStartOffset {
 }
 
 /// Topic id and next offset to consume.
-type StoredOffset = (u32, u64);
-type OffsetsByQueue = BTreeMap<Queue, StoredOffset>;
+type TopicIdAndOffset = (u32, u64);
+type OffsetsByQueue = BTreeMap<Queue, TopicIdAndOffset>;
 
 /// The file-backed offset store of a broadcasting consumer.
 pub(super) struct LocalOffsetStore {
@@ -111,7 +111,7 @@ impl LocalOffsetStore {
 
     /// Returns the timestamp at which to search for the start offset of a new queue, for a consumer
     /// that starts at the last message.
-    pub(super) fn start_timestamp_ms(&self, queue: &Queue) -> i64 {
+    pub(super) fn new_queue_search_time_ms(&self, queue: &Queue) -> i64 {
         let offsets = self.offsets.lock().expect("nothing panics with it locked");
         let mut of_topic = offsets.keys().filter(|other| other.topic == queue.topic).peekable();
         if of_topic.peek().is_none() {

@@ -32,7 +32,7 @@ impl QueueConsumer {
                 self.routes.get(&queue.topic).await?;
             }
             let topics: BTreeSet<_> = assigned.iter().map(|(queue, _)| &queue.topic).collect();
-            self.group_starts.start_on_all(&self.routes, topics.into_iter()).await?;
+            self.group_starts.record_start_on_all_brokers(&self.routes, topics.into_iter()).await?;
             for (queue, filter) in assigned {
                 self.acquire_assigned_queue(queue, &Arc::new(filter.clone())).await?;
             }
@@ -52,7 +52,7 @@ impl QueueConsumer {
             }
             let began = Instant::now();
             self.group_starts
-                .start_on_all(&self.routes, topics.iter().map(|(topic, _)| topic))
+                .record_start_on_all_brokers(&self.routes, topics.iter().map(|(topic, _)| topic))
                 .await?;
             let mut changes = self.routes.changes();
             let unresponsive = self.find_unresponsive_brokers(&topics).await;
@@ -80,7 +80,7 @@ impl QueueConsumer {
 
     /// Returns the brokers with one of these topics that do not respond while others do.
     async fn find_unresponsive_brokers(&self, topics: &[AssignedTopic]) -> HashSet<Arc<str>> {
-        let routes = topics.iter().filter_map(|(topic, _)| self.routes.cached(topic));
+        let routes = topics.iter().filter_map(|(topic, _)| self.routes.cached_if_online(topic));
         let masters = |route: Arc<TopicRoute>| -> Vec<Arc<str>> {
             route.masters().map(|master| Arc::clone(&master.broker)).collect()
         };
@@ -109,7 +109,7 @@ impl QueueConsumer {
     ) -> Result<()> {
         for (topic, filter) in topics {
             // A deleted topic may be created again.
-            let Some(route) = self.routes.cached(topic) else { continue };
+            let Some(route) = self.routes.cached_if_online(topic) else { continue };
             for broker in route.masters().filter(|master| !excluded.contains(&master.broker)) {
                 for queue in route.queues_on(broker) {
                     match self.buffer.find(&queue) {

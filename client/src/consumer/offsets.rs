@@ -65,7 +65,7 @@ impl BrokerRpc {
             let start = table.starts().and_then(|starts| starts.into_iter().next());
             Ok(GroupQueueOffsets {
                 committed: committed
-                    .map(|offset| ConsumePosition { offset, attempts: found.attempts() }),
+                    .map(|offset| ConsumePosition { offset, failed_attempts: found.attempts() }),
                 end_at_broker_start: table.opened().and_then(|opened| opened.into_iter().next()),
                 end_at_group_start: start.and_then(|start| u64::try_from(start).ok()),
                 is_owned: owner != 0 && !is_lock_holder(owner),
@@ -90,9 +90,9 @@ impl BrokerRpc {
             .iter()
             .map(|OffsetCommit { assignment, position: at, .. }| {
                 let topic = assignment.topic_id;
-                let queue = assignment.queue.number();
+                let queue = assignment.queue.number_on_host();
                 let generation = assignment.generation;
-                wire::CommitEntry::new(topic, queue, at.offset, generation, at.attempts, 0)
+                wire::CommitEntry::new(topic, queue, at.offset, generation, at.failed_attempts, 0)
             })
             .collect();
         let response = connection
@@ -110,7 +110,7 @@ impl BrokerRpc {
         let table = response.read::<wire::CommitOffsetsAnswer<'_>>("commit")?;
         let results: Vec<_> = table.entries().into_iter().flatten().copied().collect();
         let status_of = |commit: &OffsetCommit| {
-            let key = (commit.assignment.topic_id, commit.assignment.queue.number());
+            let key = (commit.assignment.topic_id, commit.assignment.queue.number_on_host());
             let result = results.iter().find(|result| (result.topic(), result.queue()) == key);
             result.map_or(Status::Internal, |result| Status::from_code(result.status()))
         };

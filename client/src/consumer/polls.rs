@@ -17,10 +17,10 @@ pub(super) struct PollTracker(Mutex<LastPoll>);
 #[derive(Default)]
 struct LastPoll {
     /// The poll's records that are not consumed yet.
-    tickets: Vec<DeliveryTicket>,
+    unconsumed_tickets: Vec<DeliveryTicket>,
     poller: Option<PollerId>,
     /// The polling task has shut the client down, so the poll can no longer be committed.
-    is_interrupted: bool,
+    is_interrupted_by_shutdown: bool,
     /// `None` during a poll, and in a push consumer.
     ended_at: Option<Instant>,
 }
@@ -56,29 +56,29 @@ impl PollTracker {
     }
 
     /// Tracks records that the application is about to process.
-    pub(super) fn deliver(&self, tickets: Vec<DeliveryTicket>) {
+    pub(super) fn track_delivered(&self, tickets: Vec<DeliveryTicket>) {
         let mut last = self.lock();
-        last.tickets.extend(tickets);
+        last.unconsumed_tickets.extend(tickets);
         last.poller = Some(PollerId::current());
     }
 
     /// Counts the records of the last poll as consumed.
-    pub(super) fn finish(&self, feed: &FetchBuffer) {
-        feed.finish_all(self.lock().tickets.drain(..));
+    pub(super) fn mark_last_poll_consumed(&self, feed: &FetchBuffer) {
+        feed.finish_deliveries(self.lock().unconsumed_tickets.drain(..));
     }
 
     /// Leaves the last poll unconsumed if the current task made it, because that task would wait
     /// for itself.
-    pub(super) fn interrupt_own(&self, feed: &FetchBuffer) {
+    pub(super) fn abandon_poll_of_current_task(&self, feed: &FetchBuffer) {
         let mut last = self.lock();
-        if !last.tickets.is_empty() && last.poller == Some(PollerId::current()) {
-            last.is_interrupted = true;
-            last.tickets.drain(..).for_each(|ticket| feed.abandon(ticket));
+        if !last.unconsumed_tickets.is_empty() && last.poller == Some(PollerId::current()) {
+            last.is_interrupted_by_shutdown = true;
+            last.unconsumed_tickets.drain(..).for_each(|ticket| feed.abandon_delivery(ticket));
         }
     }
 
     pub(super) fn check_uninterrupted(&self, group: &str) -> Result<()> {
-        if !self.lock().is_interrupted {
+        if !self.lock().is_interrupted_by_shutdown {
             return Ok(());
         }
         let text = "the records of the last poll will be redelivered: if they are processed, \
@@ -88,7 +88,11 @@ impl PollTracker {
 
     /// Leaves the records of one queue, or of all, unconsumed.
     pub(super) fn abandon(&self, feed: &FetchBuffer, only: Option<AssignmentId>) {
-        let is_selected = |ticket: &mut DeliveryTicket| only.is_none_or(|id| id == ticket.id);
-        self.lock().tickets.extract_if(.., is_selected).for_each(|ticket| feed.abandon(ticket));
+        let is_selected =
+            |ticket: &mut DeliveryTicket| only.is_none_or(|id| id == ticket.assignment_id);
+        self.lock()
+            .unconsumed_tickets
+            .extract_if(.., is_selected)
+            .for_each(|ticket| feed.abandon_delivery(ticket));
     }
 }

@@ -43,7 +43,7 @@ pub struct PullConsumerBuilder {
     limits: BufferLimits,
     auto_commit: Option<Duration>,
     poll_interval_max: Duration,
-    release_committed: bool,
+    commit_before_release: bool,
     requires_same_subscriptions: bool,
     on_missed: MissedListener,
 }
@@ -58,16 +58,16 @@ pub struct PullConsumer {
     /// one begins.
     auto_commits: bool,
     /// Until then, a seek waits for the first assignment.
-    joining_until: Instant,
+    first_assignment_deadline: Instant,
     pacer: YieldPacer,
-    committing: JoinSet<Result<()>>,
+    async_commits: JoinSet<Result<()>>,
     _client: Client,
 }
 
 impl Drop for PullConsumer {
     fn drop(&mut self) {
         self.reader.polls.abandon(&self.reader.buffer, None);
-        self.reader.stop();
+        self.reader.close_in_background();
     }
 }
 
@@ -95,7 +95,7 @@ impl PullConsumerBuilder {
             },
             auto_commit: None,
             poll_interval_max: Duration::MAX,
-            release_committed: false,
+            commit_before_release: false,
             requires_same_subscriptions: false,
             on_missed: MissedListener::default(),
         }
@@ -182,7 +182,7 @@ impl PullConsumerBuilder {
     /// that the other member does not get the same messages. [`PullConsumer::is_commit_due`] says
     /// whether a queue waits for this, at most 8 s. Default: the next poll also ends the wait.
     pub fn commit_before_release(mut self) -> PullConsumerBuilder {
-        self.release_committed = true;
+        self.commit_before_release = true;
         self
     }
 
@@ -233,7 +233,7 @@ impl PullConsumerBuilder {
                 from: self.from,
                 commit_interval: self.auto_commit,
                 poll_interval_max: self.poll_interval_max,
-                commit_before_release: self.release_committed,
+                commit_before_release: self.commit_before_release,
                 requires_same_subscriptions: self.requires_same_subscriptions,
                 session_timeout: SessionTimeout::DEFAULT,
                 concurrency: 0,
@@ -242,7 +242,7 @@ impl PullConsumerBuilder {
             };
             let feed = FetchBuffer::new(self.limits, false, self.on_missed);
             let reader = QueueConsumer::new(&self.client, settings, feed)?;
-            reader.supervise(ListenerWorkers::default());
+            reader.spawn_lifecycle_tasks(ListenerWorkers::default());
             let assigned = self
                 .assigned
                 .iter()
@@ -256,9 +256,9 @@ impl PullConsumerBuilder {
                 reader,
                 max_records: self.max_records,
                 auto_commits: self.auto_commit.is_some(),
-                joining_until: Instant::now(),
+                first_assignment_deadline: Instant::now(),
                 pacer: YieldPacer::new(),
-                committing: JoinSet::new(),
+                async_commits: JoinSet::new(),
                 _client: self.client,
             };
             if is_manual {
@@ -270,7 +270,7 @@ impl PullConsumerBuilder {
             } else {
                 consumer.reader.join_group().await?;
                 consumer.reader.polls.end();
-                consumer.joining_until = deadline::after(consumer.reader.rpc.timeout);
+                consumer.first_assignment_deadline = deadline::after(consumer.reader.rpc.timeout);
             }
             Ok(consumer)
         })
@@ -279,7 +279,7 @@ impl PullConsumerBuilder {
 
 impl PullConsumer {
     #[cfg(feature = "blocking")]
-    pub(crate) fn closing(&self) -> Arc<dyn crate::closing::Closeable> {
+    pub(crate) fn as_closeable(&self) -> Arc<dyn crate::closing::Closeable> {
         Arc::clone(&self.reader) as _
     }
 
@@ -321,7 +321,7 @@ impl PullConsumer {
         let _polling = DropGuard::new(|| self.reader.polls.end());
         self.pacer.yield_if_due().await;
         loop {
-            if let Some(error) = self.reader.buffer.take_lost_replay() {
+            if let Some(error) = self.reader.buffer.take_lost_replay_error() {
                 return Err(error);
             }
             // Nothing is awaited between taking and returning records, so a dropped future has
@@ -336,7 +336,7 @@ impl PullConsumer {
             if !self.reader.is_running() {
                 return Err(Error::closed("poll").on(self.reader.settings.group.as_str()));
             }
-            let ready = self.reader.buffer.ready.notified();
+            let ready = self.reader.buffer.records_ready.notified();
             if tokio::time::timeout_at(deadline, ready).await.is_err() {
                 return Ok(self.take_records());
             }
@@ -379,10 +379,10 @@ impl PullConsumer {
                 skipped.push(taken.ticket);
             }
             if self.auto_commits {
-                self.reader.polls.deliver(std::mem::take(&mut delivered));
+                self.reader.polls.track_delivered(std::mem::take(&mut delivered));
             }
             delivered.append(&mut skipped);
-            feed.finish_all(delivered);
+            feed.finish_deliveries(delivered);
             if count == 0 || records.len() == self.max_records {
                 return records;
             }
@@ -391,10 +391,10 @@ impl PullConsumer {
 
     /// Counts the records of the last poll as consumed.
     fn finish_last_poll(&self) {
-        self.reader.polls.finish(&self.reader.buffer);
+        self.reader.polls.mark_last_poll_consumed(&self.reader.buffer);
     }
 
-    fn check_group(&self) -> Result<()> {
+    fn check_has_group(&self) -> Result<()> {
         if self.reader.settings.group.is_empty() {
             Err(Error::invalid("commit", NO_GROUP))
         } else {
@@ -404,7 +404,7 @@ impl PullConsumer {
 
     fn check_async_commits(&mut self) -> Result<()> {
         let mut earlier = Ok(());
-        while let Some(ended) = self.committing.try_join_next() {
+        while let Some(ended) = self.async_commits.try_join_next() {
             earlier = earlier.and(ended.unwrap_or_else(|_| Err(Error::closed("commit"))));
         }
         earlier
@@ -445,7 +445,7 @@ impl PullConsumer {
     pub async fn seek(&mut self, queue: &Queue, to: SeekTo) -> Result<()> {
         let feed = &self.reader.buffer;
         if self.filters.contains_key(&queue.topic) {
-            feed.wait_until(self.joining_until, || feed.find(queue).is_some()).await;
+            feed.wait_until(self.first_assignment_deadline, || feed.find(queue).is_some()).await;
         }
         let not_held = || {
             let text = "the consumer does not hold this queue at the moment";
@@ -455,7 +455,10 @@ impl PullConsumer {
         let offset = match to.offset_or_timestamp() {
             Ok(offset) => offset,
             Err(at_ms) => {
-                self.reader.rpc.search_queue(&self.reader.routes, &assignment.queue, at_ms).await?
+                self.reader
+                    .rpc
+                    .search_queue_offset_at_time(&self.reader.routes, &assignment.queue, at_ms)
+                    .await?
             }
         };
         feed.seek(id, offset);
@@ -488,7 +491,7 @@ impl PullConsumer {
     /// # Ok(()) }
     /// ```
     pub async fn commit(&mut self) -> Result<()> {
-        self.check_group()?;
+        self.check_has_group()?;
         self.finish_last_poll();
         self.reader.polls.check_uninterrupted(&self.reader.settings.group)?;
         let committed = self.reader.commit_with_retry().await;
@@ -497,22 +500,22 @@ impl PullConsumer {
             return committed;
         }
         // This commit covers the earlier ones, so their failures no longer matter.
-        self.committing = JoinSet::new();
-        self.reader.buffer.take_lost().and(committed)
+        self.async_commits = JoinSet::new();
+        self.reader.buffer.check_and_clear_lost_queues().and(committed)
     }
 
     /// Like `commit`, but returns at once. If it fails, the next call of `commit_async`, `poll` or
     /// `close` returns the error, unless a `commit` has succeeded since. [`Client::shutdown`]
     /// completes the last one, or fails.
     pub fn commit_async(&mut self) -> Result<()> {
-        self.check_group()?;
+        self.check_has_group()?;
         self.finish_last_poll();
         let earlier = self.check_async_commits();
         let reader = Arc::clone(&self.reader);
-        let commits = self.reader.buffer.uncommitted(None);
+        let commits = self.reader.buffer.uncommitted_positions(None);
         reader.buffer.set_pending_commits(&commits);
         let committing = async move { reader.commit_positions(commits).await };
-        self.committing.spawn_on(committing, &self.reader.background);
+        self.async_commits.spawn_on(committing, &self.reader.background_runtime);
         earlier
     }
 
@@ -531,7 +534,7 @@ impl PullConsumer {
 
     /// The next offset that `poll` returns, of each queue that the consumer holds.
     pub fn positions(&self) -> Vec<(Queue, u64)> {
-        self.reader.buffer.next_offsets()
+        self.reader.buffer.next_delivery_offsets()
     }
 
     /// Stops returning records of a queue, until `resume`. This also holds if the queue goes to
@@ -552,11 +555,11 @@ impl PullConsumer {
         let mut earlier = self.check_async_commits();
         let deadline = deadline::after(timeout).into();
         while let Ok(Some(ended)) =
-            tokio::time::timeout_at(deadline, self.committing.join_next()).await
+            tokio::time::timeout_at(deadline, self.async_commits.join_next()).await
         {
             earlier = earlier.and(ended.unwrap_or_else(|_| Err(Error::closed("commit"))));
         }
-        if !self.committing.is_empty() {
+        if !self.async_commits.is_empty() {
             let text = format!("no response within {timeout:?}");
             earlier = earlier.and(Err(Error::new(ErrorKind::Unknown, "commit", text)));
         }

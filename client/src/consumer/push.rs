@@ -31,7 +31,7 @@ pub struct PushConsumerBuilder {
     from: ConsumeFrom,
     concurrency: usize,
     limits: BufferLimits,
-    calls: ListenerSettings,
+    listener_settings: ListenerSettings,
     commit_interval: Duration,
     session_timeout: SessionTimeout,
     broadcasting: bool,
@@ -56,7 +56,7 @@ struct PushConsumerInner {
 
 impl Drop for PushConsumerInner {
     fn drop(&mut self) {
-        self.reader.stop_provisionally();
+        self.reader.close_with_provisional_timeout();
     }
 }
 
@@ -73,7 +73,7 @@ impl PushConsumerBuilder {
                 queue_bytes: 100 << 20,
                 budget_bytes: BUDGET_BYTES,
             },
-            calls: ListenerSettings {
+            listener_settings: ListenerSettings {
                 records_max: 32,
                 timeout: Duration::from_secs(15 * 60),
                 backoff: Duration::from_secs(1),
@@ -130,14 +130,14 @@ impl PushConsumerBuilder {
 
     /// Maximum number of messages in one call of a batch listener. Default: 32.
     pub fn max_batch(mut self, messages: usize) -> PushConsumerBuilder {
-        self.calls.records_max = messages.max(1);
+        self.listener_settings.records_max = messages.max(1);
         self
     }
 
     /// Declares that dropping the future of a call does not stop the call.
     #[cfg(feature = "blocking")]
-    pub(crate) fn blocking(mut self) -> PushConsumerBuilder {
-        self.calls.is_blocking = true;
+    pub(crate) fn with_blocking_listener(mut self) -> PushConsumerBuilder {
+        self.listener_settings.is_blocking = true;
         self
     }
 
@@ -145,13 +145,13 @@ impl PushConsumerBuilder {
     /// listeners, the backoff is a setting of the group
     /// ([`GroupSettings::retry`](crate::GroupSettings::retry)).
     pub fn orderly_pause(mut self, backoff: Duration) -> PushConsumerBuilder {
-        self.calls.backoff = backoff;
+        self.listener_settings.backoff = backoff;
         self
     }
 
     /// Longest listener call. A longer one is dropped, and its message has failed. Default: 15 min.
     pub fn listener_timeout(mut self, timeout: Duration) -> PushConsumerBuilder {
-        self.calls.timeout = deadline::capped(timeout);
+        self.listener_settings.timeout = deadline::capped(timeout);
         self
     }
 
@@ -275,7 +275,7 @@ impl PushConsumerBuilder {
         let mut subscriptions = validate_subscriptions(&self.group, &self.subscriptions)?;
         let filters = self.subscriptions.iter().map(|(_, filter)| filter).collect();
         self.client.admin().check_functions(filters).await?;
-        let local = self.local_offsets().await?;
+        let local = self.open_broadcast_offset_store().await?;
         let retry_topic: Arc<str> = names::retry_topic(&self.group).into();
         if local.is_none()
             && !subscriptions.iter().any(|subscription| subscription.topic == retry_topic)
@@ -299,7 +299,11 @@ impl PushConsumerBuilder {
         };
         let feed = FetchBuffer::new(self.limits, orderly, self.on_missed);
         let reader = QueueConsumer::new(&self.client, settings, feed)?;
-        reader.supervise(ListenerWorkers::start(&reader, self.calls, listener));
+        reader.spawn_lifecycle_tasks(ListenerWorkers::start(
+            &reader,
+            self.listener_settings,
+            listener,
+        ));
         let inner = Arc::new(PushConsumerInner { reader, _client: self.client });
         let consumer = PushConsumer { inner };
         if let Err(error) = consumer.inner.reader.join_group().await {
@@ -311,7 +315,7 @@ impl PushConsumerBuilder {
         Ok(consumer)
     }
 
-    fn local_offsets(&self) -> BoxFuture<'_, Result<Option<Arc<LocalOffsetStore>>>> {
+    fn open_broadcast_offset_store(&self) -> BoxFuture<'_, Result<Option<Arc<LocalOffsetStore>>>> {
         Box::pin(async move {
             if !self.broadcasting {
                 return Ok(None);
@@ -355,7 +359,7 @@ fn records_of(batch: &[ListenerDelivery]) -> Vec<Record> {
 
 impl PushConsumer {
     #[cfg(feature = "blocking")]
-    pub(crate) fn closing(&self) -> Arc<dyn crate::closing::Closeable> {
+    pub(crate) fn as_closeable(&self) -> Arc<dyn crate::closing::Closeable> {
         Arc::clone(&self.inner.reader) as _
     }
 
@@ -368,7 +372,7 @@ impl PushConsumer {
     /// moment.
     pub fn positions(&self) -> Vec<(Queue, u64)> {
         let reader = &self.inner.reader;
-        let mut positions = reader.buffer.positions();
+        let mut positions = reader.buffer.committable_positions();
         positions.retain(|(queue, _)| !reader.is_retry_topic(&queue.topic));
         positions
     }

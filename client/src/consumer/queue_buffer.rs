@@ -4,7 +4,7 @@
 
 use super::budget::BufferLimits;
 use super::feed::{AssignmentId, QueueAssignment};
-use super::lanes::{BufferedRecord, DeliveryLanes, LaneId};
+use super::lanes::{BufferedRecord, MessageGroupLaneId, MessageGroupLanes};
 use super::missed::{Missed, MissedCause};
 use crate::filter::Filter;
 use crate::queues::MOVE_BACKOFF;
@@ -31,13 +31,13 @@ pub(super) struct ConsumePosition {
     /// Next offset to consume.
     pub(super) offset: u64,
     /// How often the message at this offset has failed.
-    pub(super) attempts: u16,
+    pub(super) failed_attempts: u16,
 }
 
 impl ConsumePosition {
     /// A position whose message has not failed.
     pub(super) fn new(offset: u64) -> ConsumePosition {
-        ConsumePosition { offset, attempts: 0 }
+        ConsumePosition { offset, failed_attempts: 0 }
     }
 }
 
@@ -48,24 +48,24 @@ pub(super) struct QueueBuffer {
     pub(super) start_position: ConsumePosition,
     /// Messages that wait for another attempt here, and how often they failed.
     pub(super) failed_attempts: BTreeMap<u64, u16>,
-    pub(super) next_fetch: u64,
-    pub(super) fetch_token: Option<u64>,
-    pub(super) lanes: DeliveryLanes,
-    pub(super) unfinished: VecDeque<(u64, bool)>,
+    pub(super) next_fetch_offset: u64,
+    pub(super) in_flight_fetch_token: Option<u64>,
+    pub(super) lanes: MessageGroupLanes,
+    pub(super) offsets_with_done_flag: VecDeque<(u64, bool)>,
     /// Number and bytes of the records that are not consumed.
-    pub(super) records: usize,
-    pub(super) bytes: usize,
+    pub(super) unconsumed_records: usize,
+    pub(super) unconsumed_bytes: usize,
     pub(super) in_process: usize,
     /// Listener calls of earlier assignments of this queue that still run. An orderly queue waits
     /// for them.
-    pub(super) earlier_calls: usize,
+    pub(super) calls_of_earlier_assignments: usize,
     pub(super) committed: Option<ConsumePosition>,
     /// The highest offset that was committed, or at which the assignment began.
     pub(super) committed_to: u64,
     /// The offset after the last delivered record, or the target of a later seek.
     pub(super) delivered_to: u64,
     /// The offset after the last record that was consumed before an earlier one.
-    pub(super) overtaken_to: u64,
+    pub(super) consumed_out_of_order_to: u64,
     /// Set while the queue drains: it fetches nothing, and delivers only before this offset.
     pub(super) drain_to: Option<u64>,
     /// The queue is in the list of those with records to take.
@@ -75,7 +75,7 @@ pub(super) struct QueueBuffer {
     /// Only the budget kept the queue out of the last fetch.
     pub(super) exceeds_budget: bool,
     pub(super) paused: bool,
-    pub(super) blocked_until: Option<Instant>,
+    pub(super) fetch_backoff_until: Option<Instant>,
     /// The broker must verify the records of the next response, because the last one could not be
     /// read.
     pub(super) verify_on_broker: bool,
@@ -83,9 +83,9 @@ pub(super) struct QueueBuffer {
     pub(super) is_unreadable: bool,
     /// Offsets of corrupt messages that were skipped and are not reported yet: more may follow, and
     /// they are reported together.
-    pub(super) corrupt: Range<u64>,
+    pub(super) unreported_corrupt_offsets: Range<u64>,
     /// Wakes the shard's fetch loop.
-    pub(super) fetcher: Arc<Notify>,
+    pub(super) fetch_waker: Arc<Notify>,
 }
 
 /// The content of a buffered record: raw bytes as fetched, or a decoded record that is retried.
@@ -99,11 +99,11 @@ pub(super) enum BufferedPayload {
 /// Identifies a delivered record when it is finished, abandoned or retried.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DeliveryTicket {
-    pub(super) id: AssignmentId,
+    pub(super) assignment_id: AssignmentId,
     pub(super) offset: u64,
     /// Size of the record, as the queue counts it.
     pub(super) bytes: u32,
-    pub(super) lane: LaneId,
+    pub(super) lane: MessageGroupLaneId,
 }
 
 /// A record taken from the buffer and decoded, about to be delivered to the application.
@@ -118,10 +118,10 @@ pub(super) struct DecodedRecord {
 impl DecodedRecord {
     /// Continues the count of attempts of a message that failed at the queue's previous owner.
     pub(super) fn resume_attempts(&mut self, resumed: ConsumePosition) {
-        if self.ticket.offset != resumed.offset || resumed.attempts == 0 {
+        if self.ticket.offset != resumed.offset || resumed.failed_attempts == 0 {
             return;
         }
-        let attempt = u32::from(resumed.attempts) + 1;
+        let attempt = u32::from(resumed.failed_attempts) + 1;
         if let Ok(record) = &mut self.record
             && record.delivery_attempt() < attempt
         {
@@ -138,10 +138,14 @@ pub(super) struct UnreadableRecord {
 
 impl QueueBuffer {
     pub(super) fn position(&self) -> ConsumePosition {
-        let offset = self.unfinished.front().map_or(self.next_fetch, |(offset, _)| *offset);
-        let before = (offset == self.start_position.offset).then_some(self.start_position.attempts);
+        let offset = self
+            .offsets_with_done_flag
+            .front()
+            .map_or(self.next_fetch_offset, |(offset, _)| *offset);
+        let before =
+            (offset == self.start_position.offset).then_some(self.start_position.failed_attempts);
         let attempts = self.failed_attempts.get(&offset).copied().or(before).unwrap_or(0);
-        ConsumePosition { offset, attempts }
+        ConsumePosition { offset, failed_attempts: attempts }
     }
 
     /// Records the failed attempts of a message that waits for a local retry.
@@ -155,21 +159,22 @@ impl QueueBuffer {
     }
 
     pub(super) fn may_fetch(&self) -> bool {
-        self.fetch_token.is_none() && self.drain_to.is_none() && !self.paused
+        self.in_flight_fetch_token.is_none() && self.drain_to.is_none() && !self.paused
     }
 
     /// The records that count for the queue's limit. A stuck message group must not fill it.
-    pub(super) fn unstuck_records(&self) -> usize {
-        self.records - self.lanes.stuck_count()
+    pub(super) fn record_count_without_stuck(&self) -> usize {
+        self.unconsumed_records - self.lanes.stuck_record_count()
     }
 
     /// Half of the queue's buffer must be free, so that fetches are large.
     pub(super) fn has_space(&self, limits: &BufferLimits) -> bool {
-        self.unstuck_records() <= limits.queue_records / 2 && self.bytes <= limits.queue_bytes / 2
+        self.record_count_without_stuck() <= limits.queue_records / 2
+            && self.unconsumed_bytes <= limits.queue_bytes / 2
     }
 
     pub(super) fn can_deliver(&self) -> bool {
-        self.lanes.may_deliver() && !self.paused && self.earlier_calls == 0
+        self.lanes.may_deliver() && !self.paused && self.calls_of_earlier_assignments == 0
     }
 
     pub(super) fn will_deliver(&self, offset: u64) -> bool {
@@ -177,20 +182,22 @@ impl QueueBuffer {
     }
 
     /// Whether records after the position are consumed.
-    pub(super) fn has_gap(&self) -> bool {
-        self.unfinished.front().is_some_and(|(first, _)| *first < self.overtaken_to)
+    pub(super) fn has_consumed_out_of_order(&self) -> bool {
+        self.offsets_with_done_flag
+            .front()
+            .is_some_and(|(first, _)| *first < self.consumed_out_of_order_to)
     }
 
     /// Buffers a fetched record. Returns the bytes that it takes of the budget.
     pub(super) fn add(&mut self, offset: u64, bytes: u32, raw: Bytes) -> usize {
         // An earlier record was already delivered.
-        if offset < self.next_fetch {
+        if offset < self.next_fetch_offset {
             return 0;
         }
-        self.next_fetch = offset + 1;
-        self.records += 1;
-        self.bytes += bytes as usize;
-        self.unfinished.push_back((offset, false));
+        self.next_fetch_offset = offset + 1;
+        self.unconsumed_records += 1;
+        self.unconsumed_bytes += bytes as usize;
+        self.offsets_with_done_flag.push_back((offset, false));
         self.lanes.add(BufferedRecord::new(offset, bytes, BufferedPayload::Raw(raw)));
         bytes as usize
     }
@@ -200,14 +207,14 @@ impl QueueBuffer {
     pub(super) fn deliver(
         &mut self,
         id: AssignmentId,
-        lane: LaneId,
+        lane: MessageGroupLaneId,
         record: BufferedRecord,
     ) -> UnverifiedRecord {
         let BufferedRecord { offset, bytes, payload, .. } = record;
         self.in_process += 1;
         self.delivered_to = self.delivered_to.max(offset + 1);
         UnverifiedRecord {
-            ticket: DeliveryTicket { id, offset, bytes, lane },
+            ticket: DeliveryTicket { assignment_id: id, offset, bytes, lane },
             payload,
             queue: Arc::clone(&self.assignment.queue),
             shard: self.assignment.place.shard,
@@ -218,38 +225,39 @@ impl QueueBuffer {
 
     /// Marks a record as consumed. Returns the bytes of the budget that become free.
     pub(super) fn finish(&mut self, offset: u64, bytes: u32) -> usize {
-        if self.unfinished.pop_front_if(|(first, _)| *first == offset).is_some() {
-            while self.unfinished.pop_front_if(|(_, done)| *done).is_some() {}
+        if self.offsets_with_done_flag.pop_front_if(|(first, _)| *first == offset).is_some() {
+            while self.offsets_with_done_flag.pop_front_if(|(_, done)| *done).is_some() {}
         } else {
-            let found = self.unfinished.binary_search_by_key(&offset, |(offset, _)| *offset);
+            let found =
+                self.offsets_with_done_flag.binary_search_by_key(&offset, |(offset, _)| *offset);
             // Otherwise, a seek has dropped the record.
             let Ok(at) = found else { return 0 };
-            self.unfinished[at].1 = true;
-            self.overtaken_to = self.overtaken_to.max(offset + 1);
-            if self.unfinished.len() >= self.records + CONSUMED_OFFSETS_MAX {
-                self.unfinished.retain(|(_, done)| !done);
+            self.offsets_with_done_flag[at].1 = true;
+            self.consumed_out_of_order_to = self.consumed_out_of_order_to.max(offset + 1);
+            if self.offsets_with_done_flag.len() >= self.unconsumed_records + CONSUMED_OFFSETS_MAX {
+                self.offsets_with_done_flag.retain(|(_, done)| !done);
             }
         }
         if !self.failed_attempts.is_empty() {
             self.failed_attempts.remove(&offset);
         }
-        self.records -= 1;
-        self.bytes -= bytes as usize;
+        self.unconsumed_records -= 1;
+        self.unconsumed_bytes -= bytes as usize;
         bytes as usize
     }
 
     /// Handles a response that could not be read. The broker must verify the next one. If it
     /// verified this one, the next fetch backs off.
     pub(super) fn handle_bad_response(&mut self) {
-        self.fetch_token = None;
+        self.in_flight_fetch_token = None;
         if std::mem::replace(&mut self.verify_on_broker, true) {
-            self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
+            self.fetch_backoff_until = Some(Instant::now() + REJECTED_BACKOFF);
         }
     }
 
     /// Takes the corrupt messages that are not reported yet.
     pub(super) fn take_corrupt(&mut self) -> Option<Missed> {
-        let offsets = std::mem::take(&mut self.corrupt);
+        let offsets = std::mem::take(&mut self.unreported_corrupt_offsets);
         (!offsets.is_empty()).then(|| self.missed(offsets, MissedCause::Damaged))
     }
 
@@ -259,17 +267,17 @@ impl QueueBuffer {
 
     /// Applies the queue's status and next offset from a fetch response. Returns whether the queue
     /// is fenced.
-    pub(super) fn apply_fetch_status(
+    pub(super) fn apply_status_and_check_fenced(
         &mut self,
         fetched: &FetchedQueue,
         missed: &mut Vec<Missed>,
     ) -> bool {
         self.is_unreadable = false;
-        let from = self.next_fetch;
+        let from = self.next_fetch_offset;
         match (fetched.status() != 0).then(|| Status::from_code(fetched.status())) {
             None => {
                 missed.extend(self.take_corrupt());
-                self.next_fetch = from.max(fetched.next_offset());
+                self.next_fetch_offset = from.max(fetched.next_offset());
             }
             Some(Status::OffsetOutOfRange) => {
                 missed.extend(self.take_corrupt());
@@ -279,44 +287,48 @@ impl QueueBuffer {
                 if to > from {
                     missed.push(self.missed(from..to, MissedCause::Expired));
                 } else if to == from {
-                    self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
+                    self.fetch_backoff_until = Some(Instant::now() + REJECTED_BACKOFF);
                 } else {
                     let queue = &self.assignment.queue;
                     tracing::warn!(%queue, from, to, "the queue is shorter than before");
                     self.delivered_to = self.delivered_to.min(to);
                     self.committed_to = self.committed_to.min(to);
                 }
-                self.next_fetch = to;
+                self.next_fetch_offset = to;
             }
             Some(Status::Corrupt) => {
                 let to = fetched.next_offset();
                 if to <= from {
-                    self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
-                } else if self.corrupt.end == from && !self.corrupt.is_empty() {
-                    self.corrupt.end = to;
+                    self.fetch_backoff_until = Some(Instant::now() + REJECTED_BACKOFF);
+                } else if self.unreported_corrupt_offsets.end == from
+                    && !self.unreported_corrupt_offsets.is_empty()
+                {
+                    self.unreported_corrupt_offsets.end = to;
                 } else {
                     missed.extend(self.take_corrupt());
-                    self.corrupt = from..to;
+                    self.unreported_corrupt_offsets = from..to;
                 }
-                self.next_fetch = from.max(to);
+                self.next_fetch_offset = from.max(to);
                 if to >= fetched.high_watermark() {
                     // These are the last messages, and the next response may take long.
                     missed.extend(self.take_corrupt());
                 }
             }
             Some(Status::Fenced | Status::UnknownMember) => return true,
-            Some(Status::NotReady) => self.blocked_until = Some(Instant::now() + MOVE_BACKOFF),
+            Some(Status::NotReady) => {
+                self.fetch_backoff_until = Some(Instant::now() + MOVE_BACKOFF)
+            }
             Some(Status::ReadFailed) => {
                 let queue = &self.assignment.queue;
                 let offset = from;
                 tracing::warn!(%queue, offset, "waiting: the broker cannot read or is repairing this message");
                 self.is_unreadable = true;
-                self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
+                self.fetch_backoff_until = Some(Instant::now() + REJECTED_BACKOFF);
             }
             Some(status) => {
                 let queue = &self.assignment.queue;
                 tracing::warn!(%queue, %status, "the broker refuses to read a queue");
-                self.blocked_until = Some(Instant::now() + REJECTED_BACKOFF);
+                self.fetch_backoff_until = Some(Instant::now() + REJECTED_BACKOFF);
             }
         }
         false

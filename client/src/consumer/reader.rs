@@ -15,7 +15,7 @@ use super::lease::SessionTimeout;
 use super::local_offsets::LocalOffsetStore;
 use super::polls::PollTracker;
 use super::queue_buffer::ConsumePosition;
-use super::running_calls::RunningCalls;
+use super::running_calls::RunningListenerCalls;
 use super::shutdown::ConsumerPhase;
 use super::slaves::SlaveReadHints;
 use crate::boxed::BoxFuture;
@@ -25,7 +25,7 @@ use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
-use crate::registration::RoleRegistration;
+use crate::registration::ProducerOrConsumerRegistration;
 use crate::registration::display_name;
 use crate::retry::RetryDeadline;
 use crate::route::RouteCache;
@@ -86,11 +86,11 @@ pub(crate) struct QueueConsumer {
     pub(super) buffer: FetchBuffer,
     pub(super) routes: Arc<RouteCache>,
     /// The runtime on which the consumer was built, and the connections that it drives.
-    pub(super) application: Handle,
+    pub(super) application_runtime: Handle,
     pub(super) rpc: BrokerRpc,
     /// The runtime and connections of the client's background thread, if the consumer is a member
     /// of a group.
-    pub(super) background: Handle,
+    pub(super) background_runtime: Handle,
     pub(super) background_rpc: BrokerRpc,
     pub(super) group_starts: GroupStartTracker,
     pub(super) client_name: String,
@@ -98,14 +98,14 @@ pub(crate) struct QueueConsumer {
     pub(super) member: MemberId,
     pub(super) phase: watch::Sender<ConsumerPhase>,
     /// The records of listener calls that are closing this consumer.
-    pub(super) closing_records: AtomicUsize,
+    pub(super) records_of_closing_calls: AtomicUsize,
     pub(super) polls: PollTracker,
     /// When whole topics were assigned. A queue that is acquired later is read from this moment on.
     pub(super) topics_assigned_at: OnceLock<Instant>,
-    pub(super) running_calls: RunningCalls,
+    pub(super) running_calls: RunningListenerCalls,
     pub(super) slaves: SlaveReadHints,
     /// The registration that makes the consumer visible to operators.
-    role: Mutex<Option<RoleRegistration>>,
+    role_registration: Mutex<Option<ProducerOrConsumerRegistration>>,
     /// The consumer could not start, or its shutdown took too long.
     has_failed: AtomicBool,
     /// The group's maximum number of delivery attempts, as a broker last reported.
@@ -113,7 +113,7 @@ pub(crate) struct QueueConsumer {
     /// Sessions of the member, by broker.
     sessions: Mutex<HashMap<Arc<str>, MemberSession>>,
     /// Wake the fetch loops, by shard.
-    fetchers: Mutex<HashMap<BrokerShardKey, Arc<Notify>>>,
+    fetch_wakers: Mutex<HashMap<BrokerShardKey, Arc<Notify>>>,
     /// `None` when the consumer has ended.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
@@ -122,7 +122,7 @@ pub(crate) struct QueueConsumer {
 #[derive(Clone)]
 pub(super) struct MemberSession {
     pub(super) heartbeat_now: Arc<Notify>,
-    pub(super) shards: u16,
+    pub(super) broker_shard_count: u16,
 }
 
 impl QueueConsumer {
@@ -136,7 +136,7 @@ impl QueueConsumer {
         let mut background = Handle::current();
         let mut background_rpc = rpc.clone();
         if !settings.subscriptions.is_empty() {
-            let thread = rpc.pool.background()?;
+            let thread = rpc.pool.background_context()?;
             background = thread.runtime;
             background_rpc.pool = thread.pool;
         }
@@ -146,27 +146,27 @@ impl QueueConsumer {
                 settings.from,
                 background_rpc.clone(),
             ),
-            running_calls: RunningCalls::new(settings.concurrency),
+            running_calls: RunningListenerCalls::new(settings.concurrency),
             slaves: SlaveReadHints::default(),
-            role: Mutex::default(),
+            role_registration: Mutex::default(),
             has_failed: AtomicBool::new(false),
             settings,
             buffer: feed,
             routes: client.inner.routes(),
-            application: Handle::current(),
+            application_runtime: Handle::current(),
             rpc,
-            background,
+            background_runtime: background,
             background_rpc,
             trace: client.inner.trace().cloned(),
             client_name: display_name(client.inner.name()),
             member: MemberId::new(high, low),
             phase: watch::Sender::new(ConsumerPhase::Running),
-            closing_records: AtomicUsize::new(0),
+            records_of_closing_calls: AtomicUsize::new(0),
             polls: PollTracker::default(),
             topics_assigned_at: OnceLock::new(),
             max_attempts: AtomicU32::new(u32::from(ATTEMPTS_MAX_DEFAULT)),
             sessions: Mutex::default(),
-            fetchers: Mutex::default(),
+            fetch_wakers: Mutex::default(),
             tasks: Mutex::new(Some(JoinSet::new())),
         });
         client.inner.close_on_shutdown(&reader);
@@ -179,11 +179,11 @@ impl QueueConsumer {
     /// Registers the consumer's topics and filters, so that operators can see them.
     pub(super) fn register_role<'a>(&self, topics: impl Iterator<Item = (&'a str, &'a Filter)>) {
         let role = self.rpc.pool.registrations.register_consumer(&self.settings.group, topics);
-        *self.role.lock().expect("nothing panics with it locked") = Some(role);
+        *self.role_registration.lock().expect("nothing panics with it locked") = Some(role);
     }
 
     pub(super) fn unregister_role(&self) {
-        self.role.lock().expect("nothing panics with it locked").take();
+        self.role_registration.lock().expect("nothing panics with it locked").take();
     }
 
     pub(super) fn sessions(&self) -> MutexGuard<'_, HashMap<Arc<str>, MemberSession>> {
@@ -213,7 +213,7 @@ impl QueueConsumer {
 
     /// Runs a background task that ends with the consumer.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_on(&self.background, task);
+        self.spawn_on(&self.background_runtime, task);
     }
 
     pub(super) fn spawn_on(
@@ -240,13 +240,13 @@ impl QueueConsumer {
         Box::pin(async move {
             let broker = Arc::clone(&assignment.place.broker);
             let connection = self.background_rpc.control_connection(&broker).await?;
-            self.sync_incarnation(&broker, &connection).await?;
-            let incarnation = connection.instance();
+            self.adjust_positions_after_restart(&broker, &connection).await?;
+            let incarnation = connection.server_incarnation();
             if let Some(local) = &self.settings.local_offsets {
-                let start = self.local_start_position(local, &assignment).await?;
+                let start = self.broadcast_start_position(local, &assignment).await?;
                 return self.start_fetching(assignment, incarnation, start, Some(start));
             }
-            let (start, mut committed) = self.start_position(&assignment).await?;
+            let (start, mut committed) = self.start_and_committed_position(&assignment).await?;
             // Commits the start offset, so that it stays even if nothing is ever consumed. The user
             // of a pull consumer decides about commits.
             if committed.is_none() && self.settings.commit_interval.is_some() {
@@ -290,14 +290,14 @@ impl QueueConsumer {
 
     /// Returns what wakes the fetch loop of a shard. Starts the loop if necessary.
     pub(super) fn fetch_waker(self: &Arc<Self>, place: &BrokerShard) -> Arc<Notify> {
-        let mut fetchers = self.fetchers.lock().expect("nothing panics with it locked");
+        let mut fetchers = self.fetch_wakers.lock().expect("nothing panics with it locked");
         let key = (Arc::clone(&place.broker), place.shard);
         let begin = || {
             let wake = Arc::new(Notify::new());
             let reader = Arc::clone(self);
             let (broker, shard) = key.clone();
             let fetching = fetch::run_fetch_loop(reader, broker, shard, Arc::clone(&wake));
-            self.spawn_on(&self.application, fetching);
+            self.spawn_on(&self.application_runtime, fetching);
             wake
         };
         Arc::clone(fetchers.entry(key.clone()).or_insert_with(begin))
@@ -314,12 +314,12 @@ impl QueueConsumer {
             until = deadline::after(Duration::MAX);
         }
         if self.settings.commit_interval.is_none()
-            && let Some(poll) = feed.uncommitted_poll(id)
+            && let Some(poll) = feed.uncommitted_poll_number(id)
         {
-            feed.wait_until(until, || feed.uncommitted_poll(id) != Some(poll)).await;
+            feed.wait_until(until, || feed.uncommitted_poll_number(id) != Some(poll)).await;
         }
         let is_committed = || !self.settings.commit_before_release || feed.is_committed(id);
-        feed.wait_until(until, || feed.is_idle(Some(id)) && is_committed()).await;
+        feed.wait_until(until, || feed.has_no_record_in_process(Some(id)) && is_committed()).await;
         self.commit_and_drop(id).await;
     }
 
@@ -334,7 +334,7 @@ impl QueueConsumer {
 
     /// Commits changed positions, of one queue or of all.
     pub(super) async fn commit(&self, only: Option<AssignmentId>) -> Result<()> {
-        self.commit_positions(self.buffer.uncommitted(only)).await
+        self.commit_positions(self.buffer.uncommitted_positions(only)).await
     }
 
     /// Commits all queues, and retries within the request timeout while a broker cannot accept the
@@ -391,8 +391,8 @@ impl QueueConsumer {
         let Some(first) = commits.first() else { return Ok(Vec::new()) };
         let broker = Arc::clone(&first.assignment.place.broker);
         let connection = self.background_rpc.control_connection(&broker).await?;
-        self.sync_incarnation(&broker, &connection).await?;
-        let incarnation = connection.instance();
+        self.adjust_positions_after_restart(&broker, &connection).await?;
+        let incarnation = connection.server_incarnation();
         // If the broker has lost messages of a queue, the queue is held again, with another
         // position.
         commits.retain(|commit| {

@@ -19,16 +19,16 @@ impl QueueConsumer {
                     let before = std::mem::replace(&mut epoch, *changes.borrow_and_update());
                     self.routes.changed_since(before).iter().any(|route| route.has_moves())
                 }
-                () = self.buffer.maybe_moved.notified() => true,
+                () = self.buffer.queue_maybe_moved.notified() => true,
             };
-            while is_due && let Err(error) = self.relocate().await {
+            while is_due && let Err(error) = self.relocate_moved_queues().await {
                 tracing::debug!(%error, "cannot follow a queue to its new broker yet");
                 tokio::time::sleep(4 * MOVE_BACKOFF).await;
             }
         }
     }
 
-    async fn relocate(self: &Arc<Self>) -> Result<()> {
+    async fn relocate_moved_queues(self: &Arc<Self>) -> Result<()> {
         let mut all = self.buffer.assignments();
         all.retain(|(_, assignment)| self.routes.moved_queue(&assignment.queue).is_some());
         let moving = all.into_iter().map(async |(id, assignment)| {
@@ -40,7 +40,7 @@ impl QueueConsumer {
             }
             let assignment = self.manual_assignment(&assignment.queue, &assignment.filter).await?;
             let connection = self.rpc.control_connection(&assignment.place.broker).await?;
-            self.sync_incarnation(&assignment.place.broker, &connection).await?;
+            self.adjust_positions_after_restart(&assignment.place.broker, &connection).await?;
             let fetcher = self.fetch_waker(&assignment.place);
             self.buffer.relocate(id, assignment, fetcher);
             Ok(())

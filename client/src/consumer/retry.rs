@@ -77,8 +77,8 @@ impl QueueConsumer {
     async fn return_message(&self, failed: FailedDelivery) {
         let ticket = failed.ticket;
         // The queue was dropped meanwhile. Its next owner gets the message.
-        let Some(assignment) = self.buffer.assignment(ticket.id) else {
-            return self.buffer.abandon(ticket);
+        let Some(assignment) = self.buffer.assignment(ticket.assignment_id) else {
+            return self.buffer.abandon_delivery(ticket);
         };
         let queue = &assignment.queue;
         let error = match self.send_back_with_retry(&assignment, &failed).await {
@@ -88,12 +88,12 @@ impl QueueConsumer {
                     let error = &failed.error;
                     tracing::warn!(%queue, offset, error, "a message became a dead letter");
                 }
-                return self.buffer.finish(ticket);
+                return self.buffer.finish_delivery(ticket);
             }
             Err(error) if error.kind() == ErrorKind::Fenced => {
                 // In this order, so that nothing more of the queue is delivered in between.
-                self.handle_fenced(ticket.id, &assignment.place);
-                return self.buffer.abandon(ticket);
+                self.handle_fenced(ticket.assignment_id, &assignment.place);
+                return self.buffer.abandon_delivery(ticket);
             }
             Err(error) => error,
         };
@@ -134,7 +134,7 @@ impl QueueConsumer {
         let BrokerShard { broker, shard, .. } = &assignment.place;
         let key = ConnectionKey::broker(broker, *shard, ConnectionPurpose::Produce);
         let connection = self.background_rpc.pool.get(&key).await?;
-        self.sync_incarnation(broker, &connection).await?;
+        self.adjust_positions_after_restart(broker, &connection).await?;
         let request = RequestHeader::new(Opcode::RetryLater, SEND_BACK).shard(*shard);
         let args = RetryLaterArgs {
             group: assignment.group_id,
@@ -142,7 +142,7 @@ impl QueueConsumer {
             member_low: self.member.low(),
             generation: assignment.generation,
             topic: assignment.topic_id,
-            queue: assignment.queue.number(),
+            queue: assignment.queue.number_on_host(),
             offset: failed.ticket.offset,
             attempts: u16::try_from(failed.attempts()).unwrap_or(u16::MAX),
             delay_ms: 0,
@@ -183,7 +183,7 @@ fn build_retry_record(
                 last_error: Some(truncate_error(&failed.error)),
                 ..MessageSpec::default()
             };
-            RecordBuilder::new().append(&mut records, topic_id, queue.number(), &spec)?;
+            RecordBuilder::new().append(&mut records, topic_id, queue.number_on_host(), &spec)?;
         }
     }
     Ok(records.into())
@@ -225,7 +225,7 @@ impl SendBackContent<'_> {
 
 /// Returns a message to its broker, at which the group has this id. Returns whether it is a dead
 /// letter now.
-pub(super) async fn return_record(
+pub(super) async fn send_back_to_broker(
     rpc: &BrokerRpc,
     at: QueueLocation,
     group: u32,
@@ -242,7 +242,14 @@ pub(super) async fn return_record(
         }
         SendBackContent::Copy { message, attempts, offset, .. } => {
             let source_offset = offset.unwrap_or(wire::NO_OFFSET);
-            let built = append_copy(&mut records, topic, queue, source_offset, message, error);
+            let built = append_retry_record_of_copy(
+                &mut records,
+                topic,
+                queue,
+                source_offset,
+                message,
+                error,
+            );
             (built, offset.unwrap_or(0), attempts)
         }
     };
@@ -254,7 +261,7 @@ pub(super) async fn return_record(
     let args = RetryLaterArgs {
         group,
         topic,
-        queue: queue.number(),
+        queue: queue.number_on_host(),
         offset,
         attempts,
         delay_ms,
@@ -298,13 +305,13 @@ fn append_retry_record(
     record.with_spec(|spec| {
         let spec =
             MessageSpec { origin: Some(origin), last_error: Some(truncate_error(error)), ..spec };
-        RecordBuilder::new().append(records, topic_id, queue.number(), &spec)
+        RecordBuilder::new().append(records, topic_id, queue.number_on_host(), &spec)
     })?;
     Ok(())
 }
 
 /// Builds the record of a copy that is sent back instead of the message at this queue and offset.
-fn append_copy(
+fn append_retry_record_of_copy(
     records: &mut Vec<u8>,
     topic_id: u32,
     queue: &Queue,
@@ -318,7 +325,7 @@ fn append_copy(
     message.with_spec(id.0, born_ms, Flush::Sync, |spec| {
         let spec =
             MessageSpec { origin, last_error: Some(truncate_error(error)), deliver_ms: 0, ..*spec };
-        RecordBuilder::new().append(records, topic_id, queue.number(), &spec)
+        RecordBuilder::new().append(records, topic_id, queue.number_on_host(), &spec)
     })?;
     Ok(())
 }

@@ -10,25 +10,25 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Tracks each worker's current listener call, to find the one that has run longest.
-pub(super) struct RunningCalls {
-    workers: Box<[WorkerSlot]>,
+pub(super) struct RunningListenerCalls {
+    workers: Box<[WorkerCurrentCall]>,
     /// Each worker's call counter at the last check, and when that call was first seen.
-    seen: Mutex<Vec<(u64, Instant)>>,
+    call_first_seen_by_worker: Mutex<Vec<(u64, Instant)>>,
 }
 
 /// One worker's current call. It has its own cache line, because each worker writes for each
 /// message.
 #[derive(Default)]
 #[repr(align(64))]
-struct WorkerSlot {
+struct WorkerCurrentCall {
     /// Grows when a call begins and when it ends: odd during a call.
-    calls: AtomicU64,
+    call_start_and_end_count: AtomicU64,
     assignment_id: AtomicU64,
     offset: AtomicU64,
 }
 
 /// Marks a listener call as running until it is dropped.
-pub(super) struct RunningCallGuard<'a>(&'a WorkerSlot);
+pub(super) struct RunningCallGuard<'a>(&'a WorkerCurrentCall);
 
 impl Drop for RunningCallGuard<'_> {
     fn drop(&mut self) {
@@ -36,35 +36,43 @@ impl Drop for RunningCallGuard<'_> {
     }
 }
 
-impl WorkerSlot {
+impl WorkerCurrentCall {
     /// Only the worker itself writes its counter, so no atomic increment is needed.
     fn mark_call_start_or_end(&self) {
-        self.calls.store(self.calls.load(Ordering::Relaxed) + 1, Ordering::Release);
+        self.call_start_and_end_count
+            .store(self.call_start_and_end_count.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 }
 
-impl RunningCalls {
-    pub(super) fn new(workers: usize) -> RunningCalls {
+impl RunningListenerCalls {
+    pub(super) fn new(workers: usize) -> RunningListenerCalls {
         let seen = Mutex::new(vec![(0, Instant::now()); workers]);
-        RunningCalls { workers: (0..workers).map(|_| WorkerSlot::default()).collect(), seen }
+        RunningListenerCalls {
+            workers: (0..workers).map(|_| WorkerCurrentCall::default()).collect(),
+            call_first_seen_by_worker: seen,
+        }
     }
 
     /// Records that a worker begins a listener call.
     pub(super) fn begin(&self, worker: usize, ticket: &DeliveryTicket) -> RunningCallGuard<'_> {
         let worker = &self.workers[worker];
-        worker.assignment_id.store(ticket.id, Ordering::Relaxed);
+        worker.assignment_id.store(ticket.assignment_id, Ordering::Relaxed);
         worker.offset.store(ticket.offset, Ordering::Relaxed);
         worker.mark_call_start_or_end();
         RunningCallGuard(worker)
     }
 
-    /// Returns the longest call among those whose queue `find` finds, with the message's offset.
-    pub(super) fn longest<T>(&self, find: impl Fn(u64) -> Option<T>) -> Option<(T, u64, Duration)> {
+    /// Returns the longest call among those whose queue `find_queue` finds, with the message's offset.
+    pub(super) fn longest_running_call<T>(
+        &self,
+        find_queue: impl Fn(u64) -> Option<T>,
+    ) -> Option<(T, u64, Duration)> {
         let now = Instant::now();
-        let mut seen = self.seen.lock().expect("nothing panics with it locked");
+        let mut seen =
+            self.call_first_seen_by_worker.lock().expect("nothing panics with it locked");
         let mut longest: Option<(T, u64, Duration)> = None;
         for (worker, (call, since)) in self.workers.iter().zip(&mut *seen) {
-            let calls = worker.calls.load(Ordering::Acquire);
+            let calls = worker.call_start_and_end_count.load(Ordering::Acquire);
             if calls % 2 == 0 || calls != *call {
                 (*call, *since) = (calls, now);
                 continue;
@@ -73,7 +81,7 @@ impl RunningCalls {
             let offset = worker.offset.load(Ordering::Relaxed);
             let elapsed = now - *since;
             if longest.as_ref().is_none_or(|(.., longest)| *longest < elapsed)
-                && let Some(queue) = find(assignment_id)
+                && let Some(queue) = find_queue(assignment_id)
             {
                 longest = Some((queue, offset, elapsed));
             }
@@ -88,9 +96,11 @@ mod tests {
 
     #[test]
     fn the_longest_call_is_reported_from_the_second_check_on() {
-        let running = RunningCalls::new(3);
-        let ticket = |id, offset| DeliveryTicket { id, offset, bytes: 0, lane: 0 };
-        let longest = || running.longest(|id| (id != 9).then_some(id)).map(|(id, at, _)| (id, at));
+        let running = RunningListenerCalls::new(3);
+        let ticket = |id, offset| DeliveryTicket { assignment_id: id, offset, bytes: 0, lane: 0 };
+        let longest = || {
+            running.longest_running_call(|id| (id != 9).then_some(id)).map(|(id, at, _)| (id, at))
+        };
         let first = running.begin(1, &ticket(4, 100));
         assert_eq!(longest(), None);
         let _second = running.begin(0, &ticket(5, 200));

@@ -36,7 +36,7 @@ const CLOSE: &str = "close consumer";
 pub(super) enum ConsumerPhase {
     Running,
     /// The consumer drains until this time, and waits to be closed.
-    Draining(Instant),
+    DrainingUntil(Instant),
     Closing {
         drain_until: Instant,
         until: Instant,
@@ -48,16 +48,16 @@ pub(super) enum ConsumerPhase {
 
 impl QueueConsumer {
     /// Starts the tasks that last as long as the consumer, and the one that shuts it down.
-    pub(super) fn supervise(self: &Arc<Self>, workers: ListenerWorkers) {
+    pub(super) fn spawn_lifecycle_tasks(self: &Arc<Self>, workers: ListenerWorkers) {
         let span = tracing::info_span!("consumer", group = self.settings.group);
         if let Some(interval) = self.settings.commit_interval {
             self.spawn(Arc::clone(self).run_auto_commit(interval).instrument(span.clone()));
         }
         // Heartbeats must not keep the queues after the application's runtime has ended.
         let reader = Arc::clone(self);
-        let stopping = DropGuard::new(move || reader.stop());
+        let stopping = DropGuard::new(move || reader.close_in_background());
         let reader = Arc::clone(self);
-        self.spawn_on(&self.application, async move {
+        self.spawn_on(&self.application_runtime, async move {
             let _stopping = stopping;
             reader.follow_moves().await;
         });
@@ -71,7 +71,7 @@ impl QueueConsumer {
             let _cancelled = cancelled;
             reader.run_shutdown(workers).await;
         };
-        self.background.spawn(ending.instrument(span));
+        self.background_runtime.spawn(ending.instrument(span));
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -107,21 +107,20 @@ impl QueueConsumer {
 
     /// Stops fetching. Returns the deadline for draining, which the first caller sets.
     fn begin_draining(&self, until: Instant) -> Instant {
-        self.buffer.stop();
+        self.buffer.begin_draining_all_queues();
         self.advance_phase(|phase| {
-            matches!(phase, ConsumerPhase::Running).then_some(ConsumerPhase::Draining(until))
+            matches!(phase, ConsumerPhase::Running).then_some(ConsumerPhase::DrainingUntil(until))
         });
         // A poll may wait for records.
-        self.buffer.ready.notify_one();
-        if let ConsumerPhase::Draining(first) = *self.phase.borrow() { first } else { until }
+        self.buffer.records_ready.notify_one();
+        if let ConsumerPhase::DrainingUntil(first) = *self.phase.borrow() { first } else { until }
     }
 
     fn begin_closing(&self, drain_until: Instant, until: Instant) {
         let closing = ConsumerPhase::Closing { drain_until, until, is_provisional: false };
         self.advance_phase(|phase| match phase {
-            ConsumerPhase::Draining(_) | ConsumerPhase::Closing { is_provisional: true, .. } => {
-                Some(closing)
-            }
+            ConsumerPhase::DrainingUntil(_)
+            | ConsumerPhase::Closing { is_provisional: true, .. } => Some(closing),
             _ => None,
         });
     }
@@ -134,7 +133,7 @@ impl QueueConsumer {
     }
 
     /// Closes a dropped consumer in the background. A shutdown that has begun keeps its timeout.
-    pub(super) fn stop(&self) {
+    pub(super) fn close_in_background(&self) {
         let own = drain_deadline(DROP_TIMEOUT);
         let reserve = deadline::after(DROP_TIMEOUT) - own;
         let drain_until = self.begin_draining(own);
@@ -142,11 +141,11 @@ impl QueueConsumer {
     }
 
     /// Like `stop`, but running calls get the timeout of a shutdown that follows.
-    pub(super) fn stop_provisionally(&self) {
+    pub(super) fn close_with_provisional_timeout(&self) {
         if !self.is_running() {
-            return self.stop();
+            return self.close_in_background();
         }
-        self.buffer.stop();
+        self.buffer.begin_draining_all_queues();
         let until = deadline::after(DROP_TIMEOUT);
         let closing = ConsumerPhase::Closing {
             drain_until: drain_deadline(DROP_TIMEOUT),
@@ -163,7 +162,7 @@ impl QueueConsumer {
             let calls_until = self
                 .begin_draining(drain_deadline(close_timeout))
                 .min(drain_deadline(close_timeout));
-            if listener::current_call_records(self) > 0 {
+            if listener::current_call_record_count(self) > 0 {
                 let is_drained = self.wait_drained(calls_until).await;
                 let committed = self.commit_on_close(until, false).await;
                 // The consumer commits again and leaves when the caller has returned.
@@ -179,12 +178,13 @@ impl QueueConsumer {
     /// Returns whether the consumer was drained in time. A listener waits neither for itself nor
     /// for others that wait here.
     async fn wait_drained(&self, until: Instant) -> bool {
-        let own = listener::current_call_records(self);
-        self.closing_records.fetch_add(own, Ordering::Relaxed);
+        let own = listener::current_call_record_count(self);
+        self.records_of_closing_calls.fetch_add(own, Ordering::Relaxed);
         let _counted =
-            DropGuard::new(|| _ = self.closing_records.fetch_sub(own, Ordering::Relaxed));
+            DropGuard::new(|| _ = self.records_of_closing_calls.fetch_sub(own, Ordering::Relaxed));
         let is_drained = || {
-            let excused = if own > 0 { self.closing_records.load(Ordering::Relaxed) } else { 0 };
+            let excused =
+                if own > 0 { self.records_of_closing_calls.load(Ordering::Relaxed) } else { 0 };
             self.buffer.is_drained(None, excused, until)
         };
         let is_drained = self.buffer.wait_until(until, is_drained).await;
@@ -192,11 +192,11 @@ impl QueueConsumer {
             return is_drained;
         }
         self.buffer.stop_delivering(None);
-        self.buffer.wait_until(until, || self.buffer.is_idle(None)).await
+        self.buffer.wait_until(until, || self.buffer.has_no_record_in_process(None)).await
     }
 
     /// Returns the deadlines for draining and for closing, once the consumer is to close.
-    async fn wait_closing(&self) -> (Instant, Instant) {
+    async fn wait_for_close_deadlines(&self) -> (Instant, Instant) {
         let closing = || {
             self.wait_phase(|phase| match phase {
                 ConsumerPhase::Closing { drain_until, until, .. } => Some((*drain_until, *until)),
@@ -210,14 +210,14 @@ impl QueueConsumer {
         tokio::select! {
             _ = closing() => {}
             // The shutdown was cancelled between its stages.
-            () = abandoned => self.stop(),
+            () = abandoned => self.close_in_background(),
         }
         closing().await
     }
 
     async fn run_shutdown(&self, mut workers: ListenerWorkers) {
         let (is_idle, until) = loop {
-            let (drain_until, until) = self.wait_closing().await;
+            let (drain_until, until) = self.wait_for_close_deadlines().await;
             let replaced = self.wait_phase(move |phase| match phase {
                 ConsumerPhase::Closing { until: current, .. } if *current == until => None,
                 _ => Some(()),
@@ -242,7 +242,7 @@ impl QueueConsumer {
             // The workers own the listener, and with it whatever the listener holds.
             let _ = timeout_at(until.into(), workers.join()).await;
             committed
-                .and(self.check_gaps())
+                .and(self.check_message_groups_caught_up())
                 .and(self.polls.check_uninterrupted(&self.settings.group))
         } else {
             Err(self.unfinished_error())
@@ -253,7 +253,7 @@ impl QueueConsumer {
         self.mark_closed(result);
         if keeps_queues {
             let last = deadline::after(SESSION_TIMEOUT_MAX);
-            while self.buffer.has_leased_calls()
+            while self.buffer.has_listener_calls_under_lease()
                 && Instant::now() < last
                 && timeout(LEASE_CHECK_INTERVAL, workers.join()).await.is_err()
             {}
@@ -265,16 +265,16 @@ impl QueueConsumer {
     /// What must be committed before the consumer ends.
     fn final_commits(&self) -> Vec<OffsetCommit> {
         match self.settings.commit_interval {
-            Some(_) => self.buffer.uncommitted(None),
+            Some(_) => self.buffer.uncommitted_positions(None),
             None => self.buffer.pending_commits(),
         }
     }
 
-    /// Commits, and then leaves the group if `leaves` is set. A broker that is offline delays only
+    /// Commits, and then leaves the group if `leaves_group` is set. A broker that is offline delays only
     /// its own queues.
-    async fn commit_on_close(&self, until: Instant, leaves: bool) -> Result<()> {
+    async fn commit_on_close(&self, until: Instant, leaves_group: bool) -> Result<()> {
         let mut sessions = std::collections::HashMap::new();
-        if leaves {
+        if leaves_group {
             self.abort_tasks();
             sessions = std::mem::take(&mut *self.sessions());
         }
@@ -285,7 +285,9 @@ impl QueueConsumer {
             let committed = timeout_at(until.into(), self.commit_until_done(broker, until)).await;
             if let Some(session) = sessions.get(broker) {
                 // Otherwise the broker removes the member after its session timeout.
-                let _ = timeout_at(until.into(), self.leave_group(broker, session.shards)).await;
+                let _ =
+                    timeout_at(until.into(), self.leave_group(broker, session.broker_shard_count))
+                        .await;
             }
             committed
                 .unwrap_or_else(|_| Err(self.timeout_error("offsets were not committed in time")))
@@ -318,10 +320,14 @@ impl QueueConsumer {
         }
     }
 
-    fn check_gaps(&self) -> Result<()> {
+    fn check_message_groups_caught_up(&self) -> Result<()> {
         let text = "a message group did not catch up in time, so consumed messages of other \
                     message groups will be redelivered";
-        if self.buffer.has_gaps() { Err(self.timeout_error(text)) } else { Ok(()) }
+        if self.buffer.has_gaps_in_orderly_queues() {
+            Err(self.timeout_error(text))
+        } else {
+            Ok(())
+        }
     }
 
     fn unfinished_error(&self) -> Error {
@@ -341,12 +347,12 @@ impl Closeable for QueueConsumer {
         Box::pin(async move {
             self.advance_phase(|phase| match phase {
                 ConsumerPhase::Closing { is_provisional: true, .. } => {
-                    Some(ConsumerPhase::Draining(until))
+                    Some(ConsumerPhase::DrainingUntil(until))
                 }
                 _ => None,
             });
             self.begin_draining(until);
-            self.polls.interrupt_own(&self.buffer);
+            self.polls.abandon_poll_of_current_task(&self.buffer);
             tokio::select! {
                 _ = self.wait_drained(until) => {}
                 // Calls that an earlier close cancelled never finish.

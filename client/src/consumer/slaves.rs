@@ -35,9 +35,9 @@ pub(super) struct SlaveReadHints(Mutex<HashMap<BrokerShardKey, SlaveReadHint>>);
 #[derive(Default)]
 struct SlaveReadHint {
     /// The slave to fetch from next.
-    suggested: Option<u32>,
+    suggested_slave: Option<u32>,
     /// The epoch that the master writes.
-    epoch: u32,
+    master_epoch: u32,
 }
 
 impl SlaveReadHints {
@@ -47,8 +47,9 @@ impl SlaveReadHints {
 
     /// Whether a slave's response has the epoch of the last known master. Older slaves do not
     /// report their epoch.
-    fn matches_epoch(&self, broker: &Arc<str>, shard: u16, epoch: u32) -> bool {
-        let known = self.lock().get(&(Arc::clone(broker), shard)).map_or(0, |hint| hint.epoch);
+    fn matches_master_epoch(&self, broker: &Arc<str>, shard: u16, epoch: u32) -> bool {
+        let known =
+            self.lock().get(&(Arc::clone(broker), shard)).map_or(0, |hint| hint.master_epoch);
         epoch == 0 || epoch == known
     }
 }
@@ -72,41 +73,42 @@ impl QueueConsumer {
         let slave = table.slave();
         let epoch = table.epoch();
         let shard_key = (Arc::clone(broker), shard);
-        self.slaves.lock().entry(shard_key.clone()).or_default().epoch = epoch;
+        self.slaves.lock().entry(shard_key.clone()).or_default().master_epoch = epoch;
         if slave == 0 {
             return;
         }
         if !self.rpc.pool.slaves_of(broker).contains(&slave) {
             // Triggers a lookup of addresses, so that the next suggestion can be followed.
-            return self.rpc.pool.not_found.notify_one();
+            return self.rpc.pool.broker_not_at_address.notify_one();
         }
-        let before = self.slaves.lock().entry(shard_key).or_default().suggested.replace(slave);
+        let before =
+            self.slaves.lock().entry(shard_key).or_default().suggested_slave.replace(slave);
         if before != Some(slave) {
             tracing::debug!(%broker, shard, slave, "old messages are read from a slave");
         }
     }
 
     /// Finds out where to fetch: at the suggested slave, at the master, or at any slave.
-    pub(super) async fn choose_replica(
+    pub(super) async fn choose_master_or_fetch_slave(
         &self,
         broker: &Arc<str>,
         shard: u16,
         plan: &FetchPlan,
     ) -> Result<FetchSource> {
         let shard_key = (Arc::clone(broker), shard);
-        let suggested = self.slaves.lock().get(&shard_key).and_then(|hint| hint.suggested);
+        let suggested = self.slaves.lock().get(&shard_key).and_then(|hint| hint.suggested_slave);
         if let Some(slave) = suggested {
             let response = self.fetch_from_slave(broker, slave, shard, plan, Duration::ZERO).await;
             if let Some(response) = response.filter(|response| !response.records().is_empty()) {
                 return Ok(FetchSource::SlaveResponse(response));
             }
-            self.slaves.lock().entry(shard_key).or_default().suggested = None;
+            self.slaves.lock().entry(shard_key).or_default().suggested_slave = None;
         }
         let key = ConnectionKey::broker(broker, shard, ConnectionPurpose::Fetch);
         let is_connected = self.rpc.pool.connected(&key).is_some();
         let connecting = async {
             let connection = self.rpc.pool.get(&key).await?;
-            self.sync_incarnation(broker, &connection).await?;
+            self.adjust_positions_after_restart(broker, &connection).await?;
             Ok(FetchSource::Master(connection))
         };
         if is_connected {
@@ -136,14 +138,14 @@ impl QueueConsumer {
     /// slave can be behind, so that is not enough for an orderly listener.
     pub(super) async fn renew_leases_at_slaves(self: Arc<Self>, broker: Arc<str>) {
         let mut by_shard: HashMap<u16, Vec<(AssignmentId, QueueAssignment)>> = HashMap::new();
-        for (id, assignment, revoked) in self.buffer.assignments_on(&broker) {
+        for (id, assignment, revoked) in self.buffer.assignments_with_revoked_flag(&broker) {
             if !revoked && assignment.lease.is_some() && !self.buffer.orderly {
                 by_shard.entry(assignment.place.shard).or_default().push((id, assignment));
             }
         }
         let slaves = self.rpc.pool.slaves_of(&broker);
         if slaves.is_empty() && !by_shard.is_empty() {
-            self.rpc.pool.not_found.notify_one();
+            self.rpc.pool.broker_not_at_address.notify_one();
         }
         let mut renewals = Vec::new();
         for slave in slaves {
@@ -168,7 +170,9 @@ impl QueueConsumer {
         let key = ConnectionKey::slave(&place.broker, slave, place.shard);
         let connection = self.background_rpc.pool.get(&key).await?;
         let request = RequestHeader::new(Opcode::QueryOffsets, operation).shard(place.shard);
-        let refs = queues.iter().map(|(_, it)| wire::QueueRef::new(it.topic_id, it.queue.number()));
+        let refs = queues
+            .iter()
+            .map(|(_, it)| wire::QueueRef::new(it.topic_id, it.queue.number_on_host()));
         let refs: Vec<_> = refs.collect();
         let renewed = self.settings.session_timeout.lease(Instant::now());
         let pending = connection.call(request, self.background_rpc.timeout, |fbb| {
@@ -196,7 +200,7 @@ impl QueueConsumer {
         let slaves = self.rpc.pool.slaves_of(broker);
         if slaves.is_empty() {
             // The name servers may know slaves.
-            self.rpc.pool.not_found.notify_one();
+            self.rpc.pool.broker_not_at_address.notify_one();
         }
         for slave in slaves {
             if let Some(response) =
@@ -228,7 +232,7 @@ impl QueueConsumer {
                 let status = Status::from_code(queue.status());
                 matches!(status, Status::Ok | Status::Fenced | Status::OffsetOutOfRange)
             });
-            let same_epoch = self.slaves.matches_epoch(broker, shard, table.epoch());
+            let same_epoch = self.slaves.matches_master_epoch(broker, shard, table.epoch());
             Result::Ok((is_usable && same_epoch).then_some(response))
         };
         fetch.await.unwrap_or_else(|error: Error| {

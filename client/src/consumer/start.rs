@@ -22,18 +22,18 @@ use std::sync::Arc;
 impl QueueConsumer {
     /// Starts the group in its topics. If it starts at the last message, it gets every message from
     /// now on.
-    pub(super) async fn start_group(&self) -> Result<()> {
+    pub(super) async fn record_group_start_offsets(&self) -> Result<()> {
         let Some(local) = &self.settings.local_offsets else {
             let topics = self.settings.subscriptions.iter().map(|subscription| &subscription.topic);
             let topics = topics.filter(|topic| !self.is_retry_topic(topic));
-            return self.group_starts.start_on_all(&self.routes, topics).await;
+            return self.group_starts.record_start_on_all_brokers(&self.routes, topics).await;
         };
-        let brokers = self.brokers();
+        let brokers = self.subscribed_brokers();
         let mut starts = Vec::new();
         let mut finding = Vec::new();
         for broker in &brokers {
             for TopicSubscription { topic, .. } in &self.settings.subscriptions {
-                finding.push(self.local_start_offsets(local, &broker.broker, topic));
+                finding.push(self.broadcast_start_offsets(local, &broker.broker, topic));
             }
         }
         let found = join_with_grace(finding, STRAGGLER_TIMEOUT, |found| match found {
@@ -53,7 +53,7 @@ impl QueueConsumer {
     }
 
     /// Returns where to start in a queue, and what the group has committed there.
-    pub(super) async fn start_position(
+    pub(super) async fn start_and_committed_position(
         &self,
         assignment: &QueueAssignment,
     ) -> Result<(ConsumePosition, Option<ConsumePosition>)> {
@@ -65,11 +65,11 @@ impl QueueConsumer {
         if from == ConsumeFrom::Last && *group_id != 0 {
             let broker = self.master_of(queue)?;
             has_start_offsets =
-                self.group_starts.start_on_broker(&broker, &queue.topic, *group_id).await?;
+                self.group_starts.record_start_on_broker(&broker, &queue.topic, *group_id).await?;
         }
         let offsets = self
             .background_rpc
-            .group_queue_offsets(place, *group_id, *topic_id, queue.number())
+            .group_queue_offsets(place, *group_id, *topic_id, queue.number_on_host())
             .await;
         let offsets = offsets.map_err(|error| error.on(queue.to_string()))?;
         if let Some(committed) = offsets.committed {
@@ -86,14 +86,19 @@ impl QueueConsumer {
                     let since =
                         clock::encode_instant(began.checked_sub(BACKDATE_MARGIN).unwrap_or(*began));
                     self.background_rpc
-                        .search_offset(place, *topic_id, queue.number(), since)
+                        .search_offset(place, *topic_id, queue.number_on_host(), since)
                         .await?
                 }
                 _ => offsets.max,
             },
             ConsumeFrom::Time(_) => {
                 self.background_rpc
-                    .search_offset(place, *topic_id, queue.number(), from.search_timestamp_ms())
+                    .search_offset(
+                        place,
+                        *topic_id,
+                        queue.number_on_host(),
+                        from.search_timestamp_ms(),
+                    )
                     .await?
             }
         };
@@ -102,7 +107,7 @@ impl QueueConsumer {
 
     /// Returns the broker of a queue from its topic's route.
     fn master_of(&self, queue: &Queue) -> Result<BrokerRoute> {
-        let route = self.routes.cached(&queue.topic);
+        let route = self.routes.cached_if_online(&queue.topic);
         let master = route.as_ref().and_then(|route| route.master(queue.host()));
         master.cloned().ok_or_else(|| {
             let text = "the topic's route does not name the broker at the moment";
@@ -111,7 +116,7 @@ impl QueueConsumer {
     }
 
     /// Returns where a broadcasting consumer continues in a queue.
-    pub(super) async fn local_start_position(
+    pub(super) async fn broadcast_start_position(
         &self,
         local: &Arc<LocalOffsetStore>,
         assignment: &QueueAssignment,
@@ -120,7 +125,7 @@ impl QueueConsumer {
         if let Some(read_to) = local.find(queue, assignment.topic_incarnation()) {
             let offsets = self
                 .background_rpc
-                .group_queue_offsets(place, 0, *topic_id, queue.number())
+                .group_queue_offsets(place, 0, *topic_id, queue.number_on_host())
                 .await?;
             if read_to <= offsets.max {
                 return Ok(ConsumePosition::new(read_to));
@@ -134,7 +139,7 @@ impl QueueConsumer {
         }
         {
             let _guard = local.start_lock.lock().await;
-            let starts = self.local_start_offsets(local, queue.host(), &queue.topic).await?;
+            let starts = self.broadcast_start_offsets(local, queue.host(), &queue.topic).await?;
             local.save_start_offsets(starts).await?;
         }
         local.find(queue, assignment.topic_incarnation()).map(ConsumePosition::new).ok_or_else(
@@ -147,20 +152,20 @@ impl QueueConsumer {
 
     /// Returns where a broadcasting consumer starts in the queues of a topic on a broker that are
     /// new to it: in all of them, or in none.
-    async fn local_start_offsets(
+    async fn broadcast_start_offsets(
         &self,
         local: &LocalOffsetStore,
         broker: &str,
         topic: &Arc<str>,
     ) -> Result<Vec<QueueStartOffset>> {
-        let Some(route) = self.routes.cached(topic) else { return Ok(Vec::new()) };
+        let Some(route) = self.routes.cached_if_online(topic) else { return Ok(Vec::new()) };
         let Some(master) = route.master(broker) else { return Ok(Vec::new()) };
         let mut by_shard: BTreeMap<u16, Vec<(u32, u32, i64)>> = BTreeMap::new();
         for queue in route.queues_on(master) {
-            let id = queue.number();
+            let id = queue.number_on_host();
             if local.find(&queue, queue.topic_incarnation(master.topic_id)).is_none() {
                 let at_ms = match self.settings.from {
-                    ConsumeFrom::Last => local.start_timestamp_ms(&queue),
+                    ConsumeFrom::Last => local.new_queue_search_time_ms(&queue),
                     from => from.search_timestamp_ms(),
                 };
                 let shard = by_shard.entry(master.shard_of(id)).or_default();
@@ -175,7 +180,7 @@ impl QueueConsumer {
         });
         let found = futures_util::future::try_join_all(searching).await?;
         let start = |found: FoundOffset| {
-            let queue = route.queue_at(broker, found.queue()).ok_or_else(|| {
+            let queue = route.queue_by_host_number(broker, found.queue()).ok_or_else(|| {
                 Error::protocol("search offsets", "the response names another queue")
             })?;
             match Status::from_code(found.status()) {

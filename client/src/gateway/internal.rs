@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Producers try to compress a body of this length or more.
-pub const COMPRESSED_BYTES_MIN: usize = crate::compression::BYTES_MIN;
+pub const COMPRESSED_BYTES_MIN: usize = crate::compression::COMPRESS_THRESHOLD_BYTES;
 
 /// The property that keeps the id of a message as its sender wrote it.
 pub const ID_PROPERTY: &str = crate::types::ID_PROPERTY;
@@ -32,7 +32,7 @@ pub fn needs_id_property(id: MessageId, text: &str) -> bool {
 
 /// Lets a message have as many keys and properties as RocketMQ's clients send.
 pub fn lenient(message: Message) -> Message {
-    Message { lenient: true, ..message }
+    Message { has_rocketmq_limits: true, ..message }
 }
 
 /// About the size of a message's record before compression.
@@ -42,7 +42,7 @@ pub fn estimated_bytes(message: &Message) -> usize {
 
 /// Says whether the producer of a message would not learn of an error, so that no rate limit may reject it.
 pub fn unattended(message: Message, unattended: bool) -> Message {
-    Message { unattended, ..message }
+    Message { skips_rate_limit_rejection: unattended, ..message }
 }
 
 /// As [`Client::shutdown`], but neither waits for unacknowledged messages, nor reports them or failed
@@ -61,7 +61,8 @@ pub fn pull_limited<'a>(
 ) -> BoxFuture<'a, Result<Option<Pulled>>> {
     Box::pin(async move {
         // Brokers throttle only reads that wait.
-        let pulled = admin.pull_within(queue, offset, max, Duration::from_millis(1)).await?;
+        let pulled =
+            admin.pull_with_long_poll(queue, offset, max, Duration::from_millis(1)).await?;
         if pulled.next_offset != offset {
             return Ok(Some(pulled));
         }
@@ -73,18 +74,18 @@ pub fn pull_limited<'a>(
 
 /// Lets a producer send any kind of message to a topic of any type, as RocketMQ's brokers do.
 pub fn any_type(producer: ProducerBuilder, any_type: bool) -> ProducerBuilder {
-    producer.any_type(any_type)
+    producer.skip_message_type_check(any_type)
 }
 
 /// The topics that this producer creates are fixed, and have this many queues on one broker.
 pub fn ordered_topics(producer: ProducerBuilder, queues: u32) -> ProducerBuilder {
-    producer.new_queues(crate::types::AutoCreateQueues::OnOneBroker(queues))
+    producer.auto_create_queues(crate::types::AutoCreateQueues::OnOneBroker(queues))
 }
 
 /// Chooses the queue of a message by this text instead of its message group, except in FIFO and
 /// compacted topics.
 pub fn placed_by(message: Message, text: impl Into<Arc<str>>) -> Message {
-    Message { placed_by: Some(text.into()), ..message }
+    Message { queue_selection_key: Some(text.into()), ..message }
 }
 
 /// Messages with the same value of this property stay with the consumer that got the first of them.
@@ -204,7 +205,10 @@ pub fn delayed_half(message: Message) -> Message {
 pub fn commit_all<'a>(admin: &'a Admin, all: &'a [Transaction]) -> BoxFuture<'a, Result<()>> {
     let mut shards: HashMap<_, Vec<TransactionLocation>> = HashMap::new();
     for Transaction { location: place, .. } in all {
-        shards.entry((Arc::clone(&place.broker), place.at.shard)).or_default().push(place.clone());
+        shards
+            .entry((Arc::clone(&place.broker), place.half_message_id.shard))
+            .or_default()
+            .push(place.clone());
     }
     let commit = |of_shard: Vec<TransactionLocation>| async move {
         TransactionLocation::commit_all(&admin.rpc(), &of_shard).await
@@ -237,5 +241,9 @@ pub fn acting_for_mqtt(
 ) -> crate::Client {
     let user = user.into();
     let address = address.to_canonical();
-    client.with_actor(crate::connection::ImpersonatedUser { user, address, is_mqtt: true })
+    client.with_impersonated_user(crate::connection::ImpersonatedUser {
+        user,
+        address,
+        is_mqtt: true,
+    })
 }

@@ -24,11 +24,11 @@ const OUTAGE_THRESHOLD: Duration = Duration::from_secs(2);
 /// The measured throughput that limits the backlog of a producer.
 #[derive(Default)]
 pub(super) struct AdmissionControl {
-    recent_bytes: usize,
+    recently_acked_bytes: usize,
     latency_min: Option<Duration>,
     has_outage: bool,
     /// The last entry of the ledger when the first call began to wait.
-    waiting_behind: Option<u64>,
+    waiting_behind_sequence: Option<u64>,
 }
 
 impl AdmissionControl {
@@ -39,7 +39,7 @@ impl AdmissionControl {
         if latency > self.drain_time() {
             bytes = (bytes as f64 * self.drain_time().div_duration_f64(latency)) as usize;
         }
-        self.recent_bytes = self.recent_bytes.saturating_add(bytes);
+        self.recently_acked_bytes = self.recently_acked_bytes.saturating_add(bytes);
     }
 
     /// A distant broker needs a backlog of one round trip.
@@ -49,14 +49,14 @@ impl AdmissionControl {
 
     fn decay(&mut self, elapsed: Duration) {
         let factor = (-elapsed.div_duration_f64(self.drain_time())).exp();
-        self.recent_bytes = (self.recent_bytes as f64 * factor) as usize;
+        self.recently_acked_bytes = (self.recently_acked_bytes as f64 * factor) as usize;
     }
 
     fn backlog_bytes_max(&self) -> usize {
         if self.has_outage {
             usize::MAX
         } else {
-            self.recent_bytes.saturating_add(BACKLOG_BYTES_MIN)
+            self.recently_acked_bytes.saturating_add(BACKLOG_BYTES_MIN)
         }
     }
 }
@@ -72,20 +72,20 @@ impl ProducerEngine {
         let admitted = self.admitted.notified();
         {
             let state = &mut *self.lock();
-            state.admission.waiting_behind.get_or_insert(state.ledger.last());
+            state.admission.waiting_behind_sequence.get_or_insert(state.ledger.last_sequence());
             self.end_linger(state);
-            self.admit(state);
+            self.publish_limit_and_wake(state);
         }
         admitted.await;
     }
 
     /// Publishes the limit, and wakes the waiting calls if they may proceed.
-    pub(super) fn admit(&self, state: &mut ProducerState) {
+    pub(super) fn publish_limit_and_wake(&self, state: &mut ProducerState) {
         self.backlog_bytes_max.store(state.admission.backlog_bytes_max(), Ordering::Relaxed);
-        if let Some(sequence) = state.admission.waiting_behind
+        if let Some(sequence) = state.admission.waiting_behind_sequence
             && (!self.is_congested() || state.ledger.is_settled_up_to(sequence))
         {
-            state.admission.waiting_behind = None;
+            state.admission.waiting_behind_sequence = None;
             self.admitted.notify_waiters();
         }
     }
@@ -98,12 +98,13 @@ impl ProducerEngine {
         now: Instant,
     ) {
         let is_silent = |since: Instant| now - since >= OUTAGE_THRESHOLD;
-        let mut lanes = state.watched.iter().map(|lane| &state.lanes[*lane]);
+        let mut lanes = state.active_lanes.iter().map(|lane| &state.lanes[*lane]);
         state.admission.has_outage = state.in_flight.values().any(|it| is_silent(it.waiting_since))
-            || lanes
-                .any(|it| it.is_failing || !it.is_online() || it.connecting.is_some_and(is_silent));
+            || lanes.any(|it| {
+                it.is_failing || !it.is_online() || it.connecting_since.is_some_and(is_silent)
+            });
         state.admission.decay(interval);
-        self.admit(state);
+        self.publish_limit_and_wake(state);
     }
 }
 
@@ -112,7 +113,7 @@ mod tests {
     use super::*;
 
     /// The backlog after some rounds, in each of which all of it is acknowledged at once.
-    fn backlog_bytes(round_trip: Duration, bytes_per_second: f64) -> usize {
+    fn simulate_backlog_limit(round_trip: Duration, bytes_per_second: f64) -> usize {
         let mut admission = AdmissionControl::default();
         for _ in 0..20 {
             let bytes = admission.backlog_bytes_max().min(64 << 20);
@@ -125,8 +126,8 @@ mod tests {
 
     #[test]
     fn a_slow_link_keeps_the_backlog_small_and_a_long_one_does_not() {
-        assert!(backlog_bytes(Duration::from_millis(100), 1.25e6) < 1_500_000);
-        assert!(backlog_bytes(Duration::from_secs(1), 125e6) > 32 << 20);
+        assert!(simulate_backlog_limit(Duration::from_millis(100), 1.25e6) < 1_500_000);
+        assert!(simulate_backlog_limit(Duration::from_secs(1), 125e6) > 32 << 20);
     }
 
     #[test]

@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 pub struct ProducerBuilder {
     client: Client,
     pub(super) settings: ProducerSettings,
-    topics: Vec<String>,
-    check: Option<Arc<CheckBackHandler>>,
+    topics_to_resolve: Vec<String>,
+    check_back_handler: Option<Arc<CheckBackHandler>>,
 }
 
 #[derive(Debug, Clone)]
@@ -39,8 +39,8 @@ pub(super) struct ProducerSettings {
     pub(super) compression: Compression,
     pub(super) idempotent: bool,
     pub(super) avoid_slow_brokers: bool,
-    pub(super) any_type: bool,
-    pub(super) new_queues: AutoCreateQueues,
+    pub(super) skips_message_type_check: bool,
+    pub(super) auto_create_queues: AutoCreateQueues,
 }
 
 impl Client {
@@ -67,16 +67,23 @@ impl ProducerBuilder {
             compression: Compression::default(),
             idempotent: false,
             avoid_slow_brokers: false,
-            any_type: false,
-            new_queues: AutoCreateQueues::OnEachBroker(ringmq_schema::limits::QUEUES_DEFAULT),
+            skips_message_type_check: false,
+            auto_create_queues: AutoCreateQueues::OnEachBroker(
+                ringmq_schema::limits::QUEUES_DEFAULT,
+            ),
         };
-        ProducerBuilder { client, settings, topics: Vec::new(), check: None }
+        ProducerBuilder {
+            client,
+            settings,
+            topics_to_resolve: Vec::new(),
+            check_back_handler: None,
+        }
     }
 
     /// Queries the route of this topic when the producer is built. If no broker has the topic, it is
     /// created where the brokers want that (`auto_create_topics`); otherwise building fails.
     pub fn topic(mut self, topic: impl Into<String>) -> ProducerBuilder {
-        self.topics.push(topic.into());
+        self.topics_to_resolve.push(topic.into());
         self
     }
 
@@ -164,7 +171,7 @@ impl ProducerBuilder {
     /// is unknown is sent again only to its own queue, until the timeout; then the error is of kind
     /// [`ErrorKind::Unknown`](crate::ErrorKind::Unknown).
     pub fn idempotent(mut self, idempotent: bool) -> ProducerBuilder {
-        self.settings.idempotent = idempotent || self.check.is_some();
+        self.settings.idempotent = idempotent || self.check_back_handler.is_some();
         self
     }
 
@@ -197,21 +204,21 @@ impl ProducerBuilder {
         C: Fn(Record) -> F + Send + Sync + 'static,
         F: Future<Output = Resolution> + Send + 'static,
     {
-        self.check = Some(Arc::new(move |record| Box::pin(check(record))));
+        self.check_back_handler = Some(Arc::new(move |record| Box::pin(check(record))));
         // A half message that is sent again would be a second transaction, and be committed too.
         self.settings.idempotent = true;
         self
     }
 
     /// See [`ordered_topics`](crate::gateway::ordered_topics).
-    pub(crate) fn new_queues(mut self, queues: AutoCreateQueues) -> ProducerBuilder {
-        self.settings.new_queues = queues;
+    pub(crate) fn auto_create_queues(mut self, queues: AutoCreateQueues) -> ProducerBuilder {
+        self.settings.auto_create_queues = queues;
         self
     }
 
     /// See [`any_type`](crate::gateway::any_type).
-    pub(crate) fn any_type(mut self, any_type: bool) -> ProducerBuilder {
-        self.settings.any_type = any_type;
+    pub(crate) fn skip_message_type_check(mut self, any_type: bool) -> ProducerBuilder {
+        self.settings.skips_message_type_check = any_type;
         self
     }
 
@@ -222,14 +229,19 @@ impl ProducerBuilder {
 
     fn start(mut self) -> BoxFuture<'static, Result<Producer>> {
         Box::pin(async move {
-            for topic in &self.topics {
+            for topic in &self.topics_to_resolve {
                 let deadline = Instant::now() + self.client.inner.request_timeout();
-                create::resolve_topic(&self.client, topic, self.settings.new_queues, deadline)
-                    .await?;
+                create::resolve_or_create_topic(
+                    &self.client,
+                    topic,
+                    self.settings.auto_create_queues,
+                    deadline,
+                )
+                .await?;
                 self.client.inner.routes().get(topic).await?;
             }
             self.settings.linger = self.settings.linger.min(self.settings.timeout / 2);
-            Ok(Producer::new(self.client, self.settings, self.check))
+            Ok(Producer::new(self.client, self.settings, self.check_back_handler))
         })
     }
 }

@@ -131,10 +131,10 @@ impl CheckBackPoller {
                 }
             };
             for (location, record) in found {
-                if running.values().any(|number| *number == location.number()) {
+                if running.values().any(|number| *number == location.packed_shard_and_position()) {
                     continue;
                 }
-                let number = location.number();
+                let number = location.packed_shard_and_position();
                 let check = Arc::clone(&self.check);
                 let rpc = self.rpc.clone();
                 let task = checks.spawn(async move {
@@ -184,7 +184,7 @@ impl CheckBackPoller {
             );
             let queue = Queue::new(topic, Arc::clone(&self.broker), half.header.queue.get());
             let bytes = Bytes::copy_from_slice(half.bytes);
-            match Record::verify(&Arc::new(queue), location.at.shard, bytes) {
+            match Record::verify(&Arc::new(queue), location.half_message_id.shard, bytes) {
                 Ok(mut record) => {
                     record.check_backs = u8::try_from(check_back.checks()).unwrap_or(u8::MAX);
                     found.push((

@@ -9,7 +9,7 @@
 //! Batches of message groups and of chosen queues have no other broker.
 
 use super::engine::ProducerEngine;
-use super::lane::{LaneClass, ProducerBatch, SendLane};
+use super::lane::{LaneClass, ProducerBatch, QueueSendLane};
 use super::receipt::BatchAck;
 use super::state::{InFlightBatch, ProducerState};
 use crate::connection::ResponseFrame;
@@ -34,10 +34,11 @@ impl ProducerEngine {
         let now = Instant::now();
         let mut guard = self.lock();
         let state = &mut *guard;
-        self.discount_stall(state, now);
+        self.extend_deadlines_by_stall(state, now);
         // A batch that is no longer in flight has timed out, and its failure was already handled.
-        let Some(InFlightBatch { to: (queue, shard), batch, lane, sent_at: sent, .. }) =
-            state.in_flight.remove(&id)
+        let Some(InFlightBatch {
+            queue_and_shard: (queue, shard), batch, lane, sent_at: sent, ..
+        }) = state.in_flight.remove(&id)
         else {
             return;
         };
@@ -49,7 +50,7 @@ impl ProducerEngine {
                 let latency = now - sent;
                 state.faults.record_response(queue.host(), latency, now);
                 state.admission.record_ack(batch.space.bytes, latency);
-                state.lanes[lane].first_acknowledged.get_or_insert(id);
+                state.lanes[lane].first_acked_since_sweep.get_or_insert(id);
                 state.lanes[lane].is_failing = false;
                 // A second ready task would wake another thread.
                 needs_driver = !batch.is_forwarded || Arc::strong_count(&batch.outcome) == 1;
@@ -57,7 +58,7 @@ impl ProducerEngine {
             }
             Err(error) => self.handle_failure(state, lane, batch, error, now),
         }
-        self.dispatch(state, lane, now, None);
+        self.send_sealed_batches(state, lane, now, None);
         if state.lanes[lane].has_open_batch() && !state.lanes[lane].flush_scheduled {
             state.schedule_flush(lane);
         }
@@ -77,14 +78,14 @@ impl ProducerEngine {
         error: Error,
         now: Instant,
     ) {
-        if let Some((fence, _)) = error.outdated_fence().and_then(|at| batch.fences.get(at)) {
+        if let Some((fence, _)) = error.outdated_fence_index().and_then(|at| batch.fences.get(at)) {
             // The messages of other senders are resent at once.
             fence.revoke();
             return state.lanes[lane].sealed.push_front(batch);
         }
         let retry = retry_policy(&error);
         state.lanes[lane].is_failing = true;
-        batch.tries += 1;
+        batch.total_attempts += 1;
         batch.maybe_stored |= error.kind() == ErrorKind::Unknown;
         let is_transient = match error.kind() {
             ErrorKind::Unreachable => true,
@@ -93,7 +94,7 @@ impl ProducerEngine {
             _ => false,
         };
         batch.counted_attempts += u32::from(!is_transient);
-        let is_movable = state.lanes[lane].class != LaneClass::Ordered && batch.may_move();
+        let is_movable = state.lanes[lane].class != LaneClass::Ordered && batch.may_switch_queue();
         let used_up = is_movable && batch.counted_attempts > self.settings.retries;
         if error.kind() == ErrorKind::Unreachable && !used_up && now >= batch.deadline {
             // The result must not depend on whether this attempt or the sweep meets the deadline.
@@ -112,7 +113,7 @@ impl ProducerEngine {
         }
         match (retry, error.status()) {
             (Retry::Elsewhere, Some(Status::Busy)) => {
-                state.faults.record_wait(queue.host(), SLOW_THRESHOLD, now);
+                state.faults.mark_slow_if_overdue(queue.host(), SLOW_THRESHOLD, now);
             }
             (Retry::Elsewhere, _) => state.faults.mark_failed(queue.host(), now),
             (Retry::AfterRefresh, _) => {
@@ -121,20 +122,21 @@ impl ProducerEngine {
             }
             _ => {}
         }
-        tracing::debug!(%queue, %error, tries = batch.tries, "sending again");
-        let backoff = error.retry_after().unwrap_or_else(|| BACKOFF.delay_after(batch.tries));
+        tracing::debug!(%queue, %error, tries = batch.total_attempts, "sending again");
+        let backoff =
+            error.retry_after().unwrap_or_else(|| BACKOFF.delay_after(batch.total_attempts));
         batch.last_error = Some(error);
         // Between brokers with the same fault, the batch would only go back and forth.
         if is_movable
             && retry != Retry::Here
-            && let Some(other) = state.better_lane(lane, now)
+            && let Some(other) = state.healthier_lane(lane, now)
         {
             state.lanes[other].sealed.push_back(batch);
-            return self.dispatch(state, other, now, None);
+            return self.send_sealed_batches(state, other, now, None);
         }
         let at = &mut state.lanes[lane];
         at.sealed.push_front(batch);
-        at.blocked_until = Some(now + backoff);
+        at.backoff_until = Some(now + backoff);
         self.wake_driver.notify_one();
     }
 
@@ -162,13 +164,13 @@ impl ProducerEngine {
             let text = "the broker did not respond before the deadline; the message may be stored";
             fail_batch(state, lane, batch, Error::new(ErrorKind::Unknown, "send", text));
         }
-        state.unwatch_idle();
-        for lane in state.watched.clone() {
+        state.deactivate_idle_lanes();
+        for lane in state.active_lanes.clone() {
             self.reroute_batches(state, lane, now);
             // The route may have its queue again, or its connection may have ended with no batch in
             // flight.
             if !state.lanes[lane].sealed.is_empty() {
-                self.dispatch(state, lane, now, None);
+                self.send_sealed_batches(state, lane, now, None);
             }
             let at = &mut state.lanes[lane];
             if at.open_deadline().is_some_and(|deadline| deadline <= now) {
@@ -197,24 +199,25 @@ impl ProducerEngine {
                 continue;
             }
             let lane = &state.lanes[request.lane];
-            state.faults.record_wait(lane.queue.host(), waited, now);
+            state.faults.mark_slow_if_overdue(lane.queue.host(), waited, now);
             let half = request.batch.deadline.saturating_duration_since(request.waiting_since) / 2;
-            let may_move = lane.class == LaneClass::Plain
-                && request.batch.sequenced_by.is_none()
+            let may_move = lane.class == LaneClass::AnyQueue
+                && request.batch.idempotence_lane.is_none()
                 && request.batch.counted_attempts < self.settings.retries;
             if may_move && waited >= half.min(FAILOVER_TIMEOUT) {
                 overdue.push(*id);
             }
         }
-        let ProducerState { lanes, watched, faults, .. } = &mut *state;
-        let is_late =
-            |lane: &&SendLane| lane.connecting.is_some_and(|since| now - since >= SLOW_THRESHOLD);
+        let ProducerState { lanes, active_lanes: watched, faults, .. } = &mut *state;
+        let is_late = |lane: &&QueueSendLane| {
+            lane.connecting_since.is_some_and(|since| now - since >= SLOW_THRESHOLD)
+        };
         // Recorded after the slow responses, because a broker that accepts no connection is worse.
         let watched = watched.iter().map(|lane| &lanes[*lane]);
         watched.filter(is_late).for_each(|lane| faults.mark_failed(lane.queue.host(), now));
         for id in overdue {
             let Some(lane) = state.in_flight.get(&id).map(|request| request.lane) else { continue };
-            if state.better_lane(lane, now).is_none() {
+            if state.healthier_lane(lane, now).is_none() {
                 // The response may still come.
                 continue;
             }
@@ -246,22 +249,22 @@ impl ProducerEngine {
             return;
         }
         let other = match at.target {
-            Some(_) => state.better_lane(lane, now),
-            None => state.other_lane(lane, now).filter(|other| *other != lane),
+            Some(_) => state.healthier_lane(lane, now),
+            None => state.lane_on_other_broker(lane, now).filter(|other| *other != lane),
         };
         let Some(other) = other else { return };
         state.lanes[lane].seal();
         let batches = std::mem::take(&mut state.lanes[lane].sealed);
         let (moving, staying): (Vec<_>, Vec<_>) =
-            batches.into_iter().partition(|batch| batch.may_move());
+            batches.into_iter().partition(|batch| batch.may_switch_queue());
         state.lanes[lane].sealed.extend(staying);
         state.lanes[other].sealed.extend(moving);
-        self.dispatch(state, other, now, None);
+        self.send_sealed_batches(state, other, now, None);
     }
 }
 
 /// The error of a batch that is still in this lane at its deadline.
-fn deadline_error(lane: &SendLane) -> Error {
+fn deadline_error(lane: &QueueSendLane) -> Error {
     let (kind, text) = match &lane.target {
         None => {
             (ErrorKind::NotFound, "the topic was deleted, or no longer has this queue".to_owned())
@@ -285,8 +288,8 @@ fn parse_ack(
 ) -> Result<BatchAck> {
     let table =
         read_produce_response(response.table()).map_err(|error| Error::protocol("send", error))?;
-    if table.records != batch.records {
-        let sent = batch.records;
+    if table.records != batch.record_count {
+        let sent = batch.record_count;
         let stored = table.records;
         return Err(Error::protocol("send", format!("{sent} records sent, {stored} acknowledged")));
     }
@@ -299,8 +302,8 @@ fn parse_ack(
     let queue = Arc::clone(queue);
     let position = table.position;
     let base_offset = table.base_offset;
-    let ahead_ms = batch.ahead_ms;
-    Ok(BatchAck { queue, base_offset, position, shard, ahead_ms, status })
+    let ahead_ms = batch.broker_clock_ahead_ms;
+    Ok(BatchAck { queue, base_offset, position, shard, broker_clock_ahead_ms: ahead_ms, status })
 }
 
 fn retry_policy(error: &Error) -> Retry {

@@ -16,7 +16,7 @@ use std::time::Instant;
 
 /// Waits until it is known which brokers have a topic; they need not be online. Creates a topic
 /// that no broker has, with these queues, if the brokers allow that.
-pub(super) fn resolve_topic<'a>(
+pub(super) fn resolve_or_create_topic<'a>(
     client: &'a Client,
     topic: &'a str,
     queues: AutoCreateQueues,
@@ -27,7 +27,7 @@ pub(super) fn resolve_topic<'a>(
             Err(error) if error.kind() == ErrorKind::NotFound => error,
             found => return found,
         };
-        if client.inner.routes().was_known(topic) {
+        if client.inner.routes().topic_ever_existed(topic) {
             unknown.set_message("the topic was deleted; create it again to send to it");
             return Err(unknown);
         }
@@ -54,7 +54,7 @@ pub(super) fn resolve_topic<'a>(
     })
 }
 
-/// Like [`resolve_topic`], and postpones the deadline by stalls.
+/// Like [`resolve_or_create_topic`], and postpones the deadline by stalls.
 pub(super) fn resolve_for_send<'a>(
     client: &'a Client,
     topic: &'a str,
@@ -64,8 +64,9 @@ pub(super) fn resolve_for_send<'a>(
     Box::pin(async move {
         loop {
             let until = *deadline;
-            let mut finding = resolve_topic(client, topic, queues, until);
-            match crate::deadline::within(deadline, Pin::new(&mut finding)).await {
+            let mut finding = resolve_or_create_topic(client, topic, queues, until);
+            match crate::deadline::timeout_excluding_stalls(deadline, Pin::new(&mut finding)).await
+            {
                 Ok(Err(error))
                     if error.is_retryable() && (until..*deadline).contains(&Instant::now()) => {}
                 Ok(found) => return found,
@@ -82,17 +83,17 @@ async fn await_route(client: &Client, topic: &str, deadline: Instant) -> Result<
     found.map(drop).map_err(|error| error.during("send"))
 }
 
-/// Creates the topic. Returns `unknown` if a broker does not allow that.
+/// Creates the topic. Returns `not_found_error` if a broker does not allow that.
 async fn create(
     client: &Client,
     topic: &str,
     queues: AutoCreateQueues,
     deadline: Instant,
-    unknown: &Error,
+    not_found_error: &Error,
 ) -> Result<()> {
     let admin = client.admin();
     if !admin.brokers_want_topics().await? {
-        return Err(unknown.clone());
+        return Err(not_found_error.clone());
     }
     // One task creates the topic for all that send to it at the same time.
     let _one_at_a_time = client.inner.auto_create_lock.lock().await;

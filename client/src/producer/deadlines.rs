@@ -16,9 +16,9 @@ use std::time::Instant;
 
 impl ProducerEngine {
     /// Discounts the time since the driver was due, if that was a stall.
-    pub(super) fn discount_stall(&self, state: &mut ProducerState, now: Instant) {
+    pub(super) fn extend_deadlines_by_stall(&self, state: &mut ProducerState, now: Instant) {
         let due = state.driver_due;
-        if deadline::stall(due, now).is_none() {
+        if deadline::runtime_stall_duration(due, now).is_none() {
             return;
         }
         state.driver_due = now;
@@ -39,32 +39,32 @@ impl ProducerEngine {
             request.sent_at += stalled_since(request.sent_at);
             request.waiting_since += stalled_since(request.waiting_since);
         }
-        for lane in &state.watched {
+        for lane in &state.active_lanes {
             let lane = &mut state.lanes[*lane];
             lane.unsent().for_each(postpone);
-            lane.connecting = lane.connecting.map(|since| since + stalled_since(since));
+            lane.connecting_since = lane.connecting_since.map(|since| since + stalled_since(since));
         }
     }
 
     /// Restarts the timeout of the batches that have moved up since the last call.
     pub(super) fn extend_on_progress(&self, state: &mut ProducerState, now: Instant) {
         let restart = |batch: &mut ProducerBatch| {
-            if batch.tries == 0 {
+            if batch.total_attempts == 0 {
                 batch.deadline = now + self.settings.timeout;
             }
         };
         let mut progressing = Vec::new();
         let mut first_acknowledged = BTreeMap::new();
-        for index in &state.watched {
+        for index in &state.active_lanes {
             let lane = &mut state.lanes[*index];
-            if let Some(id) = lane.first_acknowledged.take() {
+            if let Some(id) = lane.first_acked_since_sweep.take() {
                 let first = first_acknowledged.entry(Arc::clone(lane.queue.host())).or_insert(id);
                 *first = id.min(*first);
                 progressing.push(*index);
             }
         }
         for (id, request) in &mut state.in_flight {
-            let first = first_acknowledged.get(request.to.0.host());
+            let first = first_acknowledged.get(request.queue_and_shard.0.host());
             let has_moved_up =
                 request.check_write_progress() || first.is_some_and(|first| first < id);
             if has_moved_up && !state.lanes[request.lane].is_failing {
@@ -87,8 +87,8 @@ impl InFlightBatch {
     /// Whether the socket has taken more of the bytes that were queued at the first call. One large
     /// batch can take longer than the timeout.
     fn check_write_progress(&mut self) -> bool {
-        let queued = self.connection.queued_range();
-        let known = self.queued.get_or_insert(queued.clone());
+        let queued = self.connection.unwritten_stream_range();
+        let known = self.unwritten_stream_range.get_or_insert(queued.clone());
         let has_advanced = !known.is_empty() && queued.start > known.start;
         known.start = queued.start;
         has_advanced

@@ -23,12 +23,12 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(25);
 /// Slow work that one iteration of the driver leaves to other tasks, and when to run next.
 #[derive(Default)]
 struct DriverActions {
-    connect: Vec<(ConnectionKey, usize)>,
-    refresh: Vec<Arc<str>>,
-    route: Vec<(Client, Arc<str>)>,
+    lanes_to_connect: Vec<(ConnectionKey, usize)>,
+    routes_to_refresh: Vec<Arc<str>>,
+    topics_to_resolve: Vec<(Client, Arc<str>)>,
     await_io_poll: bool,
     /// When the next iteration is due.
-    next: Option<Instant>,
+    next_iteration_at: Option<Instant>,
     done: bool,
 }
 
@@ -39,14 +39,14 @@ impl ProducerEngine {
         let mut sweep_at = Instant::now();
         loop {
             let actions = self.run_iteration(&mut sweep_at);
-            for (key, lane) in actions.connect {
+            for (key, lane) in actions.lanes_to_connect {
                 let engine = Arc::clone(&self);
                 jobs.spawn(async move {
                     let connection = engine.pool.get(&key).await;
                     engine.handle_connect_result(lane, connection);
                 });
             }
-            for topic in actions.refresh {
+            for topic in actions.routes_to_refresh {
                 let engine = Arc::clone(&self);
                 jobs.spawn(async move {
                     if let Err(error) = engine.routes.refresh(&topic).await {
@@ -54,7 +54,7 @@ impl ProducerEngine {
                     }
                 });
             }
-            for (client, topic) in actions.route {
+            for (client, topic) in actions.topics_to_resolve {
                 jobs.spawn(Arc::clone(&self).resolve_unrouted(client, topic));
             }
             if actions.await_io_poll {
@@ -67,7 +67,7 @@ impl ProducerEngine {
             if actions.done {
                 break;
             }
-            let next = actions.next.map(tokio::time::Instant::from_std);
+            let next = actions.next_iteration_at.map(tokio::time::Instant::from_std);
             tokio::select! {
                 // All tasks that are ready to send do so first, so that one frame takes all their
                 // messages.
@@ -86,38 +86,39 @@ impl ProducerEngine {
         let state = &mut *guard;
         state.driver_sleeps = false;
         state.yield_at = now + TIME_SLICE;
-        self.discount_stall(state, now);
+        self.extend_deadlines_by_stall(state, now);
         let mut corked = Vec::new();
         self.apply_route_changes(state);
         let next = self.flush_open_batches(state, now, &mut corked);
-        let mut actions = DriverActions { next, ..DriverActions::default() };
-        let mut is_busy = state.batches_sent != state.batches_swept;
+        let mut actions = DriverActions { next_iteration_at: next, ..DriverActions::default() };
+        let mut is_busy = state.batches_sent != state.batches_sent_at_last_sweep;
         if now >= *sweep_at {
             self.sweep_deadlines(state, now);
             self.update_admission(state, SWEEP_INTERVAL, now);
             *sweep_at = now + SWEEP_INTERVAL;
             state.driver_due = *sweep_at;
-            is_busy = std::mem::replace(&mut state.batches_swept, state.batches_sent)
+            is_busy = std::mem::replace(&mut state.batches_sent_at_last_sweep, state.batches_sent)
                 != state.batches_sent;
         }
         self.resume_after_backoff(state, now, &mut corked, &mut actions);
         for connection in corked {
             connection.uncork();
         }
-        actions.connect = std::mem::take(&mut state.to_connect);
-        actions.refresh = std::mem::take(&mut state.to_refresh);
-        actions.refresh.dedup();
-        actions.route = std::mem::take(&mut state.to_route);
+        actions.lanes_to_connect = std::mem::take(&mut state.to_connect);
+        actions.routes_to_refresh = std::mem::take(&mut state.to_refresh);
+        actions.routes_to_refresh.dedup();
+        actions.topics_to_resolve = std::mem::take(&mut state.topics_to_resolve);
         if state.io_poll == SocketPollAfterStall::Needed {
-            state.io_poll = SocketPollAfterStall::Awaited;
+            state.io_poll = SocketPollAfterStall::WaitingForPoll;
             actions.await_io_poll = true;
         }
         let drained = state.is_drained();
         if !drained || is_busy {
-            actions.next = Some(actions.next.map_or(*sweep_at, |next| next.min(*sweep_at)));
+            actions.next_iteration_at =
+                Some(actions.next_iteration_at.map_or(*sweep_at, |next| next.min(*sweep_at)));
         }
-        actions.done = drained && state.closed.is_some();
-        state.driver_sleeps = actions.next.is_none();
+        actions.done = drained && state.close_reason.is_some();
+        state.driver_sleeps = actions.next_iteration_at.is_none();
         self.unlock_and_deliver(guard);
         actions
     }
@@ -160,7 +161,7 @@ impl ProducerEngine {
             state.lanes[lane].flush_scheduled = false;
             let Some(since) = state.lanes[lane].open_since() else { continue };
             let due = since + self.settings.linger;
-            if due > now && state.closed.is_none() && state.linger_ended < Some(since) {
+            if due > now && state.close_reason.is_none() && state.linger_ended < Some(since) {
                 next = Some(next.map_or(due, |next| next.min(due)));
                 state.schedule_flush(lane);
                 continue;
@@ -169,7 +170,7 @@ impl ProducerEngine {
             // schedules the lane again.
             if state.lanes[lane].can_send(now) {
                 state.lanes[lane].seal();
-                self.dispatch(state, lane, now, (listed > 1).then_some(&mut *corked));
+                self.send_sealed_batches(state, lane, now, (listed > 1).then_some(&mut *corked));
             }
         }
         state.to_flush.drain(..listed);
@@ -184,16 +185,17 @@ impl ProducerEngine {
         corked: &mut Vec<Arc<Connection>>,
         actions: &mut DriverActions,
     ) {
-        for at in 0..state.watched.len() {
-            let lane = state.watched[at];
-            let Some(until) = state.lanes[lane].blocked_until else { continue };
+        for at in 0..state.active_lanes.len() {
+            let lane = state.active_lanes[at];
+            let Some(until) = state.lanes[lane].backoff_until else { continue };
             if until > now {
-                actions.next = Some(actions.next.map_or(until, |next| next.min(until)));
+                actions.next_iteration_at =
+                    Some(actions.next_iteration_at.map_or(until, |next| next.min(until)));
                 continue;
             }
-            state.lanes[lane].blocked_until = None;
+            state.lanes[lane].backoff_until = None;
             state.lanes[lane].seal();
-            self.dispatch(state, lane, now, Some(corked));
+            self.send_sealed_batches(state, lane, now, Some(corked));
         }
     }
 
@@ -202,8 +204,8 @@ impl ProducerEngine {
         let now = Instant::now();
         let mut guard = self.lock();
         let state = &mut *guard;
-        self.discount_stall(state, now);
-        let since = state.lanes[lane].connecting.take();
+        self.extend_deadlines_by_stall(state, now);
+        let since = state.lanes[lane].connecting_since.take();
         let broker = Arc::clone(state.lanes[lane].queue.host());
         match connection {
             // The lane takes the connection from the pool, unless its queue has moved meanwhile.
@@ -211,7 +213,7 @@ impl ProducerEngine {
                 if since.is_some_and(|since| now - since >= SLOW_THRESHOLD) {
                     state.faults.mark_recovered(&broker);
                 }
-                self.dispatch(state, lane, now, None);
+                self.send_sealed_batches(state, lane, now, None);
             }
             Err(error) => {
                 state.faults.mark_failed(&broker, now);

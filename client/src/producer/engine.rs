@@ -10,7 +10,7 @@
 
 use super::admission::BACKLOG_BYTES_MIN;
 use super::builder::ProducerSettings;
-use super::lane::{BatchSlot, LaneClass, ProducerBatch};
+use super::lane::{LaneClass, OpenBatchKind, ProducerBatch};
 use super::receipt::{BatchAck, Delivery};
 use super::state::{InFlightBatch, ProducerState};
 use super::window::{SendWindow, WindowPermit};
@@ -70,12 +70,12 @@ pub(crate) struct ProducerEngine {
     pub(super) window: SendWindow,
     /// Limits messages that can only go to an unresponsive broker to half of the window. Otherwise
     /// they would hold up all others.
-    pub(super) stalled_window: SendWindow,
+    pub(super) unresponsive_broker_window: SendWindow,
     pub(super) wake_driver: Notify,
     /// The driver has ended: every accepted message has its result.
     pub(super) driver_done: watch::Sender<bool>,
     /// Wakes flushes when an entry of the ledger is settled.
-    pub(super) settled: Notify,
+    pub(super) ledger_entry_settled: Notify,
     /// Wakes the calls that wait for admission.
     pub(super) admitted: Notify,
     /// The limit of admission, readable without the lock.
@@ -96,13 +96,13 @@ impl ProducerEngine {
             routes: client.routes(),
             settings,
             window,
-            stalled_window: stalled,
+            unresponsive_broker_window: stalled,
             wake_driver: Notify::new(),
             driver_done: watch::Sender::new(false),
-            settled: Notify::new(),
+            ledger_entry_settled: Notify::new(),
             admitted: Notify::new(),
             backlog_bytes_max: AtomicUsize::new(BACKLOG_BYTES_MIN),
-            failures: client.failures.child(),
+            failures: client.send_failures.child(),
             one_way_failures: Mutex::default(),
             trace: client.trace().cloned(),
             state,
@@ -124,43 +124,48 @@ impl ProducerEngine {
     #[inline(never)]
     fn deliver_results(&self, mut state: MutexGuard<'_, ProducerState>) {
         let mut completed = std::mem::take(&mut state.completed);
-        let is_closing = state.closed.is_some();
+        let is_closing = state.close_reason.is_some();
         drop(state);
         for (batch, result) in &completed {
             self.window.release(batch.space);
-            self.stalled_window.release(batch.stalled_space);
+            self.unresponsive_broker_window.release(batch.unresponsive_window_space);
             if let Some(trace) = &self.trace {
                 self.trace_batch(trace, batch, result);
             }
-            self.count_failures(batch, result, is_closing);
+            self.count_failures_for_close(batch, result, is_closing);
             batch.outcome.resolve(result.clone());
         }
         let mut state = self.lock();
         for (batch, _) in completed.drain(..) {
-            self.settle_entry(&mut state.ledger, batch.sequence);
-            state.recycle_buffer(batch.encoded, self.settings.batch_bytes);
+            self.settle_entry(&mut state.ledger, batch.ledger_sequence);
+            state.recycle_buffer(batch.sealed_records, self.settings.batch_bytes);
         }
         if state.completed.is_empty() {
             // The next result then allocates nothing.
             state.completed = completed;
         }
-        self.admit(&mut state);
-        if state.closed.is_some() {
+        self.publish_limit_and_wake(&mut state);
+        if state.close_reason.is_some() {
             self.wake_driver.notify_one();
         }
     }
 
     /// Counts the failed messages that `close` must report. See [`SendMode`].
-    fn count_failures(&self, batch: &ProducerBatch, result: &Result<BatchAck>, is_closing: bool) {
+    fn count_failures_for_close(
+        &self,
+        batch: &ProducerBatch,
+        result: &Result<BatchAck>,
+        is_closing: bool,
+    ) {
         let (messages, error) = match result {
             Ok(stored) if stored.status == SendStatus::SendOk || self.settings.accept_weaker => {
                 return;
             }
-            Ok(stored) => (batch.enqueued, &stored.durability_error()),
-            Err(error) if is_closing => (batch.enqueued + batch.one_way, error),
+            Ok(stored) => (batch.enqueued_count, &stored.durability_error()),
+            Err(error) if is_closing => (batch.enqueued_count + batch.one_way_count, error),
             Err(error) => {
-                self.warn_of_one_way(batch.one_way.into(), error);
-                (batch.enqueued, error)
+                self.warn_of_one_way_failures(batch.one_way_count.into(), error);
+                (batch.enqueued_count, error)
             }
         };
         batch.outcome.count_failures(&self.failures, messages, error);
@@ -168,9 +173,11 @@ impl ProducerEngine {
 
     /// Logs failed one-way messages, which have no result that could report them.
     #[cold]
-    pub(super) fn warn_of_one_way(&self, messages: u64, error: &Error) {
+    pub(super) fn warn_of_one_way_failures(&self, messages: u64, error: &Error) {
         let mut failures = self.one_way_failures.lock().expect("nothing panics with it locked");
-        let Some(total) = failures.count(messages, Instant::now()) else { return };
+        let Some(total) = failures.add_and_total_if_warning_due(messages, Instant::now()) else {
+            return;
+        };
         drop(failures);
         tracing::warn!(%error, total, "one-way messages failed");
     }
@@ -178,22 +185,24 @@ impl ProducerEngine {
     /// Reserves space for messages that can only go to a broker that does not respond. Without
     /// enough, the error is of kind `WindowFull`.
     #[inline]
-    fn reserve_stalled(
+    fn reserve_if_broker_unresponsive(
         &self,
         state: &ProducerState,
         lane: usize,
         messages: &[Message],
         now: Instant,
     ) -> Result<Option<WindowPermit<'_>>> {
-        if !state.is_stalled(lane, now) {
+        if !state.is_pinned_to_failing_broker(lane, now) {
             return Ok(None);
         }
         let bytes = messages.iter().map(estimate_record_bytes).sum();
-        self.stalled_window.try_acquire(messages.len(), bytes).map(Some).map_err(|mut full| {
-            let queue = &state.lanes[lane].queue;
-            full.set_message(format!("half of the window waits for broker {}", queue.host()));
-            full.on(queue.to_string())
-        })
+        self.unresponsive_broker_window.try_acquire(messages.len(), bytes).map(Some).map_err(
+            |mut full| {
+                let queue = &state.lanes[lane].queue;
+                full.set_message(format!("half of the window waits for broker {}", queue.host()));
+                full.on(queue.to_string())
+            },
+        )
     }
 
     /// Accepts a message. Without a deadline, it gets the full send timeout.
@@ -214,14 +223,15 @@ impl ProducerEngine {
                 return Ok(AcceptResult::NeedsYield);
             }
         }
-        let delivery = self.append(&mut state, message, permit, mode, deadline, now)?;
+        let delivery =
+            self.append_to_open_batch(&mut state, message, permit, mode, deadline, now)?;
         self.unlock_and_deliver(state);
         Ok(delivery.map_or(AcceptResult::NeedsRoute, AcceptResult::Accepted))
     }
 
     /// Adds a message to a batch. Returns `None`, and does nothing, if its route is not known.
     #[inline(always)] // Its other caller is cold.
-    pub(super) fn append(
+    pub(super) fn append_to_open_batch(
         self: &Arc<Self>,
         state: &mut ProducerState,
         message: &Message,
@@ -232,18 +242,19 @@ impl ProducerEngine {
     ) -> Result<Option<Delivery>> {
         let one_way = mode == SendMode::OneWay;
         // Decided once: the message may become due between two readings of the clock.
-        let slot = slot_of(message);
+        let slot = open_batch_kind_of(message);
         let Some(lane) = self.lane_with_space(state, message, slot, one_way, now)? else {
             return Ok(None);
         };
-        let stalled = self.reserve_stalled(state, lane, slice::from_ref(message), now)?;
+        let stalled =
+            self.reserve_if_broker_unresponsive(state, lane, slice::from_ref(message), now)?;
         let flush = self.flush_mode_of(message);
         let (message_id, born_ms) = state.id_and_born_ms(message, unix_ms(SystemTime::now()));
         let target =
             state.lanes[lane].target.as_ref().expect("the route has lanes that are chosen");
         let topic_id = target.topic_id;
-        let queue_number = target.queue.number();
-        let spare = &mut state.spare;
+        let queue_number = target.queue.number_on_host();
+        let spare = &mut state.spare_buffers;
         let open = state.lanes[lane].open_batch(slot).get_or_insert_with(|| {
             let deadline = now + self.settings.timeout;
             ProducerBatch::new(
@@ -255,18 +266,19 @@ impl ProducerEngine {
                 deadline,
             )
         });
-        let (topic_id, queue) = open.destination;
-        (open.delayed, open.relative) = (message.deliver_ms != 0, message.is_relative_delay);
-        open.lenient |= message.lenient;
-        open.unattended |= message.unattended;
-        let at = open.building.len() as u64;
+        let (topic_id, queue) = open.topic_and_queue_id;
+        (open.delayed, open.has_relative_delays) =
+            (message.deliver_ms != 0, message.is_relative_delay);
+        open.has_rocketmq_limits |= message.has_rocketmq_limits;
+        open.skips_rate_limit_rejection |= message.skips_rate_limit_rejection;
+        let at = open.open_records.len() as u64;
         let builder = &mut state.builder;
-        let building = &mut open.building;
+        let building = &mut open.open_records;
         let built = message.with_spec(message_id, born_ms, flush, |spec| {
             builder.append(building, topic_id, queue, spec)
         });
         if let Err(error) = built {
-            if open.records == 0 {
+            if open.record_count == 0 {
                 *state.lanes[lane].open_batch(slot) = None;
             }
             return Err(Error::invalid("send", error).on(message.topic()));
@@ -274,30 +286,31 @@ impl ProducerEngine {
         let delivery = Delivery {
             message_id: MessageId(message_id),
             outcome: Arc::clone(&open.outcome),
-            index: open.records,
+            index: open.record_count,
             byte_offset: at,
             due_ms: message.deliver_ms,
             accept_weaker: self.settings.accept_weaker,
-            errors_before: (mode == SendMode::Enqueued).then(|| self.failures.errors_returned()),
-            sending: SendSpan::default(),
+            error_count_at_enqueue: (mode == SendMode::Enqueued)
+                .then(|| self.failures.delivery_error_count()),
+            telemetry_span: SendSpan::default(),
         };
-        if open.records == 0 {
-            open.sequence = state.ledger.add();
+        if open.record_count == 0 {
+            open.ledger_sequence = state.ledger.add();
         }
-        if mode == SendMode::Enqueued && open.enqueued == 0 {
+        if mode == SendMode::Enqueued && open.enqueued_count == 0 {
             open.outcome.failures.get_or_init(|| Arc::clone(&self.failures));
         }
-        open.records += 1;
-        open.enqueued += u32::from(mode == SendMode::Enqueued);
-        open.one_way += u32::from(one_way);
+        open.record_count += 1;
+        open.enqueued_count += u32::from(mode == SendMode::Enqueued);
+        open.one_way_count += u32::from(one_way);
         if let Some(fence) = &message.fence {
-            open.fences.push((Arc::clone(fence), at as usize..open.building.len()));
+            open.fences.push((Arc::clone(fence), at as usize..open.open_records.len()));
         }
         if let Some(deadline) = deadline {
             open.deadline = open.deadline.min(deadline);
         }
         open.space.add(permit.take().expect("room is taken before a message is").detach());
-        open.stalled_space.add(stalled.map(WindowPermit::detach).unwrap_or_default());
+        open.unresponsive_window_space.add(stalled.map(WindowPermit::detach).unwrap_or_default());
         let full = open.is_full(self.settings.batch_bytes);
         // While other messages wait for a connection, new ones collect after them.
         let idle = self.settings.linger.is_zero()
@@ -306,7 +319,7 @@ impl ProducerEngine {
             && !one_way;
         if full || (idle && state.lanes[lane].can_send(now)) {
             state.lanes[lane].seal();
-            self.dispatch(state, lane, now, None);
+            self.send_sealed_batches(state, lane, now, None);
         } else if !state.lanes[lane].flush_scheduled {
             state.schedule_flush(lane);
             self.wake_driver.notify_one();
@@ -325,33 +338,34 @@ impl ProducerEngine {
         let mut guard = self.lock();
         let first = messages.first().expect("checked not to be empty");
         guard.check_open(first.topic())?;
-        let slot = slot_of(first);
+        let slot = open_batch_kind_of(first);
         let Some(lane) = self.lane_with_space(&mut guard, first, slot, false, now)? else {
             return Ok(None);
         };
         let state = &mut *guard;
         state.check_priorities(messages)?;
-        let stalled = self.reserve_stalled(state, lane, messages, now)?;
+        let stalled = self.reserve_if_broker_unresponsive(state, lane, messages, now)?;
         let target =
             state.lanes[lane].target.as_ref().expect("the route has lanes that are chosen");
         let topic_id = target.topic_id;
-        let queue_number = target.queue.number();
+        let queue_number = target.queue.number_on_host();
         let flush = self.flush_mode_of(first);
-        let mut buffer = state.spare.pop().unwrap_or_default();
+        let mut buffer = state.spare_buffers.pop().unwrap_or_default();
         // Growing would copy the records that are already in it.
         buffer.reserve(messages.iter().map(estimate_record_bytes).sum());
         let mut batch = ProducerBatch::new(buffer, flush, topic_id, queue_number, now, deadline);
         batch.delayed = first.deliver_ms != 0;
-        batch.relative = messages.iter().all(|message| message.is_relative_delay);
-        batch.unattended = messages.iter().any(|message| message.unattended);
-        batch.lenient = messages.iter().any(|message| message.lenient);
+        batch.has_relative_delays = messages.iter().all(|message| message.is_relative_delay);
+        batch.skips_rate_limit_rejection =
+            messages.iter().any(|message| message.skips_rate_limit_rejection);
+        batch.has_rocketmq_limits = messages.iter().any(|message| message.has_rocketmq_limits);
         let now_ms = unix_ms(SystemTime::now());
         let mut deliveries = Vec::with_capacity(messages.len());
         for message in messages {
             let (message_id, born_ms) = state.id_and_born_ms(message, now_ms);
-            let at = batch.building.len() as u64;
+            let at = batch.open_records.len() as u64;
             let builder = &mut state.builder;
-            let building = &mut batch.building;
+            let building = &mut batch.open_records;
             let built = message.with_spec(message_id, born_ms, flush, |spec| {
                 builder.append(building, topic_id, queue_number, spec)
             });
@@ -359,29 +373,29 @@ impl ProducerEngine {
             deliveries.push(Delivery {
                 message_id: MessageId(message_id),
                 outcome: Arc::clone(&batch.outcome),
-                index: batch.records,
+                index: batch.record_count,
                 byte_offset: at,
                 due_ms: message.deliver_ms,
                 accept_weaker: self.settings.accept_weaker,
-                errors_before: None,
-                sending: SendSpan::default(),
+                error_count_at_enqueue: None,
+                telemetry_span: SendSpan::default(),
             });
-            batch.records += 1;
+            batch.record_count += 1;
         }
-        if batch.building.len() > limits::BATCH_BYTES_MAX {
-            let bytes = batch.building.len();
+        if batch.open_records.len() > limits::BATCH_BYTES_MAX {
+            let bytes = batch.open_records.len();
             let max = limits::BATCH_BYTES_MAX;
             let text = format!("the batch has {bytes} bytes; at most {max} are allowed");
             return Err(Error::invalid("send", text).on(first.topic()));
         }
-        batch.sequence = state.ledger.add();
+        batch.ledger_sequence = state.ledger.add();
         batch.space = permit.take().expect("room is taken before a message is").detach();
-        batch.stalled_space = stalled.map(WindowPermit::detach).unwrap_or_default();
+        batch.unresponsive_window_space = stalled.map(WindowPermit::detach).unwrap_or_default();
         let lane_state = &mut state.lanes[lane];
         // Messages that were accepted earlier are sent earlier.
         lane_state.seal();
         lane_state.sealed.push_back(batch.seal());
-        self.dispatch(state, lane, now, None);
+        self.send_sealed_batches(state, lane, now, None);
         self.unlock_and_deliver(guard);
         Ok(Some(deliveries))
     }
@@ -391,7 +405,7 @@ impl ProducerEngine {
         self: &Arc<Self>,
         state: &mut ProducerState,
         message: &Message,
-        slot: BatchSlot,
+        slot: OpenBatchKind,
         one_way: bool,
         now: Instant,
     ) -> Result<Option<usize>> {
@@ -414,18 +428,19 @@ impl ProducerEngine {
         let is_delayed = message.deliver_ms != 0;
         // A message that is due must not overtake others that became due in their batch.
         let overtakes = is_delayed
-            && slot == BatchSlot::Now
-            && state.lanes[lane].open_batch(BatchSlot::Later).is_some();
+            && slot == OpenBatchKind::Immediate
+            && state.lanes[lane].open_batch(OpenBatchKind::Delayed).is_some();
         let fits = state.lanes[lane].open_batch(slot).as_ref().is_none_or(|open| {
-            open.building.len() + estimate_record_bytes(message) <= self.settings.batch_bytes
+            open.open_records.len() + estimate_record_bytes(message) <= self.settings.batch_bytes
                 && open.flush == self.flush_mode_of(message)
-                && (open.delayed, open.relative) == (is_delayed, message.is_relative_delay)
+                && (open.delayed, open.has_relative_delays)
+                    == (is_delayed, message.is_relative_delay)
         });
         if fits && !overtakes {
             return Ok(Some(lane));
         }
         state.lanes[lane].seal();
-        self.dispatch(state, lane, now, None);
+        self.send_sealed_batches(state, lane, now, None);
         // A plain message then starts a batch for the next queue.
         state.lane_for(message, one_way, now)
     }
@@ -440,10 +455,10 @@ impl ProducerEngine {
     /// Applies routes that changed.
     pub(super) fn apply_route_changes(&self, state: &mut ProducerState) {
         let epoch = self.routes.epoch();
-        if state.epoch == epoch {
+        if state.route_epoch == epoch {
             return;
         }
-        let before = std::mem::replace(&mut state.epoch, epoch);
+        let before = std::mem::replace(&mut state.route_epoch, epoch);
         if state.topics.is_empty() {
             return;
         }
@@ -456,14 +471,14 @@ impl ProducerEngine {
 
     /// Sends the batches that may leave the lane. With `corked`, their bytes wait, and the
     /// connection is added to that list.
-    pub(super) fn dispatch(
+    pub(super) fn send_sealed_batches(
         self: &Arc<Self>,
         state: &mut ProducerState,
         lane: usize,
         now: Instant,
         mut corked: Option<&mut Vec<Arc<Connection>>>,
     ) {
-        state.watch(lane);
+        state.mark_lane_active(lane);
         while state.lanes[lane].can_send(now) && !state.lanes[lane].sealed.is_empty() {
             // Without a target, the driver moves the lane's batches. The topic may have been deleted
             // while a connection was opened.
@@ -471,7 +486,7 @@ impl ProducerEngine {
             let Some(connection) = self.connection_of(state, lane, now) else { return };
             let at = &mut state.lanes[lane];
             let Some(mut batch) = at.sealed.pop_front() else { return };
-            if !batch.fences.is_empty() && !batch.drop_revoked() {
+            if !batch.fences.is_empty() && !batch.drop_revoked_fence_records() {
                 let text = "an earlier message has failed, or another connection has taken over";
                 state.completed.push((batch, Err(Error::new(ErrorKind::Unknown, "send", text))));
                 continue;
@@ -482,16 +497,16 @@ impl ProducerEngine {
                 state.completed.push((batch, Err(error)));
                 continue;
             }
-            batch.set_destination(target.topic_id, target.queue.number());
+            batch.set_destination(target.topic_id, target.queue.number_on_host());
             // The recall handle must have the delivery time of the copy that may be stored.
-            if batch.relative && batch.may_move() {
+            if batch.has_relative_delays && batch.may_switch_queue() {
                 batch.set_clock_offset(connection.clock().ahead_ms());
             }
             // Nobody would get the handle to recall a second copy of a delayed message.
             let is_idempotent = self.settings.idempotent || (batch.delayed && !one_way);
-            if is_idempotent && batch.sequenced_by != Some(lane) {
-                let (producer, number) = at.next_sequence();
-                batch.set_sequence(lane, producer, number);
+            if is_idempotent && batch.idempotence_lane != Some(lane) {
+                let (producer, number) = at.next_producer_id_and_sequence();
+                batch.set_idempotence_sequence(lane, producer, number);
             }
             let to = (Arc::clone(&target.queue), target.shard);
             state.batches_sent += 1;
@@ -520,7 +535,7 @@ impl ProducerEngine {
                     base_offset: 0,
                     position: 0,
                     shard: None,
-                    ahead_ms: 0,
+                    broker_clock_ahead_ms: 0,
                     status,
                 };
                 state.completed.push((batch, Ok(stored)));
@@ -531,14 +546,14 @@ impl ProducerEngine {
                 self.wake_driver.notify_one();
             }
             let request = InFlightBatch {
-                to,
+                queue_and_shard: to,
                 batch,
                 lane,
                 connection,
                 correlation,
                 sent_at: now,
                 waiting_since: now,
-                queued: None,
+                unwritten_stream_range: None,
             };
             state.in_flight.insert(id, request);
         }
@@ -559,8 +574,8 @@ impl ProducerEngine {
         let key =
             ConnectionKey::broker(target.queue.host(), target.shard, ConnectionPurpose::Produce);
         at.connection = self.pool.connected(&key);
-        if at.connection.is_none() && at.connecting.is_none() {
-            at.connecting = Some(now);
+        if at.connection.is_none() && at.connecting_since.is_none() {
+            at.connecting_since = Some(now);
             state.to_connect.push((key, lane));
             self.wake_driver.notify_one();
         }
@@ -576,18 +591,18 @@ impl ProducerEngine {
         one_way: bool,
         corked: bool,
     ) -> Result<u64> {
-        let (topic, queue) = batch.destination;
+        let (topic, queue) = batch.topic_and_queue_id;
         let timeout = batch.deadline.saturating_duration_since(Instant::now());
         let table = ProduceArgs {
             topic,
             queue,
-            records: batch.records,
+            records: batch.record_count,
             flush: produce::Flush(batch.flush.code()),
             timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
-            lenient: batch.lenient,
-            any_type: self.settings.any_type,
+            lenient: batch.has_rocketmq_limits,
+            any_type: self.settings.skips_message_type_check,
             fences: None,
-            unattended: batch.unattended,
+            unattended: batch.skips_rate_limit_rejection,
         };
         let build = |fbb: &mut FlatBufferBuilder<'static>| {
             let fences = batch.fences.iter().map(|(fence, _)| fence.wire);
@@ -602,14 +617,14 @@ impl ProducerEngine {
                 Box::new(move |response| engine.handle_response(id, response));
             callback
         });
-        connection.send_request(request, build, &batch.encoded, callback, corked)
+        connection.send_request(request, build, &batch.sealed_records, callback, corked)
     }
 }
 
 /// Chooses the open batch that a message joins.
-fn slot_of(message: &Message) -> BatchSlot {
+fn open_batch_kind_of(message: &Message) -> OpenBatchKind {
     let is_later = message.deliver_ms != 0 && message.deliver_ms > unix_ms(SystemTime::now());
-    if is_later { BatchSlot::Later } else { BatchSlot::Now }
+    if is_later { OpenBatchKind::Delayed } else { OpenBatchKind::Immediate }
 }
 
 /// Estimates the size of a message's record.

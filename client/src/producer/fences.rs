@@ -3,7 +3,7 @@
 
 use super::Producer;
 use super::engine::ProducerEngine;
-use super::lane::{BatchSlot, ProducerBatch};
+use super::lane::{OpenBatchKind, ProducerBatch};
 use super::receipt::BatchOutcome;
 use super::state::ProducerState;
 use crate::error::Result;
@@ -22,7 +22,7 @@ impl Producer {
         let engine = &self.inner.engine;
         let mut deadline = Instant::now() + engine.settings.timeout;
         let (outcome, index) = loop {
-            match engine.accept_fence(fence, message, deadline)? {
+            match engine.enqueue_fence_raise(fence, message, deadline)? {
                 Some(accepted) => break accepted,
                 None => self.resolve_topic(message.topic(), &mut deadline).await?,
             }
@@ -37,7 +37,7 @@ impl Producer {
 
 impl ProducerEngine {
     /// Returns the outcome of its batch and its index there, or `None` if the route is not known.
-    fn accept_fence(
+    fn enqueue_fence_raise(
         self: &Arc<Self>,
         fence: &Arc<Fence>,
         message: &Message,
@@ -46,7 +46,8 @@ impl ProducerEngine {
         let now = Instant::now();
         let mut state = self.lock();
         state.check_open(message.topic())?;
-        let Some(lane) = self.lane_with_space(&mut state, message, BatchSlot::Now, false, now)?
+        let Some(lane) =
+            self.lane_with_space(&mut state, message, OpenBatchKind::Immediate, false, now)?
         else {
             return Ok(None);
         };
@@ -55,18 +56,18 @@ impl ProducerEngine {
         // Many clients that reconnect at once share one write. A batch that was sent may have lost
         // some indexes.
         let has_space = |it: &ProducerBatch| {
-            it.records == 0 && it.sequenced_by.is_none() && it.fences.len() < FENCES_MAX
+            it.record_count == 0 && it.idempotence_lane.is_none() && it.fences.len() < FENCES_MAX
         };
         let at = sealed.iter().rposition(|it| has_space(it)).unwrap_or_else(|| {
             let mut batch = ProducerBatch::new(Vec::new(), Flush::Sync, 0, 0, now, deadline);
-            batch.sequence = ledger.add();
+            batch.ledger_sequence = ledger.add();
             sealed.push_back(batch);
             sealed.len() - 1
         });
         let batch = &mut sealed[at];
         let accepted = (Arc::clone(&batch.outcome), batch.fences.len() as u32);
         batch.fences.push((Arc::clone(fence), 0..0));
-        self.dispatch(&mut state, lane, now, None);
+        self.send_sealed_batches(&mut state, lane, now, None);
         self.unlock_and_deliver(state);
         Ok(Some(accepted))
     }

@@ -4,14 +4,14 @@
 //! their order, window, deadlines and retries.
 
 use super::engine::{SendMode, estimate_record_bytes};
-use super::lane::{BatchSlot, ProducerBatch};
-use super::{Delivery, Producer, check_batch};
+use super::lane::{OpenBatchKind, ProducerBatch};
+use super::{Delivery, Producer, check_batch_and_estimate_bytes};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::telemetry::SendSpan;
 use crate::types::{Flush, MessageId, SendReceipt};
-use ringmq_schema::build::{RecordBuilder, readdress};
+use ringmq_schema::build::{RecordBuilder, set_topic_and_queue};
 use ringmq_schema::limits::BATCH_BYTES_MAX;
 use std::sync::Arc;
 use std::task::Context;
@@ -52,24 +52,27 @@ pub fn forward(
     let state = &mut *guard;
     engine.apply_route_changes(state);
     let lane = state.lane_of_queue(topic, broker, queue)?;
-    if state.closed.is_some() || !state.unrouted.is_empty() || state.is_stalled(lane, now) {
+    if state.close_reason.is_some()
+        || !state.unrouted.is_empty()
+        || state.is_pinned_to_failing_broker(lane, now)
+    {
         return None;
     }
     let target = state.lanes[lane].target.as_ref()?;
     let topic_id = target.topic_id;
-    let queue_number = target.queue.number();
-    let fits = state.lanes[lane].open_batch(BatchSlot::Now).as_ref().is_none_or(|open| {
-        open.building.len() + encoded.len() <= engine.settings.batch_bytes
+    let queue_number = target.queue.number_on_host();
+    let fits = state.lanes[lane].open_batch(OpenBatchKind::Immediate).as_ref().is_none_or(|open| {
+        open.open_records.len() + encoded.len() <= engine.settings.batch_bytes
             && open.flush == flush
             && !open.delayed
-            && !open.unattended
+            && !open.skips_rate_limit_rejection
     });
     if !fits {
         state.lanes[lane].seal();
-        engine.dispatch(state, lane, now, None);
+        engine.send_sealed_batches(state, lane, now, None);
     }
-    let open = state.lanes[lane].open_batch(BatchSlot::Now).get_or_insert_with(|| {
-        let buffer = state.spare.pop().unwrap_or_default();
+    let open = state.lanes[lane].open_batch(OpenBatchKind::Immediate).get_or_insert_with(|| {
+        let buffer = state.spare_buffers.pop().unwrap_or_default();
         ProducerBatch::new(
             buffer,
             flush,
@@ -82,24 +85,24 @@ pub fn forward(
     let delivery = Delivery {
         message_id: MessageId([0; 16]),
         outcome: Arc::clone(&open.outcome),
-        index: open.records,
-        byte_offset: open.building.len() as u64,
+        index: open.record_count,
+        byte_offset: open.open_records.len() as u64,
         due_ms: 0,
         accept_weaker: engine.settings.accept_weaker,
-        errors_before: None,
-        sending: SendSpan::default(),
+        error_count_at_enqueue: None,
+        telemetry_span: SendSpan::default(),
     };
     // An open batch has no result, so this only registers the task.
     let _ = open.outcome.poll(delivery.index, context, |_| Ok(()));
-    readdress(encoded, open.destination.0, open.destination.1);
-    if open.records == 0 {
-        std::mem::swap(&mut open.building, encoded);
-        open.sequence = state.ledger.add();
+    set_topic_and_queue(encoded, open.topic_and_queue_id.0, open.topic_and_queue_id.1);
+    if open.record_count == 0 {
+        std::mem::swap(&mut open.open_records, encoded);
+        open.ledger_sequence = state.ledger.add();
     } else {
-        open.building.extend_from_slice(encoded);
+        open.open_records.extend_from_slice(encoded);
     }
-    open.records += count;
-    open.lenient = true;
+    open.record_count += count;
+    open.has_rocketmq_limits = true;
     open.is_forwarded = true;
     open.space.add(permit.detach());
     state.schedule_flush(lane);
@@ -145,9 +148,13 @@ pub fn send_batch_in_turn<'a>(
         let settings = &producer.inner.engine.settings;
         messages.iter_mut().for_each(|message| settings.compression.compress_body(message));
         // No record has twice its estimated size.
-        let may_exceed = 2 * check_batch(&messages)? > BATCH_BYTES_MAX;
+        let may_exceed = 2 * check_batch_and_estimate_bytes(&messages)? > BATCH_BYTES_MAX;
         let total = messages.len();
-        let parts = if may_split && may_exceed { part_lengths(&messages)? } else { vec![total] };
+        let parts = if may_split && may_exceed {
+            message_counts_per_request(&messages)?
+        } else {
+            vec![total]
+        };
         let mut receipts = Vec::with_capacity(total);
         for length in parts.into_iter().filter(|length| *length > 0) {
             let stored = receipts.len();
@@ -168,7 +175,7 @@ pub fn send_batch_in_turn<'a>(
 
 /// How many messages each request takes. It builds every record, so an invalid message is found before
 /// any is stored.
-fn part_lengths(messages: &[Message]) -> Result<Vec<usize>> {
+fn message_counts_per_request(messages: &[Message]) -> Result<Vec<usize>> {
     let mut builder = RecordBuilder::new();
     let mut record = Vec::new();
     let mut lengths = Vec::new();

@@ -31,7 +31,7 @@ const IN_FLIGHT_MAX: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LaneClass {
     /// Messages that may go to another queue if they must be sent again.
-    Plain = 0,
+    AnyQueue = 0,
     /// Messages with a message group or an explicit queue. They stay on their queue, and in order.
     Ordered = 1,
     /// Messages without an acknowledgement.
@@ -43,59 +43,59 @@ pub(super) const LANE_CLASSES: usize = 3;
 
 /// Which open batch of a lane a message joins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum BatchSlot {
+pub(super) enum OpenBatchKind {
     /// Messages that get their offset when they are stored: those without a delivery time, and
     /// those whose time has come.
-    Now = 0,
+    Immediate = 0,
     /// Messages that get their offset when their time comes.
-    Later = 1,
+    Delayed = 1,
 }
 
 /// Messages that are sent together. It is boxed, because it is large and moves at every step.
 pub(super) struct ProducerBatch {
     /// The records, while the batch is open.
-    pub(super) building: Vec<u8>,
+    pub(super) open_records: Vec<u8>,
     /// The records, once the batch is sealed.
-    pub(super) encoded: Bytes,
-    pub(super) records: u32,
+    pub(super) sealed_records: Bytes,
+    pub(super) record_count: u32,
     /// The batch's entry in the ledger.
-    pub(super) sequence: u64,
+    pub(super) ledger_sequence: u64,
     /// Number of its messages whose `Delivery` the application got.
-    pub(super) enqueued: u32,
+    pub(super) enqueued_count: u32,
     /// Number of its messages that came from `send_oneway`.
-    pub(super) one_way: u32,
+    pub(super) one_way_count: u32,
     /// Window space that its messages hold.
     pub(super) space: WindowSpace,
     /// Space that its messages hold in the window for unresponsive brokers.
-    pub(super) stalled_space: WindowSpace,
+    pub(super) unresponsive_window_space: WindowSpace,
     pub(super) outcome: Arc<BatchOutcome>,
     pub(super) flush: Flush,
     /// Whether its messages have a delivery time.
     pub(super) delayed: bool,
     /// Whether the delivery times were calculated from delays.
-    pub(super) relative: bool,
+    pub(super) has_relative_delays: bool,
     /// Whether one of its messages has RocketMQ's higher limits for keys and properties.
-    pub(super) lenient: bool,
+    pub(super) has_rocketmq_limits: bool,
     /// Whether the producer of one of its messages would not learn of an error.
-    pub(super) unattended: bool,
+    pub(super) skips_rate_limit_rejection: bool,
     /// The batch has forwarded records, whose sender flushes the lanes when it gets the result.
     pub(super) is_forwarded: bool,
     /// How far the clock for the delivery times is ahead of ours, in ms.
-    pub(super) ahead_ms: i64,
+    pub(super) broker_clock_ahead_ms: i64,
     pub(super) opened_at: Instant,
     pub(super) deadline: Instant,
     /// Topic id and queue in the headers of its records.
-    pub(super) destination: (u32, u32),
+    pub(super) topic_and_queue_id: (u32, u32),
     /// Number of attempts that count as retries: those that reached a broker, or may have.
     pub(super) counted_attempts: u32,
     /// Number of all attempts.
-    pub(super) tries: u32,
+    pub(super) total_attempts: u32,
     pub(super) last_error: Option<Error>,
     /// An earlier attempt may have stored the batch.
     pub(super) maybe_stored: bool,
     /// The lane that assigned the batch's idempotence sequence number. See
-    /// [`SendLane::next_sequence`].
-    pub(super) sequenced_by: Option<usize>,
+    /// [`QueueSendLane::next_producer_id_and_sequence`].
+    pub(super) idempotence_lane: Option<usize>,
     /// Fences with the bytes of their records, in order. A batch without records raises them.
     pub(super) fences: Vec<(Arc<Fence>, Range<usize>)>,
 }
@@ -110,108 +110,111 @@ impl ProducerBatch {
         deadline: Instant,
     ) -> Box<ProducerBatch> {
         Box::new(ProducerBatch {
-            building,
-            encoded: Bytes::new(),
-            records: 0,
-            sequence: 0,
-            enqueued: 0,
-            one_way: 0,
+            open_records: building,
+            sealed_records: Bytes::new(),
+            record_count: 0,
+            ledger_sequence: 0,
+            enqueued_count: 0,
+            one_way_count: 0,
             space: WindowSpace::default(),
-            stalled_space: WindowSpace::default(),
+            unresponsive_window_space: WindowSpace::default(),
             outcome: Arc::default(),
             flush,
             delayed: false,
-            relative: false,
-            lenient: false,
-            unattended: false,
+            has_relative_delays: false,
+            has_rocketmq_limits: false,
+            skips_rate_limit_rejection: false,
             is_forwarded: false,
-            ahead_ms: 0,
+            broker_clock_ahead_ms: 0,
             opened_at: opened,
             deadline,
-            destination: (topic_id, queue),
+            topic_and_queue_id: (topic_id, queue),
             counted_attempts: 0,
-            tries: 0,
+            total_attempts: 0,
             last_error: None,
             maybe_stored: false,
-            sequenced_by: None,
+            idempotence_lane: None,
             fences: Vec::new(),
         })
     }
 
     pub(super) fn is_full(&self, batch_bytes: usize) -> bool {
-        self.building.len() >= batch_bytes
-            || self.records as usize >= limits::BATCH_RECORDS_MAX
+        self.open_records.len() >= batch_bytes
+            || self.record_count as usize >= limits::BATCH_RECORDS_MAX
             || self.fences.len() >= limits::FENCES_MAX
     }
 
     /// Closes the batch for further messages.
     pub(super) fn seal(mut self: Box<Self>) -> Box<ProducerBatch> {
-        self.encoded = Bytes::from(std::mem::take(&mut self.building));
+        self.sealed_records = Bytes::from(std::mem::take(&mut self.open_records));
         self
     }
 
     /// Writes the lane's producer id and the sequence number of the batch into its records.
-    pub(super) fn set_sequence(&mut self, lane: usize, producer: u64, number: u32) {
-        let mut encoded = Vec::from(std::mem::take(&mut self.encoded));
-        ringmq_schema::build::set_sequence(&mut encoded, producer, number);
-        self.encoded = Bytes::from(encoded);
-        self.sequenced_by = Some(lane);
+    pub(super) fn set_idempotence_sequence(&mut self, lane: usize, producer: u64, number: u32) {
+        let mut encoded = Vec::from(std::mem::take(&mut self.sealed_records));
+        ringmq_schema::build::set_producer_sequence(&mut encoded, producer, number);
+        self.sealed_records = Bytes::from(encoded);
+        self.idempotence_lane = Some(lane);
     }
 
     /// Whether the batch may go to another queue. One that has a sequence number and may be stored
     /// must not: only its own queue can deduplicate it.
-    pub(super) fn may_move(&self) -> bool {
-        self.sequenced_by.is_none() || !self.maybe_stored
+    pub(super) fn may_switch_queue(&self) -> bool {
+        self.idempotence_lane.is_none() || !self.maybe_stored
     }
 
     /// Writes this topic id and queue into its records, if they have others.
     pub(super) fn set_destination(&mut self, topic_id: u32, queue: u32) {
-        if self.destination == (topic_id, queue) {
+        if self.topic_and_queue_id == (topic_id, queue) {
             return;
         }
         // If a broken connection still holds the bytes of an earlier attempt, this copies them.
-        let mut encoded = Vec::from(std::mem::take(&mut self.encoded));
-        ringmq_schema::build::readdress(&mut encoded, topic_id, queue);
-        self.encoded = Bytes::from(encoded);
-        self.destination = (topic_id, queue);
+        let mut encoded = Vec::from(std::mem::take(&mut self.sealed_records));
+        ringmq_schema::build::set_topic_and_queue(&mut encoded, topic_id, queue);
+        self.sealed_records = Bytes::from(encoded);
+        self.topic_and_queue_id = (topic_id, queue);
     }
 
     /// Takes out revoked fences and their records. Returns whether anything is left to send.
     ///
     /// The batch keeps its sequence number: if an earlier attempt is stored, so are the records
     /// that stay.
-    pub(super) fn drop_revoked(&mut self) -> bool {
+    pub(super) fn drop_revoked_fence_records(&mut self) -> bool {
         if !self.fences.iter().any(|(fence, _)| fence.is_revoked()) {
             return true;
         }
-        let mut encoded = Vec::with_capacity(self.encoded.len());
+        let mut encoded = Vec::with_capacity(self.sealed_records.len());
         let mut from = 0;
         self.fences.retain_mut(|(fence, bytes)| {
             let stays = !fence.is_revoked();
-            encoded.extend_from_slice(&self.encoded[from..bytes.start]);
+            encoded.extend_from_slice(&self.sealed_records[from..bytes.start]);
             let start = encoded.len();
             if stays {
-                encoded.extend_from_slice(&self.encoded[bytes.clone()]);
+                encoded.extend_from_slice(&self.sealed_records[bytes.clone()]);
             } else if bytes.start < bytes.end {
-                self.records -= 1;
+                self.record_count -= 1;
             }
             (from, *bytes) = (bytes.end, start..encoded.len());
             stays
         });
-        encoded.extend_from_slice(&self.encoded[from..]);
-        self.encoded = Bytes::from(encoded);
-        self.records > 0 || !self.fences.is_empty()
+        encoded.extend_from_slice(&self.sealed_records[from..]);
+        self.sealed_records = Bytes::from(encoded);
+        self.record_count > 0 || !self.fences.is_empty()
     }
 
     /// Shifts the delivery times to a broker clock that is this far ahead of ours.
     pub(super) fn set_clock_offset(&mut self, ahead_ms: i64) {
-        if self.ahead_ms == ahead_ms {
+        if self.broker_clock_ahead_ms == ahead_ms {
             return;
         }
-        let mut encoded = Vec::from(std::mem::take(&mut self.encoded));
-        ringmq_schema::build::shift_delivery_times(&mut encoded, ahead_ms - self.ahead_ms);
-        self.encoded = Bytes::from(encoded);
-        self.ahead_ms = ahead_ms;
+        let mut encoded = Vec::from(std::mem::take(&mut self.sealed_records));
+        ringmq_schema::build::shift_delivery_times(
+            &mut encoded,
+            ahead_ms - self.broker_clock_ahead_ms,
+        );
+        self.sealed_records = Bytes::from(encoded);
+        self.broker_clock_ahead_ms = ahead_ms;
     }
 }
 
@@ -222,75 +225,75 @@ fn new_producer_id() -> u64 {
 
 /// The send pipeline for one queue and class of messages: its open and sealed batches, and its
 /// connection.
-pub(super) struct SendLane {
+pub(super) struct QueueSendLane {
     pub(super) queue: Arc<Queue>,
     pub(super) class: LaneClass,
     /// Where the queue is; `None` if the route no longer has it.
     pub(super) target: Option<SendTarget>,
     pub(super) connection: Option<Arc<Connection>>,
     /// Since when its connection is being opened.
-    pub(super) connecting: Option<Instant>,
-    /// The open batches, indexed by [`BatchSlot`].
+    pub(super) connecting_since: Option<Instant>,
+    /// The open batches, indexed by [`OpenBatchKind`].
     open: [Option<Box<ProducerBatch>>; 2],
     pub(super) sealed: VecDeque<Box<ProducerBatch>>,
     pub(super) in_flight: usize,
     /// Id of the first request that was acknowledged since the deadlines were last checked.
-    pub(super) first_acknowledged: Option<u64>,
+    pub(super) first_acked_since_sweep: Option<u64>,
     /// An attempt has failed since the last acknowledgement.
     pub(super) is_failing: bool,
     /// Nothing is sent before this moment, because an attempt failed.
-    pub(super) blocked_until: Option<Instant>,
+    pub(super) backoff_until: Option<Instant>,
     /// The lane is on the list of those with open batches to send.
     pub(super) flush_scheduled: bool,
     /// The lane is on the list of those that the driver checks.
-    pub(super) watched: bool,
+    pub(super) is_in_active_list: bool,
     /// Identifies this lane to the broker if the producer is idempotent.
     producer_id: u64,
     /// Sequence number of the next batch.
-    next_number: u32,
+    next_batch_sequence: u32,
 }
 
-impl SendLane {
-    pub(super) fn new(target: SendTarget, class: LaneClass) -> SendLane {
-        SendLane {
+impl QueueSendLane {
+    pub(super) fn new(target: SendTarget, class: LaneClass) -> QueueSendLane {
+        QueueSendLane {
             queue: Arc::clone(&target.queue),
             class,
             target: Some(target),
             connection: None,
-            connecting: None,
+            connecting_since: None,
             open: [None, None],
             sealed: VecDeque::new(),
             in_flight: 0,
-            first_acknowledged: None,
+            first_acked_since_sweep: None,
             is_failing: false,
-            blocked_until: None,
+            backoff_until: None,
             flush_scheduled: false,
-            watched: false,
+            is_in_active_list: false,
             producer_id: new_producer_id(),
-            next_number: 0,
+            next_batch_sequence: 0,
         }
     }
 
     /// Returns the producer id and the sequence number for the next batch. They let the broker
     /// recognise a batch that is sent again.
-    pub(super) fn next_sequence(&mut self) -> (u64, u32) {
-        if self.next_number == u32::MAX {
-            (self.producer_id, self.next_number) = (new_producer_id(), 0);
+    pub(super) fn next_producer_id_and_sequence(&mut self) -> (u64, u32) {
+        if self.next_batch_sequence == u32::MAX {
+            (self.producer_id, self.next_batch_sequence) = (new_producer_id(), 0);
         }
-        self.next_number += 1;
-        (self.producer_id, self.next_number - 1)
+        self.next_batch_sequence += 1;
+        (self.producer_id, self.next_batch_sequence - 1)
     }
 
     /// Sets where the queue is now.
     pub(super) fn set_target(&mut self, target: Option<SendTarget>) {
-        let place = |queue: &Queue| (Arc::clone(queue.host()), queue.number());
+        let place = |queue: &Queue| (Arc::clone(queue.host()), queue.number_on_host());
         let queue = target.as_ref().map_or(&self.queue, |it| &it.queue);
         if self.target != target || place(queue) != place(&self.queue) {
             self.queue = Arc::clone(queue);
             self.connection = None;
             self.target = target;
             // The backoff applied to the old target.
-            self.blocked_until = None;
+            self.backoff_until = None;
         }
     }
 
@@ -299,14 +302,14 @@ impl SendLane {
         self.target.as_ref().is_some_and(|target| target.is_online)
     }
 
-    pub(super) fn is_blocked(&self, now: Instant) -> bool {
-        self.blocked_until.is_some_and(|until| until > now)
+    pub(super) fn is_backing_off(&self, now: Instant) -> bool {
+        self.backoff_until.is_some_and(|until| until > now)
     }
 
     /// Whether a batch may be sent now.
     pub(super) fn can_send(&self, now: Instant) -> bool {
         let max = if self.class == LaneClass::Ordered { 1 } else { IN_FLIGHT_MAX };
-        self.in_flight < max && !self.is_blocked(now)
+        self.in_flight < max && !self.is_backing_off(now)
     }
 
     /// Whether one-way messages may still wait to be written to the socket. They have no response
@@ -317,7 +320,7 @@ impl SendLane {
     }
 
     /// The open batch for these messages, if there is one.
-    pub(super) fn open_batch(&mut self, slot: BatchSlot) -> &mut Option<Box<ProducerBatch>> {
+    pub(super) fn open_batch(&mut self, slot: OpenBatchKind) -> &mut Option<Box<ProducerBatch>> {
         &mut self.open[slot as usize]
     }
 
@@ -336,8 +339,8 @@ impl SendLane {
         let has_messages = self.has_open_batch() || !self.sealed.is_empty() || self.in_flight > 0;
         !has_messages
             && !self.flush_scheduled
-            && self.blocked_until.is_none()
-            && self.connecting.is_none()
+            && self.backoff_until.is_none()
+            && self.connecting_since.is_none()
     }
 
     /// When the first message of the open batches was accepted.
@@ -370,11 +373,12 @@ mod tests {
         let mut batch = ProducerBatch::new(b"aa-bbba=b".into(), Flush::Sync, 1, 0, now, now).seal();
         let [a, b] = [2, 4].map(|sender| Arc::new(Fence::new(sender, 1)));
         let fences = [(&a, 0..2), (&b, 3..6), (&a, 6..7), (&b, 8..9)];
-        (batch.records, batch.fences) = (6, fences.map(|(it, at)| (Arc::clone(it), at)).into());
+        (batch.record_count, batch.fences) =
+            (6, fences.map(|(it, at)| (Arc::clone(it), at)).into());
         for (fence, left, records) in [(a, "-bbb=b", 4), (b, "-=", 2)] {
             fence.revoke();
-            assert!(batch.drop_revoked());
-            assert_eq!((&batch.encoded[..], batch.records), (left.as_bytes(), records));
+            assert!(batch.drop_revoked_fence_records());
+            assert_eq!((&batch.sealed_records[..], batch.record_count), (left.as_bytes(), records));
         }
     }
 }

@@ -9,7 +9,7 @@ use super::completion::fail_batch;
 use super::engine::ProducerEngine;
 use crate::boxed::BoxFuture;
 use crate::closing::Closeable;
-use crate::error::{CloseReason, Error, ErrorKind, Result};
+use crate::error::{ClosedErrorFactory, Error, ErrorKind, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,23 +19,23 @@ const CLOSE: &str = "close producer";
 /// Sequence numbers of a producer's unfinished batches and route queries, for which flush and close
 /// wait.
 #[derive(Default)]
-pub(super) struct PendingLedger {
+pub(super) struct UnfinishedSendLedger {
     unsettled: BTreeSet<u64>,
-    last: u64,
+    last_sequence: u64,
     /// A flush may be waiting for the entries up to this one.
-    flushing: u64,
+    flush_awaits_up_to: u64,
 }
 
-impl PendingLedger {
+impl UnfinishedSendLedger {
     /// Adds an entry, and returns its sequence number.
     pub(super) fn add(&mut self) -> u64 {
-        self.last += 1;
-        self.unsettled.insert(self.last);
-        self.last
+        self.last_sequence += 1;
+        self.unsettled.insert(self.last_sequence);
+        self.last_sequence
     }
 
-    pub(super) fn last(&self) -> u64 {
-        self.last
+    pub(super) fn last_sequence(&self) -> u64 {
+        self.last_sequence
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -48,11 +48,11 @@ impl PendingLedger {
 }
 
 impl ProducerEngine {
-    pub(super) fn settle_entry(&self, ledger: &mut PendingLedger, sequence: u64) {
+    pub(super) fn settle_entry(&self, ledger: &mut UnfinishedSendLedger, sequence: u64) {
         let was_unsettled = ledger.unsettled.remove(&sequence);
         debug_assert!(was_unsettled);
-        if sequence <= ledger.flushing {
-            self.settled.notify_waiters();
+        if sequence <= ledger.flush_awaits_up_to {
+            self.ledger_entry_settled.notify_waiters();
         }
     }
 
@@ -69,11 +69,11 @@ impl ProducerEngine {
         let last = {
             let mut state = self.lock();
             self.end_linger(&mut state);
-            state.ledger.flushing = state.ledger.last;
-            state.ledger.last
+            state.ledger.flush_awaits_up_to = state.ledger.last_sequence;
+            state.ledger.last_sequence
         };
         loop {
-            let settled = self.settled.notified();
+            let settled = self.ledger_entry_settled.notified();
             if self.lock().ledger.is_settled_up_to(last) {
                 return;
             }
@@ -83,15 +83,15 @@ impl ProducerEngine {
 
     /// Accepts no more messages. The driver ends when the ledger is empty.
     pub(super) fn stop_accepting(&self) {
-        self.lock().closed.get_or_insert(Error::closed);
+        self.lock().close_reason.get_or_insert(Error::closed);
         self.wake_driver.notify_one();
     }
 
     /// Fails all messages that are left.
-    pub(super) fn fail_all(&self, reason: CloseReason) {
+    pub(super) fn fail_all(&self, reason: ClosedErrorFactory) {
         let mut guard = self.lock();
         let state = &mut *guard;
-        state.closed = Some(reason);
+        state.close_reason = Some(reason);
         for unrouted in std::mem::take(&mut state.unrouted).into_values() {
             self.fail_unrouted(state, unrouted, &reason("send"));
         }
@@ -134,7 +134,7 @@ impl Closeable for ProducerEngine {
             };
             self.fail_all(Error::closed);
             let error = Error::new(ErrorKind::Unknown, CLOSE, text).on(self.settings.name.as_str());
-            Err(match self.failures.report(CLOSE) {
+            Err(match self.failures.take_unreported_as_error(CLOSE) {
                 Ok(()) => error,
                 Err(failures) => error.caused_by(failures),
             })
@@ -142,6 +142,6 @@ impl Closeable for ProducerEngine {
     }
 
     fn report_failures(&self) -> Result<()> {
-        self.failures.report(CLOSE)
+        self.failures.take_unreported_as_error(CLOSE)
     }
 }

@@ -23,11 +23,11 @@ mod window;
 pub use builder::ProducerBuilder;
 pub use receipt::Delivery;
 
-use crate::background::spawn_guarded;
+use crate::background::spawn_with_shutdown_hook;
 use crate::client::Client;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::Message;
-use crate::registration::RoleRegistration;
+use crate::registration::ProducerOrConsumerRegistration;
 use crate::telemetry::SendSpan;
 use crate::types::{Queue, RecallHandle, SendReceipt};
 use crate::{closing, deadline, pacing};
@@ -55,7 +55,7 @@ struct ProducerInner {
     /// Responds to the brokers' transaction check-backs.
     check_backs: Option<CheckBackTask>,
     /// The registration that makes the producer visible to operators.
-    _role: RoleRegistration,
+    _role: ProducerOrConsumerRegistration,
 }
 
 impl Drop for ProducerInner {
@@ -81,7 +81,7 @@ impl Producer {
         client.inner.close_on_shutdown(&engine);
         let span = tracing::info_span!("producer", name = engine.settings.name);
         let orphan = Arc::clone(&engine);
-        spawn_guarded(Arc::clone(&engine).drive().instrument(span), move || {
+        spawn_with_shutdown_hook(Arc::clone(&engine).drive().instrument(span), move || {
             orphan.fail_all(Error::runtime_ended);
             orphan.driver_done.send_replace(true);
         });
@@ -164,7 +164,7 @@ impl Producer {
         let mut sending = SendSpan::begin(std::slice::from_mut(message));
         let mut result = self.accept(message, mode).await;
         match &mut result {
-            Ok(delivery) => delivery.sending = sending,
+            Ok(delivery) => delivery.telemetry_span = sending,
             Err(_) => sending.end(&result),
         }
         result
@@ -199,7 +199,8 @@ impl Producer {
                     // `enqueue` waits for space without a timeout.
                     deadline = deadline.filter(|_| mode == SendMode::Awaited);
                     permit = Some(
-                        self.reserve_after_stall(error, size, deadline.as_mut(), topic).await?,
+                        self.reserve_when_broker_unblocks(error, size, deadline.as_mut(), topic)
+                            .await?,
                     );
                 }
             }
@@ -225,7 +226,7 @@ impl Producer {
         let Some(deadline) = deadline else { return Ok(window.acquire(messages, bytes).await) };
         let taking = pin!(window.acquire(messages, bytes));
         // Boxed, because every send would otherwise copy its size.
-        match Box::pin(deadline::within(deadline, taking)).await {
+        match Box::pin(deadline::timeout_excluding_stalls(deadline, taking)).await {
             Ok(permit) => Ok(permit),
             Err(_) => {
                 let text = "the send window had no space before the deadline";
@@ -236,7 +237,7 @@ impl Producer {
 
     /// Reserves window space for messages that were rejected because too many others wait for the
     /// same broker. Waits until there are fewer. Returns any other error.
-    async fn reserve_after_stall(
+    async fn reserve_when_broker_unblocks(
         &self,
         error: Error,
         size: SendSize,
@@ -248,8 +249,13 @@ impl Producer {
             return Err(error);
         }
         drop(
-            self.reserve_space(&engine.stalled_window, size, deadline.as_deref_mut(), topic)
-                .await?,
+            self.reserve_space(
+                &engine.unresponsive_broker_window,
+                size,
+                deadline.as_deref_mut(),
+                topic,
+            )
+            .await?,
         );
         self.reserve_space(&engine.window, size, deadline, topic).await
     }
@@ -283,7 +289,7 @@ impl Producer {
     async fn send_all(&self, mut messages: Vec<Message>) -> Result<Vec<SendReceipt>> {
         let engine = &self.inner.engine;
         messages.iter_mut().for_each(|message| engine.settings.compression.compress_body(message));
-        let bytes = check_batch(&messages)?;
+        let bytes = check_batch_and_estimate_bytes(&messages)?;
         if messages.is_empty() {
             return Ok(Vec::new());
         }
@@ -314,7 +320,8 @@ impl Producer {
                 Err(error) => {
                     drop(permit.take());
                     permit = Some(
-                        self.reserve_after_stall(error, size, Some(&mut deadline), topic).await?,
+                        self.reserve_when_broker_unblocks(error, size, Some(&mut deadline), topic)
+                            .await?,
                     );
                 }
             }
@@ -344,7 +351,7 @@ impl Producer {
         create::resolve_for_send(
             &self.inner.client,
             topic,
-            self.inner.engine.settings.new_queues,
+            self.inner.engine.settings.auto_create_queues,
             deadline,
         )
         .await
@@ -360,7 +367,7 @@ impl Producer {
         ringmq_schema::names::check_topic(topic)
             .map_err(|error| Error::invalid("send", error).on(topic))?;
         let deadline = Instant::now() + engine.settings.timeout;
-        create::resolve_topic(
+        create::resolve_or_create_topic(
             &self.inner.client,
             topic,
             crate::types::AutoCreateQueues::OnEachBroker(queues),
@@ -380,10 +387,13 @@ impl Producer {
         // The new broker of a queue opens it a moment after the old one has given it up.
         let arrives = |queue: &Queue| {
             queue.has_moved()
-                && route.master(queue.host()).is_some_and(|on| queue.number() >= on.write_queues)
+                && route
+                    .master(queue.host())
+                    .is_some_and(|on| queue.number_on_host() >= on.write_queues)
         };
-        let here =
-            select::targets(&route).into_iter().filter(|it| it.is_online || arrives(&it.queue));
+        let here = select::writable_targets(&route)
+            .into_iter()
+            .filter(|it| it.is_online || arrives(&it.queue));
         Ok(here.map(|target| (*target.queue).clone()).collect())
     }
 
@@ -419,7 +429,7 @@ impl Producer {
 }
 
 /// Checks whether the messages can be one batch. Returns their size, estimated.
-fn check_batch(messages: &[Message]) -> Result<usize> {
+fn check_batch_and_estimate_bytes(messages: &[Message]) -> Result<usize> {
     let Some(first) = messages.first() else { return Ok(0) };
     let alike = |message: &Message| {
         message.topic == first.topic

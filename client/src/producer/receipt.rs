@@ -24,7 +24,7 @@ pub(super) struct BatchAck {
     /// The shard that has it, if the route still says so.
     pub(super) shard: Option<u16>,
     /// How far the clock for the batch's delivery times is ahead of ours, in ms.
-    pub(super) ahead_ms: i64,
+    pub(super) broker_clock_ahead_ms: i64,
     pub(super) status: SendStatus,
 }
 
@@ -57,28 +57,28 @@ struct BatchOutcomeState {
     /// Wakers of the other messages, in batch order.
     wakers: Vec<Option<Waker>>,
     /// Its failed messages were added to [`BatchOutcome::failures`].
-    is_counted: bool,
+    are_failures_counted: bool,
     /// Number of its messages whose failure `close` need not report.
-    waived: u32,
+    waived_failure_reports: u32,
 }
 
 impl BatchOutcome {
     /// Counts this many failed messages, less those that were waived.
     pub(super) fn count_failures(&self, failures: &SendFailures, messages: u32, error: &Error) {
         let mut state = self.state.lock().expect("nothing panics with it locked");
-        state.is_counted = true;
-        if messages > state.waived {
-            failures.add(u64::from(messages - state.waived), error);
+        state.are_failures_counted = true;
+        if messages > state.waived_failure_reports {
+            failures.add(u64::from(messages - state.waived_failure_reports), error);
         }
     }
 
     /// Keeps `close` from reporting the failure of one message, whether it has failed yet or not.
     #[cold]
-    fn waive(&self, failures: &SendFailures) {
+    fn waive_failure_report(&self, failures: &SendFailures) {
         let mut state = self.state.lock().expect("nothing panics with it locked");
-        state.waived += 1;
-        if state.is_counted {
-            failures.remove(1);
+        state.waived_failure_reports += 1;
+        if state.are_failures_counted {
+            failures.subtract_reported(1);
         }
     }
 
@@ -139,11 +139,11 @@ pub struct Delivery {
     /// Delivery time in ms; 0: at once.
     pub(super) due_ms: i64,
     pub(super) accept_weaker: bool,
-    /// [`SendFailures::errors_returned`] at its `enqueue`. `None` for other sends, and once it has
+    /// [`SendFailures::delivery_error_count`] at its `enqueue`. `None` for other sends, and once it has
     /// returned its result.
-    pub(super) errors_before: Option<u32>,
+    pub(super) error_count_at_enqueue: Option<u32>,
     /// Telemetry of the send, which ends with the future.
-    pub(super) sending: SendSpan,
+    pub(super) telemetry_span: SendSpan,
 }
 
 impl Delivery {
@@ -178,9 +178,13 @@ impl Delivery {
                 stored.base_offset + u64::from(self.index)
             },
             status: stored.status,
-            timer: is_deferred.then_some((self.due_ms + stored.ahead_ms, position)),
+            due_ms_and_position: is_deferred
+                .then_some((self.due_ms + stored.broker_clock_ahead_ms, position)),
             // The log has no message at position 0.
-            location: stored.shard.filter(|_| stored.position > 0).map(|shard| (shard, position)),
+            shard_and_position: stored
+                .shard
+                .filter(|_| stored.position > 0)
+                .map(|shard| (shard, position)),
         };
         if receipt.status == SendStatus::SendOk || self.accept_weaker {
             return Ok(receipt);
@@ -195,13 +199,13 @@ impl Future for Delivery {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let polled = self.outcome.poll(self.index, context, |stored| self.receipt(stored));
         if let Poll::Ready(result) = &polled {
-            self.sending.end(result);
-            if self.errors_before.take().is_some()
+            self.telemetry_span.end(result);
+            if self.error_count_at_enqueue.take().is_some()
                 && result.is_err()
                 && let Some(failures) = self.outcome.failures.get()
             {
                 failures.count_error_returned();
-                self.outcome.waive(failures);
+                self.outcome.waive_failure_report(failures);
             }
         }
         polled
@@ -212,11 +216,11 @@ impl Drop for Delivery {
     #[inline]
     fn drop(&mut self) {
         // An application that gives up its deliveries at the first error has handled them all.
-        if let Some(before) = self.errors_before
+        if let Some(before) = self.error_count_at_enqueue
             && let Some(failures) = self.outcome.failures.get()
-            && failures.errors_returned() != before
+            && failures.delivery_error_count() != before
         {
-            self.outcome.waive(failures);
+            self.outcome.waive_failure_report(failures);
         }
     }
 }

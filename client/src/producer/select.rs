@@ -29,7 +29,7 @@ pub(super) struct SendTarget {
 ///
 /// This includes brokers that are offline, so that a message group keeps its queue while a broker
 /// restarts. A fixed topic has the queues of its layout, whatever is known of their brokers.
-pub(super) fn targets(route: &TopicRoute) -> Vec<SendTarget> {
+pub(super) fn writable_targets(route: &TopicRoute) -> Vec<SendTarget> {
     let writable = route.write_queue_counts();
     let counts = match route.layout() {
         Some(layout) if !route.is_read_only() => layout,
@@ -38,7 +38,7 @@ pub(super) fn targets(route: &TopicRoute) -> Vec<SendTarget> {
     let target = |(at, id): (usize, u32)| {
         let queue = route.queue(&counts[at].0, id);
         let here = route.master(queue.host());
-        let number = queue.number();
+        let number = queue.number_on_host();
         let offline =
             || route.away.iter().find(|on| on.broker_id == 0 && on.broker == *queue.host());
         let known = here.or_else(offline);
@@ -69,68 +69,83 @@ pub(super) struct BrokerFaultTracker {
     /// Whether a broker is still avoided after a slow response. Otherwise any response ends its
     /// avoidance.
     avoids_slow: bool,
-    brokers: HashMap<Arc<str>, (BrokerFault, Instant)>,
+    avoided_brokers: HashMap<Arc<str>, (BrokerFault, Instant)>,
     /// Shards whose disk is full or has failed, and until when they are avoided. Others may have another disk.
-    shards: HashMap<(Arc<str>, u16), Instant>,
+    shards_avoided_until: HashMap<(Arc<str>, u16), Instant>,
 }
 
 impl BrokerFaultTracker {
     pub(super) fn new(avoids_slow: bool) -> BrokerFaultTracker {
-        BrokerFaultTracker { avoids_slow, brokers: HashMap::new(), shards: HashMap::new() }
+        BrokerFaultTracker {
+            avoids_slow,
+            avoided_brokers: HashMap::new(),
+            shards_avoided_until: HashMap::new(),
+        }
     }
 
     /// Records the latency of a response.
     pub(super) fn record_response(&mut self, broker: &Arc<str>, latency: Duration, now: Instant) {
-        let is_late = self.avoids_slow && self.record_wait(broker, latency, now);
-        if !is_late && !self.brokers.is_empty() {
+        let is_late = self.avoids_slow && self.mark_slow_if_overdue(broker, latency, now);
+        if !is_late && !self.avoided_brokers.is_empty() {
             self.mark_recovered(broker);
         }
     }
 
     /// Records how long a request has waited for its response. Returns whether that marks the
     /// broker as slow.
-    pub(super) fn record_wait(&mut self, broker: &Arc<str>, wait: Duration, now: Instant) -> bool {
+    pub(super) fn mark_slow_if_overdue(
+        &mut self,
+        broker: &Arc<str>,
+        wait: Duration,
+        now: Instant,
+    ) -> bool {
         let wait_ms = wait.as_millis() as u64;
         let late = AVOIDANCE_BY_LATENCY.iter().find(|(min_ms, _)| wait_ms >= *min_ms);
         if let Some((_, seconds)) = late {
             let until = now + Duration::from_secs(*seconds);
-            self.brokers.insert(Arc::clone(broker), (BrokerFault::Slow, until));
+            self.avoided_brokers.insert(Arc::clone(broker), (BrokerFault::Slow, until));
         }
         late.is_some()
     }
 
     pub(super) fn mark_recovered(&mut self, broker: &Arc<str>) {
-        self.brokers.remove(broker);
+        self.avoided_brokers.remove(broker);
     }
 
     /// Records that a request failed because of the broker.
     pub(super) fn mark_failed(&mut self, broker: &Arc<str>, now: Instant) {
-        self.brokers.insert(Arc::clone(broker), (BrokerFault::Failed, now + FAILURE_AVOIDANCE));
+        self.avoided_brokers
+            .insert(Arc::clone(broker), (BrokerFault::Failed, now + FAILURE_AVOIDANCE));
     }
 
     /// Records that the shard of a target cannot write.
     pub(super) fn mark_shard_failed(&mut self, target: &SendTarget, now: Instant) {
-        self.shards.retain(|_, until| *until > now);
-        self.shards
+        self.shards_avoided_until.retain(|_, until| *until > now);
+        self.shards_avoided_until
             .insert((Arc::clone(target.queue.host()), target.shard), now + FAILURE_AVOIDANCE);
     }
 
     pub(super) fn avoids_shard(&self, target: &SendTarget, now: Instant) -> bool {
-        let until = || self.shards.get(&(Arc::clone(target.queue.host()), target.shard));
-        !self.shards.is_empty() && until().is_some_and(|until| *until > now)
+        let until =
+            || self.shards_avoided_until.get(&(Arc::clone(target.queue.host()), target.shard));
+        !self.shards_avoided_until.is_empty() && until().is_some_and(|until| *until > now)
     }
 
     /// The fault for which a broker is avoided, and until when.
-    fn avoidance(&self, broker: &str, now: Instant) -> Option<(BrokerFault, Instant)> {
-        self.brokers.get(broker).filter(|(_, until)| *until > now).copied()
+    fn avoidance_fault_and_expiry(
+        &self,
+        broker: &str,
+        now: Instant,
+    ) -> Option<(BrokerFault, Instant)> {
+        self.avoided_brokers.get(broker).filter(|(_, until)| *until > now).copied()
     }
 
     pub(super) fn fault_of(&self, broker: &str, now: Instant) -> BrokerFault {
-        self.avoidance(broker, now).map_or(BrokerFault::None, |(fault, _)| fault)
+        self.avoidance_fault_and_expiry(broker, now).map_or(BrokerFault::None, |(fault, _)| fault)
     }
 
     pub(super) fn is_avoided(&self, broker: &str, now: Instant) -> bool {
-        self.avoidance(broker, now).is_some()
+        self.avoidance_fault_and_expiry(broker, now).is_some()
     }
 
     /// Returns the next target from `cursor` on whose broker is connected, is not `excluded`, and
@@ -147,7 +162,7 @@ impl BrokerFaultTracker {
         let order = (0..count).map(|step| (*cursor + step) % count);
         let faults = |index: &usize| {
             let target @ SendTarget { queue, is_online: is_here, .. } = &targets[*index];
-            let avoided = self.avoidance(queue.host(), now);
+            let avoided = self.avoidance_fault_and_expiry(queue.host(), now);
             // A message that already failed on another broker goes rather to a slow one than to one
             // that failed, too.
             let fault = excluded.and(avoided).map(|(fault, _)| fault);
@@ -174,7 +189,7 @@ impl BrokerFaultTracker {
 #[derive(Debug)]
 pub(super) struct MessageIdGenerator {
     /// 42 random bits that identify this producer.
-    node: u64,
+    random_producer_bits: u64,
     counter: u32,
 }
 
@@ -182,7 +197,10 @@ impl MessageIdGenerator {
     pub(super) fn new() -> MessageIdGenerator {
         let (random, _) = uuid::Uuid::new_v4().as_u64_pair();
         let (_, more) = uuid::Uuid::new_v4().as_u64_pair();
-        MessageIdGenerator { node: (random ^ more.rotate_left(23)) & ((1 << 42) - 1), counter: 0 }
+        MessageIdGenerator {
+            random_producer_bits: (random ^ more.rotate_left(23)) & ((1 << 42) - 1),
+            counter: 0,
+        }
     }
 
     /// 48 bits time, version, 12 bits counter, variant, 20 bits counter, 42 bits producer.
@@ -190,7 +208,7 @@ impl MessageIdGenerator {
         let counter = u64::from(self.counter);
         self.counter = self.counter.wrapping_add(1);
         let high = ((now_ms as u64) << 16) | 0x7000 | (counter >> 20);
-        let low = (0b10 << 62) | ((counter & 0xf_ffff) << 42) | self.node;
+        let low = (0b10 << 62) | ((counter & 0xf_ffff) << 42) | self.random_producer_bits;
         let mut id = [0; 16];
         id[..8].copy_from_slice(&high.to_be_bytes());
         id[8..].copy_from_slice(&low.to_be_bytes());
@@ -203,7 +221,7 @@ mod tests {
     use super::*;
     use crate::route::BrokerRoute;
     use ringmq_schema::layout::TopicLayout;
-    use ringmq_schema::placement::{mix, queue_of_message_group};
+    use ringmq_schema::placement::{mix_bits, queue_of_message_group};
 
     fn broker(name: &str) -> BrokerRoute {
         BrokerRoute {
@@ -231,9 +249,9 @@ mod tests {
     fn a_message_group_keeps_its_queue_while_a_broker_is_offline() {
         let mut route = TopicRoute::unknown("t".into());
         route.brokers = ["a", "b", "c"].map(broker).to_vec();
-        let all = targets(&route);
+        let all = writable_targets(&route);
         route.away = vec![route.brokers.remove(1)];
-        let left = targets(&route);
+        let left = writable_targets(&route);
         assert!(all.iter().map(|target| &target.queue).eq(left.iter().map(|t| &t.queue)));
         let now = Instant::now();
         let mut cursor = 0;
@@ -246,14 +264,14 @@ mod tests {
 
     /// Whether a message group changes its queue during random changes of a cluster, in which broker
     /// `a` stays as it is.
-    fn moves_a_group(seed: u64, is_fixed: bool) -> bool {
-        let mut draws = (0..).map(|step| mix(seed << 32 | step));
+    fn message_group_changes_queue(seed: u64, is_fixed: bool) -> bool {
+        let mut draws = (0..).map(|step| mix_bits(seed << 32 | step));
         let mut draw = |below: usize| (draws.next().unwrap() % below as u64) as usize;
         let names = ["a", "b", "c", "d", "e", "f"];
         let counts: Vec<u32> = names.iter().map(|_| 1 + draw(8) as u32).collect();
         let on = |at: usize| BrokerRoute { write_queues: counts[at], ..broker(names[at]) };
         let placement = |route: &TopicRoute| -> Vec<Arc<Queue>> {
-            let targets = targets(route);
+            let targets = writable_targets(route);
             let index_of =
                 |group: u32| queue_of_message_group(&format!("group-{group}"), targets.len());
             (0..24).map(|group| Arc::clone(&targets[index_of(group)].queue)).collect()
@@ -276,7 +294,7 @@ mod tests {
                 // The broker is forgotten, or the name servers restart without it.
                 _ => {}
             }
-            for target in targets(&route).iter().filter(|target| target.is_online) {
+            for target in writable_targets(&route).iter().filter(|target| target.is_online) {
                 assert!(route.master(&target.queue.broker).unwrap().is_writable(), "seed {seed}");
             }
             has_moved
@@ -286,8 +304,8 @@ mod tests {
     #[test]
     fn no_change_of_brokers_moves_a_message_group_of_a_fixed_topic() {
         for seed in 0..100 {
-            assert!(!moves_a_group(seed, true), "seed {seed}");
-            assert!(moves_a_group(seed, false), "seed {seed} shows nothing");
+            assert!(!message_group_changes_queue(seed, true), "seed {seed}");
+            assert!(message_group_changes_queue(seed, false), "seed {seed} shows nothing");
         }
     }
 
@@ -359,7 +377,7 @@ mod tests {
         let now = Instant::now();
         let broker = "a".into();
         let mut faults = BrokerFaultTracker::new(false);
-        assert!(faults.record_wait(&broker, Duration::from_secs(3), now));
+        assert!(faults.mark_slow_if_overdue(&broker, Duration::from_secs(3), now));
         assert!(faults.is_avoided("a", now));
         faults.record_response(&broker, Duration::from_secs(4), now);
         assert!(!faults.is_avoided("a", now));

@@ -2,15 +2,15 @@
 //! briefly: nothing here waits.
 
 use super::admission::AdmissionControl;
-use super::lane::{LANE_CLASSES, LaneClass, ProducerBatch, SendLane};
-use super::ledger::PendingLedger;
+use super::lane::{LANE_CLASSES, LaneClass, ProducerBatch, QueueSendLane};
+use super::ledger::UnfinishedSendLedger;
 use super::receipt::BatchAck;
 use super::select::{self, BrokerFault, BrokerFaultTracker, MessageIdGenerator, SendTarget};
 use super::unrouted::UnroutedMessages;
 use crate::client::Client;
 use crate::connection::Connection;
-use crate::counter_map::CounterMap;
-use crate::error::{CloseReason, Error, ErrorKind, Result};
+use crate::counter_map::CounterKeyedMap;
+use crate::error::{ClosedErrorFactory, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::pool::ConnectionKey;
 use crate::route::TopicRoute;
@@ -31,7 +31,7 @@ const SPARE_BUFFERS_MAX: usize = 32;
 pub(super) struct InFlightBatch {
     /// The queue and shard that it was sent to. The lane may have another target when the response
     /// arrives.
-    pub(super) to: (Arc<Queue>, u16),
+    pub(super) queue_and_shard: (Arc<Queue>, u16),
     pub(super) batch: Box<ProducerBatch>,
     pub(super) lane: usize,
     pub(super) connection: Arc<Connection>,
@@ -40,7 +40,7 @@ pub(super) struct InFlightBatch {
     /// When it was sent, or last moved up behind earlier data.
     pub(super) waiting_since: Instant,
     /// The bytes that its connection must write before the batch has left.
-    pub(super) queued: Option<Range<u64>>,
+    pub(super) unwritten_stream_range: Option<Range<u64>>,
 }
 
 /// A producer's route, lanes and queue selection state for one topic.
@@ -48,7 +48,7 @@ pub(super) struct ProducerTopic {
     route: Arc<TopicRoute>,
     pub(super) targets: Vec<SendTarget>,
     /// Lanes of each target.
-    lanes: Vec<[Option<usize>; LANE_CLASSES]>,
+    lanes_by_target: Vec<[Option<usize>; LANE_CLASSES]>,
     /// Lanes of all queues that the topic ever had.
     every_lane: Vec<usize>,
     /// The key of a message chooses its queue, as a message group does.
@@ -57,25 +57,25 @@ pub(super) struct ProducerTopic {
     is_fifo: bool,
     /// The priority of a message chooses its queue on a broker.
     has_priorities: bool,
-    cursor: usize,
+    round_robin_cursor: usize,
     /// Lane that plain messages, or one-way messages, stay on while its batch fills.
-    current: [Option<usize>; LANE_CLASSES],
+    sticky_lane_by_class: [Option<usize>; LANE_CLASSES],
 }
 
 /// The mutable state of a producer, behind the engine's lock.
 pub(super) struct ProducerState {
     /// Looked up for each message. There are few, and a tree finds them faster than a hash map.
     pub(super) topics: BTreeMap<Arc<str>, ProducerTopic>,
-    pub(super) lanes: Vec<SendLane>,
+    pub(super) lanes: Vec<QueueSendLane>,
     /// At least all lanes that are not idle. The driver looks only at these: a gateway's producer has
     /// lanes for thousands of topics.
-    pub(super) watched: Vec<usize>,
-    pub(super) in_flight: CounterMap<InFlightBatch>,
+    pub(super) active_lanes: Vec<usize>,
+    pub(super) in_flight: CounterKeyedMap<InFlightBatch>,
     pub(super) batches_sent: u64,
     pub(super) faults: BrokerFaultTracker,
     pub(super) builder: RecordBuilder,
     pub(super) ids: MessageIdGenerator,
-    pub(super) spare: Vec<Vec<u8>>,
+    pub(super) spare_buffers: Vec<Vec<u8>>,
     /// Lanes with open batches that wait for the driver.
     pub(super) to_flush: Vec<usize>,
     /// Lanes that need a connection.
@@ -85,13 +85,13 @@ pub(super) struct ProducerState {
     /// Completed batches. Their results are delivered when the lock is released.
     pub(super) completed: Vec<(Box<ProducerBatch>, Result<BatchAck>)>,
     /// Route epoch that `topics` reflect.
-    pub(super) epoch: u64,
-    pub(super) closed: Option<CloseReason>,
-    pub(super) ledger: PendingLedger,
+    pub(super) route_epoch: u64,
+    pub(super) close_reason: Option<ClosedErrorFactory>,
+    pub(super) ledger: UnfinishedSendLedger,
     pub(super) admission: AdmissionControl,
     pub(super) unrouted: BTreeMap<Arc<str>, UnroutedMessages>,
     /// Topics of `unrouted` whose route the driver has yet to query.
-    pub(super) to_route: Vec<(Client, Arc<str>)>,
+    pub(super) topics_to_resolve: Vec<(Client, Arc<str>)>,
     /// Batches that were opened until then do not linger.
     pub(super) linger_ended: Option<Instant>,
     /// The driver runs again by then, unless it is idle or stalled.
@@ -102,7 +102,7 @@ pub(super) struct ProducerState {
     /// The driver sleeps until it is woken, so nothing checks the deadlines.
     pub(super) driver_sleeps: bool,
     /// Value of `batches_sent` when the driver last checked the deadlines.
-    pub(super) batches_swept: u64,
+    pub(super) batches_sent_at_last_sweep: u64,
 }
 
 /// The runtime's first poll of its sockets after a stall.
@@ -111,7 +111,7 @@ pub(super) enum SocketPollAfterStall {
     Done,
     /// The driver has yet to start the task that notices it.
     Needed,
-    Awaited,
+    WaitingForPoll,
 }
 
 impl ProducerState {
@@ -125,35 +125,35 @@ impl ProducerState {
         ProducerState {
             topics: BTreeMap::new(),
             lanes: Vec::new(),
-            watched: Vec::new(),
-            in_flight: CounterMap::default(),
+            active_lanes: Vec::new(),
+            in_flight: CounterKeyedMap::default(),
             batches_sent: 0,
             faults: BrokerFaultTracker::new(avoids_slow),
             builder: RecordBuilder::new(),
             ids: MessageIdGenerator::new(),
-            spare: Vec::new(),
+            spare_buffers: Vec::new(),
             to_flush: Vec::new(),
             to_connect: Vec::new(),
             to_refresh: Vec::new(),
             completed: Vec::new(),
-            epoch: 0,
-            closed: None,
-            ledger: PendingLedger::default(),
+            route_epoch: 0,
+            close_reason: None,
+            ledger: UnfinishedSendLedger::default(),
             admission: AdmissionControl::default(),
             unrouted: BTreeMap::new(),
-            to_route: Vec::new(),
+            topics_to_resolve: Vec::new(),
             linger_ended: None,
             driver_due: Instant::now(),
             io_poll: SocketPollAfterStall::Done,
             yield_at: Instant::now(),
             driver_sleeps: false,
-            batches_swept: 0,
+            batches_sent_at_last_sweep: 0,
         }
     }
 
     #[inline]
     pub(super) fn check_open(&self, topic: &str) -> Result<()> {
-        self.closed.map_or(Ok(()), |reason| Err(reason("send").on(topic)))
+        self.close_reason.map_or(Ok(()), |reason| Err(reason("send").on(topic)))
     }
 
     /// Applies a topic's route. The lanes follow their queues.
@@ -162,16 +162,17 @@ impl ProducerState {
         let known = topics.entry(Arc::clone(topic)).or_insert_with(|| ProducerTopic {
             route: Arc::clone(&route),
             targets: Vec::new(),
-            lanes: Vec::new(),
+            lanes_by_target: Vec::new(),
             every_lane: Vec::new(),
             routes_by_key: false,
             is_fifo: false,
             has_priorities: false,
             // Producers that start together should not all begin with the same queue.
-            cursor: queue_of_message_group(topic, usize::MAX) ^ std::process::id() as usize,
-            current: [None; LANE_CLASSES],
+            round_robin_cursor: queue_of_message_group(topic, usize::MAX)
+                ^ std::process::id() as usize,
+            sticky_lane_by_class: [None; LANE_CLASSES],
         });
-        known.targets = select::targets(&route);
+        known.targets = select::writable_targets(&route);
         known.routes_by_key = route.brokers.iter().chain(&route.away).any(|on| on.latest_per_key);
         let is_of = |kind: MessageType| {
             route.brokers.iter().chain(&route.away).any(|on| on.message_type == kind.0)
@@ -179,14 +180,14 @@ impl ProducerState {
         known.is_fifo = is_of(MessageType::Fifo);
         known.has_priorities = is_of(MessageType::Priority) && !known.routes_by_key;
         known.route = route;
-        known.current = [None; LANE_CLASSES];
-        known.lanes = vec![[None; LANE_CLASSES]; known.targets.len()];
-        known.cursor %= known.targets.len().max(1);
+        known.sticky_lane_by_class = [None; LANE_CLASSES];
+        known.lanes_by_target = vec![[None; LANE_CLASSES]; known.targets.len()];
+        known.round_robin_cursor %= known.targets.len().max(1);
         for lane in &known.every_lane {
             let at = known.targets.iter().position(|t| t.queue == lanes[*lane].queue);
             lanes[*lane].set_target(at.map(|at| known.targets[at].clone()));
             if let Some(at) = at {
-                known.lanes[at][lanes[*lane].class as usize] = Some(*lane);
+                known.lanes_by_target[at][lanes[*lane].class as usize] = Some(*lane);
             }
         }
     }
@@ -206,29 +207,31 @@ impl ProducerState {
         if let Some(queue) = &message.queue {
             let at = topic.targets.iter().position(|target| *target.queue == *queue);
             let Some(at) = at else {
-                topic.route.check_online("send")?;
+                topic.route.check_any_queue_online("send")?;
                 return Err(no_such_queue(queue));
             };
-            return Ok(Some(topic.lane(lanes, at, LaneClass::Ordered)));
+            return Ok(Some(topic.get_or_create_lane(lanes, at, LaneClass::Ordered)));
         }
         // The messages of a key in a compacted topic are like those of a message group.
         let key = message.keys.first().filter(|_| topic.routes_by_key);
-        let placed_by =
-            message.placed_by.as_deref().filter(|_| !topic.is_fifo && !topic.routes_by_key);
+        let placed_by = message
+            .queue_selection_key
+            .as_deref()
+            .filter(|_| !topic.is_fifo && !topic.routes_by_key);
         if let Some(group) = placed_by.or(message.group.as_ref().or(key).map(String::as_str)) {
             let mut at = queue_of_message_group(group, topic.targets.len());
             if topic.has_priorities {
                 at = topic.target_for_priority(at, message.given_priority().unwrap_or(0));
             }
-            return Ok(Some(topic.lane(lanes, at, LaneClass::Ordered)));
+            return Ok(Some(topic.get_or_create_lane(lanes, at, LaneClass::Ordered)));
         }
-        let class = if one_way { LaneClass::OneWay } else { LaneClass::Plain };
+        let class = if one_way { LaneClass::OneWay } else { LaneClass::AnyQueue };
         if topic.has_priorities {
             let priority = message.given_priority().unwrap_or(0);
             return Ok(topic.next_lane(lanes, faults, class, priority, None, now));
         }
         // Messages stay on one queue while a batch fills.
-        if let Some(current) = topic.current[class as usize]
+        if let Some(current) = topic.sticky_lane_by_class[class as usize]
             && lanes[current].has_open_batch()
             && lanes[current].is_online()
             && !faults.is_avoided(lanes[current].queue.host(), now)
@@ -236,7 +239,7 @@ impl ProducerState {
             return Ok(Some(current));
         }
         let lane = topic.next_lane(lanes, faults, class, 0, None, now);
-        topic.current[class as usize] = lane;
+        topic.sticky_lane_by_class[class as usize] = lane;
         Ok(lane)
     }
 
@@ -246,7 +249,7 @@ impl ProducerState {
         let is_named =
             |target: &SendTarget| target.queue.id == id && *target.queue.broker == *broker;
         let at = topic.targets.iter().position(is_named)?;
-        Some(topic.lane(&mut self.lanes, at, LaneClass::Ordered))
+        Some(topic.get_or_create_lane(&mut self.lanes, at, LaneClass::Ordered))
     }
 
     /// Checks that the messages of a batch belong into one queue, if their priorities decide that.
@@ -265,7 +268,7 @@ impl ProducerState {
     }
 
     /// Returns a lane of the same class, on another broker if possible.
-    pub(super) fn other_lane(&mut self, lane: usize, now: Instant) -> Option<usize> {
+    pub(super) fn lane_on_other_broker(&mut self, lane: usize, now: Instant) -> Option<usize> {
         let ProducerState { topics, lanes, faults, .. } = self;
         let queue = Arc::clone(&lanes[lane].queue);
         let topic = topics.get_mut(&queue.topic)?;
@@ -274,8 +277,8 @@ impl ProducerState {
 
     /// Returns a lane on another broker that works, or works at least better than this lane's. Or one on the
     /// same broker, if only this lane's shard cannot write.
-    pub(super) fn better_lane(&mut self, lane: usize, now: Instant) -> Option<usize> {
-        let other = self.other_lane(lane, now)?;
+    pub(super) fn healthier_lane(&mut self, lane: usize, now: Instant) -> Option<usize> {
+        let other = self.lane_on_other_broker(lane, now)?;
         let broker = self.lanes[other].queue.host();
         let own = self.lanes[lane].queue.host();
         let fault = self.faults.fault_of(broker, now);
@@ -290,7 +293,7 @@ impl ProducerState {
     }
 
     /// Whether a lane's messages can only go to a broker that is offline, failed or unresponsive.
-    pub(super) fn is_stalled(&self, lane: usize, now: Instant) -> bool {
+    pub(super) fn is_pinned_to_failing_broker(&self, lane: usize, now: Instant) -> bool {
         let lane = &self.lanes[lane];
         lane.class == LaneClass::Ordered
             && (!lane.is_online() || self.faults.is_avoided(lane.queue.host(), now))
@@ -300,38 +303,38 @@ impl ProducerState {
     pub(super) fn schedule_flush(&mut self, lane: usize) {
         if !std::mem::replace(&mut self.lanes[lane].flush_scheduled, true) {
             self.to_flush.push(lane);
-            self.watch(lane);
+            self.mark_lane_active(lane);
         }
     }
 
     /// Has the driver check the lane until it is idle.
-    pub(super) fn watch(&mut self, lane: usize) {
-        if !std::mem::replace(&mut self.lanes[lane].watched, true) {
-            self.watched.push(lane);
+    pub(super) fn mark_lane_active(&mut self, lane: usize) {
+        if !std::mem::replace(&mut self.lanes[lane].is_in_active_list, true) {
+            self.active_lanes.push(lane);
         }
     }
 
     /// Stops watching lanes that are idle.
-    pub(super) fn unwatch_idle(&mut self) {
-        let ProducerState { lanes, watched, .. } = self;
+    pub(super) fn deactivate_idle_lanes(&mut self) {
+        let ProducerState { lanes, active_lanes: watched, .. } = self;
         watched.retain(|lane| {
-            lanes[*lane].watched = !lanes[*lane].is_idle();
-            lanes[*lane].is_failing &= lanes[*lane].watched;
-            lanes[*lane].watched
+            lanes[*lane].is_in_active_list = !lanes[*lane].is_idle();
+            lanes[*lane].is_failing &= lanes[*lane].is_in_active_list;
+            lanes[*lane].is_in_active_list
         });
-        debug_assert!(lanes.iter().all(|lane| lane.watched || lane.is_idle()));
+        debug_assert!(lanes.iter().all(|lane| lane.is_in_active_list || lane.is_idle()));
     }
 
     /// Keeps the buffer of a completed batch for another.
     pub(super) fn recycle_buffer(&mut self, encoded: Bytes, batch_bytes: usize) {
-        if self.spare.len() < SPARE_BUFFERS_MAX
+        if self.spare_buffers.len() < SPARE_BUFFERS_MAX
             && let Ok(mut encoded) = encoded.try_into_mut()
         {
             // Cleared first, or the conversion to `Vec` would move the bytes.
             encoded.clear();
             let buffer = Vec::from(encoded);
             if buffer.capacity() <= batch_bytes * 2 {
-                self.spare.push(buffer);
+                self.spare_buffers.push(buffer);
             }
         }
     }
@@ -339,14 +342,20 @@ impl ProducerState {
     /// Whether no message waits for a route, waits in a batch, or is in flight.
     pub(super) fn is_drained(&self) -> bool {
         self.ledger.is_empty()
-            && !(self.closed.is_some() && self.lanes.iter().any(SendLane::is_writing_one_way))
+            && !(self.close_reason.is_some()
+                && self.lanes.iter().any(QueueSendLane::is_writing_one_way))
     }
 }
 
 impl ProducerTopic {
-    fn lane(&mut self, lanes: &mut Vec<SendLane>, at: usize, class: LaneClass) -> usize {
-        *self.lanes[at][class as usize].get_or_insert_with(|| {
-            lanes.push(SendLane::new(self.targets[at].clone(), class));
+    fn get_or_create_lane(
+        &mut self,
+        lanes: &mut Vec<QueueSendLane>,
+        target_index: usize,
+        class: LaneClass,
+    ) -> usize {
+        *self.lanes_by_target[target_index][class as usize].get_or_insert_with(|| {
+            lanes.push(QueueSendLane::new(self.targets[target_index].clone(), class));
             self.every_lane.push(lanes.len() - 1);
             lanes.len() - 1
         })
@@ -354,16 +363,16 @@ impl ProducerTopic {
 
     fn next_lane(
         &mut self,
-        lanes: &mut Vec<SendLane>,
+        lanes: &mut Vec<QueueSendLane>,
         faults: &BrokerFaultTracker,
         class: LaneClass,
         priority: u32,
         excluded: Option<&str>,
         now: Instant,
     ) -> Option<usize> {
-        let at = faults.next_target(&self.targets, &mut self.cursor, excluded, now)?;
+        let at = faults.next_target(&self.targets, &mut self.round_robin_cursor, excluded, now)?;
         let at = if self.has_priorities { self.target_for_priority(at, priority) } else { at };
-        Some(self.lane(lanes, at, class))
+        Some(self.get_or_create_lane(lanes, at, class))
     }
 
     /// The target for a priority on the broker of the target at this index.

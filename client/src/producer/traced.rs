@@ -17,7 +17,7 @@ impl ProducerEngine {
         batch: &ProducerBatch,
         result: &Result<BatchAck>,
     ) {
-        for (at, record) in record::records(&batch.encoded).flatten().enumerate() {
+        for (at, record) in record::records(&batch.sealed_records).flatten().enumerate() {
             let id = record.header.message_id;
             if !trace.is_sampled(&id) {
                 continue;

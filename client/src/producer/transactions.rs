@@ -77,16 +77,16 @@ impl Producer {
             let text = "the topic's route does not name the broker at the moment";
             return Err(Error::new(ErrorKind::Unreachable, BEGIN, text).on(&**broker));
         };
-        let Some((_, position)) = receipt.timer else {
+        let Some((_, position)) = receipt.due_ms_and_position else {
             return Err(Error::protocol(BEGIN, "the broker delivered the message at once"));
         };
-        let shard = shard_of_queue(master.topic_id, queue.number(), master.shards);
+        let shard = shard_of_queue(master.topic_id, queue.number_on_host(), master.shards);
         Ok(Transaction {
             rpc: self.inner.client.admin().rpc(),
             location: TransactionLocation {
                 broker: Arc::clone(broker),
-                shards: master.shards,
-                at: StoredId { shard, position },
+                broker_shard_count: master.shards,
+                half_message_id: StoredId { shard, position },
                 message_id: Some(receipt.message_id),
             },
             queue: Arc::clone(queue),

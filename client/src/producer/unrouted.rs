@@ -16,7 +16,7 @@ use std::time::Instant;
 /// The one-way messages that wait for the route of one topic.
 pub(super) struct UnroutedMessages {
     /// The route query's entry in the ledger.
-    sequence: u64,
+    ledger_sequence: u64,
     messages: VecDeque<(Message, WindowSpace)>,
 }
 
@@ -31,9 +31,9 @@ impl ProducerEngine {
         let state = &mut *self.lock();
         state.check_open(message.topic())?;
         let unrouted = state.unrouted.entry(Arc::clone(&message.topic)).or_insert_with(|| {
-            state.to_route.push((client.clone(), Arc::clone(&message.topic)));
+            state.topics_to_resolve.push((client.clone(), Arc::clone(&message.topic)));
             self.wake_driver.notify_one();
-            UnroutedMessages { sequence: state.ledger.add(), messages: VecDeque::new() }
+            UnroutedMessages { ledger_sequence: state.ledger.add(), messages: VecDeque::new() }
         });
         unrouted.messages.push_back((message, permit.detach()));
         Ok(())
@@ -42,9 +42,13 @@ impl ProducerEngine {
     /// Queries a route, and then sends or fails the messages that wait for it.
     pub(super) async fn resolve_unrouted(self: Arc<Self>, client: Client, topic: Arc<str>) {
         let mut deadline = Instant::now() + self.settings.timeout;
-        let found =
-            create::resolve_for_send(&client, &topic, self.settings.new_queues, &mut deadline)
-                .await;
+        let found = create::resolve_for_send(
+            &client,
+            &topic,
+            self.settings.auto_create_queues,
+            &mut deadline,
+        )
+        .await;
         let mut state = self.lock();
         self.batch_unrouted(&mut state, &topic);
         if let Some(unrouted) = state.unrouted.remove(&topic) {
@@ -63,7 +67,14 @@ impl ProducerEngine {
         let now = Instant::now();
         while let Some((message, space)) = unrouted.messages.pop_front() {
             let mut permit = Some(self.window.reattach(space));
-            match self.append(state, &message, &mut permit, SendMode::OneWay, None, now) {
+            match self.append_to_open_batch(
+                state,
+                &message,
+                &mut permit,
+                SendMode::OneWay,
+                None,
+                now,
+            ) {
                 Ok(Some(_)) => {}
                 Ok(None) => {
                     unrouted.messages.push_front((
@@ -73,10 +84,10 @@ impl ProducerEngine {
                     state.unrouted.insert(topic, unrouted);
                     return false;
                 }
-                Err(error) => self.record_dropped(state, 1, &error),
+                Err(error) => self.record_dropped_one_way(state, 1, &error),
             }
         }
-        self.settle_entry(&mut state.ledger, unrouted.sequence);
+        self.settle_entry(&mut state.ledger, unrouted.ledger_sequence);
         true
     }
 
@@ -87,13 +98,13 @@ impl ProducerEngine {
         error: &Error,
     ) {
         unrouted.messages.iter().for_each(|(_, space)| self.window.release(*space));
-        self.record_dropped(state, unrouted.messages.len() as u64, error);
-        self.settle_entry(&mut state.ledger, unrouted.sequence);
+        self.record_dropped_one_way(state, unrouted.messages.len() as u64, error);
+        self.settle_entry(&mut state.ledger, unrouted.ledger_sequence);
     }
 
-    fn record_dropped(&self, state: &ProducerState, messages: u64, error: &Error) {
-        self.warn_of_one_way(messages, error);
-        if state.closed.is_some() {
+    fn record_dropped_one_way(&self, state: &ProducerState, messages: u64, error: &Error) {
+        self.warn_of_one_way_failures(messages, error);
+        if state.close_reason.is_some() {
             self.failures.add(messages, error);
         }
     }

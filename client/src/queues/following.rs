@@ -33,8 +33,8 @@ pub(crate) struct QueueLocation {
 
 impl QueueLocation {
     /// The topic id and queue number, as used in requests.
-    pub(crate) fn ids(&self) -> (u32, u32) {
-        (self.topic_id, self.queue.number())
+    pub(crate) fn topic_and_queue_id(&self) -> (u32, u32) {
+        (self.topic_id, self.queue.number_on_host())
     }
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn may_be_moving<T>(result: &Result<T>) -> bool {
 impl RouteCache {
     /// Returns the queue at its new place, if the cached route shows that it has moved since.
     pub(crate) fn moved_queue(&self, queue: &Queue) -> Option<Queue> {
-        let route = self.cached(&queue.topic).filter(|route| route.has_moves())?;
+        let route = self.cached_if_online(&queue.topic).filter(|route| route.has_moves())?;
         Some(route.queue(&queue.broker, queue.id)).filter(|now| now.has_newer_place(queue))
     }
 
@@ -76,7 +76,7 @@ impl BrokerRpc {
                 () = routes.wait_moved(movable.as_ref().unwrap_or(queue)), if movable.is_some() => continue,
             };
             if !may_be_moving(&result)
-                || !routes.cached(&queue.topic).is_some_and(|route| route.has_moves())
+                || !routes.cached_if_online(&queue.topic).is_some_and(|route| route.has_moves())
                 || !self.back_off_for_move(&mut deadline).await
             {
                 return result;
@@ -95,14 +95,14 @@ impl BrokerRpc {
     }
 
     /// The first offset of a queue at a time.
-    pub(crate) async fn search_queue(
+    pub(crate) async fn search_queue_offset_at_time(
         &self,
         routes: &RouteCache,
         queue: &Queue,
         at_ms: i64,
     ) -> Result<u64> {
         let search = |at: QueueLocation| async move {
-            self.search_offset(&at.place, at.topic_id, at.queue.number(), at_ms).await
+            self.search_offset(&at.place, at.topic_id, at.queue.number_on_host(), at_ms).await
         };
         self.call_following_moves(routes, queue, search).await
     }

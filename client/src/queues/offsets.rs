@@ -135,8 +135,9 @@ impl BrokerRpc {
         Box::pin(async move {
             let request = RequestHeader::new(Opcode::SearchOffsets, "search offsets").shard(shard);
             let clock = self.clock(broker).await?;
-            let at =
-                |(topic, queue, at): &_| wire::OffsetAt::new(*topic, *queue, clock.resolve_ms(*at));
+            let at = |(topic, queue, at): &_| {
+                wire::OffsetAt::new(*topic, *queue, clock.to_server_timestamp_ms(*at))
+            };
             let at: Vec<_> = queues.iter().map(at).collect();
             let call = self.call(broker, request, |fbb| {
                 let queues = Some(fbb.create_vector(&at));

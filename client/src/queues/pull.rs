@@ -48,16 +48,16 @@ pub(crate) struct PullRequest<'a> {
     pub(crate) filter: &'a Filter,
     pub(crate) offset: u64,
     /// Maximum number of records.
-    pub(crate) max: usize,
+    pub(crate) max_records: usize,
     /// Id of the group on the broker; 0: none.
-    pub(crate) group: u32,
+    pub(crate) group_id: u32,
     /// How long to wait for the first record.
     pub(crate) wait: Duration,
     /// The pull succeeds only while no member of the group owns the queue.
-    pub(crate) unowned: bool,
+    pub(crate) requires_unowned_queue: bool,
     /// With `unowned`: the consumer of a gateway, which may have locked the queue and is notified
     /// of resets.
-    pub(crate) holder: Option<wire::MemberId>,
+    pub(crate) lock_holder: Option<wire::MemberId>,
 }
 
 impl<'a> PullRequest<'a> {
@@ -69,7 +69,16 @@ impl<'a> PullRequest<'a> {
         max: usize,
     ) -> PullRequest<'a> {
         let wait = Duration::ZERO;
-        PullRequest { queue, filter, offset, max, group: 0, wait, unowned: false, holder: None }
+        PullRequest {
+            queue,
+            filter,
+            offset,
+            max_records: max,
+            group_id: 0,
+            wait,
+            requires_unowned_queue: false,
+            lock_holder: None,
+        }
     }
 }
 
@@ -90,7 +99,7 @@ impl BrokerRpc {
             let is_same_broker = |other: &&BrokerRoute| other.broker == queue.broker;
             let mut known = route.away.iter().chain(&route.brokers).filter(is_same_broker);
             let exists = queue.has_moved()
-                || queue.id < route.fixed_queues_of(&queue.broker)
+                || queue.id < route.layout_queue_count_on(&queue.broker)
                 || known.any(|on| queue.id < on.read_queues);
             if route.master(queue.host()).is_none() && exists {
                 let text = format!("the master of broker {} is offline", queue.host());
@@ -99,7 +108,8 @@ impl BrokerRpc {
                 );
             }
             if route.master(queue.host()).is_none() {
-                let mut sets = routes.unregistered_sets(Instant::now() + self.timeout).await?;
+                let mut sets =
+                    routes.sets_with_unregistered_master(Instant::now() + self.timeout).await?;
                 sets.retain(|set| **set == *queue.broker);
                 if !sets.is_empty() {
                     let error =
@@ -112,7 +122,7 @@ impl BrokerRpc {
         };
         let place = BrokerShard {
             broker: Arc::clone(&broker.broker),
-            shard: broker.shard_of(queue.number()),
+            shard: broker.shard_of(queue.number_on_host()),
         };
         Ok(QueueLocation {
             queue,
@@ -128,7 +138,16 @@ impl BrokerRpc {
     }
 
     pub(crate) async fn pull_at(&self, at: QueueLocation, pull: PullRequest<'_>) -> Result<Pulled> {
-        let PullRequest { filter, offset, max, group, wait, unowned, holder, .. } = pull;
+        let PullRequest {
+            filter,
+            offset,
+            max_records: max,
+            group_id: group,
+            wait,
+            requires_unowned_queue: unowned,
+            lock_holder: holder,
+            ..
+        } = pull;
         let QueueLocation { ref queue, place, topic_id, .. } = at;
         let key = ConnectionKey::broker(&place.broker, place.shard, ConnectionPurpose::Fetch);
         let connection = self.pool.get(&key).await?;
@@ -140,7 +159,8 @@ impl BrokerRpc {
                 let sql = filter.sql_text().map(|text| fbb.create_string(text));
                 let filter = wire::TagFilter::create(fbb, &wire::TagFilterArgs { hashes, sql });
                 let filters = &[filter][..usize::from(filtered)];
-                let entry = wire::FetchQueue::new(topic_id, queue.number(), offset, 0, filtered, 0);
+                let entry =
+                    wire::FetchQueue::new(topic_id, queue.number_on_host(), offset, 0, filtered, 0);
                 let args = wire::FetchArgs {
                     group,
                     member: Some(&holder.unwrap_or_default()),

@@ -46,7 +46,7 @@ pub(super) struct ReplyInbox {
 
 #[derive(Default)]
 struct InboxWaiters {
-    requests: HashMap<String, oneshot::Sender<Reply>>,
+    by_correlation_id: HashMap<String, oneshot::Sender<Reply>>,
     /// When the last request began or ended.
     last_used: Option<Instant>,
 }
@@ -78,7 +78,7 @@ impl ReplyInbox {
         let (sender, reply) = oneshot::channel();
         // Random, so that the consumer of one request cannot reply to others.
         let correlation = uuid::Uuid::new_v4().simple().to_string();
-        waiting.requests.insert(correlation.clone(), sender);
+        waiting.by_correlation_id.insert(correlation.clone(), sender);
         drop(waiting);
         Some(AwaitedReply { inbox: Arc::clone(self), correlation, reply })
     }
@@ -87,15 +87,15 @@ impl ReplyInbox {
     pub(super) fn close(&self) {
         let mut waiting = self.lock_waiters();
         self.phase.send_replace(InboxPhase::Ended);
-        waiting.requests.clear();
+        waiting.by_correlation_id.clear();
     }
 
     /// Whether a request waits, or one did a short time ago: then late replies may come, which are counted. If not, the
     /// inbox has ended.
-    fn is_needed(&self) -> bool {
+    fn is_needed_or_end(&self) -> bool {
         let waiting = self.lock_waiters();
         let was_used = waiting.last_used.is_some_and(|used| used.elapsed() < LONG_POLL_WAIT);
-        let is_needed = was_used || !waiting.requests.is_empty();
+        let is_needed = was_used || !waiting.by_correlation_id.is_empty();
         if !is_needed {
             self.phase.send_replace(InboxPhase::Ended);
         }
@@ -112,7 +112,7 @@ impl ReplyInbox {
         let mut received = 0;
         let mut unclaimed = 0;
         let mut tries = 0;
-        while self.is_needed() {
+        while self.is_needed_or_end() {
             // The first poll does not wait: its response confirms that the inbox exists.
             let is_open = matches!(*self.phase.borrow(), InboxPhase::Open);
             let wait = if is_open { LONG_POLL_WAIT } else { Duration::ZERO };
@@ -140,7 +140,7 @@ impl ReplyInbox {
         pool: &ConnectionPool,
         timeout: Duration,
         wait: Duration,
-        received: u64,
+        last_reply_number: u64,
         unclaimed: u32,
     ) -> Result<ResponseFrame> {
         let connection = pool
@@ -151,7 +151,7 @@ impl ReplyInbox {
             let name = fbb.create_string(&self.name);
             let args = AwaitRepliesArgs {
                 inboxes: Some(fbb.create_vector(&[name])),
-                received,
+                received: last_reply_number,
                 wait_ms: wait.as_millis() as u32,
                 max_bytes: RESPONSE_BYTES_MAX,
                 unwanted: unclaimed,
@@ -159,7 +159,7 @@ impl ReplyInbox {
             AwaitReplies::create(fbb, &args)
         });
         // Retrying a poll is always safe.
-        call.await.map_err(Error::unsent)
+        call.await.map_err(Error::mark_never_sent)
     }
 
     /// Gives replies to their requests. Returns the number of the last one, and for how many no request waits.
@@ -176,8 +176,8 @@ impl ReplyInbox {
             at = end;
             let taken = reply.is_ok_and(|reply| {
                 let address = reply.reply_address();
-                let request =
-                    address.and_then(|to| self.lock_waiters().requests.remove(&to.correlation));
+                let request = address
+                    .and_then(|to| self.lock_waiters().by_correlation_id.remove(&to.correlation));
                 request.is_some_and(|request| request.send(Reply::new(reply)).is_ok())
             });
             late += u32::from(!taken);
@@ -218,7 +218,7 @@ impl AwaitedReply {
 impl Drop for AwaitedReply {
     fn drop(&mut self) {
         let mut waiting = self.inbox.lock_waiters();
-        waiting.requests.remove(&self.correlation);
+        waiting.by_correlation_id.remove(&self.correlation);
         waiting.last_used = Some(Instant::now());
     }
 }

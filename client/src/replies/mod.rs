@@ -35,7 +35,7 @@ pub(crate) struct ReplyInboxes {
     by_broker: Mutex<HashMap<Arc<str>, Arc<ReplyInbox>>>,
     /// Ends the tasks that poll inboxes when it is dropped.
     tasks: Mutex<JoinSet<()>>,
-    dropped: Arc<AtomicU64>,
+    dropped_replies: Arc<AtomicU64>,
 }
 
 impl ReplyInboxes {
@@ -46,25 +46,27 @@ impl ReplyInboxes {
     ) -> ReplyInboxes {
         let by_broker = Mutex::default();
         let tasks = Mutex::default();
-        ReplyInboxes { pool, routes, timeout, by_broker, tasks, dropped: Arc::default() }
+        ReplyInboxes { pool, routes, timeout, by_broker, tasks, dropped_replies: Arc::default() }
     }
 
     pub(crate) fn dropped_replies(&self) -> u64 {
-        self.dropped.load(Ordering::Relaxed)
+        self.dropped_replies.load(Ordering::Relaxed)
     }
 
     /// Reserves an address for one reply, on a broker that has the topic: its consumers know where
-    /// that is. With the broker of the request as `preferred`, the reply depends on no other.
-    pub(crate) async fn open(
+    /// that is. With the broker of the request as `preferred_broker`, the reply depends on no other.
+    pub(crate) async fn reserve_reply_address(
         &self,
         topic: &str,
-        preferred: Option<&str>,
+        preferred_broker: Option<&str>,
         deadline: Instant,
     ) -> Result<AwaitedReply> {
         loop {
             let has_master = |route: &crate::route::TopicRoute| route.masters().next().is_some();
             let route = self.routes.get_until(topic, deadline, has_master).await?;
-            let Some(pending) = self.choose_inbox(route.masters(), preferred) else { continue };
+            let Some(pending) = self.choose_inbox(route.masters(), preferred_broker) else {
+                continue;
+            };
             match pending.wait_open().await {
                 Ok(()) => return Ok(pending),
                 Err(error) if error.is_retryable() => tokio::time::sleep(RETRY_BACKOFF).await,
@@ -103,7 +105,7 @@ impl ReplyInboxes {
         let pending = ReplyInbox::expect_reply(&inbox);
         by_broker.insert(Arc::clone(&master.broker), Arc::clone(&inbox));
         let pool = Arc::clone(&self.pool);
-        let dropped = Arc::clone(&self.dropped);
+        let dropped = Arc::clone(&self.dropped_replies);
         let mut tasks = self.tasks.lock().expect("nothing panics with it locked");
         while tasks.try_join_next().is_some() {}
         tasks.spawn(inbox.run_poll_loop(pool, self.timeout, dropped));

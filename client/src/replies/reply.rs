@@ -100,7 +100,7 @@ impl Record {
             let text = "the message is not a request: its producer does not expect a reply";
             return Err(Error::invalid(REPLY, text).on(self.topic()));
         };
-        let Some(rpc) = self.rpc() else {
+        let Some(rpc) = self.reply_rpc() else {
             let text = "the record was not received by a consumer";
             return Err(Error::invalid(REPLY, text).on(self.topic()));
         };
@@ -121,7 +121,7 @@ pub(crate) async fn send_reply_to(
     };
     Compression::default().compress_body(&mut message);
     (message.deliver_ms, message.group) = (0, None);
-    message.reply = Some(Arc::new(address.clone()));
+    message.reply_address = Some(Arc::new(address.clone()));
     let id = uuid::Uuid::now_v7().into_bytes();
     let mut records = Vec::new();
     let built = message.with_spec(id, unix_ms(SystemTime::now()), Flush::Default, |spec| {
@@ -154,7 +154,7 @@ async fn send_with_retry(
                 let inbox = Some(fbb.create_string(inbox));
                 wire::Reply::create(fbb, &wire::ReplyArgs { inbox })
             });
-            sent.await.map_err(Error::unsent)
+            sent.await.map_err(Error::mark_never_sent)
         };
         let error = match tokio::time::timeout(timeout, sent).await {
             Ok(Ok(_)) => return Ok(()),

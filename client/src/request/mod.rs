@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 /// Progress of a request-reply call, which determines its timeout error.
 enum RequestReplyStage {
-    Opening,
+    OpeningInbox,
     Sending,
-    Stored(Box<SendReceipt>),
+    StoredAwaitingReply(Box<SendReceipt>),
 }
 
 impl Client {
@@ -46,12 +46,12 @@ impl Producer {
     pub async fn request(&self, message: Message, timeout: Duration) -> Result<Reply> {
         let topic = Arc::clone(&message.topic);
         let deadline = crate::deadline::after(timeout);
-        let mut stage = RequestReplyStage::Opening;
+        let mut stage = RequestReplyStage::OpeningInbox;
         let outcome = self.send_and_await_reply(message, deadline, &mut stage);
         let outcome = tokio::time::timeout_at(deadline.into(), outcome).await;
         let (kind, text) = match (outcome, &stage) {
             (Ok(result), _) => return result.map_err(|error| error.during(REQUEST).on(&*topic)),
-            (Err(_), RequestReplyStage::Opening) => {
+            (Err(_), RequestReplyStage::OpeningInbox) => {
                 let text = format!(
                     "no broker of the topic took an inbox for the reply within {timeout:?}; the message was not sent"
                 );
@@ -61,7 +61,7 @@ impl Producer {
                 let text = format!("neither acknowledgement nor reply came within {timeout:?}");
                 (ErrorKind::Unknown, text)
             }
-            (Err(_), RequestReplyStage::Stored(receipt)) => {
+            (Err(_), RequestReplyStage::StoredAwaitingReply(receipt)) => {
                 let text = format!(
                     "no consumer replied to message {} in {} within {timeout:?}",
                     receipt.message_id, receipt.queue
@@ -71,8 +71,8 @@ impl Producer {
         };
         let error = Error::new(kind, REQUEST, text).on(&*topic);
         Err(match stage {
-            RequestReplyStage::Stored(receipt) => error.with_receipt(*receipt),
-            RequestReplyStage::Opening | RequestReplyStage::Sending => error,
+            RequestReplyStage::StoredAwaitingReply(receipt) => error.with_receipt(*receipt),
+            RequestReplyStage::OpeningInbox | RequestReplyStage::Sending => error,
         })
     }
 
@@ -83,19 +83,23 @@ impl Producer {
         stage: &mut RequestReplyStage,
     ) -> Result<Reply> {
         self.resolve_topic(&message.topic, &mut deadline).await?;
-        let mut pending =
-            self.client().inner.inboxes().open(&message.topic, None, deadline).await?;
-        message.reply = Some(Arc::new(pending.address()));
+        let mut pending = self
+            .client()
+            .inner
+            .inboxes()
+            .reserve_reply_address(&message.topic, None, deadline)
+            .await?;
+        message.reply_address = Some(Arc::new(pending.address()));
         *stage = RequestReplyStage::Sending;
         tokio::select! {
             // The reply may arrive first: the acknowledgement can be late or lost.
             reply = pending.reply() => return reply,
             sent = self.send(message) => match sent {
-                Ok(receipt) => *stage = RequestReplyStage::Stored(Box::new(receipt)),
+                Ok(receipt) => *stage = RequestReplyStage::StoredAwaitingReply(Box::new(receipt)),
                 // The request is stored, and a reply matters more than its durability.
                 Err(error) if error.kind() == ErrorKind::StoredWeaker => {
                     if let Some(receipt) = error.receipt() {
-                        *stage = RequestReplyStage::Stored(Box::new(receipt.clone()));
+                        *stage = RequestReplyStage::StoredAwaitingReply(Box::new(receipt.clone()));
                     }
                 }
                 Err(error) => return Err(error),

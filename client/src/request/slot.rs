@@ -30,7 +30,8 @@ impl ReplySlot {
         Box::pin(async move {
             let topic = &*queue.topic;
             let deadline = crate::deadline::after(timeout);
-            let opening = client.inner.inboxes().open(topic, Some(queue.host()), deadline);
+            let opening =
+                client.inner.inboxes().reserve_reply_address(topic, Some(queue.host()), deadline);
             let opened = tokio::time::timeout_at(deadline.into(), opening).await;
             let text = "no broker of the topic took an inbox for the reply in time";
             let late = |_| Err(Error::new(ErrorKind::Timeout, REQUEST, text).on(topic));

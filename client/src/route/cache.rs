@@ -58,11 +58,11 @@ const PUSHES_MAX: usize = 4096;
 pub(crate) struct RouteCache {
     /// The name servers that are queried. The list changes if it comes from an HTTP endpoint, see
     /// `members`.
-    pub(super) servers: watch::Sender<Vec<Arc<NameServerLink>>>,
+    pub(super) name_servers: watch::Sender<Vec<Arc<NameServerLink>>>,
     pool: Arc<ConnectionPool>,
     timeout: Duration,
     table: Mutex<MergedRouteTable>,
-    epoch: watch::Sender<u64>,
+    route_change_counter: watch::Sender<u64>,
 }
 
 /// The user on whose behalf name servers are queried, if not the client itself. Known routes are
@@ -104,21 +104,27 @@ impl RouteCache {
             servers.map(|(number, at)| Arc::new(NameServerLink::new(at, number))).collect();
         let servers = watch::Sender::new(servers);
         let epoch = watch::Sender::new(1);
-        RouteCache { servers, pool, timeout, table: Mutex::default(), epoch }
+        RouteCache {
+            name_servers: servers,
+            pool,
+            timeout,
+            table: Mutex::default(),
+            route_change_counter: epoch,
+        }
     }
 
     pub(super) fn servers(&self) -> Vec<Arc<NameServerLink>> {
-        self.servers.borrow().clone()
+        self.name_servers.borrow().clone()
     }
 
     /// Number of name servers.
     pub(crate) fn server_count(&self) -> usize {
-        self.servers.borrow().len()
+        self.name_servers.borrow().len()
     }
 
     /// A number that grows with every change of a route.
     pub(crate) fn epoch(&self) -> u64 {
-        *self.epoch.borrow()
+        *self.route_change_counter.borrow()
     }
 
     /// Returns the routes that changed after this epoch.
@@ -128,11 +134,11 @@ impl RouteCache {
 
     /// Notifies of changes of routes.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
-        self.epoch.subscribe()
+        self.route_change_counter.subscribe()
     }
 
     /// Returns the route if it is known and has a connected broker.
-    pub(crate) fn cached(&self, topic: &str) -> Option<Arc<TopicRoute>> {
+    pub(crate) fn cached_if_online(&self, topic: &str) -> Option<Arc<TopicRoute>> {
         self.cached_or_empty(topic).filter(|route| !route.brokers.is_empty())
     }
 
@@ -142,7 +148,7 @@ impl RouteCache {
     }
 
     /// Whether a broker had the topic at any time since this client was built.
-    pub(crate) fn was_known(&self, topic: &str) -> bool {
+    pub(crate) fn topic_ever_existed(&self, topic: &str) -> bool {
         // Only a broker that has the topic gives its route a version.
         self.cached_or_empty(topic).is_some_and(|route| route.version > 0)
     }
@@ -233,7 +239,11 @@ impl RouteCache {
                     for route in routes.topics().into_iter().flatten() {
                         let route = &TopicRoute::read(&route, &by.address)?;
                         table.merge_report(
-                            RouteReport { server: by.number, route, is_authoritative: false },
+                            RouteReport {
+                                name_server_index: by.route_table_index,
+                                route,
+                                is_authoritative: false,
+                            },
                             Instant::now(),
                         );
                     }
@@ -247,13 +257,13 @@ impl RouteCache {
                 }
                 if !is_known {
                     for (by, response) in
-                        self.query_other_addresses(acts_for, &[topic.into()]).await
+                        self.query_other_dns_addresses(acts_for, &[topic.into()]).await
                     {
                         merge(&by, &response)?;
                     }
                 }
                 if let Some(route) = table.get(topic).filter(|route| !route.is_unknown()) {
-                    self.publish_addresses(route);
+                    self.update_pool_addresses(route);
                     return Ok(Some((**route).clone()));
                 }
                 if completeness == RouteCompleteness::Complete {
@@ -285,7 +295,11 @@ impl RouteCache {
             for route in routes.topics().into_iter().flatten() {
                 let route = &TopicRoute::read(&route, &by.address)?;
                 table.merge_report(
-                    RouteReport { server: by.number, route, is_authoritative: false },
+                    RouteReport {
+                        name_server_index: by.route_table_index,
+                        route,
+                        is_authoritative: false,
+                    },
                     Instant::now(),
                 );
             }
@@ -327,12 +341,12 @@ impl RouteCache {
     }
 
     /// The address of a connected name server that is older than 0.3.0.
-    pub(crate) fn older_server(&self) -> Option<Arc<str>> {
-        self.servers().iter().find(|it| it.is_older()).map(|it| Arc::clone(&it.address))
+    pub(crate) fn old_version_name_server(&self) -> Option<Arc<str>> {
+        self.servers().iter().find(|it| it.runs_old_version()).map(|it| Arc::clone(&it.address))
     }
 
     /// Sends a request once, to the first name server that can be reached.
-    pub(crate) async fn call_one<T>(
+    pub(crate) async fn call_first_reachable<T>(
         &self,
         acts_for: OnBehalfOf<'_>,
         request: RequestHeader,
@@ -441,7 +455,7 @@ impl RouteCache {
     /// is polled.
     pub(crate) async fn run_address_refresh(self: Arc<Self>) {
         loop {
-            self.pool.not_found.notified().await;
+            self.pool.broker_not_at_address.notified().await;
             tokio::time::sleep(ADDRESS_LOOKUP_DELAY).await;
             if let Err(error) = self.refresh_addresses().await {
                 tracing::debug!(%error, "cannot query the addresses of brokers");
@@ -451,7 +465,7 @@ impl RouteCache {
 
     /// Passes the addresses of a route's brokers to the pool. This includes brokers that are
     /// offline, which may return at the same address.
-    fn publish_addresses(&self, route: &TopicRoute) {
+    fn update_pool_addresses(&self, route: &TopicRoute) {
         let masters = route.brokers.iter().chain(&route.away).filter(|b| b.broker_id == 0);
         for master in masters {
             self.pool.set_master_address(&master.broker, &master.cluster, &master.address);
@@ -474,7 +488,7 @@ impl RouteCache {
                 let response = server.call_with_retry(acts_for, request, timeout, build).await;
                 (server, response)
             };
-            let mut changes = self.servers.subscribe();
+            let mut changes = self.name_servers.subscribe();
             let mut servers = changes.borrow_and_update().clone();
             let mut pending: FuturesUnordered<_> = servers.iter().cloned().map(call).collect();
             let mut responses = NameServerResponses::new();
@@ -588,9 +602,9 @@ impl RouteCache {
                 }
             }
             if gone.is_some_and(|since| since.elapsed() > DISCONNECTED_GRACE)
-                && self.servers.borrow().iter().any(|server| server.is_responsive())
+                && self.name_servers.borrow().iter().any(|server| server.is_responsive())
             {
-                self.table().forget_server(server.number, Instant::now());
+                self.table().forget_server(server.route_table_index, Instant::now());
                 gone = None;
             }
             tries += 1;
@@ -606,7 +620,7 @@ impl RouteCache {
         mut pushes: mpsc::Receiver<ResponseFrame>,
     ) {
         let mut refresh = tokio::time::interval(REFRESH_INTERVAL);
-        let mut members = self.servers.subscribe();
+        let mut members = self.name_servers.subscribe();
         loop {
             tokio::select! {
                 // After a name server is removed, the others must confirm whether its brokers are
@@ -660,7 +674,7 @@ impl RouteCache {
             let is_unknown =
                 |topic| self.cached_or_empty(topic).is_none_or(|route| route.is_unknown());
             if topics.iter().any(|topic| is_unknown(topic)) {
-                for (by, response) in self.query_other_addresses(None, topics).await {
+                for (by, response) in self.query_other_dns_addresses(None, topics).await {
                     self.apply_routes(&by, &response, false);
                     completeness =
                         completeness.merge(&response.read::<RouteAnswer<'_>>("query route")?);
@@ -672,19 +686,21 @@ impl RouteCache {
 
     /// Queries routes from the other addresses that the name servers' names resolve to: a name
     /// server that has just started knows few brokers.
-    async fn query_other_addresses(
+    async fn query_other_dns_addresses(
         &self,
         acts_for: OnBehalfOf<'_>,
         topics: &[Arc<str>],
     ) -> Vec<(Arc<NameServerLink>, ResponseFrame)> {
         let request = RequestHeader::new(Opcode::QueryRoute, "query route");
-        let options =
-            ConnectOptions { acts_for: acts_for.cloned(), ..self.pool.connect_options(ANY_SHARD) };
+        let options = ConnectOptions {
+            impersonated_user: acts_for.cloned(),
+            ..self.pool.connect_options(ANY_SHARD)
+        };
         let build = |fbb: &mut TableBuilder| build_subscription(fbb, topics);
         let mut responses = Vec::new();
         for server in self.servers() {
             let report =
-                server.call_other_addresses(&options, request, &erase_table_type(build)).await;
+                server.call_other_dns_addresses(&options, request, &erase_table_type(build)).await;
             responses.extend(report.into_iter().map(|response| (Arc::clone(&server), response)));
         }
         responses
@@ -708,9 +724,13 @@ impl RouteCache {
             // Older name servers do not list brokers that are offline. They push the same for a
             // deleted topic and for a broker that restarts.
             let is_authoritative = is_pushed && table.away().is_some();
-            let report = RouteReport { server: server.number, route: &route, is_authoritative };
+            let report = RouteReport {
+                name_server_index: server.route_table_index,
+                route: &route,
+                is_authoritative,
+            };
             let is_changed = known.merge_report(report, Instant::now());
-            known.get(&route.topic).into_iter().for_each(|route| self.publish_addresses(route));
+            known.get(&route.topic).into_iter().for_each(|route| self.update_pool_addresses(route));
             if is_changed {
                 has_changed = true;
                 let brokers = route.brokers.len();
@@ -720,12 +740,12 @@ impl RouteCache {
         }
         if server.is_removed() {
             // The name server responded before it was removed, and will not report later changes.
-            known.forget_server(server.number, Instant::now());
+            known.forget_server(server.route_table_index, Instant::now());
         }
-        let change = known.last_change();
+        let change = known.last_change_number();
         drop(known);
         if has_changed {
-            self.epoch.send_modify(|epoch| *epoch = change.max(*epoch));
+            self.route_change_counter.send_modify(|epoch| *epoch = change.max(*epoch));
         }
     }
 

@@ -12,7 +12,7 @@ use super::cache::RouteCache;
 use super::server::NameServerLink;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use ringmq_addresses::{DiscoveredAddresses, EndpointPoller};
+use ringmq_addresses::{EndpointPoller, MissedLookupsByAddress};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -34,7 +34,7 @@ impl RouteCache {
             }
         };
         let mut following: FuturesUnordered<_> = self.servers().into_iter().map(follow).collect();
-        let mut listed = DiscoveredAddresses::default();
+        let mut listed = MissedLookupsByAddress::default();
         listed.record_lookup(&self.addresses(), true);
         loop {
             let next = async {
@@ -62,29 +62,30 @@ impl RouteCache {
     }
 
     pub(crate) fn addresses(&self) -> Vec<Arc<str>> {
-        self.servers.borrow().iter().map(|server| Arc::clone(&server.address)).collect()
+        self.name_servers.borrow().iter().map(|server| Arc::clone(&server.address)).collect()
     }
 
     fn add_server(&self, address: Arc<str>) -> Arc<NameServerLink> {
         let mut servers = self.servers();
-        let is_free = |number: &usize| servers.iter().all(|server| server.number != *number);
+        let is_free =
+            |number: &usize| servers.iter().all(|server| server.route_table_index != *number);
         let number = (0..).find(is_free).unwrap_or_default();
         let server = Arc::new(NameServerLink::new(address, number));
         servers.push(Arc::clone(&server));
-        self.servers.send_replace(servers);
+        self.name_servers.send_replace(servers);
         server
     }
 
     fn remove_server(&self, address: &Arc<str>) {
         let (left, stay) = self.servers().into_iter().partition(|s| s.address == *address);
-        self.servers.send_replace(stay);
+        self.name_servers.send_replace(stay);
         let left: Vec<Arc<NameServerLink>> = left;
         // A task that applies a response holds the table's lock, and checks whether its server was
         // removed.
         let mut table = self.table();
         for server in left {
             server.mark_removed();
-            table.forget_server(server.number, Instant::now());
+            table.forget_server(server.route_table_index, Instant::now());
         }
     }
 }
@@ -124,7 +125,7 @@ mod tests {
         let routes = RouteCache::new(vec!["first:1".into()], pool, timeout);
         let first = Arc::clone(&routes.servers()[0]);
         let second = routes.add_server("second:1".into());
-        assert_eq!((first.number, second.number), (0, 1));
+        assert_eq!((first.route_table_index, second.route_table_index), (0, 1));
         let merge =
             |server: &NameServerLink, brokers: Vec<BrokerRoute>, offline: Vec<BrokerRoute>| {
                 let route = TopicRoute {
@@ -135,16 +136,19 @@ mod tests {
                     away: offline,
                     layout: None,
                 };
-                let report =
-                    RouteReport { server: server.number, route: &route, is_authoritative: false };
+                let report = RouteReport {
+                    name_server_index: server.route_table_index,
+                    route: &route,
+                    is_authoritative: false,
+                };
                 routes.table().merge_report(report, Instant::now());
-                routes.cached("t").is_some()
+                routes.cached_if_online("t").is_some()
             };
         assert!(merge(&first, vec![broker()], vec![]));
         assert!(merge(&second, vec![], vec![broker()]), "the first is connected to it");
         routes.remove_server(&first.address);
         assert!(first.is_removed() && !second.is_removed());
         assert!(!merge(&second, vec![], vec![broker()]));
-        assert_eq!(routes.add_server("third:1".into()).number, 0);
+        assert_eq!(routes.add_server("third:1".into()).route_table_index, 0);
     }
 }

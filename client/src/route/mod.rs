@@ -98,7 +98,7 @@ impl TopicRoute {
     }
 
     /// Number of queues that the layout gives a broker; 0 if the topic is not fixed.
-    pub(crate) fn fixed_queues_of(&self, broker: &str) -> u32 {
+    pub(crate) fn layout_queue_count_on(&self, broker: &str) -> u32 {
         self.layout.as_ref().map_or(0, |layout| layout.queue_count_on(broker))
     }
 
@@ -127,7 +127,7 @@ impl TopicRoute {
     }
 
     /// Fails for a fixed topic that only brokers without queues report: it is offline, not empty.
-    pub(crate) fn check_online(&self, operation: &'static str) -> Result<()> {
+    pub(crate) fn check_any_queue_online(&self, operation: &'static str) -> Result<()> {
         match &self.layout {
             Some(layout) if self.brokers.iter().all(|on| self.queues_on(on).next().is_none()) => {
                 let hosts: BTreeSet<_> =

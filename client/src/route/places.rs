@@ -10,7 +10,7 @@ impl TopicRoute {
     /// All queues of the topic, sorted, also those of offline brokers. [`Queue::host`] says where each is.
     pub fn queues(&self) -> Vec<Queue> {
         let names = self
-            .created_counts()
+            .queue_counts_by_origin_broker()
             .into_iter()
             .flat_map(|(broker, count)| (0..count).map(move |id| (broker, id)));
         names.map(|(broker, id)| self.queue(broker, id)).collect()
@@ -28,14 +28,14 @@ impl TopicRoute {
     }
 
     /// How many queues were created on each broker.
-    fn created_counts(&self) -> BTreeMap<&Arc<str>, u32> {
+    fn queue_counts_by_origin_broker(&self) -> BTreeMap<&Arc<str>, u32> {
         let routed = self.brokers.iter().chain(&self.away).map(|on| (&on.broker, on.read_queues));
         let laid_out = self.layout().into_iter().flatten().map(|(broker, count)| (broker, *count));
         let moved = self.places.moved().map(|((broker, id), _)| (broker, id + 1));
         let mut counts = BTreeMap::new();
         for (broker, count) in routed.chain(laid_out).chain(moved) {
             let known = counts.entry(broker).or_default();
-            *known = self.places.created_count(broker).unwrap_or(count).max(*known);
+            *known = self.places.created_queue_count(broker).unwrap_or(count).max(*known);
         }
         counts
     }
@@ -46,7 +46,7 @@ impl TopicRoute {
     }
 
     /// The queue with this number on a broker. `None`: it has left, or the route does not have it yet.
-    pub(crate) fn queue_at(&self, host: &str, number: u32) -> Option<Queue> {
+    pub(crate) fn queue_by_host_number(&self, host: &str, number: u32) -> Option<Queue> {
         let on = self.master(host)?;
         // Until a topic is fixed, new numbers can only be the broker's own queues.
         let count = if self.layout.is_some() { on.read_queues } else { u32::MAX };
@@ -68,9 +68,9 @@ impl TopicRoute {
             return named;
         };
         for (name, count) in self
-            .created_counts()
+            .queue_counts_by_origin_broker()
             .into_iter()
-            .filter(|(name, _)| self.places.created_count(name).is_some())
+            .filter(|(name, _)| self.places.created_queue_count(name).is_some())
         {
             let hosts: BTreeSet<_> =
                 (0..count).map(|id| self.places.place(name, id).host).collect();
@@ -81,7 +81,7 @@ impl TopicRoute {
                 shards: self.master(name).map_or(0, |own| own.shards),
                 topic_id: self.places.topic_id(name).unwrap_or(0),
                 read_queues: count,
-                write_queues: self.fixed_queues_of(name),
+                write_queues: self.layout_queue_count_on(name),
                 ..online.unwrap_or(any).clone()
             };
             named.brokers.retain(|on| on.broker != *name);

@@ -26,7 +26,7 @@ const OTHER_ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct NameServerLink {
     pub(super) address: Arc<str>,
     /// The server's number in the route table. It may be reused after the server is removed.
-    pub(super) number: usize,
+    pub(super) route_table_index: usize,
     connection: watch::Sender<Option<Arc<Connection>>>,
     /// Why there is no connection.
     failure: Mutex<Option<Error>>,
@@ -43,7 +43,7 @@ impl NameServerLink {
         let failure = Mutex::default();
         let is_slow = AtomicBool::new(false);
         let removed = watch::Sender::new(false);
-        NameServerLink { address, number, connection, failure, is_slow, removed }
+        NameServerLink { address, route_table_index: number, connection, failure, is_slow, removed }
     }
 
     /// Marks the name server as removed: it gets no more requests.
@@ -69,8 +69,8 @@ impl NameServerLink {
     }
 
     /// Whether the name server is connected, and older than 0.3.0.
-    pub(super) fn is_older(&self) -> bool {
-        self.connection.borrow().as_ref().is_some_and(|it| !it.reports_features())
+    pub(super) fn runs_old_version(&self) -> bool {
+        self.connection.borrow().as_ref().is_some_and(|it| !it.reports_broker_features())
     }
 
     pub(super) fn set_slow(&self, is_slow: bool) {
@@ -95,7 +95,8 @@ impl NameServerLink {
         loop {
             tokio::time::sleep(DNS_LOOKUP_INTERVAL).await;
             let found = tokio::net::lookup_host(&*self.address).await;
-            missing = count_misses(missing, connection.peer(), found.map(Iterator::collect));
+            missing =
+                consecutive_dns_misses(missing, connection.peer(), found.map(Iterator::collect));
             if missing >= MISSES_BEFORE_MOVE
                 && connection.probe_new_connection(options).await.is_ok()
             {
@@ -106,7 +107,7 @@ impl NameServerLink {
 
     /// Sends a request to the other addresses that its name resolves to. Returns the responses that
     /// arrive in time.
-    pub(super) async fn call_other_addresses(
+    pub(super) async fn call_other_dns_addresses(
         &self,
         options: &ConnectOptions,
         request: RequestHeader,
@@ -189,12 +190,16 @@ async fn call_at(
 }
 
 /// Counts the look-ups in a row without an address, including this one.
-fn count_misses(before: u32, at: SocketAddr, found: io::Result<Vec<SocketAddr>>) -> u32 {
-    match found {
-        Ok(found) if found.contains(&at) => 0,
-        Ok(found) if !found.is_empty() => before + 1,
+fn consecutive_dns_misses(
+    previous_misses: u32,
+    connected_address: SocketAddr,
+    resolved: io::Result<Vec<SocketAddr>>,
+) -> u32 {
+    match resolved {
+        Ok(resolved) if resolved.contains(&connected_address) => 0,
+        Ok(resolved) if !resolved.is_empty() => previous_misses + 1,
         // A failed or empty look-up says nothing.
-        _ => before,
+        _ => previous_misses,
     }
 }
 
@@ -206,7 +211,7 @@ mod tests {
     fn an_address_is_missing_when_its_name_repeatedly_resolves_to_others() {
         let [old, new] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let missing = |lookups: Vec<io::Result<Vec<SocketAddr>>>| {
-            lookups.into_iter().fold(0, |before, found| count_misses(before, old, found))
+            lookups.into_iter().fold(0, |before, found| consecutive_dns_misses(before, old, found))
         };
         assert_eq!(missing(vec![Ok(vec![new]), Ok(vec![new, old]), Ok(vec![new])]), 1);
         let failed = Err(io::Error::other("no answer"));

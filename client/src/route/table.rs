@@ -25,17 +25,17 @@ const UNREPORTED_GRACE: Duration = Duration::from_secs(60);
 pub(super) struct MergedRouteTable {
     topics: HashMap<Arc<str>, MergedTopicRoute>,
     /// The topics by the number of their last change.
-    changed: BTreeMap<u64, Arc<str>>,
+    topics_by_change_number: BTreeMap<u64, Arc<str>>,
 }
 
 #[derive(Debug)]
 struct MergedTopicRoute {
     hosts: Vec<TopicHost>,
     /// What each name server last reported about moved queues.
-    places: BTreeMap<usize, QueuePlaces>,
+    places_by_name_server: BTreeMap<usize, QueuePlaces>,
     route: Arc<TopicRoute>,
-    /// The topic's key in `MergedRouteTable::changed`.
-    change: u64,
+    /// The topic's key in `MergedRouteTable::topics_by_change_number`.
+    last_change_number: u64,
 }
 
 /// A broker that has the topic.
@@ -43,7 +43,7 @@ struct MergedTopicRoute {
 struct TopicHost {
     broker: BrokerRoute,
     /// Name servers that are connected to it, one bit each.
-    known_by: u64,
+    reporting_name_server_mask: u64,
     state: TopicHostState,
     /// The layout that came with this id of the topic.
     layout: Option<TopicLayout>,
@@ -55,14 +55,14 @@ enum TopicHostState {
     /// The broker is offline, and a name server remembers it.
     Offline,
     /// No name server has reported the broker since this moment.
-    Unreported(Instant),
+    UnreportedSince(Instant),
 }
 
 /// A topic's route as one name server reported it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RouteReport<'a> {
     /// Number of the name server.
-    pub(super) server: usize,
+    pub(super) name_server_index: usize,
     pub(super) route: &'a TopicRoute,
     /// The name server pushed this as a change and lists offline brokers, so a broker that it omits
     /// no longer has the topic.
@@ -84,30 +84,31 @@ impl MergedRouteTable {
     pub(super) fn merge_report(&mut self, report: RouteReport<'_>, now: Instant) -> bool {
         let name = &report.route.topic;
         let is_new = !self.topics.contains_key(name);
-        let change = self.last_change() + 1;
+        let change = self.last_change_number() + 1;
         let topic = self.topics.entry(Arc::clone(name)).or_insert_with(|| MergedTopicRoute {
             hosts: Vec::new(),
-            places: BTreeMap::new(),
+            places_by_name_server: BTreeMap::new(),
             route: Arc::new(TopicRoute::unknown(Arc::clone(name))),
-            change,
+            last_change_number: change,
         });
         topic.merge_report(report, now);
         let is_changed = topic.rebuild_route(report.route.version) || is_new;
         if is_changed {
-            self.changed.remove(&std::mem::replace(&mut topic.change, change));
-            self.changed.insert(change, Arc::clone(name));
+            self.topics_by_change_number
+                .remove(&std::mem::replace(&mut topic.last_change_number, change));
+            self.topics_by_change_number.insert(change, Arc::clone(name));
         }
         is_changed
     }
 
     /// The number of the newest change. It begins with 1, so that 0 is before any state.
-    pub(super) fn last_change(&self) -> u64 {
-        self.changed.last_key_value().map_or(1, |(change, _)| *change)
+    pub(super) fn last_change_number(&self) -> u64 {
+        self.topics_by_change_number.last_key_value().map_or(1, |(change, _)| *change)
     }
 
     /// The routes that changed after the change with this number.
     pub(super) fn changed_since(&self, change: u64) -> Vec<Arc<TopicRoute>> {
-        let topics = self.changed.range(change + 1..);
+        let topics = self.topics_by_change_number.range(change + 1..);
         topics.filter_map(|(_, topic)| self.get(topic).cloned()).collect()
     }
 
@@ -122,47 +123,58 @@ impl MergedRouteTable {
 
 impl MergedTopicRoute {
     fn merge_report(&mut self, report: RouteReport<'_>, now: Instant) {
-        let bit = bit_of(report.server);
+        let bit = name_server_bit(report.name_server_index);
         for broker in &report.route.brokers {
             match self.hosts.iter_mut().find(|host| host.is_same_broker(broker)) {
                 Some(host) => {
-                    let is_contradicted = host.known_by & !bit != 0;
+                    let is_contradicted = host.reporting_name_server_mask & !bit != 0;
                     if !is_contradicted || broker.instance >= host.broker.instance {
                         if host.broker.topic_id != broker.topic_id {
                             host.layout = None;
-                            self.places.clear();
+                            self.places_by_name_server.clear();
                         }
                         host.broker = broker.clone();
                     }
-                    host.known_by |= bit;
+                    host.reporting_name_server_mask |= bit;
                     host.state = TopicHostState::Connected;
                 }
                 None => {
                     let broker = broker.clone();
                     let state = TopicHostState::Connected;
-                    self.hosts.push(TopicHost { broker, known_by: bit, state, layout: None });
+                    self.hosts.push(TopicHost {
+                        broker,
+                        reporting_name_server_mask: bit,
+                        state,
+                        layout: None,
+                    });
                 }
             }
         }
         for broker in &report.route.away {
             match self.hosts.iter_mut().find(|host| host.is_same_broker(broker)) {
                 Some(host) => {
-                    host.known_by &= !bit;
-                    if host.known_by == 0 {
+                    host.reporting_name_server_mask &= !bit;
+                    if host.reporting_name_server_mask == 0 {
                         host.state = TopicHostState::Offline;
                     }
                 }
                 None => {
                     let broker = broker.clone();
                     let state = TopicHostState::Offline;
-                    self.hosts.push(TopicHost { broker, known_by: 0, state, layout: None });
+                    self.hosts.push(TopicHost {
+                        broker,
+                        reporting_name_server_mask: 0,
+                        state,
+                        layout: None,
+                    });
                 }
             }
         }
         if report.route.has_moves() {
-            self.places.insert(report.server, report.route.places.clone());
+            self.places_by_name_server
+                .insert(report.name_server_index, report.route.places.clone());
         } else if report.is_authoritative {
-            self.places.remove(&report.server);
+            self.places_by_name_server.remove(&report.name_server_index);
         }
         let is_reported = |host: &TopicHost| {
             let mut all = report.route.brokers.iter().chain(&report.route.away);
@@ -170,13 +182,13 @@ impl MergedTopicRoute {
         };
         for host in &mut self.hosts {
             if !is_reported(host) {
-                host.remove_reporter(report.server, now);
+                host.remove_reporter(report.name_server_index, now);
             } else if report.route.layout.is_some() {
                 host.layout.clone_from(&report.route.layout);
             }
         }
         self.hosts.retain(|host| match host.state {
-            TopicHostState::Unreported(since) => {
+            TopicHostState::UnreportedSince(since) => {
                 !report.is_authoritative && now.duration_since(since) < UNREPORTED_GRACE
             }
             _ => true,
@@ -201,9 +213,12 @@ impl MergedTopicRoute {
             |host: &&TopicHost| brokers.is_empty() || host.state != TopicHostState::Offline;
         let layout = self.hosts.iter().filter(current).filter_map(|p| p.layout.clone()).max();
         if layout.is_none() {
-            self.places.clear();
+            self.places_by_name_server.clear();
         }
-        let places = self.places.values().fold(QueuePlaces::default(), |all, one| all.merged(one));
+        let places = self
+            .places_by_name_server
+            .values()
+            .fold(QueuePlaces::default(), |all, one| all.merged(one));
         if brokers == self.route.brokers
             && away == self.route.away
             && layout == self.route.layout
@@ -225,16 +240,16 @@ impl TopicHost {
 
     /// Records that a name server does not report this broker.
     fn remove_reporter(&mut self, server: usize, now: Instant) {
-        self.known_by &= !bit_of(server);
-        if self.known_by == 0 && self.state == TopicHostState::Connected {
-            self.state = TopicHostState::Unreported(now);
+        self.reporting_name_server_mask &= !name_server_bit(server);
+        if self.reporting_name_server_mask == 0 && self.state == TopicHostState::Connected {
+            self.state = TopicHostState::UnreportedSince(now);
         }
     }
 }
 
 /// With more than 64 name servers at the same time, some share a bit. Then their reports cannot be
 /// told apart.
-fn bit_of(server: usize) -> u64 {
+fn name_server_bit(server: usize) -> u64 {
     1 << (server % 64)
 }
 
@@ -263,25 +278,28 @@ mod tests {
 
     impl RouteTableFixture {
         /// Returns addresses of the brokers that are connected, and of those that are offline.
-        fn merge(
+        fn merge_and_list_addresses(
             &mut self,
             server: usize,
             brokers: &[(&str, u64)],
-            away: &[(&str, u64)],
+            offline: &[(&str, u64)],
             is_authoritative: bool,
         ) -> (Vec<String>, Vec<String>) {
             let collect = |list: &[(&str, u64)]| list.iter().map(|(n, i)| broker(n, *i)).collect();
             let brokers = collect(brokers);
-            let away = collect(away);
+            let offline = collect(offline);
             let route = TopicRoute {
                 places: Default::default(),
                 topic: "t".into(),
                 version: 1,
                 brokers,
-                away,
+                away: offline,
                 layout: None,
             };
-            self.0.merge_report(RouteReport { server, route: &route, is_authoritative }, self.1);
+            self.0.merge_report(
+                RouteReport { name_server_index: server, route: &route, is_authoritative },
+                self.1,
+            );
             let route = self.0.get("t").unwrap();
             let collect =
                 |list: &[BrokerRoute]| list.iter().map(|b| b.address.to_string()).collect();
@@ -296,48 +314,63 @@ mod tests {
     #[test]
     fn reports_of_name_servers_are_merged_and_the_newer_incarnation_wins() {
         let mut fixture = RouteTableFixture(MergedRouteTable::default(), Instant::now());
-        fixture.merge(0, &[("a", 1)], &[], false);
-        let both = fixture.merge(1, &[("a", 1), ("b", 5)], &[], false);
+        fixture.merge_and_list_addresses(0, &[("a", 1)], &[], false);
+        let both = fixture.merge_and_list_addresses(1, &[("a", 1), ("b", 5)], &[], false);
         assert_eq!(both, (list(&["a:1", "b:5"]), vec![]));
-        assert_eq!(fixture.merge(0, &[("a", 1), ("b", 6)], &[], true).0, list(&["a:1", "b:6"]));
-        assert_eq!(fixture.merge(1, &[("a", 1), ("b", 5)], &[], false).0, list(&["a:1", "b:6"]));
-        // The first name server lost its connection to broker a; the second still has one.
-        assert_eq!(fixture.merge(0, &[("b", 6)], &[("a", 1)], true).0, list(&["a:1", "b:6"]));
         assert_eq!(
-            fixture.merge(1, &[("b", 6)], &[("a", 1)], true),
+            fixture.merge_and_list_addresses(0, &[("a", 1), ("b", 6)], &[], true).0,
+            list(&["a:1", "b:6"])
+        );
+        assert_eq!(
+            fixture.merge_and_list_addresses(1, &[("a", 1), ("b", 5)], &[], false).0,
+            list(&["a:1", "b:6"])
+        );
+        // The first name server lost its connection to broker a; the second still has one.
+        assert_eq!(
+            fixture.merge_and_list_addresses(0, &[("b", 6)], &[("a", 1)], true).0,
+            list(&["a:1", "b:6"])
+        );
+        assert_eq!(
+            fixture.merge_and_list_addresses(1, &[("b", 6)], &[("a", 1)], true),
             (list(&["b:6"]), list(&["a:1"]))
         );
-        assert_eq!(fixture.merge(1, &[("a", 7), ("b", 6)], &[], true).0, list(&["a:7", "b:6"]));
+        assert_eq!(
+            fixture.merge_and_list_addresses(1, &[("a", 7), ("b", 6)], &[], true).0,
+            list(&["a:7", "b:6"])
+        );
     }
 
     #[test]
     fn a_topic_is_gone_only_if_a_name_server_is_sure() {
         let mut fixture = RouteTableFixture(MergedRouteTable::default(), Instant::now());
-        fixture.merge(0, &[("a", 1), ("b", 1)], &[], false);
-        assert_eq!(fixture.merge(0, &[("b", 1)], &[], true), (list(&["b:1"]), vec![]));
-        // A name server that just started knows no brokers.
-        assert_eq!(fixture.merge(0, &[], &[], false), (list(&["b:1"]), vec![]));
-        fixture.1 += UNREPORTED_GRACE;
-        assert_eq!(fixture.merge(0, &[], &[], false), (vec![], vec![]));
-        fixture.merge(0, &[("a", 1)], &[], false);
-        fixture.merge(1, &[("a", 1)], &[], false);
+        fixture.merge_and_list_addresses(0, &[("a", 1), ("b", 1)], &[], false);
         assert_eq!(
-            fixture.merge(0, &[], &[], true).0,
+            fixture.merge_and_list_addresses(0, &[("b", 1)], &[], true),
+            (list(&["b:1"]), vec![])
+        );
+        // A name server that just started knows no brokers.
+        assert_eq!(fixture.merge_and_list_addresses(0, &[], &[], false), (list(&["b:1"]), vec![]));
+        fixture.1 += UNREPORTED_GRACE;
+        assert_eq!(fixture.merge_and_list_addresses(0, &[], &[], false), (vec![], vec![]));
+        fixture.merge_and_list_addresses(0, &[("a", 1)], &[], false);
+        fixture.merge_and_list_addresses(1, &[("a", 1)], &[], false);
+        assert_eq!(
+            fixture.merge_and_list_addresses(0, &[], &[], true).0,
             list(&["a:1"]),
             "the other has not heard yet"
         );
-        assert_eq!(fixture.merge(1, &[], &[], true), (vec![], vec![]));
+        assert_eq!(fixture.merge_and_list_addresses(1, &[], &[], true), (vec![], vec![]));
     }
 
     #[test]
     fn only_routes_that_changed_are_listed_as_changed() {
         let mut table = MergedRouteTable::default();
         let mut merge = |topic: &str, instance| {
-            let before = table.last_change();
+            let before = table.last_change_number();
             let unknown = TopicRoute::unknown(topic.into());
             let route = &TopicRoute { brokers: vec![broker("a", instance)], ..unknown };
             table.merge_report(
-                RouteReport { server: 0, route, is_authoritative: true },
+                RouteReport { name_server_index: 0, route, is_authoritative: true },
                 Instant::now(),
             );
             let names = |since| table.changed_since(since).iter().map(|r| &*r.topic).collect();
@@ -361,7 +394,7 @@ mod tests {
             let unknown = TopicRoute::unknown("t".into());
             let route = &TopicRoute { brokers, layout, ..unknown };
             let is_changed = table.merge_report(
-                RouteReport { server, route, is_authoritative: true },
+                RouteReport { name_server_index: server, route, is_authoritative: true },
                 Instant::now(),
             );
             (is_changed, table.get("t").unwrap().layout.clone())
@@ -375,9 +408,12 @@ mod tests {
     #[test]
     fn a_name_server_that_is_gone_for_long_keeps_no_broker_connected() {
         let mut fixture = RouteTableFixture(MergedRouteTable::default(), Instant::now());
-        fixture.merge(0, &[("a", 1)], &[], false);
-        fixture.merge(1, &[("a", 1)], &[], false);
+        fixture.merge_and_list_addresses(0, &[("a", 1)], &[], false);
+        fixture.merge_and_list_addresses(1, &[("a", 1)], &[], false);
         fixture.0.forget_server(0, fixture.1);
-        assert_eq!(fixture.merge(1, &[], &[("a", 1)], true), (vec![], list(&["a:1"])));
+        assert_eq!(
+            fixture.merge_and_list_addresses(1, &[], &[("a", 1)], true),
+            (vec![], list(&["a:1"]))
+        );
     }
 }

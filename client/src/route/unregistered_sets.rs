@@ -12,7 +12,10 @@ use std::time::Instant;
 
 impl RouteCache {
     /// Returns the sorted names of the replica sets whose topics the name servers do not know.
-    pub(crate) async fn unregistered_sets(&self, deadline: Instant) -> Result<Vec<String>> {
+    pub(crate) async fn sets_with_unregistered_master(
+        &self,
+        deadline: Instant,
+    ) -> Result<Vec<String>> {
         let operation = "query cluster";
         let request = RequestHeader::new(Opcode::QueryCluster, operation);
         let build = |fbb: &mut TableBuilder| QueryCluster::create(fbb, &QueryClusterArgs {});
@@ -33,7 +36,7 @@ impl RouteCache {
 
     /// The error if no name server can say yet whether a topic exists.
     pub(super) async fn incomplete_routes_error(&self, topic: &str, deadline: Instant) -> Error {
-        let sets = self.unregistered_sets(deadline).await.unwrap_or_default();
+        let sets = self.sets_with_unregistered_master(deadline).await.unwrap_or_default();
         let text = match sets.is_empty() {
             true => "the name servers have just started and do not know the topic yet".to_owned(),
             false => format!(

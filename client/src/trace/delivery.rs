@@ -55,18 +55,18 @@ impl DeliveryTrace {
         self.report.error = done.as_ref().err().map(ToString::to_string);
     }
 
-    /// Ends the delivery to a listener. `last` is how it ends if it fails and there is no
+    /// Ends the delivery to a listener. `final_failure_result` is how it ends if it fails and there is no
     /// further attempt.
     pub(crate) fn end_after_listener(
         mut self,
         done: &Result<(), String>,
         timeout: Duration,
-        last: Option<TraceResult>,
+        final_failure_result: Option<TraceResult>,
     ) {
         self.report.result = match done {
             Ok(()) => TraceResult::Consumed,
             Err(_) if self.since.elapsed() >= timeout => TraceResult::TimedOut,
-            Err(_) => last.unwrap_or(TraceResult::RetriedLater),
+            Err(_) => final_failure_result.unwrap_or(TraceResult::RetriedLater),
         };
         self.report.error = done.as_ref().err().cloned();
     }

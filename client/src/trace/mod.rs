@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 /// Maximum number of reports that wait to be sent: with the longest errors, about 6 MiB.
-const WAITING_MAX: usize = 4096;
+const QUEUED_REPORTS_MAX: usize = 4096;
 
 /// A report and the message that it is about.
 pub(crate) type TraceEntry = (MessageId, TraceReport);
@@ -33,7 +33,7 @@ pub(crate) type TraceEntry = (MessageId, TraceReport);
 /// Samples messages, and passes the reports about them to the task that sends them.
 pub(crate) struct MessageTracer {
     /// A message is traced if the CRC-32 of its id is below this.
-    threshold: u64,
+    sample_threshold: u64,
     /// Name and process id of the client, as brokers show them for members of a group.
     client: String,
     counts: Arc<TraceCounters>,
@@ -45,8 +45,8 @@ pub(crate) struct MessageTracer {
 #[derive(Default)]
 pub(crate) struct TraceCounters {
     /// Reports that wait or are being sent.
-    pub(crate) waiting: AtomicU64,
-    pub(crate) dropped: AtomicU64,
+    pub(crate) pending_reports: AtomicU64,
+    pub(crate) dropped_reports: AtomicU64,
 }
 
 struct RunningReporter {
@@ -55,35 +55,40 @@ struct RunningReporter {
 }
 
 impl MessageTracer {
-    /// Begins the trace of a client with this name. `share` is from 0 to 1; `reporter` sends the reports.
+    /// Begins the trace of a client with this name. `sample_rate` is from 0 to 1; `reporter` sends the reports.
     pub(crate) fn start(
-        share: f64,
+        sample_rate: f64,
         name: &str,
         reporter: impl FnOnce(mpsc::Receiver<TraceEntry>, Arc<TraceCounters>) -> BoxFuture<'static, ()>,
     ) -> Result<Option<Arc<MessageTracer>>> {
-        if !(0.0..=1.0).contains(&share) {
-            let text = format!("the share of traced messages is {share}; 0 to 1 is allowed");
+        if !(0.0..=1.0).contains(&sample_rate) {
+            let text = format!("the share of traced messages is {sample_rate}; 0 to 1 is allowed");
             return Err(Error::invalid("connect", text));
         }
-        let threshold = (share * (1_u64 << 32) as f64).ceil() as u64;
+        let threshold = (sample_rate * (1_u64 << 32) as f64).ceil() as u64;
         if threshold == 0 {
             return Ok(None);
         }
         let counts = Arc::<TraceCounters>::default();
-        let (reports, waiting) = mpsc::channel(WAITING_MAX);
+        let (reports, waiting) = mpsc::channel(QUEUED_REPORTS_MAX);
         let sending = reporter(waiting, Arc::clone(&counts));
         let open = Mutex::new(Some(RunningReporter { reports, sending: tokio::spawn(sending) }));
         let client = display_name(name);
-        Ok(Some(Arc::new(MessageTracer { threshold, client, counts, reporter: open })))
+        Ok(Some(Arc::new(MessageTracer {
+            sample_threshold: threshold,
+            client,
+            counts,
+            reporter: open,
+        })))
     }
 
     pub(crate) fn dropped(&self) -> u64 {
-        self.counts.dropped.load(Ordering::Relaxed)
+        self.counts.dropped_reports.load(Ordering::Relaxed)
     }
 
     /// Whether messages with this id are traced.
     pub(crate) fn is_sampled(&self, id: &[u8; 16]) -> bool {
-        u64::from(crc32(id)) < self.threshold
+        u64::from(crc32(id)) < self.sample_threshold
     }
 
     /// Creates the report for a send or delivery that begins now.
@@ -109,7 +114,7 @@ impl MessageTracer {
             |text: String| text[..text.floor_char_boundary(LAST_ERROR_BYTES_MAX)].to_owned();
         report.error = report.error.map(truncate);
         let open = self.reporter.lock().expect("nothing panics with it locked");
-        let TraceCounters { waiting, dropped } = &*self.counts;
+        let TraceCounters { pending_reports: waiting, dropped_reports: dropped } = &*self.counts;
         waiting.fetch_add(1, Ordering::Relaxed);
         if open.as_ref().is_none_or(|open| open.reports.try_send((id, report)).is_err()) {
             waiting.fetch_sub(1, Ordering::Relaxed);
@@ -125,8 +130,8 @@ impl MessageTracer {
         if tokio::time::timeout(timeout, &mut sending).await.is_err() {
             sending.abort();
             let _ = sending.await;
-            let left = self.counts.waiting.swap(0, Ordering::Relaxed);
-            self.counts.dropped.fetch_add(left, Ordering::Relaxed);
+            let left = self.counts.pending_reports.swap(0, Ordering::Relaxed);
+            self.counts.dropped_reports.fetch_add(left, Ordering::Relaxed);
         }
     }
 }

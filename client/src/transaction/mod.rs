@@ -84,8 +84,8 @@ impl Transaction {
             queue: Arc::clone(&self.queue),
             offset: ended.offset,
             status: SendStatus::SendOk,
-            timer: None,
-            location: None,
+            due_ms_and_position: None,
+            shard_and_position: None,
         })
     }
 

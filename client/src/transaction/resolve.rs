@@ -23,8 +23,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 pub(crate) struct TransactionLocation {
     pub(crate) broker: Arc<str>,
     /// Number of shards of the broker.
-    pub(crate) shards: u16,
-    pub(crate) at: StoredId,
+    pub(crate) broker_shard_count: u16,
+    pub(crate) half_message_id: StoredId,
     /// Distinguishes the transaction from a later one at the same log position, after the broker
     /// was restored.
     pub(crate) message_id: Option<MessageId>,
@@ -35,26 +35,35 @@ pub(crate) struct TransactionLocation {
 pub(crate) struct ResolvedTransaction {
     pub(crate) topic: String,
     /// The broker in the queue's name, if the queue has moved.
-    pub(crate) broker: Option<Arc<str>>,
+    pub(crate) origin_broker_if_moved: Option<Arc<str>>,
     pub(crate) queue: u32,
     /// Offset of the delivered message.
     pub(crate) offset: u64,
     /// How many of the following transactions were committed with it.
-    pub(crate) following: usize,
+    pub(crate) also_committed_count: usize,
 }
 
 impl TransactionLocation {
     pub(crate) fn from_number(broker: &Arc<str>, shards: u16, number: u64) -> TransactionLocation {
         let at = StoredId::from_number(number, shards);
-        TransactionLocation { broker: Arc::clone(broker), shards, at, message_id: None }
+        TransactionLocation {
+            broker: Arc::clone(broker),
+            broker_shard_count: shards,
+            half_message_id: at,
+            message_id: None,
+        }
     }
 
-    pub(crate) fn number(&self) -> u64 {
-        self.at.to_number(self.shards)
+    pub(crate) fn packed_shard_and_position(&self) -> u64 {
+        self.half_message_id.to_number(self.broker_shard_count)
     }
 
     pub(crate) fn id(&self) -> StoredMessageId {
-        StoredMessageId::new(Arc::clone(&self.broker), self.at.shard, self.at.position)
+        StoredMessageId::new(
+            Arc::clone(&self.broker),
+            self.half_message_id.shard,
+            self.half_message_id.position,
+        )
     }
 
     /// Commits or rolls back the transaction. Retries within the timeout even if the request may
@@ -64,7 +73,7 @@ impl TransactionLocation {
         rpc: &BrokerRpc,
         outcome: Outcome,
     ) -> Result<ResolvedTransaction> {
-        self.resolve_with(rpc, outcome, &[]).await
+        self.resolve_with_following_commits(rpc, outcome, &[]).await
     }
 
     /// Commits transactions of one shard in this order, as many with each request as the broker takes.
@@ -72,16 +81,17 @@ impl TransactionLocation {
         while let Some((first, rest)) = all.split_first() {
             let following = rest.iter().take(FOLLOWING_COMMITS_MAX).map(|it| {
                 let id = it.message_id.map_or(0, |id| u128::from_be_bytes(id.0));
-                TransactionRef::new(it.number(), (id >> 64) as u64, id as u64)
+                TransactionRef::new(it.packed_shard_and_position(), (id >> 64) as u64, id as u64)
             });
             let following: Vec<_> = following.collect();
-            let resolved = first.resolve_with(rpc, Outcome::Committed, &following).await?;
-            all = &rest[resolved.following.min(following.len())..];
+            let resolved =
+                first.resolve_with_following_commits(rpc, Outcome::Committed, &following).await?;
+            all = &rest[resolved.also_committed_count.min(following.len())..];
         }
         Ok(())
     }
 
-    async fn resolve_with(
+    async fn resolve_with_following_commits(
         &self,
         rpc: &BrokerRpc,
         outcome: Outcome,
@@ -92,12 +102,13 @@ impl TransactionLocation {
         loop {
             let timeout = deadline.saturating_duration_since(Instant::now());
             let rpc = BrokerRpc { pool: Arc::clone(&rpc.pool), timeout };
-            let request = RequestHeader::new(Opcode::EndTransaction, END).shard(self.at.shard);
+            let request =
+                RequestHeader::new(Opcode::EndTransaction, END).shard(self.half_message_id.shard);
             let call = rpc.call(&self.broker, request, |fbb| {
                 let message_id = self.message_id.map(|id| fbb.create_vector(&id.0));
                 let following = (!following.is_empty()).then(|| fbb.create_vector(following));
                 let args = EndTransactionArgs {
-                    transaction: self.number(),
+                    transaction: self.packed_shard_and_position(),
                     outcome,
                     message_id,
                     following,
@@ -130,9 +141,9 @@ impl TransactionLocation {
             return Ok(ResolvedTransaction {
                 topic: table.topic().unwrap_or_default().to_owned(),
                 queue: table.queue(),
-                broker: table.broker().map(Arc::from),
+                origin_broker_if_moved: table.broker().map(Arc::from),
                 offset: table.offset(),
-                following: table.following_offsets().map_or(0, |offsets| offsets.len()),
+                also_committed_count: table.following_offsets().map_or(0, |offsets| offsets.len()),
             });
         }
     }

@@ -19,40 +19,41 @@ pub struct Queue {
     pub id: u32,
     /// Where the queue was when this value was made, and the id of its topic on `broker`. `None`:
     /// it had not moved.
-    moved: Option<Arc<(QueuePlace, u32)>>,
+    moved_place_and_topic_id: Option<Arc<(QueuePlace, u32)>>,
 }
 
 impl Queue {
     /// Names a queue.
     pub fn new(topic: impl Into<Arc<str>>, broker: impl Into<Arc<str>>, id: u32) -> Queue {
-        Queue { topic: topic.into(), broker: broker.into(), id, moved: None }
+        Queue { topic: topic.into(), broker: broker.into(), id, moved_place_and_topic_id: None }
     }
 
     /// The broker that had the queue when the client returned this value. It differs from `broker` after a
     /// [move](crate::Admin::begin_moves).
     pub fn host(&self) -> &Arc<str> {
-        self.moved.as_ref().map_or(&self.broker, |moved| &moved.0.host)
+        self.moved_place_and_topic_id.as_ref().map_or(&self.broker, |moved| &moved.0.host)
     }
 
     /// The queue's number on the broker that hosts it.
-    pub(crate) fn number(&self) -> u32 {
-        self.moved.as_ref().map_or(self.id, |moved| moved.0.number)
+    pub(crate) fn number_on_host(&self) -> u32 {
+        self.moved_place_and_topic_id.as_ref().map_or(self.id, |moved| moved.0.number_on_host)
     }
 
     /// A number that changes when the topic is created again, but not when the queue moves. `topic_id` is that of the host.
     pub(crate) fn topic_incarnation(&self, topic_id: u32) -> u32 {
-        self.moved.as_ref().map_or(topic_id, |moved| moved.1)
+        self.moved_place_and_topic_id.as_ref().map_or(topic_id, |moved| moved.1)
     }
 
     pub(crate) fn has_moved(&self) -> bool {
-        self.moved.is_some()
+        self.moved_place_and_topic_id.is_some()
     }
 
     /// Whether this value has a later place than another of the same queue.
     pub(crate) fn has_newer_place(&self, other: &Queue) -> bool {
-        let generation = |it: &Queue| it.moved.as_ref().map(|moved| moved.0.generation);
+        let generation =
+            |it: &Queue| it.moved_place_and_topic_id.as_ref().map(|moved| moved.0.generation);
         generation(self) > generation(other)
-            && (self.host(), self.number()) != (other.host(), other.number())
+            && (self.host(), self.number_on_host()) != (other.host(), other.number_on_host())
     }
 
     /// The queue with this name, at its place.
@@ -63,19 +64,24 @@ impl Queue {
         id: u32,
     ) -> Queue {
         let moved = places.topic_id(&broker).map(|topic_id| (places.place(&broker, id), topic_id));
-        let moved = moved.filter(|(place, _)| place.host != broker || place.number != id);
-        Queue { topic: Arc::clone(topic), broker, id, moved: moved.map(Arc::new) }
+        let moved = moved.filter(|(place, _)| place.host != broker || place.number_on_host != id);
+        Queue {
+            topic: Arc::clone(topic),
+            broker,
+            id,
+            moved_place_and_topic_id: moved.map(Arc::new),
+        }
     }
 
-    /// The queue with this number on a broker that has `count` read queues.
+    /// The queue with this number on a broker that has `read_queues` read queues.
     pub(crate) fn from_host_number(
         places: &QueuePlaces,
         topic: &Arc<str>,
         host: &Arc<str>,
-        count: u32,
+        read_queues: u32,
         number: u32,
     ) -> Option<Queue> {
-        let (broker, id) = places.queue_name(host, count, number)?;
+        let (broker, id) = places.original_queue_id(host, read_queues, number)?;
         Some(Queue::from_name(places, topic, broker, id))
     }
 

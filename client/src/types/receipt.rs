@@ -33,9 +33,9 @@ pub struct SendReceipt {
     /// How safely the message is stored.
     pub status: SendStatus,
     /// Due time in ms and log position of a delayed message.
-    pub(crate) timer: Option<(i64, u64)>,
+    pub(crate) due_ms_and_position: Option<(i64, u64)>,
     /// Shard and log position of the message, if they are known.
-    pub(crate) location: Option<(u16, u64)>,
+    pub(crate) shard_and_position: Option<(u16, u64)>,
 }
 
 impl SendReceipt {
@@ -51,14 +51,14 @@ impl SendReceipt {
 
     /// Stored id of the message; `None` if the broker did not report its location.
     pub fn stored_id(&self) -> Option<StoredMessageId> {
-        let (shard, position) = self.location?;
+        let (shard, position) = self.shard_and_position?;
         Some(StoredMessageId::new(Arc::clone(self.queue.host()), shard, position))
     }
 
     /// Handle that cancels a delayed message with [`Producer::recall`](crate::Producer::recall).
     /// `None` if the message had no delay, or was already due.
     pub fn recall_handle(&self) -> Option<RecallHandle> {
-        let (due_ms, position) = self.timer?;
+        let (due_ms, position) = self.due_ms_and_position?;
         Some(RecallHandle {
             queue: (*self.queue).clone(),
             position,

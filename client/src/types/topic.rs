@@ -152,12 +152,12 @@ pub struct TopicSpec {
     pub(crate) retention: Option<Duration>,
     pub(crate) retention_bytes: u64,
     pub(crate) flush: Flush,
-    pub(crate) closes_from: u32,
+    pub(crate) first_closed_queue: u32,
     pub(crate) latest_per_key: bool,
     pub(crate) max_send_rate: Option<u32>,
     pub(crate) max_consume_rate: Option<u32>,
     pub(crate) brokers: Vec<String>,
-    pub(crate) named: FieldSet,
+    pub(crate) explicit_fields: FieldSet,
 }
 
 impl TopicSpec {
@@ -172,12 +172,12 @@ impl TopicSpec {
             retention: None,
             retention_bytes: 0,
             flush: Flush::Default,
-            closes_from: 0,
+            first_closed_queue: 0,
             latest_per_key: false,
             max_send_rate: None,
             max_consume_rate: None,
             brokers: Vec::new(),
-            named: FieldSet::default(),
+            explicit_fields: FieldSet::default(),
         }
     }
 
@@ -185,8 +185,8 @@ impl TopicSpec {
     /// messages from now on. They can be read until their messages have expired.
     pub fn shrink_to(mut self, queues: u32) -> TopicSpec {
         self.write_queues = queues;
-        self.closes_from = queues;
-        self.named.add(field::RESIZE);
+        self.first_closed_queue = queues;
+        self.explicit_fields.add(field::RESIZE);
         self
     }
 
@@ -194,59 +194,59 @@ impl TopicSpec {
     pub fn queues(mut self, queues: u32) -> TopicSpec {
         self.read_queues = queues;
         self.write_queues = queues;
-        self.named.add(field::RESIZE);
+        self.explicit_fields.add(field::RESIZE);
         self
     }
 
     /// Number of readable queues on each broker.
     pub fn read_queues(mut self, queues: u32) -> TopicSpec {
         self.read_queues = queues;
-        self.mark_count_named(field::READ_QUEUES)
+        self.mark_queue_count_explicit(field::READ_QUEUES)
     }
 
     /// Number of queues on each broker that accept messages.
     pub fn write_queues(mut self, queues: u32) -> TopicSpec {
         self.write_queues = queues;
-        self.mark_count_named(field::QUEUES)
+        self.mark_queue_count_explicit(field::QUEUES)
     }
 
     /// Marks a queue count as named. After [`TopicSpec::queues`], a single count makes both counts
     /// exact.
-    fn mark_count_named(mut self, count: u8) -> TopicSpec {
-        if self.named.has(field::RESIZE) && self.closes_from == 0 {
-            self.named = self.named.with(field::RESIZE, false);
-            self.named.add(field::QUEUES);
-            self.named.add(field::READ_QUEUES);
+    fn mark_queue_count_explicit(mut self, count_field: u8) -> TopicSpec {
+        if self.explicit_fields.has(field::RESIZE) && self.first_closed_queue == 0 {
+            self.explicit_fields = self.explicit_fields.with(field::RESIZE, false);
+            self.explicit_fields.add(field::QUEUES);
+            self.explicit_fields.add(field::READ_QUEUES);
         }
-        self.named.add(count);
+        self.explicit_fields.add(count_field);
         self
     }
 
     /// Permissions of clients.
     pub fn permission(mut self, permission: Permission) -> TopicSpec {
         self.permission = permission;
-        self.named.add(field::PERMISSION);
+        self.explicit_fields.add(field::PERMISSION);
         self
     }
 
     /// Type of the messages that the topic accepts.
     pub fn message_type(mut self, message_type: MessageType) -> TopicSpec {
         self.message_type = message_type;
-        self.named.add(field::MESSAGE_TYPE);
+        self.explicit_fields.add(field::MESSAGE_TYPE);
         self
     }
 
     /// How long messages are kept. Default, or zero: the broker's setting.
     pub fn retention(mut self, retention: Duration) -> TopicSpec {
         self.retention = Some(retention);
-        self.named.add(field::RETENTION);
+        self.explicit_fields.add(field::RETENTION);
         self
     }
 
     /// How many bytes of messages are kept. Default: the broker's setting.
     pub fn retention_bytes(mut self, bytes: u64) -> TopicSpec {
         self.retention_bytes = bytes;
-        self.named.add(field::RETENTION_BYTES);
+        self.explicit_fields.add(field::RETENTION_BYTES);
         self
     }
 
@@ -254,7 +254,7 @@ impl TopicSpec {
     /// Default: the broker's setting.
     pub fn flush(mut self, flush: Flush) -> TopicSpec {
         self.flush = flush;
-        self.named.add(field::FLUSH);
+        self.explicit_fields.add(field::FLUSH);
         self
     }
 
@@ -285,7 +285,7 @@ impl TopicSpec {
         self
     }
 
-    pub(crate) fn has_flow_control(&self) -> bool {
+    pub(crate) fn has_rate_limits_or_priorities(&self) -> bool {
         self.message_type == MessageType::Priority
             || self.max_send_rate.max(self.max_consume_rate) > Some(0)
     }

@@ -8,14 +8,14 @@ use crate::failure::{CommandError, CommandExit};
 pub const SUSPICIOUS_REDUCTION_FACTOR: u32 = 10;
 
 /// Succeeds with `--yes`, or when the user confirms `effect` at a terminal.
-pub fn destructive(effect: &str, yes: bool) -> Result<(), CommandError> {
+pub fn require_confirmation(effect: &str, yes: bool) -> Result<(), CommandError> {
     if !yes && !has_terminal() {
         return Err(CommandError::usage(
             format!("this {effect}, and there is no terminal to confirm it"),
             "repeat the command with --yes",
         ));
     }
-    if_interactive(effect, yes)
+    confirm_if_interactive(effect, yes)
 }
 
 /// Whether the user can be prompted.
@@ -23,9 +23,9 @@ pub fn has_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Like [`destructive`], but succeeds without a terminal: scripts have never needed `--yes` for
+/// Like [`require_confirmation`], but succeeds without a terminal: scripts have never needed `--yes` for
 /// this command.
-pub fn if_interactive(effect: &str, yes: bool) -> Result<(), CommandError> {
+pub fn confirm_if_interactive(effect: &str, yes: bool) -> Result<(), CommandError> {
     if yes || !has_terminal() {
         return Ok(());
     }

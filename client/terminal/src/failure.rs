@@ -11,7 +11,7 @@ use ringmq::{ErrorKind, Status};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandExit {
     /// Nothing is wrong: the reader of our output closed it.
-    Done = 0,
+    OutputClosed = 0,
     /// The command failed.
     Failed = 1,
     /// The command line is wrong.
@@ -64,7 +64,7 @@ impl CommandError {
 
     /// Prints the message and the advice to stderr; `quiet` leaves the advice out.
     pub fn print(&self, quiet: bool) {
-        if self.exit == CommandExit::Done {
+        if self.exit == CommandExit::OutputClosed {
             return;
         }
         eprintln!("error: {}", with_names_quoted(&self.message));
@@ -218,7 +218,7 @@ impl From<io::Error> for CommandError {
         if error.kind() == io::ErrorKind::BrokenPipe {
             // The reader closed the pipe, as in `ringmq ... | head`.
             return CommandError {
-                exit: CommandExit::Done,
+                exit: CommandExit::OutputClosed,
                 message: String::new(),
                 advice: String::new(),
             };
@@ -252,6 +252,6 @@ mod tests {
     #[test]
     fn a_broken_pipe_is_not_a_failure() {
         let failure = CommandError::from(io::Error::from(io::ErrorKind::BrokenPipe));
-        assert_eq!(failure.exit, CommandExit::Done);
+        assert_eq!(failure.exit, CommandExit::OutputClosed);
     }
 }

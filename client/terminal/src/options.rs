@@ -78,7 +78,7 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         return Err("a duration is not negative: write 5s, 10m or 72h".to_owned());
     }
     let time = ringmq_units::parse_duration(text)?;
-    if let Some(doubt) = ringmq_units::duration_ambiguity(text) {
+    if let Some(doubt) = ringmq_units::ambiguous_duration_warning(text) {
         eprintln!("note: {doubt}");
     }
     Ok(time)

@@ -7,12 +7,12 @@ const NAME: &str = "ringmq";
 /// The command that runs this program from any directory: its name if the shell finds it by name,
 /// otherwise its path.
 pub fn absolute_command() -> String {
-    explicit_path().map_or_else(|| NAME.to_owned(), |path| shell_quote(&path))
+    exe_path_unless_on_path().map_or_else(|| NAME.to_owned(), |path| shell_quote(&path))
 }
 
 /// The command that runs this program from the current directory.
 pub fn relative_command() -> String {
-    let Some(path) = explicit_path() else { return NAME.to_owned() };
+    let Some(path) = exe_path_unless_on_path() else { return NAME.to_owned() };
     let directory = std::env::current_dir().ok();
     match directory.and_then(|directory| path.strip_prefix(directory).ok()) {
         Some(relative) => shell_quote(&Path::new(".").join(relative)),
@@ -21,7 +21,7 @@ pub fn relative_command() -> String {
 }
 
 /// The program's path, unless the shell finds this file by name.
-fn explicit_path() -> Option<PathBuf> {
+fn exe_path_unless_on_path() -> Option<PathBuf> {
     let this = std::env::current_exe().ok()?;
     let directories = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&directories).map(|directory| directory.join(NAME));

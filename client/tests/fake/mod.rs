@@ -28,7 +28,7 @@ pub type QueueKey = (u32, u32);
 #[derive(Default)]
 pub struct FakeGroupMember {
     pub topics: Vec<String>,
-    pub held: HashSet<QueueKey>,
+    pub held_queues: HashSet<QueueKey>,
     /// The last assignment sent to the member: its queues with their generations.
     pub assignment: BTreeMap<QueueKey, u32>,
     pub version: u64,
@@ -62,9 +62,9 @@ pub struct FakeBroker {
     /// The send status with which the broker acknowledges messages.
     pub send_status: SendStatus,
     /// Number of records in each produce request received.
-    pub produced: Vec<u32>,
+    pub produce_batch_sizes: Vec<u32>,
     /// Number of requests to leave a group.
-    pub leaves: usize,
+    pub leave_requests: usize,
     pub fetch_filters: Vec<Vec<u32>>,
     /// Number of fetch requests received.
     pub fetches: usize,
@@ -85,7 +85,7 @@ pub struct FakeBroker {
     /// By how much the broker's wall clock is ahead of the others'.
     pub clock_ahead_ms: i64,
     /// The timestamps in the offset lookups received.
-    pub searched_ms: Vec<i64>,
+    pub offset_lookup_timestamps_ms: Vec<i64>,
 }
 
 impl FakeBroker {
@@ -108,10 +108,10 @@ pub struct FakeCluster {
     pub changed: Arc<Notify>,
     pub name_server: String,
     /// Incrementing this closes all open connections.
-    pub cut: Arc<watch::Sender<u64>>,
+    pub disconnect_generation: Arc<watch::Sender<u64>>,
     /// Incrementing this blackholes all open connections, as a firewall does: they stay open, but
     /// nothing gets through.
-    pub blackhole: Arc<watch::Sender<u64>>,
+    pub blackhole_generation: Arc<watch::Sender<u64>>,
     tasks: Arc<AcceptTasks>,
 }
 
@@ -134,8 +134,8 @@ impl FakeCluster {
             })),
             changed: Arc::new(Notify::new()),
             name_server: listener.local_addr().unwrap().to_string(),
-            cut: Arc::new(watch::Sender::new(0)),
-            blackhole: Arc::new(watch::Sender::new(0)),
+            disconnect_generation: Arc::new(watch::Sender::new(0)),
+            blackhole_generation: Arc::new(watch::Sender::new(0)),
             tasks: Arc::new(AcceptTasks(Mutex::default())),
         };
         fake.listen(listener, None);
@@ -156,8 +156,8 @@ impl FakeCluster {
                 stalls_produce: false,
                 latency: Duration::ZERO,
                 send_status: SendStatus::SendOk,
-                produced: Vec::new(),
-                leaves: 0,
+                produce_batch_sizes: Vec::new(),
+                leave_requests: 0,
                 fetch_filters: Vec::new(),
                 fetches: 0,
                 short_polls: 0,
@@ -168,7 +168,7 @@ impl FakeCluster {
                 corrupt: HashMap::new(),
                 heartbeat_errors: VecDeque::new(),
                 clock_ahead_ms: 0,
-                searched_ms: Vec::new(),
+                offset_lookup_timestamps_ms: Vec::new(),
             });
             let index = fake.lock().brokers.len() - 1;
             fake.listen(listener, Some(index));
@@ -180,8 +180,8 @@ impl FakeCluster {
         // Weak: the accepting task must not keep the cluster alive.
         let state = Arc::downgrade(&self.state);
         let changed = Arc::clone(&self.changed);
-        let cut = Arc::clone(&self.cut);
-        let blackhole = Arc::clone(&self.blackhole);
+        let cut = Arc::clone(&self.disconnect_generation);
+        let blackhole = Arc::clone(&self.blackhole_generation);
         let task = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
@@ -189,7 +189,11 @@ impl FakeCluster {
                 if let Some(broker) = broker {
                     state.lock().unwrap().brokers[broker].connections += 1;
                 }
-                let server = serve::FakeServer { state, changed: Arc::clone(&changed), broker };
+                let server = serve::FakeServer {
+                    state,
+                    changed: Arc::clone(&changed),
+                    broker_index: broker,
+                };
                 tokio::spawn(serve::serve_connection(
                     server,
                     stream,
@@ -221,12 +225,12 @@ impl FakeCluster {
 
     /// Closes all open connections.
     pub fn close_connections(&self) {
-        self.cut.send_modify(|generation| *generation += 1);
+        self.disconnect_generation.send_modify(|generation| *generation += 1);
     }
 
     /// Silently drops all traffic on the open connections.
     pub fn blackhole_connections(&self) {
-        self.blackhole.send_modify(|generation| *generation += 1);
+        self.blackhole_generation.send_modify(|generation| *generation += 1);
     }
 
     /// Runs `change` on a broker's state, and wakes waiting requests.

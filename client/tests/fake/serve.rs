@@ -33,14 +33,14 @@ pub struct FakeServer {
     pub state: Arc<Mutex<FakeClusterState>>,
     pub changed: Arc<Notify>,
     /// Index of the broker; `None` for the name server.
-    pub broker: Option<usize>,
+    pub broker_index: Option<usize>,
 }
 
 /// Serves a connection until either side closes it.
 pub async fn serve_connection(
     server: FakeServer,
     stream: TcpStream,
-    mut cut: watch::Receiver<u64>,
+    mut disconnect: watch::Receiver<u64>,
     mut blackhole: watch::Receiver<u64>,
 ) {
     stream.set_nodelay(true).unwrap();
@@ -75,7 +75,7 @@ pub async fn serve_connection(
             read = reader.read_buf(&mut bytes) => {
                 if !matches!(read, Ok(n) if n > 0) { break }
             }
-            _ = cut.changed() => break,
+            _ = disconnect.changed() => break,
             _ = blackhole.changed() => {
                 tasks.shutdown().await;
                 // Both halves of the socket stay open.
@@ -91,14 +91,14 @@ impl FakeServer {
     async fn handle_request(&self, header: FrameHeader, request: &[u8], out: &FrameSender) {
         let frame = frame::parse(request, u32::MAX).unwrap().unwrap();
         let table = frame.table;
-        let payload = frame.run;
+        let payload = frame.records;
         let opcode = header.opcode().unwrap();
         let responder =
             FakeResponder { opcode, correlation: header.correlation.get(), out: out.clone() };
         match opcode {
             Opcode::Hello => {
-                let shards = if self.broker.is_some() { 2 } else { 0 };
-                let (name, server_ms) = self.broker.map_or((String::new(), 0), |at| {
+                let shards = if self.broker_index.is_some() { 2 } else { 0 };
+                let (name, server_ms) = self.broker_index.map_or((String::new(), 0), |at| {
                     let broker = &self.state.lock().unwrap().brokers[at];
                     (broker.name.clone(), broker.clock_ms())
                 });
@@ -115,7 +115,7 @@ impl FakeServer {
                 });
             }
             Opcode::Ping => {
-                if let Some(at) = self.broker
+                if let Some(at) = self.broker_index
                     && let Some(count) = &mut self.state.lock().unwrap().brokers[at].ignored_pings
                 {
                     *count += 1;
@@ -192,7 +192,7 @@ impl FakeServer {
     async fn wait_until_thawed(&self) {
         loop {
             let changed = self.changed.notified();
-            if self.broker.is_none() || !self.with_broker(|broker| broker.is_frozen) {
+            if self.broker_index.is_none() || !self.with_broker(|broker| broker.is_frozen) {
                 return;
             }
             changed.await;
@@ -200,7 +200,7 @@ impl FakeServer {
     }
 
     pub(super) fn with_broker<R>(&self, work: impl FnOnce(&mut FakeBroker) -> R) -> R {
-        work(&mut self.state.lock().unwrap().brokers[self.broker.unwrap()])
+        work(&mut self.state.lock().unwrap().brokers[self.broker_index.unwrap()])
     }
 
     async fn handle_query_route(&self, query: QueryRoute<'_>, responder: FakeResponder) {
@@ -212,7 +212,7 @@ impl FakeServer {
             let now = routes(&self.state.lock().unwrap(), &topics);
             if now != last {
                 last = now;
-                responder.push(Opcode::RouteChanged, |fbb| route_table(fbb, &last));
+                responder.push_one_way_request(Opcode::RouteChanged, |fbb| route_table(fbb, &last));
             }
         }
     }
@@ -248,7 +248,7 @@ impl FakeServer {
         responder: FakeResponder,
     ) {
         let rejection = self.with_broker(|broker| {
-            broker.produced.push(table.records());
+            broker.produce_batch_sizes.push(table.records());
             assert_eq!(
                 shard,
                 placement::shard_of_queue(table.topic(), table.queue(), broker.shards)
@@ -281,7 +281,7 @@ impl FakeServer {
                 );
                 header.offset = (stored.len() as u64).into();
                 header.store_ms = 1.into();
-                header.seal();
+                header.update_checksum();
                 let mut bytes = found.bytes.to_vec();
                 bytes[..record::HEADER_BYTES].copy_from_slice(header.as_bytes());
                 stored.push(bytes);
@@ -331,7 +331,7 @@ impl FakeServer {
             header.queue = 0.into();
             header.attempts = table.attempts().into();
             header.offset = (stored.len() as u64).into();
-            header.seal();
+            header.update_checksum();
             let mut bytes = found.bytes.to_vec();
             bytes[..record::HEADER_BYTES].copy_from_slice(header.as_bytes());
             stored.push(bytes);
@@ -418,7 +418,7 @@ impl FakeServer {
     fn handle_search_offsets(&self, table: SearchOffsets<'_>, responder: FakeResponder) {
         let found: Vec<FoundOffset> = self.with_broker(|broker| {
             let queues = table.queues().into_iter().flatten();
-            broker.searched_ms.extend(queues.clone().map(|queue| queue.at_ms()));
+            broker.offset_lookup_timestamps_ms.extend(queues.clone().map(|queue| queue.at_ms()));
             queues
                 .map(|queue| {
                     let key = (queue.topic(), queue.queue());
@@ -447,7 +447,7 @@ impl FakeServer {
             table.subscriptions().into_iter().flatten().map(|s| s.topic().to_owned()).collect();
         self.with_broker(|broker| {
             let joined = ensure_group(broker, table.group()).members.entry(member).or_default();
-            (joined.topics, joined.held) = (topics, held);
+            (joined.topics, joined.held_queues) = (topics, held);
         });
         self.changed.notify_waiters();
         loop {
@@ -491,7 +491,7 @@ impl FakeServer {
     fn handle_group_leave(&self, table: GroupLeave<'_>, responder: FakeResponder) {
         let member = table.member().map(|m| (m.high(), m.low())).unwrap();
         self.with_broker(|broker| {
-            broker.leaves += 1;
+            broker.leave_requests += 1;
             let group = ensure_group(broker, table.group());
             group.members.remove(&member);
             group.owners.retain(|_, (owner, _)| *owner != member);
@@ -523,7 +523,7 @@ fn assign_queues(broker: &mut FakeBroker, name: &str) {
         let Some(target) = members.get(at % members.len().max(1)).copied() else { continue };
         let (owner, generation) = group.owners.get(&key).copied().unwrap_or((target, 0));
         let holds = |joined: &FakeGroupMember| {
-            joined.held.contains(&key) || joined.assignment.contains_key(&key)
+            joined.held_queues.contains(&key) || joined.assignment.contains_key(&key)
         };
         let kept = owner != target && group.members.get(&owner).is_some_and(holds);
         if !kept && (owner != target || generation == 0) {
@@ -673,9 +673,21 @@ impl FakeResponder {
         let _ = self.out.send(bytes);
     }
 
-    fn push<T>(&self, opcode: Opcode, build: impl FnOnce(&mut Fbb) -> WIPOffset<T>) {
+    fn push_one_way_request<T>(
+        &self,
+        opcode: Opcode,
+        build: impl FnOnce(&mut Fbb) -> WIPOffset<T>,
+    ) {
         let mut bytes = Vec::new();
-        FrameBuilder::new().request_head(&mut bytes, opcode, frame::FLAG_ONE_WAY, 0, 0, 0, build);
+        FrameBuilder::new().request_without_records(
+            &mut bytes,
+            opcode,
+            frame::FLAG_ONE_WAY,
+            0,
+            0,
+            0,
+            build,
+        );
         let _ = self.out.send(bytes);
     }
 

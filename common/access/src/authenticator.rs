@@ -8,7 +8,7 @@
 
 use crate::scram::{self, MECHANISM, ScramError, ScramKeys, ScramServer};
 use crate::signing::SecretSealer;
-use crate::{SERVER, user};
+use crate::{SERVER_USER, user};
 use ringmq_schema::connection as wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame;
@@ -29,7 +29,7 @@ pub enum AuthenticationError {
     Scram(#[from] ScramError),
     /// The client requested an unsupported mechanism.
     #[error("the mechanism {0:?} is unknown: this server has {MECHANISM}")]
-    Mechanism(String),
+    UnknownMechanism(String),
     /// Too many authentications from this address have failed.
     #[error("{FAILURES_MAX} authentications from {0} failed within a second: retry in a second")]
     TooManyFailures(IpAddr),
@@ -37,10 +37,10 @@ pub enum AuthenticationError {
 
 impl AuthenticationError {
     /// The status of the response, and how long the client should wait, ms.
-    pub fn status(&self) -> (Status, u32) {
+    pub fn status_and_backoff_ms(&self) -> (Status, u32) {
         match self {
             AuthenticationError::TooManyFailures(_) => (Status::Busy, 1000),
-            AuthenticationError::Mechanism(_) => (Status::Unsupported, 0),
+            AuthenticationError::UnknownMechanism(_) => (Status::Unsupported, 0),
             AuthenticationError::Scram(ScramError::Malformed) => (Status::BadRequest, 0),
             AuthenticationError::Scram(_) => (Status::Unauthenticated, 0),
         }
@@ -59,28 +59,29 @@ impl LoginState {
 }
 
 /// Whether this `Authenticate` request begins the authentication of a server of the cluster.
-pub fn claims_server(table: &[u8]) -> bool {
+pub fn is_server_login_attempt(table: &[u8]) -> bool {
     let request = frame::read_table::<wire::Authenticate<'_>>(table);
-    request.is_ok_and(|request| scram::parse_user_name(request.message().bytes()) == Ok(SERVER))
+    request
+        .is_ok_and(|request| scram::parse_user_name(request.message().bytes()) == Ok(SERVER_USER))
 }
 
 /// The user name in a first `Authenticate` request, if it is a valid name.
 pub fn claimed_user(table: &[u8]) -> Option<String> {
     let request = frame::read_table::<wire::Authenticate<'_>>(table).ok()?;
     let name = scram::parse_user_name(request.message().bytes()).ok()?;
-    (name == SERVER || user::check_name(name).is_ok()).then(|| name.to_owned())
+    (name == SERVER_USER || user::check_name(name).is_ok()).then(|| name.to_owned())
 }
 
 /// Authenticates clients with SCRAM, and limits failures per address. One for each server.
 #[derive(Debug)]
 pub struct Authenticator {
     /// Secret from which the salts of unknown users are derived.
-    secret: [u8; 32],
-    /// Keys of [`SERVER`], if there is a cluster key.
+    decoy_salt_secret: [u8; 32],
+    /// Keys of [`SERVER_USER`], if there is a cluster key.
     server_keys: Option<ScramKeys>,
     /// Encrypts the secrets of access keys, if there is a cluster key.
     sealer: Option<SecretSealer>,
-    failures: Mutex<BTreeMap<IpAddr, (u64, u32)>>,
+    failures_by_address: Mutex<BTreeMap<IpAddr, (u64, u32)>>,
 }
 
 /// An authenticator without a cluster key.
@@ -98,10 +99,10 @@ impl Authenticator {
         let server = key.map(|key| ScramKeys::with_salt(key, salt));
         let secret = key.map_or_else(scram::random, scram::decoy_secret);
         Authenticator {
-            secret,
+            decoy_salt_secret: secret,
             server_keys: server,
             sealer: key.map(SecretSealer::new),
-            failures: Mutex::default(),
+            failures_by_address: Mutex::default(),
         }
     }
 
@@ -139,12 +140,12 @@ impl Authenticator {
             };
         }
         if let Some(other) = request.mechanism().filter(|name| *name != MECHANISM) {
-            return Err(AuthenticationError::Mechanism(other.chars().take(64).collect()));
+            return Err(AuthenticationError::UnknownMechanism(other.chars().take(64).collect()));
         }
         let name = scram::parse_user_name(message)?;
-        let decoy_keys = ScramKeys::decoy(&self.secret, name);
+        let decoy_keys = ScramKeys::decoy_for_unknown_user(&self.decoy_salt_secret, name);
         let user_keys = match name {
-            SERVER => self.server_keys.clone(),
+            SERVER_USER => self.server_keys.clone(),
             _ => user::check_name(name).ok().and_then(|()| keys_of(name)),
         };
         let (challenge, first) = ScramServer::begin(message, user_keys.unwrap_or(decoy_keys))?;
@@ -153,12 +154,12 @@ impl Authenticator {
     }
 
     fn failure_count(&self, from: IpAddr, second: u64) -> u32 {
-        let failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let failures = self.failures_by_address.lock().unwrap_or_else(PoisonError::into_inner);
         failures.get(&from).filter(|(at, _)| *at == second).map_or(0, |(_, count)| *count)
     }
 
     fn record_failure(&self, from: IpAddr, second: u64) {
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.failures_by_address.lock().unwrap_or_else(PoisonError::into_inner);
         if failures.len() >= ADDRESSES_MAX {
             failures.retain(|_, (at, _)| *at == second);
             if failures.len() >= ADDRESSES_MAX {

@@ -12,7 +12,7 @@
 use crate::permission_cache::{PermissionCache, ResourceId};
 use crate::rule::{self, AclResource, Action};
 use crate::user::User;
-use crate::{SERVER, mqtt};
+use crate::{SERVER_USER, mqtt};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{Follow, Verifiable};
 use ringmq_schema::frame;
@@ -29,7 +29,7 @@ use std::sync::Arc;
 /// The authenticated user and address from which requests come.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
-    /// Name of the user, or [`SERVER`].
+    /// Name of the user, or [`SERVER_USER`].
     pub user: Arc<str>,
     /// Address of the client.
     pub address: IpAddr,
@@ -56,16 +56,16 @@ impl Caller {
 
     /// Whether this is a server of the cluster.
     pub fn is_server(&self) -> bool {
-        *self.user == *SERVER
+        *self.user == *SERVER_USER
     }
 }
 
 /// Resolves the ids in requests to names of topics and groups.
 pub trait ResourceNames {
     /// The topic with this id.
-    fn topic(&self, id: u32) -> Option<&str>;
+    fn topic_name(&self, id: u32) -> Option<&str>;
     /// The group with this id.
-    fn group(&self, id: u32) -> Option<&str>;
+    fn group_name(&self, id: u32) -> Option<&str>;
     /// The topic of a transaction.
     fn topic_of_transaction(&self, number: u64) -> Option<&str>;
 }
@@ -74,11 +74,11 @@ pub trait ResourceNames {
 pub struct NoResourceNames;
 
 impl ResourceNames for NoResourceNames {
-    fn topic(&self, _: u32) -> Option<&str> {
+    fn topic_name(&self, _: u32) -> Option<&str> {
         None
     }
 
-    fn group(&self, _: u32) -> Option<&str> {
+    fn group_name(&self, _: u32) -> Option<&str> {
         None
     }
 
@@ -89,19 +89,19 @@ impl ResourceNames for NoResourceNames {
 
 /// A permission or role that a request requires of its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Requirement<'a> {
+pub enum AccessRequirement<'a> {
     /// Any authenticated user.
     AnyUser,
     /// Permission for this action on at least one resource.
-    OnAny(Action),
+    OnAnyResource(Action),
     /// Permission for this action on this resource.
-    On(Action, AclResource<'a>),
+    OnResource(Action, AclResource<'a>),
     /// Permission for this action on the topic or group with this id.
-    OnId(Action, ResourceId),
+    OnResourceId(Action, ResourceId),
     /// Permission for this action on the topic of this transaction.
     OnTransaction(Action, u64),
     /// A user who may change its password.
-    OwnPassword,
+    MayChangeOwnPassword,
     /// An administrator.
     Administrator,
     /// A server of the cluster.
@@ -194,34 +194,35 @@ pub fn authorize(
         let advice = advice_to_allow(user, opcode, action, &format!("--{kind} NAME"));
         denied_error(user, action, what, advice, from)
     };
-    let is_hidden = |resource| !user.may(Action::Get, resource, from);
+    let is_hidden = |resource| !user.is_allowed(Action::Get, resource, from);
     for_each_requirement(opcode, table, names, &mut |requirement| {
         let (action, resource_id) = match requirement {
-            Requirement::OnId(action, resource_id) => (action, resource_id),
-            Requirement::OnTransaction(action, number) => {
+            AccessRequirement::OnResourceId(action, resource_id) => (action, resource_id),
+            AccessRequirement::OnTransaction(action, number) => {
                 let Some(topic) = names.topic_of_transaction(number).map(AclResource::for_topic)
                 else {
                     return check_requirement(user, from, opcode, requirement);
                 };
-                return check_requirement(user, from, opcode, Requirement::On(action, topic))
-                    .map_err(|error| {
-                        let what = format!("the topic of transaction {number}");
-                        if is_hidden(topic) {
-                            denied_without_name(action, topic, what)
-                        } else {
-                            error
-                        }
-                    });
+                return check_requirement(
+                    user,
+                    from,
+                    opcode,
+                    AccessRequirement::OnResource(action, topic),
+                )
+                .map_err(|error| {
+                    let what = format!("the topic of transaction {number}");
+                    if is_hidden(topic) { denied_without_name(action, topic, what) } else { error }
+                });
             }
             // The gateway chooses the settings of a shared subscription, not its client.
-            Requirement::On(Action::Create, group @ AclResource::Group(_))
+            AccessRequirement::OnResource(Action::Create, group @ AclResource::Group(_))
                 if caller.via == ForwardedBy::MqttGateway =>
             {
                 return check_requirement(
                     user,
                     from,
                     opcode,
-                    Requirement::On(Action::Subscribe, group),
+                    AccessRequirement::OnResource(Action::Subscribe, group),
                 );
             }
             requirement => return check_requirement(user, from, opcode, requirement),
@@ -231,24 +232,27 @@ pub fn authorize(
         }
         let (resource, id) = match resource_id {
             ResourceId::Topic(0) => (Some(AclResource::AllTopics), 0),
-            ResourceId::Topic(id) => (names.topic(id).map(AclResource::for_topic), id),
-            ResourceId::Group(id) => (names.group(id).map(AclResource::Group), id),
+            ResourceId::Topic(id) => (names.topic_name(id).map(AclResource::for_topic), id),
+            ResourceId::Group(id) => (names.group_name(id).map(AclResource::Group), id),
         };
         let is_for_mqtt = caller.via == ForwardedBy::MqttGateway && action == Action::Publish;
         let Some(resource) = resource else {
-            let requirement =
-                if is_for_mqtt { Requirement::AnyUser } else { Requirement::OnAny(action) };
+            let requirement = if is_for_mqtt {
+                AccessRequirement::AnyUser
+            } else {
+                AccessRequirement::OnAnyResource(action)
+            };
             return check_requirement(user, from, opcode, requirement);
         };
         // Not cached: the user's other clients do not have this right.
         if is_for_mqtt
             && !matches!(resource, AclResource::Topic(topic) if is_reserved(topic))
-            && mqtt::may_store(user, resource, from)
+            && mqtt::may_publish_via_gateway(user, resource, from)
         {
             return Ok(());
         }
-        check_requirement(user, from, opcode, Requirement::On(action, resource)).map_err(
-            |error| {
+        check_requirement(user, from, opcode, AccessRequirement::OnResource(action, resource))
+            .map_err(|error| {
                 // A gateway has the id from a name that its client gave.
                 if caller.via != ForwardedBy::Nobody || id == 0 || !is_hidden(resource) {
                     return error;
@@ -256,22 +260,21 @@ pub fn authorize(
                 let kind =
                     if matches!(resource_id, ResourceId::Group(_)) { "group" } else { "topic" };
                 denied_without_name(action, resource, format!("the {kind} with id {id}"))
-            },
-        )?;
+            })?;
         cache.insert(action, resource_id, from);
         Ok(())
     })
 }
 
 /// Checks that a user may perform this action on this resource from this address.
-pub fn require(
+pub fn require_permission(
     user: &User,
     action: Action,
     resource: AclResource<'_>,
     from: IpAddr,
 ) -> Result<(), AccessError> {
     // Only the advice for routes depends on the opcode.
-    check_requirement(user, from, Opcode::Ping, Requirement::On(action, resource))
+    check_requirement(user, from, Opcode::Ping, AccessRequirement::OnResource(action, resource))
 }
 
 fn denied_error(
@@ -296,57 +299,66 @@ fn check_requirement(
     user: &User,
     from: IpAddr,
     opcode: Opcode,
-    requirement: Requirement<'_>,
+    requirement: AccessRequirement<'_>,
 ) -> Result<(), AccessError> {
     let name = || user.name.clone();
     let denied = |action, resource, advice| Err(denied_error(user, action, resource, advice, from));
     match requirement {
-        Requirement::AnyUser => Ok(()),
-        Requirement::OnAny(_) if user.is_administrator => Ok(()),
-        Requirement::OnAny(action) if rule::allows_on_any_resource(&user.rules, action, from) => {
+        AccessRequirement::AnyUser => Ok(()),
+        AccessRequirement::OnAnyResource(_) if user.is_administrator => Ok(()),
+        AccessRequirement::OnAnyResource(action)
+            if rule::allows_on_any_resource(&user.rules, action, from) =>
+        {
             Ok(())
         }
-        Requirement::OnAny(action) => {
+        AccessRequirement::OnAnyResource(action) => {
             let advice = advice_to_allow(user, opcode, action, "--topic NAME");
             denied(action, "any topic".to_owned(), advice)
         }
-        Requirement::On(action, AclResource::Topic(topic))
+        AccessRequirement::OnResource(action, AclResource::Topic(topic))
             if is_server_topic(topic) && !may_access_server_topic(user, action) =>
         {
             let user = name().into();
             let action = action.name();
             Err(AccessError::ServerTopic { user, action, topic: topic.into() })
         }
-        Requirement::On(action, resource) if user.may(action, resource, from) => Ok(()),
-        Requirement::On(action, resource) => {
-            let advice = match rule::find_denial(&user.rules, action, resource, from) {
+        AccessRequirement::OnResource(action, resource)
+            if user.is_allowed(action, resource, from) =>
+        {
+            Ok(())
+        }
+        AccessRequirement::OnResource(action, resource) => {
+            let advice = match rule::denying_rule_index(&user.rules, action, resource, from) {
                 Some(at) => advice_on_denial(user, at),
                 None => advice_to_allow(user, opcode, action, &cli_option_for(resource)),
             };
             denied(action, resource.to_string(), advice)
         }
         // `authorize` resolves known ids to names before this point.
-        Requirement::OnId(action, _) | Requirement::OnTransaction(action, _) => {
-            check_requirement(user, from, opcode, Requirement::OnAny(action))
+        AccessRequirement::OnResourceId(action, _)
+        | AccessRequirement::OnTransaction(action, _) => {
+            check_requirement(user, from, opcode, AccessRequirement::OnAnyResource(action))
         }
-        Requirement::OwnPassword => {
-            match rule::find_denial(&user.rules, Action::Alter, AclResource::Cluster, from) {
+        AccessRequirement::MayChangeOwnPassword => {
+            match rule::denying_rule_index(&user.rules, Action::Alter, AclResource::Cluster, from) {
                 Some(at) if !user.is_administrator => {
                     denied(Action::Alter, "its password".to_owned(), advice_on_denial(user, at))
                 }
                 _ => Ok(()),
             }
         }
-        Requirement::Administrator if user.is_administrator => Ok(()),
-        Requirement::Administrator => Err(AccessError::OnlyAdministrators(name(), opcode.name())),
-        Requirement::Server => Err(AccessError::OnlyServers(name(), opcode.name())),
+        AccessRequirement::Administrator if user.is_administrator => Ok(()),
+        AccessRequirement::Administrator => {
+            Err(AccessError::OnlyAdministrators(name(), opcode.name()))
+        }
+        AccessRequirement::Server => Err(AccessError::OnlyServers(name(), opcode.name())),
     }
 }
 
 /// Advice on how to remove the deny rule at this index.
-pub fn advice_on_denial(user: &User, at: usize) -> String {
+pub fn advice_on_denial(user: &User, rule_index: usize) -> String {
     let name = &user.name;
-    let number = at + 1;
+    let number = rule_index + 1;
     format!(
         "ACL rule {number} denies it. An administrator can delete that: `ringmq acl rm {name} {number}`"
     )
@@ -385,7 +397,7 @@ fn cli_option_for(resource: AclResource<'_>) -> String {
     }
 }
 
-type RequirementCheck<'c> = &'c mut dyn FnMut(Requirement<'_>) -> Result<(), AccessError>;
+type RequirementCheck<'c> = &'c mut dyn FnMut(AccessRequirement<'_>) -> Result<(), AccessError>;
 
 fn parse<'a, T>(opcode: Opcode, table: &'a [u8]) -> Result<T::Inner, AccessError>
 where
@@ -413,11 +425,11 @@ pub fn for_each_requirement(
     use AclResource::{AllTopics, Cluster, Group};
     use Action::{Alter, Create, Delete, Get, List, Publish, Subscribe};
     let topic = |check: RequirementCheck<'_>, action: Action, id: u32| {
-        check(Requirement::OnId(action, ResourceId::Topic(id)))
+        check(AccessRequirement::OnResourceId(action, ResourceId::Topic(id)))
     };
     // Group id 0: no group.
     let group = |check: RequirementCheck<'_>, action: Action, id: u32| {
-        check(Requirement::OnId(action, ResourceId::Group(id)))
+        check(AccessRequirement::OnResourceId(action, ResourceId::Group(id)))
     };
     // Queues of the same topic are adjacent, so repeated ids are checked once.
     let topics =
@@ -432,78 +444,89 @@ pub fn for_each_requirement(
             Ok(())
         };
     let named = |check: RequirementCheck<'_>, action: Action, name: &str| {
-        check(Requirement::On(action, AclResource::for_topic(name)))
+        check(AccessRequirement::OnResource(action, AclResource::for_topic(name)))
     };
     let malformed = |_| AccessError::Malformed(opcode.name());
     match opcode {
         Opcode::Hello | Opcode::Ping | Opcode::Authenticate => Ok(()),
         // Any user may register its clients and look up the brokers.
-        Opcode::RegisterClients | Opcode::QueryCluster => check(Requirement::AnyUser),
+        Opcode::RegisterClients | Opcode::QueryCluster => check(AccessRequirement::AnyUser),
         // The response has only what the user may see.
         Opcode::ListTopics
         | Opcode::ListGroups
         | Opcode::QueryTopics
         | Opcode::ListStored
         | Opcode::ListTrash
-        | Opcode::ListClients => check(Requirement::AnyUser),
-        Opcode::QueryController => check(Requirement::On(List, Cluster)),
-        Opcode::QueryShard | Opcode::QueryBroker => check(Requirement::On(Get, Cluster)),
+        | Opcode::ListClients => check(AccessRequirement::AnyUser),
+        Opcode::QueryController => check(AccessRequirement::OnResource(List, Cluster)),
+        Opcode::QueryShard | Opcode::QueryBroker => {
+            check(AccessRequirement::OnResource(Get, Cluster))
+        }
         Opcode::ListProgress => {
             let request = parse::<admin::ListProgress<'_>>(opcode, table)?;
             request.topic().map_or(Ok(()), |name| named(&mut *check, Get, name))?;
             match request.group() {
-                Some(name) => check(Requirement::On(Get, Group(name))),
-                None => check(Requirement::AnyUser),
+                Some(name) => check(AccessRequirement::OnResource(Get, Group(name))),
+                None => check(AccessRequirement::AnyUser),
             }
         }
         Opcode::ChangeConfig | Opcode::DrainBroker | Opcode::ChangeRole | Opcode::FailOver => {
-            check(Requirement::On(Alter, Cluster))
+            check(AccessRequirement::OnResource(Alter, Cluster))
         }
-        Opcode::BeginMoves | Opcode::CancelMoves => check(Requirement::On(Alter, Cluster)),
+        Opcode::BeginMoves | Opcode::CancelMoves => {
+            check(AccessRequirement::OnResource(Alter, Cluster))
+        }
         // The response names users with their limits.
-        Opcode::QueryProfile => check(Requirement::On(Alter, Cluster)),
+        Opcode::QueryProfile => check(AccessRequirement::OnResource(Alter, Cluster)),
         // The client checks the lag of all groups first, and only an administrator sees them all.
-        Opcode::GrowTopic => check(Requirement::Administrator),
-        Opcode::ListMoves => check(Requirement::On(Get, Cluster)),
-        Opcode::FinalizeFormat => check(Requirement::On(Alter, Cluster)),
-        Opcode::ForgetPeer => check(Requirement::On(Delete, Cluster)),
-        Opcode::ForgetBroker | Opcode::ForgetReplica => check(Requirement::On(Delete, Cluster)),
+        Opcode::GrowTopic => check(AccessRequirement::Administrator),
+        Opcode::ListMoves => check(AccessRequirement::OnResource(Get, Cluster)),
+        Opcode::FinalizeFormat => check(AccessRequirement::OnResource(Alter, Cluster)),
+        Opcode::ForgetPeer => check(AccessRequirement::OnResource(Delete, Cluster)),
+        Opcode::ForgetBroker | Opcode::ForgetReplica => {
+            check(AccessRequirement::OnResource(Delete, Cluster))
+        }
         // With `own_keys`, the rest of the request is ignored.
         Opcode::ChangeAccess => {
             match parse::<access::ChangeAccess<'_>>(opcode, table)?.own_keys() {
-                Some(_) => check(Requirement::OwnPassword),
-                None => check(Requirement::Administrator),
+                Some(_) => check(AccessRequirement::MayChangeOwnPassword),
+                None => check(AccessRequirement::Administrator),
             }
         }
         Opcode::ListUsers => {
             let is_own = parse::<access::ListUsers<'_>>(opcode, table)?.own();
-            check(if is_own { Requirement::AnyUser } else { Requirement::Administrator })
+            check(if is_own {
+                AccessRequirement::AnyUser
+            } else {
+                AccessRequirement::Administrator
+            })
         }
-        Opcode::ChangeFunction | Opcode::SealSecret => check(Requirement::Administrator),
+        Opcode::ChangeFunction | Opcode::SealSecret => check(AccessRequirement::Administrator),
         // Whoever may subscribe may call any function, but not read its code.
         Opcode::ListFunctions => {
             match parse::<function::ListFunctions<'_>>(opcode, table)?.wasm_of() {
-                Some(_) => check(Requirement::Administrator),
-                None => check(Requirement::AnyUser),
+                Some(_) => check(AccessRequirement::Administrator),
+                None => check(AccessRequirement::AnyUser),
             }
         }
         Opcode::Produce => topic(check, Publish, read_produce(table).map_err(malformed)?.topic),
         Opcode::EndTransaction => {
             let request = parse::<transaction::EndTransaction<'_>>(opcode, table)?;
-            check(Requirement::OnTransaction(Publish, request.transaction()))?;
+            check(AccessRequirement::OnTransaction(Publish, request.transaction()))?;
             let mut following =
                 request.following().into_iter().flatten().take(FOLLOWING_COMMITS_MAX);
-            following
-                .try_for_each(|one| check(Requirement::OnTransaction(Publish, one.transaction())))
+            following.try_for_each(|one| {
+                check(AccessRequirement::OnTransaction(Publish, one.transaction()))
+            })
         }
         Opcode::CheckBack => {
             let request = parse::<transaction::CheckBack<'_>>(opcode, table)?;
             let mut groups = request.groups().into_iter().flatten().peekable();
             if groups.peek().is_none() {
                 // The responses have messages of any topic.
-                return check(Requirement::On(Subscribe, AllTopics));
+                return check(AccessRequirement::OnResource(Subscribe, AllTopics));
             }
-            groups.try_for_each(|name| check(Requirement::On(Publish, Group(name))))
+            groups.try_for_each(|name| check(AccessRequirement::OnResource(Publish, Group(name))))
         }
         Opcode::Recall => {
             let id = parse::<timer::Recall<'_>>(opcode, table)?.topic();
@@ -512,18 +535,18 @@ pub fn for_each_requirement(
         // Without a transaction or topic, the response has only what the user may see.
         Opcode::ListTransactions => {
             match parse::<transaction::ListTransactions<'_>>(opcode, table)?.only() {
-                0 => check(Requirement::AnyUser),
-                number => check(Requirement::OnTransaction(Subscribe, number)),
+                0 => check(AccessRequirement::AnyUser),
+                number => check(AccessRequirement::OnTransaction(Subscribe, number)),
             }
         }
         Opcode::ListTimers => match parse::<timer::ListTimers<'_>>(opcode, table)?.topic() {
-            0 => check(Requirement::AnyUser),
+            0 => check(AccessRequirement::AnyUser),
             id => topic(check, Get, id),
         },
         Opcode::Fetch => {
             let request = parse::<consume::Fetch<'_>>(opcode, table)?;
             if request.moving() {
-                return check(Requirement::Server);
+                return check(AccessRequirement::Server);
             }
             group(&mut *check, Subscribe, request.group())?;
             let queues = request.queues();
@@ -559,25 +582,25 @@ pub fn for_each_requirement(
         }
         Opcode::GroupHeartbeat => {
             let request = parse::<consume::GroupHeartbeat<'_>>(opcode, table)?;
-            check(Requirement::On(Subscribe, Group(request.group())))?;
+            check(AccessRequirement::OnResource(Subscribe, Group(request.group())))?;
             let mut subscriptions = request.subscriptions().into_iter().flatten();
             subscriptions.try_for_each(|one| named(&mut *check, Subscribe, one.topic()))
         }
         Opcode::BeginGroup => {
             let request = parse::<consume::BeginGroup<'_>>(opcode, table)?;
-            check(Requirement::On(Subscribe, Group(request.group())))?;
+            check(AccessRequirement::OnResource(Subscribe, Group(request.group())))?;
             let mut topics = request.topics().into_iter().flatten();
             topics.try_for_each(|one| named(&mut *check, Subscribe, one.topic()))
         }
         Opcode::LockQueues => {
             let request = parse::<consume::LockQueues<'_>>(opcode, table)?;
-            check(Requirement::On(Subscribe, Group(request.group())))?;
+            check(AccessRequirement::OnResource(Subscribe, Group(request.group())))?;
             let queues = request.queues();
             topics(check, Subscribe, &mut queues.iter().flatten().map(|queue| queue.topic()))
         }
         Opcode::GroupLeave => {
             let request = parse::<consume::GroupLeave<'_>>(opcode, table)?;
-            check(Requirement::On(Subscribe, Group(request.group())))
+            check(AccessRequirement::OnResource(Subscribe, Group(request.group())))
         }
         Opcode::Pop => {
             let request = parse::<pop::Pop<'_>>(opcode, table)?;
@@ -615,27 +638,33 @@ pub fn for_each_requirement(
             topic(check, Delete, parse::<retry::PurgeQueue<'_>>(opcode, table)?.topic())
         }
         Opcode::EmptyTrash => match parse::<retry::EmptyTrash<'_>>(opcode, table)? {
-            request if request.is_group() => check(Requirement::On(Delete, Group(request.name()))),
+            request if request.is_group() => {
+                check(AccessRequirement::OnResource(Delete, Group(request.name())))
+            }
             request => named(check, Delete, request.name()),
         },
         // The responses to these requests contain messages.
         Opcode::GetMessage => match parse::<consume::GetMessage<'_>>(opcode, table)?.topic() {
             // The lookup finds only what the user may read.
-            0 => check(Requirement::OnAny(Subscribe)),
+            0 => check(AccessRequirement::OnAnyResource(Subscribe)),
             id => topic(check, Subscribe, id),
         },
         Opcode::FindMessages => {
             let id = parse::<consume::FindMessages<'_>>(opcode, table)?.topic();
             // All teams share this topic, and each finds only the traces of its own topics.
-            topic(check, if names.topic(id) == Some(TRACE_TOPIC) { Get } else { Subscribe }, id)
+            topic(
+                check,
+                if names.topic_name(id) == Some(TRACE_TOPIC) { Get } else { Subscribe },
+                id,
+            )
         }
         Opcode::CountMessages => {
             let id = parse::<consume::CountMessages<'_>>(opcode, table)?.topic();
             topic(check, Subscribe, id)
         }
         // Inboxes have random names, which only the requester and its consumer know.
-        Opcode::AwaitReplies => check(Requirement::OnAny(Publish)),
-        Opcode::Reply => check(Requirement::OnAny(Subscribe)),
+        Opcode::AwaitReplies => check(AccessRequirement::OnAnyResource(Publish)),
+        Opcode::Reply => check(AccessRequirement::OnAnyResource(Subscribe)),
         Opcode::CreateTopic => {
             let topic = parse::<admin::CreateTopic<'_>>(opcode, table)?.topic();
             // The first client with a message trace creates its topic.
@@ -664,27 +693,29 @@ pub fn for_each_requirement(
             let request = parse::<admin::CreateGroup<'_>>(opcode, table)?;
             let group = Group(request.name());
             if request.settings().is_some() {
-                return check(Requirement::On(Create, group));
+                return check(AccessRequirement::OnResource(Create, group));
             }
             // Consumers create their group when they first use it.
-            let used = check(Requirement::On(Subscribe, group));
-            used.or_else(|error| check(Requirement::On(Create, group)).map_err(|_| error))
+            let used = check(AccessRequirement::OnResource(Subscribe, group));
+            used.or_else(|error| {
+                check(AccessRequirement::OnResource(Create, group)).map_err(|_| error)
+            })
         }
         Opcode::AlterGroup => {
             let request = parse::<admin::AlterGroup<'_>>(opcode, table)?;
-            check(Requirement::On(Alter, Group(request.name())))
+            check(AccessRequirement::OnResource(Alter, Group(request.name())))
         }
         Opcode::DeleteGroup => {
             let request = parse::<admin::DeleteGroup<'_>>(opcode, table)?;
-            check(Requirement::On(Delete, Group(request.name())))
+            check(AccessRequirement::OnResource(Delete, Group(request.name())))
         }
         Opcode::DeleteOffsets => {
             let request = parse::<admin::DeleteOffsets<'_>>(opcode, table)?;
-            check(Requirement::On(Delete, Group(request.group())))
+            check(AccessRequirement::OnResource(Delete, Group(request.group())))
         }
         Opcode::DescribeGroup => {
             let request = parse::<admin::DescribeGroup<'_>>(opcode, table)?;
-            check(Requirement::On(Get, Group(request.name())))
+            check(AccessRequirement::OnResource(Get, Group(request.name())))
         }
         Opcode::QueryRoute => {
             let request = parse::<route::QueryRoute<'_>>(opcode, table)?;
@@ -720,6 +751,6 @@ pub fn for_each_requirement(
         | Opcode::ExportState
         | Opcode::ExportTimers
         | Opcode::ImportRun
-        | Opcode::PromiseEpoch => check(Requirement::Server),
+        | Opcode::PromiseEpoch => check(AccessRequirement::Server),
     }
 }

@@ -1,29 +1,29 @@
 //! Maps client certificates to users. TLS has already verified them against the CA.
 
-use crate::{SERVER, user};
+use crate::{SERVER_USER, user};
 
 /// A server's settings for authentication by client certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CertificateMapping {
     /// Whether a certificate authenticates the user of the same name.
-    pub are_users: bool,
+    pub authenticates_users: bool,
     /// Names in the certificates of the cluster's servers.
-    pub servers: Vec<String>,
+    pub server_names: Vec<String>,
 }
 
 impl CertificateMapping {
     /// Whether any certificate maps to a user or server.
     pub fn is_enabled(&self) -> bool {
-        self.are_users || !self.servers.is_empty()
+        self.authenticates_users || !self.server_names.is_empty()
     }
 
-    /// The user that a certificate with this name authenticates, or [`SERVER`].
+    /// The user that a certificate with this name authenticates, or [`SERVER_USER`].
     pub fn user_of<'a>(&self, name: &'a str) -> Option<&'a str> {
-        if self.servers.iter().any(|server| server == name) {
-            return Some(SERVER);
+        if self.server_names.iter().any(|server| server == name) {
+            return Some(SERVER_USER);
         }
         // `check_name` rejects the reserved user name of servers.
-        (self.are_users && user::check_name(name).is_ok()).then_some(name)
+        (self.authenticates_users && user::check_name(name).is_ok()).then_some(name)
     }
 }
 
@@ -42,13 +42,13 @@ mod tests {
     #[test]
     fn only_names_in_the_settings_are_servers() {
         let servers = vec!["broker.example".to_owned()];
-        let both = CertificateMapping { are_users: true, servers };
-        assert_eq!(both.user_of("broker.example"), Some(SERVER));
+        let both = CertificateMapping { authenticates_users: true, server_names: servers };
+        assert_eq!(both.user_of("broker.example"), Some(SERVER_USER));
         assert_eq!(both.user_of("shop"), Some("shop"));
-        assert_eq!([both.user_of(SERVER), both.user_of(""), both.user_of("a b")], [None; 3]);
+        assert_eq!([both.user_of(SERVER_USER), both.user_of(""), both.user_of("a b")], [None; 3]);
         let none = CertificateMapping::default();
         assert!(!none.is_enabled() && none.user_of("shop").is_none());
-        let only_servers = CertificateMapping { are_users: false, ..both };
+        let only_servers = CertificateMapping { authenticates_users: false, ..both };
         assert_eq!(only_servers.user_of("shop"), None);
     }
 }

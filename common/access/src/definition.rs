@@ -28,17 +28,17 @@ const DELETED: u8 = 1;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserDefinition {
     /// Stamp of the last change. Gateways and older servers keep the user with the highest.
-    pub changed: u64,
+    pub change_stamp: u64,
     /// `None`: the user was deleted.
     pub user: Option<Arc<User>>,
-    /// The per-field entries. Empty: `user` and `changed` imply them.
+    /// The per-field entries. Empty: `user` and `change_stamp` imply them.
     pub entries: FieldEntries,
 }
 
 impl UserDefinition {
     /// The definition of a user that is created or deleted as a whole.
     pub fn without_entries(user: Option<Arc<User>>, changed: u64) -> UserDefinition {
-        UserDefinition { changed, user, entries: FieldEntries::default() }
+        UserDefinition { change_stamp: changed, user, entries: FieldEntries::default() }
     }
 
     /// A definition from another server. `None`: this release does not understand its entries.
@@ -56,20 +56,21 @@ impl UserDefinition {
 
     /// The stamp of the change that set the password.
     pub fn password_stamp(&self) -> u64 {
-        effective_entry(&self.entries, &[field::PASSWORD]).map_or(self.changed, |entry| entry.stamp)
+        effective_entry(&self.entries, &[field::PASSWORD])
+            .map_or(self.change_stamp, |entry| entry.stamp)
     }
 
     /// The definition after a request with this stamp. `None`: there is no valid user to edit.
-    pub fn edited(&self, edit: &UserEdit, stamp: u64) -> Option<UserDefinition> {
+    pub fn with_edit(&self, edit: &UserEdit, stamp: u64) -> Option<UserDefinition> {
         let current = self.user.as_deref()?;
         let before = self.all_entries();
         let mut written = Vec::new();
         for ((key, value), (_, old)) in scalar_fields(&edit.user).zip(scalar_fields(current)) {
-            if value != old || edit.named.has(key) {
+            if value != old || edit.explicit_fields.has(key) {
                 written.push(strong_entry(vec![key], value, stamp));
             }
         }
-        let named_rules: BTreeSet<_> = edit.rules.iter().map(rule_key).collect();
+        let named_rules: BTreeSet<_> = edit.added_or_removed_rules.iter().map(rule_key).collect();
         let mut removed = named_rules.clone();
         for (list, old) in list_fields(&edit.user).into_iter().zip(list_fields(current)) {
             removed.extend(old.into_iter().map(|(key, _)| key));
@@ -82,7 +83,8 @@ impl UserDefinition {
                     old.filter(|(position, old)| *position >= next_position && **old == content);
                 let position = kept.map_or(next_position.max(stamp), |(position, _)| position);
                 next_position = position.saturating_add(1);
-                if kept.is_none() || edit.named.has(key[0]) || named_rules.contains(&key) {
+                if kept.is_none() || edit.explicit_fields.has(key[0]) || named_rules.contains(&key)
+                {
                     written.push(strong_entry(key, encode_item(position, &content), stamp));
                 }
             }
@@ -91,7 +93,7 @@ impl UserDefinition {
         let entries = before.merged(&written.into_iter().collect());
         UserDefinition::from_entries(
             &current.name,
-            stamp.max(self.changed.saturating_add(1)),
+            stamp.max(self.change_stamp.saturating_add(1)),
             entries,
         )
     }
@@ -102,22 +104,22 @@ impl UserDefinition {
             return Some(self.clone());
         }
         if theirs.entries.is_empty() {
-            if theirs.changed > self.changed {
+            if theirs.change_stamp > self.change_stamp {
                 return Some(theirs.clone());
             }
             // An older server echoes the whole user without entries. That must not replace any
             // entries.
-            let is_tie = self.entries.is_empty() && theirs.changed == self.changed;
+            let is_tie = self.entries.is_empty() && theirs.change_stamp == self.change_stamp;
             if theirs.user.is_some() && !is_tie {
                 return Some(self.clone());
             }
         }
         let ours = self.all_entries();
         let entries = ours.merged(&theirs.all_entries());
-        if entries == ours && theirs.changed <= self.changed {
+        if entries == ours && theirs.change_stamp <= self.change_stamp {
             return Some(self.clone());
         }
-        UserDefinition::from_entries(name, self.changed.max(theirs.changed), entries)
+        UserDefinition::from_entries(name, self.change_stamp.max(theirs.change_stamp), entries)
     }
 
     fn all_entries(&self) -> FieldEntries {
@@ -125,14 +127,14 @@ impl UserDefinition {
             return self.entries.clone();
         }
         let state = if self.user.is_some() { CREATED } else { DELETED };
-        let mut all = vec![strong_entry(ROOT_KEY.to_vec(), vec![state], self.changed)];
+        let mut all = vec![strong_entry(ROOT_KEY.to_vec(), vec![state], self.change_stamp)];
         if let Some(user) = &self.user {
             all.extend(
                 scalar_fields(user)
-                    .map(|(key, value)| strong_entry(vec![key], value, self.changed)),
+                    .map(|(key, value)| strong_entry(vec![key], value, self.change_stamp)),
             );
             for (position, (key, content)) in (0..).zip(list_fields(user).into_iter().flatten()) {
-                all.push(strong_entry(key, encode_item(position, &content), self.changed));
+                all.push(strong_entry(key, encode_item(position, &content), self.change_stamp));
             }
         }
         all.into_iter().collect()
@@ -144,7 +146,7 @@ impl UserDefinition {
             [DELETED] => None,
             _ => return None,
         };
-        Some(UserDefinition { changed: changed.max(entries.max_stamp()), user, entries })
+        Some(UserDefinition { change_stamp: changed.max(entries.max_stamp()), user, entries })
     }
 }
 
@@ -163,7 +165,7 @@ fn derive_user(name: &str, entries: &FieldEntries) -> Option<User> {
             [field::ACCESS_KEY, name @ ..] => {
                 let (position, sealed) = split_item(value)?;
                 let name = str::from_utf8(name).ok()?.to_owned();
-                access_keys.push((position, AccessKey { name, sealed: sealed.to_vec() }));
+                access_keys.push((position, AccessKey { name, encrypted_secret: sealed.to_vec() }));
             }
             [field] => {
                 user.set_numeric_field(*field, u64::from_le_bytes(value.try_into().ok()?))?
@@ -181,7 +183,7 @@ fn derive_user(name: &str, entries: &FieldEntries) -> Option<User> {
 }
 
 fn strong_entry(key: Vec<u8>, value: Vec<u8>, stamp: u64) -> FieldEntry {
-    FieldEntry { key, scope: EntryScope::Cluster, value, stamp, is_strong: true }
+    FieldEntry { key, scope: EntryScope::Cluster, value, stamp, supersedes_older: true }
 }
 
 fn effective_entry<'a>(entries: &'a FieldEntries, key: &[u8]) -> Option<&'a FieldEntry> {
@@ -205,7 +207,7 @@ fn list_fields(user: &User) -> [Vec<(Vec<u8>, Vec<u8>)>; 2] {
     let mut seen = BTreeSet::new();
     let rules = user.rules.iter().map(rule_key).filter(|key| seen.insert(key.clone()));
     let access_key = |key: &AccessKey| {
-        ([&[field::ACCESS_KEY], key.name.as_bytes()].concat(), key.sealed.clone())
+        ([&[field::ACCESS_KEY], key.name.as_bytes()].concat(), key.encrypted_secret.clone())
     };
     [
         rules.map(|key| (key, Vec::new())).collect(),
@@ -225,7 +227,7 @@ fn split_item(value: &[u8]) -> Option<(u64, &[u8])> {
 /// The entry key of an ACL rule. After the field's number: `u8 denies, u8 resource, u8 prefix, u8
 /// actions`, the networks with a comma after each, a space, and the name.
 fn rule_key(rule: &AclRule) -> Vec<u8> {
-    let (resource, name, is_prefix) = rule.subject.wire_parts();
+    let (resource, name, is_prefix) = rule.resource_pattern.wire_parts();
     let mut key =
         vec![field::RULES, rule.denies.into(), resource.0, is_prefix.into(), rule.actions.0];
     for source in &rule.sources {
@@ -241,7 +243,8 @@ fn parse_rule(bytes: &[u8]) -> Option<AclRule> {
     let (sources, name) = str::from_utf8(text).ok()?.split_once(' ')?;
     Some(AclRule {
         denies: denies != 0,
-        subject: read_resource_pattern(wire::Resource(resource), name, is_prefix != 0).ok()?,
+        resource_pattern: read_resource_pattern(wire::Resource(resource), name, is_prefix != 0)
+            .ok()?,
         actions: ActionSet(actions),
         sources: sources.split_terminator(',').map(|it| it.parse().ok()).collect::<Option<_>>()?,
     })

@@ -16,15 +16,15 @@ pub struct UserEdit {
     /// The changed user.
     pub user: User,
     /// The fields that the request sets explicitly.
-    pub named: FieldSet,
+    pub explicit_fields: FieldSet,
     /// ACL rules that are added or removed.
-    pub rules: Vec<AclRule>,
+    pub added_or_removed_rules: Vec<AclRule>,
 }
 
 impl UserEdit {
     /// An edit that sets only the fields in which `user` differs.
     pub fn from_user(user: User) -> UserEdit {
-        UserEdit { user, named: FieldSet::default(), rules: Vec::new() }
+        UserEdit { user, explicit_fields: FieldSet::default(), added_or_removed_rules: Vec::new() }
     }
 
     /// Takes the password and the named fields from `requested`, then removes and adds ACL rules.
@@ -49,7 +49,11 @@ impl UserEdit {
             }
         }
         user.check()?;
-        Ok(UserEdit { user, named, rules: [removed, added].concat() })
+        Ok(UserEdit {
+            user,
+            explicit_fields: named,
+            added_or_removed_rules: [removed, added].concat(),
+        })
     }
 
     /// Reads a request that alters this user.
@@ -73,7 +77,7 @@ impl UserEdit {
         let edit = UserEdit::new(current, &requested, field::ALL, &[], &[])?;
         // It may be revoking a promotion that this broker has missed.
         let named = FieldSet::default().with(field::ADMINISTRATOR, !requested.is_administrator);
-        Ok(UserEdit { named, ..edit })
+        Ok(UserEdit { explicit_fields: named, ..edit })
     }
 }
 
@@ -86,7 +90,7 @@ fn read_rules(
         return Err(UserError::TooManyRules(user.to_owned(), rules.len()));
     }
     let read = |(number, rule)| {
-        read_rule(&rule).map_err(|reason| UserError::Rule(user.to_owned(), number, reason))
+        read_rule(&rule).map_err(|reason| UserError::InvalidRule(user.to_owned(), number, reason))
     };
     (1..).zip(rules).map(read).collect()
 }

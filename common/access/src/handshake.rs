@@ -4,7 +4,7 @@
 //! An [`AuthExchange`] is a SCRAM authentication: two `Authenticate` requests in sequence. A
 //! [`Handshake`] opens a connection between servers: `Hello`, then the authentication.
 
-use crate::SERVER;
+use crate::SERVER_USER;
 use crate::scram::{MECHANISM, SaltedPassword, ScramClient, ScramError, ServerSignature};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection as wire;
@@ -23,10 +23,10 @@ type CachedPasswordHash = (Vec<u8>, u32, SaltedPassword);
 pub struct Credentials {
     user: Arc<str>,
     password: Arc<str>,
-    salted: Arc<Mutex<Option<CachedPasswordHash>>>,
+    cached_hash: Arc<Mutex<Option<CachedPasswordHash>>>,
     /// The credentials to try, the likeliest first, if the user may have several passwords. Clones
     /// share it.
-    candidates: Arc<Mutex<Vec<Credentials>>>,
+    password_candidates: Arc<Mutex<Vec<Credentials>>>,
 }
 
 impl fmt::Debug for Credentials {
@@ -48,12 +48,17 @@ impl Credentials {
     pub fn new(user: impl Into<Arc<str>>, password: impl Into<Arc<str>>) -> Credentials {
         let user = user.into();
         let password = password.into();
-        Credentials { user, password, salted: Arc::default(), candidates: Arc::default() }
+        Credentials {
+            user,
+            password,
+            cached_hash: Arc::default(),
+            password_candidates: Arc::default(),
+        }
     }
 
     /// Creates the credentials of a server from the cluster key.
     pub fn for_server(key: &str) -> Credentials {
-        Credentials::new(SERVER, key)
+        Credentials::new(SERVER_USER, key)
     }
 
     /// Name of the user.
@@ -80,7 +85,7 @@ impl Credentials {
     pub fn candidates(&self) -> Vec<Credentials> {
         let known = self.lock_candidates().clone();
         if known.is_empty() {
-            let own = Credentials { candidates: Arc::default(), ..self.clone() };
+            let own = Credentials { password_candidates: Arc::default(), ..self.clone() };
             return vec![own];
         }
         known
@@ -92,11 +97,11 @@ impl Credentials {
     }
 
     fn lock_candidates(&self) -> MutexGuard<'_, Vec<Credentials>> {
-        self.candidates.lock().unwrap_or_else(PoisonError::into_inner)
+        self.password_candidates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn salted_password(&self, salt: &[u8], iterations: u32) -> SaltedPassword {
-        let mut cached = self.salted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached_hash.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((cached_salt, cached_iterations, salted)) = &*cached
             && (cached_salt.as_slice(), *cached_iterations) == (salt, iterations)
         {
@@ -199,7 +204,7 @@ pub struct ServerHello {
     /// The broker's number of shards.
     pub shards: u16,
     /// The server's incarnation: different after each start.
-    pub instance: u64,
+    pub incarnation: u64,
     /// Longest frame that the server accepts.
     pub frame_bytes_max: u32,
     /// Supported features, as `frame::FEATURE_*`.
@@ -215,7 +220,7 @@ impl ServerHello {
             broker: hello.broker().unwrap_or_default().to_owned(),
             broker_id: hello.broker_id(),
             shards: hello.shards(),
-            instance: hello.instance(),
+            incarnation: hello.instance(),
             frame_bytes_max: hello.max_frame_bytes(),
             features: hello.features(),
         })

@@ -2,13 +2,13 @@
 //! connection.
 //!
 //! Invariants:
-//! - only requests of [`crate::SERVER`] get here: servers check that before;
-//! - a number stands for a user, never for a server, and is at most [`ACTORS_MAX`].
+//! - only requests of [`crate::SERVER_USER`] get here: servers check that before;
+//! - a number stands for a user, never for a server, and is at most [`ACTING_USERS_MAX`].
 
 use crate::{Caller, ForwardedBy, user};
 use ringmq_schema::connection::ActFor;
 use ringmq_schema::frame;
-use ringmq_schema::limits::ACTORS_MAX;
+use ringmq_schema::limits::ACTING_USERS_MAX;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -19,14 +19,14 @@ pub enum ActForError {
     #[error("malformed ActFor request")]
     Malformed,
     /// The user number is out of range.
-    #[error("number {0} was given to a user; 1 to {ACTORS_MAX} are allowed")]
-    Number(u16),
+    #[error("number {0} was given to a user; 1 to {ACTING_USERS_MAX} are allowed")]
+    UserNumberOutOfRange(u16),
     /// The user name is invalid.
     #[error("{0}")]
-    User(#[from] user::UserError),
+    InvalidUser(#[from] user::UserError),
     /// The client address is not an IP address.
     #[error("the client address {0:?} is not an IP address, such as 10.0.0.7")]
-    Address(String),
+    InvalidAddress(String),
 }
 
 /// The users that a server has registered with `ActFor` on one connection, by number.
@@ -38,10 +38,11 @@ impl ImpersonatedUsers {
     pub fn handle_act_for(&mut self, table: &[u8]) -> Result<(), ActForError> {
         let request = frame::read_table::<ActFor<'_>>(table).map_err(|_| ActForError::Malformed)?;
         let number = request.number();
-        let at = usize::from(number).checked_sub(1).filter(|at| *at < ACTORS_MAX);
-        let at = at.ok_or(ActForError::Number(number))?;
+        let at = usize::from(number).checked_sub(1).filter(|at| *at < ACTING_USERS_MAX);
+        let at = at.ok_or(ActForError::UserNumberOutOfRange(number))?;
         user::check_name(request.user())?;
-        let address_error = || ActForError::Address(request.address().chars().take(64).collect());
+        let address_error =
+            || ActForError::InvalidAddress(request.address().chars().take(64).collect());
         let address: IpAddr = request.address().parse().map_err(|_| address_error())?;
         if self.0.len() <= at {
             self.0.resize(at + 1, None);

@@ -53,4 +53,4 @@ pub use signing::AccessKey;
 pub use user::{User, UserError, UserLimits, UserQuotas};
 
 /// The user as which servers of the cluster authenticate. Its password is the cluster key.
-pub const SERVER: &str = "$server";
+pub const SERVER_USER: &str = "$server";

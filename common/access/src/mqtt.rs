@@ -33,9 +33,9 @@ pub enum MqttAclDecision {
     /// A rule allows the action, and none denies it.
     Allowed,
     /// The rule at this index denies the action.
-    Denied(usize),
+    DeniedByRule(usize),
     /// No rule matches.
-    Unspecified,
+    NoMatchingRule,
 }
 
 impl MqttPrincipal<'_> {
@@ -44,12 +44,12 @@ impl MqttPrincipal<'_> {
         if self.user.is_administrator {
             return MqttAclDecision::Allowed;
         }
-        let mut decision = MqttAclDecision::Unspecified;
+        let mut decision = MqttAclDecision::NoMatchingRule;
         for (at, rule) in self.user.rules.iter().enumerate() {
             let Some(pattern) = applicable_pattern(rule, action, self.address) else { continue };
             let pattern = self.expand_variables(pattern);
             if rule.denies && pattern.as_ref().is_none_or(|pattern| overlap(pattern, filter)) {
-                return MqttAclDecision::Denied(at);
+                return MqttAclDecision::DeniedByRule(at);
             }
             if !rule.denies && pattern.is_some_and(|pattern| covers(&pattern, filter)) {
                 decision = MqttAclDecision::Allowed;
@@ -73,18 +73,22 @@ impl MqttPrincipal<'_> {
 }
 
 fn applicable_pattern(rule: &AclRule, action: Action, from: IpAddr) -> Option<&str> {
-    let ResourcePattern::MqttTopic(pattern) = &rule.subject else { return None };
+    let ResourcePattern::MqttTopic(pattern) = &rule.resource_pattern else { return None };
     (rule.actions.has(action) && rule.matches_source(from)).then_some(pattern)
 }
 
 /// Whether a gateway may store a message in a topic for an MQTT client of this user, after it has
 /// authorized the message's MQTT topic. Only gateways know which topic that maps to.
-pub(crate) fn may_store(user: &User, resource: AclResource<'_>, from: IpAddr) -> bool {
+pub(crate) fn may_publish_via_gateway(
+    user: &User,
+    resource: AclResource<'_>,
+    from: IpAddr,
+) -> bool {
     let allows =
         |rule: &AclRule| !rule.denies && applicable_pattern(rule, Action::Publish, from).is_some();
     matches!(resource, AclResource::Topic(_))
         && user.rules.iter().any(allows)
-        && rule::find_denial(&user.rules, Action::Publish, resource, from).is_none()
+        && rule::denying_rule_index(&user.rules, Action::Publish, resource, from).is_none()
 }
 
 /// Checks the filter of a rule.
@@ -208,19 +212,28 @@ mod tests {
         let authorize = |denies, client_id, filter| {
             let subject = ResourcePattern::MqttTopic("${username}/${clientid}/#".to_owned());
             let actions = ActionSet::default().with(Action::Subscribe);
-            let rules = vec![AclRule { denies, subject, actions, sources: Vec::new() }];
-            let user = User { rules, ..User::new("fleet", ScramKeys::decoy(&[], "")) };
+            let rules =
+                vec![AclRule { denies, resource_pattern: subject, actions, sources: Vec::new() }];
+            let user =
+                User { rules, ..User::new("fleet", ScramKeys::decoy_for_unknown_user(&[], "")) };
             let address = IpAddr::from([10, 0, 0, 1]);
             MqttPrincipal { user: &user, client_id, address }.authorize(Action::Subscribe, filter)
         };
         assert_eq!(authorize(false, "car-1", "fleet/car-1/+"), MqttAclDecision::Allowed);
-        assert_eq!(authorize(false, "${username}", "fleet/fleet/a"), MqttAclDecision::Unspecified);
-        assert_eq!(authorize(true, "car-1", "fleet/car-2/a"), MqttAclDecision::Unspecified);
-        assert_eq!(authorize(true, "car-1", "+/+/a"), MqttAclDecision::Denied(0));
+        assert_eq!(
+            authorize(false, "${username}", "fleet/fleet/a"),
+            MqttAclDecision::NoMatchingRule
+        );
+        assert_eq!(authorize(true, "car-1", "fleet/car-2/a"), MqttAclDecision::NoMatchingRule);
+        assert_eq!(authorize(true, "car-1", "+/+/a"), MqttAclDecision::DeniedByRule(0));
         for id in ["car-2", "+", "#", "car-1/a"] {
-            assert_eq!(authorize(false, id, "fleet/car-1/a"), MqttAclDecision::Unspecified, "{id}");
+            assert_eq!(
+                authorize(false, id, "fleet/car-1/a"),
+                MqttAclDecision::NoMatchingRule,
+                "{id}"
+            );
         }
-        assert_eq!(authorize(true, "a/b", "other"), MqttAclDecision::Denied(0));
+        assert_eq!(authorize(true, "a/b", "other"), MqttAclDecision::DeniedByRule(0));
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! - a user has at most `ENTRIES_MAX` entries. Beyond that, some are evaluated again.
 
 use crate::rule::{AclRule, Action};
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use std::cell::RefCell;
 use std::net::IpAddr;
 
@@ -34,7 +34,7 @@ type CachedGrant = (u128, u64);
 #[derive(Debug, Clone)]
 pub struct PermissionCache {
     /// The user has ACL rules that apply only to some source addresses.
-    by_address: bool,
+    depends_on_address: bool,
     /// Each permission has one slot, chosen by its hash.
     entries: RefCell<Vec<CachedGrant>>,
 }
@@ -43,12 +43,12 @@ impl PermissionCache {
     /// Creates an empty cache for a user with these ACL rules.
     pub fn new(rules: &[AclRule]) -> PermissionCache {
         let by_address = rules.iter().any(|rule| !rule.sources.is_empty());
-        PermissionCache { by_address, entries: RefCell::default() }
+        PermissionCache { depends_on_address: by_address, entries: RefCell::default() }
     }
 
     fn cache_key(&self, action: Action, resource: ResourceId, from: IpAddr) -> CachedGrant {
         let address = match from {
-            _ if !self.by_address => 0,
+            _ if !self.depends_on_address => 0,
             IpAddr::V4(four) => four.to_ipv6_mapped().to_bits(),
             IpAddr::V6(six) => six.to_bits(),
         };
@@ -88,8 +88,8 @@ impl PermissionCache {
 
 /// The slot of a grant. `slots` is a power of two.
 fn slot_index((address, permission): CachedGrant, slots: usize) -> usize {
-    let address = mix((address >> 64) as u64 ^ address as u64);
-    mix(address ^ permission) as usize & (slots - 1)
+    let address = mix_bits((address >> 64) as u64 ^ address as u64);
+    mix_bits(address ^ permission) as usize & (slots - 1)
 }
 
 const _: () = assert!(ENTRIES_MIN.is_power_of_two() && ENTRIES_MAX.is_power_of_two());

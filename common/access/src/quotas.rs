@@ -22,22 +22,22 @@ const EVICTION_THRESHOLD: usize = 1_000;
 #[derive(Debug, Default)]
 pub struct RateLimiter {
     /// Maximum bytes or messages per second. 0: no limit.
-    limit: AtomicU64,
+    limit_per_second: AtomicU64,
     /// Time at which everything consumed so far is paid off, in ns of the server's clock.
-    paid_ns: AtomicU64,
+    debt_paid_at_ns: AtomicU64,
 }
 
 impl RateLimiter {
     pub(crate) fn set_limit(&self, limit: u64) {
-        if self.limit.swap(limit, Relaxed) != limit {
+        if self.limit_per_second.swap(limit, Relaxed) != limit {
             // The debt was computed at the old rate, so it is cleared.
-            self.paid_ns.store(0, Relaxed);
+            self.debt_paid_at_ns.store(0, Relaxed);
         }
     }
 
     /// Maximum bytes or messages per second, if there is a limit.
     pub fn limit(&self) -> Option<u64> {
-        Some(self.limit.load(Relaxed)).filter(|limit| *limit > 0)
+        Some(self.limit_per_second.load(Relaxed)).filter(|limit| *limit > 0)
     }
 
     /// Charges bytes or messages against the limit.
@@ -46,15 +46,15 @@ impl RateLimiter {
         let cost_ns = (amount as u64).saturating_mul(1_000_000_000) / limit;
         let pay = |paid: u64| Some(paid.max(now_us * 1000).saturating_add(cost_ns));
         // Cannot fail: the closure always returns a value.
-        let _ = self.paid_ns.fetch_update(Relaxed, Relaxed, pay);
+        let _ = self.debt_paid_at_ns.fetch_update(Relaxed, Relaxed, pay);
     }
 
     /// How much may be consumed without going into debt. `Err`: none before this time, µs.
-    pub(crate) fn available(&self, now_us: u64) -> Result<u32, u64> {
+    pub(crate) fn available_or_retry_at_us(&self, now_us: u64) -> Result<u32, u64> {
         let Some(limit) = self.limit() else { return Ok(u32::MAX) };
         let now_ns = now_us * 1000;
         let cost_ns = (1_000_000_000 / limit).max(1);
-        let paid_ns = self.paid_ns.load(Relaxed).max(now_ns);
+        let paid_ns = self.debt_paid_at_ns.load(Relaxed).max(now_ns);
         match (now_ns + BURST_NS).saturating_sub(paid_ns) / cost_ns {
             0 => Err((paid_ns.saturating_add(cost_ns) - BURST_NS).div_ceil(1000)),
             count => Ok(u32::try_from(count).unwrap_or(u32::MAX)),
@@ -63,13 +63,13 @@ impl RateLimiter {
 
     /// Whether the full burst is available, as in a new limiter.
     pub(crate) fn is_idle(&self, now_us: u64) -> bool {
-        self.paid_ns.load(Relaxed) <= now_us * 1000
+        self.debt_paid_at_ns.load(Relaxed) <= now_us * 1000
     }
 
     /// Returns how long the next request has to wait, if it does.
     pub fn backoff_ms(&self, now_us: u64) -> Option<u32> {
         self.limit()?;
-        let debt_ns = self.paid_ns.load(Relaxed).saturating_sub(now_us * 1000 + BURST_NS);
+        let debt_ns = self.debt_paid_at_ns.load(Relaxed).saturating_sub(now_us * 1000 + BURST_NS);
         let backoff = debt_ns.div_ceil(1_000_000).min(BACKOFF_MS_MAX);
         u32::try_from(backoff).ok().filter(|backoff| *backoff > 0)
     }
@@ -80,16 +80,16 @@ impl RateLimiter {
 pub struct UserUsage {
     connections: AtomicU32,
     /// Limits the bytes of requests that carry messages.
-    pub sent: RateLimiter,
+    pub bytes_in_limiter: RateLimiter,
     /// Limits the bytes of responses that carry messages.
-    pub received: RateLimiter,
+    pub bytes_out_limiter: RateLimiter,
 }
 
 impl UserUsage {
     /// Applies the user's current bandwidth quotas.
     pub fn set_quotas(&self, quotas: UserQuotas) {
-        self.sent.set_limit(quotas.bytes_in);
-        self.received.set_limit(quotas.bytes_out);
+        self.bytes_in_limiter.set_limit(quotas.bytes_in);
+        self.bytes_out_limiter.set_limit(quotas.bytes_out);
     }
 }
 

@@ -149,7 +149,7 @@ pub struct AclRule {
     /// Whether this is a deny rule.
     pub denies: bool,
     /// The resources that the rule matches.
-    pub subject: ResourcePattern,
+    pub resource_pattern: ResourcePattern,
     /// The actions that the rule allows or denies.
     pub actions: ActionSet,
     /// Source networks to which the rule applies. Empty: all.
@@ -167,7 +167,7 @@ impl AclRule {
         let matches = |pattern: &str, is_prefix: bool, name: &str| {
             if is_prefix { name.starts_with(pattern) } else { name == pattern }
         };
-        match (&self.subject, resource) {
+        match (&self.resource_pattern, resource) {
             (ResourcePattern::Cluster, AclResource::Cluster) => true,
             (ResourcePattern::Topic(pattern, is_prefix), AclResource::Topic(name))
             | (ResourcePattern::Group(pattern, is_prefix), AclResource::Group(name)) => {
@@ -183,7 +183,7 @@ impl AclRule {
 
     /// Whether the rule is for MQTT topics, and so applies only to MQTT clients.
     pub fn is_for_mqtt(&self) -> bool {
-        matches!(self.subject, ResourcePattern::MqttTopic(_))
+        matches!(self.resource_pattern, ResourcePattern::MqttTopic(_))
     }
 
     pub(crate) fn matches_source(&self, from: IpAddr) -> bool {
@@ -205,7 +205,7 @@ pub fn allows(rules: &[AclRule], action: Action, resource: AclResource<'_>, from
 }
 
 /// The index of the first rule that denies an action.
-pub fn find_denial(
+pub fn denying_rule_index(
     rules: &[AclRule],
     action: Action,
     resource: AclResource<'_>,
@@ -293,7 +293,7 @@ impl ResourcePattern {
 impl fmt::Display for AclRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let effect = if self.denies { "--deny" } else { "--allow" };
-        write!(f, "{effect} {} {}", self.actions, self.subject)?;
+        write!(f, "{effect} {} {}", self.actions, self.resource_pattern)?;
         self.sources.iter().try_for_each(|network| write!(f, " --from {network}"))
     }
 }

@@ -49,8 +49,8 @@ pub enum ScramError {
 pub struct ScramKeys {
     salt: Vec<u8>,
     iterations: u32,
-    stored: [u8; KEY_BYTES],
-    server: [u8; KEY_BYTES],
+    stored_key: [u8; KEY_BYTES],
+    server_key: [u8; KEY_BYTES],
 }
 
 impl fmt::Debug for ScramKeys {
@@ -86,8 +86,8 @@ impl ScramKeys {
         ScramKeys {
             salt,
             iterations: ITERATIONS,
-            stored,
-            server: hmac_sha256(&salted, b"Server Key"),
+            stored_key: stored,
+            server_key: hmac_sha256(&salted, b"Server Key"),
         }
     }
 
@@ -96,14 +96,14 @@ impl ScramKeys {
         let salted = SaltedPassword::new(password, &self.salt, self.iterations).0;
         // The comparison need not be constant-time: it only leaks about a hash, which a client
         // cannot choose.
-        sha256(&hmac_sha256(&salted, b"Client Key")) == self.stored
+        sha256(&hmac_sha256(&salted, b"Client Key")) == self.stored_key
     }
 
     /// Creates keys for an unknown user, which match no password. The salt is stable for a name,
     /// like a real user's.
-    pub fn decoy(secret: &[u8], name: &str) -> ScramKeys {
+    pub fn decoy_for_unknown_user(secret: &[u8], name: &str) -> ScramKeys {
         let salt = hmac_sha256(secret, name.as_bytes())[..SALT_BYTES].to_vec();
-        ScramKeys { salt, iterations: ITERATIONS, stored: random(), server: random() }
+        ScramKeys { salt, iterations: ITERATIONS, stored_key: random(), server_key: random() }
     }
 
     /// The first byte of the salt, as a random number.
@@ -112,7 +112,7 @@ impl ScramKeys {
     }
 
     /// Whether checking a password would take gateways much longer than usual.
-    pub fn are_costly(&self) -> bool {
+    pub fn has_excessive_iterations(&self) -> bool {
         self.iterations > 5 * ITERATIONS
     }
 
@@ -121,8 +121,8 @@ impl ScramKeys {
         let args = wire::KeysArgs {
             salt: Some(fbb.create_vector(&self.salt)),
             iterations: self.iterations,
-            stored_key: Some(fbb.create_vector(&self.stored)),
-            server_key: Some(fbb.create_vector(&self.server)),
+            stored_key: Some(fbb.create_vector(&self.stored_key)),
+            server_key: Some(fbb.create_vector(&self.server_key)),
         };
         wire::Keys::create(fbb, &args)
     }
@@ -135,7 +135,7 @@ impl ScramKeys {
             && (ITERATIONS_MIN..=ITERATIONS_MAX).contains(&iterations);
         let stored = keys.stored_key()?.bytes().try_into().ok()?;
         let server = keys.server_key()?.bytes().try_into().ok()?;
-        is_valid.then_some(ScramKeys { salt, iterations, stored, server })
+        is_valid.then_some(ScramKeys { salt, iterations, stored_key: stored, server_key: server })
     }
 }
 
@@ -188,11 +188,11 @@ impl ScramServer {
             return Err(ScramError::Malformed);
         }
         let auth_message = format!("{},{without_proof}", self.auth_message);
-        let client_key = xor(proof, hmac_sha256(&self.keys.stored, auth_message.as_bytes()));
-        if !bool::from(sha256(&client_key).ct_eq(&self.keys.stored)) {
+        let client_key = xor(proof, hmac_sha256(&self.keys.stored_key, auth_message.as_bytes()));
+        if !bool::from(sha256(&client_key).ct_eq(&self.keys.stored_key)) {
             return Err(ScramError::WrongCredentials);
         }
-        Ok(format!("v={}", base64(&hmac_sha256(&self.keys.server, auth_message.as_bytes()))))
+        Ok(format!("v={}", base64(&hmac_sha256(&self.keys.server_key, auth_message.as_bytes()))))
     }
 }
 

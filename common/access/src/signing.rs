@@ -28,7 +28,7 @@ pub struct AccessKey {
     /// The access key id that requests carry.
     pub name: String,
     /// The encrypted secret. Empty in responses to clients.
-    pub sealed: Vec<u8>,
+    pub encrypted_secret: Vec<u8>,
 }
 
 impl fmt::Debug for AccessKey {
@@ -45,10 +45,10 @@ pub enum AccessKeyError {
         "the access key is not allowed: 1 to {ACCESS_KEY_BYTES_MAX} printable ASCII characters are, without spaces, \
          commas and slashes"
     )]
-    Name,
+    InvalidName,
     /// The secret is too short or too long.
     #[error("a secret has {SECRET_BYTES_MIN} to {ACCESS_KEY_BYTES_MAX} bytes")]
-    Secret,
+    InvalidSecretLength,
     /// The secret was encrypted with another cluster key.
     #[error("the secret of {0} was stored with another cluster key: make a new access key")]
     Undecryptable(String),
@@ -59,7 +59,7 @@ pub fn check_access_key(name: &str) -> Result<(), AccessKeyError> {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b',' | b'/');
     let is_long = name.len() > ACCESS_KEY_BYTES_MAX;
     if name.is_empty() || is_long || !name.bytes().all(is_allowed) {
-        Err(AccessKeyError::Name)
+        Err(AccessKeyError::InvalidName)
     } else {
         Ok(())
     }
@@ -92,7 +92,7 @@ impl SecretSealer {
     ) -> Result<Vec<u8>, AccessKeyError> {
         check_access_key(access_key)?;
         if !(SECRET_BYTES_MIN..=ACCESS_KEY_BYTES_MAX).contains(&secret.len()) {
-            return Err(AccessKeyError::Secret);
+            return Err(AccessKeyError::InvalidSecretLength);
         }
         // Random nonces are unlikely to collide, even for far more secrets than a cluster may have.
         let nonce = random::<NONCE_LEN>();
@@ -107,7 +107,7 @@ impl SecretSealer {
     /// Decrypts the secret of a user's access key, to check signatures.
     pub fn open(&self, user: &str, key: &AccessKey) -> Result<SigningKey, AccessKeyError> {
         let error = || AccessKeyError::Undecryptable(key.name.clone());
-        let (nonce, text) = key.sealed.split_at_checked(NONCE_LEN).ok_or_else(error)?;
+        let (nonce, text) = key.encrypted_secret.split_at_checked(NONCE_LEN).ok_or_else(error)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| error())?;
         let mut text = text.to_vec();
         let owner = associated_data(user, &key.name);
@@ -156,7 +156,8 @@ mod tests {
         let sealer = SecretSealer::new("cluster");
         let sealed = sealer.seal("shop", "AK1", "secret-1").unwrap();
         assert!(!sealed.windows(8).any(|bytes| bytes == b"secret-1"));
-        let key = |name: &str| AccessKey { name: name.to_owned(), sealed: sealed.clone() };
+        let key =
+            |name: &str| AccessKey { name: name.to_owned(), encrypted_secret: sealed.clone() };
         let opened = sealer.open("shop", &key("AK1")).unwrap();
         // The expected signature, as openssl computes it.
         let signature = [
@@ -170,7 +171,7 @@ mod tests {
         assert!(sealer.open("billing", &key("AK1")).is_err());
         assert!(sealer.open("shop", &key("AK2")).is_err());
         assert!(SecretSealer::new("other").open("shop", &key("AK1")).is_err());
-        let cut = AccessKey { sealed: sealed[..5].to_vec(), ..key("AK1") };
+        let cut = AccessKey { encrypted_secret: sealed[..5].to_vec(), ..key("AK1") };
         assert!(sealer.open("shop", &cut).is_err());
     }
 
@@ -178,10 +179,10 @@ mod tests {
     fn names_and_secrets_that_clients_cannot_send_are_rejected() {
         let sealer = SecretSealer::new("cluster");
         for (name, secret, error) in [
-            ("", "secret", AccessKeyError::Name),
-            ("a b", "secret", AccessKeyError::Name),
-            ("a,b", "secret", AccessKeyError::Name),
-            ("AK", "short", AccessKeyError::Secret),
+            ("", "secret", AccessKeyError::InvalidName),
+            ("a b", "secret", AccessKeyError::InvalidName),
+            ("a,b", "secret", AccessKeyError::InvalidName),
+            ("AK", "short", AccessKeyError::InvalidSecretLength),
         ] {
             assert_eq!(sealer.seal("shop", name, secret).unwrap_err(), error);
         }

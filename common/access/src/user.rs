@@ -42,7 +42,7 @@ pub struct UserLimits {
     /// Bytes in the topics that the user may publish to.
     pub stored_bytes: u64,
     /// Pending delayed messages in the topics that the user may publish to.
-    pub delayed: u64,
+    pub delayed_messages: u64,
 }
 
 /// A user with its password, ACL rules and quotas.
@@ -64,7 +64,7 @@ pub struct User {
     pub access_keys: Vec<AccessKey>,
     /// The stamp of the user's creation, which distinguishes it from earlier users of the same
     /// name. 0: unknown.
-    pub created: u64,
+    pub creation_stamp: u64,
 }
 
 /// Why a user record is invalid.
@@ -74,10 +74,10 @@ pub enum UserError {
     #[error(
         "the user name {0:?} is not allowed: 1 to {NAME_BYTES_MAX} letters, digits and - _ . @ are"
     )]
-    Name(String),
+    InvalidName(String),
     /// Keys are missing or have the wrong length.
     #[error("the keys of user {0} are missing or have the wrong length")]
-    Keys(String),
+    InvalidScramKeys(String),
     /// Too many ACL rules.
     #[error("user {0} would have {1} ACL rules; at most {RULES_MAX} are allowed")]
     TooManyRules(String, usize),
@@ -91,7 +91,7 @@ pub enum UserError {
     AccessKey(#[from] AccessKeyError),
     /// An ACL rule is invalid.
     #[error("ACL rule {1} of user {0} is invalid: {2}")]
-    Rule(String, usize, String),
+    InvalidRule(String, usize, String),
     /// The encoded record is malformed.
     #[error("malformed user record")]
     Malformed,
@@ -101,7 +101,7 @@ pub enum UserError {
 pub fn check_name(name: &str) -> Result<(), UserError> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(is_allowed) {
-        return Err(UserError::Name(name.chars().take(NAME_BYTES_MAX).collect()));
+        return Err(UserError::InvalidName(name.chars().take(NAME_BYTES_MAX).collect()));
     }
     Ok(())
 }
@@ -118,17 +118,17 @@ impl User {
             quotas,
             limits,
             access_keys,
-            created: 0,
+            creation_stamp: 0,
         }
     }
 
     /// Whether the user has limits or rules for MQTT topics, which 0.2.0 does not know.
-    pub fn needs_0_3(&self) -> bool {
+    pub fn needs_release_0_3(&self) -> bool {
         self.limits != UserLimits::default() || self.rules.iter().any(AclRule::is_for_mqtt)
     }
 
     /// Whether the user may perform this action on this resource from this address.
-    pub fn may(&self, action: Action, resource: AclResource<'_>, from: IpAddr) -> bool {
+    pub fn is_allowed(&self, action: Action, resource: AclResource<'_>, from: IpAddr) -> bool {
         self.is_administrator || rule::allows(&self.rules, action, resource, from)
     }
 
@@ -152,10 +152,10 @@ impl User {
             (field::TOPICS, self.limits.topics.into()),
             (field::GROUPS, self.limits.groups.into()),
             (field::STORED_BYTES, self.limits.stored_bytes),
-            (field::DELAYED, self.limits.delayed),
+            (field::DELAYED, self.limits.delayed_messages),
         ]
         .into_iter()
-        .chain((self.created > 0).then_some((field::CREATED, self.created)))
+        .chain((self.creation_stamp > 0).then_some((field::CREATED, self.creation_stamp)))
     }
 
     /// Sets a numeric field. `None`: the field is unknown, or the value does not fit.
@@ -168,8 +168,8 @@ impl User {
             field::TOPICS => self.limits.topics = number.try_into().ok()?,
             field::GROUPS => self.limits.groups = number.try_into().ok()?,
             field::STORED_BYTES => self.limits.stored_bytes = number,
-            field::DELAYED => self.limits.delayed = number,
-            field::CREATED => self.created = number,
+            field::DELAYED => self.limits.delayed_messages = number,
+            field::CREATED => self.creation_stamp = number,
             _ => return None,
         }
         Some(())
@@ -188,14 +188,15 @@ impl User {
             check_access_key(&key.name)?;
         }
         for (number, rule) in (1..).zip(&self.rules) {
-            let invalid = |reason: String| Err(UserError::Rule(self.name.clone(), number, reason));
+            let invalid =
+                |reason: String| Err(UserError::InvalidRule(self.name.clone(), number, reason));
             if rule.actions.0 == 0 || rule.actions.0 & !ActionSet::ALL.0 != 0 {
                 return invalid("it names no action, or one that is unknown".to_owned());
             }
             if rule.sources.len() > SOURCES_MAX {
                 return invalid(format!("it has more than {SOURCES_MAX} networks"));
             }
-            let checked = match &rule.subject {
+            let checked = match &rule.resource_pattern {
                 ResourcePattern::Topic(name, true) | ResourcePattern::Group(name, true)
                     if name.is_empty() =>
                 {
@@ -235,14 +236,14 @@ impl User {
         let mut access_keys = Vec::with_capacity(self.access_keys.len());
         for key in &self.access_keys {
             let name = Some(fbb.create_string(&key.name));
-            let secret = with_keys.then(|| fbb.create_vector(&key.sealed));
+            let secret = with_keys.then(|| fbb.create_vector(&key.encrypted_secret));
             access_keys.push(wire::AccessKey::create(fbb, &wire::AccessKeyArgs { name, secret }));
         }
         let access_keys = (!access_keys.is_empty()).then(|| fbb.create_vector(&access_keys));
         let keys = with_keys.then(|| self.keys.write(fbb));
         let UserQuotas { connections, bytes_in, bytes_out } = self.quotas;
         let quotas = wire::QuotasArgs { connections, bytes_in, bytes_out };
-        let UserLimits { topics, groups, stored_bytes, delayed } = self.limits;
+        let UserLimits { topics, groups, stored_bytes, delayed_messages: delayed } = self.limits;
         let limits = wire::LimitsArgs { topics, groups, stored_bytes, delayed };
         let args = wire::UserArgs {
             mqtt_rules: Some(fbb.create_vector(&mqtt_rules)),
@@ -253,7 +254,7 @@ impl User {
             administrator: self.is_administrator,
             rules: (!rules.is_empty()).then(|| fbb.create_vector(&rules)),
             access_keys,
-            created: self.created,
+            created: self.creation_stamp,
         };
         wire::User::create(fbb, &args)
     }
@@ -266,13 +267,14 @@ impl User {
             Some(table) => ScramKeys::read(&table),
             None => keys.cloned(),
         };
-        let keys = keys.ok_or_else(|| UserError::Keys(name.to_owned()))?;
+        let keys = keys.ok_or_else(|| UserError::InvalidScramKeys(name.to_owned()))?;
         let mut rules: Vec<_> = user.rules().into_iter().flatten().take(RULES_MAX + 1).collect();
         for rule in user.mqtt_rules().into_iter().flatten().take(RULES_MAX + 1) {
             rules.insert(usize::from(rule.place()).min(rules.len()), rule);
         }
         let rules = (1..).zip(rules).map(|(number, rule)| {
-            read_rule(&rule).map_err(|reason| UserError::Rule(name.to_owned(), number, reason))
+            read_rule(&rule)
+                .map_err(|reason| UserError::InvalidRule(name.to_owned(), number, reason))
         });
         let rules = rules.collect::<Result<_, _>>()?;
         let access_keys = user.access_keys().into_iter().flatten().take(ACCESS_KEYS_MAX + 1);
@@ -287,12 +289,20 @@ impl User {
             topics: limits.topics(),
             groups: limits.groups(),
             stored_bytes: limits.stored_bytes(),
-            delayed: limits.delayed(),
+            delayed_messages: limits.delayed(),
         });
         let name = name.to_owned();
         let created = user.created();
-        let user =
-            User { name, keys, is_administrator, rules, quotas, limits, access_keys, created };
+        let user = User {
+            name,
+            keys,
+            is_administrator,
+            rules,
+            quotas,
+            limits,
+            access_keys,
+            creation_stamp: created,
+        };
         user.check()?;
         Ok(user)
     }
@@ -318,7 +328,7 @@ impl User {
 /// Reads an access key. It has no secret in responses to clients.
 pub fn read_access_key(key: &wire::AccessKey<'_>) -> AccessKey {
     let sealed = key.secret().map(|secret| secret.bytes().to_vec()).unwrap_or_default();
-    AccessKey { name: key.name().to_owned(), sealed }
+    AccessKey { name: key.name().to_owned(), encrypted_secret: sealed }
 }
 
 /// Writes an ACL rule that has this index among the rules of its user.
@@ -327,7 +337,7 @@ pub fn write_rule(
     rule: &AclRule,
     index: u16,
 ) -> WIPOffset<wire::Rule<'static>> {
-    let (resource, name, prefix) = rule.subject.wire_parts();
+    let (resource, name, prefix) = rule.resource_pattern.wire_parts();
     let sources: Vec<_> =
         rule.sources.iter().map(|source| fbb.create_string(&source.to_string())).collect();
     let args = wire::RuleArgs {
@@ -362,5 +372,10 @@ pub(crate) fn read_rule(rule: &wire::Rule<'_>) -> Result<AclRule, String> {
     let sources = rule.sources().into_iter().flatten().take(SOURCES_MAX + 1);
     let sources: Result<Vec<IpNetwork>, _> = sources.map(str::parse).collect();
     let sources = sources.map_err(|error| error.to_string())?;
-    Ok(AclRule { denies: rule.deny(), subject, actions: ActionSet(rule.actions()), sources })
+    Ok(AclRule {
+        denies: rule.deny(),
+        resource_pattern: subject,
+        actions: ActionSet(rule.actions()),
+        sources,
+    })
 }

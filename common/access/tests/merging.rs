@@ -9,13 +9,18 @@ use ringmq_test_support::random::SmallRng;
 use std::sync::Arc;
 
 fn new_user() -> User {
-    User::new("shop", ScramKeys::decoy(b"", "shop"))
+    User::new("shop", ScramKeys::decoy_for_unknown_user(b"", "shop"))
 }
 
 fn rule(number: usize, denies: bool) -> AclRule {
     let subject = ResourcePattern::Topic(format!("t{number}"), number == 1);
     let sources = ["10.0.0.0/8", "::1"].iter().take(number % 3).map(|it| it.parse().unwrap());
-    AclRule { denies, subject, actions: ActionSet::ALL, sources: sources.collect() }
+    AclRule {
+        denies,
+        resource_pattern: subject,
+        actions: ActionSet::ALL,
+        sources: sources.collect(),
+    }
 }
 
 fn sorted(mut user: User) -> User {
@@ -50,7 +55,7 @@ fn users_end_as_if_one_server_had_got_all_commands() {
                         UserEdit::new(user, &requested, named, &removed, &added).unwrap()
                     };
                     expected = expected.map(|user| edit(&user).user);
-                    servers[at].edited(&edit(&current), stamp).unwrap()
+                    servers[at].with_edit(&edit(&current), stamp).unwrap()
                 }
             };
         }
@@ -69,7 +74,7 @@ fn a_merge_beyond_the_limit_keeps_the_rules_that_deny() {
     let created = UserDefinition::without_entries(Some(Arc::new(new_user())), 100);
     let [a, b] = [(RULES_MAX, false, 1_000), (10, true, 2_000)].map(|(count, denies, stamp)| {
         let rules = (0..count).map(|number| rule(number, denies)).collect();
-        created.edited(&UserEdit::from_user(User { rules, ..new_user() }), stamp).unwrap()
+        created.with_edit(&UserEdit::from_user(User { rules, ..new_user() }), stamp).unwrap()
     });
     let user = a.merged("shop", &b).unwrap().user.unwrap();
     assert_eq!(user.rules.len(), RULES_MAX);

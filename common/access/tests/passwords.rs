@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // A test says what went wrong by panicking.
 
-use ringmq_access::SERVER;
+use ringmq_access::SERVER_USER;
 use ringmq_access::authenticator::{AuthenticationError, Authenticator, FAILURES_MAX, LoginState};
 use ringmq_access::handshake::{self, AuthExchange, AuthStep, Credentials};
 use ringmq_access::scram::{ITERATIONS, ScramError, ScramKeys};
@@ -68,11 +68,14 @@ fn client_and_server_authenticate_each_other() {
     let guard = Authenticator::new(Some(key));
     let keys = ScramKeys::new("secret");
     assert_eq!(authenticate(&guard, "ann", "secret", Some(&keys), 0).1, Ok("ann".to_owned()));
-    assert_eq!(authenticate(&guard, SERVER, key, None, 0).1, Ok(SERVER.to_owned()));
+    assert_eq!(authenticate(&guard, SERVER_USER, key, None, 0).1, Ok(SERVER_USER.to_owned()));
     let wrong = Err(AuthenticationError::Scram(ScramError::WrongCredentials));
-    assert_eq!(authenticate(&guard, SERVER, "another", None, 0).1, wrong);
+    assert_eq!(authenticate(&guard, SERVER_USER, "another", None, 0).1, wrong);
     // The reserved name of servers is never looked up among the users.
-    assert_eq!(authenticate(&Authenticator::new(None), SERVER, "secret", Some(&keys), 0).1, wrong);
+    assert_eq!(
+        authenticate(&Authenticator::new(None), SERVER_USER, "secret", Some(&keys), 0).1,
+        wrong
+    );
 }
 
 #[test]

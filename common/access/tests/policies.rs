@@ -68,13 +68,18 @@ fn to_acl_rule(rule: &ModelRule) -> AclRule {
         false => format!("{first}.0.0.0/8").parse().unwrap(),
     });
     let actions: ActionSet = rule.actions.iter().map(|number| Action::ALL[*number]).collect();
-    AclRule { denies: rule.denies, subject, actions, sources: network.into_iter().collect() }
+    AclRule {
+        denies: rule.denies,
+        resource_pattern: subject,
+        actions,
+        sources: network.into_iter().collect(),
+    }
 }
 
 #[test]
 fn a_hundred_thousand_policies_agree_with_the_model() {
     let mut random = SmallRng::splitmix(7);
-    let keys = ScramKeys::decoy(b"", "ann");
+    let keys = ScramKeys::decoy_for_unknown_user(b"", "ann");
     let mut allowed = 0;
     let mut denied = 0;
     for round in 0..100_000 {
@@ -108,7 +113,7 @@ fn a_hundred_thousand_policies_agree_with_the_model() {
             quotas,
             limits: Default::default(),
             access_keys,
-            created: 0,
+            creation_stamp: 0,
         };
         for _ in 0..4 {
             let kind = random.below(4);
@@ -127,7 +132,7 @@ fn a_hundred_thousand_policies_agree_with_the_model() {
             let (first, is_named) = query.3;
             let rest = if is_named { "2.3.4" } else { "9.9.9" };
             let from: IpAddr = format!("{first}.{rest}").parse().unwrap();
-            let may = user.may(Action::ALL[query.2], resource, from);
+            let may = user.is_allowed(Action::ALL[query.2], resource, from);
             assert_eq!(may, model_allows(&rules, query), "round {round}: {rules:?} {query:?}");
             if may { allowed += 1 } else { denied += 1 }
         }
@@ -154,27 +159,28 @@ fn users_round_trip_and_corruption_does_not_panic() {
     let mut random = SmallRng::splitmix(8);
     let rule = AclRule {
         denies: true,
-        subject: ResourcePattern::Topic("orders-".to_owned(), true),
+        resource_pattern: ResourcePattern::Topic("orders-".to_owned(), true),
         actions: ActionSet::ALL,
         sources: vec!["10.0.0.0/8".parse().unwrap(), "::1".parse().unwrap()],
     };
-    let groups = AclRule { subject: ResourcePattern::Group("g".to_owned(), false), ..rule.clone() };
+    let groups =
+        AclRule { resource_pattern: ResourcePattern::Group("g".to_owned(), false), ..rule.clone() };
     let cluster =
-        AclRule { subject: ResourcePattern::Cluster, sources: Vec::new(), ..rule.clone() };
+        AclRule { resource_pattern: ResourcePattern::Cluster, sources: Vec::new(), ..rule.clone() };
     let subject = ResourcePattern::MqttTopic("cars/${clientid}/#".to_owned());
-    let mqtt = AclRule { subject, actions: ActionSet(3), ..rule.clone() };
+    let mqtt = AclRule { resource_pattern: subject, actions: ActionSet(3), ..rule.clone() };
     let user = User {
         name: "ann@shop".to_owned(),
         keys: ScramKeys::new("secret"),
         is_administrator: true,
         access_keys: Vec::new(),
-        created: 0,
+        creation_stamp: 0,
         rules: vec![rule, mqtt.clone(), groups, cluster, mqtt],
         limits: ringmq_access::UserLimits {
             topics: 1,
             groups: 2,
             stored_bytes: 1 << 40,
-            delayed: 4,
+            delayed_messages: 4,
         },
         quotas: UserQuotas { connections: 3, bytes_in: 1 << 40, bytes_out: 5 },
     };

@@ -16,11 +16,11 @@ use ringmq_schema::produce::{Produce, ProduceArgs};
 struct SingleTopicNames(&'static str);
 
 impl ResourceNames for SingleTopicNames {
-    fn topic(&self, id: u32) -> Option<&str> {
+    fn topic_name(&self, id: u32) -> Option<&str> {
         (id == 1).then_some(self.0)
     }
 
-    fn group(&self, _: u32) -> Option<&str> {
+    fn group_name(&self, _: u32) -> Option<&str> {
         None
     }
 
@@ -38,11 +38,15 @@ fn encode_table<T>(write: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOff
 
 #[test]
 fn no_rule_allows_users_to_read_or_write_topics_of_gateways() {
-    let everything =
-        |subject| AclRule { denies: false, subject, actions: ActionSet::ALL, sources: Vec::new() };
+    let everything = |subject| AclRule {
+        denies: false,
+        resource_pattern: subject,
+        actions: ActionSet::ALL,
+        sources: Vec::new(),
+    };
     let user = |is_administrator| User {
         name: "ann".to_owned(),
-        keys: ScramKeys::decoy(b"", "ann"),
+        keys: ScramKeys::decoy_for_unknown_user(b"", "ann"),
         is_administrator,
         rules: vec![
             everything(ResourcePattern::Topic(String::new(), true)),
@@ -51,7 +55,7 @@ fn no_rule_allows_users_to_read_or_write_topics_of_gateways() {
         ],
         quotas: UserQuotas::default(),
         access_keys: Vec::new(),
-        created: 0,
+        creation_stamp: 0,
         limits: Default::default(),
     };
     let send = encode_table(|fbb| {

@@ -1,5 +1,5 @@
 //! Name server discovery: parsing of address lists, an HTTP [`DiscoveryEndpoint`] that serves them, and
-//! [`DiscoveredAddresses`], which tracks the addresses that disappear from a list.
+//! [`MissedLookupsByAddress`], which tracks the addresses that disappear from a list.
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
@@ -11,7 +11,7 @@ mod endpoint;
 mod poll;
 
 pub use backoff::Backoff;
-pub use discovered::DiscoveredAddresses;
+pub use discovered::MissedLookupsByAddress;
 pub use endpoint::{ADDRESSES_MAX, DiscoveryEndpoint, RESPONSE_BYTES_MAX};
 pub use poll::EndpointPoller;
 

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 pub struct EndpointPoller {
     endpoint: DiscoveryEndpoint,
     interval: Duration,
-    due: Instant,
+    next_poll_at: Instant,
     /// Number of the next attempt, until the first success.
-    attempt: Option<u32>,
-    failure: Option<String>,
+    startup_attempt: Option<u32>,
+    last_failure: Option<String>,
 }
 
 impl EndpointPoller {
@@ -25,27 +25,35 @@ impl EndpointPoller {
 
     /// Creates a poller that fetches immediately, and then once per `interval`.
     pub fn new(endpoint: DiscoveryEndpoint, interval: Duration) -> EndpointPoller {
-        EndpointPoller { endpoint, interval, due: Instant::now(), attempt: Some(1), failure: None }
+        EndpointPoller {
+            endpoint,
+            interval,
+            next_poll_at: Instant::now(),
+            startup_attempt: Some(1),
+            last_failure: None,
+        }
     }
 
     /// Returns the addresses of the next successful poll. Cancel safe.
     pub async fn next(&mut self) -> Vec<String> {
         loop {
-            tokio::time::sleep_until(self.due).await;
+            tokio::time::sleep_until(self.next_poll_at).await;
             let response = self.endpoint.fetch_addresses().await;
-            let wait =
-                self.attempt.map_or(self.interval, |it| Backoff::NAME_SERVERS.delay_after(it));
+            let wait = self
+                .startup_attempt
+                .map_or(self.interval, |it| Backoff::NAME_SERVERS.delay_after(it));
             match response {
                 Ok(addresses) => {
-                    if self.failure.take().is_some() {
+                    if self.last_failure.take().is_some() {
                         tracing::info!("{} returns the name servers again", self.endpoint);
                     }
-                    (self.due, self.attempt) = (Instant::now() + self.interval, None);
+                    (self.next_poll_at, self.startup_attempt) =
+                        (Instant::now() + self.interval, None);
                     return addresses;
                 }
                 Err(reason) => {
-                    if self.failure.is_none() {
-                        let known = match self.attempt {
+                    if self.last_failure.is_none() {
+                        let known = match self.startup_attempt {
                             Some(_) => "no name server is known yet",
                             None => "the known name servers stay in use",
                         };
@@ -54,9 +62,9 @@ impl EndpointPoller {
                             self.endpoint
                         );
                     }
-                    self.failure = Some(reason);
-                    self.due = Instant::now() + wait;
-                    self.attempt = self.attempt.map(|it| it.saturating_add(1));
+                    self.last_failure = Some(reason);
+                    self.next_poll_at = Instant::now() + wait;
+                    self.startup_attempt = self.startup_attempt.map(|it| it.saturating_add(1));
                 }
             }
         }
@@ -64,7 +72,7 @@ impl EndpointPoller {
 
     /// Why the last poll returned no addresses.
     pub fn last_failure(&self) -> Option<&str> {
-        self.failure.as_deref()
+        self.last_failure.as_deref()
     }
 
     /// The endpoint that is polled.

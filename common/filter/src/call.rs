@@ -56,7 +56,7 @@ mod tests {
         assert_eq!(expression.as_str(), canonical);
         assert_eq!(FilterExpression::parse(canonical).unwrap(), expression);
         assert_eq!(expression.calls()[0].arguments, ["100", "it's", "-2.5", "true"]);
-        assert_eq!(expression.tags().unwrap().collect::<Vec<_>>(), ["paid"]);
+        assert_eq!(expression.required_tags().unwrap().collect::<Vec<_>>(), ["paid"]);
     }
 
     #[test]
@@ -66,7 +66,7 @@ mod tests {
             fn get(&self, _: &str) -> Option<&str> {
                 None
             }
-            fn call(&self, index: usize) -> Option<bool> {
+            fn call_function(&self, index: usize) -> Option<bool> {
                 *self.1.borrow_mut() += 1;
                 self.0[index]
             }

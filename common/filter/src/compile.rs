@@ -1,6 +1,6 @@
 //! A checked expression: its canonical text, and the flat program that runs for each message.
 //!
-//! The program is postfix with jumps. A term leaves its value, `Save` pushes the value on a stack,
+//! The program is postfix with jumps. A term leaves its value, `PushResult` pushes the value on a stack,
 //! and `And` and `Or` combine it with the next one. A jump skips the rest of an AND that is already
 //! FALSE, or of an OR that is already TRUE.
 //!
@@ -25,16 +25,16 @@ pub(crate) const STACK_DEPTH_MAX: usize = 2 * (DEPTH_MAX + 1);
 /// A checked SQL92 filter, ready to be evaluated.
 #[derive(Debug, Clone)]
 pub struct FilterExpression {
-    text: Box<str>,
+    canonical_text: Box<str>,
     pub(crate) program: Vec<Instruction>,
-    pub(crate) names: Vec<Box<str>>,
-    pub(crate) texts: Vec<Box<str>>,
-    pub(crate) numbers: Vec<Number>,
+    pub(crate) property_names: Vec<Box<str>>,
+    pub(crate) string_constants: Vec<Box<str>>,
+    pub(crate) number_constants: Vec<Number>,
     pub(crate) patterns: Vec<LikeMatcher>,
     pub(crate) calculations: Vec<CompiledArithmetic>,
-    tags: Option<Vec<Box<str>>>,
+    required_tags: Option<Vec<Box<str>>>,
     calls: Vec<FunctionCall>,
-    bare_names: Vec<String>,
+    bare_boolean_properties: Vec<String>,
 }
 
 /// One instruction of a compiled filter. The numbers index the expression's lists, or are jump
@@ -53,7 +53,7 @@ pub(crate) enum Instruction {
     Call { call: u16, negated: bool },
     JumpIfFalse(u16),
     JumpIfTrue(u16),
-    Save,
+    PushResult,
     And,
     Or,
 }
@@ -85,19 +85,20 @@ impl FilterExpression {
         }
         let tags = node.required_tags().map(|tags| tags.into_iter().map(Into::into).collect());
         let mut expression = FilterExpression {
-            text: canonical.into(),
+            canonical_text: canonical.into(),
             program: Vec::new(),
-            names: Vec::new(),
-            texts: Vec::new(),
-            numbers: Vec::new(),
+            property_names: Vec::new(),
+            string_constants: Vec::new(),
+            number_constants: Vec::new(),
             patterns: Vec::new(),
             calculations: Vec::new(),
-            tags,
+            required_tags: tags,
             calls: Vec::new(),
-            bare_names,
+            bare_boolean_properties: bare_names,
         };
         expression.compile_node(&node, 0);
-        let searched = expression.patterns.iter().map(LikeMatcher::search_chars).sum();
+        let searched =
+            expression.patterns.iter().map(LikeMatcher::longest_wildcard_search_chars).sum();
         if searched > LIKE_SEARCH_CHARS_MAX {
             let kind = ErrorKind::LongPatterns { characters: searched };
             return Err(Error::new(kind, 0, text));
@@ -107,18 +108,18 @@ impl FilterExpression {
 
     /// Returns the canonical text, which parses to the same expression.
     pub fn as_str(&self) -> &str {
-        &self.text
+        &self.canonical_text
     }
 
     /// Returns the names of the properties in the expression, each once.
     pub fn property_names(&self) -> impl Iterator<Item = &str> {
-        self.names.iter().map(AsRef::as_ref)
+        self.property_names.iter().map(AsRef::as_ref)
     }
 
     /// Returns the properties that the parsed text has as conditions by themselves. The canonical text
     /// compares them with TRUE.
-    pub fn bare_names(&self) -> &[String] {
-        &self.bare_names
+    pub fn bare_boolean_properties(&self) -> &[String] {
+        &self.bare_boolean_properties
     }
 
     /// Returns the function calls, in the order of the text.
@@ -128,8 +129,8 @@ impl FilterExpression {
 
     /// Returns the sorted tags of which a message must have one for the expression to be TRUE. A
     /// message with another tag need not be evaluated. `None` if every tag is possible.
-    pub fn tags(&self) -> Option<impl Iterator<Item = &str>> {
-        self.tags.as_ref().map(|tags| tags.iter().map(AsRef::as_ref))
+    pub fn required_tags(&self) -> Option<impl Iterator<Item = &str>> {
+        self.required_tags.as_ref().map(|tags| tags.iter().map(AsRef::as_ref))
     }
 
     fn compile_node(&mut self, node: &ConditionNode, depth: usize) {
@@ -146,7 +147,7 @@ impl FilterExpression {
         for (at, node) in nodes.iter().enumerate() {
             if at > 0 {
                 jumps.push(self.program.len());
-                self.program.extend([jump(0), Instruction::Save]);
+                self.program.extend([jump(0), Instruction::PushResult]);
             }
             self.compile_node(node, depth + 1);
             if at > 0 {
@@ -169,9 +170,9 @@ impl FilterExpression {
                 negated: *negated,
             },
             Predicate::In { name, texts, negated } => {
-                let first = to_index(self.texts.len());
+                let first = to_index(self.string_constants.len());
                 let count = to_index(texts.len());
-                self.texts.extend(texts.iter().map(|text| text.as_str().into()));
+                self.string_constants.extend(texts.iter().map(|text| text.as_str().into()));
                 Instruction::In { name: self.intern_name(name), first, count, negated: *negated }
             }
             Predicate::Substring { name, part, text, negated } => {
@@ -221,8 +222,8 @@ impl FilterExpression {
             ValueExpr::Property(name) => Operand::Property(self.intern_name(name)),
             ValueExpr::Text(text) => Operand::Constant(self.add_text(text)),
             ValueExpr::Number(constant) => {
-                self.numbers.push(*constant);
-                Operand::Constant(to_index(self.numbers.len() - 1))
+                self.number_constants.push(*constant);
+                Operand::Constant(to_index(self.number_constants.len() - 1))
             }
             ValueExpr::Bool(_) => unreachable!("the parser leaves them only beside a name"),
             ValueExpr::Calculated(calculation) => {
@@ -244,16 +245,17 @@ impl FilterExpression {
     }
 
     fn intern_name(&mut self, name: &str) -> u16 {
-        let at = self.names.iter().position(|known| **known == *name).unwrap_or_else(|| {
-            self.names.push(name.into());
-            self.names.len() - 1
-        });
+        let at =
+            self.property_names.iter().position(|known| **known == *name).unwrap_or_else(|| {
+                self.property_names.push(name.into());
+                self.property_names.len() - 1
+            });
         to_index(at)
     }
 
     fn add_text(&mut self, text: &str) -> u16 {
-        self.texts.push(text.into());
-        to_index(self.texts.len() - 1)
+        self.string_constants.push(text.into());
+        to_index(self.string_constants.len() - 1)
     }
 }
 
@@ -263,13 +265,13 @@ fn to_index(at: usize) -> u16 {
 
 impl fmt::Display for FilterExpression {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
+        f.write_str(&self.canonical_text)
     }
 }
 
 impl PartialEq for FilterExpression {
     fn eq(&self, other: &FilterExpression) -> bool {
-        self.text == other.text
+        self.canonical_text == other.canonical_text
     }
 }
 

@@ -43,8 +43,8 @@ fn conjuncts(node: &ConditionNode) -> &[ConditionNode] {
 }
 
 fn implies(narrow: &ConditionNode, wide: &ConditionNode) -> bool {
-    if let Some((name, texts)) = allowed_texts(narrow)
-        && let Some((wide_name, wide_texts)) = allowed_texts(wide)
+    if let Some((name, texts)) = property_and_allowed_values(narrow)
+        && let Some((wide_name, wide_texts)) = property_and_allowed_values(wide)
     {
         return name == wide_name && texts.iter().all(|text| wide_texts.contains(text));
     }
@@ -71,7 +71,7 @@ fn implies(narrow: &ConditionNode, wide: &ConditionNode) -> bool {
 }
 
 /// The property of an IN or of an equality with a string, and the values that it may have.
-fn allowed_texts(node: &ConditionNode) -> Option<(&str, &[String])> {
+fn property_and_allowed_values(node: &ConditionNode) -> Option<(&str, &[String])> {
     match node {
         ConditionNode::Predicate(Predicate::In { name, texts, negated: false }) => {
             Some((name, texts))

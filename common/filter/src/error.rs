@@ -10,7 +10,7 @@ use crate::{DEPTH_MAX, EXPRESSION_BYTES_MAX, LIKE_SEARCH_CHARS_MAX, TERMS_MAX};
 /// Number of characters that are shown on either side of the error.
 const CONTEXT_CHARS_MAX: usize = 60;
 
-/// Why an expression cannot be used. `Display` says what is wrong, and [`Error::caret`] shows
+/// Why an expression cannot be used. `Display` says what is wrong, and [`Error::excerpt_with_caret`] shows
 /// where.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} (at byte {at})")]
@@ -181,7 +181,7 @@ impl Error {
 
     /// Returns the expression on one line, with a `^` below the error. Shortens a long expression
     /// with `…`.
-    pub fn caret(&self) -> String {
+    pub fn excerpt_with_caret(&self) -> String {
         let (before, after) = self.text.split_at(self.at);
         let printable = |c: char| if c.is_control() { ' ' } else { c };
         let hidden = before.chars().count().saturating_sub(CONTEXT_CHARS_MAX);

@@ -25,7 +25,7 @@ pub fn evaluate(
             Instruction::JumpIfFalse(to) if value == Some(false) => at = usize::from(to),
             Instruction::JumpIfTrue(to) if value == Some(true) => at = usize::from(to),
             Instruction::JumpIfFalse(_) | Instruction::JumpIfTrue(_) => {}
-            Instruction::Save => {
+            Instruction::PushResult => {
                 stack[top] = value;
                 top += 1;
             }
@@ -87,13 +87,14 @@ impl<'a, P: MessageProperties + ?Sized> Evaluator<'a, P> {
             }
             Instruction::In { name, first, count, negated } => {
                 let value = self.property(name)?;
-                let texts = &self.expression.texts[usize::from(first)..][..usize::from(count)];
+                let texts =
+                    &self.expression.string_constants[usize::from(first)..][..usize::from(count)];
                 let found = texts.binary_search_by(|text| (**text).cmp(value));
                 Some(found.is_ok() != negated)
             }
             Instruction::Substring { name, part, text, negated } => {
                 let value = self.property(name)?;
-                let text = self.constant(text);
+                let text = self.string_constant(text);
                 let result = match part {
                     SubstringPosition::Anywhere => value.contains(text),
                     SubstringPosition::Start => value.starts_with(text),
@@ -106,17 +107,18 @@ impl<'a, P: MessageProperties + ?Sized> Evaluator<'a, P> {
                 let mut steps = 0;
                 let result =
                     self.expression.patterns[usize::from(pattern)].matches(value, &mut steps);
-                self.properties.record_comparisons(steps);
+                self.properties.record_like_comparisons(steps);
                 Some(result != negated)
             }
             Instruction::Call { call, negated } => {
-                let result = self.properties.call(call.into()).map(|result| result != negated);
+                let result =
+                    self.properties.call_function(call.into()).map(|result| result != negated);
                 if self.properties.has_call_failed() { Some(true) } else { result }
             }
             Instruction::IsNull { name, negated } => Some(self.property(name).is_none() != negated),
             Instruction::JumpIfFalse(_)
             | Instruction::JumpIfTrue(_)
-            | Instruction::Save
+            | Instruction::PushResult
             | Instruction::And
             | Instruction::Or => {
                 unreachable!("no terms")
@@ -125,17 +127,17 @@ impl<'a, P: MessageProperties + ?Sized> Evaluator<'a, P> {
     }
 
     fn property(&self, name: u16) -> Option<&'a str> {
-        self.properties.get(&self.expression.names[usize::from(name)])
+        self.properties.get(&self.expression.property_names[usize::from(name)])
     }
 
-    fn constant(&self, text: u16) -> &'a str {
-        &self.expression.texts[usize::from(text)]
+    fn string_constant(&self, text: u16) -> &'a str {
+        &self.expression.string_constants[usize::from(text)]
     }
 
     fn text_operand(&self, operand: Operand) -> Option<&'a str> {
         match operand {
             Operand::Property(name) => self.property(name),
-            Operand::Constant(text) => Some(self.constant(text)),
+            Operand::Constant(text) => Some(self.string_constant(text)),
             Operand::Calculated(_) => unreachable!("numbers are not compared as texts"),
         }
     }
@@ -143,7 +145,9 @@ impl<'a, P: MessageProperties + ?Sized> Evaluator<'a, P> {
     fn number_operand(&self, operand: Operand) -> Option<Number> {
         match operand {
             Operand::Property(name) => Number::parse_property(self.property(name)?),
-            Operand::Constant(number) => Some(self.expression.numbers[usize::from(number)]),
+            Operand::Constant(number) => {
+                Some(self.expression.number_constants[usize::from(number)])
+            }
             Operand::Calculated(at) => match self.expression.calculations[usize::from(at)] {
                 CompiledArithmetic::Unary { is_negative, value } => {
                     let value = self.number_operand(value)?;

@@ -13,7 +13,7 @@
 //! let message = [("region", "eu"), ("amount", "120.50")];
 //! assert_eq!(evaluate(&wanted, &message), Some(true));
 //! let wrong = FilterExpression::parse("region = 'eu' AND").unwrap_err();
-//! assert_eq!(wrong.caret(), "region = 'eu' AND\n                 ^");
+//! assert_eq!(wrong.excerpt_with_caret(), "region = 'eu' AND\n                 ^");
 //! ```
 //!
 //! # Syntax
@@ -146,14 +146,14 @@ pub trait MessageProperties {
     fn get(&self, name: &str) -> Option<&str>;
 
     /// Reports how many characters a `LIKE` has compared beyond reading the property once.
-    fn record_comparisons(&self, characters: usize) {
+    fn record_like_comparisons(&self, characters: usize) {
         let _ = characters;
     }
 
     /// Calls a function for the message. `index` is its position in [`FilterExpression::calls`]. Code
     /// that cannot run functions must reject expressions with calls, because unknown selects
     /// nothing.
-    fn call(&self, index: usize) -> Option<bool> {
+    fn call_function(&self, index: usize) -> Option<bool> {
         let _ = index;
         None
     }

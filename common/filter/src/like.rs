@@ -136,7 +136,7 @@ enum PatternSection {
 
 impl LikeMatcher {
     /// The longest part with `_` that has to be searched, in characters.
-    pub(crate) fn search_chars(&self) -> usize {
+    pub(crate) fn longest_wildcard_search_chars(&self) -> usize {
         let end = self.parts.len() - usize::from(self.anchored_end && !self.parts.is_empty());
         let searched = self.parts.iter().take(end).skip(usize::from(self.anchored_start));
         let longest = searched.map(|part| match part {
@@ -146,10 +146,10 @@ impl LikeMatcher {
         longest.max().unwrap_or(0)
     }
 
-    /// Whether a value matches. Adds the number of characters to `steps` that were compared in
+    /// Whether a value matches. Adds the number of characters to `compared_chars` that were compared in
     /// searches for parts with `_`.
-    pub(crate) fn matches(&self, value: &str, steps: &mut usize) -> bool {
-        self.match_sections(value, steps).is_some()
+    pub(crate) fn matches(&self, value: &str, compared_chars: &mut usize) -> bool {
+        self.match_sections(value, compared_chars).is_some()
     }
 
     fn match_sections<'a>(&self, mut value: &'a str, steps: &mut usize) -> Option<&'a str> {
@@ -173,7 +173,7 @@ impl LikeMatcher {
             parts = others;
         }
         for part in parts {
-            value = part.find(value, steps)?;
+            value = part.rest_after_first_match(value, steps)?;
         }
         Some(value)
     }
@@ -219,14 +219,18 @@ impl PatternSection {
     }
 
     /// Returns what follows the first occurrence of this part.
-    fn find<'a>(&self, value: &'a str, steps: &mut usize) -> Option<&'a str> {
+    fn rest_after_first_match<'a>(
+        &self,
+        value: &'a str,
+        compared_chars: &mut usize,
+    ) -> Option<&'a str> {
         match self {
             PatternSection::Literal(text) => {
                 value.find(&**text).map(|at| &value[at + text.len()..])
             }
             PatternSection::WithWildcards(expected) => value.char_indices().find_map(|(at, c)| {
                 let begins = char_matches(expected.first().copied().flatten(), Some(c));
-                *steps += if begins { expected.len() } else { 1 };
+                *compared_chars += if begins { expected.len() } else { 1 };
                 if begins { self.match_prefix(&value[at..]) } else { None }
             }),
         }
@@ -290,7 +294,7 @@ mod tests {
         let mut steps = 0;
         let like = LikePattern::parse(&pattern, None).expect("a pattern").compile();
         assert!(!like.matches(&value, &mut steps));
-        assert_eq!(like.search_chars(), 32);
+        assert_eq!(like.longest_wildcard_search_chars(), 32);
         assert!(steps <= 32 * value.len(), "{steps}");
     }
 }

@@ -86,7 +86,7 @@ impl Number {
     }
 
     /// The same number as an integer if it is one. Only calculations tell them apart.
-    pub(crate) fn normalized(self) -> Number {
+    pub(crate) fn as_integer_if_whole(self) -> Number {
         match self {
             Number::Float(value)
                 if value.trunc() == value && (-TWO_POW_63..TWO_POW_63).contains(&value) =>
@@ -265,8 +265,9 @@ mod tests {
 
     #[test]
     fn integral_literals_are_normalized_to_integers() {
-        let constant =
-            |text, is_negative| Number::parse_literal(text, is_negative).map(Number::normalized);
+        let constant = |text, is_negative| {
+            Number::parse_literal(text, is_negative).map(Number::as_integer_if_whole)
+        };
         assert_eq!(constant("1e2", false), Ok(Number::Integer(100)));
         assert_eq!(constant("9223372036854775808", true), Ok(Number::Integer(i64::MIN)));
         assert_eq!(constant("9223372036854775808", false), Err(ParseNumberError::OutOfRange));

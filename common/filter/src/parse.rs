@@ -24,28 +24,35 @@ pub(crate) fn parse(text: &str) -> ParseResult<(ConditionNode, Vec<String>)> {
         let kind = ErrorKind::TooLong { bytes: text.len() };
         return Err(Error::new(kind, EXPRESSION_BYTES_MAX, text));
     }
-    let token = Token { kind: TokenKind::End, at: 0 };
-    let mut parser =
-        FilterParser { text, token, end: 0, depth: 0, terms: 0, calls: 0, bare_names: Vec::new() };
+    let token = Token { kind: TokenKind::End, byte_offset: 0 };
+    let mut parser = FilterParser {
+        text,
+        lookahead: token,
+        lookahead_end: 0,
+        depth: 0,
+        term_count: 0,
+        call_count: 0,
+        bare_boolean_properties: Vec::new(),
+    };
     parser.advance()?;
-    if parser.token.kind == TokenKind::End {
+    if parser.lookahead.kind == TokenKind::End {
         return Err(parser.error(ErrorKind::Empty, 0));
     }
     let expr = parser.parse_or()?;
-    if parser.token.kind != TokenKind::End {
+    if parser.lookahead.kind != TokenKind::End {
         let expected = match expr.kind {
             SubexprKind::Value(_) => "a comparison, AND, OR or the end",
             SubexprKind::Condition(_) => "AND, OR or the end",
         };
         return Err(parser.unexpected(expected));
     }
-    Ok((parser.require_condition(expr)?, parser.bare_names))
+    Ok((parser.require_condition(expr)?, parser.bare_boolean_properties))
 }
 
 /// A parsed subexpression and its byte offset.
 struct Subexpr {
     kind: SubexprKind,
-    at: usize,
+    byte_offset: usize,
 }
 
 /// A subexpression is a value or a condition. Both may be parenthesized.
@@ -57,13 +64,13 @@ enum SubexprKind {
 struct FilterParser<'a> {
     text: &'a str,
     /// The look-ahead token.
-    token: Token<'a>,
+    lookahead: Token<'a>,
     /// Byte offset at which the look-ahead token ends.
-    end: usize,
+    lookahead_end: usize,
     depth: usize,
-    terms: usize,
-    calls: usize,
-    bare_names: Vec<String>,
+    term_count: usize,
+    call_count: usize,
+    bare_boolean_properties: Vec<String>,
 }
 
 impl<'a> FilterParser<'a> {
@@ -72,20 +79,20 @@ impl<'a> FilterParser<'a> {
     }
 
     fn unexpected(&self, expected: &'static str) -> Error {
-        let found = self.token.kind.to_string();
-        self.error(ErrorKind::Expected { expected, found }, self.token.at)
+        let found = self.lookahead.kind.to_string();
+        self.error(ErrorKind::Expected { expected, found }, self.lookahead.byte_offset)
     }
 
     /// Consumes and returns the next token.
     fn advance(&mut self) -> ParseResult<Token<'a>> {
-        let next = token::next(self.text, self.end);
+        let next = token::next(self.text, self.lookahead_end);
         let (token, end) = next.map_err(|(kind, at)| self.error(kind, at))?;
-        self.end = end;
-        Ok(std::mem::replace(&mut self.token, token))
+        self.lookahead_end = end;
+        Ok(std::mem::replace(&mut self.lookahead, token))
     }
 
     fn accept(&mut self, kind: &TokenKind<'_>) -> ParseResult<bool> {
-        let is_next = self.token.kind == *kind;
+        let is_next = self.lookahead.kind == *kind;
         if is_next {
             self.advance()?;
         }
@@ -102,8 +109,8 @@ impl<'a> FilterParser<'a> {
 
     /// Counts one more term, which begins at `at`.
     fn count_term(&mut self, at: usize) -> ParseResult<()> {
-        self.terms += 1;
-        if self.terms > TERMS_MAX {
+        self.term_count += 1;
+        if self.term_count > TERMS_MAX {
             return Err(self.error(ErrorKind::TooManyTerms, at));
         }
         Ok(())
@@ -111,34 +118,34 @@ impl<'a> FilterParser<'a> {
 
     fn parse_or(&mut self) -> ParseResult<Subexpr> {
         let first = self.parse_and()?;
-        if self.token.kind != TokenKind::Keyword(Keyword::Or) {
+        if self.lookahead.kind != TokenKind::Keyword(Keyword::Or) {
             return Ok(first);
         }
-        let at = first.at;
+        let at = first.byte_offset;
         let mut nodes = vec![self.require_condition(first)?];
         while self.accept_keyword(Keyword::Or)? {
             let next = self.parse_and()?;
             nodes.push(self.require_condition(next)?);
         }
-        Ok(Subexpr { kind: SubexprKind::Condition(ConditionNode::any(nodes)), at })
+        Ok(Subexpr { kind: SubexprKind::Condition(ConditionNode::any(nodes)), byte_offset: at })
     }
 
     fn parse_and(&mut self) -> ParseResult<Subexpr> {
         let first = self.parse_not()?;
-        if self.token.kind != TokenKind::Keyword(Keyword::And) {
+        if self.lookahead.kind != TokenKind::Keyword(Keyword::And) {
             return Ok(first);
         }
-        let at = first.at;
+        let at = first.byte_offset;
         let mut nodes = vec![self.require_condition(first)?];
         while self.accept_keyword(Keyword::And)? {
             let next = self.parse_not()?;
             nodes.push(self.require_condition(next)?);
         }
-        Ok(Subexpr { kind: SubexprKind::Condition(ConditionNode::all(nodes)), at })
+        Ok(Subexpr { kind: SubexprKind::Condition(ConditionNode::all(nodes)), byte_offset: at })
     }
 
     fn parse_not(&mut self) -> ParseResult<Subexpr> {
-        let at = self.token.at;
+        let at = self.lookahead.byte_offset;
         let mut nots = 0;
         while self.accept_keyword(Keyword::Not)? {
             nots += 1;
@@ -149,14 +156,14 @@ impl<'a> FilterParser<'a> {
         }
         let node = self.require_condition(expr)?;
         let node = if nots % 2 == 1 { node.negated() } else { node };
-        Ok(Subexpr { kind: SubexprKind::Condition(node), at })
+        Ok(Subexpr { kind: SubexprKind::Condition(node), byte_offset: at })
     }
 
     /// Parses a comparison or another predicate, or a value without one.
     fn parse_predicate(&mut self) -> ParseResult<Subexpr> {
         let left = self.parse_sum()?;
-        let at = left.at;
-        let op = match self.token.kind {
+        let at = left.byte_offset;
+        let op = match self.lookahead.kind {
             TokenKind::Compare(op) => op,
             TokenKind::Keyword(Keyword::Is) => return self.parse_is_null(left),
             TokenKind::Keyword(
@@ -173,11 +180,11 @@ impl<'a> FilterParser<'a> {
         let left = self.require_value(left)?;
         self.advance()?;
         let right_expr = self.parse_sum()?;
-        let right_at = right_expr.at;
+        let right_at = right_expr.byte_offset;
         let right = self.require_value(right_expr)?;
         self.count_term(at)?;
         let node = self.build_comparison(left, at, op, right, right_at)?;
-        Ok(Subexpr { kind: SubexprKind::Condition(node), at })
+        Ok(Subexpr { kind: SubexprKind::Condition(node), byte_offset: at })
     }
 
     fn build_comparison(
@@ -203,7 +210,7 @@ impl<'a> FilterParser<'a> {
                 return Ok(ConditionNode::Constant((a == b) == (op == CompareOp::Equal)));
             }
             (left, right) if is_constant(&left) && !is_constant(&right) => {
-                (right, op.mirrored(), left)
+                (right, op.with_operands_swapped(), left)
             }
             (left, right) => (left, op, right),
         };
@@ -224,7 +231,7 @@ impl<'a> FilterParser<'a> {
     }
 
     fn parse_is_null(&mut self, left: Subexpr) -> ParseResult<Subexpr> {
-        let at = left.at;
+        let at = left.byte_offset;
         let name = self.require_property(left, "IS NULL")?;
         self.advance()?;
         let negated = self.accept_keyword(Keyword::Not)?;
@@ -236,13 +243,13 @@ impl<'a> FilterParser<'a> {
 
     /// Parses the operators that may have a NOT before them.
     fn parse_negatable(&mut self, left: Subexpr) -> ParseResult<Subexpr> {
-        let at = left.at;
+        let at = left.byte_offset;
         let negated = self.accept_keyword(Keyword::Not)?;
         if self.at_contextual_keyword(LIKE) {
             return self.parse_like(left, negated);
         }
         let expected = "BETWEEN, IN, CONTAINS, STARTSWITH, ENDSWITH or LIKE";
-        let TokenKind::Keyword(keyword) = self.token.kind else {
+        let TokenKind::Keyword(keyword) = self.lookahead.kind else {
             return Err(self.unexpected(expected));
         };
         let part = match keyword {
@@ -261,13 +268,13 @@ impl<'a> FilterParser<'a> {
     }
 
     fn parse_between(&mut self, value: Subexpr, negated: bool) -> ParseResult<Subexpr> {
-        let at = value.at;
+        let at = value.byte_offset;
         let value = self.require_value(value)?.normalized();
         self.check_orderable(&value, at)?;
         self.advance()?;
-        let (low, low_at) = self.parse_bound()?;
+        let (low, low_at) = self.parse_between_bound()?;
         self.expect(&TokenKind::Keyword(Keyword::And), "AND and the upper bound")?;
-        let (high, _) = self.parse_bound()?;
+        let (high, _) = self.parse_between_bound()?;
         if let (ValueExpr::Number(low), ValueExpr::Number(high)) = (&low, &high)
             && low.compare(*high) == Ordering::Greater
         {
@@ -277,22 +284,22 @@ impl<'a> FilterParser<'a> {
         Ok(predicate_expr(Predicate::Between { value, low, high, negated }, at))
     }
 
-    fn parse_bound(&mut self) -> ParseResult<(ValueExpr, usize)> {
+    fn parse_between_bound(&mut self) -> ParseResult<(ValueExpr, usize)> {
         let expr = self.parse_sum()?;
-        let at = expr.at;
+        let at = expr.byte_offset;
         let value = self.require_value(expr)?;
         self.check_orderable(&value, at)?;
         Ok((value.normalized(), at))
     }
 
     fn parse_in(&mut self, left: Subexpr, negated: bool) -> ParseResult<Subexpr> {
-        let at = left.at;
+        let at = left.byte_offset;
         if matches!(left.kind, SubexprKind::Condition(_)) {
             return Err(self.error(ErrorKind::NotAValue, at));
         }
         self.advance()?;
         self.expect(&TokenKind::LeftParen, "( and strings or numbers")?;
-        match self.token.kind {
+        match self.lookahead.kind {
             TokenKind::Text(_) => {}
             TokenKind::Name(_)
             | TokenKind::Number(_)
@@ -306,7 +313,7 @@ impl<'a> FilterParser<'a> {
         let name = self.require_property(left, "IN")?;
         let mut texts = Vec::new();
         loop {
-            self.count_term(self.token.at)?;
+            self.count_term(self.lookahead.byte_offset)?;
             texts.push(self.parse_string()?);
             if !self.accept(&TokenKind::Comma)? {
                 break;
@@ -320,7 +327,7 @@ impl<'a> FilterParser<'a> {
 
     /// Parses the rest of an IN with numbers. It means one comparison for each.
     fn parse_numeric_in(&mut self, left: Subexpr, negated: bool) -> ParseResult<Subexpr> {
-        let at = left.at;
+        let at = left.byte_offset;
         let left = self.require_value(left)?;
         if matches!(left, ValueExpr::Text(_) | ValueExpr::Bool(_)) {
             let kind = ErrorKind::NotAProperty { operator: "IN", found: type_name(&left) };
@@ -331,8 +338,8 @@ impl<'a> FilterParser<'a> {
         let mut nodes = Vec::new();
         loop {
             let next = self.parse_sum()?;
-            let next_at = next.at;
-            let right = self.require_numeric(next)?.numeric();
+            let next_at = next.byte_offset;
+            let right = self.require_numeric(next)?.coerced_to_number();
             // Each comparison has a copy of the left side.
             (0..=copied).try_for_each(|_| self.count_term(next_at))?;
             nodes.push(self.build_comparison(left.clone(), at, op, right, next_at)?);
@@ -342,27 +349,27 @@ impl<'a> FilterParser<'a> {
         }
         self.expect(&TokenKind::RightParen, "a comma or )")?;
         let node = if negated { ConditionNode::all(nodes) } else { ConditionNode::any(nodes) };
-        Ok(Subexpr { kind: SubexprKind::Condition(node), at })
+        Ok(Subexpr { kind: SubexprKind::Condition(node), byte_offset: at })
     }
 
     /// Whether the next token is this contextual keyword. It is a keyword only where no name can
     /// occur, so properties of that name need no quotes.
     fn at_contextual_keyword(&self, word: &str) -> bool {
-        let is_quoted = self.text[self.token.at..].starts_with('"');
-        matches!(&self.token.kind, TokenKind::Name(name) if name.eq_ignore_ascii_case(word))
+        let is_quoted = self.text[self.lookahead.byte_offset..].starts_with('"');
+        matches!(&self.lookahead.kind, TokenKind::Name(name) if name.eq_ignore_ascii_case(word))
             && !is_quoted
     }
 
     fn parse_like(&mut self, left: Subexpr, negated: bool) -> ParseResult<Subexpr> {
-        let at = left.at;
+        let at = left.byte_offset;
         let name = self.require_property(left, LIKE)?;
         self.advance()?;
-        let text_at = self.token.at;
+        let text_at = self.lookahead.byte_offset;
         let text = self.parse_string()?;
         let mut escape = None;
         if self.at_contextual_keyword("ESCAPE") {
             self.advance()?;
-            let escape_at = self.token.at;
+            let escape_at = self.lookahead.byte_offset;
             let written = self.parse_string()?;
             let mut characters = written.chars();
             escape = characters.next().filter(|_| characters.next().is_none());
@@ -393,7 +400,7 @@ impl<'a> FilterParser<'a> {
     }
 
     fn parse_string(&mut self) -> ParseResult<String> {
-        match self.token.kind {
+        match self.lookahead.kind {
             TokenKind::Text(_) => {}
             _ => return Err(self.unexpected("a string in single quotes")),
         }
@@ -406,12 +413,12 @@ impl<'a> FilterParser<'a> {
     fn require_value(&self, expr: Subexpr) -> ParseResult<ValueExpr> {
         match expr.kind {
             SubexprKind::Value(value) => Ok(value),
-            SubexprKind::Condition(_) => Err(self.error(ErrorKind::NotAValue, expr.at)),
+            SubexprKind::Condition(_) => Err(self.error(ErrorKind::NotAValue, expr.byte_offset)),
         }
     }
 
     fn require_property(&self, expr: Subexpr, operator: &'static str) -> ParseResult<String> {
-        let at = expr.at;
+        let at = expr.byte_offset;
         match self.require_value(expr)? {
             ValueExpr::Property(name) => Ok(name),
             other => {
@@ -423,12 +430,12 @@ impl<'a> FilterParser<'a> {
 
     /// Turns a subexpression into a condition: a single property means `= TRUE`.
     fn require_condition(&mut self, expr: Subexpr) -> ParseResult<ConditionNode> {
-        let at = expr.at;
+        let at = expr.byte_offset;
         let node = match expr.kind {
             SubexprKind::Condition(node) => return Ok(node),
             SubexprKind::Value(ValueExpr::Bool(value)) => ConditionNode::Constant(value),
             SubexprKind::Value(ValueExpr::Property(name)) => {
-                self.bare_names.push(name.clone());
+                self.bare_boolean_properties.push(name.clone());
                 let left = ValueExpr::Property(name);
                 let op = CompareOp::Equal;
                 let right = ValueExpr::Bool(true);
@@ -444,7 +451,7 @@ impl<'a> FilterParser<'a> {
 }
 
 fn predicate_expr(test: Predicate, at: usize) -> Subexpr {
-    Subexpr { kind: SubexprKind::Condition(ConditionNode::Predicate(test)), at }
+    Subexpr { kind: SubexprKind::Condition(ConditionNode::Predicate(test)), byte_offset: at }
 }
 
 /// Whether a value is the same for each message, as far as the parser calculates.

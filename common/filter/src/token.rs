@@ -11,7 +11,7 @@ use std::fmt;
 pub(crate) struct Token<'a> {
     pub(crate) kind: TokenKind<'a>,
     /// Offset of the token's first byte.
-    pub(crate) at: usize,
+    pub(crate) byte_offset: usize,
 }
 
 /// The kind and content of a token.
@@ -58,7 +58,7 @@ impl CompareOp {
     }
 
     /// The comparison with left and right exchanged.
-    pub(crate) fn mirrored(self) -> CompareOp {
+    pub(crate) fn with_operands_swapped(self) -> CompareOp {
         match self {
             CompareOp::Less => CompareOp::Greater,
             CompareOp::Greater => CompareOp::Less,
@@ -141,7 +141,7 @@ pub(crate) fn next(text: &str, from: usize) -> Result<(Token<'_>, usize), (Error
     let rest = text[from..].trim_start_matches(|c: char| c.is_ascii_whitespace());
     let at = text.len() - rest.len();
     let Some(first) = rest.chars().next() else {
-        return Ok((Token { kind: TokenKind::End, at }, at));
+        return Ok((Token { kind: TokenKind::End, byte_offset: at }, at));
     };
     let (word, bytes) = match first {
         '(' => (TokenKind::LeftParen, 1),
@@ -187,7 +187,7 @@ pub(crate) fn next(text: &str, from: usize) -> Result<(Token<'_>, usize), (Error
             return Err((ErrorKind::UnknownCharacter { found, hint }, at));
         }
     };
-    Ok((Token { kind: word, at }, at + bytes))
+    Ok((Token { kind: word, byte_offset: at }, at + bytes))
 }
 
 fn lex_comparison(rest: &str) -> Result<(TokenKind<'_>, usize), ErrorKind> {

@@ -26,7 +26,7 @@ fn a_hundred_thousand_random_expressions_agree_with_the_model() {
         let tree = model::random_expr(random, depth);
         let text = model::random_spelling(&tree, random);
         let expression = FilterExpression::parse(&text)
-            .unwrap_or_else(|error| panic!("seed {seed}: {error}\n{}", error.caret()));
+            .unwrap_or_else(|error| panic!("seed {seed}: {error}\n{}", error.excerpt_with_caret()));
         let again = FilterExpression::parse(&model::random_spelling(&tree, random)).unwrap();
         assert_eq!(expression, again, "seed {seed}: two ways to write {tree:?}");
         let canonical = FilterExpression::parse(expression.as_str()).unwrap();
@@ -43,7 +43,7 @@ fn a_hundred_thousand_random_expressions_agree_with_the_model() {
                 expected,
                 "seed {seed}: {canonical}"
             );
-            if let Some(mut tags) = expression.tags() {
+            if let Some(mut tags) = expression.required_tags() {
                 by_tags += 1;
                 let message = ModelProperties(&message);
                 let tag = message.get("TAGS");

@@ -68,7 +68,7 @@ fn parse_and_check(text: &str) -> bool {
         }
         Err(error) => {
             assert!(error.position() <= text.len() && text.is_char_boundary(error.position()));
-            assert_eq!(error.caret().lines().count(), 2, "{text:?}");
+            assert_eq!(error.excerpt_with_caret().lines().count(), 2, "{text:?}");
             assert!(!error.to_string().is_empty());
             false
         }

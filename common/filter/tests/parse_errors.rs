@@ -95,7 +95,7 @@ fn every_error_points_at_its_position() {
     for (text, mark, words) in INVALID_EXPRESSIONS {
         let error = FilterExpression::parse(text).expect_err(text);
         let line: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-        assert_eq!(error.caret(), format!("{line}\n{mark}"), "{text}: {error}");
+        assert_eq!(error.excerpt_with_caret(), format!("{line}\n{mark}"), "{text}: {error}");
         assert!(error.to_string().contains(words), "{text}: {error}");
         let columns = text[..error.position()].chars().count();
         assert_eq!(columns, mark.len() - 1, "{text}: {}", error.position());
@@ -111,7 +111,7 @@ fn a_long_expression_is_shortened_around_the_error() {
         vec!["b = 2"; 30].join(" OR ")
     );
     let error = FilterExpression::parse(&text).unwrap_err();
-    let caret = error.caret();
+    let caret = error.excerpt_with_caret();
     let (line, mark) = caret.split_once('\n').unwrap();
     assert!(line.starts_with('…') && line.ends_with('…') && line.chars().count() <= 122, "{line}");
     assert_eq!(line.chars().nth(mark.chars().count() - 1), Some('\''), "{caret}");
@@ -126,7 +126,7 @@ fn length_is_limited() {
     assert_eq!(error.position(), EXPRESSION_BYTES_MAX);
     // The text is cut between characters.
     let error = FilterExpression::parse(&"€".repeat(EXPRESSION_BYTES_MAX)).unwrap_err();
-    assert!(error.position() <= EXPRESSION_BYTES_MAX && error.caret().ends_with('^'));
+    assert!(error.position() <= EXPRESSION_BYTES_MAX && error.excerpt_with_caret().ends_with('^'));
     // The canonical text is longer than the expression.
     let name = "n".repeat(EXPRESSION_BYTES_MAX - 2);
     let error = FilterExpression::parse(&format!("{name}=1")).unwrap_err();

@@ -17,7 +17,8 @@ const MESSAGE: [(&str, &str); 8] = [
 
 #[track_caller]
 fn assert_evaluates_to(text: &str, expected: Option<bool>) {
-    let expression = FilterExpression::parse(text).unwrap_or_else(|e| panic!("{e}\n{}", e.caret()));
+    let expression =
+        FilterExpression::parse(text).unwrap_or_else(|e| panic!("{e}\n{}", e.excerpt_with_caret()));
     assert_eq!(evaluate(&expression, &MESSAGE), expected, "{text}");
     let negated = FilterExpression::parse(&format!("NOT ({text})")).unwrap();
     assert_eq!(evaluate(&negated, &MESSAGE), expected.map(|is| !is), "NOT ({text})");
@@ -147,7 +148,7 @@ fn one_canonical_text_for_all_spellings() {
 fn tags_that_a_message_must_have() {
     let tags = |text: &str| {
         let expression = FilterExpression::parse(text).unwrap();
-        expression.tags().map(|tags| tags.map(str::to_owned).collect::<Vec<_>>())
+        expression.required_tags().map(|tags| tags.map(str::to_owned).collect::<Vec<_>>())
     };
     let some = |tags: &[&str]| Some(tags.iter().map(ToString::to_string).collect());
     assert_eq!(tags("TAGS = 'a'"), some(&["a"]));

@@ -6,13 +6,13 @@ pub enum FunctionFaultKind {
     /// The function trapped, as after a panic or a stack overflow.
     Trap,
     /// The function ran out of fuel.
-    Fuel,
+    OutOfFuel,
     /// The function ran out of memory.
-    Memory,
+    OutOfMemory,
     /// The function returned a buffer outside its memory, or an undefined result.
-    Interface,
+    InterfaceViolation,
     /// The message could not be passed to the function.
-    Message,
+    UnusableMessage,
     /// The engine rejected the module, or panicked.
     Engine,
 }
@@ -21,10 +21,10 @@ impl FunctionFaultKind {
     /// All kinds, in the order of their discriminants.
     pub const ALL: [FunctionFaultKind; 6] = [
         FunctionFaultKind::Trap,
-        FunctionFaultKind::Fuel,
-        FunctionFaultKind::Memory,
-        FunctionFaultKind::Interface,
-        FunctionFaultKind::Message,
+        FunctionFaultKind::OutOfFuel,
+        FunctionFaultKind::OutOfMemory,
+        FunctionFaultKind::InterfaceViolation,
+        FunctionFaultKind::UnusableMessage,
         FunctionFaultKind::Engine,
     ];
 
@@ -32,10 +32,10 @@ impl FunctionFaultKind {
     pub fn name(self) -> &'static str {
         match self {
             FunctionFaultKind::Trap => "trap",
-            FunctionFaultKind::Fuel => "fuel",
-            FunctionFaultKind::Memory => "memory",
-            FunctionFaultKind::Interface => "interface",
-            FunctionFaultKind::Message => "message",
+            FunctionFaultKind::OutOfFuel => "fuel",
+            FunctionFaultKind::OutOfMemory => "memory",
+            FunctionFaultKind::InterfaceViolation => "interface",
+            FunctionFaultKind::UnusableMessage => "message",
             FunctionFaultKind::Engine => "engine",
         }
     }

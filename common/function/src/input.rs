@@ -21,7 +21,7 @@ const TEXT_BYTES_MAX: usize = 128 << 10;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InputBody<'a> {
     /// The function does not read bodies.
-    Unread,
+    NotRequested,
     /// The complete body.
     Complete(&'a [u8]),
     /// The body exceeds the limit, so the function sees only its length.
@@ -53,7 +53,7 @@ pub struct InputMessage<'a, K, P> {
     /// The message's keys.
     pub keys: K,
     /// The message group.
-    pub group: Option<&'a str>,
+    pub message_group: Option<&'a str>,
     /// The properties, as names and values.
     pub properties: P,
     /// What the function sees of the body.
@@ -74,7 +74,7 @@ impl FunctionInput {
             attempts: 0,
             tag: None,
             keys: [],
-            group: None,
+            message_group: None,
             properties: [],
             body: InputBody::Complete(&[]),
         };
@@ -93,7 +93,7 @@ impl FunctionInput {
         >,
     ) -> Result<(), FunctionFault> {
         let (flags, body_bytes, body) = match message.body {
-            InputBody::Unread => (0, 0, None),
+            InputBody::NotRequested => (0, 0, None),
             InputBody::Complete(body) => (0, body.len() as u64, Some(body)),
             InputBody::TooLong(bytes) => (FLAG_BODY_TOO_LONG, bytes, None),
         };
@@ -107,7 +107,7 @@ impl FunctionInput {
         self.put_list(arguments.iter().map(String::as_str))?;
         self.put_list(message.tag.filter(|tag| !tag.is_empty()))?;
         self.put_list(message.keys)?;
-        self.put_list(message.group)?;
+        self.put_list(message.message_group)?;
         self.put_list(message.properties.into_iter().flat_map(|(name, value)| [name, value]))?;
         self.put_u32(u32::from(body.is_some()));
         body.into_iter().for_each(|body| self.put_item(body));
@@ -140,7 +140,7 @@ impl FunctionInput {
         for text in texts {
             if self.0.len() + text.len() > TEXT_BYTES_MAX {
                 let reason = format!("keys and properties have more than {TEXT_BYTES_MAX} bytes");
-                return Err(FunctionFault::new(FunctionFaultKind::Message, reason));
+                return Err(FunctionFault::new(FunctionFaultKind::UnusableMessage, reason));
             }
             self.put_item(text.as_bytes());
             count += 1;

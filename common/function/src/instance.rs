@@ -18,8 +18,8 @@ const PAGE_BYTES: u64 = 64 << 10;
 pub(crate) struct WasmInstance {
     store: Store<StoreLimits>,
     memory: Memory,
-    buffer: TypedFunc<u32, u32>,
-    filter: TypedFunc<(u32, u32), i32>,
+    input_buffer_export: TypedFunc<u32, u32>,
+    filter_export: TypedFunc<(u32, u32), i32>,
 }
 
 impl WasmInstance {
@@ -34,7 +34,7 @@ impl WasmInstance {
             let reason = format!(
                 "it begins with {bytes} bytes of memory; at most {max} are allowed (function_memory)"
             );
-            return Err(FunctionFault::new(FunctionFaultKind::Memory, reason));
+            return Err(FunctionFault::new(FunctionFaultKind::OutOfMemory, reason));
         }
         // A function that saw `memory.grow` fail could go on, and reject a message for lack of memory.
         let limiter = StoreLimitsBuilder::new().trap_on_grow_failure(true).memory_size(max);
@@ -46,13 +46,13 @@ impl WasmInstance {
         let instance = fuelled.and_then(|()| wasmi::Instance::new(&mut store, module, &[]));
         let instance = instance.map_err(|error| {
             FunctionFault::new(
-                FunctionFaultKind::Interface,
+                FunctionFaultKind::InterfaceViolation,
                 format!("it cannot be instantiated: {error}"),
             )
         })?;
         let missing_export = |name: &str, kind: &str| {
             FunctionFault::new(
-                FunctionFaultKind::Interface,
+                FunctionFaultKind::InterfaceViolation,
                 format!("it must export `{name}`, {kind}"),
             )
         };
@@ -65,7 +65,7 @@ impl WasmInstance {
         let filter = instance.get_typed_func(&store, FILTER_EXPORT);
         let filter =
             filter.map_err(|_| missing_export(FILTER_EXPORT, "a function (i32, i32) -> i32"))?;
-        Ok(WasmInstance { store, memory, buffer, filter })
+        Ok(WasmInstance { store, memory, input_buffer_export: buffer, filter_export: filter })
     }
 
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -87,12 +87,12 @@ impl WasmInstance {
         let failed = |error: wasmi::Error| match error.as_trap_code() {
             Some(TrapCode::OutOfFuel) => {
                 let reason = format!("it ran out of fuel, which was {fuel} (function_fuel)");
-                FunctionFault::new(FunctionFaultKind::Fuel, reason)
+                FunctionFault::new(FunctionFaultKind::OutOfFuel, reason)
             }
             Some(TrapCode::GrowthOperationLimited) => {
                 let max = limits.memory_bytes;
                 let reason = format!("it needs more than {max} bytes of memory (function_memory)");
-                FunctionFault::new(FunctionFaultKind::Memory, reason)
+                FunctionFault::new(FunctionFaultKind::OutOfMemory, reason)
             }
             Some(TrapCode::UnreachableCodeReached) => FunctionFault::new(
                 FunctionFaultKind::Trap,
@@ -101,19 +101,19 @@ impl WasmInstance {
             _ => FunctionFault::new(FunctionFaultKind::Trap, format!("it trapped: {error}")),
         };
         self.store.set_fuel(fuel).map_err(failed)?;
-        let at = self.buffer.call(&mut self.store, bytes).map_err(failed)?;
+        let at = self.input_buffer_export.call(&mut self.store, bytes).map_err(failed)?;
         self.memory.write(&mut self.store, at as usize, input.bytes()).map_err(|_| {
             let reason =
                 format!("`{BUFFER_EXPORT}` returned a place where {bytes} bytes do not fit");
-            FunctionFault::new(FunctionFaultKind::Interface, reason)
+            FunctionFault::new(FunctionFaultKind::InterfaceViolation, reason)
         })?;
-        match self.filter.call(&mut self.store, (at, bytes)).map_err(failed)? {
+        match self.filter_export.call(&mut self.store, (at, bytes)).map_err(failed)? {
             0 => Ok(Some(false)),
             1 => Ok(Some(true)),
             2 => Ok(None),
             // The value may be a part of the message, and every user sees the reasons of faults.
             _ => Err(FunctionFault::new(
-                FunctionFaultKind::Interface,
+                FunctionFaultKind::InterfaceViolation,
                 format!("`{FILTER_EXPORT}` must return 0, 1 or 2"),
             )),
         }

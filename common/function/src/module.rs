@@ -24,9 +24,9 @@ pub struct CallOutcome {
     /// Whether the message matches. `None` is SQL's unknown.
     pub result: Result<Option<bool>, FunctionFault>,
     /// Fuel that the function used.
-    pub fuel: u64,
+    pub fuel_used: u64,
     /// Bytes of memory that were set up for a new instance.
-    pub new_memory_bytes: usize,
+    pub new_instance_memory_bytes: usize,
 }
 
 /// A module that is ready to be called. It has an engine of its own, so threads share no lock, and
@@ -69,17 +69,20 @@ impl WasmFunction {
 
     /// Like [`WasmFunction::new`], and checks the interface with an empty message. The function may fail
     /// on it: most need their arguments.
-    pub fn new_checked(wasm: &[u8], limits: FunctionLimits) -> Result<WasmFunction, InvalidModule> {
+    pub fn new_with_trial_call(
+        wasm: &[u8],
+        limits: FunctionLimits,
+    ) -> Result<WasmFunction, InvalidModule> {
         let mut function = WasmFunction::new(wasm, limits)?;
-        let CallOutcome { result, fuel, .. } = function.call(&FunctionInput::empty());
+        let CallOutcome { result, fuel_used: fuel, .. } = function.call(&FunctionInput::empty());
         function.drop_instance();
         match result {
             Err(FunctionFault {
-                kind: FunctionFaultKind::Interface | FunctionFaultKind::Engine,
+                kind: FunctionFaultKind::InterfaceViolation | FunctionFaultKind::Engine,
                 reason,
             }) => Err(invalid(&reason)),
             // No fuel was used, so the memory fault came from instantiation.
-            Err(FunctionFault { kind: FunctionFaultKind::Memory, reason }) if fuel == 0 => {
+            Err(FunctionFault { kind: FunctionFaultKind::OutOfMemory, reason }) if fuel == 0 => {
                 Err(invalid(&reason))
             }
             _ => Ok(function),
@@ -124,7 +127,7 @@ impl WasmFunction {
         if result.is_err() {
             self.drop_instance();
         }
-        CallOutcome { result, fuel, new_memory_bytes }
+        CallOutcome { result, fuel_used: fuel, new_instance_memory_bytes: new_memory_bytes }
     }
 }
 

@@ -36,7 +36,7 @@ fn input(body: InputBody<'_>, value: &str) -> Result<FunctionInput, FunctionFaul
         attempts: 7,
         tag,
         keys,
-        group: None,
+        message_group: None,
         properties,
         body,
     };
@@ -60,8 +60,8 @@ fn the_input_keeps_its_layout() {
     let long = input(InputBody::with_limit(b"hi!", 2), "v").unwrap();
     assert!(long.bytes()[4] == 1 && long.bytes()[28] == 3 && long.bytes().ends_with(b"v\0\0\0\0"));
     assert_eq!(
-        input(InputBody::Unread, &"v".repeat(1 << 20)).unwrap_err(),
-        FunctionFaultKind::Message
+        input(InputBody::NotRequested, &"v".repeat(1 << 20)).unwrap_err(),
+        FunctionFaultKind::UnusableMessage
     );
 }
 
@@ -80,31 +80,34 @@ fn invalid_modules_are_rejected_with_the_reason() {
         (good.replace("i32.const 0", "i32.const -1"), "do not fit"),
         (good.replace(") 1)", ") 5)"), "327680 bytes of memory; at most 262144"),
     ] {
-        let error =
-            WasmFunction::new_checked(&wat::parse_str(&module).unwrap(), limits()).unwrap_err();
+        let error = WasmFunction::new_with_trial_call(&wat::parse_str(&module).unwrap(), limits())
+            .unwrap_err();
         assert!(error.to_string().contains(words), "{module}: {error}");
     }
-    let error = WasmFunction::new_checked(good.as_bytes(), limits()).unwrap_err();
+    let error = WasmFunction::new_with_trial_call(good.as_bytes(), limits()).unwrap_err();
     assert!(error.to_string().contains("binary format"));
 }
 
 #[test]
 fn every_failure_is_a_fault_and_drops_the_instance() {
-    let input = input(InputBody::Unread, "v").unwrap();
+    let input = input(InputBody::NotRequested, "v").unwrap();
     for (filter, kind) in [
         ("unreachable", FunctionFaultKind::Trap),
         ("(i32.load (i32.const 65535))", FunctionFaultKind::Trap),
         ("(call $filter (i32.const 0) (i32.const 0))", FunctionFaultKind::Trap),
-        ("(loop br 0) i32.const 0", FunctionFaultKind::Fuel),
-        ("(return_call $filter (i32.const 0) (i32.const 0))", FunctionFaultKind::Fuel),
-        ("(loop (drop (memory.grow (i32.const 1))) br 0) i32.const 0", FunctionFaultKind::Memory),
-        ("i32.const -1", FunctionFaultKind::Interface),
+        ("(loop br 0) i32.const 0", FunctionFaultKind::OutOfFuel),
+        ("(return_call $filter (i32.const 0) (i32.const 0))", FunctionFaultKind::OutOfFuel),
+        (
+            "(loop (drop (memory.grow (i32.const 1))) br 0) i32.const 0",
+            FunctionFaultKind::OutOfMemory,
+        ),
+        ("i32.const -1", FunctionFaultKind::InterfaceViolation),
     ] {
         let mut function = function("", filter);
         let first = function.call(&input);
         assert_eq!(first, function.call(&input), "{filter}");
         assert_eq!(first.result.unwrap_err().kind, kind, "{filter}");
-        assert!(first.fuel <= limits().fuel_for(&input) && !function.has_instance());
+        assert!(first.fuel_used <= limits().fuel_for(&input) && !function.has_instance());
     }
 }
 
@@ -112,7 +115,7 @@ fn every_failure_is_a_fault_and_drops_the_instance() {
 fn an_instance_lasts_until_a_fault() {
     let count = "global.get 0 (global.set 0 (i32.add (global.get 0) (i32.const 1)))";
     let mut function = function("(global (mut i32) (i32.const 0))", count);
-    let input = input(InputBody::Unread, "v").unwrap();
+    let input = input(InputBody::NotRequested, "v").unwrap();
     let results = [(); 5].map(|()| function.call(&input).result.ok());
     assert_eq!(results, [Some(Some(false)), Some(Some(true)), Some(None), None, Some(Some(false))]);
 }
@@ -131,7 +134,7 @@ fn mutated_modules_never_panic_the_engine() {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             mutated[(state >> 32) as usize % module.len()] = (state >> 24) as u8;
         }
-        match WasmFunction::new_checked(&mutated, limits()) {
+        match WasmFunction::new_with_trial_call(&mutated, limits()) {
             Ok(_) => accepted += 1,
             Err(error) => assert!(!error.to_string().contains("panicked"), "{mutated:?}"),
         }

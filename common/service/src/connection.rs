@@ -20,7 +20,7 @@ pub struct PeerConnection {
     stream: MaybeTlsStream,
     input: BytesMut,
     frame_bytes_max: u32,
-    correlation: u64,
+    last_correlation: u64,
     server: ServerHello,
 }
 
@@ -47,7 +47,7 @@ impl PeerConnection {
         let server = ServerHello::default();
         let mut out = Vec::new();
         let mut connection =
-            PeerConnection { stream, input, frame_bytes_max, correlation: 0, server };
+            PeerConnection { stream, input, frame_bytes_max, last_correlation: 0, server };
         let mut handshake = Handshake::begin(hello, credentials, &mut out);
         while !handshake.is_done() {
             let step = async {
@@ -57,7 +57,7 @@ impl PeerConnection {
                         .consume_frame(|frame| handshake.handle_response(frame, &mut out).cloned());
                     match taken? {
                         Some(server) => return server.map_err(io::Error::other),
-                        None => connection.read().await?,
+                        None => connection.fill_read_buffer().await?,
                     }
                 }
             };
@@ -73,8 +73,8 @@ impl PeerConnection {
 
     /// Returns the correlation for one more request.
     pub fn next_correlation(&mut self) -> u64 {
-        self.correlation += 1;
-        self.correlation
+        self.last_correlation += 1;
+        self.last_correlation
     }
 
     /// Sends the request that `encode` appends with the given correlation, and returns the table of
@@ -88,14 +88,14 @@ impl PeerConnection {
             match self.take_response()? {
                 Some(response) if response.correlation == correlation => return response.table,
                 Some(_) => {}
-                None => self.read().await?,
+                None => self.fill_read_buffer().await?,
             }
         }
     }
 
     /// Sends a frame and returns the next complete frame. If this is cancelled, the connection must
     /// be dropped.
-    pub async fn exchange(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
+    pub async fn exchange_raw_frame(&mut self, request: &[u8]) -> io::Result<Vec<u8>> {
         self.write(request).await?;
         loop {
             match frame::parse(&self.input, self.frame_bytes_max).map_err(io::Error::other)? {
@@ -104,7 +104,7 @@ impl PeerConnection {
                     self.input.advance(response.len());
                     return Ok(response);
                 }
-                None => self.read().await?,
+                None => self.fill_read_buffer().await?,
             }
         }
     }
@@ -116,7 +116,7 @@ impl PeerConnection {
     }
 
     /// Waits for more bytes. Nothing is lost if this is cancelled.
-    pub async fn read(&mut self) -> io::Result<()> {
+    pub async fn fill_read_buffer(&mut self) -> io::Result<()> {
         self.input.reserve(READ_BYTES);
         match self.stream.read_buf(&mut self.input).await? {
             0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection")),

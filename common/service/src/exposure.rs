@@ -18,7 +18,11 @@ pub fn needs_protection(listen: IpAddr, insecure: bool) -> bool {
 
 /// Rejects listening beyond loopback unless TLS and access control are both on, or `insecure` is
 /// set. The error says what is missing.
-pub fn check(listen: IpAddr, insecure: bool, protection: PortProtection) -> Result<(), String> {
+pub fn check_listen_address(
+    listen: IpAddr,
+    insecure: bool,
+    protection: PortProtection,
+) -> Result<(), String> {
     let risk = match protection {
         _ if !needs_protection(listen, insecure) => return Ok(()),
         PortProtection { tls: true, access_control: true } => return Ok(()),
@@ -60,7 +64,7 @@ pub fn metrics_warning(
 }
 
 /// Whether a `Host` header names this server, and not a site that DNS rebinding has pointed here.
-pub fn is_own_host(host: &str, allowed: &[String]) -> bool {
+pub fn is_allowed_host_header(host: &str, allowed: &[String]) -> bool {
     // A port follows the last colon, unless that is part of an IPv6 address.
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -81,10 +85,10 @@ mod tests {
     fn foreign_host_headers_are_rejected() {
         let allowed = ["mq.example.com".to_owned()];
         for host in ["localhost:8082", "127.0.0.1:8082", "[::1]:8082", "[::1]", "mq.example.com"] {
-            assert!(is_own_host(host, &allowed), "{host}");
+            assert!(is_allowed_host_header(host, &allowed), "{host}");
         }
         for host in ["evil.example.com", "evil.example.com:8082", "", "localhost.example.com:80"] {
-            assert!(!is_own_host(host, &allowed), "{host}");
+            assert!(!is_allowed_host_header(host, &allowed), "{host}");
         }
     }
 
@@ -95,10 +99,10 @@ mod tests {
         for (tls, access_control) in [(false, false), (false, true), (true, false), (true, true)] {
             let protection = PortProtection { tls, access_control };
             assert!(
-                check(loopback, false, protection).is_ok()
-                    && check(everywhere, true, protection).is_ok()
+                check_listen_address(loopback, false, protection).is_ok()
+                    && check_listen_address(everywhere, true, protection).is_ok()
             );
-            match check(everywhere, false, protection) {
+            match check_listen_address(everywhere, false, protection) {
                 Ok(()) => assert!(tls && access_control),
                 Err(reason) => {
                     assert!(!(tls && access_control) && reason.contains("--insecure"), "{reason}")

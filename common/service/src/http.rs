@@ -32,7 +32,7 @@ pub async fn serve(
 ) {
     let scraped = Arc::clone(&report);
     let metrics = async move |headers: HeaderMap| {
-        if let Some(rejection) = token.and_then(|token| token.rejection(&headers)) {
+        if let Some(rejection) = token.and_then(|token| token.unauthorized_response(&headers)) {
             return rejection;
         }
         match scraped.metrics() {

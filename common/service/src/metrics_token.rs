@@ -49,7 +49,7 @@ impl MetricsToken {
     }
 
     /// Returns the response to a request that does not have the token.
-    pub(crate) fn rejection(&self, request: &HeaderMap) -> Option<Response> {
+    pub(crate) fn unauthorized_response(&self, request: &HeaderMap) -> Option<Response> {
         let challenge = match bearer_token(request) {
             Some(sent) if self.matches(sent) => return None,
             Some(_) => r#"Bearer realm="ringmq", error="invalid_token""#,
@@ -108,7 +108,7 @@ mod tests {
         let token = read(b"abc").unwrap().unwrap();
         let is_accepted = |value: &str| {
             let headers = HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())]);
-            token.rejection(&headers).is_none()
+            token.unauthorized_response(&headers).is_none()
         };
         assert!(is_accepted("Bearer abc") && is_accepted("bearer  abc"));
         for wrong in ["", "abc", "Bearer ", "Bearer ab", "Bearer abcd", "Bearer ABC", "Basic abc"] {

@@ -5,9 +5,9 @@
 //! - SIGTERM and SIGINT stop the server gracefully, even while it is still starting.
 //!
 //! The broker has its own startup code, because it restarts in other roles and has no tokio on its
-//! main thread. It shares the [flags](action_flags).
+//! main thread. It shares the [flags](print_and_check_config_flags).
 
-use crate::settings::{ServerSettings, SettingLayers, arguments};
+use crate::settings::{ServerSettings, SettingLayers, setting_flags};
 use crate::{SystemdNotifier, start_logging};
 use anyhow::Context as _;
 use clap::{Arg, ArgAction, ArgMatches, Command};
@@ -82,13 +82,13 @@ pub fn command<S: ServerProgram>() -> Command {
                 .value_parser(clap::value_parser!(PathBuf))
                 .help("TOML file with settings"),
         )
-        .args(action_flags())
-        .args(arguments::<S::Config>())
+        .args(print_and_check_config_flags())
+        .args(setting_flags::<S::Config>())
 }
 
 /// Returns the flags `--print-config` and `--check-config`, with which a server exits instead of
 /// starting.
-pub fn action_flags() -> [Arg; 2] {
+pub fn print_and_check_config_flags() -> [Arg; 2] {
     [
         (PRINT_CONFIG, "Print every setting with its value and its source, then exit"),
         (CHECK_CONFIG, "Validate the settings and the certificate and key files, then exit"),
@@ -97,7 +97,7 @@ pub fn action_flags() -> [Arg; 2] {
 }
 
 /// Prints the result of a `--check-config` that found no error.
-pub fn report_valid(program: &str, warnings: &[String]) {
+pub fn print_config_is_valid(program: &str, warnings: &[String]) {
     for warning in warnings {
         crate::eprintln!("{program}: {warning}");
     }
@@ -114,7 +114,7 @@ fn run<S: ServerProgram>(matches: &ArgMatches) -> anyhow::Result<()> {
     start_logging(S::LOG_FILTER);
     if matches.get_flag(CHECK_CONFIG) {
         S::check_files(&config)?;
-        report_valid(S::NAME, &layers.warnings());
+        print_config_is_valid(S::NAME, &layers.warnings());
         return Ok(());
     }
     for warning in layers.warnings() {

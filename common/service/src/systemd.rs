@@ -10,7 +10,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 #[derive(Debug)]
 pub struct SystemdNotifier {
     /// Without a heartbeat for this long, systemd restarts the server.
-    watchdog: Option<Duration>,
+    watchdog_timeout: Option<Duration>,
     next_heartbeat: Instant,
 }
 
@@ -18,12 +18,15 @@ impl SystemdNotifier {
     /// Notifies systemd that the server is ready, and returns the notifier.
     pub fn notify_ready() -> SystemdNotifier {
         notify(NotifyState::Ready);
-        SystemdNotifier { watchdog: sd_notify::watchdog_enabled(), next_heartbeat: Instant::now() }
+        SystemdNotifier {
+            watchdog_timeout: sd_notify::watchdog_enabled(),
+            next_heartbeat: Instant::now(),
+        }
     }
 
     /// Sends a watchdog heartbeat if one is due and `is_alive` returns true. Must be called often.
     pub fn heartbeat_if_due(&mut self, is_alive: impl FnOnce() -> bool) {
-        let Some(watchdog) = self.watchdog else { return };
+        let Some(watchdog) = self.watchdog_timeout else { return };
         let now = Instant::now();
         if now >= self.next_heartbeat && is_alive() {
             notify(NotifyState::Watchdog);
@@ -35,7 +38,7 @@ impl SystemdNotifier {
     pub fn with_extended_watchdog<T>(&self, work: impl FnOnce() -> T) -> T {
         self.set_watchdog_timeout(RESTART_TIMEOUT);
         let result = work();
-        if let Some(watchdog) = self.watchdog {
+        if let Some(watchdog) = self.watchdog_timeout {
             self.set_watchdog_timeout(watchdog);
         }
         result
@@ -47,7 +50,7 @@ impl SystemdNotifier {
     }
 
     fn set_watchdog_timeout(&self, timeout: Duration) {
-        if self.watchdog.is_some() {
+        if self.watchdog_timeout.is_some() {
             notify(NotifyState::WatchdogUsec(
                 u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX),
             ));

@@ -78,12 +78,12 @@ struct LoadedTlsConfig {
     http: Arc<ServerConfig>,
     connector: TlsConnector,
     /// Expiry of the certificate, in seconds since 1970.
-    expiry: i64,
-    stamps: FileStamps,
+    expiry_unix_s: i64,
+    file_stamps: FileChangeStamps,
 }
 
 /// Detects changed files: inode, length and modification time of each.
-type FileStamps = Vec<Option<(u64, u64, i64, i64)>>;
+type FileChangeStamps = Vec<Option<(u64, u64, i64, i64)>>;
 
 fn setting_error(key: &'static str, reason: impl ToString) -> ConfigError {
     ConfigError::Rejected { key, reason: reason.to_string() }
@@ -163,13 +163,13 @@ impl ServerTls {
     }
 
     /// When the certificate expires, in seconds since 1970.
-    pub fn expiry(&self) -> i64 {
-        self.loaded().expiry
+    pub fn certificate_expiry_unix_s(&self) -> i64 {
+        self.loaded().expiry_unix_s
     }
 
     /// Reloads the files whenever they have changed. Runs as long as it is polled.
     pub async fn watch_files(&self) {
-        let mut seen = self.loaded().stamps;
+        let mut seen = self.loaded().file_stamps;
         let mut tried = seen.clone();
         loop {
             tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
@@ -185,7 +185,7 @@ impl ServerTls {
     fn reload(&self) {
         match self.paths.load(false) {
             Ok(loaded) => {
-                tracing::info!(expires = loaded.expiry, "the certificate was read again");
+                tracing::info!(expires = loaded.expiry_unix_s, "the certificate was read again");
                 *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = loaded;
             }
             Err(error) => {
@@ -199,7 +199,7 @@ impl ServerTls {
 }
 
 impl TlsPaths {
-    fn stamps(&self) -> FileStamps {
+    fn stamps(&self) -> FileChangeStamps {
         let stamp = |path: &PathBuf| {
             let metadata = std::fs::metadata(path).ok()?;
             Some((metadata.ino(), metadata.len(), metadata.mtime(), metadata.mtime_nsec()))
@@ -225,7 +225,7 @@ impl TlsPaths {
             checked => checked?,
         }
         if self.audience == TlsAudience::RingMq {
-            check_purpose(&self.cert, &own)?;
+            check_usable_as_server_cert(&self.cert, &own)?;
         }
         warn_if_world_readable(&self.key);
         let clients = match &self.client_ca {
@@ -259,7 +259,7 @@ impl TlsPaths {
         let http = server_config(&identity, VERSIONS, None)?;
         let connector = TlsConnector::new(trusted_cas, Some(identity));
         let connector = connector.map_err(|error| setting_error("tls_cert", error))?;
-        Ok(LoadedTlsConfig { server, http, connector, expiry, stamps })
+        Ok(LoadedTlsConfig { server, http, connector, expiry_unix_s: expiry, file_stamps: stamps })
     }
 }
 
@@ -284,7 +284,10 @@ fn server_config(
 }
 
 /// Rejects a certificate that no client would accept from a server.
-fn check_purpose(path: &Path, certificate: &X509Certificate<'_>) -> Result<(), ConfigError> {
+fn check_usable_as_server_cert(
+    path: &Path,
+    certificate: &X509Certificate<'_>,
+) -> Result<(), ConfigError> {
     let problem = if certificate.is_ca() {
         IS_A_CA
     } else if matches!(certificate.subject_alternative_name(), Ok(None)) {
@@ -385,7 +388,11 @@ impl PeerDialer {
 
     /// Performs the TLS handshake, if TLS is on. The peer's certificate must be for the host of
     /// `address` (host:port). Errors that need an operator say how to fix them.
-    pub async fn secure(&self, address: &str, socket: TcpStream) -> io::Result<MaybeTlsStream> {
+    pub async fn tls_handshake_if_enabled(
+        &self,
+        address: &str,
+        socket: TcpStream,
+    ) -> io::Result<MaybeTlsStream> {
         let Some(connector) = self.connector() else {
             return Ok(MaybeTlsStream::new(socket, None));
         };
@@ -426,7 +433,7 @@ mod tests {
     fn unusable_files_are_rejected_with_the_reason() {
         let directory = tempfile::tempdir().unwrap();
         let good = write_self_signed(directory.path(), |_| {});
-        assert!(ServerTls::load(good.clone()).unwrap().unwrap().expiry() > 0);
+        assert!(ServerTls::load(good.clone()).unwrap().unwrap().certificate_expiry_unix_s() > 0);
         assert!(ServerTls::load(TlsFiles::default()).unwrap().is_none());
         let load_error = |files: TlsFiles| ServerTls::load(files).unwrap_err().to_string();
         let alone = load_error(TlsFiles { key: None, ..good.clone() });

@@ -33,9 +33,9 @@ const PROBE: &str = "\u{fffc}";
 #[non_exhaustive]
 pub enum TextDecodeError {
     /// This line, counted from 1, has bytes of an unknown encoding.
-    Encoding(usize),
+    UnknownEncodingInLine(usize),
     /// This line has a NUL character.
-    Nul(usize),
+    NulInLine(usize),
     /// The file has the BOM of UTF-32.
     Utf32,
 }
@@ -43,12 +43,12 @@ pub enum TextDecodeError {
 impl fmt::Display for TextDecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            TextDecodeError::Encoding(line) => write!(
+            TextDecodeError::UnknownEncodingInLine(line) => write!(
                 f,
                 "line {line} is not valid UTF-8 or UTF-16: save the file as UTF-8, or convert it, \
                  as in `iconv -f GBK -t UTF-8`"
             ),
-            TextDecodeError::Nul(line) => write!(
+            TextDecodeError::NulInLine(line) => write!(
                 f,
                 "line {line} has a NUL byte, so the file is binary, or UTF-16 without a byte order \
                  mark: save it as UTF-8"
@@ -72,7 +72,7 @@ pub struct DecodedText {
     /// The text, with U+FFFD for bytes that cannot be decoded.
     text: String,
     /// The positions of the undecodable bytes in `text`, ascending.
-    undecodable: Vec<usize>,
+    undecodable_positions: Vec<usize>,
 }
 
 impl DecodedText {
@@ -84,13 +84,15 @@ impl DecodedText {
     /// Decodes the bytes of a file.
     pub fn decode(bytes: &[u8]) -> Result<DecodedText, TextDecodeError> {
         let DecodedChars { characters, .. } = decode(bytes)?;
-        let mut decoded =
-            DecodedText { text: String::with_capacity(bytes.len()), undecodable: Vec::new() };
+        let mut decoded = DecodedText {
+            text: String::with_capacity(bytes.len()),
+            undecodable_positions: Vec::new(),
+        };
         let mut previous = None;
         for character in characters {
             match character {
                 Some('\0') => {
-                    return Err(TextDecodeError::Nul(decoded.line_at(decoded.text.len())));
+                    return Err(TextDecodeError::NulInLine(decoded.line_at(decoded.text.len())));
                 }
                 // Concatenated files may each start with a BOM.
                 Some(BOM) if decoded.text.is_empty() || decoded.text.ends_with('\n') => {}
@@ -98,7 +100,7 @@ impl DecodedText {
                 Some('\r') => decoded.text.push('\n'),
                 Some(other) => decoded.text.push(other),
                 None => {
-                    decoded.undecodable.push(decoded.text.len());
+                    decoded.undecodable_positions.push(decoded.text.len());
                     decoded.text.push(char::REPLACEMENT_CHARACTER);
                 }
             }
@@ -109,8 +111,8 @@ impl DecodedText {
 
     /// Returns the text, if all of it could be decoded.
     pub fn strict(self) -> Result<String, TextDecodeError> {
-        match self.undecodable.first() {
-            Some(at) => Err(TextDecodeError::Encoding(self.line_at(*at))),
+        match self.undecodable_positions.first() {
+            Some(at) => Err(TextDecodeError::UnknownEncodingInLine(self.line_at(*at))),
             None => Ok(self.text),
         }
     }
@@ -121,20 +123,23 @@ impl DecodedText {
         self,
         parse: impl Fn(&str) -> T,
     ) -> Result<String, TextDecodeError> {
-        if self.undecodable.is_empty() {
+        if self.undecodable_positions.is_empty() {
             return Ok(self.text);
         }
         let parsed = parse(&self.text);
         // True up to the first position that matters, and false from there on.
         let is_harmless_up_to = |last: &usize| {
             let mut probed = self.text.clone();
-            for at in self.undecodable.iter().take_while(|at| *at <= last) {
+            for at in self.undecodable_positions.iter().take_while(|at| *at <= last) {
                 probed.replace_range(*at..at + PROBE.len(), PROBE);
             }
             parse(&probed) == parsed
         };
-        match self.undecodable.get(self.undecodable.partition_point(is_harmless_up_to)) {
-            Some(at) => Err(TextDecodeError::Encoding(self.line_at(*at))),
+        match self
+            .undecodable_positions
+            .get(self.undecodable_positions.partition_point(is_harmless_up_to))
+        {
+            Some(at) => Err(TextDecodeError::UnknownEncodingInLine(self.line_at(*at))),
             None => Ok(self.text),
         }
     }

@@ -20,7 +20,11 @@ pub fn decode_exact(bytes: &[u8]) -> Result<String, TextDecodeError> {
     for character in characters {
         match character {
             Some(character) => secret.push(character),
-            None => return Err(TextDecodeError::Encoding(1 + secret.matches('\n').count())),
+            None => {
+                return Err(TextDecodeError::UnknownEncodingInLine(
+                    1 + secret.matches('\n').count(),
+                ));
+            }
         }
     }
     Ok(secret)

@@ -62,16 +62,16 @@ fn another_encoding_is_rejected_only_where_it_changes_a_value() {
     assert_eq!(read(b"# \xe4\r\na=1 # \xe4\r\n").unwrap(), "# \u{fffd}\na=1 # \u{fffd}\n");
     assert_eq!(
         read(b"# \xe4\r\na=1 # \xe4\r\nb=\xe4\nc=\xe4 # \xe4"),
-        Err(TextDecodeError::Encoding(3))
+        Err(TextDecodeError::UnknownEncodingInLine(3))
     );
 }
 
 #[test]
 fn invalid_text_is_rejected_with_its_line_number() {
-    assert_eq!(strict(b"a\0=\0"), Err(TextDecodeError::Nul(1)));
-    assert_eq!(strict(b"a\rb\r\n\xff"), Err(TextDecodeError::Encoding(3)));
+    assert_eq!(strict(b"a\0=\0"), Err(TextDecodeError::NulInLine(1)));
+    assert_eq!(strict(b"a\rb\r\n\xff"), Err(TextDecodeError::UnknownEncodingInLine(3)));
     assert_eq!(strict(b"\xff\xfe\0\0a\0\0\0"), Err(TextDecodeError::Utf32));
-    assert_eq!(strict(b"\xff\xfea\0\n\0b"), Err(TextDecodeError::Encoding(2)));
+    assert_eq!(strict(b"\xff\xfea\0\n\0b"), Err(TextDecodeError::UnknownEncodingInLine(2)));
     assert_eq!(strict("\u{feff}a\n\u{feff}b".as_bytes()).unwrap(), "a\nb");
 }
 

@@ -17,7 +17,7 @@ impl BlockingStream {
         let session = match session {
             Some(mut session) => {
                 while session.is_handshaking() {
-                    session.send(&mut socket)?;
+                    session.try_flush(&mut socket)?;
                     let mut no_output: &mut [u8] = &mut [];
                     let received = session.receive(&mut |into| socket.read(into), &mut no_output);
                     if received?.is_none() {
@@ -50,13 +50,13 @@ impl Read for BlockingStream {
 impl Write for BlockingStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(session) = &mut self.session else { return self.socket.write(bytes) };
-        session.send(&mut self.socket)?;
+        session.try_flush(&mut self.socket)?;
         session.encrypt(&[IoSlice::new(bytes)])
     }
 
     fn flush(&mut self) -> io::Result<()> {
         match &mut self.session {
-            Some(session) => session.send(&mut self.socket).map(drop),
+            Some(session) => session.try_flush(&mut self.socket).map(drop),
             None => self.socket.flush(),
         }
     }

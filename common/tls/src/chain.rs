@@ -10,27 +10,27 @@ use webpki::{EndEntityCert, anchor_from_trusted_cert};
 /// Why the certificate of the key cannot come first.
 pub(crate) enum ChainOrderError {
     /// The key's certificate issued another certificate of the file.
-    IsIssuer,
+    KeyCertificateIsIssuer,
     /// Some of the other certificates are not in its issuer chain.
-    Unrelated,
+    UnrelatedCertificates,
 }
 
-/// Returns the chain of the certificate at `own`, which must use all certificates.
+/// Returns the chain of the certificate at `key_certificate_index`, which must use all certificates.
 pub(crate) fn order_chain(
     mut rest: Vec<CertificateDer<'static>>,
-    own: usize,
+    key_certificate_index: usize,
 ) -> Result<Vec<CertificateDer<'static>>, ChainOrderError> {
-    if own == 0 {
+    if key_certificate_index == 0 {
         return Ok(rest);
     }
-    let mut last = rest.remove(own);
+    let mut last = rest.remove(key_certificate_index);
     if rest.iter().any(|other| is_issuer_of(&last, other)) {
-        return Err(ChainOrderError::IsIssuer);
+        return Err(ChainOrderError::KeyCertificateIsIssuer);
     }
     let mut chain = Vec::new();
     while !rest.is_empty() {
         let issuer = rest.iter().position(|other| is_issuer_of(other, &last));
-        let issuer = rest.remove(issuer.ok_or(ChainOrderError::Unrelated)?);
+        let issuer = rest.remove(issuer.ok_or(ChainOrderError::UnrelatedCertificates)?);
         chain.push(std::mem::replace(&mut last, issuer));
     }
     chain.push(last);

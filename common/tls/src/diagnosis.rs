@@ -68,7 +68,7 @@ fn explain_certificate_error(bad: &Bad) -> String {
                 .to_owned()
         }
         Bad::NotValidForNameContext { expected, presented } => {
-            let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
+            let names: Vec<&str> = presented.iter().map(|name| host_from_san_debug_text(name)).collect();
             format!(
                 "the server's certificate is not for {}, but for {}: use one of these names, or a certificate that has \
                  this one",
@@ -95,7 +95,7 @@ fn explain_certificate_error(bad: &Bad) -> String {
 }
 
 /// Takes the name out of `DnsName("a")` and `IpAddress(1.2.3.4)`.
-fn bare_name(presented: &str) -> &str {
+fn host_from_san_debug_text(presented: &str) -> &str {
     let inner = presented.split_once('(').map_or(presented, |(_, name)| name);
     inner.trim_end_matches(')').trim_matches('"')
 }

@@ -66,14 +66,14 @@ impl TlsIdentity {
         };
         let number = own + 1;
         let certificates = chain::order_chain(all, own).map_err(|reason| match reason {
-            ChainOrderError::IsIssuer => {
+            ChainOrderError::KeyCertificateIsIssuer => {
                 let text = format!(
                     "it is the key of a CA, certificate {number} in {shown}: specify the key of \
                      the certificate that this CA issued"
                 );
                 TlsFileError::new(key, text)
             }
-            ChainOrderError::Unrelated => {
+            ChainOrderError::UnrelatedCertificates => {
                 let text = format!(
                     "the key belongs to certificate {number}, and the others are not its chain: \
                      put it first, followed by its issuers"

@@ -32,7 +32,7 @@ thread_local! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TlsPhase {
     /// A server session that has received nothing yet.
-    New,
+    Undecided,
     Tls,
     /// The client began without TLS.
     Plain,
@@ -45,11 +45,11 @@ pub struct TlsSession {
     inner: Connection,
     phase: TlsPhase,
     /// Received bytes that wait for space in the caller's buffer.
-    unprocessed: BytesMut,
+    pending_ciphertext: BytesMut,
     /// Unsent bytes for a client without TLS.
     unsent_plaintext: Vec<u8>,
     /// Number of bytes that were encrypted since everything was sent.
-    encrypted: usize,
+    unsent_encrypted_bytes: usize,
     peer_has_closed: bool,
 }
 
@@ -61,7 +61,7 @@ impl TlsSession {
 
     /// Begins a session on a connection that a server accepted.
     pub fn accept(config: Arc<ServerConfig>) -> Result<TlsSession, rustls::Error> {
-        Ok(TlsSession::with_phase(ServerConnection::new(config)?.into(), TlsPhase::New))
+        Ok(TlsSession::with_phase(ServerConnection::new(config)?.into(), TlsPhase::Undecided))
     }
 
     fn with_phase(mut inner: Connection, phase: TlsPhase) -> TlsSession {
@@ -71,16 +71,16 @@ impl TlsSession {
         TlsSession {
             inner,
             phase,
-            unprocessed: rest,
+            pending_ciphertext: rest,
             unsent_plaintext: plain,
-            encrypted: 0,
+            unsent_encrypted_bytes: 0,
             peer_has_closed: false,
         }
     }
 
     /// Whether the handshake is still in progress.
     pub fn is_handshaking(&self) -> bool {
-        matches!(self.phase, TlsPhase::New | TlsPhase::Tls) && self.inner.is_handshaking()
+        matches!(self.phase, TlsPhase::Undecided | TlsPhase::Tls) && self.inner.is_handshaking()
     }
 
     /// Whether the client started without TLS on a TLS-only port.
@@ -96,7 +96,7 @@ impl TlsSession {
     /// Reads like a non-blocking socket, as `receive` must too: 0 means end of stream, and
     /// `WouldBlock` that there is no plaintext yet. Calls `receive` at most once, so that a peer
     /// cannot keep a server busy with bytes that yield no plaintext. There may be something to
-    /// [send](TlsSession::send) after each call, even a failed one.
+    /// [flush](TlsSession::try_flush) after each call, even a failed one.
     pub fn read(
         &mut self,
         mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
@@ -136,32 +136,36 @@ impl TlsSession {
 
     /// Decrypts these bytes, after the buffered ones. Stops when `into` is full.
     fn decrypt(&mut self, mut received: &[u8], into: &mut impl BufMut) -> io::Result<usize> {
-        if self.unprocessed.is_empty() {
-            let count = self.process(&mut received, into)?;
-            self.unprocessed.extend_from_slice(received);
+        if self.pending_ciphertext.is_empty() {
+            let count = self.decrypt_what_fits(&mut received, into)?;
+            self.pending_ciphertext.extend_from_slice(received);
             return Ok(count);
         }
-        let mut all = std::mem::take(&mut self.unprocessed);
+        let mut all = std::mem::take(&mut self.pending_ciphertext);
         all.extend_from_slice(received);
         let mut left = &all[..];
-        let count = self.process(&mut left, into)?;
+        let count = self.decrypt_what_fits(&mut left, into)?;
         // Advance in place: otherwise each short read would copy the remainder again.
         if !left.is_empty() {
             let taken = all.len() - left.len();
             all.advance(taken);
-            self.unprocessed = all;
+            self.pending_ciphertext = all;
         }
         Ok(count)
     }
 
     /// Decrypts `received`, and leaves in it what has to wait for space in `into`.
-    fn process(&mut self, received: &mut &[u8], into: &mut impl BufMut) -> io::Result<usize> {
-        if let (TlsPhase::New, Some(first)) = (self.phase, received.first()) {
+    fn decrypt_what_fits(
+        &mut self,
+        received: &mut &[u8],
+        into: &mut impl BufMut,
+    ) -> io::Result<usize> {
+        if let (TlsPhase::Undecided, Some(first)) = (self.phase, received.first()) {
             self.phase =
                 if *first == HANDSHAKE_RECORD_TYPE { TlsPhase::Tls } else { TlsPhase::Plain };
         }
         match self.phase {
-            TlsPhase::New | TlsPhase::Tls => {}
+            TlsPhase::Undecided | TlsPhase::Tls => {}
             TlsPhase::Plain => {
                 let (now, later) = received.split_at(received.len().min(into.remaining_mut()));
                 into.put_slice(now);
@@ -212,7 +216,7 @@ impl TlsSession {
     /// Encrypts as many bytes as fit into the send buffer, and returns their number.
     pub fn encrypt(&mut self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
         match self.phase {
-            TlsPhase::New | TlsPhase::Tls => {}
+            TlsPhase::Undecided | TlsPhase::Tls => {}
             TlsPhase::Plain => return self.unsent_plaintext.write_vectored(bytes),
             TlsPhase::Failed => return Err(ErrorKind::BrokenPipe.into()),
         }
@@ -220,12 +224,12 @@ impl TlsSession {
             [one] => self.inner.writer().write(one)?,
             all => self.inner.writer().write_vectored(all)?,
         };
-        self.encrypted += taken;
+        self.unsent_encrypted_bytes += taken;
         Ok(taken)
     }
 
     /// Writes buffered output until the socket would block. Returns whether everything was written.
-    pub fn send(&mut self, socket: &mut impl Write) -> io::Result<bool> {
+    pub fn try_flush(&mut self, socket: &mut impl Write) -> io::Result<bool> {
         loop {
             let sent = match self.phase {
                 TlsPhase::Plain if self.unsent_plaintext.is_empty() => return Ok(true),
@@ -233,7 +237,7 @@ impl TlsSession {
                     .write(&self.unsent_plaintext)
                     .inspect(|sent| drop(self.unsent_plaintext.drain(..*sent))),
                 _ if !self.inner.wants_write() => {
-                    self.encrypted = 0;
+                    self.unsent_encrypted_bytes = 0;
                     return Ok(true);
                 }
                 _ => self.inner.write_tls(socket),
@@ -248,18 +252,18 @@ impl TlsSession {
         }
     }
 
-    /// Returns an estimate of the bytes that wait for [`TlsSession::send`]; 0: none.
+    /// Returns an estimate of the bytes that wait for [`TlsSession::try_flush`]; 0: none.
     pub fn unsent_bytes(&self) -> usize {
         match self.phase {
             TlsPhase::Plain => self.unsent_plaintext.len(),
-            _ if self.inner.wants_write() => self.encrypted.max(1),
+            _ if self.inner.wants_write() => self.unsent_encrypted_bytes.max(1),
             _ => 0,
         }
     }
 
-    /// Queues `close_notify`. [`TlsSession::send`] sends it.
-    pub fn close(&mut self) {
-        if matches!(self.phase, TlsPhase::New | TlsPhase::Tls) {
+    /// Queues `close_notify`. [`TlsSession::try_flush`] sends it.
+    pub fn queue_close_notify(&mut self) {
+        if matches!(self.phase, TlsPhase::Undecided | TlsPhase::Tls) {
             self.inner.send_close_notify();
         }
     }
@@ -290,7 +294,7 @@ mod tests {
     fn transfer(from: &mut TlsSession, to: &mut TlsSession, chunk_bytes: usize) -> Vec<u8> {
         let mut wire = Vec::new();
         let mut plain = Vec::new();
-        assert!(from.send(&mut wire).unwrap());
+        assert!(from.try_flush(&mut wire).unwrap());
         let mut parts = wire.chunks(chunk_bytes);
         loop {
             let receive = |into: &mut [u8]| {
@@ -335,7 +339,7 @@ mod tests {
                 assert_eq!(server.unsent_bytes(), 0);
             }
             assert!(got == sent, "step {step}");
-            server.close();
+            server.queue_close_notify();
             transfer(&mut server, &mut client, step);
             assert!(client.peer_has_closed);
         }
@@ -355,7 +359,9 @@ mod tests {
         assert!(server.is_plaintext() && plain == b"RMQ1more");
         server.encrypt(&[IoSlice::new(b"no")]).unwrap();
         let mut wire = Vec::new();
-        assert!(server.unsent_bytes() == 2 && server.send(&mut wire).unwrap() && wire == b"no");
+        assert!(
+            server.unsent_bytes() == 2 && server.try_flush(&mut wire).unwrap() && wire == b"no"
+        );
     }
 
     #[test]
@@ -368,7 +374,7 @@ mod tests {
         let mut plain = Vec::new();
         assert!(server.read(&mut receive, &mut plain).is_err());
         let mut wire = Vec::new();
-        assert!(server.send(&mut wire).unwrap() && !wire.is_empty());
+        assert!(server.try_flush(&mut wire).unwrap() && !wire.is_empty());
         let left = std::cell::Cell::new(3);
         let ending = |_: &mut [u8]| {
             left.set(left.get() - 1);

@@ -74,7 +74,7 @@ impl MaybeTlsStream {
             return Poll::Ready(Ok(()));
         };
         while session.is_handshaking() {
-            if !session.send(&mut NonBlockingWriter(socket))? {
+            if !session.try_flush(&mut NonBlockingWriter(socket))? {
                 ready!(socket.poll_write_ready(context))?;
                 continue;
             }
@@ -90,7 +90,7 @@ impl MaybeTlsStream {
                 }
                 Err(error) => {
                     // Try to send the TLS alert to the peer.
-                    let _ = session.send(&mut NonBlockingWriter(socket));
+                    let _ = session.try_flush(&mut NonBlockingWriter(socket));
                     return Poll::Ready(Err(error));
                 }
             }
@@ -100,7 +100,7 @@ impl MaybeTlsStream {
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(session) = &mut self.session {
-            while !session.send(&mut NonBlockingWriter(&self.socket))? {
+            while !session.try_flush(&mut NonBlockingWriter(&self.socket))? {
                 ready!(self.socket.poll_write_ready(context))?;
             }
         }
@@ -119,7 +119,7 @@ impl AsyncRead for MaybeTlsStream {
         loop {
             let read = session.read(|into| socket.try_read(into), &mut *buffer);
             // Output that the socket does not accept now is sent with the next write.
-            let _ = session.send(&mut NonBlockingWriter(socket));
+            let _ = session.try_flush(&mut NonBlockingWriter(socket));
             match read {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     ready!(socket.poll_read_ready(context))?;
@@ -151,7 +151,7 @@ impl AsyncWrite for MaybeTlsStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some(session) = &mut self.session {
-            session.close();
+            session.queue_close_notify();
         }
         ready!(self.poll_send(context))?;
         Pin::new(&mut self.socket).poll_shutdown(context)

@@ -9,7 +9,7 @@
 //!   `k`, `M`, `G` and `T` are short for `kB` to `TB`, and `K` for `KiB`. A number without a unit
 //!   is bytes.
 //! - A duration is one or more numbers, each with a unit from `ms` to `d` or its full name. A
-//!   single number without a unit is seconds, see [`duration_ambiguity`].
+//!   single number without a unit is seconds, see [`ambiguous_duration_warning`].
 //! - Upper and lower case only matter between units that differ in nothing else.
 
 mod format;
@@ -90,7 +90,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         let factor = match unit {
             "" if is_first && after.is_empty() => SECOND,
             "" => return Err(format!("\"{text}\" has no unit: use ms, s, m, h or d, as in 72h")),
-            _ => time_unit(unit).ok_or_else(|| {
+            _ => nanos_per_time_unit(unit).ok_or_else(|| {
                 format!("\"{unit}\" is not a unit of time: use ms, s, m, h or d, as in 72h")
             })?,
         };
@@ -108,7 +108,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Returns a warning for an ambiguous duration: one without a unit, or with `M`.
-pub fn duration_ambiguity(text: &str) -> Option<String> {
+pub fn ambiguous_duration_warning(text: &str) -> Option<String> {
     let (number, unit, _) = split_quantity(text.trim())?;
     let digits = number.text;
     match unit {
@@ -168,7 +168,7 @@ fn unit_factor(units: &[(&str, u128)], unit: &str) -> Option<u128> {
     found.map(|(_, factor)| *factor)
 }
 
-fn time_unit(unit: &str) -> Option<u128> {
+fn nanos_per_time_unit(unit: &str) -> Option<u128> {
     let singular = || unit.strip_suffix(['s', 'S']).filter(|singular| singular.len() > 1);
     unit_factor(TIME_UNITS, unit).or_else(|| unit_factor(TIME_UNITS, singular()?))
 }
@@ -230,7 +230,7 @@ mod tests {
 
     #[test]
     fn ambiguous_durations_get_a_warning() {
-        let warning = |text| duration_ambiguity(text).unwrap_or_default();
+        let warning = |text| ambiguous_duration_warning(text).unwrap_or_default();
         assert!(warning("72").contains("72 seconds") && warning("72").contains("72h"));
         assert!(warning("5M").contains("5 minutes"));
         for text in ["0", "72h", "5m", "1d 12h", "off"] {

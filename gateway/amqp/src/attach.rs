@@ -2,9 +2,9 @@
 //! destinations.
 
 use super::AmqpState;
-use super::charges::QuotaCharge;
+use super::charges::StorageQuotaCharge;
 use super::error::{AmqpCondition, AmqpError};
-use super::expiry::SweptQueue;
+use super::expiry::ExpirySweptQueue;
 use super::feeder::{FeederEvent, LinkFeeder};
 use super::link::LinkId;
 use super::messages::{self, MessageOrigin};
@@ -16,7 +16,9 @@ use super::session::IncomingDelivery;
 use super::sources::MessageSource;
 use super::subscriptions::{self, SubscriberGuard};
 use super::temporary::{self, TEMPORARY_TOPIC, TemporaryDestination, TemporaryDestinations};
-use super::terminus::{DestinationKind, LinkTarget, Terminus, explain_topic_name, with_address};
+use super::terminus::{
+    DestinationKind, LinkTarget, Terminus, add_address_mapping_to_error, with_address,
+};
 use super::unsettled::{self, UnsettledMessages};
 use ringmq::{ClientInfo, ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumerBuilder};
 use ringmq_access::{AclResource as Guarded, Action, User, authorization};
@@ -35,9 +37,9 @@ use tokio::task::JoinHandle;
 pub(super) struct ConnectionOwner {
     pub(super) identity: AuthenticatedClient,
     /// The container id, which is the JMS client id.
-    pub(super) container: Arc<str>,
+    pub(super) container_id: Arc<str>,
     /// Its user and address, which stay the same if it opens a connection for each message.
-    pub(super) sender: Arc<str>,
+    pub(super) user_and_address: Arc<str>,
     pub(super) temporaries: Arc<TemporaryDestinations>,
 }
 
@@ -55,7 +57,7 @@ impl ConnectionOwner {
             return Ok(());
         }
         let checked = match amqp.accounts.user(user) {
-            Some(user) => authorization::require(&user, action, resource, *address)
+            Some(user) => authorization::require_permission(&user, action, resource, *address)
                 .map_err(|it| it.to_string()),
             None => Err(format!("user {user} was deleted")),
         };
@@ -103,9 +105,9 @@ pub(super) enum LinkResource {
     Producer(Option<SendDestination>),
     Consumer(Box<ConsumerResources>),
     /// The group of a subscription that the client is about to delete.
-    Unsubscribe(Arc<AmqpState>, String),
+    SubscriptionToDelete(Arc<AmqpState>, String),
     /// The client declares and discharges transactions.
-    Coordinator,
+    TransactionCoordinator,
     /// A temporary destination, which ends with the link.
     Temporary(Arc<TemporaryDestinations>, String),
 }
@@ -118,15 +120,15 @@ pub(super) struct ConsumerResources {
     /// The temporary destination that was created for this link.
     temporary: Option<(Arc<TemporaryDestinations>, String)>,
     /// The group, the topic and the filter, for operators.
-    description: Option<(String, String, Filter)>,
-    _swept: Option<Arc<SweptQueue>>,
+    group_topic_and_filter: Option<(String, String, Filter)>,
+    _swept: Option<Arc<ExpirySweptQueue>>,
 }
 
 impl LinkResource {
     /// Adds the link's subscription to its client's entry in the client list.
-    pub(super) fn describe(&self, info: ClientInfo) -> ClientInfo {
+    pub(super) fn add_subscription_to(&self, info: ClientInfo) -> ClientInfo {
         let LinkResource::Consumer(outlet) = self else { return info };
-        let Some((group, topic, filter)) = &outlet.description else { return info };
+        let Some((group, topic, filter)) = &outlet.group_topic_and_filter else { return info };
         info.subscribe(group, topic, filter)
     }
 
@@ -134,10 +136,10 @@ impl LinkResource {
     /// each request, but a link whose requests they reject would just stay silent.
     pub(super) fn authorize(&self, user: &User, from: IpAddr) -> Result<(), String> {
         let LinkResource::Consumer(outlet) = self else { return Ok(()) };
-        let Some((group, topic, _)) = &outlet.description else { return Ok(()) };
+        let Some((group, topic, _)) = &outlet.group_topic_and_filter else { return Ok(()) };
         let group = (!group.is_empty()).then_some(Guarded::Group(group));
         let mut needed = [Guarded::for_topic(topic)].into_iter().chain(group);
-        match needed.find(|resource| !user.may(Action::Subscribe, *resource, from)) {
+        match needed.find(|resource| !user.is_allowed(Action::Subscribe, *resource, from)) {
             Some(denied) => {
                 Err(format!("user {} may not subscribe to {denied} any more", user.name))
             }
@@ -156,7 +158,7 @@ impl LinkResource {
     /// closed, not only detached.
     pub(super) async fn release(self, is_closed: bool) -> Result<(), AmqpError> {
         match self {
-            LinkResource::Producer(_) | LinkResource::Coordinator => Ok(()),
+            LinkResource::Producer(_) | LinkResource::TransactionCoordinator => Ok(()),
             LinkResource::Consumer(outlet) => {
                 let ConsumerResources { demand, task, subscription, temporary, .. } = *outlet;
                 if let Some((all, address)) = temporary {
@@ -166,16 +168,16 @@ impl LinkResource {
                 // An aborted task has nothing to clean up.
                 let _ = task.await;
                 match subscription {
-                    Some((amqp, member)) if member.is_volatile && member.is_last() => {
-                        subscriptions::delete_volatile(&amqp, &member.group).await
+                    Some((amqp, member)) if member.ends_with_last_consumer && member.is_last() => {
+                        subscriptions::delete_volatile_if_unused(&amqp, &member.group).await
                     }
                     _ => Ok(()),
                 }
             }
-            LinkResource::Unsubscribe(amqp, group) if is_closed => {
+            LinkResource::SubscriptionToDelete(amqp, group) if is_closed => {
                 subscriptions::delete(&amqp, &group).await
             }
-            LinkResource::Unsubscribe(..) => Ok(()),
+            LinkResource::SubscriptionToDelete(..) => Ok(()),
             LinkResource::Temporary(all, address) => {
                 all.remove(&address);
                 Ok(())
@@ -195,17 +197,17 @@ pub(super) async fn attach_link(
     let termini = |offered| {
         let source = attach.source.clone();
         let target = attach.target.clone();
-        LinkTermini { source, target, offered }
+        LinkTermini { source, target, offered_capabilities: offered }
     };
-    if attach.is_receiver {
+    if attach.is_client_receiver {
         let Some(mut source) = attach.source.as_deref().map(Terminus::from_source) else {
             // A client unsubscribes by attaching without a source.
             let (group, source) =
                 subscriptions::find_for_unsubscribe(&amqp, &owner, &attach.name).await?;
             let termini = LinkTermini { source, ..termini(Vec::new()) };
-            return Ok((termini, LinkResource::Unsubscribe(amqp, group)));
+            return Ok((termini, LinkResource::SubscriptionToDelete(amqp, group)));
         };
-        if let Some(error) = &attach.unsupported {
+        if let Some(error) = &attach.unsupported_filter_error {
             return Err(error.clone());
         }
         let mut termini = termini(Vec::new());
@@ -221,9 +223,10 @@ pub(super) async fn attach_link(
             source.kind = source.kind.to_temporary();
         }
         let undo = |_: &AmqpError| temporary.iter().for_each(|(all, address)| all.remove(address));
-        let filter = selectors::build_filter(&owner.container, &source).inspect_err(undo)?;
+        let filter = selectors::build_filter(&owner.container_id, &source).inspect_err(undo)?;
         let found = open_consumer(&amqp, &owner, &attach.name, &source, filter.clone()).await;
-        let found = found.map_err(|error| explain_topic_name(error, source.address.as_deref()));
+        let found =
+            found.map_err(|error| add_address_mapping_to_error(error, source.address.as_deref()));
         let ConsumerParts { message_source, unsettled, subscription } = found.inspect_err(undo)?;
         let (demand, demanded) = watch::channel(LinkDemand::default());
         let feeder = LinkFeeder {
@@ -233,9 +236,9 @@ pub(super) async fn attach_link(
             unsettled,
             demand: demanded,
             out,
-            has_polled: false,
-            drained: None,
-            poison_threshold: None,
+            last_receive_was_long_poll: false,
+            last_drained_demand: None,
+            isolate_from_attempt: None,
         };
         let task = tokio::spawn(feeder.run());
         let (topic, group) = match (&subscription, source.kind) {
@@ -247,11 +250,11 @@ pub(super) async fn attach_link(
             (None, _) => (None, String::new()),
         };
         let selects =
-            source.kind == DestinationKind::Queue && !source.is_copy && filter != Filter::all();
+            source.kind == DestinationKind::Queue && !source.is_browsing && filter != Filter::all();
         let swept = topic
             .as_ref()
             .filter(|_| selects)
-            .map(|topic| SweptQueue::acquire(&amqp, topic, &group));
+            .map(|topic| ExpirySweptQueue::get_or_start_sweeper(&amqp, topic, &group));
         let shown = topic.map(|topic| (group, topic, filter));
         let subscription = subscription.map(|subscription| (amqp, subscription));
         let outlet = ConsumerResources {
@@ -259,7 +262,7 @@ pub(super) async fn attach_link(
             task,
             subscription,
             temporary,
-            description: shown,
+            group_topic_and_filter: shown,
             _swept: swept,
         };
         return Ok((termini, LinkResource::Consumer(Box::new(outlet))));
@@ -276,11 +279,15 @@ pub(super) async fn attach_link(
                 target.address.as_deref().map(SendDestination::from_address).transpose()?;
             if let Some(SendDestination::Topic(topic)) = &destination {
                 let found = ensure_topic(&amqp, &owner, Action::Publish, topic).await;
-                found.map_err(|error| explain_topic_name(error, target.address.as_deref()))?;
+                found.map_err(|error| {
+                    add_address_mapping_to_error(error, target.address.as_deref())
+                })?;
             }
             Ok((termini(vec!["DELAYED_DELIVERY"]), LinkResource::Producer(destination)))
         }
-        Some(LinkTarget::Coordinator) => Ok((termini(Vec::new()), LinkResource::Coordinator)),
+        Some(LinkTarget::Coordinator) => {
+            Ok((termini(Vec::new()), LinkResource::TransactionCoordinator))
+        }
         None => Err(unsupported("a producer without a target")),
     }
 }
@@ -351,7 +358,7 @@ async fn open_consumer(
                 Err(error)
                     if error.condition == AmqpCondition::NotFound
                         && topic.starts_with(DEAD_LETTER_PREFIX)
-                        && !source.is_copy =>
+                        && !source.is_browsing =>
                 {
                     let message_source = MessageSource::AwaitingTopic(Box::new(consumer));
                     let unsettled = unsettled_for_group(amqp, owner, &topic, &group);
@@ -361,12 +368,12 @@ async fn open_consumer(
             }
             // Built for browsers too, so that the group starts at the first message.
             let consumer = consumer.build().await?;
-            if source.is_copy {
+            if source.is_browsing {
                 MessageSource::Pop(consumer).close().await;
                 let message_source =
                     MessageSource::browse(amqp, user_client, &topic, &group, filter);
                 let unsettled = UnsettledMessages::new(
-                    unsettled::ReleaseTarget::Client(mpsc::unbounded_channel().0),
+                    unsettled::ReleaseTarget::SameClient(mpsc::unbounded_channel().0),
                     max_unsettled,
                 );
                 return Ok(ConsumerParts { message_source, unsettled, subscription: None });
@@ -388,7 +395,7 @@ async fn open_consumer(
                 let message_source =
                     MessageSource::read_topic(user_client, &topic, filter, release_rx).await?;
                 let unsettled = UnsettledMessages::new(
-                    unsettled::ReleaseTarget::Client(release_tx),
+                    unsettled::ReleaseTarget::SameClient(release_tx),
                     max_unsettled,
                 );
                 return Ok(ConsumerParts { message_source, unsettled, subscription: None });
@@ -409,13 +416,15 @@ async fn open_consumer(
             let address = source.address.as_deref().unwrap_or_default();
             let temporary = owner.temporaries.find(address)?;
             let (release_tx, release_rx) = mpsc::unbounded_channel();
-            let is_copy = source.is_copy && source.kind == DestinationKind::TemporaryQueue;
+            let is_copy = source.is_browsing && source.kind == DestinationKind::TemporaryQueue;
             let message_source =
                 MessageSource::read_temporary(amqp, temporary, is_copy, filter, release_rx).await?;
             // A browser consumes nothing, so messages that it releases are not redelivered.
             let release_tx = if is_copy { mpsc::unbounded_channel().0 } else { release_tx };
-            let unsettled =
-                UnsettledMessages::new(unsettled::ReleaseTarget::Client(release_tx), max_unsettled);
+            let unsettled = UnsettledMessages::new(
+                unsettled::ReleaseTarget::SameClient(release_tx),
+                max_unsettled,
+            );
             Ok(ConsumerParts { message_source, unsettled, subscription: None })
         }
     }
@@ -471,7 +480,7 @@ pub(super) fn explain_send_error(
         }
         _ => None,
     };
-    explain_topic_name(denial.unwrap_or(error), address)
+    add_address_mapping_to_error(denial.unwrap_or(error), address)
 }
 
 /// Converts an incoming transfer to a message for the cluster. The gateway itself sends messages
@@ -482,7 +491,7 @@ pub(super) fn build_message(
     id: LinkId,
     destination: Option<SendDestination>,
     incoming: &IncomingDelivery,
-) -> Result<(Message, Option<QuotaCharge>), AmqpError> {
+) -> Result<(Message, Option<StorageQuotaCharge>), AmqpError> {
     let sections = MessageSections::decode(incoming.payload.clone())?;
     let now_ms = now_ms();
     let destination = match destination {
@@ -499,16 +508,16 @@ pub(super) fn build_message(
         SendDestination::Temporary(tag) => (TEMPORARY_TOPIC.into(), Some(&**tag)),
     };
     // JMS guarantees the order of the messages of a session.
-    let group = format!("{}/{}", owner.container, id.channel);
+    let group = format!("{}/{}", owner.container_id, id.channel);
     let user = &*owner.identity.user;
     let origin = MessageOrigin {
-        container: &owner.container,
-        group: &group,
-        sender: Arc::clone(&owner.sender),
+        container_id: &owner.container_id,
+        default_message_group: &group,
+        queue_selection_key: Arc::clone(&owner.user_and_address),
         user,
-        tag,
+        temporary_destination_tag: tag,
     };
-    let charge = tag.map(|_| QuotaCharge {
+    let charge = tag.map(|_| StorageQuotaCharge {
         user: Arc::clone(&owner.identity.user),
         due_ms: messages::due_ms(&sections.annotations, now_ms).unwrap_or(0),
     });

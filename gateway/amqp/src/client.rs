@@ -8,7 +8,7 @@ use super::feeder::FeederEvent;
 use super::link::LinkId;
 use super::outcome::DispositionState;
 use super::peer::{ClusterRequest, ConnectionLimits, ConnectionMachine, LinkTermini};
-use super::session::{IncomingDelivery, TransferResult};
+use super::session::{IncomingDelivery, IncomingStoreResult};
 use super::state::ClientIdGuard;
 use super::transactions::{self, AmqpTransactions};
 use bytes::{Bytes, BytesMut};
@@ -19,7 +19,7 @@ use ringmq::{Delivery, Transaction};
 use ringmq_gateway_base::listing::ListedClient;
 use ringmq_gateway_base::login::UserLogin;
 use ringmq_gateway_base::passwords::LoginError;
-use ringmq_gateway_base::socket::{self, PeerIdentity, READ_BYTES_MIN, read, write};
+use ringmq_gateway_base::socket::{self, PeerIdentity, READ_BYTES_MIN, read, write_or_flush};
 use ringmq_gateway_base::tls;
 use ringmq_gateway_base::users::AuthenticatedClient;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -41,7 +41,9 @@ pub(crate) async fn serve(
     needs_tls: bool,
 ) -> io::Result<()> {
     let timeout = amqp.config.amqp_connect_timeout;
-    let opened = socket::open(&amqp.tls, tls::ALPN_DEFAULT, stream, needs_tls, timeout).await?;
+    let opened =
+        socket::accept_plain_or_tls(&amqp.tls, tls::ALPN_DEFAULT, stream, needs_tls, timeout)
+            .await?;
     let Some((stream, peer_identity)) = opened else { return Ok(()) };
     run_connection(amqp, peer_identity, stream).await
 }
@@ -53,7 +55,7 @@ enum ClusterResponse {
     Detached(LinkId, Result<(), AmqpError>),
     Stored(LinkId, IncomingDelivery, Result<DispositionState, AmqpError>),
     /// The result of storing a half message, with its sequence number in the transaction.
-    HalfStored(LinkId, IncomingDelivery, u64, Result<Transaction, AmqpError>),
+    HalfMessageStored(LinkId, IncomingDelivery, u64, Result<Transaction, AmqpError>),
     /// The result of a commit or rollback.
     Discharged(LinkId, IncomingDelivery, Result<(), AmqpError>),
 }
@@ -87,17 +89,17 @@ struct AmqpConnection {
     peer_identity: PeerIdentity,
     /// The user's login; set only if access control is on.
     login: Option<Box<UserLogin>>,
-    peer: ConnectionMachine,
+    protocol_machine: ConnectionMachine,
     identity: Option<AuthenticatedClient>,
     owner: Option<ConnectionOwner>,
-    claim: Option<ClientIdGuard>,
-    listing: Option<Box<ListedClient>>,
+    client_id_reservation: Option<ClientIdGuard>,
+    client_list_entry: Option<Box<ListedClient>>,
     responses: FuturesUnordered<BoxFuture<'static, ClusterResponse>>,
     links: BTreeMap<LinkId, LinkResource>,
     /// Links whose resources are being released.
     detaching: BTreeSet<LinkId>,
     /// Sessions that end when their links have detached; `None` is the whole connection.
-    pending_ends: Vec<Option<u16>>,
+    pending_session_ends: Vec<Option<u16>>,
     /// Messages to store, in order. A transaction is discharged only after the messages sent in it.
     to_store: VecDeque<(LinkId, Option<TransferTarget>, IncomingDelivery)>,
     enqueuing: Option<EnqueueFuture>,
@@ -115,7 +117,7 @@ async fn run_connection(
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (feeder_tx, feeder_rx) = mpsc::channel(FEEDER_CHANNEL_CAPACITY);
     let mut client = AmqpConnection {
-        peer: ConnectionMachine::new(ConnectionLimits::from_config(&amqp.config))
+        protocol_machine: ConnectionMachine::new(ConnectionLimits::from_config(&amqp.config))
             .with_certificate(peer_identity.certificate_user.is_some()),
         stopping: amqp.shutdown_signal(),
         amqp,
@@ -123,12 +125,12 @@ async fn run_connection(
         login: None,
         identity: None,
         owner: None,
-        claim: None,
-        listing: None,
+        client_id_reservation: None,
+        client_list_entry: None,
         responses: FuturesUnordered::new(),
         links: BTreeMap::new(),
         detaching: BTreeSet::new(),
-        pending_ends: Vec::new(),
+        pending_session_ends: Vec::new(),
         to_store: VecDeque::new(),
         enqueuing: None,
         transactions: AmqpTransactions::default(),
@@ -136,8 +138,8 @@ async fn run_connection(
         feeder_rx,
     };
     let served = client.run_io_loop(&mut reader, &mut writer).await;
-    let error = client.peer.close_error().cloned();
-    client.peer.fail_unsettled();
+    let error = client.protocol_machine.close_error().cloned();
+    client.protocol_machine.fail_unsettled();
     client.shut_down().await;
     match error {
         Some(error) => Err(io::Error::other(error.to_string())),
@@ -162,7 +164,7 @@ impl AmqpConnection {
             self.process_ready(&mut input);
             let AmqpConnection {
                 amqp,
-                peer,
+                protocol_machine: peer,
                 responses,
                 enqueuing,
                 feeder_rx: fed,
@@ -192,7 +194,7 @@ impl AmqpConnection {
             let can_deliver = peer.can_deliver() && !is_closed;
             let event = tokio::select! {
                 read = read(reader, &mut input, read_bytes), if can_read => ConnectionEvent::Read(read),
-                written = write(writer, peer.output()), if has_output => ConnectionEvent::Written(written),
+                written = write_or_flush(writer, peer.output()), if has_output => ConnectionEvent::Written(written),
                 Some(response) = responses.next() => ConnectionEvent::Response(response),
                 Some((id, incoming, taken)) = OptionFuture::from(enqueuing.as_mut()) => {
                     ConnectionEvent::Enqueued(id, incoming, taken)
@@ -232,12 +234,13 @@ impl AmqpConnection {
                 ConnectionEvent::Feeder(fed) => self.handle_feeder_event(fed),
                 ConnectionEvent::Stopping => {
                     let text = "the gateway is shutting down";
-                    self.peer.close_with_error(AmqpError::new(AmqpCondition::Forced, text));
+                    self.protocol_machine
+                        .close_with_error(AmqpError::new(AmqpCondition::Forced, text));
                 }
                 ConnectionEvent::UserChanged => self.reauthorize(),
                 ConnectionEvent::HeartbeatDue => {
                     last_write = Instant::now();
-                    self.peer.send_heartbeat();
+                    self.protocol_machine.send_heartbeat();
                 }
                 ConnectionEvent::TimedOut if has_output => {
                     let text = "the client is not reading its responses";
@@ -245,7 +248,8 @@ impl AmqpConnection {
                 }
                 ConnectionEvent::TimedOut => {
                     let text = "the client exceeded the idle timeout";
-                    self.peer.close_with_error(AmqpError::new(AmqpCondition::ResourceLimit, text));
+                    self.protocol_machine
+                        .close_with_error(AmqpError::new(AmqpCondition::ResourceLimit, text));
                 }
             }
         }
@@ -261,25 +265,26 @@ impl AmqpConnection {
                 .try_for_each(|link| link.authorize(&user, self.peer_identity.address))
         });
         if let Err(reason) = checked {
-            self.peer.close_with_error(AmqpError::new(AmqpCondition::Unauthorized, reason));
+            self.protocol_machine
+                .close_with_error(AmqpError::new(AmqpCondition::Unauthorized, reason));
         }
     }
 
     /// Does everything that needs no waiting.
     fn process_ready(&mut self, input: &mut BytesMut) {
-        while let Some(request) = self.peer.next_request(input) {
+        while let Some(request) = self.protocol_machine.next_request(input) {
             self.handle_request(request);
         }
         // Drains further feeder events while the output buffer has space.
-        while self.peer.can_deliver()
+        while self.protocol_machine.can_deliver()
             && let Ok(fed) = self.feeder_rx.try_recv()
         {
             self.handle_feeder_event(fed);
         }
-        self.peer.send_queued();
-        self.amqp.metrics.amqp_out.fetch_add(self.peer.take_sent_count(), Relaxed);
-        self.store_next();
-        self.finish_pending_ends();
+        self.protocol_machine.send_queued();
+        self.amqp.metrics.amqp_out.fetch_add(self.protocol_machine.take_sent_count(), Relaxed);
+        self.enqueue_next_incoming();
+        self.finish_pending_session_ends();
     }
 
     fn handle_request(&mut self, request: ClusterRequest) {
@@ -291,18 +296,25 @@ impl AmqpConnection {
             }
             ClusterRequest::Open(open) => {
                 let Some(identity) = self.identity.clone() else { return };
-                let claimed = match open.is_sole {
-                    true => amqp.reserve_client_id(&identity.user, &open.container).map(Some),
+                let claimed = match open.wants_sole_connection {
+                    true => amqp.reserve_client_id(&identity.user, &open.container_id).map(Some),
                     false => Ok(None),
                 };
                 if claimed.is_ok() {
-                    self.listing = amqp.listing.add(&open.container, &identity, "amqp", "1.0");
+                    self.client_list_entry =
+                        amqp.client_listing.add(&open.container_id, &identity, "amqp", "1.0");
                 }
-                let container = open.container.into();
+                let container = open.container_id.into();
                 let temporaries = Arc::default();
                 let sender = format!("{}/{}", identity.user, self.peer_identity.address).into();
-                self.owner = Some(ConnectionOwner { identity, container, sender, temporaries });
-                self.peer.complete_open(claimed.map(|claim| self.claim = claim));
+                self.owner = Some(ConnectionOwner {
+                    identity,
+                    container_id: container,
+                    user_and_address: sender,
+                    temporaries,
+                });
+                self.protocol_machine
+                    .complete_open(claimed.map(|claim| self.client_id_reservation = claim));
             }
             ClusterRequest::Attach(id, attach) => {
                 let Some(owner) = self.owner.clone() else { return };
@@ -312,7 +324,7 @@ impl AmqpConnection {
                     attaching.map(move |attached| ClusterResponse::Attached(id, attached));
                 self.responses.push(attaching.boxed());
             }
-            ClusterRequest::Demand(id, demand) => {
+            ClusterRequest::CreditChanged(id, demand) => {
                 if let Some(resource) = self.links.get(&id) {
                     resource.update_demand(demand);
                 }
@@ -323,7 +335,7 @@ impl AmqpConnection {
                     Some(LinkResource::Producer(place)) => {
                         place.clone().map(TransferTarget::Destination)
                     }
-                    Some(LinkResource::Coordinator) => Some(TransferTarget::Coordinator),
+                    Some(LinkResource::TransactionCoordinator) => Some(TransferTarget::Coordinator),
                     _ => None,
                 };
                 self.to_store.push_back((id, place, incoming));
@@ -336,14 +348,14 @@ impl AmqpConnection {
                 let resource = self.links.remove(&id);
                 self.detach_link(id, resource, is_closed);
             }
-            ClusterRequest::End(channel) => self.pending_ends.push(Some(channel)),
-            ClusterRequest::Close => self.pending_ends.push(None),
+            ClusterRequest::EndSession(channel) => self.pending_session_ends.push(Some(channel)),
+            ClusterRequest::Close => self.pending_session_ends.push(None),
         }
     }
 
     fn detach_link(&mut self, id: LinkId, resource: Option<LinkResource>, is_closed: bool) {
         self.detaching.insert(id);
-        self.update_listing();
+        self.update_client_list_entry();
         let ending = async move {
             let ended =
                 OptionFuture::from(resource.map(|resource| resource.release(is_closed))).await;
@@ -353,18 +365,22 @@ impl AmqpConnection {
     }
 
     /// Updates the client's subscriptions in the client list that operators see.
-    fn update_listing(&mut self) {
-        if let Some(listed) = &mut self.listing {
-            listed.update(|info| self.links.values().fold(info, |info, link| link.describe(info)));
+    fn update_client_list_entry(&mut self) {
+        if let Some(listed) = &mut self.client_list_entry {
+            listed.update(|info| {
+                self.links.values().fold(info, |info, link| link.add_subscription_to(info))
+            });
         }
     }
 
     /// Ends sessions whose links have detached.
-    fn finish_pending_ends(&mut self) {
-        let AmqpConnection { peer, detaching, pending_ends: ends, .. } = self;
+    fn finish_pending_session_ends(&mut self) {
+        let AmqpConnection {
+            protocol_machine: peer, detaching, pending_session_ends: ends, ..
+        } = self;
         ends.retain(|end| match end {
             Some(channel) if detaching.iter().all(|id| id.channel != *channel) => {
-                peer.complete_end(*channel);
+                peer.complete_session_end(*channel);
                 false
             }
             None if detaching.is_empty() => {
@@ -376,7 +392,7 @@ impl AmqpConnection {
     }
 
     /// Gives the next message to the producer. The order of these calls is that of the messages.
-    fn store_next(&mut self) {
+    fn enqueue_next_incoming(&mut self) {
         while self.enqueuing.is_none()
             && let Some((id, destination, incoming)) = self.to_store.pop_front()
         {
@@ -410,8 +426,9 @@ impl AmqpConnection {
                             message,
                             charge,
                         );
-                        let begun = storing
-                            .map(move |it| ClusterResponse::HalfStored(id, incoming, number, it));
+                        let begun = storing.map(move |it| {
+                            ClusterResponse::HalfMessageStored(id, incoming, number, it)
+                        });
                         self.responses.push(begun.boxed());
                     }
                     Err(error) => self.handle_stored(id, incoming, Err(error)),
@@ -500,9 +517,12 @@ impl AmqpConnection {
         incoming: &IncomingDelivery,
         state: DispositionState,
     ) {
-        let &IncomingDelivery { delivery, is_settled, .. } = incoming;
+        let &IncomingDelivery { delivery_id: delivery, is_presettled: is_settled, .. } = incoming;
         let bytes = incoming.payload.len();
-        self.peer.complete_store(id, TransferResult { delivery, is_settled, bytes, state });
+        self.protocol_machine.complete_store(
+            id,
+            IncomingStoreResult { delivery_id: delivery, is_presettled: is_settled, bytes, state },
+        );
     }
 
     fn handle_stored(
@@ -532,7 +552,7 @@ impl AmqpConnection {
     }
 
     /// Handles the result of storing a transaction's half message, which consumers do not see yet.
-    fn handle_half_stored(
+    fn handle_half_message_stored(
         &mut self,
         id: LinkId,
         incoming: IncomingDelivery,
@@ -551,30 +571,30 @@ impl AmqpConnection {
             ClusterResponse::Authenticated(admitted) => {
                 let admitted = admitted
                     .map(|(identity, login)| (self.identity, self.login) = (Some(identity), login));
-                self.peer.complete_authentication(admitted);
+                self.protocol_machine.complete_authentication(admitted);
             }
             ClusterResponse::Attached(id, Ok((terminals, resource))) => {
                 // Inserted first, because the client may already have granted credit.
                 self.links.insert(id, resource);
-                self.update_listing();
-                if !self.peer.complete_attach(id, Ok(terminals)) {
+                self.update_client_list_entry();
+                if !self.protocol_machine.complete_attach(id, Ok(terminals)) {
                     let resource = self.links.remove(&id);
                     self.detach_link(id, resource, false);
                 }
             }
             ClusterResponse::Attached(id, Err(error)) => {
                 tracing::info!(address = %self.peer_identity.address, refusal = %error, "a link of an AMQP client is refused");
-                self.peer.complete_attach(id, Err(error));
+                self.protocol_machine.complete_attach(id, Err(error));
             }
             ClusterResponse::Detached(id, done) => {
                 self.detaching.remove(&id);
-                self.peer.complete_detach(id, done);
+                self.protocol_machine.complete_detach(id, done);
             }
             ClusterResponse::Stored(id, incoming, stored) => {
                 self.handle_stored(id, incoming, stored)
             }
-            ClusterResponse::HalfStored(id, incoming, number, it) => {
-                self.handle_half_stored(id, incoming, number, it)
+            ClusterResponse::HalfMessageStored(id, incoming, number, it) => {
+                self.handle_half_message_stored(id, incoming, number, it)
             }
             ClusterResponse::Discharged(id, incoming, ended) => {
                 let rejected = |error| DispositionState::Rejected(Some(error));
@@ -589,8 +609,10 @@ impl AmqpConnection {
 
     fn handle_feeder_event(&mut self, event: FeederEvent) {
         match event {
-            FeederEvent::Message(id, outgoing) => self.peer.deliver(id, outgoing),
-            FeederEvent::Drained(id, limit) => self.peer.mark_drained(id, limit),
+            FeederEvent::Message(id, outgoing) => self.protocol_machine.deliver(id, outgoing),
+            FeederEvent::DrainedUpToLimit(id, limit) => {
+                self.protocol_machine.mark_drained(id, limit)
+            }
         }
     }
 
@@ -600,7 +622,7 @@ impl AmqpConnection {
         let links = std::mem::take(&mut self.links);
         links.into_values().for_each(|resource| drop(tokio::spawn(resource.release(false))));
         loop {
-            self.store_next();
+            self.enqueue_next_incoming();
             let AmqpConnection { enqueuing, responses, .. } = &mut self;
             tokio::select! {
                 Some((id, incoming, taken)) = OptionFuture::from(enqueuing.as_mut()) => {
@@ -608,8 +630,8 @@ impl AmqpConnection {
                 }
                 Some(response) = responses.next() => match response {
                     ClusterResponse::Stored(id, incoming, stored) => self.handle_stored(id, incoming, stored),
-                    ClusterResponse::HalfStored(id, incoming, number, it) => {
-                        self.handle_half_stored(id, incoming, number, it);
+                    ClusterResponse::HalfMessageStored(id, incoming, number, it) => {
+                        self.handle_half_message_stored(id, incoming, number, it);
                     }
                     ClusterResponse::Attached(_, Ok((_, resource))) => drop(tokio::spawn(resource.release(false))),
                     _ => {}

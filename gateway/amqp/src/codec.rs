@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - the crate builds values only from bytes that `guard.rs` has checked;
-//! - a list or map that a client has filled is written as [`UntrustedValue`]. The crate reserves the size
+//! - a list or map that a client has filled is written as [`SafeValueSerializer`]. The crate reserves the size
 //!   of the first value for each value, and panics at a timestamp as the key of a string.
 
 use super::guard;
@@ -67,9 +67,9 @@ pub(super) fn encode(out: &mut BytesMut, value: &impl Serialize) {
 
 /// Serializes a client-supplied value in a way that avoids the over-allocation and panics of
 /// `serde_amqp`.
-pub(super) struct UntrustedValue<'a>(pub(super) &'a Value);
+pub(super) struct SafeValueSerializer<'a>(pub(super) &'a Value);
 
-impl Serialize for UntrustedValue<'_> {
+impl Serialize for SafeValueSerializer<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let is_short_symbol =
             |value: &Value| matches!(value, Value::Symbol(name) if name.len() <= SYMBOL_BYTES_MAX);
@@ -77,14 +77,14 @@ impl Serialize for UntrustedValue<'_> {
         let values = match self.0 {
             Value::Described(inner) => {
                 let descriptor = inner.descriptor.clone();
-                let value = UntrustedValue(&inner.value);
+                let value = SafeValueSerializer(&inner.value);
                 return Described { descriptor, value }.serialize(serializer);
             }
             Value::Map(pairs) => {
                 let mut map = serializer.serialize_map(None)?;
                 for (key, value) in pairs {
-                    map.serialize_key(&UntrustedValue(key))?;
-                    map.serialize_value(&UntrustedValue(value))?;
+                    map.serialize_key(&SafeValueSerializer(key))?;
+                    map.serialize_value(&SafeValueSerializer(value))?;
                 }
                 return map.end();
             }
@@ -94,7 +94,7 @@ impl Serialize for UntrustedValue<'_> {
             simple => return simple.serialize(serializer),
         };
         let mut list = serializer.serialize_seq(None)?;
-        values.iter().try_for_each(|value| list.serialize_element(&UntrustedValue(value)))?;
+        values.iter().try_for_each(|value| list.serialize_element(&SafeValueSerializer(value)))?;
         list.end()
     }
 }

@@ -79,10 +79,10 @@ impl CommitDecision {
             )
         })?;
         let started_at = Instant::now();
-        let decisions = &amqp.decisions;
+        let decisions = &amqp.commit_decisions;
         let id = &self.id;
         let table = decisions.open_table(amqp).await?;
-        let free = decisions.free_keys().pop();
+        let free = decisions.reusable_keys().pop();
         let key = free.unwrap_or_else(|| id.clone());
         table.put(&key, body).await.map_err(in_doubt_error)?;
         if let Err(error) = self.apply(amqp).await {
@@ -93,7 +93,7 @@ impl CommitDecision {
         }
         if started_at.elapsed() < TAKEOVER_DELAY {
             match table.delete(&key).await {
-                Ok(_) => decisions.free_keys().push(key),
+                Ok(_) => decisions.reusable_keys().push(key),
                 Err(error) => {
                     tracing::debug!(%error, transaction = id, "a transaction is carried out once more")
                 }
@@ -158,7 +158,7 @@ fn in_doubt_error(error: ringmq::Error) -> AmqpError {
 }
 
 /// The part of a receipt handle that is the same for every delivery of a message.
-fn without_nonce(handle: &str) -> &str {
+fn receipt_without_nonce(handle: &str) -> &str {
     handle.rsplit_once('/').map_or(handle, |(place, _)| place)
 }
 
@@ -174,26 +174,26 @@ async fn acknowledge(amqp: &AmqpState, group: String, handle: String) -> Result<
 /// The compacted topic of commit decisions, and this gateway's progress in applying those that
 /// remain in it.
 #[derive(Default)]
-pub(crate) struct DecisionStore {
+pub(crate) struct CommitDecisionStore {
     table: OnceCell<Arc<CompactedTable>>,
     /// Keys of decisions that this gateway has deleted. It uses them again, because brokers remember each key
     /// for a day.
-    free_keys: Mutex<Vec<String>>,
+    reusable_keys: Mutex<Vec<String>>,
     /// Progress by transaction id. `None` until the decisions from before this gateway's start have
     /// been processed.
-    progress: tokio::sync::Mutex<Option<HashMap<String, DecisionProgress>>>,
+    progress: tokio::sync::Mutex<Option<HashMap<String, CommitDecisionProgress>>>,
 }
 
 /// Since when a commit decision has been pending, or applied.
 #[derive(Clone, Copy)]
-enum DecisionProgress {
-    Pending(Instant),
-    Applied(Instant),
+enum CommitDecisionProgress {
+    PendingSince(Instant),
+    AppliedAt(Instant),
 }
 
-impl DecisionStore {
-    fn free_keys(&self) -> MutexGuard<'_, Vec<String>> {
-        self.free_keys.lock().expect("nothing panics with it locked")
+impl CommitDecisionStore {
+    fn reusable_keys(&self) -> MutexGuard<'_, Vec<String>> {
+        self.reusable_keys.lock().expect("nothing panics with it locked")
     }
 
     /// Opens the compacted topic. Creates it if nobody has committed anything yet.
@@ -211,7 +211,7 @@ impl DecisionStore {
     }
 
     /// Applies the decisions that dead gateways left behind.
-    pub(crate) async fn apply_orphaned(&self, amqp: &AmqpState) -> Result<()> {
+    pub(crate) async fn apply_dead_gateway_decisions(&self, amqp: &AmqpState) -> Result<()> {
         let mut known = self.progress.lock().await;
         let Some(table) = self.existing_table(amqp).await? else {
             known.get_or_insert_default();
@@ -221,14 +221,20 @@ impl DecisionStore {
         for (key, decision) in stored_decisions(table) {
             let id = decision.id.clone();
             let before = known.as_ref().map(|known| {
-                known.get(&id).copied().unwrap_or_else(|| DecisionProgress::Pending(Instant::now()))
+                known
+                    .get(&id)
+                    .copied()
+                    .unwrap_or_else(|| CommitDecisionProgress::PendingSince(Instant::now()))
             });
             match before {
-                Some(DecisionProgress::Applied(at)) if at.elapsed() >= LATE_DECISION_RETENTION => {
+                Some(CommitDecisionProgress::AppliedAt(at))
+                    if at.elapsed() >= LATE_DECISION_RETENTION =>
+                {
                     table.delete(&key).await?;
                     continue;
                 }
-                Some(DecisionProgress::Pending(at)) if at.elapsed() >= TAKEOVER_DELAY => {}
+                Some(CommitDecisionProgress::PendingSince(at))
+                    if at.elapsed() >= TAKEOVER_DELAY => {}
                 Some(before) => {
                     since.insert(id, before);
                     continue;
@@ -237,11 +243,11 @@ impl DecisionStore {
             }
             tracing::info!(transaction = id, "finishing a transaction of another gateway");
             let state = match decision.apply(amqp).await {
-                Ok(()) => DecisionProgress::Applied,
+                Ok(()) => CommitDecisionProgress::AppliedAt,
                 Err(error) => {
                     // Without the decision, the parts that are left would be rolled back.
                     tracing::warn!(%error, transaction = id, "a part is not committed yet");
-                    DecisionProgress::Pending
+                    CommitDecisionProgress::PendingSince
                 }
             };
             since.insert(id, state(Instant::now()));
@@ -252,7 +258,7 @@ impl DecisionStore {
 
     /// Returns which of these messages of a group a committed transaction has consumed. They were
     /// redelivered, because the transaction was not applied in time.
-    pub(super) fn already_consumed(
+    pub(super) fn consumed_by_committed_txns(
         &self,
         group: &str,
         handles: &[ReceiptHandle],
@@ -263,9 +269,11 @@ impl DecisionStore {
         let receipts: Vec<_> =
             stored_decisions(table).flat_map(|(_, decision)| decision.receipts).collect();
         let own = receipts.iter().filter(|(receipt_group, _)| receipt_group == group);
-        let locations: HashSet<&str> = own.map(|(_, handle)| without_nonce(handle)).collect();
-        let is_consumed =
-            |handle: &&ReceiptHandle| locations.contains(without_nonce(&handle.to_string()));
+        let locations: HashSet<&str> =
+            own.map(|(_, handle)| receipt_without_nonce(handle)).collect();
+        let is_consumed = |handle: &&ReceiptHandle| {
+            locations.contains(receipt_without_nonce(&handle.to_string()))
+        };
         handles.iter().filter(is_consumed).cloned().collect()
     }
 

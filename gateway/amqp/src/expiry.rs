@@ -26,32 +26,36 @@ const SWEEP_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A JMS queue, which is swept for as long as a consumer holds this.
 #[derive(PartialEq, Eq, Hash)]
-pub(super) struct SweptQueue {
+pub(super) struct ExpirySweptQueue {
     topic: Arc<str>,
     group: String,
 }
 
 /// The queues that have a sweeper.
 #[derive(Default)]
-pub(super) struct SweptQueues(Mutex<HashSet<Arc<SweptQueue>>>);
+pub(super) struct ExpirySweptQueues(Mutex<HashSet<Arc<ExpirySweptQueue>>>);
 
-impl SweptQueues {
-    fn lock(&self) -> MutexGuard<'_, HashSet<Arc<SweptQueue>>> {
+impl ExpirySweptQueues {
+    fn lock(&self) -> MutexGuard<'_, HashSet<Arc<ExpirySweptQueue>>> {
         self.0.lock().expect("nothing panics with it locked")
     }
 
     /// Removes a queue if only its sweeper and this set hold it.
-    fn remove_unused(&self, queue: &Arc<SweptQueue>) -> bool {
+    fn remove_unused(&self, queue: &Arc<ExpirySweptQueue>) -> bool {
         let mut all = self.lock();
         Arc::strong_count(queue) == 2 && all.remove(queue)
     }
 }
 
-impl SweptQueue {
+impl ExpirySweptQueue {
     /// Starts the sweeper of a queue, unless it runs.
-    pub(super) fn acquire(amqp: &Arc<AmqpState>, topic: &str, group: &str) -> Arc<SweptQueue> {
-        let queue = Arc::new(SweptQueue { topic: topic.into(), group: group.to_owned() });
-        let mut all = amqp.swept.lock();
+    pub(super) fn get_or_start_sweeper(
+        amqp: &Arc<AmqpState>,
+        topic: &str,
+        group: &str,
+    ) -> Arc<ExpirySweptQueue> {
+        let queue = Arc::new(ExpirySweptQueue { topic: topic.into(), group: group.to_owned() });
+        let mut all = amqp.expiry_swept_queues.lock();
         if let Some(known) = all.get(&queue) {
             return Arc::clone(known);
         }
@@ -62,9 +66,9 @@ impl SweptQueue {
 
     async fn run(self: Arc<Self>, amqp: Arc<AmqpState>) {
         let mut interval = CHECK_INTERVAL;
-        while !amqp.swept.remove_unused(&self) {
-            let is_blocked = self.is_blocked(&amqp).await;
-            let swept = if is_blocked { self.sweep(&amqp).await } else { Ok(true) };
+        while !amqp.expiry_swept_queues.remove_unused(&self) {
+            let is_blocked = self.is_blocked_by_unmatched(&amqp).await;
+            let swept = if is_blocked { self.consume_expired(&amqp).await } else { Ok(true) };
             if let Err(error) = &swept {
                 tracing::warn!(%error, group = self.group, "expired messages cannot be removed");
             }
@@ -77,7 +81,7 @@ impl SweptQueue {
         }
     }
 
-    async fn is_blocked(&self, amqp: &AmqpState) -> bool {
+    async fn is_blocked_by_unmatched(&self, amqp: &AmqpState) -> bool {
         let access = amqp.group_access(&amqp.own_client, &self.group);
         let queues = known_queues(&amqp.client, &self.topic);
         let requests: Vec<_> =
@@ -87,7 +91,7 @@ impl SweptQueue {
     }
 
     /// Consumes the expired messages. Returns whether there were any.
-    async fn sweep(&self, amqp: &AmqpState) -> Result<bool> {
+    async fn consume_expired(&self, amqp: &AmqpState) -> Result<bool> {
         let expired = Filter::sql(format!("{EXPIRES} BETWEEN 0 AND {}", now_ms()));
         let consumer = amqp.client.simple_consumer(&*self.group).subscribe(&*self.topic, expired);
         let consumer = consumer.keep_unwanted(true).invisible_for(INVISIBLE_TIME);
@@ -103,7 +107,7 @@ impl SweptQueue {
             if dropped == 0 {
                 return consumer.close(SWEEP_IDLE_TIMEOUT).await.map(|()| has_dropped);
             }
-            count_expired(amqp, &self.topic, dropped as u64);
+            record_expired_drops(amqp, &self.topic, dropped as u64);
             has_dropped = true;
         }
     }
@@ -113,6 +117,6 @@ pub(super) fn is_expired(record: &Record) -> bool {
     expires_ms(record).is_some_and(|at| at <= now_ms())
 }
 
-pub(super) fn count_expired(amqp: &AmqpState, topic: &str, count: u64) {
+pub(super) fn record_expired_drops(amqp: &AmqpState, topic: &str, count: u64) {
     amqp.metrics.drops.record(Protocol::Amqp, DropReason::Expired, count, &topic);
 }

@@ -8,7 +8,7 @@
 //! - when the link ends, nothing that was received for it stays hidden from others.
 
 use super::AmqpState;
-use super::expiry::count_expired;
+use super::expiry::record_expired_drops;
 use super::link::LinkId;
 use super::messages;
 use super::outgoing::OutgoingDelivery;
@@ -40,7 +40,7 @@ const POISON_ISOLATION_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum FeederEvent {
     Message(LinkId, OutgoingDelivery),
     /// No more messages are available for the credit up to this limit.
-    Drained(LinkId, u64),
+    DrainedUpToLimit(LinkId, u64),
 }
 
 /// The task that receives messages for one outgoing link and passes them to the connection.
@@ -52,12 +52,12 @@ pub(super) struct LinkFeeder {
     pub(super) demand: watch::Receiver<LinkDemand>,
     pub(super) out: mpsc::Sender<FeederEvent>,
     /// Whether the previous receive call was a long poll.
-    pub(super) has_polled: bool,
+    pub(super) last_receive_was_long_poll: bool,
     /// The demand for which the link was last reported as drained.
-    pub(super) drained: Option<LinkDemand>,
+    pub(super) last_drained_demand: Option<LinkDemand>,
     /// Number of attempts from which a message is sent in isolation. Looked up at the first
     /// redelivery.
-    pub(super) poison_threshold: Option<u32>,
+    pub(super) isolate_from_attempt: Option<u32>,
 }
 
 struct LinkEnded;
@@ -74,15 +74,15 @@ impl LinkFeeder {
     /// Receives and delivers one batch. `delivered` is the running total.
     async fn deliver_batch(&mut self, delivered: &mut u64) -> std::result::Result<(), LinkEnded> {
         let demand = *self.demand.borrow_and_update();
-        let LinkDemand { limit, drain, .. } = demand;
-        if limit <= *delivered || self.drained == Some(demand) {
+        let LinkDemand { total_delivery_limit: limit, drain, .. } = demand;
+        if limit <= *delivered || self.last_drained_demand == Some(demand) {
             let changed =
                 wait_releasing_prefetch(self.source.consumer(), self.demand.changed()).await;
             return changed.map_err(|_| LinkEnded);
         }
         if drain && self.unsettled.is_full() {
-            self.drained = Some(demand);
-            return self.send(FeederEvent::Drained(self.id, limit)).await;
+            self.last_drained_demand = Some(demand);
+            return self.send(FeederEvent::DrainedUpToLimit(self.id, limit)).await;
         }
         if self.unsettled.count() >= RECEIVE_BATCH {
             let delay = async {
@@ -96,11 +96,11 @@ impl LinkFeeder {
         }
         let capacity =
             wait_releasing_prefetch(self.source.consumer(), self.unsettled.wait_for_capacity());
-        let Some(capacity) = unless_drained(&mut self.demand, capacity).await? else {
+        let Some(capacity) = await_unless_drain_requested(&mut self.demand, capacity).await? else {
             return Ok(());
         };
         let released = tokio::time::timeout(RELEASE_TIMEOUT, self.unsettled.wait_for_releases());
-        if unless_drained(&mut self.demand, released).await?.is_none() {
+        if await_unless_drain_requested(&mut self.demand, released).await?.is_none() {
             return Ok(());
         }
         let batch_size = usize::try_from(limit - *delivered)
@@ -108,13 +108,14 @@ impl LinkFeeder {
             .min(RECEIVE_BATCH)
             .min(capacity);
         // An earlier poll may have got a message that is not here yet.
-        let wait = match (drain, std::mem::replace(&mut self.has_polled, !drain)) {
+        let wait = match (drain, std::mem::replace(&mut self.last_receive_was_long_poll, !drain)) {
             (false, _) => POLL_TIMEOUT,
             (true, true) => IN_FLIGHT_GRACE,
             (true, false) => Duration::ZERO,
         };
         let receiving = self.source.receive(batch_size, wait, drain);
-        let Some(received) = unless_drained(&mut self.demand, receiving).await? else {
+        let Some(received) = await_unless_drain_requested(&mut self.demand, receiving).await?
+        else {
             return Ok(());
         };
         let mut received: Vec<FetchedMessage> = match received {
@@ -126,37 +127,38 @@ impl LinkFeeder {
             }
         };
         if received.is_empty() && drain {
-            self.drained = Some(demand);
-            return self.send(FeederEvent::Drained(self.id, limit)).await;
+            self.last_drained_demand = Some(demand);
+            return self.send(FeederEvent::DrainedUpToLimit(self.id, limit)).await;
         }
-        for consumed in self.unsettled.take_consumed(&mut received) {
-            discard_message(consumed).await;
+        for consumed in self.unsettled.take_consumed_by_committed_txns(&mut received) {
+            ack_without_delivery(consumed).await;
         }
-        self.unsettled.skip_declined(&mut received).await;
+        self.unsettled.skip_undeliverable_here(&mut received).await;
         // All messages are tracked before the first waits for the client, so none is lost if the
         // link ends.
         let mut outgoing = Vec::with_capacity(received.len());
         for message in received {
-            let Some(payload) = messages::to_amqp(message.record(), message.attempts(), now_ms())
+            let Some(payload) =
+                messages::to_amqp(message.record(), message.previous_deliveries(), now_ms())
             else {
                 if !self.source.is_browser() {
-                    count_expired(&self.amqp, message.record().topic(), 1);
+                    record_expired_drops(&self.amqp, message.record().topic(), 1);
                 }
-                discard_message(message).await;
+                ack_without_delivery(message).await;
                 continue;
             };
-            let attempts = message.attempts();
+            let attempts = message.previous_deliveries();
             let (done, tracking) = self.unsettled.track(message).await;
             outgoing.push((OutgoingDelivery { payload, settler: Some(done) }, attempts, tracking));
         }
         for (one, attempts, tracking) in outgoing {
-            if attempts > 0 && self.poison_threshold.is_none() {
-                self.poison_threshold = Some(self.unsettled.poison_threshold().await);
+            if attempts > 0 && self.isolate_from_attempt.is_none() {
+                self.isolate_from_attempt = Some(self.unsettled.poison_attempt_threshold().await);
             }
             *delivered += 1;
             self.send(FeederEvent::Message(self.id, one)).await?;
-            if self.poison_threshold.is_some_and(|from| attempts >= from) {
-                unless_drained(
+            if self.isolate_from_attempt.is_some_and(|from| attempts >= from) {
+                await_unless_drain_requested(
                     &mut self.demand,
                     tokio::time::timeout(POISON_ISOLATION_TIMEOUT, tracking),
                 )
@@ -181,7 +183,7 @@ impl LinkFeeder {
 }
 
 /// Awaits `waiting` while the link exists. Returns `None` if the client requests a drain first.
-async fn unless_drained<T>(
+async fn await_unless_drain_requested<T>(
     demand: &mut watch::Receiver<LinkDemand>,
     waiting: impl Future<Output = T>,
 ) -> std::result::Result<Option<T>, LinkEnded> {
@@ -201,7 +203,7 @@ async fn unless_drained<T>(
 }
 
 /// Acknowledges an expired or already consumed message without delivering it.
-async fn discard_message(message: FetchedMessage) {
+async fn ack_without_delivery(message: FetchedMessage) {
     if let FetchedMessage::Popped(received) = message
         && let Err(error) = received.ack().await
     {

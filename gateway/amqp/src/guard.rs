@@ -7,7 +7,7 @@
 //! Invariants of what [`sanitize`] returns:
 //! - values are nested at most [`DEPTH_MAX`] levels deep;
 //! - each length and each count matches the bytes that follow it;
-//! - a list, map or array has at most [`BYTES_MAX`] bytes, and no more values than bytes;
+//! - a list, map or array has at most [`COMPOUND_BYTES_MAX`] bytes, and no more values than bytes;
 //! - a map has a value for each key, and an array has only simple values.
 
 use super::codec::AmqpDecodeError;
@@ -15,7 +15,7 @@ use super::codec::AmqpDecodeError;
 /// Maximum nesting depth of lists, maps, arrays and described values.
 pub(super) const DEPTH_MAX: u8 = 16;
 /// Longest list, map or array. A value in memory takes some seventy times its shortest encoding.
-pub(super) const BYTES_MAX: usize = 128 << 10;
+pub(super) const COMPOUND_BYTES_MAX: usize = 128 << 10;
 
 /// A descriptor and a value follow this code.
 const DESCRIBED: u8 = 0;
@@ -79,7 +79,7 @@ fn sanitize_value(input: &mut &[u8], depth: u8, out: &mut Vec<u8>) -> Result<()>
     }
     let deeper = deeper?;
     let size = inside.len();
-    if size > BYTES_MAX {
+    if size > COMPOUND_BYTES_MAX {
         return Err(TOO_LONG);
     }
     let count = read_length(&mut inside, code)?;

@@ -63,5 +63,5 @@ mod transactions;
 mod unsettled;
 mod value;
 
-pub use service::{close, serve, spawn, take_over_transactions};
+pub use service::{close, serve, spawn_quota_ledger_task, take_over_transactions};
 pub use state::AmqpState;

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 pub(crate) struct LinkId {
     pub(crate) channel: u16,
     pub(super) handle: u32,
-    pub(super) number: u64,
+    pub(super) unique_number: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,13 +50,13 @@ pub(super) struct InboundLink {
     pub(super) credit: u32,
     pub(super) delivery_count: u32,
     /// Messages that are being stored.
-    pub(super) storing: u32,
+    pub(super) messages_being_stored: u32,
     /// A multi-frame delivery whose last transfer has not arrived yet.
     pub(super) partial: Option<PartialDelivery>,
 }
 
 pub(super) struct PartialDelivery {
-    pub(super) delivery: u32,
+    pub(super) delivery_id: u32,
     pub(super) is_settled: bool,
     pub(super) transaction: Option<Bytes>,
     pub(super) payload: PayloadParts,
@@ -108,31 +108,35 @@ impl PayloadParts {
 pub(super) struct OutboundLink {
     /// The delivery count, including drained credit. `limit` is the count up to which the client
     /// has granted credit.
-    pub(super) sent: u64,
-    pub(super) limit: u64,
+    pub(super) delivery_count: u64,
+    pub(super) credit_limit: u64,
     /// Credit that drains used up because there were no messages.
-    pub(super) skipped: u64,
+    pub(super) credit_used_by_drains: u64,
     /// Number of flow frames received for this link.
-    pub(super) flows: u64,
+    pub(super) flow_frame_count: u64,
     /// The client's drain flag: it wants to know when there are no more messages.
     pub(super) drain: bool,
     /// The credit limit up to which the feeder found no more messages.
     pub(super) drained_limit: u64,
     /// Messages count as consumed when they are sent.
-    pub(super) is_settled: bool,
+    pub(super) is_presettled: bool,
     pub(super) waiting: VecDeque<OutgoingDelivery>,
     /// Delivery id of the first waiting message if it is partly sent, and the bytes sent so far.
-    pub(super) partly_sent: Option<(u32, usize)>,
+    pub(super) partial_id_and_bytes_sent: Option<(u32, usize)>,
 }
 
 impl OutboundLink {
     pub(super) fn credit(&self) -> u32 {
-        u32::try_from(self.limit.saturating_sub(self.sent)).unwrap_or(u32::MAX)
+        u32::try_from(self.credit_limit.saturating_sub(self.delivery_count)).unwrap_or(u32::MAX)
     }
 
     pub(super) fn demand(&self) -> LinkDemand {
-        let limit = self.limit - self.skipped.min(self.limit);
-        LinkDemand { sequence: self.flows, limit, drain: self.drain }
+        let limit = self.credit_limit - self.credit_used_by_drains.min(self.credit_limit);
+        LinkDemand {
+            flow_sequence: self.flow_frame_count,
+            total_delivery_limit: limit,
+            drain: self.drain,
+        }
     }
 
     /// Applies the link credit and drain flag of a flow frame.
@@ -140,30 +144,33 @@ impl OutboundLink {
         if let Some(credit) = flow.link_credit {
             // The client may not know yet what was sent meanwhile.
             let known = flow.delivery_count.unwrap_or(0);
-            let behind = (self.sent as u32).wrapping_sub(known);
-            self.limit = (self.sent + u64::from(credit)).saturating_sub(behind.into());
+            let behind = (self.delivery_count as u32).wrapping_sub(known);
+            self.credit_limit =
+                (self.delivery_count + u64::from(credit)).saturating_sub(behind.into());
         }
         self.drain = flow.drain;
-        self.flows += 1;
+        self.flow_frame_count += 1;
     }
 }
 
 impl AmqpLink {
     pub(super) fn new(id: LinkId, attach: &AttachRequest) -> AmqpLink {
         let outlet = || OutboundLink {
-            sent: 0,
-            limit: 0,
-            skipped: 0,
-            flows: 0,
+            delivery_count: 0,
+            credit_limit: 0,
+            credit_used_by_drains: 0,
+            flow_frame_count: 0,
             drain: false,
             drained_limit: 0,
-            is_settled: attach.is_settled,
+            is_presettled: attach.is_presettled,
             waiting: VecDeque::new(),
-            partly_sent: None,
+            partial_id_and_bytes_sent: None,
         };
-        let inlet =
-            || InboundLink { delivery_count: attach.initial_count, ..InboundLink::default() };
-        let direction = if attach.is_receiver {
+        let inlet = || InboundLink {
+            delivery_count: attach.initial_delivery_count,
+            ..InboundLink::default()
+        };
+        let direction = if attach.is_client_receiver {
             LinkDirection::Out(outlet())
         } else {
             LinkDirection::In(inlet())

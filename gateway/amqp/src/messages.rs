@@ -69,7 +69,7 @@ const TO: &str = "amqp.to";
 const TO_TYPE: &str = "amqp.to-type";
 const REPLY_GROUP: &str = "amqp.reply-to-group-id";
 /// Fields that the sender left out, and that every record has: `id`, `created` and `expires`.
-const ABSENT: &str = "amqp.absent";
+const ABSENT_FIELDS: &str = "amqp.absent";
 /// Container id of the connection that sent the message.
 pub(super) const CONTAINER: &str = "amqp.container";
 
@@ -86,15 +86,15 @@ const DELIVERY_DELAY: &str = "x-opt-delivery-delay";
 
 /// The sender and destination of a message that is being stored.
 pub(super) struct MessageOrigin<'a> {
-    pub(super) container: &'a str,
+    pub(super) container_id: &'a str,
     /// The default message group, which keeps a session's messages in order.
-    pub(super) group: &'a str,
+    pub(super) default_message_group: &'a str,
     /// Chooses the queue of messages without a group of their own.
-    pub(super) sender: Arc<str>,
+    pub(super) queue_selection_key: Arc<str>,
     /// The authenticated user, which a message's user-id must match; empty without access control.
     pub(super) user: &'a str,
     /// The tag of a temporary destination. It replaces the message's subject as the tag.
-    pub(super) tag: Option<&'a str>,
+    pub(super) temporary_destination_tag: Option<&'a str>,
 }
 
 /// The `to` address of a message, for producers without a fixed destination.
@@ -150,7 +150,7 @@ pub(super) fn from_amqp(
     let mut reserved: Vec<(&str, Option<String>)> = Vec::with_capacity(16);
     reserved.push((BODY_FORMAT, Some(form.to_owned())));
     reserved.push((JMS_TYPE, kind.filter(|kind| *kind != default_type).map(str::to_owned)));
-    reserved.push((CONTAINER, Some(origin.container.to_owned())));
+    reserved.push((CONTAINER, Some(origin.container_id.to_owned())));
 
     let is_durable = header.durable;
     if !is_durable {
@@ -166,7 +166,7 @@ pub(super) fn from_amqp(
         (fields.absolute_expiry_time.is_none() && header.ttl.is_some()).then_some("expires"),
     ];
     let absent = absent.into_iter().flatten().collect::<Vec<_>>().join(" ");
-    reserved.push((ABSENT, Some(absent).filter(|absent| !absent.is_empty())));
+    reserved.push((ABSENT_FIELDS, Some(absent).filter(|absent| !absent.is_empty())));
     reserved.push((TO, fields.to));
     reserved.push((TO_TYPE, destination_kind(annotations, DESTINATION).map(str::to_owned)));
     reserved.push((REPLY_GROUP, fields.reply_to_group_id));
@@ -188,12 +188,12 @@ pub(super) fn from_amqp(
         Err(error) => (BINARY_USER, Some(URL_SAFE_NO_PAD.encode(error.as_bytes()))),
     }));
     if let Some(subject) = fields.subject {
-        match origin.tag {
+        match origin.temporary_destination_tag {
             None if !subject.is_empty() => message = message.tag(subject),
             _ => reserved.push((SUBJECT, Some(subject))),
         }
     }
-    if let Some(tag) = origin.tag {
+    if let Some(tag) = origin.temporary_destination_tag {
         message = message.tag(tag);
     }
     reserved.push((REPLY_TO, fields.reply_to));
@@ -214,9 +214,9 @@ pub(super) fn from_amqp(
     message = message.born(system_time(born_ms));
     reserved.push((TIMESTAMP, Some(born_ms.to_string())));
     let group = fields.group_id;
-    message = message.group(group.as_deref().unwrap_or(origin.group));
+    message = message.group(group.as_deref().unwrap_or(origin.default_message_group));
     if group.is_none() {
-        message = ringmq::gateway::placed_by(message, Arc::clone(&origin.sender));
+        message = ringmq::gateway::placed_by(message, Arc::clone(&origin.queue_selection_key));
     }
     reserved.push((GROUP, group));
     reserved.push((GROUP_SEQUENCE, fields.group_sequence.map(|number| number.to_string())));
@@ -227,22 +227,22 @@ pub(super) fn from_amqp(
     let is_known = |key: &Value| key.text().is_some_and(|key| known.contains(&key));
     let others: ValueMap =
         sections.annotations.into_iter().filter(|(key, _)| !is_known(key)).collect();
-    reserved.push((ANNOTATIONS, encode_map(others)));
-    reserved.push((FOOTER, encode_map(sections.footer)));
+    reserved.push((ANNOTATIONS, map_to_base64(others)));
+    reserved.push((FOOTER, map_to_base64(sections.footer)));
     for (key, value) in reserved {
         if let Some(value) = value {
             message = message.property(key, value);
         }
     }
-    add_application_properties(message, &sections.application)
+    add_application_properties(message, &sections.application_properties)
 }
 
 /// Encodes a map as a property value. `None` if the map is empty.
-fn encode_map(pairs: ValueMap) -> Option<String> {
+fn map_to_base64(pairs: ValueMap) -> Option<String> {
     (!pairs.is_empty()).then(|| URL_SAFE_NO_PAD.encode(Value::Map(pairs).encode()))
 }
 
-fn decode_map(text: Option<&&str>) -> ValueMap {
+fn map_from_base64(text: Option<&&str>) -> ValueMap {
     let bytes = text.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
     bytes.and_then(|bytes| codec::decode(&bytes).ok()).unwrap_or_default()
 }
@@ -263,7 +263,7 @@ fn add_application_properties(mut message: Message, all: &ValueMap) -> Result<Me
             message = message.property(format!("{NULL_PREFIX}{key}"), "");
             continue;
         }
-        let (value, kind) = properties::format_value(value);
+        let (value, kind) = properties::to_text_and_type_letter(value);
         types.extend(kind.map(|kind| (key, kind)));
         message = message.property(key, value);
     }
@@ -299,7 +299,7 @@ pub(super) fn to_amqp(record: &Record, attempts: u32, now_ms: u64) -> Option<Byt
         first_acquirer: false,
         delivery_count: attempts,
     };
-    let (body, default_type) = amqp_body(record, by_name.get(BODY_FORMAT).copied());
+    let (body, default_type) = amqp_body_and_jms_type(record, by_name.get(BODY_FORMAT).copied());
     let index_of = |names: &[&str], name: &str| names.iter().position(|known| *known == name);
     let kind = index_of(&TYPE_NAMES, by_name.get(JMS_TYPE).copied().unwrap_or(default_type));
     let mut annotations = vec![(MESSAGE_TYPE, kind)];
@@ -320,9 +320,10 @@ pub(super) fn to_amqp(record: &Record, attempts: u32, now_ms: u64) -> Option<Byt
     if let Some(at) = record.deliver_at() {
         annotations.insert(Value::symbol(DELIVERY_TIME), Value::Long(unix_ms(at)));
     }
-    annotations.as_inner_mut().extend(decode_map(by_name.get(ANNOTATIONS)));
-    let has =
-        |field| by_name.get(ABSENT).is_none_or(|absent| absent.split(' ').all(|it| it != field));
+    annotations.as_inner_mut().extend(map_from_base64(by_name.get(ANNOTATIONS)));
+    let has = |field| {
+        by_name.get(ABSENT_FIELDS).is_none_or(|absent| absent.split(' ').all(|it| it != field))
+    };
     let correlation = by_name.get(CORRELATION_TYPE).copied();
     // In the topic of temporary destinations, the tag is the destination.
     let tag = record.tag().filter(|_| record.topic() != TEMPORARY_TOPIC);
@@ -356,16 +357,26 @@ pub(super) fn to_amqp(record: &Record, attempts: u32, now_ms: u64) -> Option<Byt
         None if is_reserved(key) => None,
         None => Some((
             Value::string(key),
-            properties::parse_value(text, properties::type_of(types, key)),
+            properties::parse_value(text, properties::find_type_letter(types, key)),
         )),
     });
     let application = application.collect();
-    let footer = decode_map(by_name.get(FOOTER));
-    Some(MessageSections { header, annotations, properties, application, body, footer }.encode())
+    let footer = map_from_base64(by_name.get(FOOTER));
+    Some(
+        MessageSections {
+            header,
+            annotations,
+            properties,
+            application_properties: application,
+            body,
+            footer,
+        }
+        .encode(),
+    )
 }
 
 /// The AMQP body of a record, and the default JMS message type for such a body.
-fn amqp_body(record: &Record, form: Option<&str>) -> (MessageBody, &'static str) {
+fn amqp_body_and_jms_type(record: &Record, form: Option<&str>) -> (MessageBody, &'static str) {
     let bytes = record.body_bytes();
     match form {
         Some("none") if bytes.is_empty() => (MessageBody::None, "message"),
@@ -394,8 +405,13 @@ mod tests {
             let length = claimed.len() as u8;
             payload.extend([length + 4, 2, 0x40, 0xa0, length]);
             payload.extend([claimed, b"\0\x53\x77\x40"].concat());
-            let origin =
-                MessageOrigin { container: "c", group: "g", sender: "s".into(), user, tag: None };
+            let origin = MessageOrigin {
+                container_id: "c",
+                default_message_group: "g",
+                queue_selection_key: "s".into(),
+                user,
+                temporary_destination_tag: None,
+            };
             let sections = MessageSections::decode(payload.into()).unwrap();
             from_amqp(sections, &"t".into(), &origin, 1).err().map(|error| error.condition)
         };

@@ -23,7 +23,7 @@ pub(crate) enum Settlement {
     /// released.
     RolledBack(oneshot::Sender<()>),
     /// The message is consumed if a transaction commits. That transaction takes over its receipt.
-    Enlisted(oneshot::Sender<Option<GroupReceipt>>),
+    EnlistedInTransaction(oneshot::Sender<Option<GroupReceipt>>),
 }
 
 /// The receipt of a popped message, which stays invisible until its transaction is resolved.
@@ -52,14 +52,14 @@ impl Settlement {
 /// Reports the settlement of a delivered message. Dropping it releases the message.
 #[derive(Debug)]
 pub(crate) struct SettlementSender {
-    pub(super) settlement: oneshot::Sender<GuardedSettlement>,
+    pub(super) settlement: oneshot::Sender<SettlementWithReleaseGuard>,
     /// Has a receiver for each message of the link that is being released.
-    pub(super) releases: watch::Sender<()>,
+    pub(super) releases_in_flight: watch::Sender<()>,
 }
 
 /// A settlement and, for a message being released, a guard that blocks the link's later messages
 /// until it is dropped.
-pub(super) type GuardedSettlement = (Settlement, Option<watch::Receiver<()>>);
+pub(super) type SettlementWithReleaseGuard = (Settlement, Option<watch::Receiver<()>>);
 
 impl SettlementSender {
     /// Fails if the receiver is gone. A release is registered here, not in the message's task: the
@@ -70,7 +70,7 @@ impl SettlementSender {
             Settlement::Released | Settlement::Failed | Settlement::RolledBack(_)
         );
         self.settlement
-            .send((settlement, is_released.then(|| self.releases.subscribe())))
+            .send((settlement, is_released.then(|| self.releases_in_flight.subscribe())))
             .map_err(drop)
     }
 }

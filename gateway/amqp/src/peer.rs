@@ -10,7 +10,7 @@ use super::frame::{self, AMQP_HEADER, FRAME_BYTES_MIN, SASL_HEADER};
 use super::link::LinkId;
 use super::outgoing::{OutgoingDelivery, Settlement, SettlementSender};
 use super::performative::{AttachRequest, OpenRequest};
-use super::session::{AmqpSession, IncomingDelivery, TransferResult};
+use super::session::{AmqpSession, IncomingDelivery, IncomingStoreResult};
 use super::value::{AmqpValueExt, Value};
 use bytes::{Buf, Bytes, BytesMut};
 use fe2o3_amqp_types::definitions::Fields;
@@ -36,11 +36,11 @@ pub(crate) struct ConnectionLimits {
     pub(crate) sessions_max: usize,
     pub(crate) links_max: usize,
     /// Link credit: messages that a client may send on a link before the first is stored.
-    pub(crate) credit: u32,
+    pub(crate) link_credit: u32,
     /// Limit on the bytes of messages that are being stored, and on those of incomplete messages.
     pub(crate) receive_bytes: usize,
     /// Limit on the bytes of messages queued for the client.
-    pub(crate) waiting_bytes: usize,
+    pub(crate) outgoing_queued_bytes: usize,
     /// A client that sends nothing for this long is disconnected.
     pub(crate) idle_timeout: Duration,
 }
@@ -52,9 +52,9 @@ impl ConnectionLimits {
             message_bytes: config.amqp_message_bytes_max,
             sessions_max: config.amqp_sessions_max.clamp(1, usize::from(u16::MAX)),
             links_max: config.amqp_links_max.max(1),
-            credit: u32::from(config.amqp_receive_max.max(1)),
+            link_credit: u32::from(config.amqp_receive_max.max(1)),
             receive_bytes: config.request_bytes_max,
-            waiting_bytes: config.amqp_waiting_bytes_max,
+            outgoing_queued_bytes: config.amqp_waiting_bytes_max,
             idle_timeout: config.amqp_idle_timeout,
         }
     }
@@ -71,7 +71,7 @@ pub(crate) enum ClusterRequest {
     /// Resolve the link's source or target, then call [`ConnectionMachine::complete_attach`].
     Attach(LinkId, Box<AttachRequest>),
     /// The client changed a link's credit.
-    Demand(LinkId, LinkDemand),
+    CreditChanged(LinkId, LinkDemand),
     /// Store a message, then call [`ConnectionMachine::complete_store`].
     Store(LinkId, IncomingDelivery),
     /// A message that the client sent in this transaction is lost, so the transaction must fail.
@@ -81,8 +81,8 @@ pub(crate) enum ClusterRequest {
     /// Release a link's resources, then call [`ConnectionMachine::complete_detach`]. `true`: the link is closed, not
     /// only detached.
     Detach(LinkId, bool),
-    /// Once the session's links are released, call [`ConnectionMachine::complete_end`].
-    End(u16),
+    /// Once the session's links are released, call [`ConnectionMachine::complete_session_end`].
+    EndSession(u16),
     /// Once all links are released, call [`ConnectionMachine::complete_close`].
     Close,
 }
@@ -91,8 +91,8 @@ pub(crate) enum ClusterRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct LinkDemand {
     /// Distinguishes successive flow frames with the same values.
-    pub(crate) sequence: u64,
-    pub(crate) limit: u64,
+    pub(crate) flow_sequence: u64,
+    pub(crate) total_delivery_limit: u64,
     /// Call [`ConnectionMachine::mark_drained`] if there are no messages at the moment.
     pub(crate) drain: bool,
 }
@@ -102,7 +102,7 @@ pub(crate) struct LinkDemand {
 pub(crate) struct LinkTermini {
     pub(crate) source: Option<Box<Source>>,
     pub(crate) target: Option<Box<TargetArchetype>>,
-    pub(crate) offered: Vec<&'static str>,
+    pub(crate) offered_capabilities: Vec<&'static str>,
 }
 
 /// A symbol array for a frame. `None` if there are none, because `serde_amqp` writes an empty array
@@ -117,14 +117,14 @@ pub(super) struct ConnectionShared {
     pub(super) requests: VecDeque<ClusterRequest>,
     pub(super) limits: ConnectionLimits,
     /// Longest frame that the client accepts.
-    pub(super) frame_bytes: usize,
-    pub(super) links: usize,
+    pub(super) client_frame_bytes_max: usize,
+    pub(super) link_count: usize,
     pub(super) next_link: u64,
     pub(super) storing_bytes: usize,
     pub(super) partial_bytes: usize,
-    pub(super) waiting_bytes: usize,
+    pub(super) outgoing_queued_bytes: usize,
     /// Messages that were sent to the client.
-    pub(super) sent: u64,
+    pub(super) sent_messages: u64,
 }
 
 impl ConnectionShared {
@@ -149,7 +149,7 @@ enum ConnectionState {
     /// Waiting for the client's open frame.
     Opening,
     /// The container id is being reserved.
-    ReservingId,
+    ReservingContainerId,
     Open,
     /// The client sent a close frame, and gets the response once all resources are released.
     Closing,
@@ -160,7 +160,7 @@ enum ConnectionState {
 pub(crate) struct ConnectionMachine {
     state: ConnectionState,
     /// Whether the client's TLS certificate identifies a user.
-    is_certified: bool,
+    has_certificate_user: bool,
     shared: ConnectionShared,
     sessions: BTreeMap<u16, AmqpSession>,
     /// A frame must be sent at least this often.
@@ -174,17 +174,17 @@ impl ConnectionMachine {
             output: BytesMut::new(),
             requests: VecDeque::new(),
             limits,
-            frame_bytes: FRAME_BYTES_MIN,
-            links: 0,
+            client_frame_bytes_max: FRAME_BYTES_MIN,
+            link_count: 0,
             next_link: 0,
             storing_bytes: 0,
             partial_bytes: 0,
-            waiting_bytes: 0,
-            sent: 0,
+            outgoing_queued_bytes: 0,
+            sent_messages: 0,
         };
         ConnectionMachine {
             state: ConnectionState::Start,
-            is_certified: false,
+            has_certificate_user: false,
             shared,
             sessions: BTreeMap::new(),
             heartbeat_interval: None,
@@ -194,7 +194,7 @@ impl ConnectionMachine {
 
     /// Sets whether the client's TLS certificate identifies a user.
     pub(crate) fn with_certificate(self, is_certified: bool) -> ConnectionMachine {
-        ConnectionMachine { is_certified, ..self }
+        ConnectionMachine { has_certificate_user: is_certified, ..self }
     }
 
     /// Bytes for the client.
@@ -223,7 +223,7 @@ impl ConnectionMachine {
 
     /// Returns and resets the number of messages sent to the client.
     pub(crate) fn take_sent_count(&mut self) -> u64 {
-        std::mem::take(&mut self.shared.sent)
+        std::mem::take(&mut self.shared.sent_messages)
     }
 
     /// Whether a next frame can be read.
@@ -231,7 +231,7 @@ impl ConnectionMachine {
         !matches!(
             self.state,
             ConnectionState::Authenticating(_)
-                | ConnectionState::ReservingId
+                | ConnectionState::ReservingContainerId
                 | ConnectionState::Closing
                 | ConnectionState::Closed
         ) && self.shared.storing_bytes <= self.shared.limits.receive_bytes
@@ -239,7 +239,7 @@ impl ConnectionMachine {
 
     /// Whether another message can be queued for the client.
     pub(crate) fn can_deliver(&self) -> bool {
-        self.shared.waiting_bytes < self.shared.limits.waiting_bytes
+        self.shared.outgoing_queued_bytes < self.shared.limits.outgoing_queued_bytes
     }
 
     /// Processes the client's bytes until they yield a request or are used up.
@@ -285,7 +285,7 @@ impl ConnectionMachine {
         match (header, self.state) {
             (SASL_HEADER, ConnectionState::Start) => {
                 self.shared.output.extend_from_slice(&SASL_HEADER);
-                let external = self.is_certified.then_some("EXTERNAL");
+                let external = self.has_certificate_user.then_some("EXTERNAL");
                 let known = external.into_iter().chain(["PLAIN", "ANONYMOUS"]);
                 let known = known.map(Symbol::from).collect();
                 let mechanisms = SaslMechanisms { sasl_server_mechanisms: known };
@@ -317,7 +317,7 @@ impl ConnectionMachine {
         let response = init.initial_response.unwrap_or_default();
         let credentials = match init.mechanism.as_str() {
             "ANONYMOUS" => None,
-            "EXTERNAL" if self.is_certified => None,
+            "EXTERNAL" if self.has_certificate_user => None,
             "PLAIN" => {
                 // The authorization identity, which is not supported, then name and password.
                 let mut parts = response.splitn(3, |byte| *byte == 0).skip(1);
@@ -381,16 +381,17 @@ impl ConnectionMachine {
             };
             let open = OpenRequest::from(open);
             let max = self.shared.limits.frame_bytes;
-            self.shared.frame_bytes = (open.frame_bytes as usize).clamp(FRAME_BYTES_MIN, max);
+            self.shared.client_frame_bytes_max =
+                (open.frame_bytes as usize).clamp(FRAME_BYTES_MIN, max);
             // Half the client's timeout, so that a delayed frame does not end the connection.
             self.heartbeat_interval = open.idle_timeout.map(|idle| idle / 2);
-            self.state = ConnectionState::ReservingId;
+            self.state = ConnectionState::ReservingContainerId;
             self.shared.requests.push_back(ClusterRequest::Open(open));
             return Ok(());
         }
         if let Performative::Begin(_) = performative {
             // A client may reuse a channel before it gets the end frame of the previous session.
-            self.complete_end(channel);
+            self.complete_session_end(channel);
         }
         let shared = &mut self.shared;
         if let Performative::Begin(begin) = &performative {
@@ -426,7 +427,7 @@ impl ConnectionMachine {
             Performative::Detach(detach) => session.handle_detach(&detach, shared),
             Performative::End(_) => {
                 session.end(shared);
-                shared.requests.push_back(ClusterRequest::End(channel));
+                shared.requests.push_back(ClusterRequest::EndSession(channel));
                 Ok(())
             }
             Performative::Open(_) | Performative::Begin(_) | Performative::Close(_) => {
@@ -438,7 +439,7 @@ impl ConnectionMachine {
     /// Responds to the open frame, and closes the connection if the container id could not be
     /// reserved.
     pub(crate) fn complete_open(&mut self, opened: Result<(), AmqpError>) {
-        if self.state != ConnectionState::ReservingId {
+        if self.state != ConnectionState::ReservingContainerId {
             return;
         }
         self.write_open(opened.is_err());
@@ -491,7 +492,7 @@ impl ConnectionMachine {
     }
 
     /// Handles the result of storing a client's message.
-    pub(crate) fn complete_store(&mut self, id: LinkId, result: TransferResult) {
+    pub(crate) fn complete_store(&mut self, id: LinkId, result: IncomingStoreResult) {
         self.shared.storing_bytes -= result.bytes;
         if let Some((session, shared)) = self.session(id) {
             session.complete_store(id, result, shared);
@@ -520,7 +521,7 @@ impl ConnectionMachine {
     }
 
     /// Removes an ending session and responds to its end frame, once its resources are released.
-    pub(crate) fn complete_end(&mut self, channel: u16) {
+    pub(crate) fn complete_session_end(&mut self, channel: u16) {
         if self.sessions.get(&channel).is_some_and(|session| session.is_ending) {
             self.sessions.remove(&channel);
             if !self.is_closed() {
@@ -549,7 +550,7 @@ impl ConnectionMachine {
         if self.is_closed() {
             return;
         }
-        if matches!(self.state, ConnectionState::Opening | ConnectionState::ReservingId) {
+        if matches!(self.state, ConnectionState::Opening | ConnectionState::ReservingContainerId) {
             self.write_open(true);
             self.state = ConnectionState::Open;
         }

@@ -11,13 +11,13 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct OpenRequest {
     /// The id of a JMS client.
-    pub(crate) container: String,
+    pub(crate) container_id: String,
     /// Longest frame that the client accepts.
     pub(crate) frame_bytes: u32,
     /// The client must get a frame within this time.
     pub(crate) idle_timeout: Option<Duration>,
     /// No other connection may have the same id.
-    pub(crate) is_sole: bool,
+    pub(crate) wants_sole_connection: bool,
 }
 
 /// The relevant fields of a client's attach frame.
@@ -26,14 +26,14 @@ pub(crate) struct AttachRequest {
     pub(crate) name: String,
     pub(crate) handle: u32,
     /// The client gets messages; otherwise it sends them.
-    pub(crate) is_receiver: bool,
+    pub(crate) is_client_receiver: bool,
     /// Deliveries are pre-settled: they count as consumed when they are sent.
-    pub(crate) is_settled: bool,
+    pub(crate) is_presettled: bool,
     pub(crate) source: Option<Box<Source>>,
     pub(crate) target: Option<Box<TargetArchetype>>,
-    pub(crate) initial_count: u32,
+    pub(crate) initial_delivery_count: u32,
     /// The source had a filter that the gateway cannot apply.
-    pub(crate) unsupported: Option<AmqpError>,
+    pub(crate) unsupported_filter_error: Option<AmqpError>,
 }
 
 impl From<performatives::Open> for OpenRequest {
@@ -41,10 +41,11 @@ impl From<performatives::Open> for OpenRequest {
         let mut desired = open.desired_capabilities.iter().flatten();
         let idle = open.idle_time_out.filter(|idle| *idle > 0);
         OpenRequest {
-            container: open.container_id,
+            container_id: open.container_id,
             frame_bytes: open.max_frame_size.0,
             idle_timeout: idle.map(|idle| Duration::from_millis(idle.into())),
-            is_sole: desired.any(|name| name.as_str() == "sole-connection-for-container"),
+            wants_sole_connection: desired
+                .any(|name| name.as_str() == "sole-connection-for-container"),
         }
     }
 }
@@ -52,14 +53,17 @@ impl From<performatives::Open> for OpenRequest {
 impl From<performatives::Attach> for AttachRequest {
     fn from(attach: performatives::Attach) -> AttachRequest {
         AttachRequest {
-            unsupported: attach.source.as_deref().and_then(|it| terminus::check_filters(it).err()),
+            unsupported_filter_error: attach
+                .source
+                .as_deref()
+                .and_then(|it| terminus::check_filters(it).err()),
             name: attach.name,
             handle: attach.handle.0,
-            is_receiver: attach.role == Role::Receiver,
-            is_settled: attach.snd_settle_mode == SenderSettleMode::Settled,
+            is_client_receiver: attach.role == Role::Receiver,
+            is_presettled: attach.snd_settle_mode == SenderSettleMode::Settled,
             source: attach.source.map(|source| Box::new(terminus::sanitize_source(*source))),
             target: attach.target.map(|target| Box::new(terminus::sanitize_target(*target))),
-            initial_count: attach.initial_delivery_count.unwrap_or(0),
+            initial_delivery_count: attach.initial_delivery_count.unwrap_or(0),
         }
     }
 }

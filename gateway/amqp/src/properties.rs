@@ -8,7 +8,7 @@ use fe2o3_amqp_types::messaging::MessageId;
 use std::borrow::Cow;
 
 /// A value as a string, and the letter of its type; `None` for strings.
-pub(super) fn format_value(value: &Value) -> (String, Option<char>) {
+pub(super) fn to_text_and_type_letter(value: &Value) -> (String, Option<char>) {
     match value {
         Value::Null => (String::new(), Some('n')),
         Value::Bool(value) => (value.to_string(), Some('z')),
@@ -63,7 +63,7 @@ pub(super) fn format_types<'a>(types: impl Iterator<Item = (&'a str, char)>) -> 
 }
 
 /// Looks up a property's type letter in a list from [`format_types`].
-pub(super) fn type_of(types: &str, name: &str) -> Option<char> {
+pub(super) fn find_type_letter(types: &str, name: &str) -> Option<char> {
     let name = escape_name(name);
     types.split(' ').find_map(|one| one.strip_prefix(&*name)?.strip_prefix(':')?.parse().ok())
 }
@@ -147,15 +147,18 @@ mod tests {
             Value::Decimal32([1, 2, 3, 4].into()),
         ];
         for value in values {
-            let (text, kind) = format_value(&value);
+            let (text, kind) = to_text_and_type_letter(&value);
             assert_eq!(parse_value(&text, kind), value);
         }
         let types = format_types([("a", 'i'), ("ab", 'd')].into_iter());
         assert_eq!(types, "a:i ab:d");
-        let found = ["a", "ab", "b", ""].map(|name| type_of(&types, name));
+        let found = ["a", "ab", "b", ""].map(|name| find_type_letter(&types, name));
         assert_eq!(found, [Some('i'), Some('d'), None, None]);
         let types = format_types([("a b", 'i'), ("c:d", 'l')].into_iter());
-        assert_eq!(["a b", "b", "c"].map(|name| type_of(&types, name)), [Some('i'), None, None]);
+        assert_eq!(
+            ["a b", "b", "c"].map(|name| find_type_letter(&types, name)),
+            [Some('i'), None, None]
+        );
         assert_eq!(parse_value("many", Some('i')), Value::string("many"));
     }
 

@@ -3,7 +3,7 @@
 //! The message type of `fe2o3-amqp-types` would decode and copy the body. Here the body stays a
 //! slice of the bytes that arrived.
 
-use super::codec::{self, AmqpDecodeError, UntrustedValue};
+use super::codec::{self, AmqpDecodeError, SafeValueSerializer};
 use super::guard;
 use super::value::{Value, described};
 use bytes::{Bytes, BytesMut};
@@ -18,7 +18,7 @@ pub(super) struct MessageSections {
     pub(super) header: Header,
     pub(super) annotations: ValueMap,
     pub(super) properties: Properties,
-    pub(super) application: ValueMap,
+    pub(super) application_properties: ValueMap,
     pub(super) body: MessageBody,
     pub(super) footer: ValueMap,
 }
@@ -71,11 +71,11 @@ impl MessageSections {
                 HEADER => sections.header = codec::decode(section)?,
                 ANNOTATIONS => sections.annotations = map(inside)?,
                 PROPERTIES => sections.properties = codec::decode(section)?,
-                APPLICATION => sections.application = map(inside)?,
+                APPLICATION => sections.application_properties = map(inside)?,
                 FOOTER => sections.footer = map(inside)?,
                 DATA | SEQUENCE | VALUE => {
                     let one = if body_start.is_none() {
-                        plain_body(&payload, code, inside)?
+                        try_text_or_binary_body(&payload, code, inside)?
                     } else {
                         None
                     };
@@ -96,7 +96,7 @@ impl MessageSections {
         codec::encode(&mut out, &self.header);
         encode_map_section(&mut out, ANNOTATIONS, self.annotations);
         codec::encode(&mut out, &self.properties);
-        encode_map_section(&mut out, APPLICATION, self.application);
+        encode_map_section(&mut out, APPLICATION, self.application_properties);
         match &self.body {
             MessageBody::None => codec::encode(&mut out, &described(VALUE, ())),
             MessageBody::Text(bytes) => match std::str::from_utf8(bytes) {
@@ -113,7 +113,7 @@ impl MessageSections {
 
 fn encode_map_section(out: &mut BytesMut, code: u64, pairs: ValueMap) {
     if !pairs.is_empty() {
-        codec::encode(out, &described(code, UntrustedValue(&Value::Map(pairs))));
+        codec::encode(out, &described(code, SafeValueSerializer(&Value::Map(pairs))));
     }
 }
 
@@ -137,7 +137,7 @@ fn read_section_code(input: &mut &[u8]) -> Result<u64, AmqpDecodeError> {
 
 /// Extracts a body that is null, one string or one binary value, which clients of other protocols
 /// can read.
-fn plain_body(
+fn try_text_or_binary_body(
     payload: &Bytes,
     code: u64,
     inside: &[u8],
@@ -175,7 +175,7 @@ mod tests {
                 header: Header { durable: true, ..Header::default() },
                 annotations: [(Value::symbol("a"), Value::Byte(1))].into_iter().collect(),
                 properties: Properties { subject: Some("s".to_owned()), ..Properties::default() },
-                application: [(Value::string("k"), Value::Int(7))].into_iter().collect(),
+                application_properties: [(Value::string("k"), Value::Int(7))].into_iter().collect(),
                 body,
                 footer: [(Value::symbol("f"), Value::Uint(1))].into_iter().collect(),
             };
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn bodies_are_neither_copied_nor_decoded() {
-        let long = "x".repeat(2 * guard::BYTES_MAX);
+        let long = "x".repeat(2 * guard::COMPOUND_BYTES_MAX);
         let deep = (0..100).fold(Value::string(&long), |inside, _| Value::List(vec![inside]));
         let named = [&b"\0\xa3\x10amqp:data:binary"[..], b"\xa0\x01x"].concat().into();
         let section = |code, value: Value| Value::from(described(code, value)).encode();

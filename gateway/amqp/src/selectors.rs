@@ -21,7 +21,7 @@ const TYPE: &str = "JMSType";
 const EXPIRATION: &str = "JMSExpiration";
 
 /// Headers that brokers cannot see, and the names that Artemis has for headers.
-const UNSUPPORTED: [&str; 13] = [
+const UNSUPPORTED_HEADERS: [&str; 13] = [
     "JMSXDeliveryCount",
     "JMSRedelivered",
     "JMSDeliveryTime",
@@ -38,7 +38,7 @@ const UNSUPPORTED: [&str; 13] = [
 ];
 
 /// What a consumer reads if the header is not stored, as literals.
-const DEFAULTS: [(&str, &str); 3] =
+const HEADER_DEFAULTS: [(&str, &str); 3] =
     [(EXPIRATION, "0"), (PRIORITY, "4"), (DELIVERY_MODE, "'PERSISTENT'")];
 
 /// The broker filter for a consumer of `source` on the connection `container`.
@@ -70,7 +70,7 @@ fn invalid_selector(text: &str) -> AmqpError {
 
 fn parse(text: &str) -> Result<FilterExpression, AmqpError> {
     FilterExpression::parse(text)
-        .map_err(|error| invalid_selector(&format!("{error}\n{}", error.caret())))
+        .map_err(|error| invalid_selector(&format!("{error}\n{}", error.excerpt_with_caret())))
 }
 
 fn quote(text: &str) -> String {
@@ -81,8 +81,8 @@ fn unquote(token: &str) -> Option<String> {
     Some(token.strip_prefix('\'')?.strip_suffix('\'')?.replace("''", "'"))
 }
 
-/// Translates a selector to an expression for brokers. `subject`: where `JMSType` is stored.
-fn translate_selector(selector: &str, subject: &str) -> Result<String, AmqpError> {
+/// Translates a selector to an expression for brokers. `jms_type_property`: where `JMSType` is stored.
+fn translate_selector(selector: &str, jms_type_property: &str) -> Result<String, AmqpError> {
     let expression =
         parse(&tokens(selector).map(octal_to_decimal).collect::<Result<String, _>>()?)?;
     if let Some(call) = expression.calls().first() {
@@ -91,7 +91,8 @@ fn translate_selector(selector: &str, subject: &str) -> Result<String, AmqpError
             call.name
         )));
     }
-    if let Some(name) = expression.property_names().find(|name| UNSUPPORTED.contains(name)) {
+    if let Some(name) = expression.property_names().find(|name| UNSUPPORTED_HEADERS.contains(name))
+    {
         return Err(invalid_selector(&format!(
             "{name} is not supported; select by properties, {MESSAGE_ID}, {CORRELATION}, {TYPE}, \
              {PRIORITY}, {DELIVERY_MODE}, JMSTimestamp or {EXPIRATION}"
@@ -112,7 +113,12 @@ fn translate_selector(selector: &str, subject: &str) -> Result<String, AmqpError
     out += &rewrite_inside_parentheses(part.trim())?;
     Ok(rename_identifiers(
         &out,
-        &[(MESSAGE_ID, ID_PROPERTY), (TYPE, subject), (TAGS, subject), (EXPIRATION, EXPIRES)],
+        &[
+            (MESSAGE_ID, ID_PROPERTY),
+            (TYPE, jms_type_property),
+            (TAGS, jms_type_property),
+            (EXPIRATION, EXPIRES),
+        ],
     ))
 }
 
@@ -155,15 +161,15 @@ fn rewrite_inside_parentheses(part: &str) -> Result<String, AmqpError> {
     let [open, close] = ["(", ")"].map(|it| tokens(part).filter(|token| *token == it).count());
     let (before, rest) = part.split_at(open.saturating_sub(close));
     let (term, after) = rest.split_at(rest.len() - close.saturating_sub(open));
-    Ok(format!("{before}{}{after}", rewrite_term(term)?))
+    Ok(format!("{before}{}{after}", rewrite_jms_header_term(term)?))
 }
 
 /// Rewrites a term whose header is not always stored as a consumer reads it.
-fn rewrite_term(term: &str) -> Result<String, AmqpError> {
+fn rewrite_jms_header_term(term: &str) -> Result<String, AmqpError> {
     let words: Vec<&str> = tokens(term).filter(|token| *token != " ").collect();
     let holds = |name: &str, value: &str| parse(term).map(|it| evaluate(&it, &[(name, value)]));
     let is_null = words.ends_with(&["IS", "NULL"]);
-    if let Some(&(name, literal)) = DEFAULTS.iter().find(|(name, _)| words.contains(name)) {
+    if let Some(&(name, literal)) = HEADER_DEFAULTS.iter().find(|(name, _)| words.contains(name)) {
         return Ok(match holds(name, literal.trim_matches('\''))? {
             Some(true) => format!("({term} OR {name} IS NULL)"),
             Some(false) if is_null => "FALSE".to_owned(),
@@ -176,8 +182,10 @@ fn rewrite_term(term: &str) -> Result<String, AmqpError> {
         });
     }
     Ok(match &words[..] {
-        [MESSAGE_ID, test @ ..] => rewrite_id_term(term, MESSAGE_ID, ID_TYPE, test)?,
-        [CORRELATION, test @ ..] => rewrite_id_term(term, CORRELATION, CORRELATION_TYPE, test)?,
+        [MESSAGE_ID, test @ ..] => rewrite_typed_id_term(term, MESSAGE_ID, ID_TYPE, test)?,
+        [CORRELATION, test @ ..] => {
+            rewrite_typed_id_term(term, CORRELATION, CORRELATION_TYPE, test)?
+        }
         // An empty subject is a property, because a tag cannot be empty.
         [TYPE, ..] if is_null => format!("({term} AND {SUBJECT} IS NULL)"),
         [TYPE, ..] if holds(TYPE, "")? == Some(true) => format!("({term} OR {SUBJECT} = '')"),
@@ -185,11 +193,11 @@ fn rewrite_term(term: &str) -> Result<String, AmqpError> {
     })
 }
 
-/// Rewrites a term that has IDs such as `ID:AMQP_ULONG:7`. `types`: the property with the ID's type.
-fn rewrite_id_term(
+/// Rewrites a term that has IDs such as `ID:AMQP_ULONG:7`. `id_type_property`: the property with the ID's type.
+fn rewrite_typed_id_term(
     term: &str,
     name: &str,
-    types: &str,
+    id_type_property: &str,
     test: &[&str],
 ) -> Result<String, AmqpError> {
     let texts: Vec<String> = test.iter().copied().filter_map(unquote).collect();
@@ -212,11 +220,11 @@ fn rewrite_id_term(
         };
         let id = quote(&id);
         match (kind, is_negated) {
-            (None, false) => format!("{name} = {id} AND {types} IS NULL"),
-            (None, true) => format!("({name} <> {id} OR {types} IS NOT NULL)"),
-            (Some(kind), false) => format!("{name} = {id} AND {types} = '{kind}'"),
+            (None, false) => format!("{name} = {id} AND {id_type_property} IS NULL"),
+            (None, true) => format!("({name} <> {id} OR {id_type_property} IS NOT NULL)"),
+            (Some(kind), false) => format!("{name} = {id} AND {id_type_property} = '{kind}'"),
             (Some(kind), true) => format!(
-                "({name} <> {id} OR {types} <> '{kind}' OR {name} IS NOT NULL AND {types} IS NULL)"
+                "({name} <> {id} OR {id_type_property} <> '{kind}' OR {name} IS NOT NULL AND {id_type_property} IS NULL)"
             ),
         }
     };

@@ -19,13 +19,13 @@ pub fn serve(
 }
 
 /// Starts the task that publishes users' quota usage in temporary destinations to other gateways.
-pub fn spawn(amqp: &Arc<AmqpState>, tasks: &mut JoinSet<()>) {
+pub fn spawn_quota_ledger_task(amqp: &Arc<AmqpState>, tasks: &mut JoinSet<()>) {
     tasks.spawn(charges::maintain_ledgers(Arc::clone(amqp)));
 }
 
 /// Completes the transactions of gateways that died.
 pub fn take_over_transactions(amqp: &Arc<AmqpState>) -> BoxFuture<'_, ringmq::Result<()>> {
-    Box::pin(transactions::take_over(amqp))
+    Box::pin(transactions::resolve_orphaned_transactions(amqp))
 }
 
 /// Closes all connections, and waits up to `timeout` for them to end.

@@ -43,7 +43,7 @@ pub(super) struct AmqpSession {
     /// Unsettled deliveries by delivery id.
     unsettled: BTreeMap<u32, UnsettledDelivery>,
     /// Handle of the link that sent last, for round-robin scheduling.
-    last_sender: u32,
+    last_sending_link_handle: u32,
     pub(super) is_ending: bool,
 }
 
@@ -58,7 +58,7 @@ impl AmqpSession {
             next_delivery: 0,
             links: BTreeMap::new(),
             unsettled: BTreeMap::new(),
-            last_sender: 0,
+            last_sending_link_handle: 0,
             is_ending: false,
         };
         let handles = shared.limits.links_max.saturating_sub(1) as u32;
@@ -92,7 +92,7 @@ impl AmqpSession {
         {
             link.detach_result.get_or_insert(Ok(()));
             if let LinkDirection::In(inbound) = &mut link.direction {
-                inbound.storing = 0;
+                inbound.messages_being_stored = 0;
             }
             let id = link.id;
             self.write_detach_if_ready(id, shared);
@@ -101,13 +101,13 @@ impl AmqpSession {
             let text = format!("handle {handle} belongs to another link");
             return Err(AmqpError::new(AmqpCondition::HandleInUse, text));
         }
-        if shared.links >= shared.limits.links_max {
+        if shared.link_count >= shared.limits.links_max {
             let text = format!("a connection has at most {} links", shared.limits.links_max);
             return Err(AmqpError::new(AmqpCondition::ResourceLimit, text));
         }
-        shared.links += 1;
+        shared.link_count += 1;
         shared.next_link += 1;
-        let id = LinkId { channel: self.channel, handle, number: shared.next_link };
+        let id = LinkId { channel: self.channel, handle, unique_number: shared.next_link };
         self.links.insert(handle, AmqpLink::new(id, &attach));
         shared.requests.push_back(ClusterRequest::Attach(id, Box::new(attach)));
         Ok(())
@@ -129,7 +129,7 @@ impl AmqpSession {
             Err(error) => (LinkTermini::default(), Some(error)),
         };
         let mode = match &link.direction {
-            LinkDirection::Out(outbound) if outbound.is_settled => SenderSettleMode::Settled,
+            LinkDirection::Out(outbound) if outbound.is_presettled => SenderSettleMode::Settled,
             _ => SenderSettleMode::Unsettled,
         };
         let response = performatives::Attach {
@@ -144,7 +144,7 @@ impl AmqpSession {
             incomplete_unsettled: false,
             initial_delivery_count: is_sender.then_some(0),
             max_message_size: Some(shared.limits.message_bytes as u64),
-            offered_capabilities: symbols(&termini.offered),
+            offered_capabilities: symbols(&termini.offered_capabilities),
             desired_capabilities: None,
             properties: None,
         };
@@ -156,9 +156,9 @@ impl AmqpSession {
         }
         match self.links.get_mut(&id.handle).map(|link| &mut link.direction) {
             Some(LinkDirection::In(_)) => self.replenish_credit(id, shared),
-            Some(LinkDirection::Out(outbound)) if outbound.limit > 0 || outbound.drain => {
+            Some(LinkDirection::Out(outbound)) if outbound.credit_limit > 0 || outbound.drain => {
                 let demand = outbound.demand();
-                shared.requests.push_back(ClusterRequest::Demand(id, demand));
+                shared.requests.push_back(ClusterRequest::CreditChanged(id, demand));
             }
             _ => {}
         }
@@ -185,9 +185,9 @@ impl AmqpSession {
         match self.link(id).map(|link| &mut link.direction) {
             Some(LinkDirection::Out(outbound)) => {
                 let waiting = outbound.waiting.iter().map(OutgoingDelivery::len).sum::<usize>();
-                shared.waiting_bytes -= waiting;
+                shared.outgoing_queued_bytes -= waiting;
                 outbound.waiting.clear();
-                outbound.partly_sent = None;
+                outbound.partial_id_and_bytes_sent = None;
             }
             Some(LinkDirection::In(inbound)) => {
                 let partial = inbound.partial.take();
@@ -209,7 +209,7 @@ impl AmqpSession {
         let state = link.state;
         if state == LinkState::DetachSent {
             self.links.remove(&detach.handle.0);
-            shared.links -= 1;
+            shared.link_count -= 1;
             return Ok(());
         }
         link.state = LinkState::Detaching(detach.closed);
@@ -241,13 +241,13 @@ impl AmqpSession {
         else {
             return;
         };
-        if matches!(direction, LinkDirection::In(inbound) if inbound.storing > 0) {
+        if matches!(direction, LinkDirection::In(inbound) if inbound.messages_being_stored > 0) {
             return;
         }
         let error = result.as_ref().err().map(AmqpError::to_wire);
         let response = Detach { handle: Handle(id.handle), closed: *is_closed, error };
         self.links.remove(&id.handle);
-        shared.links -= 1;
+        shared.link_count -= 1;
         shared.write_frame(self.channel, &response);
     }
 
@@ -265,7 +265,7 @@ impl AmqpSession {
             self.release_deliveries(id, shared);
             shared.requests.push_back(ClusterRequest::Detach(id, false));
         }
-        shared.links -= self.links.len();
+        shared.link_count -= self.links.len();
         self.links.clear();
     }
 
@@ -291,7 +291,7 @@ impl AmqpSession {
             outbound.apply_flow(flow);
             if state == LinkState::Open {
                 let demand = outbound.demand();
-                shared.requests.push_back(ClusterRequest::Demand(id, demand));
+                shared.requests.push_back(ClusterRequest::CreditChanged(id, demand));
             }
         }
         if flow.echo {
@@ -306,7 +306,7 @@ impl AmqpSession {
         let counts = link.map(|link| match &link.direction {
             LinkDirection::In(inbound) => (inbound.delivery_count, inbound.credit, 0),
             LinkDirection::Out(outbound) => {
-                (outbound.sent as u32, outbound.credit(), outbound.waiting.len() as u32)
+                (outbound.delivery_count as u32, outbound.credit(), outbound.waiting.len() as u32)
             }
         });
         let flow = Flow {
@@ -327,14 +327,14 @@ impl AmqpSession {
 
     /// Grants the client more link credit once half of it is used.
     fn replenish_credit(&mut self, id: LinkId, shared: &mut ConnectionShared) {
-        let max = shared.limits.credit;
+        let max = shared.limits.link_credit;
         let Some(AmqpLink {
             direction: LinkDirection::In(inbound), state: LinkState::Open, ..
         }) = self.link(id)
         else {
             return;
         };
-        let capacity = max.saturating_sub(inbound.storing);
+        let capacity = max.saturating_sub(inbound.messages_being_stored);
         if inbound.credit <= max / 2 && capacity > inbound.credit {
             inbound.credit = capacity;
             self.write_flow(Some(id.handle), shared);
@@ -381,11 +381,17 @@ impl AmqpSession {
         }
         match append_transfer(inbound, transfer, payload, shared) {
             Ok(Some(partial)) => {
-                let PartialDelivery { delivery, is_settled, transaction, payload } = partial;
+                let PartialDelivery { delivery_id: delivery, is_settled, transaction, payload } =
+                    partial;
                 let payload = payload.into_bytes();
-                inbound.storing += 1;
+                inbound.messages_being_stored += 1;
                 shared.storing_bytes += payload.len();
-                let incoming = IncomingDelivery { delivery, is_settled, transaction, payload };
+                let incoming = IncomingDelivery {
+                    delivery_id: delivery,
+                    is_presettled: is_settled,
+                    transaction,
+                    payload,
+                };
                 shared.requests.push_back(ClusterRequest::Store(id, incoming));
             }
             // The delivery was aborted, and has used a credit.
@@ -403,15 +409,15 @@ impl AmqpSession {
     pub(super) fn complete_store(
         &mut self,
         id: LinkId,
-        result: TransferResult,
+        result: IncomingStoreResult,
         shared: &mut ConnectionShared,
     ) {
         let Some(link) = self.link(id) else { return };
         if let LinkDirection::In(inbound) = &mut link.direction {
-            inbound.storing = inbound.storing.saturating_sub(1);
+            inbound.messages_being_stored = inbound.messages_being_stored.saturating_sub(1);
         }
-        if !result.is_settled {
-            let delivery_id = result.delivery;
+        if !result.is_presettled {
+            let delivery_id = result.delivery_id;
             shared.write_frame(
                 self.channel,
                 &settled_disposition(Role::Receiver, delivery_id, delivery_id, &result.state),
@@ -481,7 +487,7 @@ impl AmqpSession {
             ..
         }) = self.link(id)
         {
-            shared.waiting_bytes += outgoing.len();
+            shared.outgoing_queued_bytes += outgoing.len();
             outbound.waiting.push_back(outgoing);
         }
     }
@@ -489,19 +495,22 @@ impl AmqpSession {
     /// Records that no more messages are available for the link's credit up to `limit`.
     pub(super) fn mark_drained(&mut self, id: LinkId, limit: u64) {
         if let Some(AmqpLink { direction: LinkDirection::Out(outbound), .. }) = self.link(id) {
-            outbound.drained_limit = outbound.drained_limit.max(limit + outbound.skipped);
+            outbound.drained_limit =
+                outbound.drained_limit.max(limit + outbound.credit_used_by_drains);
         }
     }
 
     /// Sends queued messages, as far as flow control allows.
     pub(super) fn send_queued(&mut self, shared: &mut ConnectionShared) {
-        let after =
-            self.links.range(self.last_sender.saturating_add(1)..).map(|(handle, _)| *handle);
-        let before = self.links.range(..=self.last_sender).map(|(handle, _)| *handle);
+        let after = self
+            .links
+            .range(self.last_sending_link_handle.saturating_add(1)..)
+            .map(|(handle, _)| *handle);
+        let before = self.links.range(..=self.last_sending_link_handle).map(|(handle, _)| *handle);
         let handles: Vec<u32> = after.chain(before).collect();
         for handle in handles {
             while shared.has_output_space() && self.send_frame(handle, shared) {
-                self.last_sender = handle;
+                self.last_sending_link_handle = handle;
             }
             self.complete_drain(handle, shared);
         }
@@ -517,9 +526,9 @@ impl AmqpSession {
             return;
         };
         let is_done = outbound.drain && outbound.waiting.is_empty();
-        if is_done && (outbound.drained_limit >= outbound.limit || outbound.credit() == 0) {
-            outbound.skipped += u64::from(outbound.credit());
-            outbound.sent = outbound.sent.max(outbound.limit);
+        if is_done && (outbound.drained_limit >= outbound.credit_limit || outbound.credit() == 0) {
+            outbound.credit_used_by_drains += u64::from(outbound.credit());
+            outbound.delivery_count = outbound.delivery_count.max(outbound.credit_limit);
             self.write_flow(Some(handle), shared);
             if let Some(AmqpLink { direction: LinkDirection::Out(outbound), .. }) =
                 self.links.get_mut(&handle)
@@ -540,25 +549,28 @@ impl AmqpSession {
         else {
             return false;
         };
-        if self.outgoing_window == 0 || outbound.partly_sent.is_none() && outbound.credit() == 0 {
+        if self.outgoing_window == 0
+            || outbound.partial_id_and_bytes_sent.is_none() && outbound.credit() == 0
+        {
             return false;
         }
         let Some(outgoing) = outbound.waiting.front() else { return false };
-        let is_first = outbound.partly_sent.is_none();
-        let (delivery, begin) = outbound.partly_sent.unwrap_or((self.next_delivery, 0));
-        let capacity = shared.frame_bytes - OVERHEAD_BYTES;
+        let is_first = outbound.partial_id_and_bytes_sent.is_none();
+        let (delivery, begin) =
+            outbound.partial_id_and_bytes_sent.unwrap_or((self.next_delivery, 0));
+        let capacity = shared.client_frame_bytes_max - OVERHEAD_BYTES;
         let end = outgoing.len().min(begin + capacity);
         let more = end < outgoing.len();
         if is_first {
             self.next_delivery = self.next_delivery.wrapping_add(1);
-            outbound.sent += 1;
+            outbound.delivery_count += 1;
         }
         let performative = Transfer {
             handle: Handle(handle),
             delivery_id: is_first.then_some(delivery),
             delivery_tag: is_first.then(|| delivery.to_be_bytes().to_vec().into()),
             message_format: is_first.then_some(0),
-            settled: Some(outbound.is_settled),
+            settled: Some(outbound.is_presettled),
             more,
             rcv_settle_mode: None,
             state: None,
@@ -571,14 +583,14 @@ impl AmqpSession {
         self.next_outgoing = self.next_outgoing.wrapping_add(1);
         self.outgoing_window -= 1;
         if more {
-            outbound.partly_sent = Some((delivery, end));
+            outbound.partial_id_and_bytes_sent = Some((delivery, end));
             return true;
         }
-        outbound.partly_sent = None;
+        outbound.partial_id_and_bytes_sent = None;
         if let Some(outgoing) = outbound.waiting.pop_front() {
-            shared.waiting_bytes -= outgoing.len();
-            shared.sent += 1;
-            if outbound.is_settled {
+            shared.outgoing_queued_bytes -= outgoing.len();
+            shared.sent_messages += 1;
+            if outbound.is_presettled {
                 outgoing.settle(Settlement::Accepted);
             } else {
                 let sent = UnsettledDelivery { link: *id, outgoing: outgoing.without_payload() };
@@ -633,7 +645,7 @@ fn append_transfer(
             })?;
             let (transaction, _) = DispositionState::from_wire(transfer.state).split_transaction();
             PartialDelivery {
-                delivery,
+                delivery_id: delivery,
                 is_settled: false,
                 transaction,
                 payload: PayloadParts::Empty,
@@ -666,18 +678,18 @@ fn append_transfer(
 /// A complete message received from a client.
 #[derive(Debug, PartialEq)]
 pub(crate) struct IncomingDelivery {
-    pub(crate) delivery: u32,
+    pub(crate) delivery_id: u32,
     /// Pre-settled: the client expects no disposition.
-    pub(crate) is_settled: bool,
+    pub(crate) is_presettled: bool,
     pub(crate) transaction: Option<Bytes>,
     pub(crate) payload: Bytes,
 }
 
 /// The outcome of storing a client's message.
 #[derive(Debug)]
-pub(crate) struct TransferResult {
-    pub(crate) delivery: u32,
-    pub(crate) is_settled: bool,
+pub(crate) struct IncomingStoreResult {
+    pub(crate) delivery_id: u32,
+    pub(crate) is_presettled: bool,
     /// Length of the message.
     pub(crate) bytes: usize,
     pub(crate) state: DispositionState,

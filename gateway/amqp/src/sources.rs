@@ -34,13 +34,13 @@ pub(super) enum MessageSource {
     /// Becomes `Pop` once the topic exists.
     AwaitingTopic(Box<SimpleConsumerBuilder>),
     /// Reads all new messages of a topic, without a group.
-    Read(Box<TopicReader>),
+    ReadWithoutGroup(Box<GrouplessTopicReader>),
     /// Browses the messages that a group has not consumed.
     Browse(Box<QueueBrowser>),
 }
 
 /// Reads a topic without a group, and redelivers the messages that the client released.
-pub(super) struct TopicReader {
+pub(super) struct GrouplessTopicReader {
     consumer: PullConsumer,
     ready: VecDeque<FetchedMessage>,
     released: mpsc::UnboundedReceiver<(Record, u32)>,
@@ -50,7 +50,7 @@ pub(super) struct TopicReader {
     is_browser: bool,
     /// End offsets when the client attached. The queue is not reported as empty before they are
     /// reached.
-    end_offsets: Vec<(Queue, u64)>,
+    end_offsets_at_attach: Vec<(Queue, u64)>,
 }
 
 /// Reads the messages that a group has not consumed, without consuming them.
@@ -60,7 +60,7 @@ pub(super) struct QueueBrowser {
     filter: Filter,
     /// Each remaining queue with its next offset, and its end when browsing began. `None` before
     /// the first receive.
-    queues: Option<VecDeque<(Queue, u64, u64)>>,
+    queues_with_next_and_end: Option<VecDeque<(Queue, u64, u64)>>,
     group: String,
     topic: String,
 }
@@ -77,13 +77,13 @@ impl MessageSource {
         let consumer = consumer.max_waiting(PREFETCH_MAX).max_waiting_bytes(PREFETCH_BYTES_MAX);
         let consumer = consumer.max_records(32).from(ConsumeFrom::Last).build().await?;
         let (ready, temporary, is_browser, ends) = Default::default();
-        Ok(MessageSource::Read(Box::new(TopicReader {
+        Ok(MessageSource::ReadWithoutGroup(Box::new(GrouplessTopicReader {
             consumer,
             ready,
             released,
             temporary,
             is_browser,
-            end_offsets: ends,
+            end_offsets_at_attach: ends,
         })))
     }
 
@@ -109,13 +109,13 @@ impl MessageSource {
         }
         let ready = VecDeque::new();
         let temporary = Some(temporary);
-        Ok(MessageSource::Read(Box::new(TopicReader {
+        Ok(MessageSource::ReadWithoutGroup(Box::new(GrouplessTopicReader {
             consumer,
             ready,
             released,
             temporary,
             is_browser,
-            end_offsets: ends,
+            end_offsets_at_attach: ends,
         })))
     }
 
@@ -131,7 +131,7 @@ impl MessageSource {
             amqp: Arc::clone(amqp),
             access: amqp.group_access(user_client, group),
             filter,
-            queues: None,
+            queues_with_next_and_end: None,
             group: group.to_owned(),
             topic: topic.to_owned(),
         }))
@@ -168,7 +168,7 @@ impl MessageSource {
                 received.sort_by(|a, b| (a.queue(), a.offset()).cmp(&(b.queue(), b.offset())));
                 Ok(received.into_iter().map(|one| FetchedMessage::Popped(Box::new(one))).collect())
             }
-            MessageSource::Read(reader) => reader.receive(max, wait).await,
+            MessageSource::ReadWithoutGroup(reader) => reader.receive(max, wait).await,
             MessageSource::Browse(browser) => browser.receive(max, wait).await,
         }
     }
@@ -176,16 +176,16 @@ impl MessageSource {
     /// Whether the source browses, and leaves the messages in their queue.
     pub(super) fn is_browser(&self) -> bool {
         matches!(self, MessageSource::Browse(_))
-            || matches!(self, MessageSource::Read(reader) if reader.is_browser)
+            || matches!(self, MessageSource::ReadWithoutGroup(reader) if reader.is_browser)
     }
 
     /// The pop consumer, if the source has one.
     pub(super) fn consumer(&self) -> Option<&SimpleConsumer> {
         match self {
             MessageSource::Pop(consumer) => Some(consumer),
-            MessageSource::AwaitingTopic(_) | MessageSource::Read(_) | MessageSource::Browse(_) => {
-                None
-            }
+            MessageSource::AwaitingTopic(_)
+            | MessageSource::ReadWithoutGroup(_)
+            | MessageSource::Browse(_) => None,
         }
     }
 
@@ -193,7 +193,7 @@ impl MessageSource {
     pub(super) async fn close(self) {
         let closed = match self {
             MessageSource::Pop(consumer) => consumer.close(CLOSE_TIMEOUT).await,
-            MessageSource::Read(mut reader) => {
+            MessageSource::ReadWithoutGroup(mut reader) => {
                 reader.release_undelivered();
                 reader.consumer.close(CLOSE_TIMEOUT).await
             }
@@ -205,7 +205,7 @@ impl MessageSource {
     }
 }
 
-impl TopicReader {
+impl GrouplessTopicReader {
     /// Releases the messages that the client did not get to other consumers of a temporary queue.
     fn release_undelivered(&mut self) {
         let Some(temporary) = self.temporary.as_ref().filter(|_| !self.is_browser) else { return };
@@ -220,13 +220,13 @@ impl TopicReader {
         let mut released = Vec::from_iter(std::iter::from_fn(|| self.released.try_recv().ok()));
         released.sort_by_key(|(record, _)| record.offset());
         for (record, attempts) in released.into_iter().rev() {
-            self.ready.push_front(FetchedMessage::Read(record, attempts));
+            self.ready.push_front(FetchedMessage::ReadWithAttempts(record, attempts));
         }
         while self.ready.is_empty() {
             let positions = self.consumer.positions();
-            self.end_offsets
+            self.end_offsets_at_attach
                 .retain(|(queue, end)| positions.iter().any(|at| at.0 == *queue && at.1 < *end));
-            let wait = if self.end_offsets.is_empty() { wait } else { CATCH_UP_INTERVAL };
+            let wait = if self.end_offsets_at_attach.is_empty() { wait } else { CATCH_UP_INTERVAL };
             tokio::select! {
                 polled = self.consumer.poll(wait) => {
                     let (temporary, is_browser) = (self.temporary.as_deref(), self.is_browser);
@@ -234,13 +234,13 @@ impl TopicReader {
                         temporary.is_none_or(|it| it.try_acquire(record.queue(), record.offset(), is_browser))
                     };
                     let free = polled?.into_iter().filter(is_free);
-                    self.ready.extend(free.map(|record| FetchedMessage::Read(record, 0)));
+                    self.ready.extend(free.map(|record| FetchedMessage::ReadWithAttempts(record, 0)));
                 }
                 Some((record, attempts)) = self.released.recv() => {
-                    self.ready.push_back(FetchedMessage::Read(record, attempts));
+                    self.ready.push_back(FetchedMessage::ReadWithAttempts(record, attempts));
                 }
             }
-            if self.end_offsets.is_empty() {
+            if self.end_offsets_at_attach.is_empty() {
                 break;
             }
         }
@@ -251,15 +251,16 @@ impl TopicReader {
 
 impl QueueBrowser {
     async fn receive(&mut self, max: usize, wait: Duration) -> Result<Vec<FetchedMessage>> {
-        if self.queues.is_none() {
+        if self.queues_with_next_and_end.is_none() {
             let positions = self.amqp.admin.positions(&self.group, Some(&self.topic)).await?;
             let left = positions.into_iter().map(|at| {
                 let next = at.next_offset.max(at.min_offset);
                 (at.queue, next, at.max_offset)
             });
-            self.queues = Some(left.filter(|(_, next, end)| next < end).collect());
+            self.queues_with_next_and_end =
+                Some(left.filter(|(_, next, end)| next < end).collect());
         }
-        let queues = self.queues.get_or_insert_default();
+        let queues = self.queues_with_next_and_end.get_or_insert_default();
         while let Some((queue, next, end)) = queues.front_mut() {
             let unacked = pop_backlog(&self.access, queue, *next).await?.unacked;
             let from = unacked.start;
@@ -282,7 +283,7 @@ impl QueueBrowser {
             *next = beyond.unwrap_or(next_offset).max(from + 1);
             let records = records.into_iter().filter(|record| record.offset() < until);
             let records: Vec<FetchedMessage> =
-                records.map(|record| FetchedMessage::Read(record, 0)).collect();
+                records.map(|record| FetchedMessage::ReadWithAttempts(record, 0)).collect();
             if !records.is_empty() {
                 return Ok(records);
             }

@@ -1,10 +1,10 @@
 //! State shared by all AMQP connections: reserved client ids, the consumers of subscriptions, and
 //! the shutdown signal.
 
-use super::charges::{self, QuotaLedgers};
-use super::decisions::DecisionStore;
+use super::charges::{self, StorageQuotaLedgers};
+use super::decisions::CommitDecisionStore;
 use super::error::{AmqpCondition, AmqpError};
-use super::expiry::SweptQueues;
+use super::expiry::ExpirySweptQueues;
 use super::subscriptions::SubscriberCounts;
 use ringmq_gateway_base::GatewayBase;
 use std::collections::HashSet;
@@ -17,25 +17,25 @@ use tokio::sync::watch;
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A user and the id of its client: users cannot take each other's ids.
-type ClientKey = (Arc<str>, Arc<str>);
+type UserAndClientId = (Arc<str>, Arc<str>);
 
 /// The state shared by all AMQP connections of a gateway.
 pub struct AmqpState {
     base: Arc<GatewayBase>,
-    clients: Arc<Mutex<HashSet<ClientKey>>>,
+    reserved_client_ids: Arc<Mutex<HashSet<UserAndClientId>>>,
     /// Consumer counts of named subscriptions.
-    pub(super) consumers: Arc<SubscriberCounts>,
-    pub(crate) decisions: DecisionStore,
-    pub(super) swept: SweptQueues,
-    pub(super) ledgers: QuotaLedgers,
+    pub(super) subscriber_counts: Arc<SubscriberCounts>,
+    pub(crate) commit_decisions: CommitDecisionStore,
+    pub(super) expiry_swept_queues: ExpirySweptQueues,
+    pub(super) quota_ledgers: StorageQuotaLedgers,
     /// Each connection has a receiver, so it shows when all have ended.
     closing: watch::Sender<bool>,
 }
 
 /// Reserves a client id until it is dropped.
 pub(super) struct ClientIdGuard {
-    clients: Arc<Mutex<HashSet<ClientKey>>>,
-    client: ClientKey,
+    clients: Arc<Mutex<HashSet<UserAndClientId>>>,
+    client: UserAndClientId,
 }
 
 impl Drop for ClientIdGuard {
@@ -44,7 +44,7 @@ impl Drop for ClientIdGuard {
     }
 }
 
-fn lock(clients: &Mutex<HashSet<ClientKey>>) -> MutexGuard<'_, HashSet<ClientKey>> {
+fn lock(clients: &Mutex<HashSet<UserAndClientId>>) -> MutexGuard<'_, HashSet<UserAndClientId>> {
     clients.lock().expect("nothing panics with it locked")
 }
 
@@ -62,11 +62,11 @@ impl AmqpState {
         let (clients, consumers, decisions) = Default::default();
         AmqpState {
             base,
-            clients,
-            consumers,
-            decisions,
-            swept: SweptQueues::default(),
-            ledgers: QuotaLedgers::default(),
+            reserved_client_ids: clients,
+            subscriber_counts: consumers,
+            commit_decisions: decisions,
+            expiry_swept_queues: ExpirySweptQueues::default(),
+            quota_ledgers: StorageQuotaLedgers::default(),
             closing: watch::Sender::new(false),
         }
     }
@@ -78,12 +78,12 @@ impl AmqpState {
         id: &str,
     ) -> Result<ClientIdGuard, AmqpError> {
         let client = (Arc::clone(user), Arc::from(id));
-        if !lock(&self.clients).insert(client.clone()) {
+        if !lock(&self.reserved_client_ids).insert(client.clone()) {
             let text = format!("another connection has the client id {id}");
             let error = AmqpError::new(AmqpCondition::InvalidField, text);
             return Err(AmqpError { field: Some("container-id"), ..error });
         }
-        Ok(ClientIdGuard { clients: Arc::clone(&self.clients), client })
+        Ok(ClientIdGuard { clients: Arc::clone(&self.reserved_client_ids), client })
     }
 
     /// Changes when the gateway stops.

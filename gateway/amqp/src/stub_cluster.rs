@@ -7,7 +7,7 @@ use super::outcome::DispositionState;
 use super::outgoing::OutgoingDelivery;
 use super::peer::{ClusterRequest, ConnectionLimits, ConnectionMachine, LinkTermini};
 use super::sections::MessageSections;
-use super::session::TransferResult;
+use super::session::IncomingStoreResult;
 use super::terminus::{LinkTarget, Terminus};
 use super::value::{AmqpValueExt, Value};
 use bytes::{Bytes, BytesMut};
@@ -72,27 +72,27 @@ pub(super) fn respond(
             let terminals = done().map(|()| LinkTermini {
                 source: attach.source,
                 target: attach.target,
-                offered: Vec::new(),
+                offered_capabilities: Vec::new(),
             });
             peer.complete_attach(id, terminals);
         }
-        ClusterRequest::Demand(id, demand) => {
+        ClusterRequest::CreditChanged(id, demand) => {
             let payload = Bytes::from(vec![0; 1_000]);
-            for _ in 0..demand.limit.min(10) {
+            for _ in 0..demand.total_delivery_limit.min(10) {
                 peer.deliver(id, OutgoingDelivery { payload: payload.clone(), settler: None });
             }
             if demand.drain {
-                peer.mark_drained(id, demand.limit);
+                peer.mark_drained(id, demand.total_delivery_limit);
             }
         }
         ClusterRequest::Store(id, incoming) => {
             let bytes = incoming.payload.len();
             let origin = MessageOrigin {
-                container: "c",
-                group: "g",
-                sender: "s".into(),
+                container_id: "c",
+                default_message_group: "g",
+                queue_selection_key: "s".into(),
                 user: "",
-                tag: None,
+                temporary_destination_tag: None,
             };
             let stored = MessageSections::decode(incoming.payload).map_err(AmqpError::from);
             let stored = stored.and_then(|it| messages::from_amqp(it, &Arc::from("t"), &origin, 1));
@@ -100,9 +100,17 @@ pub(super) fn respond(
             let state = error
                 .clone()
                 .map_or(DispositionState::Accepted, |it| DispositionState::Rejected(Some(it)));
-            let delivery = incoming.delivery;
-            let is_settled = incoming.is_settled;
-            peer.complete_store(id, TransferResult { delivery, is_settled, bytes, state });
+            let delivery = incoming.delivery_id;
+            let is_settled = incoming.is_presettled;
+            peer.complete_store(
+                id,
+                IncomingStoreResult {
+                    delivery_id: delivery,
+                    is_presettled: is_settled,
+                    bytes,
+                    state,
+                },
+            );
             return error;
         }
         ClusterRequest::FailTransaction(..) => {}
@@ -110,7 +118,7 @@ pub(super) fn respond(
             OutgoingDelivery { payload: Bytes::new(), settler: done }.settle(ending)
         }
         ClusterRequest::Detach(id, _) => peer.complete_detach(id, done()),
-        ClusterRequest::End(channel) => peer.complete_end(channel),
+        ClusterRequest::EndSession(channel) => peer.complete_session_end(channel),
         ClusterRequest::Close => peer.complete_close(),
     }
     None

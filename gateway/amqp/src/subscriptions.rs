@@ -29,7 +29,7 @@ pub(super) struct SubscriberGuard {
     consumers: Arc<SubscriberCounts>,
     pub(super) group: String,
     /// The subscription ends with its last consumer.
-    pub(super) is_volatile: bool,
+    pub(super) ends_with_last_consumer: bool,
 }
 
 impl SubscriberCounts {
@@ -62,9 +62,12 @@ impl Drop for SubscriberGuard {
 
 /// The group of a subscription, and whether it ends with its last consumer. Clients name their
 /// links after the subscription, with a suffix after `|` if it is shared.
-fn group_of_link(owner: &ConnectionOwner, link: &str) -> Result<(String, bool), AmqpError> {
+fn group_and_volatility_of_link(
+    owner: &ConnectionOwner,
+    link: &str,
+) -> Result<(String, bool), AmqpError> {
     let (name, flags) = link.split_once('|').unwrap_or((link, ""));
-    let client = client_of(owner, link);
+    let client = owning_client_id(owner, link);
     let is_volatile = flags.contains("volatile");
     let suffix = if is_volatile { "|volatile" } else { "" };
     Ok((group_name(client, name, suffix)?, is_volatile))
@@ -77,17 +80,17 @@ fn group_name(client: &str, name: &str, suffix: &str) -> Result<String, AmqpErro
 }
 
 /// The id of the client that owns a subscription; empty for a global one.
-fn client_of<'a>(owner: &'a ConnectionOwner, link: &str) -> &'a str {
+fn owning_client_id<'a>(owner: &'a ConnectionOwner, link: &str) -> &'a str {
     let is_global = link.split_once('|').is_some_and(|(_, more)| more.starts_with("global"));
-    if is_global { "" } else { &owner.container }
+    if is_global { "" } else { &owner.container_id }
 }
 
 /// The definition of a subscription as JSON, for its group's note.
-fn subscription_note(owner: &ConnectionOwner, link: &str, source: &Terminus) -> String {
+fn subscription_definition_json(owner: &ConnectionOwner, link: &str, source: &Terminus) -> String {
     let name = link.split_once('|').map_or(link, |(name, _)| name);
     let address = source.address.as_deref().unwrap_or_default();
     let note = serde_json::json!({
-        "client": client_of(owner, link),
+        "client": owning_client_id(owner, link),
         "subscription": name,
         "topic": address,
         "selector": source.selector,
@@ -97,7 +100,7 @@ fn subscription_note(owner: &ConnectionOwner, link: &str, source: &Terminus) -> 
 }
 
 /// The topic in a note that a gateway wrote.
-fn topic_in_note(note: &str) -> Option<String> {
+fn topic_in_definition(note: &str) -> Option<String> {
     let note: serde_json::Value = serde_json::from_str(note).ok()?;
     note.get("subscription").and(note["topic"].as_str()).map(str::to_owned)
 }
@@ -110,26 +113,26 @@ pub(super) async fn subscribe(
     link: &str,
     source: &Terminus,
 ) -> Result<SubscriberGuard, AmqpError> {
-    let (group, is_volatile) = group_of_link(owner, link)?;
+    let (group, is_volatile) = group_and_volatility_of_link(owner, link)?;
     owner.authorize(amqp, Action::Subscribe, AclResource::Group(&group)).await?;
-    let consumers = Arc::clone(&amqp.consumers);
+    let consumers = Arc::clone(&amqp.subscriber_counts);
     let others = {
         let mut all = consumers.lock();
         let count = all.entry(group.clone()).or_default();
         *count += 1;
         *count - 1
     };
-    let guard = SubscriberGuard { consumers, group, is_volatile };
+    let guard = SubscriberGuard { consumers, group, ends_with_last_consumer: is_volatile };
     if others > 0 && !source.is_shared {
         let text = "the subscription has a consumer already";
         return Err(AmqpError::new(AmqpCondition::NotAllowed, text));
     }
     let group = &guard.group;
-    let note = subscription_note(owner, link, source);
-    match stored_note(amqp, group).await? {
+    let note = subscription_definition_json(owner, link, source);
+    match stored_subscription_definition(amqp, group).await? {
         Some(stored) if stored == note => return Ok(guard),
-        Some(stored) if topic_in_note(&stored).is_none() => {}
-        Some(_) if others > 0 || stays_in_use_elsewhere(amqp, group).await? => {
+        Some(stored) if topic_in_definition(&stored).is_none() => {}
+        Some(_) if others > 0 || confirm_in_use_elsewhere(amqp, group).await? => {
             let text = "the subscription has consumers, with another topic or selector";
             return Err(AmqpError::new(AmqpCondition::NotAllowed, text));
         }
@@ -147,7 +150,10 @@ pub(super) async fn subscribe(
     Ok(guard)
 }
 
-async fn stored_note(amqp: &AmqpState, group: &str) -> Result<Option<String>, AmqpError> {
+async fn stored_subscription_definition(
+    amqp: &AmqpState,
+    group: &str,
+) -> Result<Option<String>, AmqpError> {
     let mut found = amqp.admin.group_settings(group).await?;
     Ok(found.remove(group).map(|settings| settings.note))
 }
@@ -158,16 +164,16 @@ pub(super) async fn find_for_unsubscribe(
     owner: &ConnectionOwner,
     link: &str,
 ) -> Result<(String, Option<Box<fe2o3_amqp_types::messaging::Source>>), AmqpError> {
-    let (group, _) = group_of_link(owner, link)?;
+    let (group, _) = group_and_volatility_of_link(owner, link)?;
     owner.authorize(amqp, Action::Subscribe, AclResource::Group(&group)).await?;
-    if amqp.consumers.count(&group) > 0 || stays_in_use_elsewhere(amqp, &group).await? {
+    if amqp.subscriber_counts.count(&group) > 0 || confirm_in_use_elsewhere(amqp, &group).await? {
         let text = "the subscription has a consumer: close it first";
         return Err(AmqpError::new(AmqpCondition::NotAllowed, text));
     }
-    let note = stored_note(amqp, &group).await?.ok_or_else(|| {
+    let note = stored_subscription_definition(amqp, &group).await?.ok_or_else(|| {
         AmqpError::new(AmqpCondition::NotFound, format!("there is no subscription {link}"))
     })?;
-    let topic = topic_in_note(&note).unwrap_or_default();
+    let topic = topic_in_definition(&note).unwrap_or_default();
     let source = vec![
         Value::string(topic.as_str()),
         Value::Uint(2),
@@ -182,11 +188,14 @@ pub(super) async fn find_for_unsubscribe(
 
 /// Deletes a volatile subscription whose last local consumer left, unless it has consumers at other
 /// gateways.
-pub(super) async fn delete_volatile(amqp: &AmqpState, group: &str) -> Result<(), AmqpError> {
+pub(super) async fn delete_volatile_if_unused(
+    amqp: &AmqpState,
+    group: &str,
+) -> Result<(), AmqpError> {
     if is_in_use_elsewhere(amqp, group).await? { Ok(()) } else { delete(amqp, group).await }
 }
 
-async fn stays_in_use_elsewhere(amqp: &AmqpState, group: &str) -> Result<bool, AmqpError> {
+async fn confirm_in_use_elsewhere(amqp: &AmqpState, group: &str) -> Result<bool, AmqpError> {
     for _ in 1..IN_USE_CHECKS {
         if !is_in_use_elsewhere(amqp, group).await? {
             return Ok(false);

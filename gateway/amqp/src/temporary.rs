@@ -28,7 +28,7 @@ pub(super) struct TemporaryDestination {
     /// End offsets of the shared topic when the destination was created.
     pub(super) start_offsets: Vec<(Queue, u64)>,
     /// Messages that a consumer of the queue holds or has consumed.
-    acquired: Mutex<HashSet<(Queue, u64)>>,
+    held_or_consumed_messages: Mutex<HashSet<(Queue, u64)>>,
 }
 
 impl TemporaryDestination {
@@ -48,12 +48,12 @@ impl TemporaryDestination {
             address,
             kind,
             start_offsets,
-            acquired: Mutex::default(),
+            held_or_consumed_messages: Mutex::default(),
         }))
     }
 
     fn lock_acquired(&self) -> MutexGuard<'_, HashSet<(Queue, u64)>> {
-        self.acquired.lock().expect("nothing panics with it locked")
+        self.held_or_consumed_messages.lock().expect("nothing panics with it locked")
     }
 
     /// Acquires a message for a consumer, unless it only browses. Returns whether the message was

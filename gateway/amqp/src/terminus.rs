@@ -62,7 +62,7 @@ pub(super) struct Terminus {
     /// The terminus outlives the client's link.
     pub(super) is_durable: bool,
     /// Distribution mode `copy`: reading does not consume the messages.
-    pub(super) is_copy: bool,
+    pub(super) is_browsing: bool,
     /// A shared subscription: several consumers divide its messages.
     pub(super) is_shared: bool,
     /// The consumers of the shared subscription may have different client ids.
@@ -84,14 +84,14 @@ impl Terminus {
     pub(super) fn from_source(source: &Source) -> Terminus {
         let filter = |kind| {
             let mut all = source.filter.iter().flatten();
-            all.find(|(key, it)| SourceFilterKind::applicable(key, it) == Some(kind))
+            all.find(|(key, it)| SourceFilterKind::of_applicable_filter(key, it) == Some(kind))
                 .map(|(_, it)| it)
         };
         Terminus {
             address: source.address.clone(),
             is_dynamic: source.dynamic,
             is_durable: source.expiry_policy == TerminusExpiryPolicy::Never,
-            is_copy: source.distribution_mode == Some(DistributionMode::Copy),
+            is_browsing: source.distribution_mode == Some(DistributionMode::Copy),
             selector: filter(SourceFilterKind::Selector)
                 .and_then(|it| without_descriptor(it).text())
                 .map(str::to_owned),
@@ -138,7 +138,10 @@ impl Terminus {
 
 /// Adds to an error how the address maps to the topic that the error names, because the user never
 /// wrote that name.
-pub(super) fn explain_topic_name(mut error: AmqpError, address: Option<&str>) -> AmqpError {
+pub(super) fn add_address_mapping_to_error(
+    mut error: AmqpError,
+    address: Option<&str>,
+) -> AmqpError {
     let name =
         address.and_then(|address| address.split(GROUP_SEPARATOR).next()).unwrap_or_default();
     if let Ok(topic) = topic_of(name)
@@ -211,14 +214,14 @@ enum SourceFilterKind {
 
 impl SourceFilterKind {
     /// The kind of a filter that can be applied.
-    fn applicable(key: &Symbol, filter: &Value) -> Option<SourceFilterKind> {
-        let kind = SourceFilterKind::declared(key, filter)?;
+    fn of_applicable_filter(key: &Symbol, filter: &Value) -> Option<SourceFilterKind> {
+        let kind = SourceFilterKind::from_descriptor_or_key(key, filter)?;
         (kind != SourceFilterKind::Selector || without_descriptor(filter).text().is_some())
             .then_some(kind)
     }
 
     /// The kind that a filter's descriptor or key names, whatever its value is.
-    fn declared(key: &Symbol, filter: &Value) -> Option<SourceFilterKind> {
+    fn from_descriptor_or_key(key: &Symbol, filter: &Value) -> Option<SourceFilterKind> {
         let name = match filter {
             Value::Described(described) => match &described.descriptor {
                 Descriptor::Code(0x468c_0000_0004) => SELECTOR,
@@ -245,12 +248,13 @@ impl SourceFilterKind {
 pub(super) fn check_filters(source: &Source) -> Result<(), AmqpError> {
     let mut selectors = 0;
     for (key, filter) in source.filter.iter().flatten() {
-        let kind = SourceFilterKind::applicable(key, filter);
+        let kind = SourceFilterKind::of_applicable_filter(key, filter);
         selectors += usize::from(kind == Some(SourceFilterKind::Selector));
         // The standard reads null as no filter.
         let is_unusable = kind.is_none() && *filter != Value::Null;
         if is_unusable
-            && SourceFilterKind::declared(key, filter) == Some(SourceFilterKind::Selector)
+            && SourceFilterKind::from_descriptor_or_key(key, filter)
+                == Some(SourceFilterKind::Selector)
         {
             let found = if matches!(without_descriptor(filter), Value::Binary(_)) {
                 ", not binary"
@@ -282,7 +286,7 @@ fn without_descriptor(filter: &Value) -> &Value {
 /// has filled.
 pub(super) fn sanitize_source(source: Source) -> Source {
     let known = |(name, mut filter): (Symbol, Value)| {
-        SourceFilterKind::applicable(&name, &filter)?;
+        SourceFilterKind::of_applicable_filter(&name, &filter)?;
         // The value of no-local has no meaning.
         if without_descriptor(&filter).text().is_none() {
             match &mut filter {
@@ -395,7 +399,7 @@ mod tests {
             address: Some("news::mine".to_owned()),
             kind: DestinationKind::Topic,
             is_durable: true,
-            is_copy: true,
+            is_browsing: true,
             is_shared: true,
             selector: Some("a > 1".to_owned()),
             ..Terminus::default()

@@ -13,11 +13,11 @@ use serde_amqp::descriptor::Descriptor;
 
 /// A test client that exchanges frames with a connection's state machine.
 struct AmqpTestClient {
-    peer: ConnectionMachine,
+    protocol_machine: ConnectionMachine,
     input: BytesMut,
-    stored: Vec<IncomingDelivery>,
+    pending_stores: Vec<IncomingDelivery>,
     /// Leaves store requests pending, as a slow cluster would.
-    is_slow: bool,
+    leaves_stores_pending: bool,
 }
 
 const NULL: Value = Value::Null;
@@ -25,7 +25,12 @@ const NULL: Value = Value::Null;
 impl AmqpTestClient {
     fn new(config: &Config) -> AmqpTestClient {
         let peer = ConnectionMachine::new(ConnectionLimits::from_config(config));
-        AmqpTestClient { peer, input: BytesMut::new(), stored: Vec::new(), is_slow: false }
+        AmqpTestClient {
+            protocol_machine: peer,
+            input: BytesMut::new(),
+            pending_stores: Vec::new(),
+            leaves_stores_pending: false,
+        }
     }
 
     /// A connection with a session on channel 0.
@@ -34,7 +39,7 @@ impl AmqpTestClient {
         client.input.extend_from_slice(&AMQP_HEADER);
         client.send_frame(0x10, vec![Value::string("client")]);
         client.send_frame(0x11, vec![NULL, Value::Uint(0), Value::Uint(100), Value::Uint(100)]);
-        client.peer.output().advance(AMQP_HEADER.len());
+        client.protocol_machine.output().advance(AMQP_HEADER.len());
         assert_eq!(
             client.receive_frames().iter().map(|(code, _)| *code).collect::<Vec<_>>(),
             [0x10, 0x11]
@@ -52,19 +57,22 @@ impl AmqpTestClient {
     }
 
     fn process_input(&mut self) {
-        while let Some(request) = self.peer.next_request(&mut self.input) {
+        while let Some(request) = self.protocol_machine.next_request(&mut self.input) {
             match request {
-                ClusterRequest::Store(_, incoming) if self.is_slow => self.stored.push(incoming),
-                request => drop(respond(&mut self.peer, request, false)),
+                ClusterRequest::Store(_, incoming) if self.leaves_stores_pending => {
+                    self.pending_stores.push(incoming)
+                }
+                request => drop(respond(&mut self.protocol_machine, request, false)),
             }
         }
-        self.peer.send_queued();
+        self.protocol_machine.send_queued();
     }
 
     /// Frames received since the last call, with their fields.
     fn receive_frames(&mut self) -> Vec<(u64, Vec<Value>)> {
         let mut frames = Vec::new();
-        while let Some(mut frame) = frame::decode(self.peer.output(), 1 << 20).unwrap() {
+        while let Some(mut frame) = frame::decode(self.protocol_machine.output(), 1 << 20).unwrap()
+        {
             let (code, mut fields) = fields_of(codec::decode_next(&mut frame.body).unwrap());
             fields.resize(12, NULL);
             fields.push(Value::Binary(frame.body.to_vec().into()));
@@ -97,8 +105,8 @@ impl AmqpTestClient {
 
     /// The text of the error with which the connection ended.
     fn close_reason(&mut self) -> String {
-        assert!(self.peer.is_closed(), "the connection goes on");
-        self.peer.close_error().unwrap().to_string()
+        assert!(self.protocol_machine.is_closed(), "the connection goes on");
+        self.protocol_machine.close_error().unwrap().to_string()
     }
 }
 
@@ -170,8 +178,8 @@ fn a_client_authenticates_before_it_is_served() {
     let mut client = AmqpTestClient::new(&Config::default());
     client.input.extend_from_slice(&SASL_HEADER);
     client.process_input();
-    assert_eq!(client.peer.output()[..8], SASL_HEADER);
-    client.peer.output().advance(8);
+    assert_eq!(client.protocol_machine.output()[..8], SASL_HEADER);
+    client.protocol_machine.output().advance(8);
     let (code, mechanisms) = client.receive_frames().remove(0);
     let expected = Value::Array(["PLAIN", "ANONYMOUS"].map(Value::symbol).to_vec().into());
     assert_eq!((code, &mechanisms[0]), (0x40, &expected));
@@ -181,12 +189,12 @@ fn a_client_authenticates_before_it_is_served() {
     };
     frame::encode(&mut client.input, 1, 0, &init("PLAIN"), b"");
     let Some(ClusterRequest::Authenticate(Some((user, password)))) =
-        client.peer.next_request(&mut client.input)
+        client.protocol_machine.next_request(&mut client.input)
     else {
         panic!("the gateway looks at nobody");
     };
     assert_eq!((&*user, &password[..]), ("ann", &b"secret"[..]));
-    client.peer.complete_authentication(Ok(()));
+    client.protocol_machine.complete_authentication(Ok(()));
     assert_eq!(client.receive_frames()[0].1[0], Value::Ubyte(0));
     let mut other = AmqpTestClient::new(&Config::default());
     other.input.extend_from_slice(&SASL_HEADER);
@@ -196,7 +204,7 @@ fn a_client_authenticates_before_it_is_served() {
     let mut stranger = AmqpTestClient::new(&Config::default());
     stranger.input.extend_from_slice(b"AMQP\0\0\x09\x01");
     stranger.process_input();
-    assert_eq!(stranger.peer.output()[..], SASL_HEADER);
+    assert_eq!(stranger.protocol_machine.output()[..], SASL_HEADER);
     assert!(stranger.close_reason().contains("does not speak AMQP 1.0"));
 }
 
@@ -207,14 +215,14 @@ fn messages_are_reassembled_and_settled_when_they_are_stored() {
     let received = client.receive_frames();
     assert_eq!(received.iter().map(|(code, _)| *code).collect::<Vec<_>>(), [0x12, 0x13]);
     assert_eq!(received[1].1[6], Value::Uint(100), "credit");
-    client.is_slow = true;
+    client.leaves_stores_pending = true;
     let whole = text_section("joined");
     client.send_transfer(7, true, &whole[..3]);
-    assert!(client.stored.is_empty());
+    assert!(client.pending_stores.is_empty());
     client.send_transfer(7, false, &whole[3..]);
     assert_eq!(client.receive_frames().len(), 0);
-    assert_eq!(client.stored[0].payload[..], whole);
-    client.is_slow = false;
+    assert_eq!(client.pending_stores[0].payload[..], whole);
+    client.leaves_stores_pending = false;
     client.send_transfer(8, false, &text_section("next"));
     let (code, disposition) = client.receive_frames().remove(0);
     assert_eq!((code, &disposition[1]), (0x15, &Value::Uint(8)));
@@ -228,7 +236,7 @@ fn messages_are_split_and_sent_as_far_as_the_client_allows() {
     // Frames of 512 bytes, and a session window of two.
     client.send_frame(0x10, vec![Value::string("client"), NULL, Value::Uint(512)]);
     client.send_frame(0x11, vec![NULL, Value::Uint(0), Value::Uint(2), Value::Uint(100)]);
-    client.peer.output().advance(AMQP_HEADER.len());
+    client.protocol_machine.output().advance(AMQP_HEADER.len());
     client.attach(true);
     client.receive_frames();
     client.send_flow(0, 1, false);
@@ -266,7 +274,7 @@ fn a_client_may_reuse_a_handle_or_channel_before_its_end_is_confirmed() {
     // The gateway is slow to release resources.
     let unanswered = |client: &mut AmqpTestClient, code, fields| {
         frame::encode(&mut client.input, 0, 0, &Value::composite(code, fields), b"");
-        while client.peer.next_request(&mut client.input).is_some() {}
+        while client.protocol_machine.next_request(&mut client.input).is_some() {}
     };
     client.attach(true);
     unanswered(&mut client, 0x16, vec![Value::Uint(0), Value::Bool(true)]);
@@ -311,7 +319,7 @@ fn each_limit_holds() {
 
     let mut client = AmqpTestClient::open(&config);
     client.attach(false);
-    client.is_slow = true;
+    client.leaves_stores_pending = true;
     client.receive_frames();
     (0..3).for_each(|delivery| client.send_transfer(delivery, false, b""));
     let (code, detach) = client.receive_frames().remove(0);

@@ -10,7 +10,7 @@
 //!   so no other gateway decides before this one.
 
 use super::AmqpState;
-use super::charges::QuotaCharge;
+use super::charges::StorageQuotaCharge;
 use super::decisions::CommitDecision;
 use super::error::{AmqpCondition, AmqpError};
 use super::outgoing::{GroupReceipt, Settlement, SettlementSender};
@@ -41,12 +41,12 @@ pub(super) struct AmqpTransactions(HashMap<Bytes, AmqpTransaction>);
 pub(super) struct AmqpTransaction {
     /// When the first message was sent in it.
     first_sent_at: Option<Instant>,
-    /// The number of messages sent. `stored` has the stored ones, by sequence number.
-    sent: u64,
-    stored: BTreeMap<u64, Transaction>,
+    /// The number of messages sent. `half_messages_by_sequence` has the stored ones, by sequence number.
+    sent_count: u64,
+    half_messages_by_sequence: BTreeMap<u64, Transaction>,
     /// Why a message is missing.
     send_error: Option<AmqpError>,
-    consumed: Vec<(Settlement, Option<SettlementSender>)>,
+    deferred_settlements: Vec<(Settlement, Option<SettlementSender>)>,
     /// Set once the client has requested the commit or rollback.
     discharge: Option<oneshot::Sender<AmqpTransaction>>,
 }
@@ -77,8 +77,8 @@ impl AmqpTransactions {
     pub(super) fn begin_send(&mut self, id: &Bytes) -> Result<u64, AmqpError> {
         let txn = self.0.get_mut(id).ok_or_else(unknown_transaction)?;
         txn.first_sent_at.get_or_insert_with(Instant::now);
-        txn.sent += 1;
-        Ok(txn.sent)
+        txn.sent_count += 1;
+        Ok(txn.sent_count)
     }
 
     /// Records the result of storing a half message.
@@ -91,9 +91,9 @@ impl AmqpTransactions {
         let Some(txn) = self.0.get_mut(id) else { return Err(unknown_transaction()) };
         let result = stored.as_ref().map(drop).map_err(Clone::clone);
         match stored {
-            Ok(transaction) => drop(txn.stored.insert(sequence, transaction)),
+            Ok(transaction) => drop(txn.half_messages_by_sequence.insert(sequence, transaction)),
             Err(error) => {
-                txn.sent -= 1;
+                txn.sent_count -= 1;
                 txn.send_error.get_or_insert(error);
             }
         }
@@ -117,7 +117,7 @@ impl AmqpTransactions {
     ) {
         // If the transaction is unknown, dropping the sender releases the message.
         if let Some(txn) = self.0.get_mut(id) {
-            txn.consumed.push((settlement, settler));
+            txn.deferred_settlements.push((settlement, settler));
         }
     }
 
@@ -140,8 +140,9 @@ impl AmqpTransactions {
     }
 
     fn discharge_if_complete(&mut self, id: &Bytes) {
-        let is_complete =
-            |txn: &AmqpTransaction| txn.discharge.is_some() && txn.stored.len() as u64 == txn.sent;
+        let is_complete = |txn: &AmqpTransaction| {
+            txn.discharge.is_some() && txn.half_messages_by_sequence.len() as u64 == txn.sent_count
+        };
         if self.0.get(id).is_some_and(is_complete)
             && let Some(mut txn) = self.0.remove(id)
             && let Some(sender) = txn.discharge.take()
@@ -160,11 +161,11 @@ impl AmqpTransaction {
             let text = format!("a message of the transaction is missing: {}", error.text);
             return Err(AmqpError::new(AmqpCondition::Rollback, text));
         }
-        let consumed = std::mem::take(&mut self.consumed);
+        let consumed = std::mem::take(&mut self.deferred_settlements);
         let prepared = join_all(
             consumed
                 .into_iter()
-                .map(|(settlement, settler)| prepare_settlement(settlement, settler)),
+                .map(|(settlement, settler)| take_receipt_for_commit(settlement, settler)),
         );
         let prepared = prepared.await;
         let is_complete = prepared.iter().all(Result::is_ok);
@@ -181,7 +182,7 @@ impl AmqpTransaction {
             };
             return Err(AmqpError::new(AmqpCondition::Rollback, text));
         }
-        CommitDecision::new(hex_id(id), self.stored.into_values(), &receipts)
+        CommitDecision::new(hex_id(id), self.half_messages_by_sequence.into_values(), &receipts)
             .store_and_apply(amqp)
             .await
     }
@@ -189,13 +190,15 @@ impl AmqpTransaction {
     /// Discards the sent messages, and releases the consumed ones.
     pub(super) async fn roll_back(self) {
         // Released in order, and before the rollback is confirmed to the client.
-        for settler in self.consumed.into_iter().filter_map(|(_, settler)| settler) {
+        for settler in self.deferred_settlements.into_iter().filter_map(|(_, settler)| settler) {
             let (released_tx, released_rx) = oneshot::channel();
             if settler.send(Settlement::RolledBack(released_tx)).is_ok() {
                 let _ = released_rx.await;
             }
         }
-        for ended in join_all(self.stored.values().map(Transaction::rollback)).await {
+        for ended in
+            join_all(self.half_messages_by_sequence.values().map(Transaction::rollback)).await
+        {
             if let Err(error) = ended {
                 tracing::debug!(%error, "a transaction is rolled back later");
             }
@@ -204,7 +207,7 @@ impl AmqpTransaction {
 }
 
 /// Hands a consumed message to the transaction. `None`: it needs no acknowledgement.
-async fn prepare_settlement(
+async fn take_receipt_for_commit(
     settlement: Settlement,
     settler: Option<SettlementSender>,
 ) -> Result<Option<GroupReceipt>, ()> {
@@ -214,7 +217,7 @@ async fn prepare_settlement(
         return settler.send(settlement).map(|()| None);
     }
     let (receipt_tx, receipt_rx) = oneshot::channel();
-    settler.send(Settlement::Enlisted(receipt_tx))?;
+    settler.send(Settlement::EnlistedInTransaction(receipt_tx))?;
     receipt_rx.await.map_err(drop)
 }
 
@@ -238,7 +241,7 @@ pub(super) async fn store_half_message(
     user_client: Arc<UserClient>,
     id: Bytes,
     mut message: Message,
-    charge: Option<QuotaCharge>,
+    charge: Option<StorageQuotaCharge>,
 ) -> Result<Transaction, AmqpError> {
     if let Some(charge) = charge {
         message = Box::pin(charge.apply(&amqp, message)).await?;
@@ -260,7 +263,7 @@ async fn transactional_producer<'a>(
             let (Some(amqp), Some(id)) = (amqp, record.property(ID_PROPERTY)) else {
                 return Resolution::Unknown;
             };
-            match amqp.decisions.is_committed(&amqp, id).await {
+            match amqp.commit_decisions.is_committed(&amqp, id).await {
                 Ok(true) => Resolution::Commit,
                 // The gateway that began the transaction can no longer commit it.
                 Ok(false) => Resolution::Rollback,
@@ -276,13 +279,13 @@ async fn transactional_producer<'a>(
             .transactional(check_back)
             .build()
     };
-    user_client.transactional.get_or_try_init(build).await
+    user_client.transactional_producer.get_or_try_init(build).await
 }
 
 /// Resolves the transactions of dead gateways: decided ones at once, and the others when brokers
 /// check back.
-pub(crate) async fn take_over(amqp: &Arc<AmqpState>) -> ringmq::Result<()> {
-    amqp.decisions.apply_orphaned(amqp).await?;
+pub(crate) async fn resolve_orphaned_transactions(amqp: &Arc<AmqpState>) -> ringmq::Result<()> {
+    amqp.commit_decisions.apply_dead_gateway_decisions(amqp).await?;
     let open = amqp.admin.open_transactions(100).await?;
     if open.iter().any(|open| open.producer_group == PRODUCER_GROUP) {
         transactional_producer(amqp, &amqp.own_client).await?;

@@ -4,8 +4,8 @@
 //! Invariant: a message's invisible time is not renewed once its client has settled it.
 
 use super::AmqpState;
-use super::expiry::{count_expired, is_expired};
-use super::outgoing::{GroupReceipt, GuardedSettlement, Settlement, SettlementSender};
+use super::expiry::{is_expired, record_expired_drops};
+use super::outgoing::{GroupReceipt, Settlement, SettlementSender, SettlementWithReleaseGuard};
 use ringmq::gateway::nack;
 use ringmq::{GroupAccess, Queue, ReceiptHandle, Received, Record, Result};
 use ringmq_gateway_base::invisible::renew_until_settled;
@@ -30,24 +30,24 @@ pub(super) enum FetchedMessage {
     /// Popped for a consumer group.
     Popped(Box<Received>),
     /// Read without a group, with the number of earlier attempts by the same client.
-    Read(Record, u32),
+    ReadWithAttempts(Record, u32),
 }
 
 impl FetchedMessage {
     pub(super) fn record(&self) -> &Record {
         match self {
             FetchedMessage::Popped(received) => received.record(),
-            FetchedMessage::Read(record, _) => record,
+            FetchedMessage::ReadWithAttempts(record, _) => record,
         }
     }
 
     /// How often it was delivered before.
-    pub(super) fn attempts(&self) -> u32 {
+    pub(super) fn previous_deliveries(&self) -> u32 {
         match self {
             FetchedMessage::Popped(received) => {
                 received.record().delivery_attempt().saturating_sub(1)
             }
-            FetchedMessage::Read(_, attempts) => *attempts,
+            FetchedMessage::ReadWithAttempts(_, attempts) => *attempts,
         }
     }
 }
@@ -57,7 +57,7 @@ pub(super) enum ReleaseTarget {
     /// To a group that consumes this topic.
     Group { amqp: Arc<AmqpState>, group: GroupAccess, name: Arc<str>, topic: Arc<str> },
     /// To the same client, which reads without a group.
-    Client(mpsc::UnboundedSender<(Record, u32)>),
+    SameClient(mpsc::UnboundedSender<(Record, u32)>),
 }
 
 /// Messages to release, by queue and offset, and whether they count as an attempt.
@@ -81,9 +81,9 @@ pub(super) struct UnsettledMessages {
     /// Held while a message is released, so that releases stay in order.
     release_lock: tokio::sync::Mutex<()>,
     /// Has a receiver for each message that is being released.
-    releases: watch::Sender<()>,
+    releases_in_flight: watch::Sender<()>,
     /// Messages that the client marked as undeliverable here.
-    declined: Mutex<BTreeSet<MessageLocation>>,
+    undeliverable_here: Mutex<BTreeSet<MessageLocation>>,
 }
 
 impl UnsettledMessages {
@@ -98,14 +98,14 @@ impl UnsettledMessages {
             settled,
             pending_releases,
             release_lock,
-            releases,
-            declined,
+            releases_in_flight: releases,
+            undeliverable_here: declined,
         })
     }
 
     /// The number of attempts from which a message is a suspected poison message: half the group's
     /// maximum.
-    pub(super) async fn poison_threshold(&self) -> u32 {
+    pub(super) async fn poison_attempt_threshold(&self) -> u32 {
         let ReleaseTarget::Group { amqp, name, .. } = &self.target else { return u32::MAX };
         let group = amqp.admin.describe_group(name).await;
         group.map_or(1, |group| u32::from(group.settings.max_attempts / 2).max(1))
@@ -128,31 +128,36 @@ impl UnsettledMessages {
     }
 
     /// Takes out the messages that a committed transaction has consumed.
-    pub(super) fn take_consumed(&self, messages: &mut Vec<FetchedMessage>) -> Vec<FetchedMessage> {
+    pub(super) fn take_consumed_by_committed_txns(
+        &self,
+        messages: &mut Vec<FetchedMessage>,
+    ) -> Vec<FetchedMessage> {
         let ReleaseTarget::Group { amqp, name, .. } = &self.target else { return Vec::new() };
         let handle = |message: &FetchedMessage| match message {
-            FetchedMessage::Popped(received) if message.attempts() > 0 => Some(received.handle()),
+            FetchedMessage::Popped(received) if message.previous_deliveries() > 0 => {
+                Some(received.handle())
+            }
             _ => None,
         };
         let redelivered: Vec<_> = messages.iter().filter_map(handle).collect();
-        let consumed = amqp.decisions.already_consumed(name, &redelivered);
+        let consumed = amqp.commit_decisions.consumed_by_committed_txns(name, &redelivered);
         let is_consumed =
             |one: &mut FetchedMessage| handle(one).is_some_and(|it| consumed.contains(&it));
         messages.extract_if(.., is_consumed).collect()
     }
 
     /// Records that the client does not want a message again, unless it has declined too many.
-    fn decline(&self, handle: &ReceiptHandle) -> bool {
-        let mut declined = self.declined.lock().expect("nothing panics with it locked");
+    fn try_mark_undeliverable_here(&self, handle: &ReceiptHandle) -> bool {
+        let mut declined = self.undeliverable_here.lock().expect("nothing panics with it locked");
         declined.len() < self.max_count as usize && declined.insert(location_of(handle))
     }
 
     /// Removes the messages that the client has declined, and leaves them to other consumers. Each
     /// time counts as an attempt, so one that nobody takes becomes a dead letter.
-    pub(super) async fn skip_declined(&self, messages: &mut Vec<FetchedMessage>) {
+    pub(super) async fn skip_undeliverable_here(&self, messages: &mut Vec<FetchedMessage>) {
         let ReleaseTarget::Group { group, .. } = &self.target else { return };
         let skipped: Vec<FetchedMessage> = {
-            let declined = self.declined.lock().expect("nothing panics with it locked");
+            let declined = self.undeliverable_here.lock().expect("nothing panics with it locked");
             let is_declined = |one: &mut FetchedMessage| matches!(one, FetchedMessage::Popped(it) if !declined.is_empty() && declined.contains(&location_of(&it.handle())));
             messages.extract_if(.., is_declined).collect()
         };
@@ -172,7 +177,7 @@ impl UnsettledMessages {
 
     /// Waits until the messages that the client has released can be received again.
     pub(super) async fn wait_for_releases(&self) {
-        self.releases.closed().await;
+        self.releases_in_flight.closed().await;
     }
 
     /// Waits until every tracked message is settled or released.
@@ -201,7 +206,7 @@ impl UnsettledMessages {
                     drop(permit);
                 })
             }
-            FetchedMessage::Read(record, attempts) => tokio::spawn(async move {
+            FetchedMessage::ReadWithAttempts(record, attempts) => tokio::spawn(async move {
                 let (settlement, _release_guard) =
                     settlement_rx.await.unwrap_or((Settlement::Released, None));
                 unsettled.settled.notify_one();
@@ -209,7 +214,13 @@ impl UnsettledMessages {
                 drop(permit);
             }),
         };
-        (SettlementSender { settlement: settlement_tx, releases: self.releases.clone() }, task)
+        (
+            SettlementSender {
+                settlement: settlement_tx,
+                releases_in_flight: self.releases_in_flight.clone(),
+            },
+            task,
+        )
     }
 
     /// Settles a message that was read without a group. A released or failed one goes to the same
@@ -219,11 +230,11 @@ impl UnsettledMessages {
             Settlement::Accepted | Settlement::Rejected | Settlement::UndeliverableHere => return,
             // No receipt is needed: if the gateway crashes, the client's connection and this
             // subscription end with it.
-            Settlement::Enlisted(receipt_tx) => return drop(receipt_tx.send(None)),
+            Settlement::EnlistedInTransaction(receipt_tx) => return drop(receipt_tx.send(None)),
             Settlement::Released => attempts,
             Settlement::Failed | Settlement::RolledBack(_) => attempts + 1,
         };
-        if let ReleaseTarget::Client(client) = &self.target {
+        if let ReleaseTarget::SameClient(client) = &self.target {
             // The client may have left.
             let _ = client.send((record, attempts));
         }
@@ -259,7 +270,7 @@ impl UnsettledMessages {
     async fn hold_until_settled(
         &self,
         mut handle: ReceiptHandle,
-        settlement_rx: oneshot::Receiver<GuardedSettlement>,
+        settlement_rx: oneshot::Receiver<SettlementWithReleaseGuard>,
     ) -> Result<()> {
         let ReleaseTarget::Group { amqp, group, name, topic } = &self.target else { return Ok(()) };
         let settlement = renew_until_settled(&mut (group, &mut handle), settlement_rx).await;
@@ -275,13 +286,13 @@ impl UnsettledMessages {
                 let _ = done.send(());
                 returned
             }
-            Settlement::UndeliverableHere if self.decline(&handle) => {
+            Settlement::UndeliverableHere if self.try_mark_undeliverable_here(&handle) => {
                 self.release_to_group(group, &handle, true).await
             }
             Settlement::Rejected | Settlement::UndeliverableHere => {
                 dead_letter(amqp, group, topic, &handle).await
             }
-            Settlement::Enlisted(receipt_tx) => {
+            Settlement::EnlistedInTransaction(receipt_tx) => {
                 let handle = group.hide(&handle, COMMIT_INVISIBLE_TIME).await?;
                 let receipt = GroupReceipt { group: Arc::clone(name), handle };
                 // The commit waits for the receipts of all its messages.
@@ -306,7 +317,7 @@ async fn dead_letter(
     let record = found.records.first().filter(|record| record.offset() == offset);
     // Expired messages are not dead-lettered.
     match record {
-        Some(record) if is_expired(record) => count_expired(amqp, topic, 1),
+        Some(record) if is_expired(record) => record_expired_drops(amqp, topic, 1),
         Some(record) => _ = group.return_message(record, None, true, DEAD_LETTER_REASON).await?,
         None => {}
     }

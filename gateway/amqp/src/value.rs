@@ -1,7 +1,7 @@
 //! Shorthands to construct a [`Value`] of `serde_amqp`, and to inspect one whose type a client
 //! chooses.
 
-use super::codec::{self, AmqpDecodeError, UntrustedValue};
+use super::codec::{self, AmqpDecodeError, SafeValueSerializer};
 use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 pub(super) use serde_amqp::Value;
@@ -64,7 +64,7 @@ impl AmqpValueExt for Value {
 
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
-        codec::encode(&mut out, &UntrustedValue(self));
+        codec::encode(&mut out, &SafeValueSerializer(self));
         out.freeze()
     }
 }

@@ -46,7 +46,7 @@ struct CachedUsers {
     by_name: HashMap<String, watch::Sender<Option<Arc<User>>>>,
     by_access_key: HashMap<String, (Arc<User>, SigningKey)>,
     /// The stamp of the last change of each user name, including deletions.
-    stamps: HashMap<String, u64>,
+    last_change_stamp_by_user: HashMap<String, u64>,
     /// When each topic name was last deleted.
     deleted_topics: HashMap<String, SystemTime>,
 }
@@ -58,15 +58,15 @@ pub struct AccountCache {
     /// Start time of the last request that fetched all changes.
     synced_at: watch::Sender<Option<Instant>>,
     refresh_requested: Notify,
-    deletions: watch::Sender<()>,
+    user_or_topic_deleted: watch::Sender<()>,
     /// Each user's quota usage at this gateway.
     pub usages: UsageByUser,
 }
 
 /// The broker incarnation that is polled, and the version up to which its changes are known.
 struct PolledBroker {
-    broker: (String, u64),
-    after: u64,
+    name_and_incarnation: (String, u64),
+    known_version: u64,
 }
 
 impl AccountCache {
@@ -79,7 +79,7 @@ impl AccountCache {
             sealer,
             synced_at,
             refresh_requested,
-            deletions: watch::Sender::new(()),
+            user_or_topic_deleted: watch::Sender::new(()),
             usages,
         }
     }
@@ -100,28 +100,34 @@ impl AccountCache {
     }
 
     /// The owner of what is stored for a user from now on. `None`: the name is unknown.
-    pub fn owner(&self, name: &str) -> Option<StorageOwner> {
+    pub fn storage_owner(&self, name: &str) -> Option<StorageOwner> {
         let users = self.users();
         // What a deleted user's connection still stores gets an owner that already counts as
         // deleted.
         let is_deleted = !users.by_name.contains_key(name);
-        let stamp = users.stamps.get(name)?.saturating_sub(is_deleted.into());
-        Some(StorageOwner { user: name.into(), stamp })
+        let stamp = users.last_change_stamp_by_user.get(name)?.saturating_sub(is_deleted.into());
+        Some(StorageOwner { user: name.into(), user_change_stamp: stamp })
     }
 
     /// Whether this owner is known to be deleted, even if another user has its name.
     pub fn is_owner_deleted(&self, owner: &StorageOwner) -> bool {
         let users = self.users();
         match users.by_name.get(&*owner.user) {
-            Some(user) => user.borrow().as_ref().is_some_and(|user| user.created > owner.stamp),
-            None => users.stamps.get(&*owner.user).is_some_and(|deleted| *deleted > owner.stamp),
+            Some(user) => user
+                .borrow()
+                .as_ref()
+                .is_some_and(|user| user.creation_stamp > owner.user_change_stamp),
+            None => users
+                .last_change_stamp_by_user
+                .get(&*owner.user)
+                .is_some_and(|deleted| *deleted > owner.user_change_stamp),
         }
     }
 
     /// Whether any user is known to be deleted, and its name is unused.
     pub fn has_deleted_users(&self) -> bool {
         let users = self.users();
-        users.stamps.len() > users.by_name.len()
+        users.last_change_stamp_by_user.len() > users.by_name.len()
     }
 
     /// Whether a topic is known to have been deleted after this time of a broker's clock.
@@ -131,7 +137,7 @@ impl AccountCache {
 
     /// Changes when [`AccountCache::is_owner_deleted`] or [`AccountCache::was_topic_deleted`] may have a new result.
     pub fn watch_deletions(&self) -> watch::Receiver<()> {
-        self.deletions.subscribe()
+        self.user_or_topic_deleted.subscribe()
     }
 
     /// Watches the time up to which the cache has every change.
@@ -140,7 +146,7 @@ impl AccountCache {
     }
 
     /// The user who has an access key, and the key that verifies its signatures.
-    pub fn signer(&self, access_key: &str) -> Option<(Arc<User>, SigningKey)> {
+    pub fn user_and_signing_key(&self, access_key: &str) -> Option<(Arc<User>, SigningKey)> {
         self.users().by_access_key.get(access_key).cloned()
     }
 
@@ -185,18 +191,25 @@ impl AccountCache {
         // The sender of the list outlives this loop.
         while let Ok(listed) = masters.wait_for(|all| !all.is_empty()).await.map(|all| all.clone())
         {
-            source.take_if(|it| !listed.contains(&it.broker));
-            let next =
-                || PolledBroker { broker: listed[next_index % listed.len()].clone(), after: 0 };
+            source.take_if(|it| !listed.contains(&it.name_and_incarnation));
+            let next = || PolledBroker {
+                name_and_incarnation: listed[next_index % listed.len()].clone(),
+                known_version: 0,
+            };
             let from = source.get_or_insert_with(next);
             let synced_at = Instant::now();
-            let max_wait =
-                if listed.len() > 1 && from.after > 0 { FAILOVER_TIMEOUT } else { REFRESH_TIMEOUT };
+            let max_wait = if listed.len() > 1 && from.known_version > 0 {
+                FAILOVER_TIMEOUT
+            } else {
+                REFRESH_TIMEOUT
+            };
             match self.fetch_changes(admin, from, max_wait).await {
                 Ok(()) => _ = self.synced_at.send_replace(Some(synced_at)),
                 Err(error) => {
-                    tracing::debug!(broker = from.broker.0, %error, "its users cannot be read");
-                    next_index = listed.iter().position(|it| *it == from.broker).unwrap_or(0) + 1;
+                    tracing::debug!(broker = from.name_and_incarnation.0, %error, "its users cannot be read");
+                    next_index =
+                        listed.iter().position(|it| *it == from.name_and_incarnation).unwrap_or(0)
+                            + 1;
                     source.take_if(|_| listed.len() > 1);
                     self.refresh_requested.notify_one();
                     sleep(POLL_INTERVAL / 4).await;
@@ -214,7 +227,11 @@ impl AccountCache {
         max_wait: Duration,
     ) -> anyhow::Result<()> {
         loop {
-            let page = ringmq::gateway::changed_users(admin, &source.broker.0, source.after);
+            let page = ringmq::gateway::changed_users(
+                admin,
+                &source.name_and_incarnation.0,
+                source.known_version,
+            );
             let page = timeout(max_wait, page).await??;
             for (name, stamp, user) in page.users {
                 self.apply_user_change(name, stamp, user.map(Arc::new));
@@ -222,7 +239,7 @@ impl AccountCache {
             for (topic, at) in page.deleted_topics {
                 self.record_topic_deletion(topic, at);
             }
-            source.after = page.version;
+            source.known_version = page.version;
             if !page.has_more {
                 return Ok(());
             }
@@ -233,20 +250,24 @@ impl AccountCache {
         let mut users = self.users.write().expect("nothing panics with it locked");
         if users.deleted_topics.get(&topic).is_none_or(|known| *known < at) {
             users.deleted_topics.insert(topic, at);
-            self.deletions.send_replace(());
+            self.user_or_topic_deleted.send_replace(());
         }
     }
 
     pub(crate) fn apply_user_change(&self, name: String, stamp: u64, user: Option<Arc<User>>) {
         let earlier = self.user(&name);
         let mut users = self.users.write().expect("nothing panics with it locked");
-        let known = users.stamps.entry(name.clone()).or_default();
+        let known = users.last_change_stamp_by_user.entry(name.clone()).or_default();
         if stamp < *known {
             return;
         }
         *known = stamp;
-        if earlier.as_ref().zip(user.as_ref()).is_none_or(|(old, new)| old.created != new.created) {
-            self.deletions.send_replace(());
+        if earlier
+            .as_ref()
+            .zip(user.as_ref())
+            .is_none_or(|(old, new)| old.creation_stamp != new.creation_stamp)
+        {
+            self.user_or_topic_deleted.send_replace(());
         }
         if earlier == user {
             return;

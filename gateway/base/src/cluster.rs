@@ -28,8 +28,8 @@ pub const GATEWAY_NAME: &str = "ringmq-gateway";
 pub struct GatewaySecrets {
     tls: GatewayTlsAcceptor,
     cluster_tls: Option<Tls>,
-    connector: Option<TlsConnector>,
-    key: Option<String>,
+    cluster_tls_connector: Option<TlsConnector>,
+    cluster_key: Option<String>,
     metrics_token: Option<MetricsToken>,
 }
 
@@ -42,8 +42,8 @@ impl GatewaySecrets {
         Ok(GatewaySecrets {
             tls,
             cluster_tls,
-            connector,
-            key: config.cluster_key()?,
+            cluster_tls_connector: connector,
+            cluster_key: config.cluster_key()?,
             metrics_token,
         })
     }
@@ -57,24 +57,29 @@ pub struct GatewayBase {
     /// Used for the gateway's own requests, and for all clients if access control is off.
     pub own_client: Arc<UserClient>,
     pub user_clients: UserClientPool,
-    pub receivers: ConsumerPool,
+    pub consumer_pool: ConsumerPool,
     pub passwords: PasswordVerifier,
     pub accounts: AccountCache,
     pub tls: GatewayTlsAcceptor,
-    pub listing: ClientListing,
+    pub client_listing: ClientListing,
     pub metrics: Arc<GatewayMetrics>,
     /// Set at shutdown: the gateway accepts no new clients.
     pub stopping: watch::Sender<bool>,
     /// Set if connections to the cluster are encrypted.
-    pub connector: Option<TlsConnector>,
+    pub cluster_tls_connector: Option<TlsConnector>,
     pub(crate) metrics_token: Option<MetricsToken>,
 }
 
 impl GatewayBase {
     /// Connects to the cluster.
     pub async fn connect(config: Config) -> anyhow::Result<Arc<GatewayBase>> {
-        let GatewaySecrets { tls, cluster_tls, connector, key, metrics_token } =
-            GatewaySecrets::read(&config)?;
+        let GatewaySecrets {
+            tls,
+            cluster_tls,
+            cluster_tls_connector: connector,
+            cluster_key: key,
+            metrics_token,
+        } = GatewaySecrets::read(&config)?;
         let client = connect(&config.namesrv, cluster_tls, key.as_deref());
         let client = client.await.context("connecting to the cluster")?;
         let own_client =
@@ -83,14 +88,14 @@ impl GatewayBase {
             admin: client.admin(),
             own_client,
             user_clients: UserClientPool::default(),
-            receivers: ConsumerPool::default(),
+            consumer_pool: ConsumerPool::default(),
             passwords: PasswordVerifier::new()?,
             accounts: AccountCache::new(key.as_deref()),
             tls,
-            listing: ClientListing::new(client.clone(), config.listed_max),
+            client_listing: ClientListing::new(client.clone(), config.listed_max),
             metrics: Arc::default(),
             stopping: watch::Sender::new(false),
-            connector,
+            cluster_tls_connector: connector,
             metrics_token,
             config,
             client,

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - all records of a key are in one queue, and their order there decides. A table can have a rule by
-//!   which a late record is ignored (`CompactedTable::open_fenced`);
+//!   which a late record is ignored (`CompactedTable::open_with_replacement_rule`);
 //! - a change returns when it is durable and this gateway has read it. So the gateway then knows everything
 //!   that others wrote to the key before.
 //!
@@ -12,8 +12,8 @@
 //! topic or is abandoned by an operator (`table_locations.rs`), the table continues in a new topic, empty.
 
 use super::owners::StorageOwner;
-use super::seek::{SeekDecision, seek};
-use super::table_locations::{self, TopicLocation};
+use super::seek::{KeyScanDecision, scan_matching_keys};
+use super::table_locations::{self, CompactedTopicMasters};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use ringmq::{
@@ -94,7 +94,7 @@ pub struct TableRow<T = Bytes> {
 
 /// The number and total size of one user's values in a table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct TableUsage {
+pub struct UserTableUsage {
     pub keys: usize,
     pub bytes: u64,
 }
@@ -102,10 +102,10 @@ pub struct TableUsage {
 struct TableEntry<T> {
     value: T,
     /// The name of its owner, or empty.
-    user: Arc<str>,
+    owner_name: Arc<str>,
     bytes: u64,
-    /// Index of the record's queue in [`TableState::queues`].
-    queue: usize,
+    /// Index of the record's queue in [`TableState::queues_with_next_offset`].
+    queue_index: usize,
     offset: u64,
     stored_at: SystemTime,
 }
@@ -113,35 +113,35 @@ struct TableEntry<T> {
 struct TableState<T> {
     entries: BTreeMap<Arc<str>, TableEntry<T>>,
     /// Tombstones of keys without an entry, in two generations, the newer one first.
-    tombstones: [HashMap<Arc<str>, T>; 2],
+    tombstone_generations: [HashMap<Arc<str>, T>; 2],
     /// The totals of `entries`, by user.
-    usages: HashMap<Arc<str>, TableUsage>,
+    usage_by_user: HashMap<Arc<str>, UserTableUsage>,
     /// The topic's queues, and the next offset of each. Also those of a broker that is offline: without
     /// them, keys would seem to be missing.
-    queues: Vec<(Queue, u64)>,
+    queues_with_next_offset: Vec<(Queue, u64)>,
 }
 
 /// Called with a key, the offset of its record, its old value, and its new value.
 type TableObserver<T> = Box<dyn Fn(&str, u64, Option<&T>, Option<&T>) + Send + Sync>;
 
 /// Decides whether a new value (second argument) replaces a key's current one (first argument).
-type FencingRule<T> = fn(&T, &T) -> bool;
+type ValueReplacementRule<T> = fn(&T, &T) -> bool;
 
 /// An in-memory key-value view of a compacted topic. Writes go through the topic.
 pub struct CompactedTable<T = Bytes> {
     topic: Arc<str>,
     admin: Admin,
     producer: Producer,
-    replaces: FencingRule<T>,
+    may_replace_value: ValueReplacementRule<T>,
     state: Mutex<TableState<T>>,
     /// Signals that more records were applied.
     progress: watch::Sender<()>,
     changes: broadcast::Sender<TableChange<T>>,
-    replaced: watch::Sender<()>,
+    topic_replaced: watch::Sender<()>,
     observer: OnceLock<TableObserver<T>>,
-    follower: OnceLock<AbortHandle>,
+    tailing_task: OnceLock<AbortHandle>,
     /// Start time of the last completed refresh.
-    refreshed: tokio::sync::Mutex<Option<Instant>>,
+    last_refresh_started_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl<T> std::fmt::Debug for CompactedTable<T> {
@@ -152,7 +152,7 @@ impl<T> std::fmt::Debug for CompactedTable<T> {
 
 impl<T> Drop for CompactedTable<T> {
     fn drop(&mut self) {
-        if let Some(follower) = self.follower.get() {
+        if let Some(follower) = self.tailing_task.get() {
             follower.abort();
         }
     }
@@ -166,16 +166,16 @@ impl<T: TableValue> CompactedTable<T> {
         topic: &str,
         timeout: Duration,
     ) -> Result<Arc<CompactedTable<T>>> {
-        CompactedTable::open_fenced(client, topic, timeout, |_, _| true).await
+        CompactedTable::open_with_replacement_rule(client, topic, timeout, |_, _| true).await
     }
 
     /// Like `open`, but a key keeps its value unless `replaces` allows the new one. Receivers of changes
     /// get both. Compaction keeps the last record, so the value has to be written again after an ignored one.
-    pub async fn open_fenced(
+    pub async fn open_with_replacement_rule(
         client: &Client,
         topic: &str,
         timeout: Duration,
-        replaces: FencingRule<T>,
+        replaces: ValueReplacementRule<T>,
     ) -> Result<Arc<CompactedTable<T>>> {
         let location = table_locations::find_or_create(&client.admin(), topic).await?;
         let producer = client.producer(PRODUCER_GROUP).timeout(timeout).idempotent(true);
@@ -183,19 +183,19 @@ impl<T: TableValue> CompactedTable<T> {
             topic: topic.into(),
             admin: client.admin(),
             producer: producer.build().await?,
-            replaces,
+            may_replace_value: replaces,
             state: Mutex::new(TableState::new(Vec::new())),
             progress: watch::Sender::new(()),
             changes: broadcast::Sender::new(CHANGE_CHANNEL_CAPACITY),
-            replaced: watch::Sender::new(()),
+            topic_replaced: watch::Sender::new(()),
             observer: OnceLock::new(),
-            follower: OnceLock::new(),
-            refreshed: tokio::sync::Mutex::default(),
+            tailing_task: OnceLock::new(),
+            last_refresh_started_at: tokio::sync::Mutex::default(),
         });
         let (location, consumer) = table.load(client, location).await?;
         let task =
             tokio::spawn(follow_topic(Arc::downgrade(&table), client.clone(), location, consumer));
-        let _ = table.follower.set(task.abort_handle());
+        let _ = table.tailing_task.set(task.abort_handle());
         Ok(table)
     }
 
@@ -203,8 +203,8 @@ impl<T: TableValue> CompactedTable<T> {
     async fn load(
         &self,
         client: &Client,
-        location: TopicLocation,
-    ) -> Result<(TopicLocation, PullConsumer)> {
+        location: CompactedTopicMasters,
+    ) -> Result<(CompactedTopicMasters, PullConsumer)> {
         *self.state() = TableState::new(location.queues(&self.topic));
         let ends = self.end_offsets().await?;
         let consumer = client.pull_consumer("").assign_topic(&*self.topic, Filter::all());
@@ -218,8 +218,8 @@ impl<T: TableValue> CompactedTable<T> {
 
     /// Changes when the topic was replaced by another. Offsets of the two cannot be compared, and
     /// whoever still needs a key has to write it again.
-    pub fn watch_replacements(&self) -> watch::Receiver<()> {
-        self.replaced.subscribe()
+    pub fn watch_topic_replacements(&self) -> watch::Receiver<()> {
+        self.topic_replaced.subscribe()
     }
 
     /// The end offset of each queue. Fails while their broker is offline.
@@ -228,7 +228,8 @@ impl<T: TableValue> CompactedTable<T> {
             let end = self.admin.find_offset(&queue, SeekTo::Last).await?;
             Ok((queue, end))
         };
-        let queues: Vec<_> = self.state().queues.iter().map(|(queue, _)| queue.clone()).collect();
+        let queues: Vec<_> =
+            self.state().queues_with_next_offset.iter().map(|(queue, _)| queue.clone()).collect();
         try_join_all(queues.into_iter().map(end)).await
     }
 
@@ -253,13 +254,13 @@ impl<T: TableValue> CompactedTable<T> {
     }
 
     /// The usage charged to a user, by any gateway. The empty name selects values without an owner.
-    pub fn usage(&self, user: &str) -> TableUsage {
-        self.state().usages.get(user).copied().unwrap_or_default()
+    pub fn usage(&self, user: &str) -> UserTableUsage {
+        self.state().usage_by_user.get(user).copied().unwrap_or_default()
     }
 
     /// The bytes that a user is charged for the value of a key.
     pub fn charged_bytes(&self, key: &str, user: &str) -> u64 {
-        self.state().entries.get(key).filter(|it| *it.user == *user).map_or(0, |it| it.bytes)
+        self.state().entries.get(key).filter(|it| *it.owner_name == *user).map_or(0, |it| it.bytes)
     }
 
     /// Scans up to `max_keys` keys that begin with `prefix`, in order, starting after `after`, and
@@ -272,9 +273,9 @@ impl<T: TableValue> CompactedTable<T> {
         filter: impl Fn(&str) -> bool,
     ) -> (Vec<TableRow<T>>, Option<Arc<str>>) {
         self.search(prefix, after, max_keys, |key| match key.starts_with(prefix) {
-            true if filter(key) => SeekDecision::Take,
-            true => SeekDecision::Next,
-            false => SeekDecision::End,
+            true if filter(key) => KeyScanDecision::Match,
+            true => KeyScanDecision::NoMatch,
+            false => KeyScanDecision::End,
         })
     }
 
@@ -289,19 +290,19 @@ impl<T: TableValue> CompactedTable<T> {
         first: &str,
         after: Option<&str>,
         max_keys: usize,
-        decide: impl Fn(&str) -> SeekDecision,
+        decide: impl Fn(&str) -> KeyScanDecision,
     ) -> (Vec<TableRow<T>>, Option<Arc<str>>) {
         let state = self.state();
         let mut found = Vec::new();
         let begin = after.map_or(Bound::Included(first), Bound::Excluded);
         let take = |key, entry| found.push(state.row(key, entry));
-        let last = seek(&state.entries, begin, max_keys, decide, take);
+        let last = scan_matching_keys(&state.entries, begin, max_keys, decide, take);
         (found, last)
     }
 
     /// Removes obsolete values from memory. Their records stay in the topic.
-    pub fn evict(&self, is_obsolete: impl Fn(&T) -> bool) {
-        let TableState { entries, usages, .. } = &mut *self.state();
+    pub fn evict_from_memory(&self, is_obsolete: impl Fn(&T) -> bool) {
+        let TableState { entries, usage_by_user: usages, .. } = &mut *self.state();
         entries
             .extract_if(.., |_, it| is_obsolete(&it.value))
             .for_each(|(_, it)| it.subtract_usage(usages));
@@ -316,15 +317,15 @@ impl<T: TableValue> CompactedTable<T> {
         self.write(key, Message::new(Arc::clone(&self.topic), value)).await
     }
 
-    /// Like `put`, for a key that is always written into the queue of the key `other`.
+    /// Like `put`, for a key that is always written into the queue of the key `routing_key`.
     pub async fn put_colocated(
         self: &Arc<Self>,
-        other: &str,
+        routing_key: &str,
         key: &str,
         value: impl Into<Bytes>,
     ) -> Result<RecordPosition> {
         let message = Message::new(Arc::clone(&self.topic), value);
-        Ok(self.enqueue(message.key(key).group(other)).await?.await?.await)
+        Ok(self.enqueue(message.key(key).group(routing_key)).await?.await?.await)
     }
 
     /// Deletes a key.
@@ -346,13 +347,13 @@ impl<T: TableValue> CompactedTable<T> {
     async fn enqueue(self: &Arc<Self>, message: Message) -> Result<WriteFuture> {
         let delivery = self.producer.enqueue(message.flush(Flush::Sync)).await?;
         let table = Arc::clone(self);
-        let mut replaced = self.watch_replacements();
+        let mut replaced = self.watch_topic_replacements();
         Ok(Box::pin(async move {
             let receipt = delivery.await?;
             let position =
                 RecordPosition { queue: (*receipt.queue).clone(), offset: receipt.offset };
             Ok(Box::pin(async move {
-                table.read_up_to(&position.queue, position.offset + 1, &mut replaced).await;
+                table.wait_until_read_to(&position.queue, position.offset + 1, &mut replaced).await;
                 position
             }) as ReadBackFuture)
         }))
@@ -361,13 +362,13 @@ impl<T: TableValue> CompactedTable<T> {
     /// Waits until everything is read that was durable when this was called, at whichever gateway.
     pub async fn refresh(&self) -> Result<()> {
         let called_at = Instant::now();
-        let mut refreshed = self.refreshed.lock().await;
+        let mut refreshed = self.last_refresh_started_at.lock().await;
         // A refresh that began after this call covers it too.
         if refreshed.is_none_or(|begun| begun < called_at) {
             let begun = Instant::now();
-            let mut replaced = self.watch_replacements();
+            let mut replaced = self.watch_topic_replacements();
             for (queue, end) in self.end_offsets().await? {
-                self.read_up_to(&queue, end, &mut replaced).await;
+                self.wait_until_read_to(&queue, end, &mut replaced).await;
             }
             *refreshed = Some(begun);
         }
@@ -376,7 +377,12 @@ impl<T: TableValue> CompactedTable<T> {
 
     /// Waits until everything before this offset is read, or until the topic was replaced and
     /// reloaded.
-    async fn read_up_to(&self, queue: &Queue, end: u64, replaced: &mut watch::Receiver<()>) {
+    async fn wait_until_read_to(
+        &self,
+        queue: &Queue,
+        end: u64,
+        replaced: &mut watch::Receiver<()>,
+    ) {
         let mut read = self.progress.subscribe();
         while self.state().next_offset(queue) < end {
             // Cannot fail: `self` owns the senders.
@@ -420,22 +426,25 @@ impl<T: TableValue> CompactedTable<T> {
             if let Some(observer) = self.observer.get() {
                 observer(&key, offset, old, new);
             }
-            let is_fenced = old.zip(new).is_some_and(|(old, new)| !(self.replaces)(old, new));
+            let is_fenced =
+                old.zip(new).is_some_and(|(old, new)| !(self.may_replace_value)(old, new));
             if T::KEEPS_TOMBSTONES && !is_fenced {
                 state.set_tombstone(&key, tombstone);
             }
             let entry = |value| TableEntry {
                 value,
-                user: StorageOwner::from_record(record).map(|owner| owner.user).unwrap_or_default(),
+                owner_name: StorageOwner::from_record(record)
+                    .map(|owner| owner.user)
+                    .unwrap_or_default(),
                 bytes: record.stored_bytes().max(record.body().len()) as u64,
-                queue,
+                queue_index: queue,
                 offset,
                 stored_at: record.stored_at(),
             };
             let has_subscribers = self.changes.receiver_count() > 0;
             let notified_value = value.clone().filter(|_| has_subscribers);
-            let should_notify =
-                is_fenced || state.set(&key, queue, record.stored_at(), value.map(entry));
+            let should_notify = is_fenced
+                || state.apply_unless_stale(&key, queue, record.stored_at(), value.map(entry));
             if should_notify && has_subscribers {
                 let position = RecordPosition { queue: record.queue().clone(), offset };
                 // The subscribers may be gone by now.
@@ -444,7 +453,7 @@ impl<T: TableValue> CompactedTable<T> {
         }
         for (queue, next) in next {
             let queue = state.queue_index(&queue);
-            state.queues[queue].1 = next;
+            state.queues_with_next_offset[queue].1 = next;
         }
         drop(state);
         self.progress.send_replace(());
@@ -474,13 +483,13 @@ impl<T: TableValue> TableScan<'_, T> {
 }
 
 impl<T> TableEntry<T> {
-    fn subtract_usage(self, usages: &mut HashMap<Arc<str>, TableUsage>) {
-        match usages.get_mut(&self.user) {
+    fn subtract_usage(self, usages: &mut HashMap<Arc<str>, UserTableUsage>) {
+        match usages.get_mut(&self.owner_name) {
             Some(usage) if usage.keys > 1 => {
                 usage.keys -= 1;
                 usage.bytes -= self.bytes;
             }
-            _ => _ = usages.remove(&self.user),
+            _ => _ = usages.remove(&self.owner_name),
         }
     }
 }
@@ -490,20 +499,22 @@ impl<T: Clone> TableState<T> {
         let queues = queues.into_iter().map(|queue| (queue, 0)).collect();
         TableState {
             entries: BTreeMap::new(),
-            tombstones: Default::default(),
-            usages: HashMap::new(),
-            queues,
+            tombstone_generations: Default::default(),
+            usage_by_user: HashMap::new(),
+            queues_with_next_offset: queues,
         }
     }
 
     /// The value of a key, or its tombstone.
     fn value_or_tombstone(&self, key: &str) -> Option<&T> {
         let value = self.entries.get(key).map(|entry| &entry.value);
-        value.or_else(|| self.tombstones.iter().find_map(|generation| generation.get(key)))
+        value.or_else(|| {
+            self.tombstone_generations.iter().find_map(|generation| generation.get(key))
+        })
     }
 
     fn set_tombstone(&mut self, key: &Arc<str>, tombstone: Option<T>) {
-        let [newer, older] = &mut self.tombstones;
+        let [newer, older] = &mut self.tombstone_generations;
         older.remove(key);
         newer.remove(key);
         newer.extend(tombstone.map(|tombstone| (Arc::clone(key), tombstone)));
@@ -514,26 +525,31 @@ impl<T: Clone> TableState<T> {
 
     /// The index of a queue in `queues`. Adds the queue if it is new.
     fn queue_index(&mut self, queue: &Queue) -> usize {
-        let known = self.queues.iter().position(|(known, _)| known == queue);
+        let known = self.queues_with_next_offset.iter().position(|(known, _)| known == queue);
         known.unwrap_or_else(|| {
-            self.queues.push((queue.clone(), 0));
-            self.queues.len() - 1
+            self.queues_with_next_offset.push((queue.clone(), 0));
+            self.queues_with_next_offset.len() - 1
         })
     }
 
     fn next_offset(&self, queue: &Queue) -> u64 {
-        self.queues.iter().find(|(known, _)| known == queue).map_or(0, |(_, next)| *next)
+        self.queues_with_next_offset
+            .iter()
+            .find(|(known, _)| known == queue)
+            .map_or(0, |(_, next)| *next)
     }
 
     fn row(&self, key: &Arc<str>, entry: &TableEntry<T>) -> TableRow<T> {
-        let position =
-            RecordPosition { queue: self.queues[entry.queue].0.clone(), offset: entry.offset };
+        let position = RecordPosition {
+            queue: self.queues_with_next_offset[entry.queue_index].0.clone(),
+            offset: entry.offset,
+        };
         TableRow { key: Arc::clone(key), position, value: entry.value.clone() }
     }
 
     /// Sets or deletes a key, and returns whether the record was applied. A record can be stale
     /// only if its key has moved to another queue, because a broker was abandoned.
-    fn set(
+    fn apply_unless_stale(
         &mut self,
         key: &Arc<str>,
         queue: usize,
@@ -541,12 +557,12 @@ impl<T: Clone> TableState<T> {
         entry: Option<TableEntry<T>>,
     ) -> bool {
         let known = self.entries.get(key);
-        if known.is_some_and(|known| known.queue != queue && known.stored_at > at) {
+        if known.is_some_and(|known| known.queue_index != queue && known.stored_at > at) {
             return false;
         }
         let replaced = match entry {
             Some(entry) => {
-                let usage = self.usages.entry(Arc::clone(&entry.user)).or_default();
+                let usage = self.usage_by_user.entry(Arc::clone(&entry.owner_name)).or_default();
                 usage.keys += 1;
                 usage.bytes += entry.bytes;
                 self.entries.insert(Arc::clone(key), entry)
@@ -554,7 +570,7 @@ impl<T: Clone> TableState<T> {
             None => self.entries.remove(key),
         };
         if let Some(replaced) = replaced {
-            replaced.subtract_usage(&mut self.usages);
+            replaced.subtract_usage(&mut self.usage_by_user);
         }
         true
     }
@@ -565,7 +581,7 @@ impl<T: Clone> TableState<T> {
 async fn follow_topic<T: TableValue>(
     table: Weak<CompactedTable<T>>,
     client: Client,
-    mut location: TopicLocation,
+    mut location: CompactedTopicMasters,
     mut consumer: PullConsumer,
 ) {
     let Some(topic) = table.upgrade().map(|table| Arc::clone(&table.topic)) else { return };
@@ -583,7 +599,7 @@ async fn follow_topic<T: TableValue>(
             };
             match loading.await {
                 Ok(loaded) => {
-                    table.replaced.send_replace(());
+                    table.topic_replaced.send_replace(());
                     break loaded;
                 }
                 Err(error) => tracing::warn!(%error, %topic, "a compacted topic cannot be opened"),
@@ -636,16 +652,16 @@ mod tests {
             let stored_at = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
             let entry = value.map(|value| TableEntry {
                 value,
-                user: "ann".into(),
+                owner_name: "ann".into(),
                 bytes: value.into(),
-                queue,
+                queue_index: queue,
                 offset: 0,
                 stored_at,
             });
-            let is_applied = state.set(&key, queue, stored_at, entry);
+            let is_applied = state.apply_unless_stale(&key, queue, stored_at, entry);
             let value = state.entries.get(&key).map(|entry| entry.value);
-            let usage = value.map(|value| TableUsage { keys: 1, bytes: value.into() });
-            assert_eq!(state.usages.get("ann").copied(), usage);
+            let usage = value.map(|value| UserTableUsage { keys: 1, bytes: value.into() });
+            assert_eq!(state.usage_by_user.get("ann").copied(), usage);
             (is_applied, value)
         };
         assert_eq!(set(0, 5, Some(1)), (true, Some(1)));

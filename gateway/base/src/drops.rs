@@ -43,9 +43,11 @@ pub enum DropReason {
 
 /// The dropped messages of a gateway, by protocol and reason.
 #[derive(Debug, Default)]
-pub struct DropCounters([[AtomicU64; DropReason::VARIANTS.len()]; Protocol::VARIANTS.len()]);
+pub struct DroppedMessageCounters(
+    [[AtomicU64; DropReason::VARIANTS.len()]; Protocol::VARIANTS.len()],
+);
 
-impl DropCounters {
+impl DroppedMessageCounters {
     /// Records dropped messages. `subject` names their topic or client for the log, which gets a line
     /// each time the total doubles, so that no client can flood it.
     pub fn record(
@@ -93,7 +95,7 @@ impl DropCounters {
     }
 
     /// The number of messages that subscribers of a protocol did not get.
-    pub fn undelivered(&self, protocol: Protocol) -> u64 {
+    pub fn undelivered_message_count(&self, protocol: Protocol) -> u64 {
         let reasons = DropReason::VARIANTS.iter().filter(|reason| **reason != DropReason::Rejected);
         reasons
             .map(|reason| self.counter(protocol, *reason).load(Relaxed))
@@ -120,7 +122,7 @@ mod tests {
 
     #[test]
     fn drops_are_counted_by_protocol_and_reason() {
-        let drops = DropCounters::default();
+        let drops = DroppedMessageCounters::default();
         drops.record(Protocol::Mqtt, DropReason::NoMember, 2, &"a");
         drops.record(Protocol::Mqtt, DropReason::Rejected, 1, &"a");
         drops.record(Protocol::Amqp, DropReason::Expired, 4, &"b");
@@ -129,6 +131,6 @@ mod tests {
             counts,
             [("mqtt", "no_member", 2), ("mqtt", "rejected", 1), ("amqp", "expired", 4)]
         );
-        assert_eq!(drops.undelivered(Protocol::Mqtt), 2);
+        assert_eq!(drops.undelivered_message_count(Protocol::Mqtt), 2);
     }
 }

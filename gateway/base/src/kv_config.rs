@@ -31,7 +31,7 @@ struct KvConfigEntry {
 }
 
 /// The name of the group that stores an entry.
-fn group_of(namespace: &str, key: &str) -> String {
+fn storage_group_name(namespace: &str, key: &str) -> String {
     let mut digest = digest::Context::new(&digest::SHA256);
     // The length tells where the key begins.
     digest.update(&(namespace.len() as u64).to_le_bytes());
@@ -43,9 +43,9 @@ fn group_of(namespace: &str, key: &str) -> String {
 }
 
 /// The group with an entry as its note.
-fn group_spec([namespace, key, value]: [&str; 3]) -> GroupSpec {
+fn storage_group_spec([namespace, key, value]: [&str; 3]) -> GroupSpec {
     let [namespace, key, value] = [namespace, key, value].map(str::to_owned);
-    let group = group_of(&namespace, &key);
+    let group = storage_group_name(&namespace, &key);
     let note =
         serde_json::to_string(&KvConfigEntry { namespace, key, value }).expect("it is text only");
     GroupSpec::new(group).note(note)
@@ -53,12 +53,12 @@ fn group_spec([namespace, key, value]: [&str; 3]) -> GroupSpec {
 
 /// Stores an entry. Fails with [`ErrorKind::Exists`] if its key has a value.
 pub async fn create(admin: &Admin, entry: [&str; 3]) -> Result<()> {
-    admin.create_group(group_spec(entry)).await
+    admin.create_group(storage_group_spec(entry)).await
 }
 
 /// Sets the value of a key.
 pub async fn put(admin: &Admin, entry: [&str; 3]) -> Result<()> {
-    let spec = group_spec(entry);
+    let spec = storage_group_spec(entry);
     match admin.update_group(spec.clone()).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             match admin.create_group(spec.clone()).await {
@@ -73,7 +73,7 @@ pub async fn put(admin: &Admin, entry: [&str; 3]) -> Result<()> {
 
 /// Deletes a key, if it is there.
 pub async fn delete(admin: &Admin, [namespace, key]: [&str; 2]) -> Result<()> {
-    match admin.delete_group(&group_of(namespace, key)).await {
+    match admin.delete_group(&storage_group_name(namespace, key)).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         deleted => deleted,
     }
@@ -81,7 +81,7 @@ pub async fn delete(admin: &Admin, [namespace, key]: [&str; 2]) -> Result<()> {
 
 /// The value of a key.
 pub async fn get(admin: &Admin, [namespace, key]: [&str; 2]) -> Result<Option<String>> {
-    let mut groups = admin.group_settings(&group_of(namespace, key)).await?.into_values();
+    let mut groups = admin.group_settings(&storage_group_name(namespace, key)).await?.into_values();
     Ok(groups
         .find_map(|it| serde_json::from_str::<KvConfigEntry>(&it.note).ok())
         .map(|entry| entry.value))
@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn each_entry_has_a_group_with_a_valid_name() {
         let groups = [("a", "bc"), ("ab", "c"), ("", "abc"), ("name space", "schl\u{fc}ssel")];
-        let groups = groups.map(|(namespace, key)| group_of(namespace, key));
+        let groups = groups.map(|(namespace, key)| storage_group_name(namespace, key));
         for (at, group) in groups.iter().enumerate() {
             assert_eq!(check_group(group), Ok(()));
             assert!(!groups[..at].contains(group), "{group}");

@@ -20,8 +20,8 @@ const STALE_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The user of an open connection.
 pub struct UserLogin {
-    changes: UserWatch,
-    synced_at: watch::Receiver<Option<Instant>>,
+    user_watch: UserWatch,
+    cache_synced_at: watch::Receiver<Option<Instant>>,
     /// The keys derived from the password, if the client logged in with one.
     keys: Option<ScramKeys>,
     usage: Arc<UserUsage>,
@@ -45,8 +45,8 @@ impl UserLogin {
         changes.mark_changed();
         let keys = has_password.then(|| user.keys.clone());
         Ok(UserLogin {
-            changes,
-            synced_at: accounts.watch_synced_at(),
+            user_watch: changes,
+            cache_synced_at: accounts.watch_synced_at(),
             keys,
             usage: seat.usage(),
             _connection_slot: seat,
@@ -56,12 +56,12 @@ impl UserLogin {
     /// Waits until the user has changed. Returns at once after its deletion.
     pub async fn changed(&mut self) {
         // An error means that the user is deleted.
-        let _ = self.changes.changed().await;
+        let _ = self.user_watch.changed().await;
     }
 
     /// The current user, or why the connection has to end.
     pub fn user(&self) -> Result<Arc<User>, &'static str> {
-        let user = self.changes.borrow().clone().ok_or("the user was deleted")?;
+        let user = self.user_watch.borrow().clone().ok_or("the user was deleted")?;
         match &self.keys {
             Some(keys) if *keys != user.keys => Err("the user has another password"),
             _ => Ok(user),
@@ -69,9 +69,9 @@ impl UserLogin {
     }
 
     /// Counts bytes that the gateway has read for the client, and no broker has counted for its user.
-    pub fn charge(&self, bytes: usize) {
-        if self.usage.received.limit().is_some() {
-            self.usage.received.consume(bytes, now_us());
+    pub fn charge_delivered_bytes(&self, bytes: usize) {
+        if self.usage.bytes_out_limiter.limit().is_some() {
+            self.usage.bytes_out_limiter.consume(bytes, now_us());
         }
     }
 
@@ -79,12 +79,12 @@ impl UserLogin {
     pub fn delivery_delay(&self) -> Option<Duration> {
         // In this order, because the time is set after the changes.
         let is_current =
-            self.synced_at.borrow().is_some_and(|at| at.elapsed() < REVOCATION_DELAY_MAX);
-        if !is_current || self.changes.has_changed().unwrap_or(true) {
+            self.cache_synced_at.borrow().is_some_and(|at| at.elapsed() < REVOCATION_DELAY_MAX);
+        if !is_current || self.user_watch.has_changed().unwrap_or(true) {
             return Some(STALE_BACKOFF);
         }
-        self.usage.received.limit()?;
-        self.usage.received.backoff_ms(now_us()).map(|ms| Duration::from_millis(ms.into()))
+        self.usage.bytes_out_limiter.limit()?;
+        self.usage.bytes_out_limiter.backoff_ms(now_us()).map(|ms| Duration::from_millis(ms.into()))
     }
 }
 

@@ -1,9 +1,9 @@
 //! Metrics of a gateway, and the listener for metrics and health checks.
 
 use super::GatewayBase;
-use super::drops::{DropCounters, Protocol};
+use super::drops::{DroppedMessageCounters, Protocol};
 use super::readiness::Readiness;
-use super::stalls::StallMonitor;
+use super::stalls::RuntimeStallMonitor;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder};
@@ -24,11 +24,11 @@ use tokio::sync::watch;
 #[derive(Debug, Default)]
 pub struct GatewayMetrics {
     /// Open connections, of each protocol.
-    pub remoting: AtomicU64,
-    pub grpc: AtomicU64,
-    pub mqtt: AtomicU64,
-    pub amqp: AtomicU64,
-    pub http: AtomicU64,
+    pub remoting_connections: AtomicU64,
+    pub grpc_connections: AtomicU64,
+    pub mqtt_connections: AtomicU64,
+    pub amqp_connections: AtomicU64,
+    pub http_connections: AtomicU64,
     /// Messages of MQTT clients that were stored.
     pub mqtt_in: AtomicU64,
     /// Messages of MQTT clients that were rejected or could not be stored.
@@ -36,11 +36,11 @@ pub struct GatewayMetrics {
     /// Messages sent to MQTT clients.
     pub mqtt_out: AtomicU64,
     /// Messages that were read from the log for clients that resumed a session or lagged.
-    pub mqtt_reread: AtomicU64,
+    pub mqtt_reread_from_log: AtomicU64,
     /// Messages that map to no MQTT topic, and so are not visible to MQTT clients.
-    pub mqtt_unnamed: AtomicU64,
+    pub messages_without_mqtt_topic: AtomicU64,
     /// Sessions of MQTT clients that continued on a new connection.
-    pub mqtt_resumed: AtomicU64,
+    pub mqtt_sessions_resumed: AtomicU64,
     /// Messages of AMQP clients that were stored.
     pub amqp_in: AtomicU64,
     /// Messages of AMQP clients that were rejected or could not be stored.
@@ -49,8 +49,8 @@ pub struct GatewayMetrics {
     pub amqp_out: AtomicU64,
     /// When the certificate expires, in seconds since 1970.
     certificate_expiry: AtomicU64,
-    pub drops: DropCounters,
-    pub stalls: StallMonitor,
+    pub drops: DroppedMessageCounters,
+    pub stalls: RuntimeStallMonitor,
 }
 
 /// Counts a connection for as long as it exists.
@@ -101,7 +101,14 @@ pub const METRICS: &[MetricDescriptor] = &[
         help: "Open client connections; the protocol label is remoting, grpc, mqtt, amqp or http.",
         is_counter: false,
         values: |metrics| {
-            let GatewayMetrics { remoting, grpc, mqtt, amqp, http, .. } = metrics;
+            let GatewayMetrics {
+                remoting_connections: remoting,
+                grpc_connections: grpc,
+                mqtt_connections: mqtt,
+                amqp_connections: amqp,
+                http_connections: http,
+                ..
+            } = metrics;
             let all = [
                 ("remoting", remoting),
                 ("grpc", grpc),
@@ -124,7 +131,9 @@ pub const METRICS: &[MetricDescriptor] = &[
         help: "Longest time for which a connection or a request held a thread of the runtime, in the \
                last one to two minutes. Other clients wait meanwhile.",
         is_counter: false,
-        values: |metrics| vec![(vec![], metrics.stalls.longest(Instant::now()).as_micros() as u64)],
+        values: |metrics| {
+            vec![(vec![], metrics.stalls.longest_recent_stall(Instant::now()).as_micros() as u64)]
+        },
     },
     MetricDescriptor {
         name: "ringmq_gateway_messages_dropped",
@@ -162,25 +171,25 @@ pub const METRICS: &[MetricDescriptor] = &[
         help: "Messages not delivered to an MQTT client; ringmq_gateway_messages_dropped_total has the \
                reasons.",
         is_counter: true,
-        values: |metrics| vec![(vec![], metrics.drops.undelivered(Protocol::Mqtt))],
+        values: |metrics| vec![(vec![], metrics.drops.undelivered_message_count(Protocol::Mqtt))],
     },
     MetricDescriptor {
         name: "ringmq_gateway_mqtt_messages_reread",
         help: "Messages read from the log for MQTT clients that resumed a session or were lagging.",
         is_counter: true,
-        values: |metrics| vec![(vec![], metrics.mqtt_reread.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.mqtt_reread_from_log.load(Relaxed))],
     },
     MetricDescriptor {
         name: "ringmq_gateway_mqtt_messages_unnamed",
         help: "Messages not visible to MQTT clients because their tag does not match mqtt_topics.",
         is_counter: true,
-        values: |metrics| vec![(vec![], metrics.mqtt_unnamed.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.messages_without_mqtt_topic.load(Relaxed))],
     },
     MetricDescriptor {
         name: "ringmq_gateway_mqtt_sessions_resumed",
         help: "MQTT sessions resumed on a new connection.",
         is_counter: true,
-        values: |metrics| vec![(vec![], metrics.mqtt_resumed.load(Relaxed))],
+        values: |metrics| vec![(vec![], metrics.mqtt_sessions_resumed.load(Relaxed))],
     },
     MetricDescriptor {
         name: "ringmq_gateway_amqp_messages_in",
@@ -226,15 +235,16 @@ impl Collector for GatewayCollector {
     }
 }
 
-struct GatewayReport {
+struct GatewayStatusReporter {
     base: Arc<GatewayBase>,
     readiness: watch::Receiver<Readiness>,
 }
 
-impl StatusReporter for GatewayReport {
+impl StatusReporter for GatewayStatusReporter {
     fn metrics(&self) -> Result<String, fmt::Error> {
         let metrics = Arc::clone(&self.base.metrics);
-        let expiry = self.base.tls.configured_certificate().map_or(0, |tls| tls.expiry());
+        let expiry =
+            self.base.tls.configured_certificate().map_or(0, |tls| tls.certificate_expiry_unix_s());
         metrics.certificate_expiry.store(expiry.unsigned_abs(), Relaxed);
         let mut registry = Registry::default();
         let mut text = String::new();
@@ -258,5 +268,5 @@ pub async fn serve(
 ) {
     let tls = base.tls.configured_certificate().filter(|_| base.config.tls_required).cloned();
     let token = base.metrics_token;
-    http::serve(listener, tls, token, Arc::new(GatewayReport { base, readiness })).await;
+    http::serve(listener, tls, token, Arc::new(GatewayStatusReporter { base, readiness })).await;
 }

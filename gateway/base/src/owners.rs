@@ -2,7 +2,7 @@
 //! see only the gateway, which has to apply the user's quota and limit itself.
 //!
 //! Invariants:
-//! - such a message passes [`AccountCache::charge`] or [`AccountCache::check_stored`], and names its owner;
+//! - such a message passes [`AccountCache::charge_message_to_user`] or [`AccountCache::check_stored_bytes_limit`], and names its owner;
 //! - it is discarded only after a deletion that a broker has reported ([`AccountCache::is_owner_deleted`],
 //!   [`AccountCache::was_topic_deleted`]). An unknown user or topic is not a deleted one.
 
@@ -22,19 +22,19 @@ const QUOTA_WAIT: Duration = Duration::from_secs(30);
 pub struct StorageOwner {
     pub user: Arc<str>,
     /// The stamp of some change of the user, so two owners with different stamps may be the same user.
-    pub stamp: u64,
+    pub user_change_stamp: u64,
 }
 
 impl StorageOwner {
     /// Makes a message count towards this owner's stored bytes.
-    pub fn mark(&self, message: Message) -> Message {
-        message.property(OWNER_PROPERTY, format!("{}/{}", self.user, self.stamp))
+    pub fn add_owner_property(&self, message: Message) -> Message {
+        message.property(OWNER_PROPERTY, format!("{}/{}", self.user, self.user_change_stamp))
     }
 
     /// The owner that was charged for a record.
     pub fn from_record(record: &Record) -> Option<StorageOwner> {
         let (user, stamp) = record.property(OWNER_PROPERTY)?.split_once('/')?;
-        Some(StorageOwner { user: user.into(), stamp: stamp.parse().ok()? })
+        Some(StorageOwner { user: user.into(), user_change_stamp: stamp.parse().ok()? })
     }
 }
 
@@ -59,7 +59,7 @@ impl UserLimitError {
 
 impl AccountCache {
     /// Fails if a user who has `stored_bytes` in a topic may store no more.
-    pub fn check_stored(
+    pub fn check_stored_bytes_limit(
         &self,
         user: &str,
         stored_bytes: u64,
@@ -79,20 +79,22 @@ impl AccountCache {
 
     /// Charges a message to a user who has `stored_bytes` in its topic, and names the user as its owner.
     /// Waits for the user's quota. A message that begins within the limit is accepted whole.
-    pub async fn charge(
+    pub async fn charge_message_to_user(
         &self,
         user: &str,
         stored_bytes: u64,
         message: Message,
     ) -> Result<Message, UserLimitError> {
-        let Some(owner) = self.owner(user) else { return Ok(message) };
+        let Some(owner) = self.storage_owner(user) else { return Ok(message) };
         let started_at = Instant::now();
         // The user's limits may change during the wait.
         while let Some(current) = self.user(user) {
-            self.check_stored(user, stored_bytes, message.topic())?;
+            self.check_stored_bytes_limit(user, stored_bytes, message.topic())?;
             let usage = self.usages.for_user(&owner.user, current.quotas);
-            let Some(pause_ms) = usage.sent.backoff_ms(now_us()) else {
-                usage.sent.consume(ringmq::gateway::estimated_bytes(&message), now_us());
+            let Some(pause_ms) = usage.bytes_in_limiter.backoff_ms(now_us()) else {
+                usage
+                    .bytes_in_limiter
+                    .consume(ringmq::gateway::estimated_bytes(&message), now_us());
                 break;
             };
             if started_at.elapsed() >= QUOTA_WAIT {
@@ -101,7 +103,7 @@ impl AccountCache {
             }
             tokio::time::sleep(Duration::from_millis(pause_ms.into())).await;
         }
-        Ok(owner.mark(message))
+        Ok(owner.add_owner_property(message))
     }
 }
 
@@ -112,38 +114,43 @@ mod tests {
     use ringmq_access::User;
     use ringmq_access::scram::ScramKeys;
 
-    fn ann(created: u64) -> User {
-        User { created, ..User::new("ann", ScramKeys::decoy(b"", "ann")) }
+    fn test_user_ann(created: u64) -> User {
+        User {
+            creation_stamp: created,
+            ..User::new("ann", ScramKeys::decoy_for_unknown_user(b"", "ann"))
+        }
     }
 
     #[test]
     fn an_owner_ends_only_with_the_deletion_of_its_user() {
         let has_ended = |stamp, user: Option<User>| {
             let accounts = AccountCache::new(None);
-            let owner = StorageOwner { user: "ann".into(), stamp: 20 };
+            let owner = StorageOwner { user: "ann".into(), user_change_stamp: 20 };
             assert!(!accounts.is_owner_deleted(&owner), "unknown is not deleted");
             accounts.apply_user_change("ann".to_owned(), stamp, user.map(Arc::new));
             accounts.is_owner_deleted(&owner)
         };
-        assert!(has_ended(30, None) && has_ended(40, Some(ann(40))));
-        assert!(!has_ended(30, Some(ann(20))), "it was altered");
-        assert!(!has_ended(30, Some(ann(0))), "an older broker has altered it");
+        assert!(has_ended(30, None) && has_ended(40, Some(test_user_ann(40))));
+        assert!(!has_ended(30, Some(test_user_ann(20))), "it was altered");
+        assert!(!has_ended(30, Some(test_user_ann(0))), "an older broker has altered it");
         assert!(!has_ended(10, None), "its predecessor was deleted");
     }
 
     #[tokio::test]
     async fn a_user_is_held_to_its_limit_and_its_quota() {
         let accounts = AccountCache::new(None);
-        let mut user = ann(1);
+        let mut user = test_user_ann(1);
         user.limits.stored_bytes = 100;
         user.quotas.bytes_in = 1;
         accounts.apply_user_change("ann".to_owned(), 1, Some(Arc::new(user)));
         let charge = |user, stored| {
-            accounts.charge(user, stored, Message::new("t", vec![0; 1_000])).now_or_never()
+            accounts
+                .charge_message_to_user(user, stored, Message::new("t", vec![0; 1_000]))
+                .now_or_never()
         };
         assert!(charge("ann", 100).unwrap().unwrap_err().to_string().contains("100 stored bytes"));
         let record = Record::from_message(charge("ann", 99).unwrap().unwrap()).unwrap();
-        assert_eq!(StorageOwner::from_record(&record), accounts.owner("ann"));
+        assert_eq!(StorageOwner::from_record(&record), accounts.storage_owner("ann"));
         assert!(charge("ann", 0).is_none(), "it waits for its quota");
         assert!(charge("", u64::MAX).unwrap().is_ok());
     }

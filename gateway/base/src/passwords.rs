@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 const FAILURE_WINDOW: Duration = Duration::from_secs(1);
 /// Failures per window that reach a broker's audit log. After 10, the broker would reject the
 /// gateway itself.
-const AUDITED_MAX: u32 = 3;
+const AUDITED_FAILURES_MAX: u32 = 3;
 /// Maximum number of failure counters, and of cached correct passwords.
 const CACHE_ENTRIES_MAX: usize = 20_000;
 
@@ -51,7 +51,7 @@ pub enum LoginError {
 
 /// What failed logins are counted by.
 #[derive(Clone, PartialEq, Eq, Hash)]
-enum FailureScope {
+enum LoginFailureScope {
     User(IpAddr, String),
     Address(IpAddr),
     All,
@@ -59,12 +59,12 @@ enum FailureScope {
 
 /// Checks passwords, and counts the wrong ones.
 pub struct PasswordVerifier {
-    key: hmac::Key,
+    cache_hmac_key: hmac::Key,
     /// Maps the hash of a name and password to the keys that it was verified against.
     verified: Mutex<HashMap<Vec<u8>, ScramKeys>>,
-    failures: Mutex<HashMap<FailureScope, (Instant, u32)>>,
+    failures: Mutex<HashMap<LoginFailureScope, (Instant, u32)>>,
     /// Half of the CPUs may hash passwords.
-    hashing: Semaphore,
+    hashing_permits: Semaphore,
 }
 
 impl PasswordVerifier {
@@ -74,10 +74,10 @@ impl PasswordVerifier {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let hashing = Semaphore::new(cpus.div_ceil(2));
         Ok(PasswordVerifier {
-            key,
+            cache_hmac_key: key,
             verified: Mutex::default(),
             failures: Mutex::default(),
-            hashing,
+            hashing_permits: hashing,
         })
     }
 
@@ -128,16 +128,21 @@ impl PasswordVerifier {
             return Err(LoginError::BadCredentials);
         };
         let limits = [
-            (FailureScope::User(address, name.to_owned()), base.config.user_login_failures_max),
-            (FailureScope::Address(address), base.config.address_login_failures_max),
+            (
+                LoginFailureScope::User(address, name.to_owned()),
+                base.config.user_login_failures_max,
+            ),
+            (LoginFailureScope::Address(address), base.config.address_login_failures_max),
         ];
-        let check_limits =
-            || match limits.iter().any(|(scope, max)| self.add_failures(scope, 0) >= *max) {
-                true => Err(LoginError::Throttled),
-                false => Ok(()),
-            };
+        let check_limits = || match limits
+            .iter()
+            .any(|(scope, max)| self.add_and_count_failures(scope, 0) >= *max)
+        {
+            true => Err(LoginError::Throttled),
+            false => Ok(()),
+        };
         // A name has no NUL.
-        let hash = hmac::sign(&self.key, format!("{name}\0{password}").as_bytes());
+        let hash = hmac::sign(&self.cache_hmac_key, format!("{name}\0{password}").as_bytes());
         let remembered = || {
             let user = base.accounts.user(name)?;
             (lock(&self.verified).get(hash.as_ref()) == Some(&user.keys)).then_some(user)
@@ -148,7 +153,7 @@ impl PasswordVerifier {
         }
         base.accounts.refresh().await?;
         // The semaphore is never closed.
-        let _permit = self.hashing.acquire().await;
+        let _permit = self.hashing_permits.acquire().await;
         // Other logins may have been checked during the wait: a fleet with one password, or guesses
         // in parallel.
         check_limits()?;
@@ -156,7 +161,9 @@ impl PasswordVerifier {
             return Ok(user);
         }
         let user = base.accounts.user(name);
-        let keys = user.as_ref().map_or_else(|| ScramKeys::decoy(&[], name), |it| it.keys.clone());
+        let keys = user
+            .as_ref()
+            .map_or_else(|| ScramKeys::decoy_for_unknown_user(&[], name), |it| it.keys.clone());
         let candidate = password.to_owned();
         let is_correct =
             tokio::task::spawn_blocking(move || keys.verify_password(&candidate)).await;
@@ -168,8 +175,8 @@ impl PasswordVerifier {
             verified.insert(hash.as_ref().to_vec(), user.keys.clone());
             return Ok(user);
         }
-        limits.iter().for_each(|(scope, _)| _ = self.add_failures(scope, 1));
-        if self.add_failures(&FailureScope::All, 1) <= AUDITED_MAX {
+        limits.iter().for_each(|(scope, _)| _ = self.add_and_count_failures(scope, 1));
+        if self.add_and_count_failures(&LoginFailureScope::All, 1) <= AUDITED_FAILURES_MAX {
             let admin = base.admin.clone();
             let name = name.to_owned();
             let password = password.to_owned();
@@ -179,7 +186,7 @@ impl PasswordVerifier {
     }
 
     /// Adds failures, and returns those of the present window.
-    fn add_failures(&self, scope: &FailureScope, more: u32) -> u32 {
+    fn add_and_count_failures(&self, scope: &LoginFailureScope, more: u32) -> u32 {
         let mut all = lock(&self.failures);
         let known = all.get(scope).copied().filter(|(since, _)| since.elapsed() < FAILURE_WINDOW);
         let (since, count) = known.unwrap_or((Instant::now(), 0));

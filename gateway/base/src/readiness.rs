@@ -19,7 +19,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) type Readiness = Result<(), String>;
 
 /// The state of a gateway that has not found a master.
-pub fn without_master() -> Readiness {
+pub fn not_ready_without_master() -> Readiness {
     Err("no master broker is known: see `ringmq cluster status`".to_owned())
 }
 
@@ -50,7 +50,7 @@ pub async fn monitor(admin: Admin, readiness: watch::Sender<Readiness>) {
 
 async fn ping_masters(admin: &Admin, masters: &[String]) -> Readiness {
     if masters.is_empty() {
-        return without_master();
+        return not_ready_without_master();
     }
     let pings = masters.iter().map(|master| ringmq::gateway::ping(admin, master, PING_TIMEOUT));
     match timeout(PING_TIMEOUT, select_ok(pings)).await {

@@ -25,9 +25,9 @@ pub struct ReceiveSubscription {
     pub topic: String,
     pub filter: Filter,
     /// How long messages are hidden from others.
-    pub invisible: Duration,
+    pub invisible_time: Duration,
     /// Where a new group starts. `None`: as in RocketMQ, at the first message only if the topic is young.
-    pub from: Option<ConsumeFrom>,
+    pub consume_from: Option<ConsumeFrom>,
 }
 
 /// Why a client cannot receive.
@@ -37,7 +37,7 @@ pub enum ReceiverError {
         "clients use {0} combinations of user, group, topic, filter and invisible time, which is the \
          limit (receivers_max); unused ones expire after client_expiry"
     )]
-    Full(usize),
+    ConsumerLimitReached(usize),
     #[error(transparent)]
     Cluster(#[from] Error),
 }
@@ -48,10 +48,10 @@ struct ConsumerKey {
     user: Arc<str>,
     group: String,
     topic: String,
-    expression: String,
+    filter_expression: String,
     /// Part of the key, because a tag expression can look like SQL.
-    is_tags: bool,
-    invisible: Duration,
+    is_tag_filter: bool,
+    invisible_time: Duration,
     /// Part of the key, because the start position applies again after the group is deleted.
     is_from_last: bool,
 }
@@ -61,7 +61,7 @@ struct ConsumerKey {
 pub struct SharedConsumer {
     consumer: SimpleConsumer,
     /// The number of receive calls in flight.
-    calls: watch::Sender<usize>,
+    receives_in_flight: watch::Sender<usize>,
 }
 
 /// Counts a receive call until it completes or is cancelled.
@@ -76,8 +76,8 @@ impl Drop for ReceiveCallGuard<'_> {
 impl SharedConsumer {
     /// Returns the next messages, or none after `wait`.
     pub async fn receive(&self, max_messages: usize, wait: Duration) -> Result<Vec<Received>> {
-        self.calls.send_modify(|calls| *calls += 1);
-        let _guard = ReceiveCallGuard(&self.calls);
+        self.receives_in_flight.send_modify(|calls| *calls += 1);
+        let _guard = ReceiveCallGuard(&self.receives_in_flight);
         match self.consumer.receive(max_messages, wait).await {
             // The last client of the group has left. The next request creates a new consumer.
             Err(error) if error.kind() == ErrorKind::Closed => Ok(Vec::new()),
@@ -99,12 +99,12 @@ struct PooledConsumer {
 /// The consumers that clients share: one for each user and subscription.
 #[derive(Default)]
 pub struct ConsumerPool {
-    all: Mutex<HashMap<ConsumerKey, PooledConsumer>>,
+    consumers: Mutex<HashMap<ConsumerKey, PooledConsumer>>,
 }
 
 impl ConsumerPool {
     fn lock(&self) -> MutexGuard<'_, HashMap<ConsumerKey, PooledConsumer>> {
-        self.all.lock().expect("nothing panics with it locked")
+        self.consumers.lock().expect("nothing panics with it locked")
     }
 
     /// Returns the shared consumer for a subscription, creating it if needed. A group's first
@@ -115,23 +115,29 @@ impl ConsumerPool {
         user_client: &UserClient,
         subscription: &ReceiveSubscription,
     ) -> std::result::Result<SharedConsumer, ReceiverError> {
-        let ReceiveSubscription { group, topic, filter, invisible, from } = subscription;
+        let ReceiveSubscription {
+            group,
+            topic,
+            filter,
+            invisible_time: invisible,
+            consume_from: from,
+        } = subscription;
         filter.check()?;
         let expression = filter.expression();
         let key = ConsumerKey {
             user: Arc::clone(&user_client.name),
             group: group.clone(),
             topic: topic.clone(),
-            is_tags: *filter == Filter::tags(&expression),
-            expression,
-            invisible: *invisible,
+            is_tag_filter: *filter == Filter::tags(&expression),
+            filter_expression: expression,
+            invisible_time: *invisible,
             is_from_last: *from == Some(ConsumeFrom::Last),
         };
         let cell = {
             let mut all = self.lock();
             let max = base.config.receivers_max;
             if all.len() >= max && !all.contains_key(&key) {
-                return Err(ReceiverError::Full(max));
+                return Err(ReceiverError::ConsumerLimitReached(max));
             }
             let new = || PooledConsumer { consumer: Arc::default(), last_used: Instant::now() };
             let receiver = all.entry(key.clone()).or_insert_with(new);
@@ -155,8 +161,8 @@ impl ConsumerPool {
     }
 
     /// Closes consumers from which nobody has received for this long.
-    pub fn expire(&self, after: Duration) {
-        self.close_matching(|_, receiver| receiver.last_used.elapsed() > after);
+    pub fn close_idle(&self, max_idle: Duration) {
+        self.close_matching(|_, receiver| receiver.last_used.elapsed() > max_idle);
     }
 
     /// Closes the consumers of a group that has no clients any more.
@@ -184,25 +190,26 @@ async fn build_consumer(
     user_client: &UserClient,
     subscription: &ReceiveSubscription,
 ) -> Result<SharedConsumer> {
-    let ReceiveSubscription { group, topic, filter, invisible, from } = subscription;
+    let ReceiveSubscription { group, topic, filter, invisible_time: invisible, consume_from: from } =
+        subscription;
     let from = match from {
         Some(from) => *from,
-        None if is_young_topic(base, topic).await? => ConsumeFrom::First,
+        None if new_group_reads_whole_topic(base, topic).await? => ConsumeFrom::First,
         None => ConsumeFrom::Last,
     };
     let consumer = user_client.client.simple_consumer(group).subscribe(topic, filter.clone());
     let consumer = consumer.invisible_for(*invisible).from(from).build().await?;
     let (calls, watched) = watch::channel(0);
     tokio::spawn(release_when_idle(consumer.clone(), watched));
-    Ok(SharedConsumer { consumer, calls })
+    Ok(SharedConsumer { consumer, receives_in_flight: calls })
 }
 
 /// Whether a new group gets all messages of a topic.
-async fn is_young_topic(base: &GatewayBase, topic: &str) -> Result<bool> {
+async fn new_group_reads_whole_topic(base: &GatewayBase, topic: &str) -> Result<bool> {
     for broker in ringmq::gateway::by_name(&base.admin.route(topic).await?).brokers {
         let queue_of = |id| Queue::new(topic, Arc::clone(&broker.broker), id);
         for queue in (0..broker.read_queues).map(queue_of) {
-            if !base.is_young_queue(&queue).await? {
+            if !base.new_group_reads_whole_queue(&queue).await? {
                 return Ok(false);
             }
         }
@@ -213,7 +220,7 @@ async fn is_young_topic(base: &GatewayBase, topic: &str) -> Result<bool> {
 impl GatewayBase {
     /// Whether a new group reads a queue from its first message, as with RocketMQ: the queue still
     /// has offset 0, and at most `young_queue_messages` messages.
-    pub async fn is_young_queue(&self, queue: &Queue) -> Result<bool> {
+    pub async fn new_group_reads_whole_queue(&self, queue: &Queue) -> Result<bool> {
         Ok(self.admin.find_offset(queue, SeekTo::First).await? == 0
             && self.admin.find_offset(queue, SeekTo::Last).await?
                 <= self.config.young_queue_messages)

@@ -70,7 +70,7 @@ pub fn idle_error() -> io::Error {
 
 /// Waits for the first byte of a client, and does the TLS handshake if that begins one.
 /// `needs_tls`: the port accepts only TLS. `None`: the client has left.
-pub async fn open(
+pub async fn accept_plain_or_tls(
     acceptor: &GatewayTlsAcceptor,
     protocols: AlpnProtocols,
     stream: TcpStream,
@@ -109,7 +109,7 @@ pub async fn read(
 }
 
 /// Writes, or flushes if there is nothing to write. Returns whether it flushed.
-pub async fn write(
+pub async fn write_or_flush(
     writer: &mut (impl AsyncWrite + Unpin),
     output: &mut BytesMut,
 ) -> io::Result<bool> {
@@ -124,11 +124,11 @@ pub async fn write(
     }
 }
 
-/// The next read size, after a read of size `previous` returned `bytes`.
-pub fn next_read_size(bytes: usize, previous: usize) -> usize {
-    match bytes {
-        all if all >= previous => (4 * previous).min(READ_BYTES_MAX),
-        few if few < previous / 8 => (previous / 2).max(READ_BYTES_MIN),
-        _ => previous,
+/// The next read size, after a read of size `previous_size` returned `bytes_read`.
+pub fn next_read_size(bytes_read: usize, previous_size: usize) -> usize {
+    match bytes_read {
+        all if all >= previous_size => (4 * previous_size).min(READ_BYTES_MAX),
+        few if few < previous_size / 8 => (previous_size / 2).max(READ_BYTES_MIN),
+        _ => previous_size,
     }
 }

@@ -4,7 +4,7 @@
 //! all brokers have, names the broker too.
 //!
 //! Invariant: a topic counts as missing only if that broker denies having it, or an operator has
-//! abandoned the broker ([`abandon_topics`]). Otherwise a second, empty topic would take its place.
+//! abandoned the broker ([`delete_topic_locations`]). Otherwise a second, empty topic would take its place.
 
 use super::kv_config;
 use futures_util::future::join_all;
@@ -30,16 +30,16 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The masters with queues of a topic, online or not, each with the topic's ID and number of queues
 /// there. There are two only if an abandoned broker returns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct TopicLocation(BTreeSet<(Arc<str>, u32, u32)>);
+pub(super) struct CompactedTopicMasters(BTreeSet<(Arc<str>, u32, u32)>);
 
-impl TopicLocation {
-    fn from_route(route: &TopicRoute) -> TopicLocation {
+impl CompactedTopicMasters {
+    fn from_route(route: &TopicRoute) -> CompactedTopicMasters {
         // A move changes neither the names nor the offsets of queues.
         let route = ringmq::gateway::by_name(route);
         let masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
         // Every broker has a fixed topic, most of them without a queue.
         let masters = masters.filter(|on| on.read_queues > 0);
-        TopicLocation(
+        CompactedTopicMasters(
             masters.map(|on| (Arc::clone(&on.broker), on.topic_id, on.read_queues)).collect(),
         )
     }
@@ -62,16 +62,16 @@ impl TopicLocation {
     }
 }
 
-/// Where a topic is; `None`: it does not exist. Fails while that is not known. `last`: the broker
+/// Where a topic is; `None`: it does not exist. Fails while that is not known. `last_known_broker`: the broker
 /// that had it, in case no KV config says so yet.
-pub(super) async fn locate(
+pub(super) async fn locate_topic(
     admin: &Admin,
     topic: &str,
-    last: Option<&str>,
-) -> Result<Option<TopicLocation>> {
+    last_known_broker: Option<&str>,
+) -> Result<Option<CompactedTopicMasters>> {
     let routed = match admin.route(topic).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(error),
-        route => Ok(TopicLocation::from_route(&route?)),
+        route => Ok(CompactedTopicMasters::from_route(&route?)),
     };
     let recorded = match kv_config::get(admin, [NAMESPACE, topic]).await {
         Err(_) if routed.is_ok() => None,
@@ -79,7 +79,7 @@ pub(super) async fn locate(
     };
     let is_missed =
         |broker: &&str| !routed.as_ref().is_ok_and(|location| location.has_broker(broker));
-    if let Some(broker) = recorded.as_deref().or(last).filter(is_missed) {
+    if let Some(broker) = recorded.as_deref().or(last_known_broker).filter(is_missed) {
         let gone = admin.gone(&Queue::new(topic, broker, 0)).await.inspect_err(|_| {
             tracing::warn!(
                 "{topic} is on broker {broker}, which is offline. If it will not return, \
@@ -88,7 +88,10 @@ pub(super) async fn locate(
         });
         if gone?.is_none() {
             // The broker has just come back online.
-            return admin.route(topic).await.map(|route| Some(TopicLocation::from_route(&route)));
+            return admin
+                .route(topic)
+                .await
+                .map(|route| Some(CompactedTopicMasters::from_route(&route)));
         }
     }
     Ok(routed.ok())
@@ -96,12 +99,12 @@ pub(super) async fn locate(
 
 /// Whether a topic exists. Fails while that is not known.
 pub async fn exists(admin: &Admin, topic: &str) -> Result<bool> {
-    Ok(locate(admin, topic, None).await?.is_some())
+    Ok(locate_topic(admin, topic, None).await?.is_some())
 }
 
 /// Finds a topic, and creates it if it does not exist.
-pub(super) async fn find_or_create(admin: &Admin, topic: &str) -> Result<TopicLocation> {
-    if let Some(location) = locate(admin, topic, None).await? {
+pub(super) async fn find_or_create(admin: &Admin, topic: &str) -> Result<CompactedTopicMasters> {
+    if let Some(location) = locate_topic(admin, topic, None).await? {
         return Ok(location);
     }
     // All gateways choose the same broker: the first one that is not drained.
@@ -115,27 +118,31 @@ pub(super) async fn find_or_create(admin: &Admin, topic: &str) -> Result<TopicLo
             Err(error) if error.status() == Some(Status::NotWritable) && masters.len() > 0 => {}
             Err(error) if error.kind() != ErrorKind::Exists => return Err(error),
             // Another gateway may have been quicker.
-            _ => return Ok(TopicLocation::from_route(&admin.route(topic).await?)),
+            _ => return Ok(CompactedTopicMasters::from_route(&admin.route(topic).await?)),
         }
     }
 }
 
 /// Returns when a topic is no longer at this location. Meanwhile records the location in a KV
 /// config.
-pub(super) async fn wait_for_relocation(admin: &Admin, topic: &str, location: &TopicLocation) {
+pub(super) async fn wait_for_relocation(
+    admin: &Admin,
+    topic: &str,
+    location: &CompactedTopicMasters,
+) {
     let mut unrecorded = location.brokers().next();
     loop {
         let is_there = admin
             .route(topic)
             .await
-            .is_ok_and(|route| TopicLocation::from_route(&route) == *location);
+            .is_ok_and(|route| CompactedTopicMasters::from_route(&route) == *location);
         if is_there {
             if let Some(broker) = unrecorded
                 && record_location(admin, topic, location, broker).await.is_ok()
             {
                 unrecorded = None;
             }
-        } else if let Ok(found) = locate(admin, topic, unrecorded).await
+        } else if let Ok(found) = locate_topic(admin, topic, unrecorded).await
             && found.is_none_or(|found| found != *location && !found.0.is_empty())
         {
             return;
@@ -147,7 +154,7 @@ pub(super) async fn wait_for_relocation(admin: &Admin, topic: &str, location: &T
 async fn record_location(
     admin: &Admin,
     topic: &str,
-    location: &TopicLocation,
+    location: &CompactedTopicMasters,
     broker: &str,
 ) -> Result<()> {
     if kv_config::get(admin, [NAMESPACE, topic])
@@ -160,7 +167,7 @@ async fn record_location(
 }
 
 /// The gateways' compacted topics that are on a broker, as far as that can be found out.
-pub async fn topics_on(admin: &Admin, broker: &str) -> Vec<&'static str> {
+pub async fn compacted_topics_on(admin: &Admin, broker: &str) -> Vec<&'static str> {
     let is_there = async |topic: &'static str| {
         let (route, recorded) =
             tokio::join!(admin.route(topic), kv_config::get(admin, [NAMESPACE, topic]));
@@ -168,14 +175,14 @@ pub async fn topics_on(admin: &Admin, broker: &str) -> Vec<&'static str> {
             return moved.queues().iter().any(|queue| **queue.host() == *broker).then_some(topic);
         }
         let is_routed =
-            route.is_ok_and(|route| TopicLocation::from_route(&route).has_broker(broker));
+            route.is_ok_and(|route| CompactedTopicMasters::from_route(&route).has_broker(broker));
         (is_routed || recorded.is_ok_and(|known| known.as_deref() == Some(broker))).then_some(topic)
     };
     join_all(COMPACTED_TOPICS.map(is_there)).await.into_iter().flatten().collect()
 }
 
 /// Lets gateways create these topics again, empty, once the name servers have forgotten their broker.
-pub async fn abandon_topics(admin: &Admin, topics: &[&str]) -> Result<()> {
+pub async fn delete_topic_locations(admin: &Admin, topics: &[&str]) -> Result<()> {
     for topic in topics {
         kv_config::delete(admin, [NAMESPACE, topic]).await?;
     }

@@ -34,8 +34,8 @@ enum GatewayCertificate {
 /// Accepts connections with TLS.
 pub struct GatewayTlsAcceptor {
     certificate: GatewayCertificate,
-    is_required: bool,
-    certificate_users: bool,
+    is_tls_required: bool,
+    maps_certificates_to_users: bool,
 }
 
 impl GatewayTlsAcceptor {
@@ -54,8 +54,8 @@ impl GatewayTlsAcceptor {
         };
         Ok(GatewayTlsAcceptor {
             certificate,
-            is_required: config.tls_required,
-            certificate_users: config.certificate_users,
+            is_tls_required: config.tls_required,
+            maps_certificates_to_users: config.certificate_users,
         })
     }
 
@@ -69,12 +69,12 @@ impl GatewayTlsAcceptor {
 
     /// Whether a connection that begins with this byte is encrypted. Fails if it is not, but TLS is
     /// required.
-    pub fn is_encrypted(&self, first: u8, port_needs_tls: bool) -> io::Result<bool> {
-        if first != HANDSHAKE_BYTE && (self.is_required || port_needs_tls) {
+    pub fn is_encrypted(&self, first_byte: u8, port_needs_tls: bool) -> io::Result<bool> {
+        if first_byte != HANDSHAKE_BYTE && (self.is_tls_required || port_needs_tls) {
             let text = "the client does not use TLS, and this port accepts only TLS";
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        Ok(first == HANDSHAKE_BYTE)
+        Ok(first_byte == HANDSHAKE_BYTE)
     }
 
     /// Does the handshake. Also returns the user that the client's certificate identifies.
@@ -91,7 +91,7 @@ impl GatewayTlsAcceptor {
         let stream = TlsAcceptor::from(Arc::new(server)).accept(stream).await?;
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         // `check_name` rejects the servers' own user name.
-        let name = presented.filter(|_| self.certificate_users).and_then(certificate_name);
+        let name = presented.filter(|_| self.maps_certificates_to_users).and_then(certificate_name);
         Ok((stream, name.filter(|name| check_name(name).is_ok()).map(String::into_boxed_str)))
     }
 }

@@ -24,11 +24,11 @@ pub struct UserClient {
     /// For remoting clients, whose messages may be of any type.
     pub any_type_producer: Producer,
     /// An idempotent producer with a longer timeout.
-    idempotent: OnceCell<Producer>,
+    idempotent_producer: OnceCell<Producer>,
     /// An idempotent producer for each mapping in `mqtt_topics`.
-    by_mapping: OnceLock<Box<[OnceCell<Producer>]>>,
+    producers_by_mqtt_mapping: OnceLock<Box<[OnceCell<Producer>]>>,
     /// Begins transactions of AMQP clients.
-    pub transactional: OnceCell<Producer>,
+    pub transactional_producer: OnceCell<Producer>,
     groups: Mutex<HashMap<Arc<str>, GroupAccess>>,
 }
 
@@ -47,27 +47,29 @@ impl UserClient {
             admin,
             producer,
             any_type_producer,
-            idempotent,
-            by_mapping: OnceLock::new(),
-            transactional,
+            idempotent_producer: idempotent,
+            producers_by_mqtt_mapping: OnceLock::new(),
+            transactional_producer: transactional,
             groups,
         }))
     }
 
     /// The producer for clients that do not retry sends themselves.
     pub async fn idempotent_producer(&self, config: &Config) -> Result<&Producer> {
-        self.idempotent.get_or_try_init(|| Box::pin(self.build_idempotent(config))).await
+        self.idempotent_producer.get_or_try_init(|| Box::pin(self.build_idempotent(config))).await
     }
 
-    /// The idempotent producer for one of `count` mappings of MQTT topics. A topic that is
+    /// The idempotent producer for one of `mapping_count` mappings of MQTT topics. A topic that is
     /// throttled or offline fills only its own producer's buffer.
-    pub async fn producer_for_mapping(
+    pub async fn producer_for_mqtt_mapping(
         &self,
         index: usize,
-        count: usize,
+        mapping_count: usize,
         config: &Config,
     ) -> Result<&Producer> {
-        let all = self.by_mapping.get_or_init(|| (0..count).map(|_| OnceCell::new()).collect());
+        let all = self
+            .producers_by_mqtt_mapping
+            .get_or_init(|| (0..mapping_count).map(|_| OnceCell::new()).collect());
         all[index].get_or_try_init(|| Box::pin(self.build_idempotent(config))).await
     }
 
@@ -85,13 +87,13 @@ impl UserClient {
     }
 
     /// The cached handle to read and commit for a group. Names come from clients, so one is evicted
-    /// at `max` entries.
-    pub(super) fn group_access(&self, name: &str, max: usize) -> GroupAccess {
+    /// at `max_cached` entries.
+    pub(super) fn group_access(&self, name: &str, max_cached: usize) -> GroupAccess {
         let mut groups = self.groups();
         if let Some(known) = groups.get(name) {
             return known.clone();
         }
-        if groups.len() >= max
+        if groups.len() >= max_cached
             && let Some(other) = groups.keys().next().cloned()
         {
             groups.remove(&other);
@@ -141,10 +143,10 @@ impl UserClientPool {
     }
 
     /// Evicts the clients that nobody has used for this long.
-    pub async fn expire(&self, after: Duration) {
+    pub async fn evict_idle(&self, max_idle: Duration) {
         let is_used = |user_client: &Arc<UserClient>| Arc::strong_count(user_client) > 1;
         self.0.lock().await.retain(|_, (user_client, last_used)| {
-            is_used(user_client) || last_used.elapsed() < after
+            is_used(user_client) || last_used.elapsed() < max_idle
         });
     }
 }

@@ -16,7 +16,7 @@ use ringmq_gateway_base::login::UserLogin;
 use ringmq_gateway_base::socket::PeerIdentity;
 use ringmq_gateway_base::users::{AuthenticatedClient, UserClient};
 use ringmq_gateway_base::{Config, GatewayBase};
-use ringmq_service::exposure::is_own_host;
+use ringmq_service::exposure::is_allowed_host_header;
 use std::sync::Arc;
 
 /// The authenticated sender of a request.
@@ -25,22 +25,24 @@ pub(crate) struct HttpCaller {
     /// `None` without access control.
     login: Option<Box<UserLogin>>,
     /// A hash, so that the time of a comparison says nothing about the password.
-    credentials: Option<Digest>,
+    credentials_hash: Option<Digest>,
 }
 
 impl HttpCaller {
-    /// Authenticates a request. `last`: the caller of the connection's previous request.
+    /// Authenticates a request. `previous_caller`: the caller of the connection's previous request.
     pub(crate) async fn authenticate(
         base: &GatewayBase,
         peer: &PeerIdentity,
         headers: &HeaderMap,
-        last: Option<HttpCaller>,
+        previous_caller: Option<HttpCaller>,
     ) -> Result<HttpCaller> {
         let header =
             headers.get(AUTHORIZATION).filter(|_| base.config.access).map(HeaderValue::as_bytes);
         let credentials = header.map(|header| digest(&SHA256, header));
-        if let Some(last) = last.filter(|last| last.is_valid_for(credentials.as_ref())) {
-            return Ok(last);
+        if let Some(previous_caller) = previous_caller
+            .filter(|previous_caller| previous_caller.is_valid_for(credentials.as_ref()))
+        {
+            return Ok(previous_caller);
         }
         let (name, password) = header.map(parse_basic_auth).transpose()?.unzip();
         let password = password.as_deref().map(str::as_bytes);
@@ -48,11 +50,11 @@ impl HttpCaller {
             Box::pin(base.passwords.authenticate(base, peer, name.as_deref(), password)).await?;
         let user_client =
             Box::pin(AuthenticatedClient::for_user(base, &user, peer.address)).await?.user_client;
-        Ok(HttpCaller { user_client, login, credentials })
+        Ok(HttpCaller { user_client, login, credentials_hash: credentials })
     }
 
     fn is_valid_for(&self, credentials: Option<&Digest>) -> bool {
-        self.credentials.as_ref().map(Digest::as_ref) == credentials.map(Digest::as_ref)
+        self.credentials_hash.as_ref().map(Digest::as_ref) == credentials.map(Digest::as_ref)
             && self.check_not_revoked().is_ok()
     }
 
@@ -63,7 +65,7 @@ impl HttpCaller {
     }
 
     /// Waits until [`HttpCaller::check_not_revoked`] fails.
-    pub(crate) async fn revoked(&mut self) -> HttpProblem {
+    pub(crate) async fn wait_until_revoked(&mut self) -> HttpProblem {
         loop {
             match (self.check_not_revoked(), &mut self.login) {
                 (Err(problem), _) => return problem,
@@ -93,8 +95,9 @@ pub(crate) fn parse_basic_auth(header: &[u8]) -> Result<(String, String)> {
 
 /// Rejects the requests of web pages. They have `Origin` even after DNS rebinding; `Host` is a
 /// second guard where only loopback protects the cluster.
-pub(crate) fn reject_web_pages(config: &Config, headers: &HeaderMap) -> Result<()> {
-    let is_foreign = |host: &HeaderValue| !host.to_str().is_ok_and(|host| is_own_host(host, &[]));
+pub(crate) fn reject_browser_requests(config: &Config, headers: &HeaderMap) -> Result<()> {
+    let is_foreign =
+        |host: &HeaderValue| !host.to_str().is_ok_and(|host| is_allowed_host_header(host, &[]));
     let detail = if headers.contains_key(ORIGIN) {
         "the request has an Origin header, and web pages may not use this API: call it from a server"
     } else if !config.access && !config.insecure && headers.get(HOST).is_some_and(is_foreign) {

@@ -4,7 +4,7 @@
 //! - a body is read only after its sender, URL and declared length are validated;
 //! - a gateway that stops responds to the requests that it has begun.
 
-use crate::access::{HttpCaller, reject_web_pages};
+use crate::access::{HttpCaller, reject_browser_requests};
 use crate::operation::{ApiOperation, OPENAPI_PATH};
 use crate::problem::{HttpProblem, Result};
 use crate::timeouts::{RequestPhase, TimedStream};
@@ -19,7 +19,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ringmq_gateway_base::socket::{self, ClientStream, PeerIdentity};
-use ringmq_gateway_base::stalls::LARGE_BYTES;
+use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use ringmq_gateway_base::{Config, GatewayBase, tls};
 use std::convert::Infallible;
 use std::error::Error as _;
@@ -42,7 +42,7 @@ const BODY_BYTES_PER_SECOND_MIN: usize = 16 << 10;
 pub struct HttpApi {
     base: Arc<GatewayBase>,
     /// Has a receiver for each connection that may owe a response.
-    serving: watch::Sender<()>,
+    active_connections: watch::Sender<()>,
 }
 
 struct HttpConnection {
@@ -55,15 +55,17 @@ struct HttpConnection {
 impl HttpApi {
     /// Creates the API, without connections.
     pub fn new(base: Arc<GatewayBase>) -> HttpApi {
-        HttpApi { base, serving: watch::Sender::new(()) }
+        HttpApi { base, active_connections: watch::Sender::new(()) }
     }
 
     /// Serves a connection until it ends.
     pub fn serve(self, stream: TcpStream) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async move {
-            let HttpApi { base, serving } = self;
+            let HttpApi { base, active_connections: serving } = self;
             let max_wait = base.config.http_api_read_timeout;
-            let opened = socket::open(&base.tls, tls::ALPN_HTTP, stream, false, max_wait).await?;
+            let opened =
+                socket::accept_plain_or_tls(&base.tls, tls::ALPN_HTTP, stream, false, max_wait)
+                    .await?;
             let Some((mut stream, peer)) = opened else { return Ok(()) };
             let serving = serving.subscribe();
             let connection = HttpConnection {
@@ -91,7 +93,7 @@ impl HttpApi {
 
     /// Waits at most `max_wait` for the last responses of a gateway that stops.
     pub async fn close(&self, max_wait: Duration) {
-        let _ = timeout(max_wait, self.serving.closed()).await;
+        let _ = timeout(max_wait, self.active_connections.closed()).await;
     }
 }
 
@@ -143,7 +145,7 @@ impl HttpConnection {
         if head.method == Method::GET && head.uri.path() == OPENAPI_PATH {
             return Ok(json_response(OPENAPI.to_owned()));
         }
-        reject_web_pages(&base.config, &head.headers)?;
+        reject_browser_requests(&base.config, &head.headers)?;
         let mut last = self.caller.lock().await;
         let caller = HttpCaller::authenticate(base, &self.peer, &head.headers, last.take()).await?;
         let caller = last.insert(caller);
@@ -151,7 +153,7 @@ impl HttpConnection {
         let body = read_body(body, &operation, &base.config).await?;
         // Checked again, because an upload can take minutes.
         caller.check_not_revoked()?;
-        let is_large = body.len() > LARGE_BYTES;
+        let is_large = body.len() > OFFLOAD_THRESHOLD_BYTES;
         base.metrics
             .stalls
             .offload_if(is_large, pin!(execute_operation(base, caller, operation, body)))

@@ -6,7 +6,7 @@ use crate::{access, receive};
 use hyper::{Method, Uri};
 
 /// Reads a line with a URL, a line with credentials, and a body. Returns whether URL and body are valid.
-pub fn read_request(bytes: &[u8]) -> bool {
+pub fn parses_as_valid_request(bytes: &[u8]) -> bool {
     let mut parts = bytes.splitn(3, |byte| *byte == b'\n');
     let [url, credentials, body] = [(); 3].map(|()| parts.next().unwrap_or_default());
     drop(access::parse_basic_auth(credentials));
@@ -41,7 +41,7 @@ mod tests {
             (seed >> 33) as usize % bound
         };
         for request in requests.map(str::as_bytes) {
-            assert!(read_request(request));
+            assert!(parses_as_valid_request(request));
             let mut valid = 0;
             for _ in 0..2_000 {
                 let mut bytes = request.to_vec();
@@ -53,7 +53,7 @@ mod tests {
                         _ => _ = bytes.remove(at),
                     }
                 }
-                valid += usize::from(read_request(&bytes));
+                valid += usize::from(parses_as_valid_request(&bytes));
             }
             assert!((1..2_000).contains(&valid), "{valid}");
         }

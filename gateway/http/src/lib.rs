@@ -29,7 +29,7 @@ fn to_json(value: &impl serde::Serialize) -> String {
 }
 
 /// A body without the byte-order mark that tools on Windows write.
-fn json_text(body: &[u8]) -> problem::Result<&[u8]> {
+fn strip_byte_order_mark(body: &[u8]) -> problem::Result<&[u8]> {
     match body {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
             Err(problem::HttpProblem::bad_request("the body is UTF-16: send JSON as UTF-8"))

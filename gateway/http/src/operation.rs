@@ -55,13 +55,13 @@ impl ApiOperation {
             }
             ["", "v1", "groups", group, "release"] => {
                 let delay = query(&["delay"])?.duration("delay")?;
-                settle(group, SettleAction::Release(delay.unwrap_or_default()))
+                settle(group, SettleAction::ReleaseAfter(delay.unwrap_or_default()))
             }
             ["", "v1", "groups", group, "extend"] => settle(
                 group,
-                SettleAction::Extend(ReceiveRequest::parse_invisible_time(&query(&[
-                    "invisible",
-                ])?)?),
+                SettleAction::ExtendInvisibleTime(ReceiveRequest::parse_invisible_time(&query(
+                    &["invisible"],
+                )?)?),
             ),
             _ if uri.path() == OPENAPI_PATH => Err(HttpProblem::wrong_method("GET")),
             _ => Err(HttpProblem::new(

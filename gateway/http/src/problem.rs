@@ -24,9 +24,9 @@ pub(crate) struct HttpProblem {
     maybe_stored: bool,
     retry_after_s: u64,
     /// The method that the path takes, if the request has another.
-    allow: Option<&'static str>,
+    allowed_method: Option<&'static str>,
     /// The parts that have failed, if each was tried by itself.
-    failed: Vec<Value>,
+    failed_items: Vec<Value>,
 }
 
 impl HttpProblem {
@@ -38,8 +38,8 @@ impl HttpProblem {
             detail,
             maybe_stored: false,
             retry_after_s: 1,
-            allow: None,
-            failed: Vec::new(),
+            allowed_method: None,
+            failed_items: Vec::new(),
         }
     }
 
@@ -50,7 +50,7 @@ impl HttpProblem {
     pub(crate) fn wrong_method(allowed: &'static str) -> HttpProblem {
         let detail = format!("this path takes only {allowed}");
         HttpProblem {
-            allow: Some(allowed),
+            allowed_method: Some(allowed),
             ..HttpProblem::new(StatusCode::METHOD_NOT_ALLOWED, detail)
         }
     }
@@ -75,19 +75,19 @@ impl HttpProblem {
             match part {
                 Ok(value) => values.push(value),
                 Err(problem) => {
-                    let mut listed = problem.document();
+                    let mut listed = problem.to_problem_json();
                     listed["index"] = index.into();
                     let maybe_stored = problem.maybe_stored;
                     let first = first.get_or_insert(problem);
                     first.maybe_stored |= maybe_stored;
-                    first.failed.push(listed);
+                    first.failed_items.push(listed);
                 }
             }
         }
         first.map_or(Ok(values), Err)
     }
 
-    fn document(&self) -> Value {
+    fn to_problem_json(&self) -> Value {
         json!({
             "status": self.status.as_u16(),
             "title": self.status.canonical_reason(),
@@ -97,9 +97,9 @@ impl HttpProblem {
     }
 
     pub(crate) fn into_response(self) -> Response<String> {
-        let mut document = self.document();
-        if !self.failed.is_empty() {
-            document["failed"] = self.failed.into();
+        let mut document = self.to_problem_json();
+        if !self.failed_items.is_empty() {
+            document["failed"] = self.failed_items.into();
         }
         let mut response = Response::new(to_json(&document));
         *response.status_mut() = self.status;
@@ -113,7 +113,7 @@ impl HttpProblem {
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
                 Some((RETRY_AFTER, HeaderValue::from(self.retry_after_s)))
             }
-            _ => self.allow.map(|method| (ALLOW, HeaderValue::from_static(method))),
+            _ => self.allowed_method.map(|method| (ALLOW, HeaderValue::from_static(method))),
         });
         response
     }
@@ -166,7 +166,9 @@ impl From<LoginError> for HttpProblem {
 impl From<ReceiverError> for HttpProblem {
     fn from(error: ReceiverError) -> HttpProblem {
         match error {
-            ReceiverError::Full(_) => HttpProblem::new(StatusCode::TOO_MANY_REQUESTS, error),
+            ReceiverError::ConsumerLimitReached(_) => {
+                HttpProblem::new(StatusCode::TOO_MANY_REQUESTS, error)
+            }
             ReceiverError::Cluster(error) => error.into(),
         }
     }

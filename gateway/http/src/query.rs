@@ -12,14 +12,18 @@ use std::time::Duration;
 pub(crate) struct QueryParams(Vec<(&'static str, String)>);
 
 impl QueryParams {
-    pub(crate) fn parse(text: &str, names: &[&'static str]) -> Result<QueryParams> {
+    pub(crate) fn parse(text: &str, allowed_names: &[&'static str]) -> Result<QueryParams> {
         let mut parameters = Vec::new();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let known = names.iter().find(|known| **known == name).ok_or_else(|| {
-                let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+            let known = allowed_names.iter().find(|known| **known == name).ok_or_else(|| {
+                let allowed_names = if allowed_names.is_empty() {
+                    "none".to_owned()
+                } else {
+                    allowed_names.join(", ")
+                };
                 HttpProblem::bad_request(format!(
-                    "the parameter '{name}' is unknown; this path takes {names}"
+                    "the parameter '{name}' is unknown; this path takes {allowed_names}"
                 ))
             })?;
             parameters.push((*known, percent_decode(&value.replace('+', " "))?));

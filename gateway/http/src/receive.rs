@@ -6,7 +6,7 @@
 use crate::access::HttpCaller;
 use crate::problem::{HttpProblem, Result};
 use crate::query::QueryParams;
-use crate::{json_text, to_json};
+use crate::{strip_byte_order_mark, to_json};
 use futures_util::future::join_all;
 use hyper::StatusCode;
 use ringmq::gateway::{Foreign, Holder, known_queues, nack};
@@ -14,7 +14,7 @@ use ringmq::{ConsumeFrom, Filter, GroupAccess, ReceiptHandle, Received};
 use ringmq_gateway_base::GatewayBase;
 use ringmq_gateway_base::invisible::INVISIBLE_TIME;
 use ringmq_gateway_base::receivers::{ReceiveSubscription, SharedConsumer};
-use ringmq_gateway_base::stalls::LARGE_BYTES;
+use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use ringmq_gateway_base::users::UserClient;
 use ringmq_inspect::record_json::{JsonRecord, SCHEMA_VERSION};
 use ringmq_schema::error::Status;
@@ -32,8 +32,8 @@ const HANDLES_MAX: usize = 1_024;
 /// A request for messages.
 pub(crate) struct ReceiveRequest {
     subscription: ReceiveSubscription,
-    max: usize,
-    wait: Duration,
+    max_messages: usize,
+    long_poll_timeout: Duration,
 }
 
 /// What a client does with messages that it received.
@@ -41,8 +41,8 @@ pub(crate) struct ReceiveRequest {
 pub(crate) enum SettleAction {
     Ack,
     /// The messages are redelivered after this delay.
-    Release(Duration),
-    Extend(Duration),
+    ReleaseAfter(Duration),
+    ExtendInvisibleTime(Duration),
 }
 
 #[derive(Serialize)]
@@ -88,11 +88,11 @@ impl ReceiveRequest {
             group,
             topic: topic.to_owned(),
             filter,
-            invisible: ReceiveRequest::parse_invisible_time(query)?,
-            from: from.or(Some(ConsumeFrom::First)),
+            invisible_time: ReceiveRequest::parse_invisible_time(query)?,
+            consume_from: from.or(Some(ConsumeFrom::First)),
         };
         let wait = query.duration("wait")?.unwrap_or(WAIT_DEFAULT);
-        Ok(ReceiveRequest { subscription, max: max.unwrap_or(1), wait })
+        Ok(ReceiveRequest { subscription, max_messages: max.unwrap_or(1), long_poll_timeout: wait })
     }
 
     pub(crate) fn parse_invisible_time(query: &QueryParams) -> Result<Duration> {
@@ -106,7 +106,7 @@ impl ReceiveRequest {
         let user_client = Arc::clone(&caller.user_client);
         let (consumer, mut received) = tokio::select! {
             biased;
-            problem = caller.revoked() => return Err(problem),
+            problem = caller.wait_until_revoked() => return Err(problem),
             () = base.wait_for_shutdown() => return Ok(messages_json(&[])),
             polled = self.poll(base, &user_client) => polled?,
         };
@@ -119,7 +119,7 @@ impl ReceiveRequest {
             consumer.release(received.split_off(index.max(1))).await;
         }
         let writing = pin!(async move { messages_json(&received) });
-        Ok(base.metrics.stalls.offload_if(bytes > LARGE_BYTES, writing).await)
+        Ok(base.metrics.stalls.offload_if(bytes > OFFLOAD_THRESHOLD_BYTES, writing).await)
     }
 
     /// Long-polls for messages. The result is the same whether or not its consumer has outlived a
@@ -130,15 +130,15 @@ impl ReceiveRequest {
         user_client: &UserClient,
     ) -> Result<(SharedConsumer, Vec<Received>)> {
         let ReceiveSubscription { group, topic, .. } = &self.subscription;
-        let wait = self.wait.min(base.config.poll_max);
+        let wait = self.long_poll_timeout.min(base.config.poll_max);
         let mut consumer =
-            base.receivers.consumer_for(base, user_client, &self.subscription).await?;
-        let received = match consumer.receive(self.max, wait).await {
+            base.consumer_pool.consumer_for(base, user_client, &self.subscription).await?;
+        let received = match consumer.receive(self.max_messages, wait).await {
             Err(error) if error.status() == Some(Status::UnknownGroup) => {
-                base.receivers.close_group(group);
+                base.consumer_pool.close_group(group);
                 consumer =
-                    base.receivers.consumer_for(base, user_client, &self.subscription).await?;
-                consumer.receive(self.max, wait).await?
+                    base.consumer_pool.consumer_for(base, user_client, &self.subscription).await?;
+                consumer.receive(self.max_messages, wait).await?
             }
             received => received?,
         };
@@ -162,8 +162,8 @@ fn messages_json(received: &[Received]) -> String {
 }
 
 pub(crate) fn read_handles(body: &[u8]) -> Result<Vec<ReceiptHandle>> {
-    let SettleBody { receipt_handles } =
-        serde_json::from_slice(json_text(body)?).map_err(|error| {
+    let SettleBody { receipt_handles } = serde_json::from_slice(strip_byte_order_mark(body)?)
+        .map_err(|error| {
             HttpProblem::bad_request(format!(
                 "the body is not a JSON object with a list of receipt_handles: {error}"
             ))
@@ -189,9 +189,9 @@ impl SettleAction {
     async fn settle(self, group: &GroupAccess, handle: &ReceiptHandle) -> Result<()> {
         match self {
             SettleAction::Ack => group.ack(handle).await?,
-            SettleAction::Release(delay) if delay.is_zero() => nack(group, handle).await?,
-            SettleAction::Release(delay) => drop(group.hide(handle, delay).await?),
-            SettleAction::Extend(time) => {
+            SettleAction::ReleaseAfter(delay) if delay.is_zero() => nack(group, handle).await?,
+            SettleAction::ReleaseAfter(delay) => drop(group.hide(handle, delay).await?),
+            SettleAction::ExtendInvisibleTime(time) => {
                 // The handle stays valid, so a lost response does not cost the client its message.
                 Foreign::new(group.clone(), Holder::default()).renew(handle, time).await?;
             }

@@ -9,10 +9,10 @@
 
 use crate::problem::{HttpProblem, Result};
 use crate::query::QueryParams;
-use crate::{json_text, to_json};
+use crate::{strip_byte_order_mark, to_json};
 use hyper::StatusCode;
 use ringmq::{Message, Producer, SendReceipt, SendStatus};
-use ringmq_inspect::message_json::{MessageLine, read_json};
+use ringmq_inspect::message_json::{ParsedMessageLine, read_json};
 use serde::Serialize;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(crate) struct SendOptions {
     topic: Arc<str>,
     tag: Option<String>,
     keys: Vec<String>,
-    group: Option<String>,
+    message_group: Option<String>,
     properties: BTreeMap<String, String>,
     message_id: Option<String>,
     delay: Option<Duration>,
@@ -58,7 +58,7 @@ impl SendOptions {
             topic: topic.into(),
             tag: query.text("tag")?.map(str::to_owned),
             keys: query.all("key").map(str::to_owned).collect(),
-            group: query.get("group", not_empty)?,
+            message_group: query.get("group", not_empty)?,
             properties,
             message_id: query.get("message_id", not_empty)?,
             delay: query.duration("delay")?.filter(|delay| !delay.is_zero()),
@@ -71,9 +71,9 @@ impl SendOptions {
     }
 
     /// Reads JSON Lines.
-    pub(crate) fn parse_batch(&self, body: &[u8]) -> Result<Vec<MessageLine>> {
+    pub(crate) fn parse_batch(&self, body: &[u8]) -> Result<Vec<ParsedMessageLine>> {
         let mut messages = Vec::new();
-        let lines = json_text(body)?.split(|byte| *byte == b'\n').enumerate();
+        let lines = strip_byte_order_mark(body)?.split(|byte| *byte == b'\n').enumerate();
         for (index, line) in lines.filter(|(_, line)| !line.trim_ascii().is_empty()) {
             if messages.len() == BATCH_MESSAGES_MAX {
                 let detail =
@@ -81,13 +81,17 @@ impl SendOptions {
                 return Err(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
             }
             let read = read_json(Arc::clone(&self.topic), line, &[]);
-            let MessageLine { message, ordered_by } = read.map_err(|error| {
-                let is_joined =
-                    line.len() == body.len() && line.windows(2).any(|pair| pair == b"}{");
-                let advice =
-                    if is_joined { "; curl keeps line breaks only with --data-binary" } else { "" };
-                HttpProblem::bad_request(format!("line {}: {error}{advice}", index + 1))
-            })?;
+            let ParsedMessageLine { message, ordering_key: ordered_by } =
+                read.map_err(|error| {
+                    let is_joined =
+                        line.len() == body.len() && line.windows(2).any(|pair| pair == b"}{");
+                    let advice = if is_joined {
+                        "; curl keeps line breaks only with --data-binary"
+                    } else {
+                        ""
+                    };
+                    HttpProblem::bad_request(format!("line {}: {error}{advice}", index + 1))
+                })?;
             if message.body().len() > Message::BODY_BYTES_MAX {
                 let detail = format!(
                     "line {}: the body has more than {} bytes",
@@ -96,7 +100,8 @@ impl SendOptions {
                 );
                 return Err(HttpProblem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
             }
-            messages.push(MessageLine { message: self.apply(message), ordered_by });
+            messages
+                .push(ParsedMessageLine { message: self.apply(message), ordering_key: ordered_by });
         }
         Ok(messages)
     }
@@ -108,7 +113,7 @@ impl SendOptions {
         if let Some(tag) = &self.tag {
             message = message.tag(tag);
         }
-        if let Some(group) = &self.group {
+        if let Some(group) = &self.message_group {
             message = message.group(group);
         }
         if let Some(id) = &self.message_id {
@@ -136,7 +141,7 @@ pub(crate) async fn send_one(producer: &Producer, message: Message) -> Result<St
 /// Sends each message to its own queue: an export has many message groups, keys and priorities.
 pub(crate) async fn send_batch(
     producer: &Producer,
-    lines: Vec<MessageLine>,
+    lines: Vec<ParsedMessageLine>,
     send_timeout: Duration,
 ) -> Result<String> {
     let count = lines.len();
@@ -146,7 +151,7 @@ pub(crate) async fn send_batch(
         let mut in_flight = HashSet::new();
         let mut round = Vec::new();
         while let Some(line) =
-            lines.next_if(|line| line.ordered_by.clone().is_none_or(|it| in_flight.insert(it)))
+            lines.next_if(|line| line.ordering_key.clone().is_none_or(|it| in_flight.insert(it)))
         {
             round.push(line.message);
         }

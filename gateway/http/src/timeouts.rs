@@ -17,7 +17,7 @@ use tokio::time::{Instant, Sleep, sleep, sleep_until};
 pub(crate) enum RequestPhase {
     Idle,
     /// A head has begun, and must be complete by this time.
-    Head(Instant),
+    ReadingHeadUntil(Instant),
     Serving,
 }
 
@@ -71,9 +71,11 @@ impl AsyncRead for TimedStream<'_> {
         let mut phase = this.phase.lock().expect("nothing panics with it locked");
         match *phase {
             RequestPhase::Idle if read.is_ready() => {
-                *phase = RequestPhase::Head(Instant::now() + this.config.http_api_read_timeout)
+                *phase = RequestPhase::ReadingHeadUntil(
+                    Instant::now() + this.config.http_api_read_timeout,
+                )
             }
-            RequestPhase::Head(deadline) if read.is_pending() => {
+            RequestPhase::ReadingHeadUntil(deadline) if read.is_pending() => {
                 ready!(
                     this.read_timer.insert(Box::pin(sleep_until(deadline))).as_mut().poll(context)
                 );

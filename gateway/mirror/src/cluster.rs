@@ -45,7 +45,7 @@ pub(super) struct BrokerMetadata {
     pub(super) groups: BTreeMap<String, SubscriptionGroupConfig>,
     pub(super) static_topics: BTreeSet<String>,
     /// Those of [`SourceBroker::builtin_topics`] that have had a message.
-    used_builtins: BTreeSet<String>,
+    used_builtin_topics: BTreeSet<String>,
 }
 
 /// A replica set of the source: a master with its slaves.
@@ -54,7 +54,7 @@ pub(super) struct SourceBroker {
     pub(super) name: String,
     pub(super) cluster: String,
     /// The address of its master, or why it is unreachable.
-    pub(super) master: Result<String, String>,
+    pub(super) master_address: Result<String, String>,
     pub(super) metadata: Rc<BrokerMetadata>,
 }
 
@@ -108,7 +108,7 @@ impl SourceBroker {
         &self,
         servers: &SourceConnections,
     ) -> anyhow::Result<Rc<SourceConnection>> {
-        match &self.master {
+        match &self.master_address {
             Ok(address) => servers.connection(address).await,
             Err(reason) => Err(anyhow!("broker {} of the source {reason}", self.name)),
         }
@@ -124,7 +124,7 @@ impl SourceCluster {
     ) -> anyhow::Result<SourceCluster> {
         let mut brokers = self.brokers.clone();
         for broker in brokers.values_mut() {
-            broker.master = Err("is offline".to_owned());
+            broker.master_address = Err("is offline".to_owned());
         }
         for (name, data) in list_brokers(servers).await? {
             // Only masters are read: a slave may be behind.
@@ -134,15 +134,15 @@ impl SourceCluster {
                 brokers.get(&name).map(|known| Rc::clone(&known.metadata)).unwrap_or_default();
             brokers.insert(
                 name.clone(),
-                SourceBroker { name, cluster: data.cluster, master, metadata },
+                SourceBroker { name, cluster: data.cluster, master_address: master, metadata },
             );
         }
-        let online = brokers.values_mut().filter(|broker| broker.master.is_ok());
+        let online = brokers.values_mut().filter(|broker| broker.master_address.is_ok());
         let requests = online.map(async |broker| {
             match fetch_metadata(broker, servers).await {
                 Ok(metadata) => broker.metadata = Rc::new(metadata),
                 Err(error) if is_permanent(&error) => return Err(error),
-                Err(error) => broker.master = Err(format!("does not respond: {error:#}")),
+                Err(error) => broker.master_address = Err(format!("does not respond: {error:#}")),
             }
             Ok(())
         });
@@ -156,7 +156,7 @@ impl SourceCluster {
             let brokers = || self.brokers.values();
             brokers().any(|on| {
                 system::is_system_topic(topic, &on.cluster) || on.builtin_topics().contains(&topic)
-            }) && !brokers().any(|on| on.metadata.used_builtins.contains(topic))
+            }) && !brokers().any(|on| on.metadata.used_builtin_topics.contains(topic))
         };
         let is_chosen = |topic: &&str| match named {
             [] => !is_system(topic),
@@ -182,7 +182,7 @@ impl SourceCluster {
     }
 
     /// The non-system groups whose names are valid in the target, without `mirror_group`.
-    pub(super) fn groups(&self, mirror_group: &str) -> BTreeSet<&str> {
+    pub(super) fn mirrorable_groups(&self, mirror_group: &str) -> BTreeSet<&str> {
         let all = self.brokers.values().flat_map(|broker| broker.metadata.groups.keys());
         all.map(String::as_str)
             .filter(|name| {
@@ -248,7 +248,7 @@ async fn fetch_metadata(
         .call_json::<GroupConfigsResponse>(request::GET_ALL_GROUPS)
         .await?
         .subscription_group_table;
-    let mut used_builtins = broker.metadata.used_builtins.clone();
+    let mut used_builtins = broker.metadata.used_builtin_topics.clone();
     for topic in broker.builtin_topics() {
         if topics.contains_key(topic)
             && !used_builtins.contains(topic)
@@ -257,7 +257,7 @@ async fn fetch_metadata(
             used_builtins.insert(topic.to_owned());
         }
     }
-    Ok(BrokerMetadata { topics, groups, static_topics, used_builtins })
+    Ok(BrokerMetadata { topics, groups, static_topics, used_builtin_topics: used_builtins })
 }
 
 #[cfg(test)]
@@ -290,7 +290,7 @@ mod tests {
         let broker = SourceBroker {
             name: "b".into(),
             cluster: "C".into(),
-            master: Err(String::new()),
+            master_address: Err(String::new()),
             metadata,
         };
         let cluster = SourceCluster { brokers: [("b".to_owned(), broker)].into() };

@@ -5,7 +5,7 @@ use super::cluster::{SourceBroker, SourceCluster};
 use super::errors::{ErrorLogTimes, OutageTracker};
 use super::ledger::{CopyOutcome, LedgerKey, MirrorLedger, QueueMapping};
 use super::source::{SourceConnection, SourceConnections};
-use super::targets::CopyTargets;
+use super::targets::TargetDeletionDetector;
 use anyhow::{Context as _, anyhow};
 use ringmq::{Admin, Client, ErrorKind, Queue, TopicRoute};
 use std::cell::RefCell;
@@ -16,10 +16,10 @@ pub(super) struct MirrorContext {
     pub(super) options: MirrorOptions,
     pub(super) client: Client,
     pub(super) admin: Admin,
-    pub(super) servers: SourceConnections,
+    pub(super) source_connections: SourceConnections,
     pub(super) ledger: MirrorLedger,
-    pub(super) targets: CopyTargets,
-    cluster: RefCell<Rc<SourceCluster>>,
+    pub(super) targets: TargetDeletionDetector,
+    source_cluster: RefCell<Rc<SourceCluster>>,
     logged: ErrorLogTimes,
 }
 
@@ -33,7 +33,8 @@ impl MirrorContext {
         let cluster = SourceCluster::default().discover(&servers).await?;
         let topics = cluster.chosen_topics(&options.topics);
         let missing = options.topics.iter().find(|name| !topics.contains(name.as_str()));
-        let missing = missing.filter(|_| cluster.brokers.values().all(|on| on.master.is_ok()));
+        let missing =
+            missing.filter(|_| cluster.brokers.values().all(|on| on.master_address.is_ok()));
         let unknown = |topic| anyhow!("the source has no topic {topic}");
         if let Some(missing) = missing
             && !MirrorLedger::exists(client).await?
@@ -47,9 +48,9 @@ impl MirrorContext {
             client: client.clone(),
             admin: client.admin(),
             ledger: outage.retry(async || MirrorLedger::open(client).await).await?,
-            cluster: RefCell::new(Rc::new(cluster)),
-            targets: CopyTargets::new(client.admin()),
-            servers,
+            source_cluster: RefCell::new(Rc::new(cluster)),
+            targets: TargetDeletionDetector::new(client.admin()),
+            source_connections: servers,
             logged,
         };
         // A broker that is offline may have the topic.
@@ -63,29 +64,29 @@ impl MirrorContext {
     }
 
     /// The source as it was seen last.
-    pub(super) fn cluster(&self) -> Rc<SourceCluster> {
-        Rc::clone(&self.cluster.borrow())
+    pub(super) fn source_cluster(&self) -> Rc<SourceCluster> {
+        Rc::clone(&self.source_cluster.borrow())
     }
 
     pub(super) async fn refresh_source(&self) -> anyhow::Result<()> {
-        let cluster = self.cluster().discover(&self.servers).await?;
-        self.cluster.replace(Rc::new(cluster));
+        let cluster = self.source_cluster().discover(&self.source_connections).await?;
+        self.source_cluster.replace(Rc::new(cluster));
         Ok(())
     }
 
     /// The brokers of the source, without those that were removed permanently.
-    pub(super) fn brokers(&self) -> Vec<SourceBroker> {
-        let cluster = self.cluster();
+    pub(super) fn source_brokers(&self) -> Vec<SourceBroker> {
+        let cluster = self.source_cluster();
         let is_gone = |on: &SourceBroker| {
-            on.master.is_err() && self.options.removed_brokers.contains(&on.name)
+            on.master_address.is_err() && self.options.removed_brokers.contains(&on.name)
         };
         cluster.brokers.values().filter(|on| !is_gone(on)).cloned().collect()
     }
 
     /// Brokers that a mirror has seen, and that the source's name servers no longer list.
     pub(super) fn vanished_brokers(&self) -> Vec<String> {
-        let cluster = self.cluster();
-        let mut seen = self.ledger.brokers();
+        let cluster = self.source_cluster();
+        let mut seen = self.ledger.seen_source_brokers();
         seen.retain(|name| {
             !cluster.brokers.contains_key(name) && !self.options.removed_brokers.contains(name)
         });
@@ -97,12 +98,12 @@ impl MirrorContext {
         &self,
         broker: &str,
     ) -> anyhow::Result<Rc<SourceConnection>> {
-        let cluster = self.cluster();
+        let cluster = self.source_cluster();
         let known = cluster
             .brokers
             .get(broker)
             .with_context(|| format!("the source has no broker {broker}"))?;
-        known.connection(&self.servers).await
+        known.connection(&self.source_connections).await
     }
 
     /// Whether a retry or dead letter was copied or skipped. `None`: neither, or its copy was deleted.
@@ -113,7 +114,7 @@ impl MirrorContext {
             Some(CopyOutcome::CopiedTo(targets)) => targets,
         };
         for it in targets {
-            if self.targets.id(&it.broker, it.kind, &it.name).await? != Some(it.id) {
+            if self.targets.first_seen_id(&it.broker, it.kind, &it.name).await? != Some(it.id) {
                 return Ok(None);
             }
         }
@@ -129,13 +130,13 @@ impl MirrorContext {
     }
 
     /// Where the copies of a source queue are, unless the topic with this route was created since.
-    pub(super) fn assignment(
+    pub(super) fn current_queue_mapping(
         &self,
         from: &Queue,
         route: &TopicRoute,
     ) -> anyhow::Result<Option<QueueMapping>> {
         let mut masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
-        let known = self.ledger.get::<QueueMapping>(LedgerKey::Queue(from))?;
+        let known = self.ledger.get::<QueueMapping>(LedgerKey::QueueMapping(from))?;
         // A broker that is missing from the route may be offline.
         let is_current = |to: &QueueMapping| {
             masters.find(|on| *on.broker == to.broker).is_none_or(|on| on.topic_id == to.topic_id)

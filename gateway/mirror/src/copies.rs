@@ -19,7 +19,7 @@ pub(super) struct OriginMark<'a> {
     pub(super) offset: u64,
     /// The number of gaps in the source offsets of this queue's copies so far. Between two copies
     /// with the same number, no original is missing.
-    pub(super) gaps: u64,
+    pub(super) offset_gap_count: u64,
 }
 
 /// Names a source queue within its topic, as `broker/id`.
@@ -35,13 +35,19 @@ impl OriginMark<'_> {
     fn parse(text: &str) -> Option<OriginMark<'_>> {
         let (queue, position) = text.rsplit_once('/')?;
         let (offset, gaps) = position.split_once('+').unwrap_or((position, "0"));
-        Some(OriginMark { queue, offset: offset.parse().ok()?, gaps: gaps.parse().ok()? })
+        Some(OriginMark {
+            queue,
+            offset: offset.parse().ok()?,
+            offset_gap_count: gaps.parse().ok()?,
+        })
     }
 
     pub(super) fn encode(self) -> String {
         match self {
-            OriginMark { queue, offset, gaps: 0 } => format!("{queue}/{offset}"),
-            OriginMark { queue, offset, gaps } => format!("{queue}/{offset}+{gaps}"),
+            OriginMark { queue, offset, offset_gap_count: 0 } => format!("{queue}/{offset}"),
+            OriginMark { queue, offset, offset_gap_count: gaps } => {
+                format!("{queue}/{offset}+{gaps}")
+            }
         }
     }
 }
@@ -53,7 +59,7 @@ pub(super) fn mark_if_copy_of<'a>(
     to: &QueueMapping,
 ) -> Option<OriginMark<'a>> {
     OriginMark::from_record(record)
-        .filter(|mark| mark.queue == from && !to.is_orphan(record.offset()))
+        .filter(|mark| mark.queue == from && !to.is_original_lost(record.offset()))
 }
 
 /// Reads the messages that a queue has at these offsets.
@@ -73,7 +79,7 @@ pub(super) async fn read_range(
 }
 
 /// The source offset of the first copy of `from` at these offsets.
-pub(super) async fn first_original(
+pub(super) async fn first_copy_source_offset(
     admin: &Admin,
     from: &Queue,
     to: &QueueMapping,
@@ -114,10 +120,10 @@ pub(super) struct ReverseReader<'a> {
     admin: &'a Admin,
     queue: &'a Queue,
     /// The first offset that the queue has, and its end.
-    pub(super) min: u64,
-    pub(super) end: u64,
+    pub(super) min_offset: u64,
+    pub(super) end_offset: u64,
     unread: Range<u64>,
-    step: u64,
+    page_size: u64,
     page: Vec<Record>,
 }
 
@@ -134,25 +140,25 @@ impl<'a> ReverseReader<'a> {
         Ok(ReverseReader {
             admin,
             queue,
-            min,
-            end,
+            min_offset: min,
+            end_offset: end,
             unread: min.max(floor)..end,
-            step: 1,
+            page_size: 1,
             page: Vec::new(),
         })
     }
 
     /// Leaves out the messages from this offset on.
-    pub(super) fn skip_to(&mut self, end: u64) {
+    pub(super) fn skip_back_to(&mut self, end: u64) {
         self.unread.end = self.unread.end.min(end);
     }
 
     pub(super) async fn next(&mut self) -> ringmq::Result<Option<Record>> {
         while self.page.is_empty() && !self.unread.is_empty() {
             let end = self.unread.end;
-            let at = end.saturating_sub(self.step).max(self.unread.start);
+            let at = end.saturating_sub(self.page_size).max(self.unread.start);
             // Usually the last message is the one that is looked for.
-            (self.unread.end, self.step) = (at, (self.step * 4).min(PAGE_MESSAGES));
+            (self.unread.end, self.page_size) = (at, (self.page_size * 4).min(PAGE_MESSAGES));
             self.page = read_range(self.admin, self.queue, at..end).await?;
         }
         Ok(self.page.pop())
@@ -175,7 +181,7 @@ pub(super) async fn translate_offset(
         consumed.get(mark.queue)?.0.checked_sub(mark.offset)?.checked_sub(1)
     };
     let is_orphan = |mark: &OriginMark<'_>, offset| {
-        consumed.get(mark.queue).is_some_and(|(_, to)| to.is_orphan(offset))
+        consumed.get(mark.queue).is_some_and(|(_, to)| to.is_original_lost(offset))
     };
     let mut at = start;
     let mut done = start;
@@ -239,7 +245,7 @@ mod tests {
     fn a_copy_names_its_original() {
         let queue = queue_name(&Queue::new("t", "a/b", 7));
         for (gaps, text) in [(0, "a/b/7/12"), (3, "a/b/7/12+3")] {
-            let mark = OriginMark { queue: &queue, offset: 12, gaps };
+            let mark = OriginMark { queue: &queue, offset: 12, offset_gap_count: gaps };
             assert_eq!((&*mark.encode(), OriginMark::parse(text)), (text, Some(mark)));
         }
         for wrong in ["", "a", "a/1/x", "a/1/2+", STANDBY_MARK] {

@@ -6,7 +6,7 @@
 
 use super::context::MirrorContext;
 use super::copies::{self, OriginMark, ReverseReader};
-use super::delayed::StandbyTimers;
+use super::delayed::DelayedCopyRecallHandles;
 use super::errors::{OutageTracker, PermanentError, response_code};
 use super::gather::pull_batch;
 use super::ledger::{LedgerKey, QueueMapping};
@@ -36,45 +36,45 @@ const TRUNCATED_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct CopyContext<'a> {
     pub(super) cx: &'a MirrorContext,
     pub(super) producer: &'a Producer,
-    pub(super) board: &'a MirrorProgress,
-    pub(super) standbys: &'a StandbyTimers,
-    pub(super) backlogs: Semaphore,
+    pub(super) progress: &'a MirrorProgress,
+    pub(super) standbys: &'a DelayedCopyRecallHandles,
+    pub(super) backlog_permits: Semaphore,
 }
 
 /// Copies one queue.
 struct QueueCopier<'a> {
     shared: &'a CopyContext<'a>,
-    from: &'a Queue,
-    name: String,
-    to: QueueMapping,
-    queue: Queue,
-    /// The source offset after the last copy, if there is one, and the `gaps` of its mark.
-    after_last: Option<u64>,
-    gaps: u64,
+    source_queue: &'a Queue,
+    source_queue_name: String,
+    mapping: QueueMapping,
+    target_queue: Queue,
+    /// The source offset after the last copy, if there is one, and the `offset_gap_count` of its mark.
+    copied_source_end: Option<u64>,
+    offset_gap_count: u64,
     /// The end of the target queue after the last batch.
     target_end: u64,
 }
 
 impl CopyContext<'_> {
-    /// Copies a queue until the source no longer has it; with `until_end`, up to its present end.
+    /// Copies a queue until the source no longer has it; with `stop_at_initial_end`, up to its present end.
     pub(super) async fn copy_queue(&self, from: &Queue, to: QueueMapping) -> anyhow::Result<()> {
         let name = copies::queue_name(from);
         let queue = to.target_queue(from);
         let mut copier = QueueCopier {
             shared: self,
-            from,
-            name,
-            to,
-            queue,
-            after_last: None,
-            gaps: 0,
+            source_queue: from,
+            source_queue_name: name,
+            mapping: to,
+            target_queue: queue,
+            copied_source_end: None,
+            offset_gap_count: 0,
             target_end: 0,
         };
         let mut outage = self.cx.outage_tracker();
         let mut end = None;
         loop {
             let is_listed =
-                self.cx.brokers().iter().any(|on| on.queues(&from.topic).contains(from));
+                self.cx.source_brokers().iter().any(|on| on.queues(&from.topic).contains(from));
             let followed = match is_listed {
                 true => copier.resume_and_copy(&mut outage, &mut end).await,
                 false => break,
@@ -84,14 +84,17 @@ impl CopyContext<'_> {
                 Ok(false) => {}
                 Err(error) if response_code(&error) == Some(response::TOPIC_NOT_EXIST) => break,
                 Err(error) => {
-                    let known = self.board.position(from).unwrap_or_default();
-                    self.board.set_position(from, Some(QueueProgress { is_known: false, ..known }));
-                    outage.back_off(error.context(format!("copying {from}"))).await?;
+                    let known = self.progress.queue_progress(from).unwrap_or_default();
+                    self.progress.set_queue_progress(
+                        from,
+                        Some(QueueProgress { last_request_succeeded: false, ..known }),
+                    );
+                    outage.back_off_or_give_up(error.context(format!("copying {from}"))).await?;
                 }
             }
         }
         tracing::warn!("the source no longer has {from}, or lets nobody read it; its copies stay");
-        self.board.set_position(from, None);
+        self.progress.set_queue_progress(from, None);
         Ok(())
     }
 }
@@ -104,9 +107,9 @@ impl QueueCopier<'_> {
         end: &mut Option<u64>,
     ) -> anyhow::Result<bool> {
         let shared = self.shared;
-        let from = self.from;
+        let from = self.source_queue;
         let link = shared.cx.source_connection(&from.broker).await?;
-        let until_end = shared.cx.options.until_end;
+        let until_end = shared.cx.options.stop_at_initial_end;
         let bounds = link.offset_range(from).await?;
         let end = *end.get_or_insert(bounds.end);
         let mut at = self.find_resume_offset(&link, bounds.clone()).await?;
@@ -118,42 +121,46 @@ impl QueueCopier<'_> {
         }
         let mut is_behind = at < bounds.end;
         while !until_end || at < end.min(bounds.end) {
-            let cluster = shared.cx.cluster();
-            let master = cluster.brokers.get(&*from.broker).and_then(|on| on.master.as_ref().ok());
+            let cluster = shared.cx.source_cluster();
+            let master =
+                cluster.brokers.get(&*from.broker).and_then(|on| on.master_address.as_ref().ok());
             if master.is_some_and(|master| *master != link.address) {
                 return Ok(false);
             }
-            let _permit = if is_behind { Some(shared.backlogs.acquire().await?) } else { None };
+            let _permit =
+                if is_behind { Some(shared.backlog_permits.acquire().await?) } else { None };
             let mut pulled = pull_batch(&link, from, at, !is_behind).await?;
             // A permit is held for some batches, so that the next one is read while one is stored.
             for left in (0..BATCHES_PER_PERMIT).rev() {
-                if pulled.next < at {
+                if pulled.next_offset < at {
                     return Ok(false);
                 }
-                let should_prefetch =
-                    is_behind && left > 0 && pulled.next > at && pulled.next < pulled.max;
+                let should_prefetch = is_behind
+                    && left > 0
+                    && pulled.next_offset > at
+                    && pulled.next_offset < pulled.max_offset;
                 let reading = async {
                     if should_prefetch {
-                        Some(pull_batch(&link, from, pulled.next, false).await)
+                        Some(pull_batch(&link, from, pulled.next_offset, false).await)
                     } else {
                         None
                     }
                 };
                 // Both finish before an error is returned: a batch in flight must not be sent
                 // again.
-                let (stored, read) = join(self.store(at, &pulled), reading).await;
+                let (stored, read) = join(self.copy_pulled_messages(at, &pulled), reading).await;
                 stored?;
                 outage.reset();
                 anyhow::ensure!(
-                    pulled.next > at || at >= pulled.max || !is_behind,
+                    pulled.next_offset > at || at >= pulled.max_offset || !is_behind,
                     "the source cannot read offset {at}"
                 );
-                at = pulled.next;
-                self.report_progress(at, pulled.max, pulled.originals.last());
+                at = pulled.next_offset;
+                self.report_progress(at, pulled.max_offset, pulled.messages.last());
                 let Some(read) = read else { break };
                 pulled = read?;
             }
-            is_behind = at < pulled.max;
+            is_behind = at < pulled.max_offset;
         }
         Ok(true)
     }
@@ -162,9 +169,13 @@ impl QueueCopier<'_> {
         let behind = max.saturating_sub(next);
         let age_ms =
             last.filter(|_| behind > 0).map_or(0, |last| now_ms().saturating_sub(last.stored_ms));
-        let position =
-            QueueProgress { next, behind, lag: Duration::from_millis(age_ms), is_known: true };
-        self.shared.board.set_position(self.from, Some(position));
+        let position = QueueProgress {
+            next_source_offset: next,
+            lag_messages: behind,
+            lag: Duration::from_millis(age_ms),
+            last_request_succeeded: true,
+        };
+        self.shared.progress.set_queue_progress(self.source_queue, Some(position));
     }
 
     /// Returns the source offset at which copying continues. It is beyond `bounds` if the source has lost its
@@ -175,27 +186,27 @@ impl QueueCopier<'_> {
         bounds: std::ops::Range<u64>,
     ) -> anyhow::Result<u64> {
         let cx = self.shared.cx;
-        let queue = self.queue.clone();
-        let mut records = ReverseReader::new(&cx.admin, &queue, self.to.floor).await?;
+        let queue = self.target_queue.clone();
+        let mut records = ReverseReader::new(&cx.admin, &queue, self.mapping.floor).await?;
         let mut newest = None;
         let mut last_match_end = None;
-        let mut first_orphan = records.end;
-        self.target_end = records.end;
+        let mut first_orphan = records.end_offset;
+        self.target_end = records.end_offset;
         while let Some(record) = records.next().await? {
-            let Some(mark) =
-                OriginMark::from_record(&record).filter(|mark| mark.queue == self.name)
+            let Some(mark) = OriginMark::from_record(&record)
+                .filter(|mark| mark.queue == self.source_queue_name)
             else {
                 continue;
             };
             // An orphan counts too: no later copy may look like its neighbour.
-            newest.get_or_insert((mark.offset + 1, mark.gaps));
-            if copies::mark_if_copy_of(&record, &self.name, &self.to).is_none() {
+            newest.get_or_insert((mark.offset + 1, mark.offset_gap_count));
+            if copies::mark_if_copy_of(&record, &self.source_queue_name, &self.mapping).is_none() {
                 continue;
             }
             let is_in_source = mark.offset < bounds.start
                 || mark.offset < bounds.end
                     && link
-                        .message_at(self.from, mark.offset)
+                        .message_at(self.source_queue, mark.offset)
                         .await?
                         .is_none_or(|it| it.matches_record(&record));
             if is_in_source {
@@ -204,26 +215,26 @@ impl QueueCopier<'_> {
             }
             first_orphan = record.offset();
         }
-        (self.after_last, self.gaps) =
+        (self.copied_source_end, self.offset_gap_count) =
             (newest.map(|(after, _)| after), newest.map_or(0, |(_, gaps)| gaps));
         let next = match last_match_end {
             Some(next) => next,
-            None if newest.is_none() && records.min > self.to.floor => {
+            None if newest.is_none() && records.min_offset > self.mapping.floor => {
                 self.start_after_expired(link).await?.max(bounds.start)
             }
             None => bounds.start,
         };
-        if first_orphan < records.end {
+        if first_orphan < records.end_offset {
             if next >= bounds.end {
                 return Ok(bounds.end + 1);
             }
             tracing::warn!(
                 "the source has lost messages of {} that were copied, from offset {next} on. Their copies \
                  stay, and the messages that took their place follow",
-                self.from
+                self.source_queue
             );
-            self.to.orphans.push(first_orphan..records.end);
-            cx.ledger.put(LedgerKey::Queue(self.from), &self.to).await?;
+            self.mapping.orphans.push(first_orphan..records.end_offset);
+            cx.ledger.put(LedgerKey::QueueMapping(self.source_queue), &self.mapping).await?;
         }
         Ok(next)
     }
@@ -232,49 +243,57 @@ impl QueueCopier<'_> {
     /// oldest one in the target count as expired too.
     async fn start_after_expired(&self, link: &SourceConnection) -> anyhow::Result<u64> {
         let admin = &self.shared.cx.admin;
-        let oldest = match admin.pull(&self.queue, 0, 1).await?.records.first() {
+        let oldest = match admin.pull(&self.target_queue, 0, 1).await?.records.first() {
             Some(first) => Some(first.stored_at()),
             None => {
-                let stats = admin.topic_stats(&self.queue.topic).await?;
+                let stats = admin.topic_stats(&self.target_queue.topic).await?;
                 stats
                     .into_iter()
-                    .find(|stats| stats.queue == self.queue)
+                    .find(|stats| stats.queue == self.target_queue)
                     .and_then(|it| it.last_stored_at)
             }
         };
         match oldest {
-            Some(oldest) => link.offset_at(self.from, unix_ms(oldest)).await,
+            Some(oldest) => link.offset_at_time(self.source_queue, unix_ms(oldest)).await,
             None => Ok(0),
         }
     }
 
-    /// Stores what was pulled from `at` on.
-    async fn store(&mut self, mut at: u64, pulled: &SourcePullResult) -> anyhow::Result<()> {
+    /// Stores what was pulled from `source_offset` on.
+    async fn copy_pulled_messages(
+        &mut self,
+        mut source_offset: u64,
+        pulled: &SourcePullResult,
+    ) -> anyhow::Result<()> {
         let mut first = 0;
         let mut bytes = 0;
-        let mut copies = Vec::with_capacity(pulled.originals.len());
-        for (number, original) in pulled.originals.iter().enumerate() {
-            self.record_deleted(at..original.offset).await?;
-            at = original.offset + 1;
-            if original.was_deferred() {
+        let mut copies = Vec::with_capacity(pulled.messages.len());
+        for (number, original) in pulled.messages.iter().enumerate() {
+            self.record_deleted_in_source(source_offset..original.offset).await?;
+            source_offset = original.offset + 1;
+            if original.was_delayed_or_transactional() {
                 self.shared
                     .standbys
-                    .recall(&self.shared.cx.admin, &self.from.topic, original)
+                    .recall_copy_of_delivered(
+                        &self.shared.cx.admin,
+                        &self.source_queue.topic,
+                        original,
+                    )
                     .await?;
             }
-            let copy = original.to_message(&self.queue, &[]);
+            let copy = original.to_message(&self.target_queue, &[]);
             // The copy of a compressed body is larger.
             let size =
                 original.estimated_bytes() + copy.as_ref().map_or(0, |copy| copy.body().len());
             if bytes + size > BATCH_BYTES {
-                self.send(&pulled.originals[first..number], std::mem::take(&mut copies)).await?;
+                self.send(&pulled.messages[first..number], std::mem::take(&mut copies)).await?;
                 (first, bytes) = (number, 0);
             }
             bytes += size;
             copies.push(copy);
         }
-        self.send(&pulled.originals[first..], copies).await?;
-        self.record_deleted(at..pulled.next).await
+        self.send(&pulled.messages[first..], copies).await?;
+        self.record_deleted_in_source(source_offset..pulled.next_offset).await
     }
 
     /// Stores the copies of these originals.
@@ -293,7 +312,7 @@ impl QueueCopier<'_> {
                 // Nothing of the batch was stored. Single sends find the message that is invalid.
                 anyhow::ensure!(is_invalid(&error), error);
                 for original in batch {
-                    let copy = original.to_message(&self.queue, &[]).into_iter().collect();
+                    let copy = original.to_message(&self.target_queue, &[]).into_iter().collect();
                     match self.send_batch(std::slice::from_ref(original), copy).await {
                         Err(error) if is_invalid(&error) => {
                             self.skip_invalid(original, &format!("{error:#}")).await?
@@ -317,14 +336,18 @@ impl QueueCopier<'_> {
         originals: &[SourceMessage],
         copies: Vec<Message>,
     ) -> anyhow::Result<()> {
-        let mut after_last = self.after_last;
-        let mut gaps = self.gaps;
+        let mut after_last = self.copied_source_end;
+        let mut gaps = self.offset_gap_count;
         let marked = originals.iter().zip(copies).map(|(original, copy)| {
             let offset = original.offset;
             gaps += u64::from(
                 after_last.replace(offset + 1).is_some_and(|expected| expected != offset),
             );
-            copy.property(MIRRORED, OriginMark { queue: &self.name, offset, gaps }.encode())
+            copy.property(
+                MIRRORED,
+                OriginMark { queue: &self.source_queue_name, offset, offset_gap_count: gaps }
+                    .encode(),
+            )
         });
         let receipts = match self.shared.producer.send_batch(marked.collect::<Vec<_>>()).await {
             // The batch may still be stored, so only a new run can find out where to continue.
@@ -333,10 +356,10 @@ impl QueueCopier<'_> {
             }
             sent => sent?,
         };
-        (self.after_last, self.gaps) = (after_last, gaps);
-        self.shared
-            .board
-            .update_topic(&self.from.topic, |counts| counts.copied += receipts.len() as u64);
+        (self.copied_source_end, self.offset_gap_count) = (after_last, gaps);
+        self.shared.progress.update_topic(&self.source_queue.topic, |counts| {
+            counts.copied += receipts.len() as u64
+        });
         let Some(offset) = receipts.first().and_then(ringmq::SendReceipt::offset) else {
             return Ok(());
         };
@@ -349,11 +372,15 @@ impl QueueCopier<'_> {
 
     /// Others have sent to the queue. Fails if the last of their messages is a copy from the same source queue.
     async fn check_no_other_mirror(&self, others: std::ops::Range<u64>) -> anyhow::Result<()> {
-        let last = self.shared.cx.admin.pull(&self.queue, others.end - 1, 1).await?.records.pop();
+        let last =
+            self.shared.cx.admin.pull(&self.target_queue, others.end - 1, 1).await?.records.pop();
         if last.is_some_and(|last| {
-            OriginMark::from_record(&last).is_some_and(|mark| mark.queue == self.name)
+            OriginMark::from_record(&last).is_some_and(|mark| mark.queue == self.source_queue_name)
         }) {
-            let text = format!("another mirror copies topic {} too: run only one", self.from.topic);
+            let text = format!(
+                "another mirror copies topic {} too: run only one",
+                self.source_queue.topic
+            );
             return Err(PermanentError(text).into());
         }
         Ok(())
@@ -361,9 +388,11 @@ impl QueueCopier<'_> {
 
     /// Skips a message that the target cannot store, or fails without `--skip-invalid`.
     async fn skip_invalid(&mut self, original: &SourceMessage, reason: &str) -> anyhow::Result<()> {
-        let text =
-            format!("message {} of {} cannot be copied: {reason}", original.offset, self.from);
-        if self.to.skipped.contains(&original.offset) {
+        let text = format!(
+            "message {} of {} cannot be copied: {reason}",
+            original.offset, self.source_queue
+        );
+        if self.mapping.skipped.contains(&original.offset) {
             return Ok(());
         }
         if !self.shared.cx.options.skip_invalid {
@@ -372,13 +401,16 @@ impl QueueCopier<'_> {
             );
         }
         tracing::warn!("{text}");
-        self.to.skipped.insert(original.offset);
+        self.mapping.skipped.insert(original.offset);
         self.record_missed(1).await
     }
 
-    async fn record_deleted(&mut self, offsets: std::ops::Range<u64>) -> anyhow::Result<()> {
+    async fn record_deleted_in_source(
+        &mut self,
+        offsets: std::ops::Range<u64>,
+    ) -> anyhow::Result<()> {
         if offsets.is_empty()
-            || self.to.deleted.iter().any(|known| known.contains(&(offsets.end - 1)))
+            || self.mapping.deleted.iter().any(|known| known.contains(&(offsets.end - 1)))
         {
             return Ok(());
         }
@@ -386,20 +418,22 @@ impl QueueCopier<'_> {
         let last = offsets.end - 1;
         tracing::warn!(
             "{} is missing messages {first} to {last}: RocketMQ has deleted them",
-            self.from
+            self.source_queue
         );
         // After a restart, the same messages are found missing again, with more after them.
-        self.to.deleted.retain(|known| known.start != first);
-        self.to.deleted.push(offsets);
+        self.mapping.deleted.retain(|known| known.start != first);
+        self.mapping.deleted.push(offsets);
         self.record_missed(last - first + 1).await
     }
 
     async fn record_missed(&self, messages: u64) -> anyhow::Result<()> {
-        self.shared.board.update_topic(&self.from.topic, |counts| counts.missed += messages);
+        self.shared
+            .progress
+            .update_topic(&self.source_queue.topic, |counts| counts.missed += messages);
         self.shared
             .cx
             .ledger
-            .put(LedgerKey::Queue(self.from), &self.to)
+            .put(LedgerKey::QueueMapping(self.source_queue), &self.mapping)
             .await
             .context("noting a missed message")
     }

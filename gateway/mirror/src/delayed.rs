@@ -26,7 +26,7 @@ use std::time::{Duration, UNIX_EPOCH};
 /// Time for the source to deliver a message, and for the mirror to see it, ms.
 const GRACE_MS: u64 = 5_000;
 /// A queue with a longer backlog gets no standbys: they would be due before their originals are reached.
-const BACKLOG_MAX: u64 = 10_000;
+const STANDBY_BACKLOG_MAX: u64 = 10_000;
 /// Messages that are copied at the same time.
 const COPY_CONCURRENCY: usize = 64;
 
@@ -34,14 +34,14 @@ type TopicAndId = (Arc<str>, MessageId);
 
 /// Recall handles of the delayed messages that are pending in the target.
 #[derive(Debug, Default)]
-pub(super) struct StandbyTimers(RefCell<HashMap<TopicAndId, Vec<RecallHandle>>>);
+pub(super) struct DelayedCopyRecallHandles(RefCell<HashMap<TopicAndId, Vec<RecallHandle>>>);
 
 /// When the original of a standby is due.
 fn original_due_ms(handle: &RecallHandle) -> u64 {
     unix_ms(handle.deliver_at()).unsigned_abs().saturating_sub(GRACE_MS)
 }
 
-impl StandbyTimers {
+impl DelayedCopyRecallHandles {
     /// Loads the standbys of a topic. Fails while a broker is offline that has the topic, or one of
     /// these copies.
     pub(super) async fn load(
@@ -80,23 +80,28 @@ impl StandbyTimers {
         }
     }
 
-    fn find(&self, topic: &str, id: &str, fits: impl Fn(u64) -> bool) -> Option<RecallHandle> {
+    fn find(
+        &self,
+        topic: &str,
+        id: &str,
+        matches_due_ms: impl Fn(u64) -> bool,
+    ) -> Option<RecallHandle> {
         let all = self.0.borrow();
         let known = (!all.is_empty()).then(|| all.get(&(topic.into(), MessageId::of(id))))??;
         known
             .iter()
-            .filter(|handle| fits(original_due_ms(handle)))
+            .filter(|handle| matches_due_ms(original_due_ms(handle)))
             .max_by_key(|handle| original_due_ms(handle))
             .cloned()
     }
 
     /// The standby of a message that waits in the source.
     pub(super) fn standby_for(&self, due: &DelayedKey) -> Option<RecallHandle> {
-        self.find(&due.topic, &due.id, |ms| ms == due.at_ms)
+        self.find(&due.topic, &due.id, |ms| ms == due.due_ms)
     }
 
     /// Recalls the standby of a message that the source has delivered.
-    pub(super) async fn recall(
+    pub(super) async fn recall_copy_of_delivered(
         &self,
         admin: &Admin,
         topic: &str,
@@ -104,12 +109,12 @@ impl StandbyTimers {
     ) -> ringmq::Result<()> {
         // An application may have sent the same message again, for a later time.
         match self.find(topic, &delivered.id(), |ms| ms <= delivered.stored_ms) {
-            Some(handle) => self.remove(admin, handle).await,
+            Some(handle) => self.recall_and_forget(admin, handle).await,
             None => Ok(()),
         }
     }
 
-    async fn remove(&self, admin: &Admin, handle: RecallHandle) -> ringmq::Result<()> {
+    async fn recall_and_forget(&self, admin: &Admin, handle: RecallHandle) -> ringmq::Result<()> {
         match admin.recall(&handle).await {
             // The standby was already delivered, so there is nothing to retry.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -127,14 +132,14 @@ impl StandbyTimers {
 }
 
 /// Copies the source's pending delayed messages as standbys.
-pub(super) struct DelayedCopier<'a> {
+pub(super) struct DelayedMessageCopier<'a> {
     pub(super) cx: &'a MirrorContext,
     pub(super) producer: &'a Producer,
-    pub(super) board: &'a MirrorProgress,
-    pub(super) standbys: &'a StandbyTimers,
+    pub(super) progress: &'a MirrorProgress,
+    pub(super) standbys: &'a DelayedCopyRecallHandles,
 }
 
-impl DelayedCopier<'_> {
+impl DelayedMessageCopier<'_> {
     /// Gives the messages that wait on a broker their standbys, and recalls those of recalled messages.
     pub(super) async fn copy(
         &self,
@@ -143,14 +148,14 @@ impl DelayedCopier<'_> {
         topics: &BTreeSet<&str>,
     ) -> anyhow::Result<()> {
         for handle in pending.recalled.iter().filter_map(|due| self.standbys.standby_for(due)) {
-            self.standbys.remove(&self.cx.admin, handle).await?;
+            self.standbys.recall_and_forget(&self.cx.admin, handle).await?;
         }
         let new = pending
             .delayed
             .iter_mut()
-            .filter(|(due, held)| !held.is_done && topics.contains(&*due.topic));
+            .filter(|(due, held)| !held.needs_no_copy && topics.contains(&*due.topic));
         let copying = stream::iter(new).map(async |(due, held)| {
-            held.is_done =
+            held.needs_no_copy =
                 self.standbys.standby_for(due).is_some() || self.copy_one(link, due, held).await?;
             Ok(())
         });
@@ -165,21 +170,27 @@ impl DelayedCopier<'_> {
         due: &DelayedKey,
         held: &DelayedEntry,
     ) -> anyhow::Result<bool> {
-        let from = Queue::new(&*due.topic, Arc::clone(&held.internal_queue.broker), held.queue);
-        let is_near =
-            self.board.position(&from).is_some_and(|it| it.is_known && it.behind <= BACKLOG_MAX);
+        let from = Queue::new(
+            &*due.topic,
+            Arc::clone(&held.internal_queue.broker),
+            held.destination_queue_id,
+        );
+        let is_near = self
+            .progress
+            .queue_progress(&from)
+            .is_some_and(|it| it.last_request_succeeded && it.lag_messages <= STANDBY_BACKLOG_MAX);
         // A running mirror will soon see the message in its queue.
-        let is_soon = !self.cx.options.until_end && due.at_ms < now_ms() + GRACE_MS;
+        let is_soon = !self.cx.options.stop_at_initial_end && due.due_ms < now_ms() + GRACE_MS;
         let to = self
             .cx
             .ledger
-            .get::<QueueMapping>(LedgerKey::Queue(&from))?
+            .get::<QueueMapping>(LedgerKey::QueueMapping(&from))?
             .filter(|_| is_near && !is_soon);
         let Some(to) = to else { return Ok(false) };
         let Some(original) = link.message_at(&held.internal_queue, held.offset).await? else {
             return Ok(true);
         };
-        let at = UNIX_EPOCH + Duration::from_millis(due.at_ms.saturating_add(GRACE_MS));
+        let at = UNIX_EPOCH + Duration::from_millis(due.due_ms.saturating_add(GRACE_MS));
         let sent = match original.to_message(&to.target_queue(&from), &[REAL_TOPIC, REAL_QUEUE]) {
             Ok(copy) => {
                 match self.producer.send(copy.deliver_at(at).property(MIRRORED, STANDBY_MARK)).await
@@ -193,7 +204,7 @@ impl DelayedCopier<'_> {
         match sent {
             Ok(receipt) => {
                 receipt.recall_handle().into_iter().for_each(|handle| self.standbys.add(handle));
-                self.board.update_topic(&from.topic, |counts| counts.delayed += 1);
+                self.progress.update_topic(&from.topic, |counts| counts.copied_delayed += 1);
             }
             Err(reason) => {
                 let text = format!(
@@ -208,7 +219,7 @@ impl DelayedCopier<'_> {
                 }
                 tracing::warn!("{text}");
                 self.cx.ledger.put(LedgerKey::SkippedDelayed(due), &true).await?;
-                self.board.update_topic(&from.topic, |counts| counts.missed += 1);
+                self.progress.update_topic(&from.topic, |counts| counts.missed += 1);
             }
         }
         Ok(true)

@@ -49,36 +49,38 @@ pub(super) type ErrorLogTimes = Rc<RefCell<HashMap<String, Instant>>>;
 pub(super) struct OutageTracker {
     /// After this time, an error ends the mirror.
     max_outage: Option<Duration>,
-    started_at: Option<Instant>,
-    logged: ErrorLogTimes,
+    failing_since: Option<Instant>,
+    error_log_times: ErrorLogTimes,
 }
 
 impl OutageTracker {
     pub(super) fn new(max_outage: Option<Duration>, logged: &ErrorLogTimes) -> OutageTracker {
-        OutageTracker { max_outage, started_at: None, logged: Rc::clone(logged) }
+        OutageTracker { max_outage, failing_since: None, error_log_times: Rc::clone(logged) }
     }
 
     pub(super) fn reset(&mut self) {
-        self.started_at = None;
+        self.failing_since = None;
     }
 
     /// Pauses before the next attempt, or returns the error if there is to be none.
-    pub(super) async fn back_off(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
+    pub(super) async fn back_off_or_give_up(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
         if is_permanent(&error) {
             return Err(error);
         }
-        let started_at = self.started_at.get_or_insert_with(Instant::now);
+        let started_at = self.failing_since.get_or_insert_with(Instant::now);
         if let Some(max_outage) =
             self.max_outage.filter(|max_outage| started_at.elapsed() >= *max_outage)
         {
             let text = format!("still failing after {} s (--max-outage)", max_outage.as_secs());
             return Err(error.context(text));
         }
-        self.logged.borrow_mut().retain(|_, at| at.elapsed() < LOG_INTERVAL);
-        self.logged.borrow_mut().entry(error.root_cause().to_string()).or_insert_with(|| {
-            tracing::warn!("{error:#}; trying again");
-            Instant::now()
-        });
+        self.error_log_times.borrow_mut().retain(|_, at| at.elapsed() < LOG_INTERVAL);
+        self.error_log_times.borrow_mut().entry(error.root_cause().to_string()).or_insert_with(
+            || {
+                tracing::warn!("{error:#}; trying again");
+                Instant::now()
+            },
+        );
         tokio::time::sleep(RETRY_BACKOFF).await;
         Ok(())
     }
@@ -94,7 +96,7 @@ impl OutageTracker {
                     self.reset();
                     return Ok(done);
                 }
-                Err(error) => self.back_off(error).await?,
+                Err(error) => self.back_off_or_give_up(error).await?,
             }
         }
     }
@@ -102,9 +104,9 @@ impl OutageTracker {
 
 /// Keeps one of the errors of steps that do not depend on each other: a permanent one if there is any.
 #[derive(Debug, Default)]
-pub(super) struct ErrorCollector(Option<anyhow::Error>);
+pub(super) struct MostSevereError(Option<anyhow::Error>);
 
-impl ErrorCollector {
+impl MostSevereError {
     pub(super) fn record<T>(&mut self, result: anyhow::Result<T>) -> Option<T> {
         let error = match result {
             Ok(done) => return Some(done),

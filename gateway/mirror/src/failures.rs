@@ -18,15 +18,15 @@ pub(super) struct FailedMessage {
     /// The topic that it was sent to, if that is known.
     pub(super) topic: Option<String>,
     /// The number of deliveries so far.
-    pub(super) attempts: u32,
+    pub(super) delivery_attempts: u32,
     pub(super) kind: FailureKind,
 }
 
 impl FailedMessage {
     /// Identifies the message in every stage. The ID alone does not: see [`SourceMessage::property`].
-    pub(super) fn identity(&self) -> String {
+    pub(super) fn deduplication_key(&self) -> String {
         let topic = self.topic.as_deref().unwrap_or_default();
-        format!("{topic}/{:08X}/{}", self.original.checksum(), self.original.id())
+        format!("{topic}/{:08X}/{}", self.original.body_checksum(), self.original.id())
     }
 }
 
@@ -34,22 +34,25 @@ impl FailedMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailureKind {
     /// Redelivered through the group's retry topic at this time.
-    Retry(u64),
+    RetryDueAtMs(u64),
     /// Can be popped again at this time.
-    Pop(u64),
+    PopVisibleAtMs(u64),
     DeadLetter,
 }
 
 /// A callback for each failed message. It returns `false` to visit the message again later.
-pub(super) trait FailureVisitor: AsyncFnMut(FailedMessage) -> anyhow::Result<bool> {}
-impl<F: AsyncFnMut(FailedMessage) -> anyhow::Result<bool>> FailureVisitor for F {}
+pub(super) trait FailedMessageVisitor:
+    AsyncFnMut(FailedMessage) -> anyhow::Result<bool>
+{
+}
+impl<F: AsyncFnMut(FailedMessage) -> anyhow::Result<bool>> FailedMessageVisitor for F {}
 
 /// Scans one source broker for failed messages, and remembers those that need no further visit.
 #[derive(Debug, Default)]
-pub(super) struct FailureScanner {
+pub(super) struct FailedMessageScanner {
     /// The offsets up to which queues were visited.
     visited_offsets: HashMap<Queue, u64>,
-    popped: BTreeSet<PoppedMessage>,
+    visited_pops: BTreeSet<PoppedMessage>,
 }
 
 /// A group on a broker of the source.
@@ -58,13 +61,13 @@ pub(super) struct SourceGroup<'a> {
     pub(super) name: &'a str,
     pub(super) cluster: &'a SourceCluster,
     pub(super) broker: &'a SourceBroker,
-    pub(super) link: &'a SourceConnection,
+    pub(super) connection: &'a SourceConnection,
 }
 
 impl SourceGroup<'_> {
     /// The topic whose popped messages are retried in this one.
-    fn popped_from<'a>(&self, topic: &'a str) -> Option<&'a str> {
-        topic.strip_prefix(&retry_topic(self.name))?.strip_prefix(['_', '+'])
+    fn original_topic_of_pop_retry<'a>(&self, pop_retry_topic: &'a str) -> Option<&'a str> {
+        pop_retry_topic.strip_prefix(&retry_topic(self.name))?.strip_prefix(['_', '+'])
     }
 
     fn failed_message(
@@ -75,10 +78,10 @@ impl SourceGroup<'_> {
         kind: FailureKind,
     ) -> FailedMessage {
         let named = match kind {
-            FailureKind::Pop(_) => Some(&*source_queue.topic),
+            FailureKind::PopVisibleAtMs(_) => Some(&*source_queue.topic),
             _ => original.property(names::RETRY_TOPIC),
         };
-        let named = named.map(|topic| self.popped_from(topic).unwrap_or(topic));
+        let named = named.map(|topic| self.original_topic_of_pop_retry(topic).unwrap_or(topic));
         // Some clients leave out the namespace, which the group has too.
         let namespace =
             self.name.split_inclusive('%').next().filter(|it| it.ends_with('%')).unwrap_or("");
@@ -86,43 +89,49 @@ impl SourceGroup<'_> {
             named.into_iter().flat_map(|topic| [format!("{namespace}{topic}"), topic.to_owned()]);
         let topic =
             candidates.into_iter().find(|topic| self.cluster.topic_configs(topic).next().is_some());
-        FailedMessage { original, source_queue: source_queue.clone(), topic, attempts, kind }
+        FailedMessage {
+            original,
+            source_queue: source_queue.clone(),
+            topic,
+            delivery_attempts: attempts,
+            kind,
+        }
     }
 }
 
-impl FailureScanner {
+impl FailedMessageScanner {
     /// Visits the messages that the source would deliver to a group again. One that moves from a stage to the next
     /// meanwhile is visited twice, with the same ID and attempts.
     pub(super) async fn visit_retries(
         &mut self,
         group: SourceGroup<'_>,
         pending: &mut PendingMessages,
-        mut visit: impl FailureVisitor,
+        mut visit: impl FailedMessageVisitor,
     ) -> anyhow::Result<()> {
         let group_retry_topic = retry_topic(group.name);
-        let link = group.link;
+        let link = group.connection;
         for (due, held) in pending
             .delayed
             .iter_mut()
-            .filter(|(due, held)| !held.is_done && *due.topic == group_retry_topic)
+            .filter(|(due, held)| !held.needs_no_copy && *due.topic == group_retry_topic)
         {
             let Some(original) = link.message_at(&held.internal_queue, held.offset).await? else {
                 continue;
             };
-            let attempts = original.attempts;
-            held.is_done = visit(group.failed_message(
+            let attempts = original.reconsume_times;
+            held.needs_no_copy = visit(group.failed_message(
                 &held.internal_queue,
                 original,
                 attempts,
-                FailureKind::Retry(due.at_ms),
+                FailureKind::RetryDueAtMs(due.due_ms),
             ))
             .await?;
         }
-        self.popped.retain(|popped| pending.popped.contains_key(popped));
+        self.visited_pops.retain(|popped| pending.unacked_pops.contains_key(popped));
         for (popped, (visible_ms, _)) in
-            pending.popped.iter().filter(|(popped, _)| popped.group == group.name)
+            pending.unacked_pops.iter().filter(|(popped, _)| popped.group == group.name)
         {
-            if self.popped.contains(popped) {
+            if self.visited_pops.contains(popped) {
                 continue;
             }
             let source_queue = Queue::new(&*popped.topic, &*group.broker.name, popped.queue);
@@ -130,26 +139,28 @@ impl FailureScanner {
                 continue;
             };
             let kind = if popped.topic == group_retry_topic {
-                FailureKind::Retry(*visible_ms)
+                FailureKind::RetryDueAtMs(*visible_ms)
             } else {
-                FailureKind::Pop(*visible_ms)
+                FailureKind::PopVisibleAtMs(*visible_ms)
             };
-            let attempts = original.attempts + 1;
+            let attempts = original.reconsume_times + 1;
             if visit(group.failed_message(&source_queue, original, attempts, kind)).await? {
-                self.popped.insert(popped.clone());
+                self.visited_pops.insert(popped.clone());
             }
         }
         // The name of a retry topic for POP can also be that of another group's; a committed offset
         // shows whose it is.
-        let popped = pending.offsets.sums().filter(|(offset_group, topic, _)| {
-            *offset_group == group.name && group.popped_from(topic).is_some()
-        });
+        let popped = pending.committed_offsets.offset_sums_by_group_topic().filter(
+            |(offset_group, topic, _)| {
+                *offset_group == group.name && group.original_topic_of_pop_retry(topic).is_some()
+            },
+        );
         for (topic, kind) in popped
-            .map(|(_, topic, _)| (topic, FailureKind::Pop(0)))
-            .chain([(&*group_retry_topic, FailureKind::Retry(0))])
+            .map(|(_, topic, _)| (topic, FailureKind::PopVisibleAtMs(0)))
+            .chain([(&*group_retry_topic, FailureKind::RetryDueAtMs(0))])
         {
             for queue in group.broker.queues(topic) {
-                let committed = pending.offsets.get(group.name, &queue).unwrap_or(0);
+                let committed = pending.committed_offsets.get(group.name, &queue).unwrap_or(0);
                 self.scan(group, queue, committed, kind, &mut visit).await?;
             }
         }
@@ -160,7 +171,7 @@ impl FailureScanner {
     pub(super) async fn visit_dead_letters(
         &mut self,
         group: SourceGroup<'_>,
-        mut visit: impl FailureVisitor,
+        mut visit: impl FailedMessageVisitor,
     ) -> anyhow::Result<()> {
         for queue in group.broker.queues(&dead_letter_topic(group.name)) {
             self.scan(group, queue, 0, FailureKind::DeadLetter, &mut visit).await?;
@@ -174,13 +185,13 @@ impl FailureScanner {
         queue: Queue,
         from: u64,
         kind: FailureKind,
-        visit: &mut impl FailureVisitor,
+        visit: &mut impl FailedMessageVisitor,
     ) -> anyhow::Result<()> {
         let from = self.visited_offsets.get(&queue).map_or(from, |read| from.max(*read));
         let mut revisit_from = None;
-        let visiting = group.link.scan(&queue, from, async |original| {
+        let visiting = group.connection.scan(&queue, from, async |original| {
             let offset = original.offset;
-            let attempts = original.attempts;
+            let attempts = original.reconsume_times;
             if !visit(group.failed_message(&queue, original, attempts, kind)).await? {
                 revisit_from.get_or_insert(offset);
             }

@@ -70,7 +70,7 @@ mod tests {
         let mut random = 88_172_645_463_325_252_u64;
         for _ in 0..20_000 {
             let mut next = || {
-                random = ringmq_schema::placement::mix(random);
+                random = ringmq_schema::placement::mix_bits(random);
                 b"{}[]:,\"\\-07a\xc3\xa4"[random as usize % 14]
             };
             let bytes: Vec<u8> = (0..12).map(|_| next()).collect();

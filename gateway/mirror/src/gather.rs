@@ -36,25 +36,25 @@ where
     F: Future<Output = anyhow::Result<SourcePullResult>>,
 {
     let bytes_of = |pulled: &SourcePullResult| {
-        pulled.originals.iter().map(SourceMessage::estimated_bytes).sum::<usize>()
+        pulled.messages.iter().map(SourceMessage::estimated_bytes).sum::<usize>()
     };
-    let step = pulled.originals.len();
+    let step = pulled.messages.len();
     let step_bytes = bytes_of(&pulled);
     let mut bytes = step_bytes;
-    while step > 0 && bytes < GATHERED_BYTES && pulled.next < pulled.max {
+    while step > 0 && bytes < GATHERED_BYTES && pulled.next_offset < pulled.max_offset {
         let count = (GATHERED_BYTES - bytes).div_ceil(step_bytes).min(PULLS_IN_FLIGHT);
-        let offsets = (pulled.next..pulled.max).step_by(step).take(count);
+        let offsets = (pulled.next_offset..pulled.max_offset).step_by(step).take(count);
         // All pulls finish before an error is returned: a pull that is dropped could leave half a
         // request on the connection.
         let responses = join_all(offsets.clone().map(|at| pull(at, step as u32))).await;
         for (at, more) in offsets.zip(responses) {
             let more = more?;
-            if at != pulled.next || more.originals.is_empty() || bytes >= GATHERED_BYTES {
+            if at != pulled.next_offset || more.messages.is_empty() || bytes >= GATHERED_BYTES {
                 return Ok(pulled);
             }
             bytes += bytes_of(&more);
-            pulled.originals.extend(more.originals);
-            (pulled.next, pulled.max) = (more.next, more.max);
+            pulled.messages.extend(more.messages);
+            (pulled.next_offset, pulled.max_offset) = (more.next_offset, more.max_offset);
         }
     }
     Ok(pulled)
@@ -65,13 +65,13 @@ mod tests {
     use super::super::records::tests::source_message;
     use super::*;
     use futures_util::FutureExt;
-    use ringmq_schema::placement::mix;
+    use ringmq_schema::placement::mix_bits;
 
     const END: u64 = 600;
 
     /// A response can be shorter than requested, or longer if it ends with a stored batch.
     fn response(seed: u64, at: u64, max_messages: u32) -> SourcePullResult {
-        let random = mix(seed * END + at);
+        let random = mix_bits(seed * END + at);
         let count = if random.is_multiple_of(4) {
             1 + (random >> 8) % 40
         } else {
@@ -83,7 +83,7 @@ mod tests {
             message.offset = offset;
             message.clone()
         });
-        SourcePullResult { originals: originals.collect(), next, max: END }
+        SourcePullResult { messages: originals.collect(), next_offset: next, max_offset: END }
     }
 
     #[test]
@@ -98,9 +98,9 @@ mod tests {
                     .now_or_never()
                     .unwrap()
                     .unwrap();
-                assert!(pulled.originals.len() <= GATHERED_BYTES / 1024, "seed {seed}");
-                offsets.extend(pulled.originals.iter().map(|original| original.offset));
-                at = pulled.next;
+                assert!(pulled.messages.len() <= GATHERED_BYTES / 1024, "seed {seed}");
+                offsets.extend(pulled.messages.iter().map(|original| original.offset));
+                at = pulled.next_offset;
             }
             assert_eq!(offsets, Vec::from_iter(0..END), "seed {seed}");
         }

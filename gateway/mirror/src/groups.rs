@@ -8,7 +8,7 @@
 use super::cluster::SourceCluster;
 use super::context::MirrorContext;
 use super::copies::{self, translate_offset};
-use super::errors::ErrorCollector;
+use super::errors::MostSevereError;
 use super::ledger::{LedgerKey, QueueMapping};
 use super::progress::MirrorProgress;
 use super::requests::CommittedOffsets;
@@ -31,9 +31,11 @@ pub(super) fn topics_by_group<'a>(
     offsets: &OffsetsByBroker<'_>,
 ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
     let topics = cluster.chosen_topics(&cx.options.topics);
-    let groups = cluster.groups(&cx.options.source.group).into_iter();
+    let groups = cluster.mirrorable_groups(&cx.options.source.group).into_iter();
     let mut all: BTreeMap<_, _> = groups.map(|group| (group, BTreeSet::new())).collect();
-    for (group, topic, _) in offsets.values().flat_map(|offsets| offsets.sums()) {
+    for (group, topic, _) in
+        offsets.values().flat_map(|offsets| offsets.offset_sums_by_group_topic())
+    {
         all.get_mut(group)
             .into_iter()
             .for_each(|group_topics| group_topics.extend(topics.get(topic)));
@@ -43,7 +45,9 @@ pub(super) fn topics_by_group<'a>(
 }
 
 /// The groups that have consumers in this cluster.
-pub(super) async fn connected_groups(cx: &MirrorContext) -> anyhow::Result<HashSet<String>> {
+pub(super) async fn groups_connected_to_target(
+    cx: &MirrorContext,
+) -> anyhow::Result<HashSet<String>> {
     let mut groups = HashSet::new();
     for client in cx.admin.clients().await? {
         groups.extend(client.subscriptions.into_iter().filter_map(|it| it.group));
@@ -53,7 +57,7 @@ pub(super) async fn connected_groups(cx: &MirrorContext) -> anyhow::Result<HashS
 }
 
 /// A group's committed offset in the target. `None`: it has none, or the group does not exist.
-pub(super) async fn committed_offset(
+pub(super) async fn target_committed_offset(
     cx: &MirrorContext,
     group: &str,
     queue: &Queue,
@@ -76,34 +80,39 @@ type SourceOffset = (Queue, QueueMapping, u64);
 #[derive(Debug, Clone, Default)]
 pub(super) struct GroupCopier {
     /// The settings in the source, as they were copied in this run.
-    settings: HashMap<String, GroupSettings>,
+    copied_settings: HashMap<String, GroupSettings>,
     /// By group and source queue: the source offset that this run last translated, and the number
     /// of orphan ranges at that time.
-    translated: HashMap<(String, Queue), (u64, usize)>,
+    translated_offsets: HashMap<(String, Queue), (u64, usize)>,
     /// The invalid names that this run has logged.
-    skipped: HashSet<String>,
+    logged_invalid_names: HashSet<String>,
 }
 
 impl GroupCopier {
     /// Whether the offset of a group in this source queue has been translated.
-    pub(super) fn is_current(&self, group: &str, from: &Queue, offsets: &CommittedOffsets) -> bool {
-        let translated = self.translated.get(&(group.to_owned(), from.clone()));
+    pub(super) fn is_offset_translated(
+        &self,
+        group: &str,
+        from: &Queue,
+        offsets: &CommittedOffsets,
+    ) -> bool {
+        let translated = self.translated_offsets.get(&(group.to_owned(), from.clone()));
         translated
             .is_some_and(|(translated, _)| *translated >= offsets.get(group, from).unwrap_or(0))
     }
 
-    pub(super) async fn copy(
+    pub(super) async fn copy_settings_and_offsets(
         &mut self,
         cx: &MirrorContext,
-        board: &MirrorProgress,
+        progress: &MirrorProgress,
         offsets: &OffsetsByBroker<'_>,
     ) -> anyhow::Result<()> {
-        let cluster = cx.cluster();
-        let mut errors = ErrorCollector::default();
+        let cluster = cx.source_cluster();
+        let mut errors = MostSevereError::default();
         let mut changed = Vec::new();
         for group in cluster.brokers.values().flat_map(|broker| broker.metadata.groups.keys()) {
             if let Err(error) = check_group(group)
-                && self.skipped.insert(group.clone())
+                && self.logged_invalid_names.insert(group.clone())
             {
                 tracing::warn!(
                     "group {group:?} is not copied: {error}. Its consumers need another group here"
@@ -120,23 +129,27 @@ impl GroupCopier {
             let mut by_target: BTreeMap<Queue, Vec<SourceOffset>> = BTreeMap::new();
             for from in topics.iter().flat_map(|topic| cluster.queues(topic)) {
                 // The ledger is current for a queue that is being copied.
-                let Some(position) = board.position(&from) else { continue };
-                let Some(to) = cx.ledger.get::<QueueMapping>(LedgerKey::Queue(&from))? else {
+                let Some(position) = progress.queue_progress(&from) else { continue };
+                let Some(to) = cx.ledger.get::<QueueMapping>(LedgerKey::QueueMapping(&from))?
+                else {
                     continue;
                 };
-                let offset = match offsets.get(&*from.broker).filter(|_| position.is_known) {
-                    Some(offsets) => {
-                        Some(offsets.get(group, &from).unwrap_or(0).min(position.next))
-                    }
-                    None => cx.ledger.get(LedgerKey::Offset(group, &from, to.topic_id))?,
-                };
+                let offset =
+                    match offsets.get(&*from.broker).filter(|_| position.last_request_succeeded) {
+                        Some(offsets) => Some(
+                            offsets.get(group, &from).unwrap_or(0).min(position.next_source_offset),
+                        ),
+                        None => {
+                            cx.ledger.get(LedgerKey::TranslatedOffset(group, &from, to.topic_id))?
+                        }
+                    };
                 by_target
                     .entry(to.target_queue(&from))
                     .or_default()
                     .extend(offset.map(|offset| (from, to, offset)));
             }
             let is_new = |(from, to, offset): &SourceOffset| {
-                self.translated.get(&(group.to_owned(), from.clone()))
+                self.translated_offsets.get(&(group.to_owned(), from.clone()))
                     != Some(&(*offset, to.orphans.len()))
             };
             changed.extend(
@@ -151,7 +164,7 @@ impl GroupCopier {
         });
         for copied in copying.buffer_unordered(TRANSLATE_CONCURRENCY).collect::<Vec<_>>().await {
             let Some((group, sources)) = errors.record(copied) else { continue };
-            self.translated.extend(
+            self.translated_offsets.extend(
                 sources.into_iter().map(|(from, to, offset)| {
                     ((group.to_owned(), from), (offset, to.orphans.len()))
                 }),
@@ -168,13 +181,13 @@ impl GroupCopier {
         name: &str,
         source_settings: GroupSettings,
     ) -> anyhow::Result<()> {
-        if self.settings.get(name) == Some(&source_settings) {
+        if self.copied_settings.get(name) == Some(&source_settings) {
             return Ok(());
         }
         // Operators disable a group in the source to stop its old consumers, so that is copied only once.
         let retries = format!("{} {:?}", source_settings.max_attempts, source_settings.retry);
-        let known = cx.ledger.get::<String>(LedgerKey::Group(name))?;
-        let was_orderly = cx.ledger.get(LedgerKey::Orderly(name))?.unwrap_or(false);
+        let known = cx.ledger.get::<String>(LedgerKey::GroupRetrySettings(name))?;
+        let was_orderly = cx.ledger.get(LedgerKey::GroupIsOrderly(name))?.unwrap_or(false);
         match cx.admin.describe_group(name).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 cx.admin
@@ -197,12 +210,12 @@ impl GroupCopier {
             }
         }
         if known.as_ref() != Some(&retries) {
-            cx.ledger.put(LedgerKey::Group(name), &retries).await?;
+            cx.ledger.put(LedgerKey::GroupRetrySettings(name), &retries).await?;
         }
         if was_orderly != source_settings.orderly {
-            cx.ledger.put(LedgerKey::Orderly(name), &source_settings.orderly).await?;
+            cx.ledger.put(LedgerKey::GroupIsOrderly(name), &source_settings.orderly).await?;
         }
-        self.settings.insert(name.to_owned(), source_settings);
+        self.copied_settings.insert(name.to_owned(), source_settings);
         Ok(())
     }
 }
@@ -215,19 +228,19 @@ async fn copy_offset(
     sources: &[SourceOffset],
 ) -> anyhow::Result<()> {
     let key = |(from, to, _): &'_ SourceOffset| {
-        cx.ledger.get::<u64>(LedgerKey::Offset(group, from, to.topic_id))
+        cx.ledger.get::<u64>(LedgerKey::TranslatedOffset(group, from, to.topic_id))
     };
     let known = sources.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
     let pairs = || sources.iter().map(|(_, _, offset)| Some(*offset)).zip(known.iter().copied());
     cx.targets.track(&to.broker, TargetKind::Group, group).await?;
-    let committed = committed_offset(cx, group, to).await?;
+    let committed = target_committed_offset(cx, group, to).await?;
     // With orphans, the same offset may mean a later message.
     let has_orphans = sources.iter().any(|(_, to, _)| !to.orphans.is_empty());
     if committed.is_some() && !has_orphans && pairs().all(|(offset, known)| offset == known) {
         return Ok(());
     }
     let rewinds = pairs().any(|(offset, known)| offset < known)
-        && !connected_groups(cx).await?.contains(group);
+        && !groups_connected_to_target(cx).await?.contains(group);
     let start = match committed.filter(|_| !rewinds) {
         Some(committed) => committed,
         None => cx.admin.find_offset(to, SeekTo::First).await?,
@@ -255,7 +268,7 @@ async fn copy_offset(
     }
     for ((from, to, offset), known) in sources.iter().zip(known) {
         if known != Some(*offset) {
-            cx.ledger.put(LedgerKey::Offset(group, from, to.topic_id), offset).await?;
+            cx.ledger.put(LedgerKey::TranslatedOffset(group, from, to.topic_id), offset).await?;
         }
     }
     Ok(())

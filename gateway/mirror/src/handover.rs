@@ -7,14 +7,14 @@ use super::cluster::SourceBroker;
 use super::context::MirrorContext;
 use super::copies::{self, PAGE_MESSAGES};
 use super::errors::PermanentError;
-use super::failures::{FailedMessage, FailureKind, FailureScanner, SourceGroup};
+use super::failures::{FailedMessage, FailedMessageScanner, FailureKind, SourceGroup};
 use super::groups::{self, GroupCopier};
 use super::ledger::{CopyOutcome, LedgerKey, QueueMapping};
 use super::pending::PendingMessages;
 use super::progress::MirrorProgress;
 use super::records::{REAL_QUEUE, REAL_TOPIC};
 use super::source::SourceConnection;
-use super::targets::{CopyTarget, TargetKind};
+use super::targets::{TargetKind, TargetTopicOrGroup};
 use anyhow::Context as _;
 use ringmq::gateway::{Foreign, Holder, Return};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, MessageId, Queue, Record};
@@ -52,8 +52,8 @@ pub(super) fn ledger_key<'a>(
             failure.original.offset,
             failure.original.stored_ms,
         ),
-        FailureKind::Retry(_) | FailureKind::Pop(_) => {
-            LedgerKey::Retry(group, name, failure.attempts)
+        FailureKind::RetryDueAtMs(_) | FailureKind::PopVisibleAtMs(_) => {
+            LedgerKey::Retry(group, name, failure.delivery_attempts)
         }
     }
 }
@@ -61,53 +61,59 @@ pub(super) fn ledger_key<'a>(
 /// Copies the retries and dead letters of one source broker.
 #[derive(Debug, Default)]
 pub(super) struct RetryHandover {
-    failures: FailureScanner,
+    scanner: FailedMessageScanner,
     /// By group: the sum of its offsets, and when it was last seen active.
-    active: HashMap<String, (i64, Instant)>,
+    source_activity_by_group: HashMap<String, (i64, Instant)>,
     /// Groups and topics that this run has switched to pop consumption.
-    popping: HashSet<(String, String)>,
+    switched_to_pop: HashSet<(String, String)>,
     /// Groups of which this run has copied a dead letter.
-    dead_lettered: HashSet<String>,
+    groups_with_dead_letters: HashSet<String>,
 }
 
 impl RetryHandover {
-    pub(super) async fn copy(
+    pub(super) async fn copy_retries_and_dead_letters(
         &mut self,
         cx: &MirrorContext,
-        board: &MirrorProgress,
-        translated: &GroupCopier,
+        progress: &MirrorProgress,
+        group_copier: &GroupCopier,
         broker: &SourceBroker,
         link: &SourceConnection,
         pending: &mut PendingMessages,
     ) -> anyhow::Result<()> {
-        let cluster = cx.cluster();
+        let cluster = cx.source_cluster();
         let topics = cluster.chosen_topics(&cx.options.topics);
         let mut sums = HashMap::<String, i64>::new();
-        for (group, _, sum) in pending.offsets.sums() {
+        for (group, _, sum) in pending.committed_offsets.offset_sums_by_group_topic() {
             let all = sums.entry(group.to_owned()).or_default();
             *all = all.wrapping_add(sum);
         }
-        let offsets = [(&*broker.name, &pending.offsets)].into();
+        let offsets = [(&*broker.name, &pending.committed_offsets)].into();
         let consumed = groups::topics_by_group(cx, &cluster, &offsets);
         let mut connected = None;
         for (name, consumed) in consumed {
-            let group = SourceGroup { name, cluster: &cluster, broker, link };
+            let group = SourceGroup { name, cluster: &cluster, broker, connection: link };
             let mut queues = consumed.iter().flat_map(|topic| broker.queues(topic));
-            let is_current =
-                queues.all(|from| translated.is_current(name, &from, &pending.offsets));
+            let is_current = queues.all(|from| {
+                group_copier.is_offset_translated(name, &from, &pending.committed_offsets)
+            });
             let has_left =
                 self.has_left_source(cx, group, sums.get(name).copied(), &mut connected).await?;
-            let RetryHandover { failures, popping, dead_lettered, .. } = self;
+            let RetryHandover {
+                scanner: failures,
+                switched_to_pop: popping,
+                groups_with_dead_letters: dead_lettered,
+                ..
+            } = self;
             let mut copy = async |failure: FailedMessage| {
-                let mut copier = FailureCopier {
+                let mut copier = FailedMessageCopier {
                     cx,
-                    board,
+                    progress,
                     group: name,
-                    popping: &mut *popping,
-                    dead_lettered: &mut *dead_lettered,
+                    switched_to_pop: &mut *popping,
+                    groups_with_dead_letters: &mut *dead_lettered,
                 };
                 copier
-                    .copy(&failure, &topics)
+                    .try_copy(&failure, &topics)
                     .await
                     .with_context(|| format!("copying a failed message of group {name}"))
             };
@@ -119,27 +125,29 @@ impl RetryHandover {
         Ok(())
     }
 
-    /// Whether a group no longer consumes from this broker. `sum` is the sum of its offsets there.
+    /// Whether a group no longer consumes from this broker. `offset_sum` is the sum of its offsets there.
     async fn has_left_source(
         &mut self,
         cx: &MirrorContext,
         group: SourceGroup<'_>,
-        sum: Option<i64>,
+        offset_sum: Option<i64>,
         connected: &mut Option<HashSet<String>>,
     ) -> anyhow::Result<bool> {
         // A group that has just begun on this broker has no offsets there yet.
-        let sum = sum.unwrap_or(0);
-        let (known, since) =
-            self.active.entry(group.name.to_owned()).or_insert((sum, Instant::now()));
-        if *known != sum || group.link.has_consumers(group.name).await? {
-            (*known, *since) = (sum, Instant::now());
+        let offset_sum = offset_sum.unwrap_or(0);
+        let (known, since) = self
+            .source_activity_by_group
+            .entry(group.name.to_owned())
+            .or_insert((offset_sum, Instant::now()));
+        if *known != offset_sum || group.connection.has_consumers(group.name).await? {
+            (*known, *since) = (offset_sum, Instant::now());
             return Ok(false);
         }
-        if cx.options.until_end || since.elapsed() >= cx.options.idle_group {
+        if cx.options.stop_at_initial_end || since.elapsed() >= cx.options.group_idle_timeout {
             return Ok(true);
         }
         if connected.is_none() && since.elapsed() >= QUIET_PERIOD {
-            *connected = Some(groups::connected_groups(cx).await?);
+            *connected = Some(groups::groups_connected_to_target(cx).await?);
         }
         Ok(since.elapsed() >= QUIET_PERIOD
             && connected.as_ref().is_some_and(|all| all.contains(group.name)))
@@ -147,24 +155,24 @@ impl RetryHandover {
 }
 
 /// Copies the retries and dead letters of one group.
-struct FailureCopier<'a> {
+struct FailedMessageCopier<'a> {
     cx: &'a MirrorContext,
-    board: &'a MirrorProgress,
+    progress: &'a MirrorProgress,
     group: &'a str,
-    popping: &'a mut HashSet<(String, String)>,
-    dead_lettered: &'a mut HashSet<String>,
+    switched_to_pop: &'a mut HashSet<(String, String)>,
+    groups_with_dead_letters: &'a mut HashSet<String>,
 }
 
-impl FailureCopier<'_> {
+impl FailedMessageCopier<'_> {
     /// Copies one failed message. Returns `false` if its topic is not copied far enough yet.
-    async fn copy(
+    async fn try_copy(
         &mut self,
         failure: &FailedMessage,
         topics: &BTreeSet<&str>,
     ) -> anyhow::Result<bool> {
         let cx = self.cx;
         let id = failure.original.id();
-        let name = failure.identity();
+        let name = failure.deduplication_key();
         let key = ledger_key(self.group, &name, failure);
         let Some(topic) = failure.topic.as_deref().filter(|topic| topics.contains(topic)) else {
             return Ok(true);
@@ -172,14 +180,16 @@ impl FailureCopier<'_> {
         if cx.is_copied(key).await?.is_some() {
             return Ok(true);
         }
-        let queues = cx.cluster().queues(topic);
-        let position = |from: &Queue| self.board.position(from).filter(|it| it.is_known);
+        let queues = cx.source_cluster().queues(topic);
+        let position = |from: &Queue| {
+            self.progress.queue_progress(from).filter(|it| it.last_request_succeeded)
+        };
         let Some(from) = queues.iter().find(|from| position(from).is_some()) else {
             return Ok(false);
         };
         let original = find_copy(cx, topic, failure).await?;
         // A dead letter can be retried from its original, so it waits for a backlog.
-        let is_behind = |from: &Queue| position(from).is_none_or(|it| it.behind > 0);
+        let is_behind = |from: &Queue| position(from).is_none_or(|it| it.lag_messages > 0);
         if original.is_none()
             && queues
                 .iter()
@@ -190,7 +200,7 @@ impl FailureCopier<'_> {
         }
         let to = cx
             .ledger
-            .get::<QueueMapping>(LedgerKey::Queue(from))?
+            .get::<QueueMapping>(LedgerKey::QueueMapping(from))?
             .context("a queue has no assignment")?;
         let queue =
             original.as_ref().map_or_else(|| to.target_queue(from), |it| it.queue().clone());
@@ -204,14 +214,18 @@ impl FailureCopier<'_> {
                     .into());
                 }
                 tracing::warn!("{text}");
-                self.board.update_topic(&queue.topic, |counts| counts.missed += 1);
+                self.progress.update_topic(&queue.topic, |counts| counts.missed += 1);
                 cx.ledger.put(key, &CopyOutcome::Final(false)).await?;
             }
             delivered => {
                 let targets = delivered?;
                 let is_dead = failure.kind == FailureKind::DeadLetter;
-                self.board.update_topic(&queue.topic, |counts| {
-                    *(if is_dead { &mut counts.dead_letters } else { &mut counts.retries }) += 1
+                self.progress.update_topic(&queue.topic, |counts| {
+                    *(if is_dead {
+                        &mut counts.copied_dead_letters
+                    } else {
+                        &mut counts.copied_retries
+                    }) += 1
                 });
                 cx.ledger.put(key, &CopyOutcome::CopiedTo(targets)).await?;
             }
@@ -225,7 +239,7 @@ impl FailureCopier<'_> {
         failure: &FailedMessage,
         queue: &Queue,
         original: Option<&Record>,
-    ) -> anyhow::Result<Vec<CopyTarget>> {
+    ) -> anyhow::Result<Vec<TargetTopicOrGroup>> {
         let targets = &self.cx.targets;
         let broker = &*queue.broker;
         if failure.kind == FailureKind::DeadLetter {
@@ -234,7 +248,9 @@ impl FailureCopier<'_> {
             // the dead letter.
             let letters =
                 targets.track(broker, TargetKind::Topic, &dead_letter_topic(self.group)).await;
-            return Ok(vec![letters.inspect_err(|_| _ = self.dead_lettered.remove(self.group))?]);
+            return Ok(vec![
+                letters.inspect_err(|_| _ = self.groups_with_dead_letters.remove(self.group))?,
+            ]);
         }
         let group = targets.track(broker, TargetKind::Group, self.group).await?;
         let topic = targets.track(broker, TargetKind::Topic, &queue.topic).await?;
@@ -258,23 +274,24 @@ impl FailureCopier<'_> {
         );
         let until = |due_ms: u64| Duration::from_millis(due_ms.saturating_sub(now_ms()).max(1));
         let delay = match (failure.kind, original) {
-            (FailureKind::Pop(due_ms), Some(original)) => {
+            (FailureKind::PopVisibleAtMs(due_ms), Some(original)) => {
                 self.switch_to_pop(&queue.topic).await?;
-                let again = foreign.pop_again(original, failure.attempts, until(due_ms)).await;
+                let again =
+                    foreign.pop_again(original, failure.delivery_attempts, until(due_ms)).await;
                 // A broker that was offline has not switched the group to pop consumption yet.
-                return Ok(again.inspect_err(|_| self.popping.clear())?);
+                return Ok(again.inspect_err(|_| self.switched_to_pop.clear())?);
             }
-            (FailureKind::Pop(_), None) => {
+            (FailureKind::PopVisibleAtMs(_), None) => {
                 let id = failure.original.id();
                 tracing::warn!(
                     "the retry of message {id} becomes a dead letter of group {group}: its original has expired"
                 );
                 None
             }
-            (FailureKind::Retry(due_ms), _) => Some(until(due_ms)),
+            (FailureKind::RetryDueAtMs(due_ms), _) => Some(until(due_ms)),
             (FailureKind::DeadLetter, _) => {
                 // The last run may have ended between this dead letter and its entry in the ledger.
-                let is_first = self.dead_lettered.insert(group.to_owned());
+                let is_first = self.groups_with_dead_letters.insert(group.to_owned());
                 if is_first && find_copy(cx, &dead_letter_topic(group), failure).await?.is_some() {
                     return Ok(());
                 }
@@ -285,7 +302,11 @@ impl FailureCopier<'_> {
             failure.original.to_message(queue, &DELIVERY_PROPERTIES).map_err(UncopyableMessage)?;
         let how = Return { pause: delay, is_dead: Some(delay.is_none()), error: LAST_ERROR };
         match foreign
-            .return_copy((&copy, failure.attempts), (queue, original.map(Record::offset)), how)
+            .return_copy(
+                (&copy, failure.delivery_attempts),
+                (queue, original.map(Record::offset)),
+                how,
+            )
             .await
         {
             Err(error) if error.kind() == ErrorKind::Invalid => {
@@ -299,12 +320,12 @@ impl FailureCopier<'_> {
     /// simple consumer.
     async fn switch_to_pop(&mut self, topic: &str) -> anyhow::Result<()> {
         let key = (self.group.to_owned(), topic.to_owned());
-        if self.popping.contains(&key) {
+        if self.switched_to_pop.contains(&key) {
             return Ok(());
         }
         let consumer = self.cx.client.simple_consumer(self.group).subscribe(topic, Filter::all());
         consumer.from(ConsumeFrom::First).build().await?.close(CLOSE_TIMEOUT).await?;
-        self.popping.insert(key);
+        self.switched_to_pop.insert(key);
         Ok(())
     }
 }

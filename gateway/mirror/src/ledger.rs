@@ -6,7 +6,7 @@
 //!   between, it is copied again.
 
 use super::pending::DelayedKey;
-use super::targets::CopyTarget;
+use super::targets::TargetTopicOrGroup;
 use anyhow::Context;
 use ringmq::{Client, Queue};
 use ringmq_gateway_base::compacted::CompactedTable;
@@ -42,8 +42,8 @@ pub(super) struct QueueMapping {
 }
 
 impl QueueMapping {
-    pub(super) fn is_orphan(&self, offset: u64) -> bool {
-        self.orphans.iter().any(|orphans| orphans.contains(&offset))
+    pub(super) fn is_original_lost(&self, target_offset: u64) -> bool {
+        self.orphans.iter().any(|orphans| orphans.contains(&target_offset))
     }
 
     pub(super) fn target_queue(&self, from: &Queue) -> Queue {
@@ -56,7 +56,7 @@ impl QueueMapping {
 #[serde(untagged)]
 pub(super) enum CopyOutcome {
     /// The copy lasts as long as all of these topics and groups do.
-    CopiedTo(Vec<CopyTarget>),
+    CopiedTo(Vec<TargetTopicOrGroup>),
     /// `true`: the message was copied. `false`: it was skipped as invalid.
     Final(bool),
 }
@@ -65,15 +65,15 @@ pub(super) enum CopyOutcome {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum LedgerKey<'a> {
     /// A broker of the source has been seen.
-    Broker(&'a str),
+    SeenBroker(&'a str),
     /// The [`QueueMapping`] of a source queue.
-    Queue(&'a Queue),
+    QueueMapping(&'a Queue),
     /// The retry settings that a group had in the source when they were copied.
-    Group(&'a str),
+    GroupRetrySettings(&'a str),
     /// Whether a group was orderly in the source when that was copied.
-    Orderly(&'a str),
+    GroupIsOrderly(&'a str),
     /// A group's offset in a source queue when it was translated, for the topic with this ID here.
-    Offset(&'a str, &'a Queue, u32),
+    TranslatedOffset(&'a str, &'a Queue, u32),
     /// A group's retry, by the message's name and its deliveries so far.
     Retry(&'a str, &'a str, u32),
     /// A dead letter, by its queue, its offset and when it was stored.
@@ -86,18 +86,18 @@ impl LedgerKey<'_> {
     fn encode(self) -> String {
         let queue_path = |queue: &Queue| format!("{}/{}/{}", queue.topic, queue.broker, queue.id);
         match self {
-            LedgerKey::Broker(name) => format!("broker/{name}"),
-            LedgerKey::Queue(queue) => format!("queue/{}", queue_path(queue)),
-            LedgerKey::Group(name) => format!("group/{name}"),
-            LedgerKey::Orderly(name) => format!("orderly/{name}"),
-            LedgerKey::Offset(group, queue, topic_id) => {
+            LedgerKey::SeenBroker(name) => format!("broker/{name}"),
+            LedgerKey::QueueMapping(queue) => format!("queue/{}", queue_path(queue)),
+            LedgerKey::GroupRetrySettings(name) => format!("group/{name}"),
+            LedgerKey::GroupIsOrderly(name) => format!("orderly/{name}"),
+            LedgerKey::TranslatedOffset(group, queue, topic_id) => {
                 format!("offset/{group}/{}/{topic_id}", queue_path(queue))
             }
             // An ID can be any text, of any length.
             LedgerKey::Retry(group, id, attempts) => {
                 format!("retry/{group}/{}/{attempts}", ringmq::MessageId::of(id))
             }
-            LedgerKey::SkippedDelayed(DelayedKey { at_ms, topic, id }) => {
+            LedgerKey::SkippedDelayed(DelayedKey { due_ms: at_ms, topic, id }) => {
                 format!("delayed/{topic}/{}/{at_ms}", ringmq::MessageId::of(id))
             }
             LedgerKey::DeadLetter(queue, offset, stored_ms) => {
@@ -144,8 +144,8 @@ impl MirrorLedger {
     }
 
     /// The brokers of the source that a mirror has seen.
-    pub(super) fn brokers(&self) -> Vec<String> {
-        let prefix = LedgerKey::Broker("").encode();
+    pub(super) fn seen_source_brokers(&self) -> Vec<String> {
+        let prefix = LedgerKey::SeenBroker("").encode();
         let (found, _) = self.0.page(&prefix, None, usize::MAX, |_| true);
         found.iter().map(|found| found.key[prefix.len()..].to_owned()).collect()
     }

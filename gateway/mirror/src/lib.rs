@@ -62,36 +62,36 @@ pub struct MirrorOptions {
     /// Brokers that were removed from the source permanently.
     pub removed_brokers: Vec<String>,
     /// Ends when everything is copied that was there at the start.
-    pub until_end: bool,
+    pub stop_at_initial_end: bool,
     /// Skips messages that are beyond the limits of this cluster, instead of failing on them.
     pub skip_invalid: bool,
     /// Ends when a transient error has lasted this long.
     pub max_outage: Option<Duration>,
     /// The retries of a group are copied after it has had no consumer in the source for this long, even if it
     /// has none here.
-    pub idle_group: Duration,
+    pub group_idle_timeout: Duration,
 }
 
 impl MirrorOptions {
-    /// Copies to the cluster of `client`. Without `until_end` this returns only on a permanent
+    /// Copies to the cluster of `client`. Without `stop_at_initial_end` this returns only on a permanent
     /// error.
     pub fn run<'a>(
         &'a self,
         client: &'a Client,
-        board: &'a MirrorProgress,
+        progress: &'a MirrorProgress,
     ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
-        tasks::run(self, client, board).boxed_local()
+        tasks::run(self, client, progress).boxed_local()
     }
 
     /// Compares both clusters until it is safe to take the step, or `wait` is over. Changes nothing.
-    /// What the mirror cannot copy from the `accepted` places blocks no step.
-    pub fn check<'a>(
+    /// What the mirror cannot copy from the `accepted_losses` places blocks no step.
+    pub fn check_migration_step<'a>(
         &'a self,
         client: &'a Client,
         step: MigrationStep,
         wait: Option<Duration>,
-        accepted: &'a [SourcePlace],
+        accepted_losses: &'a [SourcePlace],
     ) -> LocalBoxFuture<'a, anyhow::Result<ClusterComparison>> {
-        check::run_check(self, client, step, wait, accepted).boxed_local()
+        check::run_check(self, client, step, wait, accepted_losses).boxed_local()
     }
 }

@@ -29,7 +29,7 @@ const ROLLED_PROPERTY: &str = "TIMER_ROLL_TIMES";
 /// Identifies a delayed message or retry by its due time, topic and ID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DelayedKey {
-    pub(super) at_ms: u64,
+    pub(super) due_ms: u64,
     /// The topic that the message is delivered to.
     pub(super) topic: Box<str>,
     pub(super) id: Box<str>,
@@ -41,9 +41,9 @@ pub(super) struct DelayedEntry {
     pub(super) internal_queue: Queue,
     pub(super) offset: u64,
     /// The number of the queue that the message is delivered to.
-    pub(super) queue: u32,
+    pub(super) destination_queue_id: u32,
     /// The message has been copied, or need not be.
-    pub(super) is_done: bool,
+    pub(super) needs_no_copy: bool,
     /// The checksums of all messages with this [`DelayedKey`]. Only one gets a standby.
     pub(super) body_checksums: BTreeSet<u32>,
 }
@@ -128,27 +128,27 @@ fn apply_pop_record(
 #[derive(Debug, Default)]
 pub(super) struct PendingMessages {
     /// Everything here was read over this connection. Another master has other offsets.
-    link: Option<Rc<SourceConnection>>,
-    pub(super) settings: BTreeMap<String, String>,
-    pub(super) levels: DelayLevels,
+    connection: Option<Rc<SourceConnection>>,
+    pub(super) broker_settings: BTreeMap<String, String>,
+    pub(super) delay_levels: DelayLevels,
     /// By delay level, the offset up to which its messages are delivered.
-    pub(super) delivered: BTreeMap<u32, u64>,
+    pub(super) delivered_offsets_by_level: BTreeMap<u32, u64>,
     scanned_offsets: HashMap<Queue, u64>,
     /// Delayed messages and retries.
     pub(super) delayed: BTreeMap<DelayedKey, DelayedEntry>,
     /// Delayed messages that their producer has recalled, until they would be due.
     pub(super) recalled: BTreeSet<DelayedKey>,
-    pub(super) popped: UnackedPops,
+    pub(super) unacked_pops: UnackedPops,
     /// The committed offsets of all groups.
-    pub(super) offsets: CommittedOffsets,
+    pub(super) committed_offsets: CommittedOffsets,
     /// By topic: how many delayed messages producers have sent or recalled.
-    pub(super) arrivals: HashMap<Box<str>, u64>,
+    pub(super) delayed_arrivals_by_topic: HashMap<Box<str>, u64>,
 }
 
 impl PendingMessages {
     /// Whether everything so far was read over this connection.
-    pub(super) fn was_read_over(&self, link: &Rc<SourceConnection>) -> bool {
-        self.link.as_ref().is_some_and(|known| Rc::ptr_eq(known, link))
+    pub(super) fn is_from_connection(&self, link: &Rc<SourceConnection>) -> bool {
+        self.connection.as_ref().is_some_and(|known| Rc::ptr_eq(known, link))
     }
 
     pub(super) async fn update(
@@ -156,7 +156,7 @@ impl PendingMessages {
         link: &Rc<SourceConnection>,
         broker: &SourceBroker,
     ) -> anyhow::Result<()> {
-        if !self.was_read_over(link) {
+        if !self.is_from_connection(link) {
             let settings = link.settings().await?;
             let levels =
                 settings.get("messageDelayLevel").map(|text| DelayLevels::parse(text)).transpose();
@@ -164,9 +164,9 @@ impl PendingMessages {
                 .map_err(|reason| anyhow!("the source's messageDelayLevel: {reason}"))?
                 .unwrap_or_default();
             *self = PendingMessages {
-                link: Some(Rc::clone(link)),
-                settings,
-                levels,
+                connection: Some(Rc::clone(link)),
+                broker_settings: settings,
+                delay_levels: levels,
                 ..PendingMessages::default()
             };
         }
@@ -180,17 +180,17 @@ impl PendingMessages {
             );
         }
         let delivered = link.delay_offsets().await?;
-        self.delivered.clone_from(&delivered);
+        self.delivered_offsets_by_level.clone_from(&delivered);
         let delivered = |queue: &Queue| delivered.get(&(queue.id + 1)).copied().unwrap_or(0);
-        self.offsets = link.committed_offsets().await?;
+        self.committed_offsets = link.committed_offsets().await?;
         self.delayed.retain(|due, held| match &*held.internal_queue.topic {
-            TIMER_TOPIC => due.at_ms >= fired_ms,
+            TIMER_TOPIC => due.due_ms >= fired_ms,
             _ => held.offset >= delivered(&held.internal_queue),
         });
-        self.recalled.retain(|due| due.at_ms >= fired_ms);
-        self.popped.retain(|_, (_, due_ms)| *due_ms >= fired_ms);
+        self.recalled.retain(|due| due.due_ms >= fired_ms);
+        self.unacked_pops.retain(|_, (_, due_ms)| *due_ms >= fired_ms);
         for (internal_queue, delay) in
-            broker.queues(DELAY_LEVELS_TOPIC).into_iter().zip(self.levels.delays().to_vec())
+            broker.queues(DELAY_LEVELS_TOPIC).into_iter().zip(self.delay_levels.delays().to_vec())
         {
             let delay_ms = delay.as_millis() as u64;
             let from = self
@@ -200,7 +200,11 @@ impl PendingMessages {
                 .unwrap_or(0)
                 .max(delivered(&internal_queue));
             let hold = async |it: SourceMessage| {
-                self.track(&internal_queue, &it, it.stored_ms.saturating_add(delay_ms))
+                self.track_deferred_message(
+                    &internal_queue,
+                    &it,
+                    it.stored_ms.saturating_add(delay_ms),
+                )
             };
             let end = link.scan(&internal_queue, from, hold).await?;
             self.scanned_offsets.insert(internal_queue, end);
@@ -211,7 +215,9 @@ impl PendingMessages {
                 .property(TIMER_OUT_MS)
                 .and_then(|ms| ms.parse().ok())
             {
-                Some(due_ms) if due_ms >= fired_ms => self.track(&internal_queue, &it, due_ms),
+                Some(due_ms) if due_ms >= fired_ms => {
+                    self.track_deferred_message(&internal_queue, &it, due_ms)
+                }
                 _ => Ok(()),
             };
             let end = link.scan(&internal_queue, from, hold).await?;
@@ -222,10 +228,12 @@ impl PendingMessages {
 
     /// Whether a setting of the broker is `true`, or names something.
     pub(super) fn is_enabled(&self, setting: &str) -> bool {
-        self.settings.get(setting).is_some_and(|value| !["", "false"].contains(&value.as_str()))
+        self.broker_settings
+            .get(setting)
+            .is_some_and(|value| !["", "false"].contains(&value.as_str()))
     }
 
-    fn track(
+    fn track_deferred_message(
         &mut self,
         internal_queue: &Queue,
         original: &SourceMessage,
@@ -240,12 +248,12 @@ impl PendingMessages {
             return match original.property(ROLLED_PROPERTY) {
                 // Its acknowledgement may have come since it was stored first.
                 Some(_) => Ok(()),
-                None => apply_pop_record(&mut self.popped, original, at_ms),
+                None => apply_pop_record(&mut self.unacked_pops, original, at_ms),
             };
         }
-        *self.arrivals.entry(topic.into()).or_default() +=
+        *self.delayed_arrivals_by_topic.entry(topic.into()).or_default() +=
             u64::from(original.property(ROLLED_PROPERTY).is_none());
-        let due = |id: &str| DelayedKey { at_ms, topic: topic.into(), id: id.into() };
+        let due = |id: &str| DelayedKey { due_ms: at_ms, topic: topic.into(), id: id.into() };
         if let Some(key) = original.property(RECALL_PROPERTY) {
             let id = key.strip_prefix(topic).and_then(|rest| rest.strip_prefix('+')).unwrap_or(key);
             self.delayed.remove(&due(id));
@@ -256,21 +264,21 @@ impl PendingMessages {
             let mut new = DelayedEntry {
                 internal_queue,
                 offset,
-                queue,
-                is_done: false,
+                destination_queue_id: queue,
+                needs_no_copy: false,
                 body_checksums: BTreeSet::new(),
             };
             let key = due(&original.id());
             new.body_checksums =
                 self.delayed.remove(&key).map(|known| known.body_checksums).unwrap_or_default();
-            new.body_checksums.insert(original.checksum());
+            new.body_checksums.insert(original.body_checksum());
             self.delayed.insert(key, new);
         }
         Ok(())
     }
 
     /// Popped messages whose invisible time is over, and that RocketMQ is about to move to a retry topic.
-    pub(super) async fn reviving_pops(
+    pub(super) async fn pops_awaiting_revive(
         &self,
         link: &SourceConnection,
         broker: &SourceBroker,
@@ -278,7 +286,7 @@ impl PendingMessages {
         let mut all = UnackedPops::new();
         for queue in broker.queues(&format!("{REVIVE_TOPIC}{}", broker.cluster)) {
             // This group commits the last offset that it has handled.
-            let from = self.offsets.get(REVIVE_GROUP, &queue).map_or(0, |last| last + 1);
+            let from = self.committed_offsets.get(REVIVE_GROUP, &queue).map_or(0, |last| last + 1);
             link.scan(&queue, from, async |original| apply_pop_record(&mut all, &original, 0))
                 .await?;
         }
@@ -323,7 +331,7 @@ mod tests {
         for more in
             ["UNIQ_KEY\u{1}a", "UNIQ_KEY\u{1}b", "TIMER_DEL_UNIQKEY\u{1}t+a", "UNIQ_KEY\u{1}a"]
         {
-            pending.track(&internal_queue, &timer(more), 5).unwrap();
+            pending.track_deferred_message(&internal_queue, &timer(more), 5).unwrap();
         }
         assert_eq!(Vec::from_iter(pending.delayed.keys().map(|due| &*due.id)), ["b"]);
     }

@@ -19,30 +19,30 @@ pub struct TopicProgress {
     /// Messages that this run copied.
     pub copied: u64,
     /// Messages that are still to be copied, as far as that is known.
-    pub behind: u64,
+    pub lag_messages: u64,
     /// Messages that were deleted in the source before they could be copied, or skipped as invalid.
     pub missed: u64,
     /// The age of the last copied message, in the queue that is furthest behind.
     pub lag: Duration,
     /// Source queues that cannot be read at the moment, or were not read yet.
-    pub unknown_queues: u64,
+    pub unreadable_queues: u64,
     /// Waiting delayed messages that this run copied.
-    pub delayed: u64,
+    pub copied_delayed: u64,
     /// Retries that this run copied.
-    pub retries: u64,
+    pub copied_retries: u64,
     /// Dead letters that this run copied.
-    pub dead_letters: u64,
+    pub copied_dead_letters: u64,
 }
 
 /// The mirror's progress in one source queue.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct QueueProgress {
     /// All messages before this source offset are copied.
-    pub(super) next: u64,
-    pub(super) behind: u64,
+    pub(super) next_source_offset: u64,
+    pub(super) lag_messages: u64,
     pub(super) lag: Duration,
     /// Whether the last request for this queue succeeded.
-    pub(super) is_known: bool,
+    pub(super) last_request_succeeded: bool,
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ struct ProgressState {
     topics: BTreeMap<Arc<str>, TopicProgress>,
     queues: BTreeMap<Queue, QueueProgress>,
     /// Unreachable source brokers.
-    offline: Vec<String>,
+    offline_brokers: Vec<String>,
 }
 
 /// The progress of all topics.
@@ -66,12 +66,12 @@ impl MirrorProgress {
         change(self.lock().topics.entry(Arc::clone(topic)).or_default());
     }
 
-    pub(super) fn position(&self, queue: &Queue) -> Option<QueueProgress> {
+    pub(super) fn queue_progress(&self, queue: &Queue) -> Option<QueueProgress> {
         self.lock().queues.get(queue).copied()
     }
 
     /// Sets a queue's progress. `None`: the queue is not copied any more.
-    pub(super) fn set_position(&self, queue: &Queue, position: Option<QueueProgress>) {
+    pub(super) fn set_queue_progress(&self, queue: &Queue, position: Option<QueueProgress>) {
         match position {
             Some(position) => self.lock().queues.insert(queue.clone(), position),
             None => self.lock().queues.remove(queue),
@@ -79,12 +79,12 @@ impl MirrorProgress {
     }
 
     pub(super) fn set_offline(&self, brokers: Vec<String>) {
-        self.lock().offline = brokers;
+        self.lock().offline_brokers = brokers;
     }
 
     /// The unreachable source brokers. They may have more than any topic's progress says.
     pub fn offline_brokers(&self) -> Vec<String> {
-        self.lock().offline.clone()
+        self.lock().offline_brokers.clone()
     }
 
     /// The progress of each topic.
@@ -93,9 +93,9 @@ impl MirrorProgress {
         let mut topics = table.topics.clone();
         for (queue, position) in &table.queues {
             let topic = topics.entry(Arc::clone(&queue.topic)).or_default();
-            topic.behind += position.behind;
+            topic.lag_messages += position.lag_messages;
             topic.lag = topic.lag.max(position.lag);
-            topic.unknown_queues += u64::from(!position.is_known);
+            topic.unreadable_queues += u64::from(!position.last_request_succeeded);
         }
         topics
             .into_iter()
@@ -113,17 +113,19 @@ const COUNTERS: [TopicMetric; 5] = [
         progress.missed
     }),
     ("copied_delayed_messages", "Waiting delayed messages that were copied", |progress| {
-        progress.delayed
+        progress.copied_delayed
     }),
-    ("copied_retries", "Retries that were copied", |progress| progress.retries),
-    ("copied_dead_letters", "Dead letters that were copied", |progress| progress.dead_letters),
+    ("copied_retries", "Retries that were copied", |progress| progress.copied_retries),
+    ("copied_dead_letters", "Dead letters that were copied", |progress| {
+        progress.copied_dead_letters
+    }),
 ];
 const GAUGES: [TopicMetric; 3] = [
-    ("lag_messages", "Messages that are still to be copied", |progress| progress.behind),
+    ("lag_messages", "Messages that are still to be copied", |progress| progress.lag_messages),
     ("lag_seconds", "Age of the last copy in the queue that is furthest behind", |progress| {
         progress.lag.as_secs()
     }),
-    ("unknown_queues", "Source queues that cannot be read", |progress| progress.unknown_queues),
+    ("unknown_queues", "Source queues that cannot be read", |progress| progress.unreadable_queues),
 ];
 
 impl ringmq_service::http::StatusReporter for MirrorProgress {

@@ -33,13 +33,13 @@ pub(super) const TIMER_OUT_MS: &str = "TIMER_OUT_MS";
 pub(crate) struct SourceMessage {
     pub(super) queue: u32,
     pub(super) offset: u64,
-    flag: i32,
-    flags: i32,
+    user_flag: i32,
+    sys_flags: i32,
     born_ms: i64,
     born_host: SocketAddr,
     pub(super) stored_ms: u64,
     /// How often it was delivered before.
-    pub(super) attempts: u32,
+    pub(super) reconsume_times: u32,
     pub(super) body: Bytes,
     pub(super) topic: String,
     properties: String,
@@ -108,12 +108,12 @@ fn decode_record(record: &mut Bytes) -> Option<Result<SourceMessage, String>> {
     Some(Ok(SourceMessage {
         queue,
         offset,
-        flag,
-        flags,
+        user_flag: flag,
+        sys_flags: flags,
         born_ms,
         born_host,
         stored_ms,
-        attempts,
+        reconsume_times: attempts,
         body,
         topic,
         properties,
@@ -135,13 +135,13 @@ fn read_host(record: &mut Bytes, is_ipv6: bool) -> Option<SocketAddr> {
 
 impl SourceMessage {
     fn is_batch(&self) -> bool {
-        self.flags & INNER_BATCH == INNER_BATCH
+        self.sys_flags & INNER_BATCH == INNER_BATCH
     }
 
     /// Unpacks a stored batch. `None` if this is not a valid batch with an offset for each message.
     fn inner_messages(&self) -> Option<Vec<SourceMessage>> {
         // If one message of a batch fails, RocketMQ stores the whole batch again, at one offset.
-        if !self.is_batch() || self.attempts > 0 || check_topic(&self.topic).is_err() {
+        if !self.is_batch() || self.reconsume_times > 0 || check_topic(&self.topic).is_err() {
             return None;
         }
         let mut rest = self.body.clone();
@@ -150,8 +150,8 @@ impl SourceMessage {
             let (body, flag, properties) = split_next_entry(&mut rest)?;
             inner.push(SourceMessage {
                 offset: self.offset.checked_add(inner.len() as u64)?,
-                flag,
-                flags: 0,
+                user_flag: flag,
+                sys_flags: 0,
                 body,
                 topic: self.topic.clone(),
                 properties: String::from_utf8(properties.into()).ok()?,
@@ -176,46 +176,51 @@ impl SourceMessage {
     }
 
     /// Tells apart messages with one ID, and stays the same when RocketMQ moves the message.
-    pub(super) fn checksum(&self) -> u32 {
+    pub(super) fn body_checksum(&self) -> u32 {
         crc32fast::hash(&self.body)
     }
 
     /// The message ID. If its producer set none, one that stays the same when RocketMQ moves the
     /// message.
     pub(super) fn id(&self) -> Cow<'_, str> {
-        let derived = || format!("{:016X}{:08X}", self.born_ms, self.checksum()).into();
+        let derived = || format!("{:016X}{:08X}", self.born_ms, self.body_checksum()).into();
         self.property(names::UNIQ_KEY).map_or_else(derived, Cow::from)
     }
 
     /// Whether RocketMQ held the message back before it got into its queue: it was delayed or
     /// transactional.
-    pub(super) fn was_deferred(&self) -> bool {
+    pub(super) fn was_delayed_or_transactional(&self) -> bool {
         self.properties.contains(REAL_TOPIC) || self.properties.contains(TIMER_OUT_MS)
     }
 
     /// Whether a record has the ID and the body of this message.
     pub(super) fn matches_record(&self, record: &Record) -> bool {
         self.property(names::UNIQ_KEY).is_none_or(|id| record.id() == id)
-            && decompress(self.flags, self.body.clone()).is_ok_and(|body| body == record.body())
+            && decompress(self.sys_flags, self.body.clone()).is_ok_and(|body| body == record.body())
     }
 
     /// The same message for a queue of this cluster, without a delay and without these properties.
-    pub(super) fn to_message(&self, to: &Queue, without: &[&str]) -> Result<Message, String> {
+    pub(super) fn to_message(
+        &self,
+        to: &Queue,
+        dropped_properties: &[&str],
+    ) -> Result<Message, String> {
         if self.is_batch() {
             return Err("it is a batch that cannot be unpacked".to_owned());
         }
-        let body = decompress(self.flags, self.body.clone())?;
+        let body = decompress(self.sys_flags, self.body.clone())?;
         let born = UNIX_EPOCH + Duration::from_millis(self.born_ms.max(0) as u64);
         let mut message = lenient(Message::new(to.topic.clone(), body))
             .queue(to.clone())
-            .flag(self.flag)
+            .flag(self.user_flag)
             .born(born)
             .born_host(self.born_host.to_string());
         if self.property(names::UNIQ_KEY).is_none() {
             message = message.id(self.id());
         }
         // With `WAIT`, a copy could be acknowledged before it is durable.
-        let is_kept = |key: &str| key != names::WAIT && key != MIRRORED && !without.contains(&key);
+        let is_kept =
+            |key: &str| key != names::WAIT && key != MIRRORED && !dropped_properties.contains(&key);
         for (key, value) in names::parse(&self.properties).filter(|(key, _)| is_kept(key)) {
             message = names::add(message, key, value);
         }

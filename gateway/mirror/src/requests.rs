@@ -29,9 +29,9 @@ const VERSION_4_9_4: i32 = 401;
 /// The response to a pull.
 #[derive(Debug)]
 pub(super) struct SourcePullResult {
-    pub(super) originals: Vec<SourceMessage>,
-    pub(super) next: u64,
-    pub(super) max: u64,
+    pub(super) messages: Vec<SourceMessage>,
+    pub(super) next_offset: u64,
+    pub(super) max_offset: u64,
 }
 
 /// The committed offsets on one broker: by `topic@group`, by queue.
@@ -83,7 +83,7 @@ impl CommittedOffsets {
     }
 
     /// Each group with a topic that it consumes, and the sum of its offsets there.
-    pub(super) fn sums(&self) -> impl Iterator<Item = (&str, &str, i64)> {
+    pub(super) fn offset_sums_by_group_topic(&self) -> impl Iterator<Item = (&str, &str, i64)> {
         self.offset_table.iter().filter_map(|(key, queues)| {
             let (topic, group) = key.split_once('@')?;
             Some((group, topic, queues.values().fold(0_i64, |sum, it| sum.wrapping_add(*it))))
@@ -261,7 +261,7 @@ impl SourceConnection {
     }
 
     /// The first offset that was stored at this time or later.
-    pub(super) async fn offset_at(&self, queue: &Queue, ms: i64) -> anyhow::Result<u64> {
+    pub(super) async fn offset_at_time(&self, queue: &Queue, ms: i64) -> anyhow::Result<u64> {
         self.query_offset(
             request::SEARCH_OFFSET_BY_TIMESTAMP,
             queue_fields(queue).with("timestamp", ms),
@@ -302,7 +302,7 @@ impl SourceConnection {
             records::decode_messages(response.body).map_err(|error| anyhow!(error))?;
         // RocketMQ may begin with a batch that was read in part.
         originals.retain(|original| original.offset >= offset);
-        Ok(SourcePullResult { originals, next, max })
+        Ok(SourcePullResult { messages: originals, next_offset: next, max_offset: max })
     }
 
     /// The message at an offset, unless it was deleted.
@@ -312,7 +312,7 @@ impl SourceConnection {
         offset: u64,
     ) -> anyhow::Result<Option<SourceMessage>> {
         let pulled = self.pull(queue, offset, 1, false).await?;
-        Ok(pulled.originals.into_iter().find(|original| original.offset == offset))
+        Ok(pulled.messages.into_iter().find(|original| original.offset == offset))
     }
 
     /// Visits the messages from an offset up to the present end of their queue. Returns that end, which is
@@ -328,11 +328,11 @@ impl SourceConnection {
         while at < end {
             let pulled = self.pull(queue, at, PULL_MESSAGES_MAX, false).await?;
             anyhow::ensure!(
-                pulled.next > at,
+                pulled.next_offset > at,
                 "{queue} of the source cannot be read at offset {at}"
             );
-            at = pulled.next;
-            for original in pulled.originals.into_iter().filter(|original| original.offset < end) {
+            at = pulled.next_offset;
+            for original in pulled.messages.into_iter().filter(|original| original.offset < end) {
                 visit(original).await?;
             }
         }

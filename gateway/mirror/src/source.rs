@@ -65,7 +65,9 @@ impl SourceConnections {
         // The timeout includes the wait while another task connects.
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, async {
             let mut slot = slot.lock().await;
-            if let Some(known) = slot.as_ref().filter(|known| lock(&known.pending).is_some()) {
+            if let Some(known) =
+                slot.as_ref().filter(|known| lock_pending_responses(&known.pending).is_some())
+            {
                 return Ok(Rc::clone(known));
             }
             let new = SourceConnection::open(&self.source, address).await?;
@@ -107,7 +109,7 @@ impl Drop for SourceConnection {
     }
 }
 
-fn lock(
+fn lock_pending_responses(
     pending: &PendingResponses,
 ) -> MutexGuard<'_, Option<HashMap<i32, oneshot::Sender<RemotingFrame>>>> {
     pending.lock().unwrap_or_else(PoisonError::into_inner)
@@ -129,7 +131,7 @@ impl SourceConnection {
                 tracing::debug!("a connection to RocketMQ ended: {error:#}");
             }
             // Fails the requests in flight.
-            lock(&reader_pending).take();
+            lock_pending_responses(&reader_pending).take();
         });
         Ok(SourceConnection {
             address: address.to_owned(),
@@ -155,7 +157,7 @@ impl SourceConnection {
             tokio::time::timeout(RESPONSE_TIMEOUT, self.round_trip(code, fields)).await
         else {
             // A firewall may have dropped the connection.
-            lock(&self.pending).take();
+            lock_pending_responses(&self.pending).take();
             bail!(
                 "RocketMQ at {}: no response within {} s",
                 self.address,
@@ -202,7 +204,7 @@ impl SourceConnection {
             true => "the connection was closed",
             false => "the connection was closed; if the server requires TLS, use --source-tls-ca",
         };
-        lock(&self.pending).as_mut().with_context(closed)?.insert(opaque, sender);
+        lock_pending_responses(&self.pending).as_mut().with_context(closed)?.insert(opaque, sender);
         if let Some(key) = &self.source.key {
             fields = signature::sign(fields, key);
         }
@@ -238,7 +240,9 @@ async fn read_responses(
             if !frame.header.is_response() {
                 continue;
             }
-            let waiter = lock(pending).as_mut().and_then(|all| all.remove(&frame.header.opaque));
+            let waiter = lock_pending_responses(pending)
+                .as_mut()
+                .and_then(|all| all.remove(&frame.header.opaque));
             // Otherwise the response is too late.
             if let Some(waiter) = waiter {
                 let _ = waiter.send(frame);

@@ -34,14 +34,14 @@ const INTERNAL_TOPICS: [&str; 10] = [
 ];
 const INTERNAL_TOPIC_PREFIXES: [&str; 2] = [REVIVE_TOPIC, "rmq_sys_SYNC_BROKER_MEMBER_"];
 /// Retries and dead letters begin with `%`, and are copied with their groups.
-const TOPIC_PREFIXES: [&str; 4] = ["%", "RMQ_SYS_", "rmq_sys_", "$"];
-const GROUPS: [&str; 4] = [
+const SYSTEM_TOPIC_PREFIXES: [&str; 4] = ["%", "RMQ_SYS_", "rmq_sys_", "$"];
+const SYSTEM_GROUPS: [&str; 4] = [
     "TOOLS_CONSUMER",
     "FILTERSRV_CONSUMER",
     "SELF_TEST_C_GROUP",
     "CID_DefaultHeartBeatSyncerTopic",
 ];
-const GROUP_PREFIXES: [&str; 4] =
+const SYSTEM_GROUP_PREFIXES: [&str; 4] =
     ["CID_ONSAPI_", "CID_ONS-HTTP-PROXY", "CID_RMQ_SYS_", KV_CONFIG_PREFIX];
 
 /// Whether a topic has only a broker's own records, or is a stage that the check reads by itself.
@@ -55,15 +55,16 @@ pub(super) fn is_internal(topic: &str, cluster: &str) -> bool {
 pub(super) fn is_system_topic(topic: &str, cluster: &str) -> bool {
     is_internal(topic, cluster)
         || ["TBW102", DISCARDED_TOPIC].contains(&topic)
-        || TOPIC_PREFIXES.iter().any(|prefix| topic.starts_with(prefix))
+        || SYSTEM_TOPIC_PREFIXES.iter().any(|prefix| topic.starts_with(prefix))
 }
 
 pub(super) fn is_system_group(group: &str) -> bool {
-    GROUPS.contains(&group) || GROUP_PREFIXES.iter().any(|prefix| group.starts_with(prefix))
+    SYSTEM_GROUPS.contains(&group)
+        || SYSTEM_GROUP_PREFIXES.iter().any(|prefix| group.starts_with(prefix))
 }
 
 /// The groups to which a retry or dead-letter topic may belong. In a retry topic of POP, a topic follows the group.
-pub(super) fn candidate_groups(topic: &str) -> impl Iterator<Item = &str> {
+pub(super) fn possible_owning_groups(topic: &str) -> impl Iterator<Item = &str> {
     let name = topic.strip_prefix(RETRY_PREFIX).unwrap_or_default();
     name.match_indices(['_', '+']).map(move |(at, _)| &name[..at]).chain(owning_group(topic))
 }

@@ -19,7 +19,7 @@ pub(super) enum TargetKind {
 
 /// A topic or group that holds copies, on one broker of the target cluster.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct CopyTarget {
+pub(super) struct TargetTopicOrGroup {
     pub(super) kind: TargetKind,
     pub(super) name: String,
     pub(super) broker: String,
@@ -29,17 +29,17 @@ pub(super) struct CopyTarget {
 type IdsByName = HashMap<String, u32>;
 
 /// The targets that this run has used, as it first saw them.
-pub(super) struct CopyTargets {
+pub(super) struct TargetDeletionDetector {
     admin: Admin,
-    seen: RefCell<BTreeMap<(String, TargetKind), IdsByName>>,
+    first_seen_ids: RefCell<BTreeMap<(String, TargetKind), IdsByName>>,
 }
 
-impl CopyTargets {
-    pub(super) fn new(admin: Admin) -> CopyTargets {
-        CopyTargets { admin, seen: RefCell::default() }
+impl TargetDeletionDetector {
+    pub(super) fn new(admin: Admin) -> TargetDeletionDetector {
+        TargetDeletionDetector { admin, first_seen_ids: RefCell::default() }
     }
 
-    async fn list(
+    async fn list_ids(
         &self,
         broker: &str,
         kind: TargetKind,
@@ -52,20 +52,20 @@ impl CopyTargets {
     }
 
     /// The ID of a topic or group, unless the broker does not have it.
-    pub(super) async fn id(
+    pub(super) async fn first_seen_id(
         &self,
         broker: &str,
         kind: TargetKind,
         name: &str,
     ) -> anyhow::Result<Option<u32>> {
         let key = (broker.to_owned(), kind);
-        if let Some(id) = self.seen.borrow().get(&key).and_then(|ids| ids.get(name)) {
+        if let Some(id) = self.first_seen_ids.borrow().get(&key).and_then(|ids| ids.get(name)) {
             return Ok(Some(*id));
         }
-        let listed = self.list(broker, kind, name).await;
+        let listed = self.list_ids(broker, kind, name).await;
         let found =
             listed.with_context(|| format!("asking broker {broker} of RingMQ"))?.remove(name);
-        let mut seen = self.seen.borrow_mut();
+        let mut seen = self.first_seen_ids.borrow_mut();
         Ok(found.map(|id| *seen.entry(key).or_default().entry(name.to_owned()).or_insert(id)))
     }
 
@@ -75,19 +75,19 @@ impl CopyTargets {
         broker: &str,
         kind: TargetKind,
         name: &str,
-    ) -> anyhow::Result<CopyTarget> {
-        let id = self.id(broker, kind, name).await?;
+    ) -> anyhow::Result<TargetTopicOrGroup> {
+        let id = self.first_seen_id(broker, kind, name).await?;
         let id = id.with_context(|| format!("{name} does not exist on broker {broker} here"))?;
-        Ok(CopyTarget { kind, name: name.to_owned(), broker: broker.to_owned(), id })
+        Ok(TargetTopicOrGroup { kind, name: name.to_owned(), broker: broker.to_owned(), id })
     }
 
     /// The targets that were deleted since this run first saw them.
-    pub(super) async fn deleted(&self) -> Vec<(TargetKind, String)> {
+    pub(super) async fn deleted_since_first_seen(&self) -> Vec<(TargetKind, String)> {
         // Cloned, because a listing may miss a target that is first seen while the request is in
         // flight.
-        let seen = self.seen.borrow().clone();
+        let seen = self.first_seen_ids.borrow().clone();
         let comparing = seen.into_iter().map(async |((broker, kind), ids)| {
-            let Ok(present) = self.list(&broker, kind, "").await else { return Vec::new() };
+            let Ok(present) = self.list_ids(&broker, kind, "").await else { return Vec::new() };
             let gone = ids.into_iter().filter(|(name, id)| present.get(name) != Some(id));
             gone.map(|(name, _)| (kind, name)).collect()
         });

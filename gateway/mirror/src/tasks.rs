@@ -1,10 +1,10 @@
-//! Runs the parts of a mirror side by side, or with `until_end` one after the other.
+//! Runs the parts of a mirror side by side, or with `stop_at_initial_end` one after the other.
 
 use super::MirrorOptions;
 use super::context::MirrorContext;
 use super::copying::{BACKLOG_CONCURRENCY, CopyContext};
-use super::delayed::{DelayedCopier, StandbyTimers};
-use super::errors::{ErrorCollector, OutageTracker, PermanentError};
+use super::delayed::{DelayedCopyRecallHandles, DelayedMessageCopier};
+use super::errors::{MostSevereError, OutageTracker, PermanentError};
 use super::groups::GroupCopier;
 use super::handover::RetryHandover;
 use super::ledger::{LedgerKey, QueueMapping};
@@ -39,13 +39,13 @@ struct MirrorTasks<'a> {
     copying: CopyContext<'a>,
     groups: RefCell<GroupCopier>,
     /// Topics whose standbys are known.
-    loaded: RefCell<HashSet<String>>,
+    topics_with_loaded_timers: RefCell<HashSet<String>>,
 }
 
 pub(super) async fn run(
     options: &MirrorOptions,
     client: &Client,
-    board: &MirrorProgress,
+    progress: &MirrorProgress,
 ) -> anyhow::Result<()> {
     let cx = &MirrorContext::open(options, client).await?;
     // Retried sends are stored once. A topic of any type accepts the copies.
@@ -54,16 +54,24 @@ pub(super) async fn run(
         .idempotent(true)
         .timeout(options.max_outage.unwrap_or(SEND_TIMEOUT));
     let producer = &ringmq::gateway::any_type(producer, true).accept_weaker(true).build().await?;
-    let standbys = &StandbyTimers::default();
+    let standbys = &DelayedCopyRecallHandles::default();
     let copying = CopyContext {
         cx,
         producer,
-        board,
+        progress,
         standbys,
-        backlogs: Semaphore::new(BACKLOG_CONCURRENCY),
+        backlog_permits: Semaphore::new(BACKLOG_CONCURRENCY),
     };
-    let tasks = MirrorTasks { copying, groups: RefCell::default(), loaded: RefCell::default() };
-    if options.until_end { tasks.run_until_end().await } else { tasks.run_continuously().await }
+    let tasks = MirrorTasks {
+        copying,
+        groups: RefCell::default(),
+        topics_with_loaded_timers: RefCell::default(),
+    };
+    if options.stop_at_initial_end {
+        tasks.run_until_end().await
+    } else {
+        tasks.run_continuously().await
+    }
 }
 
 impl MirrorTasks<'_> {
@@ -74,13 +82,13 @@ impl MirrorTasks<'_> {
         running.push(self.repeat_every(DISCOVERY_INTERVAL, async || {
             self.discover_queues(&|found| _ = sender.send(found)).await
         }));
-        running.push(self.repeat_every(DISCOVERY_INTERVAL, async || self.check_targets().await));
-        running.push(self.repeat_every(OFFSETS_INTERVAL, async || self.copy_offsets().await));
         running.push(
-            self.repeat_every(PENDING_INTERVAL, async move || {
-                self.copy_pending(&mut brokers).await
-            }),
+            self.repeat_every(DISCOVERY_INTERVAL, async || self.fail_if_copies_deleted().await),
         );
+        running.push(self.repeat_every(OFFSETS_INTERVAL, async || self.copy_offsets().await));
+        running.push(self.repeat_every(PENDING_INTERVAL, async move || {
+            self.copy_delayed_and_failed(&mut brokers).await
+        }));
         loop {
             tokio::select! {
                 Some((from, to)) = new.recv() => running.push(async move { self.copying.copy_queue(&from, to).await }.boxed_local()),
@@ -117,8 +125,10 @@ impl MirrorTasks<'_> {
         let mut brokers = BrokerStates::new();
         let copy_all = async || {
             let copying = queues.iter().map(async |from: &Queue| {
-                let to =
-                    cx.ledger.get(LedgerKey::Queue(from))?.context("a queue has no assignment")?;
+                let to = cx
+                    .ledger
+                    .get(LedgerKey::QueueMapping(from))?
+                    .context("a queue has no assignment")?;
                 self.copying.copy_queue(from, to).await
             });
             try_join_all(copying).await
@@ -126,7 +136,9 @@ impl MirrorTasks<'_> {
         // Offsets come before standbys, which they would skip. What the source delivered meanwhile has no standby.
         copy_all().await?;
         self.outage_tracker().retry(async || self.copy_offsets().await).await?;
-        self.outage_tracker().retry(async || self.copy_pending(&mut brokers).await).await?;
+        self.outage_tracker()
+            .retry(async || self.copy_delayed_and_failed(&mut brokers).await)
+            .await?;
         copy_all().await.map(drop)
     }
 
@@ -135,11 +147,11 @@ impl MirrorTasks<'_> {
         &self,
         on_new_queue: &dyn Fn((Queue, QueueMapping)),
     ) -> anyhow::Result<()> {
-        let CopyContext { cx, board, standbys, .. } = &self.copying;
+        let CopyContext { cx, progress: board, standbys, .. } = &self.copying;
         let started_at = Instant::now();
-        let mut errors = ErrorCollector::default();
+        let mut errors = MostSevereError::default();
         errors.record(cx.refresh_source().await);
-        let cluster = cx.cluster();
+        let cluster = cx.source_cluster();
         let mut offline = cx.vanished_brokers();
         let took = started_at.elapsed();
         if let Some(name) = offline.first() {
@@ -148,11 +160,11 @@ impl MirrorTasks<'_> {
             );
             errors.record::<()>(Err(anyhow::anyhow!(text)));
         }
-        for broker in cx.brokers() {
-            if !cx.ledger.has(LedgerKey::Broker(&broker.name)) {
-                cx.ledger.put(LedgerKey::Broker(&broker.name), &true).await?;
+        for broker in cx.source_brokers() {
+            if !cx.ledger.has(LedgerKey::SeenBroker(&broker.name)) {
+                cx.ledger.put(LedgerKey::SeenBroker(&broker.name), &true).await?;
             }
-            if errors.record(broker.connection(&cx.servers).await).is_none() {
+            if errors.record(broker.connection(&cx.source_connections).await).is_none() {
                 offline.push(broker.name);
             }
         }
@@ -167,27 +179,29 @@ impl MirrorTasks<'_> {
                 );
                 errors.record::<()>(Err(anyhow::anyhow!(text)));
             }
-            if cluster.queues(topic).iter().all(|from| board.position(from).is_some()) {
+            if cluster.queues(topic).iter().all(|from| board.queue_progress(from).is_some()) {
                 continue;
             }
             let assigning = async {
                 let assigned = topics::map_queues(cx, &cluster, topic).await?;
-                if !self.loaded.borrow().contains(topic) {
+                if !self.topics_with_loaded_timers.borrow().contains(topic) {
                     standbys.load(&cx.admin, topic, &assigned).await?;
-                    self.loaded.borrow_mut().insert(topic.to_owned());
+                    self.topics_with_loaded_timers.borrow_mut().insert(topic.to_owned());
                 }
                 anyhow::Ok(assigned)
             };
             let assigned = errors.record(assigning.await.with_context(|| format!("topic {topic}")));
-            for (from, to) in
-                assigned.into_iter().flatten().filter(|(from, _)| board.position(from).is_none())
+            for (from, to) in assigned
+                .into_iter()
+                .flatten()
+                .filter(|(from, _)| board.queue_progress(from).is_none())
             {
-                board.set_position(&from, Some(QueueProgress::default()));
+                board.set_queue_progress(&from, Some(QueueProgress::default()));
                 on_new_queue((from, to));
             }
         }
         errors.into_result()?;
-        if !cx.options.until_end {
+        if !cx.options.stop_at_initial_end {
             // A source with many topics spends at most a fifth of its time on listing them.
             tokio::time::sleep(took * 4).await;
         }
@@ -195,11 +209,12 @@ impl MirrorTasks<'_> {
     }
 
     /// Ends the mirror if copies were deleted in the target whose originals the source still has.
-    async fn check_targets(&self) -> anyhow::Result<()> {
+    async fn fail_if_copies_deleted(&self) -> anyhow::Result<()> {
         let cx = self.copying.cx;
-        let deleted = cx.targets.deleted().await;
-        let cluster = cx.cluster();
-        let has_group = |name: &str| cluster.groups(&cx.options.source.group).contains(name);
+        let deleted = cx.targets.deleted_since_first_seen().await;
+        let cluster = cx.source_cluster();
+        let has_group =
+            |name: &str| cluster.mirrorable_groups(&cx.options.source.group).contains(name);
         for (kind, name) in deleted {
             let (kind, is_in_source) = match (kind, owning_group(&name)) {
                 (TargetKind::Group, _) => ("group", has_group(&name)),
@@ -220,14 +235,14 @@ impl MirrorTasks<'_> {
     }
 
     async fn copy_offsets(&self) -> anyhow::Result<()> {
-        let CopyContext { cx, board, .. } = &self.copying;
-        let mut errors = ErrorCollector::default();
-        let brokers = cx.brokers();
-        let online = brokers.iter().filter(|broker| broker.master.is_ok());
+        let CopyContext { cx, progress: board, .. } = &self.copying;
+        let mut errors = MostSevereError::default();
+        let brokers = cx.source_brokers();
+        let online = brokers.iter().filter(|broker| broker.master_address.is_ok());
         let requests = online.map(async |broker| {
             anyhow::Ok((
                 &*broker.name,
-                broker.connection(&cx.servers).await?.committed_offsets().await?,
+                broker.connection(&cx.source_connections).await?.committed_offsets().await?,
             ))
         });
         let read: Vec<_> =
@@ -235,31 +250,41 @@ impl MirrorTasks<'_> {
         let offsets = read.iter().map(|(broker, offsets)| (*broker, offsets)).collect();
         // The other task reads the state of the last round meanwhile.
         let mut groups = self.groups.borrow().clone();
-        errors.record(groups.copy(cx, board, &offsets).await.context("copying consumer groups"));
+        errors.record(
+            groups
+                .copy_settings_and_offsets(cx, board, &offsets)
+                .await
+                .context("copying consumer groups"),
+        );
         self.groups.replace(groups);
         errors.into_result()
     }
 
-    async fn copy_pending(&self, known: &mut BrokerStates) -> anyhow::Result<()> {
-        let CopyContext { cx, producer, board, standbys, .. } = self.copying;
-        let cluster = cx.cluster();
-        let brokers = cx.brokers();
-        let mut errors = ErrorCollector::default();
+    async fn copy_delayed_and_failed(
+        &self,
+        broker_states: &mut BrokerStates,
+    ) -> anyhow::Result<()> {
+        let CopyContext { cx, producer, progress: board, standbys, .. } = self.copying;
+        let cluster = cx.source_cluster();
+        let brokers = cx.source_brokers();
+        let mut errors = MostSevereError::default();
         let mut topics = cluster.chosen_topics(&cx.options.topics);
-        topics.retain(|topic| self.loaded.borrow().contains(*topic));
-        brokers.iter().for_each(|broker| _ = known.entry(broker.name.clone()).or_default());
-        let online = known.iter_mut().filter_map(|(name, state)| {
-            Some((cluster.brokers.get(name).filter(|on| on.master.is_ok())?, state))
+        topics.retain(|topic| self.topics_with_loaded_timers.borrow().contains(*topic));
+        brokers.iter().for_each(|broker| _ = broker_states.entry(broker.name.clone()).or_default());
+        let online = broker_states.iter_mut().filter_map(|(name, state)| {
+            Some((cluster.brokers.get(name).filter(|on| on.master_address.is_ok())?, state))
         });
         let copying = online.map(async |(broker, (pending, handover))| {
-            let link = broker.connection(&cx.servers).await?;
-            if !pending.was_read_over(&link) {
+            let link = broker.connection(&cx.source_connections).await?;
+            if !pending.is_from_connection(&link) {
                 *handover = RetryHandover::default();
             }
             pending.update(&link, broker).await?;
-            DelayedCopier { cx, producer, board, standbys }.copy(&link, pending, &topics).await?;
+            DelayedMessageCopier { cx, producer, progress: board, standbys }
+                .copy(&link, pending, &topics)
+                .await?;
             let groups = self.groups.borrow().clone();
-            handover.copy(cx, board, &groups, broker, &link, pending).await
+            handover.copy_retries_and_dead_letters(cx, board, &groups, broker, &link, pending).await
         });
         join_all(copying).await.into_iter().for_each(|copied| _ = errors.record(copied));
         errors.into_result()

@@ -34,7 +34,7 @@ pub(super) fn source_message_type(
 }
 
 /// The writable queues of a route with their topic IDs, in the order over which RocketMQ's producers choose.
-pub(super) fn writable_queues(route: &TopicRoute) -> BTreeMap<Queue, u32> {
+pub(super) fn topic_ids_by_writable_queue(route: &TopicRoute) -> BTreeMap<Queue, u32> {
     let route = &ringmq::gateway::by_name(route);
     let masters = route.brokers.iter().chain(&route.away).filter(|on| on.broker_id == 0);
     let queues_of = |on: &ringmq::BrokerRoute| {
@@ -61,9 +61,10 @@ pub(super) async fn map_queues(
     };
     let mut assigned = Vec::new();
     let mut new = Vec::new();
-    let id_on = async |broker: &str| cx.targets.id(broker, TargetKind::Topic, topic).await;
+    let id_on =
+        async |broker: &str| cx.targets.first_seen_id(broker, TargetKind::Topic, topic).await;
     for from in sources {
-        match cx.ledger.get::<QueueMapping>(LedgerKey::Queue(&from))? {
+        match cx.ledger.get::<QueueMapping>(LedgerKey::QueueMapping(&from))? {
             Some(to) if id_on(&to.broker).await? == Some(to.topic_id) => assigned.push((from, to)),
             _ => new.push(from),
         }
@@ -75,9 +76,11 @@ pub(super) async fn map_queues(
         .brokers
         .iter()
         .any(|on| on.message_type == ringmq_schema::admin::MessageType::Priority.0);
-    let targets = writable_queues(&add_queues(cx, route, assigned.len() + new.len()).await?);
+    let targets = topic_ids_by_writable_queue(
+        &grow_to_queue_count(cx, route, assigned.len() + new.len()).await?,
+    );
     let mut used: BTreeMap<&Queue, usize> = targets.keys().map(|queue| (queue, 0)).collect();
-    let mut copied = unlisted_copies(cx, &new, &targets, &assigned).await?;
+    let mut copied = find_mappings_not_in_ledger(cx, &new, &targets, &assigned).await?;
     for to in
         assigned.iter().map(|(from, to)| to.target_queue(from)).chain(copied.values().cloned())
     {
@@ -86,7 +89,7 @@ pub(super) async fn map_queues(
     let mut created = Vec::new();
     for from in new {
         let was_found = copied.contains_key(&copies::queue_name(&from));
-        if was_found && cx.ledger.has(LedgerKey::Queue(&from)) {
+        if was_found && cx.ledger.has(LedgerKey::QueueMapping(&from)) {
             let text = format!(
                 "topic {topic} was created again here while a mirror ran, and has only the later \
                  messages. Delete it once more, and then start the mirror"
@@ -116,7 +119,7 @@ pub(super) async fn map_queues(
     }
     // In order, so that a crash leaves the same choices for the rest.
     for (from, to) in &created {
-        cx.ledger.put(LedgerKey::Queue(from), to).await?;
+        cx.ledger.put(LedgerKey::QueueMapping(from), to).await?;
     }
     assigned.extend(created);
     Ok(assigned)
@@ -151,12 +154,12 @@ async fn create_topic(
 }
 
 /// Adds queues until the topic has this many, unless their number has a meaning.
-async fn add_queues(
+async fn grow_to_queue_count(
     cx: &MirrorContext,
     route: TopicRoute,
     queues: usize,
 ) -> anyhow::Result<TopicRoute> {
-    if writable_queues(&route).len() >= queues {
+    if topic_ids_by_writable_queue(&route).len() >= queues {
         return Ok(route);
     }
     let present = cx.admin.describe_topic(&route.topic).await?;
@@ -177,7 +180,7 @@ async fn add_queues(
 
 /// The queues with copies of these source queues, by [`copies::queue_name`]. The ledger lacks them if it was deleted,
 /// or if a mirror of 0.2.0 made the copies. Messages that came after the first assignment are not read.
-async fn unlisted_copies(
+async fn find_mappings_not_in_ledger(
     cx: &MirrorContext,
     sources: &[Queue],
     targets: &BTreeMap<Queue, u32>,
@@ -192,7 +195,7 @@ async fn unlisted_copies(
     let found = std::cell::RefCell::new(HashMap::new());
     let searching = targets.keys().map(async |queue| {
         let mut records = ReverseReader::new(&cx.admin, queue, 0).await?;
-        records.skip_to(floors.get(queue).copied().unwrap_or(u64::MAX));
+        records.skip_back_to(floors.get(queue).copied().unwrap_or(u64::MAX));
         while found.borrow().len() < source_names.len()
             && let Some(record) = records.next().await?
         {

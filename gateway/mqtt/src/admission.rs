@@ -21,22 +21,22 @@ pub(crate) struct AdmittedClient {
     pub(crate) identity: AuthenticatedClient,
     pub(crate) login: Option<Box<UserLogin>>,
     pub(crate) mailbox: Arc<ClientMailbox>,
-    pub(crate) presence: Arc<ClientIdClaim>,
-    pub(crate) listing: Option<Box<ListedClient>>,
+    pub(crate) client_id_claim: Arc<ClientIdClaim>,
+    pub(crate) client_list_entry: Option<Box<ListedClient>>,
     pub(crate) session: OpenSession,
     pub(crate) conn_ack: ConnAck,
 }
 
 /// Undoes a client's registration if it is dropped before the admission completes.
-struct AdmissionGuard {
+struct AdmissionRollbackGuard {
     mqtt: Arc<MqttGateway>,
     identity: AuthenticatedClient,
     mailbox: Arc<ClientMailbox>,
-    presence: Arc<ClientIdClaim>,
+    client_id_claim: Arc<ClientIdClaim>,
     is_admitted: bool,
 }
 
-impl Drop for AdmissionGuard {
+impl Drop for AdmissionRollbackGuard {
     fn drop(&mut self) {
         if self.is_admitted {
             return;
@@ -44,7 +44,7 @@ impl Drop for AdmissionGuard {
         self.mqtt.unregister_client(&self.identity.user, &self.mailbox);
         // Without a runtime, the process ends.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(Arc::clone(&self.presence).withdraw(Arc::clone(&self.mqtt)));
+            runtime.spawn(Arc::clone(&self.client_id_claim).withdraw(Arc::clone(&self.mqtt)));
         }
     }
 }
@@ -62,7 +62,7 @@ pub(crate) async fn admit(
     let address = peer.address;
     let identity =
         AuthenticatedClient::for_mqtt(&mqtt, &user, address).await.map_err(LoginError::from)?;
-    let assigned = match &*connect.client {
+    let assigned = match &*connect.client_id {
         "" => Some(format!("ringmq-{}", random_id()?)),
         _ => None,
     };
@@ -73,26 +73,34 @@ pub(crate) async fn admit(
         ));
     }
     // A will waits no longer than its session.
-    let delay = connect.will_delay.min(connect.expiry).min(max_expiry_secs(&mqtt.config));
+    let delay =
+        connect.will_delay_s.min(connect.session_expiry_s).min(max_expiry_secs(&mqtt.config));
     let will = connect.will.take().map(|will| (will, delay));
-    let client = assigned.as_ref().unwrap_or(&connect.client);
+    let client = assigned.as_ref().unwrap_or(&connect.client_id);
     let mailbox = mqtt.register_client(&identity.user, client, address, connect.receive_max);
-    let owner = mqtt.accounts.owner(&identity.user).map(|owner| owner.stamp);
-    let presence = mqtt.presences.register(&identity, &mailbox, will, owner);
-    let mut pending = AdmissionGuard { mqtt, identity, mailbox, presence, is_admitted: false };
-    let AdmissionGuard { mqtt, identity, mailbox, presence, .. } = &pending;
+    let owner = mqtt.accounts.storage_owner(&identity.user).map(|owner| owner.user_change_stamp);
+    let presence = mqtt.client_ids.register(&identity, &mailbox, will, owner);
+    let mut pending = AdmissionRollbackGuard {
+        mqtt,
+        identity,
+        mailbox,
+        client_id_claim: presence,
+        is_admitted: false,
+    };
+    let AdmissionRollbackGuard { mqtt, identity, mailbox, client_id_claim: presence, .. } =
+        &pending;
     // Concurrently, because each may wait for a gateway that died.
     let opening = SessionStore::open(mqtt, identity, mailbox, &connect);
-    let (opened, ()) = tokio::join!(opening, presence.claim(mqtt, connect.is_clean));
+    let (opened, ()) = tokio::join!(opening, presence.claim(mqtt, connect.clean_start));
     let mut opened = opened?;
-    let listed = mqtt.listing.add(client, identity, "mqtt", connect.version);
+    let listed = mqtt.client_listing.add(client, identity, "mqtt", connect.version);
     let identity = identity.clone();
     let mailbox = Arc::clone(mailbox);
     let presence = Arc::clone(presence);
     let conn_ack = ConnAck {
         assigned_client_id: assigned,
-        is_present: opened.is_present,
-        expiry: opened.expiry,
+        session_present: opened.session_present,
+        session_expiry_s: opened.expiry_s,
     };
     presence.mark_admitted();
     opened.disarm_guard();
@@ -101,8 +109,8 @@ pub(crate) async fn admit(
         identity,
         login,
         mailbox,
-        presence,
-        listing: listed,
+        client_id_claim: presence,
+        client_list_entry: listed,
         session: opened,
         conn_ack,
     })

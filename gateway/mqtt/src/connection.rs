@@ -8,7 +8,7 @@ use super::packet::{
     MqttRejection, MqttSubscription, PublishProperties, ReasonCode, RejectionPermanence,
 };
 use super::permissions;
-use super::publishing::{self, PublishBarrier, StoreFuture};
+use super::publishing::{self, PublishOrderBarrier, StoreFuture};
 use super::retained;
 use super::session::{ClusterRequest, MqttSession, Qos2Step, SessionLimits};
 use super::session_store;
@@ -26,7 +26,7 @@ use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::listing::ListedClient;
 use ringmq_gateway_base::login::UserLogin;
 use ringmq_gateway_base::socket::{
-    self, PeerIdentity, READ_BYTES_MAX, READ_BYTES_MIN, read, write,
+    self, PeerIdentity, READ_BYTES_MAX, READ_BYTES_MIN, read, write_or_flush,
 };
 use ringmq_gateway_base::time::now_ms;
 use ringmq_gateway_base::tls;
@@ -58,7 +58,8 @@ pub(crate) async fn serve(
     needs_tls: bool,
 ) -> io::Result<()> {
     let timeout = mqtt.config.mqtt_connect_timeout;
-    let opened = socket::open(&mqtt.tls, tls::ALPN_MQTT, stream, needs_tls, timeout).await?;
+    let opened =
+        socket::accept_plain_or_tls(&mqtt.tls, tls::ALPN_MQTT, stream, needs_tls, timeout).await?;
     let Some((mut stream, peer)) = opened else { return Ok(()) };
     let mut input = BytesMut::new();
     let first = socket::with_timeout(timeout, stream.read_u8()).await?;
@@ -80,10 +81,10 @@ type SessionSaveResult = (Option<Qos2Step>, Result<(), MqttRejection>);
 enum ClusterResponse {
     Admitted(Result<Box<AdmittedClient>, MqttRejection>),
     /// The result of handing the message with this sequence number to the producer.
-    Enqueued(u64, Result<(StoreFuture, PublishBarrier), MqttRejection>),
+    PublishEnqueued(u64, Result<(StoreFuture, PublishOrderBarrier), MqttRejection>),
     Subscribed(Vec<Result<u8, MqttRejection>>),
     /// Suspended subscriptions were added again.
-    Reinstated(Vec<Result<u8, MqttRejection>>),
+    SubscriptionsReinstated(Vec<Result<u8, MqttRejection>>),
     Unsubscribed(Vec<bool>, Result<(), MqttRejection>),
 }
 
@@ -93,7 +94,7 @@ enum ConnectionEvent {
     /// Bytes were written, or `true`: all were flushed.
     Written(io::Result<bool>),
     Response(ClusterResponse),
-    Stored(u64, Result<(), MqttRejection>),
+    PublishStored(u64, Result<(), MqttRejection>),
     SessionSaved(Option<Qos2Step>, Result<(), MqttRejection>),
     /// The mailbox has messages or ends the connection, or a delivery delay is over.
     Wakeup,
@@ -109,20 +110,20 @@ struct MqttConnection {
     /// The user's login; set only if access control is on.
     login: Option<Box<UserLogin>>,
     /// Suspended subscriptions are allowed again, and wait until no other request is in flight.
-    must_reinstate: bool,
+    must_reinstate_subscriptions: bool,
     session: MqttSession,
     /// The cluster request in flight. The next packet is processed after it completes.
     pending_request: Option<BoxFuture<'static, ClusterResponse>>,
-    storing: FuturesUnordered<Join<Ready<u64>, StoreFuture>>,
-    turn: PublishBarrier,
+    publishes_in_flight: FuturesUnordered<Join<Ready<u64>, StoreFuture>>,
+    publish_barrier: PublishOrderBarrier,
     /// Saves of the session that are in flight, each with the QoS 2 step that waits for it.
-    saving_session: FuturesOrdered<BoxFuture<'static, SessionSaveResult>>,
-    catching_up: Option<BoxFuture<'static, ()>>,
+    session_saves_in_flight: FuturesOrdered<BoxFuture<'static, SessionSaveResult>>,
+    backlog_read: Option<BoxFuture<'static, ()>>,
     admitted: Option<(AuthenticatedClient, Arc<ClientMailbox>)>,
     /// Set for a persistent session.
     session_writer: Option<Arc<SessionWriter>>,
-    presence: Option<Arc<ClientIdClaim>>,
-    listing: Option<Box<ListedClient>>,
+    client_id_claim: Option<Arc<ClientIdClaim>>,
+    client_list_entry: Option<Box<ListedClient>>,
 }
 
 async fn run_connection(
@@ -138,17 +139,17 @@ async fn run_connection(
         mqtt,
         peer,
         login: None,
-        must_reinstate: false,
+        must_reinstate_subscriptions: false,
         session: MqttSession::new(limits),
         pending_request: None,
-        storing: FuturesUnordered::new(),
-        turn: PublishBarrier::default(),
-        saving_session: FuturesOrdered::new(),
-        catching_up: None,
+        publishes_in_flight: FuturesUnordered::new(),
+        publish_barrier: PublishOrderBarrier::default(),
+        session_saves_in_flight: FuturesOrdered::new(),
+        backlog_read: None,
         admitted: None,
         session_writer: None,
-        presence: None,
-        listing: None,
+        client_id_claim: None,
+        client_list_entry: None,
     };
     let served = client.run_io_loop(&mut reader, &mut writer, input).await;
     let ended = client.session.disconnect_reason().cloned();
@@ -157,7 +158,7 @@ async fn run_connection(
     client.shut_down().boxed().await;
     // A WebSocket that ends without a Close frame counts as broken.
     if (ended.is_some() || is_websocket) && served.is_ok() {
-        linger(reader.unsplit(writer)).boxed().await;
+        shut_down_and_drain(reader.unsplit(writer)).boxed().await;
     }
     match ended {
         Some(error) => Err(io::Error::other(format!("{}{error}", id.unwrap_or_default()))),
@@ -167,7 +168,7 @@ async fn run_connection(
 
 /// Lets the client read why its connection ends. Closing a socket with unread bytes resets the connection, and
 /// the client's system then discards the DISCONNECT.
-async fn linger(mut stream: socket::ClientStream) {
+async fn shut_down_and_drain(mut stream: socket::ClientStream) {
     let closing = async {
         stream.shutdown().await?;
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
@@ -214,11 +215,11 @@ impl MqttConnection {
                 pings_due = None;
             } else if pings_due.is_none_or(|due| due <= Instant::now()) {
                 if pings_due.is_some() {
-                    self.session.take_pings(&mut input);
+                    self.session.respond_to_pings_early(&mut input);
                 }
                 pings_due = Some(Instant::now() + PING_WAIT);
             }
-            let pause = self.drive_delivery();
+            let pause = self.deliver_or_quota_delay();
             if write_failed {
                 self.session.output().clear();
             }
@@ -226,9 +227,9 @@ impl MqttConnection {
                 mqtt,
                 session,
                 pending_request,
-                storing,
-                saving_session,
-                catching_up,
+                publishes_in_flight: storing,
+                session_saves_in_flight: saving_session,
+                backlog_read: catching_up,
                 admitted,
                 login,
                 ..
@@ -262,9 +263,9 @@ impl MqttConnection {
                 admitted.as_ref().map(|(_, mailbox)| mailbox.wakeup.notified()).into();
             let event = tokio::select! {
                 read = read(reader, &mut input, read_bytes), if can_read => ConnectionEvent::Read(read),
-                written = write(writer, session.output()), if has_output => ConnectionEvent::Written(written),
+                written = write_or_flush(writer, session.output()), if has_output => ConnectionEvent::Written(written),
                 Some(response) = OptionFuture::from(pending_request.as_mut()) => ConnectionEvent::Response(response),
-                Some((sequence, stored)) = storing.next() => ConnectionEvent::Stored(sequence, stored),
+                Some((sequence, stored)) = storing.next() => ConnectionEvent::PublishStored(sequence, stored),
                 Some((step, saved)) = saving_session.next() => ConnectionEvent::SessionSaved(step, saved),
                 Some(()) = OptionFuture::from(catching_up.as_mut()) => ConnectionEvent::CaughtUp,
                 Some(()) = notified => ConnectionEvent::Wakeup,
@@ -296,11 +297,13 @@ impl MqttConnection {
                     self.pending_request = None;
                     self.handle_response(response);
                 }
-                ConnectionEvent::Stored(sequence, stored) => {
-                    self.handle_stored(sequence, stored);
+                ConnectionEvent::PublishStored(sequence, stored) => {
+                    self.handle_publish_stored(sequence, stored);
                     // Messages are stored in batches.
-                    while let Some(Some((sequence, stored))) = self.storing.next().now_or_never() {
-                        self.handle_stored(sequence, stored);
+                    while let Some(Some((sequence, stored))) =
+                        self.publishes_in_flight.next().now_or_never()
+                    {
+                        self.handle_publish_stored(sequence, stored);
                     }
                 }
                 ConnectionEvent::SessionSaved(_, Err(error)) => self.session.disconnect(error),
@@ -309,7 +312,7 @@ impl MqttConnection {
                         self.session.finish_qos2_step(step);
                     }
                 }
-                ConnectionEvent::CaughtUp => self.catching_up = None,
+                ConnectionEvent::CaughtUp => self.backlog_read = None,
                 ConnectionEvent::Wakeup => {}
                 ConnectionEvent::UserChanged => self.reauthorize(),
                 ConnectionEvent::TimedOut if has_output => {
@@ -323,7 +326,7 @@ impl MqttConnection {
 
     /// Processes the client's packets until one has to wait for the cluster.
     fn process_input(&mut self, input: &mut BytesMut) {
-        if self.must_reinstate && self.pending_request.is_none() {
+        if self.must_reinstate_subscriptions && self.pending_request.is_none() {
             self.reauthorize();
         }
         while self.pending_request.is_none()
@@ -345,12 +348,15 @@ impl MqttConnection {
         let (Some(login), Some((identity, mailbox))) = (&self.login, &self.admitted) else {
             return;
         };
-        let allowed = match permissions::recheck(&self.mqtt, login, mailbox) {
+        let allowed = match permissions::reauthorize_subscriptions(&self.mqtt, login, mailbox) {
             Ok(allowed) => allowed,
             Err(error) => return self.session.disconnect(error),
         };
-        self.must_reinstate = !allowed.is_empty();
-        if self.must_reinstate && self.pending_request.is_none() && !self.session.is_closed() {
+        self.must_reinstate_subscriptions = !allowed.is_empty();
+        if self.must_reinstate_subscriptions
+            && self.pending_request.is_none()
+            && !self.session.is_closed()
+        {
             let filters = allowed
                 .into_iter()
                 .map(|it| Ok(MqttSubscription { is_suspended: false, ..it }))
@@ -363,18 +369,19 @@ impl MqttConnection {
                 self.session_writer.clone(),
                 filters,
             );
-            self.pending_request = Some(subscribing.map(ClusterResponse::Reinstated).boxed());
+            self.pending_request =
+                Some(subscribing.map(ClusterResponse::SubscriptionsReinstated).boxed());
         }
     }
 
     /// Sends queued messages, and starts catching up from the log if needed. Returns how long
     /// messages wait for the user's quota.
-    fn drive_delivery(&mut self) -> Option<Duration> {
+    fn deliver_or_quota_delay(&mut self) -> Option<Duration> {
         self.record_drops();
-        let pause = self.send_queued();
+        let pause = self.send_queued_or_quota_delay();
         let (_, mailbox) = self.admitted.as_ref()?;
-        if self.catching_up.is_none()
-            && let Some((queue, offset)) = mailbox.next_backlog()
+        if self.backlog_read.is_none()
+            && let Some((queue, offset)) = mailbox.next_catch_up_position()
         {
             let mqtt = Arc::clone(&self.mqtt);
             let mailbox = Arc::clone(mailbox);
@@ -382,19 +389,19 @@ impl MqttConnection {
                 if let Err(error) = MqttGateway::catch_up(&mqtt, &mailbox, &queue, offset).await {
                     tracing::debug!(%error, "the log cannot be read for an MQTT client");
                     let is_unknown = error.kind() == ErrorKind::NotFound;
-                    mailbox.pause_broker(
+                    mailbox.pause_catch_up_from_broker(
                         &queue.broker,
                         if is_unknown { UNKNOWN_BROKER_BACKOFF } else { CATCH_UP_BACKOFF },
                     );
                 }
             };
-            self.catching_up = Some(reading.boxed());
+            self.backlog_read = Some(reading.boxed());
         }
         pause
     }
 
     /// Sends queued messages, as far as flow control and the user's quota allow.
-    fn send_queued(&mut self) -> Option<Duration> {
+    fn send_queued_or_quota_delay(&mut self) -> Option<Duration> {
         let MqttConnection { mqtt, session, admitted, session_writer, login, .. } = self;
         let (_, mailbox) = admitted.as_ref()?;
         let pause = Cell::new(None);
@@ -407,7 +414,7 @@ impl MqttConnection {
                 if pause.get().is_some() {
                     return false;
                 }
-                let Some(id) = waiting.packet_id() else { return true };
+                let Some(id) = waiting.qos2_packet_id() else { return true };
                 must_save.set(
                     session_writer
                         .as_ref()
@@ -416,55 +423,59 @@ impl MqttConnection {
                 !must_save.get() && !session.is_in_flight(id)
             };
             let Some(mut waiting) = mailbox.pop_next(is_free) else { break };
-            let id = waiting.packet_id();
+            let id = waiting.qos2_packet_id();
             let delivery = &waiting.delivery;
-            let mut properties = delivery.properties_at(now_ms());
+            let mut properties = delivery.properties_unless_expired(now_ms());
             if let (None, true, Some(id), Some(session_writer)) =
                 (&properties, waiting.is_duplicate, id, &*session_writer)
             {
                 // The message has expired, but the client may hold its packet id (MQTT 5, 4.3.3).
-                if mailbox.was_sent(delivery) {
+                if mailbox.was_sent_before_resume(delivery) {
                     properties =
                         Some(PublishProperties { expiry: Some(0), ..delivery.properties.clone() });
                 } else {
-                    has_recorded_step |=
-                        session_writer.record_qos2_step(Qos2Step::PubRec(id), waiting.done.take());
-                    session.release_unsent(id);
+                    has_recorded_step |= session_writer.apply_qos2_step_needs_save(
+                        Qos2Step::PubRec(id),
+                        waiting.ack_handle.take(),
+                    );
+                    session.send_pubrel_without_resend(id);
                 }
             }
             // A discarded message counts as consumed, so that it is not redelivered for ever.
             let discard = |reason, done| {
-                metrics.drops.record(Protocol::Mqtt, reason, 1, &delivery.name);
+                metrics.drops.record(Protocol::Mqtt, reason, 1, &delivery.mqtt_topic);
                 shared::confirm_delivery(done);
             };
             let Some(properties) = properties else {
-                discard(DropReason::Expired, waiting.done);
+                discard(DropReason::Expired, waiting.ack_handle);
                 continue;
             };
             // Clients disconnect if they get such a topic name.
-            if !topic_names::is_valid_text(&delivery.name) {
-                discard(DropReason::Unrepresentable, waiting.done);
+            if !topic_names::is_valid_text(&delivery.mqtt_topic) {
+                discard(DropReason::Unrepresentable, waiting.ack_handle);
                 continue;
             }
             let outgoing = OutboundPublish {
-                name: &delivery.name,
+                mqtt_topic: &delivery.mqtt_topic,
                 body: &delivery.body,
                 qos: waiting.qos,
-                id,
+                fixed_packet_id: id,
                 is_duplicate: waiting.is_duplicate,
                 properties: &properties,
                 subscription_ids: &waiting.subscription_ids,
                 retain: waiting.retain,
             };
-            login.iter().for_each(|login| login.charge(delivery.name.len() + delivery.body.len()));
-            match session.send(&outgoing, &mut waiting.done) {
+            login.iter().for_each(|login| {
+                login.charge_delivered_bytes(delivery.mqtt_topic.len() + delivery.body.len())
+            });
+            match session.send(&outgoing, &mut waiting.ack_handle) {
                 Ok(()) => drop(metrics.mqtt_out.fetch_add(1, Relaxed)),
-                Err(PacketTooLarge) => discard(DropReason::TooLarge, waiting.done),
+                Err(PacketTooLarge) => discard(DropReason::TooLarge, waiting.ack_handle),
             }
         }
-        if mailbox.take_changed()
+        if mailbox.take_needs_session_save()
             || has_recorded_step
-            || must_save.get() && self.saving_session.is_empty()
+            || must_save.get() && self.session_saves_in_flight.is_empty()
         {
             self.save_session(None);
         }
@@ -476,7 +487,7 @@ impl MqttConnection {
         let Some(session_writer) = self.session_writer.clone() else { return };
         let mqtt = Arc::clone(&self.mqtt);
         let saving = async move { (step, session_writer.save(&mqtt).await) };
-        self.saving_session.push_back(saving.boxed());
+        self.session_saves_in_flight.push_back(saving.boxed());
     }
 
     fn handle_request(&mut self, request: ClusterRequest) {
@@ -493,7 +504,7 @@ impl MqttConnection {
                 let mailbox = Arc::clone(mailbox);
                 let session_writer = self.session_writer.clone();
                 let identity = identity.clone();
-                let turn = self.turn.clone();
+                let turn = self.publish_barrier.clone();
                 let enqueuing = async move {
                     let client = mailbox.client_id();
                     let enqueued = publishing::submit_publish(
@@ -504,7 +515,7 @@ impl MqttConnection {
                         turn,
                         publish,
                     );
-                    ClusterResponse::Enqueued(sequence, enqueued.await)
+                    ClusterResponse::PublishEnqueued(sequence, enqueued.await)
                 };
                 self.pending_request = Some(enqueuing.boxed());
             }
@@ -514,7 +525,7 @@ impl MqttConnection {
                 // Ordered after the client's earlier publishes, so that the subscription gets what
                 // they retained.
                 let subscribing = self
-                    .turn
+                    .publish_barrier
                     .clone()
                     .wait()
                     .then(|()| subscribe(mqtt, identity, mailbox, session_writer, filters));
@@ -523,7 +534,7 @@ impl MqttConnection {
             ClusterRequest::Unsubscribe(filters) => {
                 let Some((_, mailbox)) = &self.admitted else { return };
                 let was_subscribed = mqtt.unsubscribe(mailbox, &filters);
-                self.update_listing();
+                self.update_client_list_entry();
                 let Some(session_writer) = self.session_writer.clone() else {
                     return self.session.finish_unsubscribe(&was_subscribed);
                 };
@@ -532,13 +543,13 @@ impl MqttConnection {
                 };
                 self.pending_request = Some(saving.boxed());
             }
-            ClusterRequest::PersistStep(step) => {
+            ClusterRequest::PersistQos2Step(step) => {
                 let done = self.session.take_ack_handle(step);
                 let Some(session_writer) = &self.session_writer else {
                     shared::confirm_delivery(done);
                     return self.session.finish_qos2_step(step);
                 };
-                if session_writer.record_qos2_step(step, done) {
+                if session_writer.apply_qos2_step_needs_save(step, done) {
                     self.save_session(Some(step));
                 } else {
                     self.session.finish_qos2_step(step);
@@ -554,33 +565,33 @@ impl MqttConnection {
                     identity,
                     login,
                     mailbox,
-                    presence,
-                    listing: listed,
+                    client_id_claim: presence,
+                    client_list_entry: listed,
                     session: opened,
                     conn_ack,
                 } = *admitted;
                 (self.admitted, self.login) = (Some((identity, mailbox)), login);
-                (self.session_writer, self.presence, self.listing) =
+                (self.session_writer, self.client_id_claim, self.client_list_entry) =
                     (opened.writer, Some(presence), listed);
-                self.update_listing();
+                self.update_client_list_entry();
                 self.session.finish_connect(Ok((&conn_ack, opened.packet_ids)));
             }
             ClusterResponse::Admitted(Err(error)) => self.session.finish_connect(Err(error)),
-            ClusterResponse::Enqueued(sequence, Ok((storing, turn))) => {
-                self.turn = turn;
-                self.storing.push(join(ready(sequence), storing));
+            ClusterResponse::PublishEnqueued(sequence, Ok((storing, turn))) => {
+                self.publish_barrier = turn;
+                self.publishes_in_flight.push(join(ready(sequence), storing));
             }
-            ClusterResponse::Enqueued(sequence, Err(error)) => {
-                self.handle_stored(sequence, Err(error))
+            ClusterResponse::PublishEnqueued(sequence, Err(error)) => {
+                self.handle_publish_stored(sequence, Err(error))
             }
             ClusterResponse::Subscribed(results) => {
-                self.update_listing();
+                self.update_client_list_entry();
                 self.session.finish_subscribe(&results);
                 // The user may have changed after the filters were checked.
                 self.reauthorize();
             }
-            ClusterResponse::Reinstated(results) => {
-                self.update_listing();
+            ClusterResponse::SubscriptionsReinstated(results) => {
+                self.update_client_list_entry();
                 // The client cannot be told, and its next connection tries again.
                 if let Some(error) = results.into_iter().find_map(Result::err) {
                     self.session.disconnect(error);
@@ -595,13 +606,13 @@ impl MqttConnection {
     }
 
     /// Updates the client's subscriptions in the client list that operators see.
-    fn update_listing(&mut self) {
-        if let (Some(listed), Some((_, mailbox))) = (&mut self.listing, &self.admitted) {
-            listed.update(|info| self.mqtt.describe(mailbox, info));
+    fn update_client_list_entry(&mut self) {
+        if let (Some(listed), Some((_, mailbox))) = (&mut self.client_list_entry, &self.admitted) {
+            listed.update(|info| self.mqtt.add_subscriptions_to_info(mailbox, info));
         }
     }
 
-    fn handle_stored(&mut self, sequence: u64, stored: Result<(), MqttRejection>) {
+    fn handle_publish_stored(&mut self, sequence: u64, stored: Result<(), MqttRejection>) {
         let metrics = &self.mqtt.metrics;
         match &stored {
             Ok(()) => metrics.mqtt_in.fetch_add(1, Relaxed),
@@ -612,12 +623,12 @@ impl MqttConnection {
         };
         if let (Err(error), Some(session_writer)) = (&stored, &self.session_writer)
             && error.permanence == RejectionPermanence::Temporary
-            && self.session.is_awaited(sequence)
+            && self.session.publish_expects_ack(sequence)
             && (self.session.must_disconnect_for(error) || self.admitted.is_none())
         {
             // The message may be stored when it is sent again, so later ones must not be stored
             // first.
-            session_writer.fence().revoke();
+            session_writer.producer_fence().revoke();
         }
         self.session.finish_publish(sequence, stored);
     }
@@ -632,25 +643,31 @@ impl MqttConnection {
     /// Forgets the client or hands its session over, and publishes its will.
     async fn shut_down(mut self) {
         // Nothing would poll these futures any more, and they hold locks of the session.
-        (self.pending_request, self.catching_up, self.saving_session) = Default::default();
+        (self.pending_request, self.backlog_read, self.session_saves_in_flight) =
+            Default::default();
         self.login = None;
         let Some((identity, mailbox)) = self.admitted.take() else { return };
         let mqtt = Arc::clone(&self.mqtt);
         let session_writer = self.session_writer.clone();
         if let Some(session_writer) = &session_writer {
             let longest = session_store::max_expiry_secs(&mqtt.config);
-            session_writer.freeze(&mqtt, self.session.expiry().map(|expiry| expiry.min(longest)));
+            session_writer.snapshot_at_disconnect(
+                &mqtt,
+                self.session.new_session_expiry_s().map(|expiry| expiry.min(longest)),
+            );
         }
         mqtt.unregister_client(&identity.user, &mailbox);
         // Clients with QoS 0 do not wait until their messages are stored.
-        while let Some((sequence, stored)) = self.storing.next().await {
-            self.handle_stored(sequence, stored);
+        while let Some((sequence, stored)) = self.publishes_in_flight.next().await {
+            self.handle_publish_stored(sequence, stored);
         }
         self.record_drops();
         let delay = |delay| {
-            session_writer.as_ref().map_or(0, |session_writer| session_writer.will_delay(delay))
+            session_writer
+                .as_ref()
+                .map_or(0, |session_writer| session_writer.will_delay_capped_by_expiry(delay))
         };
-        if let Some(presence) = self.presence {
+        if let Some(presence) = self.client_id_claim {
             // A will may wait for days, and must not count against the connection limit meanwhile.
             let delay = self.session.will_delay().map(delay);
             let is_shutdown = self
@@ -659,7 +676,7 @@ impl MqttConnection {
                 .is_some_and(|it| it.reason == ReasonCode::ShuttingDown);
             match delay {
                 Some(delay) if is_shutdown => {
-                    tokio::spawn(presence.hand_over(Arc::clone(&mqtt), delay))
+                    tokio::spawn(presence.hand_over_will_at_shutdown(Arc::clone(&mqtt), delay))
                 }
                 _ => tokio::spawn(presence.release(Arc::clone(&mqtt), delay)),
             };
@@ -682,9 +699,9 @@ async fn subscribe(
     for subscription in filters {
         let subscribed = async {
             let mut subscription = subscription?;
-            let is_new = mailbox.check_limit(&subscription.filter)?;
+            let is_new = mailbox.check_subscription_limit(&subscription.filter)?;
             if let Some(session_writer) = session_writer.as_ref().filter(|_| is_new) {
-                session_store::check_limit(&mqtt, &session_writer.table, &identity.user)?;
+                session_store::check_storage_quota(&mqtt, &session_writer.table, &identity.user)?;
             }
             permissions::check_subscribe(
                 &mqtt,

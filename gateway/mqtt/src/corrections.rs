@@ -17,7 +17,7 @@ pub(crate) const CORRECTION_PROPERTY: &str = "mqtt.correction";
 
 /// Where the value of a publish can be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ValueSource {
+pub(crate) struct RetainedValueLocation {
     /// The offset of the publish.
     origin: u64,
     /// The offset at which the value is stored: that of the publish or of a copy.
@@ -26,13 +26,13 @@ pub(crate) struct ValueSource {
 
 /// All publishes after `fallback` are rejected, up to the offset `last`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RejectedRange {
-    fallback: Option<ValueSource>,
+pub(crate) struct RejectedPublishRange {
+    fallback: Option<RetainedValueLocation>,
     last: u64,
 }
 
-impl RejectedRange {
-    fn contains(&self, source: ValueSource) -> bool {
+impl RejectedPublishRange {
+    fn contains(&self, source: RetainedValueLocation) -> bool {
         source.origin <= self.last && self.fallback.is_none_or(|it| it.origin < source.origin)
     }
 }
@@ -44,11 +44,11 @@ pub(crate) struct RetainedCorrection {
     /// The offset of the newest publish that its writer had read.
     head: u64,
     /// The value that the correction restores. `None`: it is a tombstone.
-    pub(crate) source: Option<ValueSource>,
+    pub(crate) source: Option<RetainedValueLocation>,
     /// When the restored value was first stored, in ms since 1970, so that the same topic deletion
     /// removes the copy too.
     pub(crate) stored_ms: u64,
-    rejected: Vec<RejectedRange>,
+    rejected: Vec<RejectedPublishRange>,
 }
 
 /// A record of an MQTT topic, without its message.
@@ -60,52 +60,53 @@ pub(crate) struct RetainedRevision {
 
 impl RetainedRevision {
     pub(crate) fn replaces(&self, old: &RetainedRevision) -> bool {
-        self.correction.is_none() || self.head() >= old.head()
+        self.correction.is_none() || self.newest_publish_offset() >= old.newest_publish_offset()
     }
 
     /// A correction that deletes this value, and no newer one.
-    pub(crate) fn deletion(&self) -> RetainedCorrection {
-        RetainedCorrection { head: self.head(), ..RetainedCorrection::default() }
+    pub(crate) fn tombstone_correction(&self) -> RetainedCorrection {
+        RetainedCorrection { head: self.newest_publish_offset(), ..RetainedCorrection::default() }
     }
 
-    fn head(&self) -> u64 {
+    fn newest_publish_offset(&self) -> u64 {
         self.correction.as_ref().map_or(self.offset, |correction| correction.head)
     }
 
-    fn source(&self) -> Option<ValueSource> {
+    fn value_location(&self) -> Option<RetainedValueLocation> {
         let origin = match &self.correction {
             Some(correction) => correction.source?.origin,
             None => self.offset,
         };
-        Some(ValueSource { origin, offset: self.offset })
+        Some(RetainedValueLocation { origin, offset: self.offset })
     }
 }
 
 /// The records of an MQTT topic since the oldest write of this gateway that is in flight.
 #[derive(Default)]
-pub(crate) struct WriteHistory {
+pub(crate) struct RetainedWriteHistory {
     /// Each record with the value before it.
-    records: VecDeque<(RetainedRevision, Option<ValueSource>)>,
+    records: VecDeque<(RetainedRevision, Option<RetainedValueLocation>)>,
     /// The last record that was not ignored.
     current: Option<RetainedRevision>,
     read_count: usize,
     /// The `read_count` at which each write began, in order.
-    writers: VecDeque<usize>,
+    writer_start_counts: VecDeque<usize>,
 }
 
-impl WriteHistory {
+impl RetainedWriteHistory {
     /// Adds a writer. Returns the argument for `remove_writer`.
     pub(crate) fn add_writer(&mut self) -> usize {
-        self.writers.push_back(self.read_count);
+        self.writer_start_counts.push_back(self.read_count);
         self.read_count
     }
 
     /// Removes a writer. Returns whether it was the last.
-    pub(crate) fn remove_writer(&mut self, joined: usize) -> bool {
-        self.writers.remove(self.writers.partition_point(|other| *other < joined));
-        let needed = self.writers.front().map_or(0, |oldest| self.read_count - oldest);
+    pub(crate) fn remove_writer(&mut self, start_count: usize) -> bool {
+        self.writer_start_counts
+            .remove(self.writer_start_counts.partition_point(|other| *other < start_count));
+        let needed = self.writer_start_counts.front().map_or(0, |oldest| self.read_count - oldest);
         self.records.drain(..self.records.len().saturating_sub(needed));
-        self.writers.is_empty()
+        self.writer_start_counts.is_empty()
     }
 
     /// Applies the next record. `old`: what the table has so far.
@@ -115,19 +116,23 @@ impl WriteHistory {
             self.records.clear();
         }
         let old = self.current.take().or_else(|| old.cloned());
-        self.records.push_back((new.clone(), old.as_ref().and_then(RetainedRevision::source)));
+        self.records
+            .push_back((new.clone(), old.as_ref().and_then(RetainedRevision::value_location)));
         self.read_count += 1;
         self.current = old.filter(|old| !new.replaces(old)).or_else(|| Some(new.clone()));
     }
 
     /// The correction for the rejected publish at this offset.
-    pub(crate) fn reject(&self, offset: u64) -> Option<RetainedCorrection> {
+    pub(crate) fn correction_for_rejected(&self, offset: u64) -> Option<RetainedCorrection> {
         let (_, before) = self.records.iter().find(|(record, _)| record.offset == offset)?;
-        self.correction(vec![RejectedRange { fallback: self.resolve(*before, &[]), last: offset }])
+        self.correction(vec![RejectedPublishRange {
+            fallback: self.newest_unrejected_value(*before, &[]),
+            last: offset,
+        }])
     }
 
     /// What remains to be written after the correction at this offset, which has been read back.
-    pub(crate) fn follow_up(&self, offset: u64) -> Option<RetainedCorrection> {
+    pub(crate) fn follow_up_correction(&self, offset: u64) -> Option<RetainedCorrection> {
         let index = self.records.iter().position(|(record, _)| record.offset == offset)?;
         let written = self.records[index].0.correction.as_ref()?;
         let mut rejected = written.rejected.clone();
@@ -135,33 +140,42 @@ impl WriteHistory {
         // moment, or to one that the correction names.
         let value = match self.records.get(index + 1) {
             Some((_, before)) => *before,
-            None => self.current.as_ref()?.source(),
+            None => self.current.as_ref()?.value_location(),
         };
-        if let Some(source) = value.filter(|_| self.resolve(value, &[]) != value) {
-            rejected.push(RejectedRange { fallback: Some(source), last: source.origin });
+        if let Some(source) = value.filter(|_| self.newest_unrejected_value(value, &[]) != value) {
+            rejected.push(RejectedPublishRange { fallback: Some(source), last: source.origin });
         }
         for range in &mut rejected {
-            range.fallback = self.resolve(range.fallback, &[]);
+            range.fallback = self.newest_unrejected_value(range.fallback, &[]);
         }
         let next = self.correction(rejected)?;
         let (last, _) = self.records.back()?;
         let is_done = next.rejected == written.rejected
-            && next.head == last.head()
-            && next.source == last.source();
+            && next.head == last.newest_publish_offset()
+            && next.source == last.value_location();
         (!is_done).then_some(next)
     }
 
-    fn correction(&self, rejected: Vec<RejectedRange>) -> Option<RetainedCorrection> {
+    fn correction(&self, rejected: Vec<RejectedPublishRange>) -> Option<RetainedCorrection> {
         let current = self.current.as_ref()?;
-        let source = self.resolve(current.source(), &rejected);
-        Some(RetainedCorrection { head: current.head(), source, stored_ms: 0, rejected })
+        let source = self.newest_unrejected_value(current.value_location(), &rejected);
+        Some(RetainedCorrection {
+            head: current.newest_publish_offset(),
+            source,
+            stored_ms: 0,
+            rejected,
+        })
     }
 
-    /// The newest value up to `source` that neither a record nor `more` rejects.
-    fn resolve(&self, source: Option<ValueSource>, more: &[RejectedRange]) -> Option<ValueSource> {
+    /// The newest value up to `source` that neither a record nor `also_rejected` rejects.
+    fn newest_unrejected_value(
+        &self,
+        source: Option<RetainedValueLocation>,
+        also_rejected: &[RejectedPublishRange],
+    ) -> Option<RetainedValueLocation> {
         let corrections =
             self.records.iter().rev().filter_map(|(record, _)| record.correction.as_ref());
-        let ranges = corrections.flat_map(|correction| &correction.rejected).chain(more);
+        let ranges = corrections.flat_map(|correction| &correction.rejected).chain(also_rejected);
         let mut source = source?;
         while let Some(range) = ranges.clone().find(|range| range.contains(source)) {
             source = range.fallback?;
@@ -180,7 +194,7 @@ mod tests {
     struct ModelGateway {
         next: usize,
         table: Option<RetainedRevision>,
-        history: Option<WriteHistory>,
+        history: Option<RetainedWriteHistory>,
     }
 
     impl ModelGateway {
@@ -203,7 +217,7 @@ mod tests {
     }
 
     fn origin(record: Option<&RetainedRevision>) -> Option<u64> {
-        Some(record?.source()?.origin)
+        Some(record?.value_location()?.origin)
     }
 
     fn interleave(seed: u64) {
@@ -233,8 +247,8 @@ mod tests {
                     gateway.read(&log[..=*at]);
                     let history = gateway.history.as_ref().unwrap();
                     let next = match &log[*at].correction {
-                        Some(_) => history.follow_up(*at as u64),
-                        None if random.below(5) > 0 => history.reject(*at as u64),
+                        Some(_) => history.follow_up_correction(*at as u64),
+                        None if random.below(5) > 0 => history.correction_for_rejected(*at as u64),
                         None => {
                             accepted = accepted.max(Some(*at as u64));
                             None

@@ -37,7 +37,7 @@ pub(crate) struct PacketFramer {
     /// The beginning of a packet whose rest has not arrived.
     partial: Vec<u8>,
     /// The protocol level of the CONNECT, or 0 before it.
-    level: u8,
+    protocol_level: u8,
 }
 
 impl PacketFramer {
@@ -46,12 +46,12 @@ impl PacketFramer {
     }
 
     pub(crate) fn is_3_1(&self) -> bool {
-        self.level & !BRIDGE_FLAG == 3
+        self.protocol_level & !BRIDGE_FLAG == 3
     }
 
     /// Whether the client is a broker that forwards messages with MQTT 3.1 or 3.1.1.
     pub(crate) fn is_bridge(&self) -> bool {
-        self.level & BRIDGE_FLAG != 0
+        self.protocol_level & BRIDGE_FLAG != 0
     }
 
     /// Passes the next packet to `decode`. `None`: the input is used up.
@@ -63,7 +63,7 @@ impl PacketFramer {
         if self.partial.is_empty()
             && let Some(packet) = input.get(..self.needed_bytes(input))
         {
-            let decoded = decode(self.prepare(packet)?.as_deref().unwrap_or(packet));
+            let decoded = decode(self.rewrite_if_needed(packet)?.as_deref().unwrap_or(packet));
             let bytes = packet.len();
             input.advance(bytes);
             return Ok(Some(decoded));
@@ -77,7 +77,7 @@ impl PacketFramer {
             input.advance(bytes);
         }
         let packet = std::mem::take(&mut self.partial);
-        Ok(Some(decode(&self.prepare(&packet)?.unwrap_or(packet))))
+        Ok(Some(decode(&self.rewrite_if_needed(&packet)?.unwrap_or(packet))))
     }
 
     /// Removes the PINGREQs from between the other packets, and returns them.
@@ -110,47 +110,54 @@ impl PacketFramer {
 
     /// Returns a rewritten packet if the decoder must get that instead of the original.
     #[inline]
-    fn prepare(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, MqttRejection> {
-        if matches!(self.level, 4 | 5) && packet.len() < SCREENING_MIN_BYTES {
+    fn rewrite_if_needed(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, MqttRejection> {
+        if matches!(self.protocol_level, 4 | 5) && packet.len() < SCREENING_MIN_BYTES {
             return Ok(None);
         }
-        self.screen(packet)
+        self.check_limits_and_rewrite(packet)
     }
 
     /// Applies the property and filter limits, and rewrites MQTT 3.1 and bridge packets as 3.1.1.
-    fn screen(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, MqttRejection> {
-        let Some((body, _)) = packet.get(1..).and_then(split_sized) else { return Ok(None) };
+    fn check_limits_and_rewrite(
+        &mut self,
+        packet: &[u8],
+    ) -> Result<Option<Vec<u8>>, MqttRejection> {
+        let Some((body, _)) = packet.get(1..).and_then(split_varint_prefixed) else {
+            return Ok(None);
+        };
         let first = packet[0];
         let kind = first >> 4;
-        if self.level == 0 {
+        if self.protocol_level == 0 {
             match (kind, split_string(body)) {
                 (CONNECT, Some((b"MQIsdp", [level @ (3 | 0x83), rest @ ..])))
                 | (CONNECT, Some((b"MQTT", [level @ 0x84, rest @ ..]))) => {
-                    self.level = *level;
+                    self.protocol_level = *level;
                     return Ok(Some(assemble_packet(first, &[b"\0\x04MQTT\x04", rest])));
                 }
-                (CONNECT, Some((_, [level @ (4 | 5), ..]))) => self.level = *level,
+                (CONNECT, Some((_, [level @ (4 | 5), ..]))) => self.protocol_level = *level,
                 _ => return Ok(None),
             }
         }
-        let Some((head, mut rest)) = split_head(first, body) else { return Ok(None) };
-        if self.level == 5 {
-            let Some((list, payload)) = split_sized(rest) else { return Ok(None) };
-            match check_properties(list) {
-                Err(_) if kind == PUBLISH => return Ok(Some(truncate_publish(first, head, list))),
+        let Some((head, mut rest)) = split_before_properties(first, body) else { return Ok(None) };
+        if self.protocol_level == 5 {
+            let Some((list, payload)) = split_varint_prefixed(rest) else { return Ok(None) };
+            match check_property_count(list) {
+                Err(_) if kind == PUBLISH => {
+                    return Ok(Some(truncate_publish_properties(first, head, list)));
+                }
                 checked => checked?,
             }
             if kind == CONNECT
                 && head[7] & WILL_FLAG != 0
                 && let Some((list, _)) =
-                    split_string(payload).and_then(|(_, will)| split_sized(will))
+                    split_string(payload).and_then(|(_, will)| split_varint_prefixed(will))
             {
-                check_properties(list)?;
+                check_property_count(list)?;
             }
             rest = payload;
         }
         if matches!(kind, SUBSCRIBE | UNSUBSCRIBE) {
-            check_filters(rest, usize::from(kind == SUBSCRIBE))?;
+            check_filter_count(rest, usize::from(kind == SUBSCRIBE))?;
         }
         // Only MQTT 3.1 marks these packets when it repeats them.
         let may_have_dup = self.is_3_1() && matches!(kind, PUBREL | SUBSCRIBE | UNSUBSCRIBE);
@@ -159,24 +166,25 @@ impl PacketFramer {
 }
 
 /// A PUBLISH with just enough user properties to be rejected by a reason code. Later packets may use its topic alias.
-fn truncate_publish(first: u8, head: &[u8], list: &[u8]) -> Vec<u8> {
-    let alias = properties(list).find(|property| property[0] == TOPIC_ALIAS).unwrap_or_default();
+fn truncate_publish_properties(first_byte: u8, head: &[u8], property_list: &[u8]) -> Vec<u8> {
+    let alias =
+        properties(property_list).find(|property| property[0] == TOPIC_ALIAS).unwrap_or_default();
     let empty = b"\x26\0\0\0\0".repeat(PROPERTIES_MAX + 1);
-    assemble_packet(first, &[head, &with_length(&[alias, &empty].concat())])
+    assemble_packet(first_byte, &[head, &with_varint_length_prefix(&[alias, &empty].concat())])
 }
 
 fn too_many(what: &str, max: usize) -> MqttRejection {
     MqttRejection::new(ReasonCode::TooLarge, format!("a packet has more than {max} {what}"))
 }
 
-fn check_properties(list: &[u8]) -> Result<(), MqttRejection> {
+fn check_property_count(list: &[u8]) -> Result<(), MqttRejection> {
     match properties(list).nth(DECODED_PROPERTIES_MAX) {
         Some(_) => Err(too_many("properties", DECODED_PROPERTIES_MAX)),
         None => Ok(()),
     }
 }
 
-fn check_filters(filters: &[u8], option_bytes: usize) -> Result<(), MqttRejection> {
+fn check_filter_count(filters: &[u8], option_bytes: usize) -> Result<(), MqttRejection> {
     match (0..=FILTERS_MAX).try_fold(filters, |rest, _| split_string(rest)?.1.get(option_bytes..)) {
         Some(_) => Err(too_many("filters", FILTERS_MAX)),
         None => Ok(()),
@@ -202,10 +210,10 @@ fn properties(mut list: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Splits off what precedes the properties of a packet.
-fn split_head(first: u8, body: &[u8]) -> Option<(&[u8], &[u8])> {
-    let bytes = match first >> 4 {
+fn split_before_properties(first_byte: u8, body: &[u8]) -> Option<(&[u8], &[u8])> {
+    let bytes = match first_byte >> 4 {
         CONNECT => 10,
-        PUBLISH => split_string(body)?.0.len() + if first & QOS_FLAGS == 0 { 2 } else { 4 },
+        PUBLISH => split_string(body)?.0.len() + if first_byte & QOS_FLAGS == 0 { 2 } else { 4 },
         // Acknowledgements have a packet id, and may have a reason code.
         4..=7 => body.len().min(3),
         // DISCONNECT and AUTH have only a reason code.
@@ -227,7 +235,7 @@ fn split_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
 }
 
 /// Splits off as many bytes as a leading variable byte integer says.
-fn split_sized(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_varint_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = split_varint(bytes)?;
     rest.split_at_checked(length)
 }
@@ -237,8 +245,8 @@ fn split_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(u16::from_be_bytes(*length).into())
 }
 
-/// The reverse of [`split_sized`].
-fn with_length(bytes: &[u8]) -> Vec<u8> {
+/// The reverse of [`split_varint_prefixed`].
+fn with_varint_length_prefix(bytes: &[u8]) -> Vec<u8> {
     let mut all = Vec::new();
     let mut length = bytes.len();
     while length >= 0x80 {
@@ -251,7 +259,7 @@ fn with_length(bytes: &[u8]) -> Vec<u8> {
 }
 
 fn assemble_packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
-    [vec![first], with_length(&parts.concat())].concat()
+    [vec![first], with_varint_length_prefix(&parts.concat())].concat()
 }
 
 #[cfg(test)]
@@ -282,7 +290,13 @@ mod tests {
         let head = b"\0\x04MQTT\x05\x06\0\0";
         assemble_packet(
             0x10,
-            &[head, &with_length(list), b"\0\x01c", &with_length(will_properties), b"\0\x01t\0\0"],
+            &[
+                head,
+                &with_varint_length_prefix(list),
+                b"\0\x01c",
+                &with_varint_length_prefix(will_properties),
+                b"\0\x01t\0\0",
+            ],
         )
     }
 
@@ -307,11 +321,14 @@ mod tests {
             for bytes in [
                 connect(&list, &[]),
                 connect(&[], &list),
-                after_connect(assemble_packet(0x40, &[b"\0\x01\0", &with_length(&list)])),
-                after_connect(assemble_packet(0xe0, &[b"\0", &with_length(&list)])),
+                after_connect(assemble_packet(
+                    0x40,
+                    &[b"\0\x01\0", &with_varint_length_prefix(&list)],
+                )),
+                after_connect(assemble_packet(0xe0, &[b"\0", &with_varint_length_prefix(&list)])),
                 after_connect(assemble_packet(
                     0x82,
-                    &[b"\0\x01", &with_length(&list), b"\0\x01a\0"],
+                    &[b"\0\x01", &with_varint_length_prefix(&list), b"\0\x01a\0"],
                 )),
                 after_connect(assemble_packet(0x82, &[b"\0\x01\0", &filters(b"\0\x01a\0")])),
                 after_connect(assemble_packet(0xa2, &[b"\0\x01\0", &filters(b"\0\x01a")])),
@@ -321,8 +338,10 @@ mod tests {
         }
         let alias = [TOPIC_ALIAS, 0, 7];
         let list = [USER_PROPERTY.repeat(100_000), alias.to_vec()].concat();
-        let bytes =
-            after_connect(assemble_packet(0x32, &[b"\0\x01t\0\x01", &with_length(&list), b"x"]));
+        let bytes = after_connect(assemble_packet(
+            0x32,
+            &[b"\0\x01t\0\x01", &with_varint_length_prefix(&list), b"x"],
+        ));
         let publish = split_packets(&bytes, 1_000).unwrap().remove(1);
         assert!(publish.len() < SCREENING_MIN_BYTES && publish.windows(3).any(|it| it == alias));
         assert!(read_mqtt(&bytes, 1_000).unwrap_err().contains("user properties"));

@@ -22,7 +22,7 @@ pub fn read_websocket(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
 
 /// Serves an MQTT client that sends these bytes. Bits of the same bytes decide which of its
 /// requests are rejected.
-pub fn converse(bytes: &[u8]) {
+pub fn serve_with_fuzzed_rejections(bytes: &[u8]) {
     let config = Config { mqtt_packet_bytes_max: 1 << 16, ..Config::default() };
     // Either result is right.
     let _ = StubConnection::new(&config, bytes).process_input(bytes);

@@ -8,7 +8,7 @@
 use super::MqttGateway;
 use super::topic_names;
 use ringmq::Queue;
-use ringmq_gateway_base::seek::seek;
+use ringmq_gateway_base::seek::scan_matching_keys;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::{Bound, Range};
 use std::sync::atomic::AtomicUsize;
@@ -47,18 +47,18 @@ pub(crate) struct PullRange {
 #[derive(Default)]
 struct CatchUpIndex {
     /// The scanned offset ranges, as a map from start to end. They are never adjacent.
-    covered: BTreeMap<u64, u64>,
+    indexed_ranges: BTreeMap<u64, u64>,
     offsets_by_topic: BTreeMap<Arc<str>, BTreeSet<u64>>,
-    bytes: usize,
+    memory_bytes: usize,
     /// Bytes of all indexes of the gateway.
-    total_bytes: Arc<AtomicUsize>,
+    all_indexes_bytes: Arc<AtomicUsize>,
     /// When a scan last failed. Sessions that waited for that scan do not each retry it.
-    failed_at: Option<Instant>,
+    scan_failed_at: Option<Instant>,
 }
 
 impl Drop for CatchUpIndex {
     fn drop(&mut self) {
-        self.total_bytes.fetch_sub(self.bytes, Relaxed);
+        self.all_indexes_bytes.fetch_sub(self.memory_bytes, Relaxed);
     }
 }
 
@@ -81,14 +81,14 @@ impl CatchUpIndexes {
                 indexes.upgrade().inspect(|indexes| indexes.invalidate(&queue));
             });
             let mut index = CatchUpIndex::default();
-            index.total_bytes = Arc::clone(&mqtt.index_bytes);
+            index.all_indexes_bytes = Arc::clone(&mqtt.index_bytes);
             Arc::new(index.into())
         };
         Arc::clone(self.lock().entry(queue.clone()).or_insert_with(new))
     }
 
     /// The first messages in a range of offsets that these filters match. `None`: the index cannot tell.
-    pub(crate) async fn find(
+    pub(crate) async fn next_matching_range(
         self: &Arc<Self>,
         mqtt: &MqttGateway,
         queue: &Queue,
@@ -98,28 +98,28 @@ impl CatchUpIndexes {
         let requested_at = Instant::now();
         let index = self.get_or_create(mqtt, queue);
         let mut index = index.lock().await;
-        if index.covered_end(offsets.start).is_none() && index.failed_at < Some(requested_at) {
-            index.scan(mqtt, queue, offsets.clone()).await;
+        if index.covered_end(offsets.start).is_none() && index.scan_failed_at < Some(requested_at) {
+            index.index_from_log(mqtt, queue, offsets.clone()).await;
         }
-        index.find(offsets, filters)
+        index.next_matching_range(offsets, filters)
     }
 }
 
 impl CatchUpIndex {
     /// The end of the covered range that has this offset.
     fn covered_end(&self, offset: u64) -> Option<u64> {
-        let (_, end) = self.covered.range(..=offset).next_back()?;
+        let (_, end) = self.indexed_ranges.range(..=offset).next_back()?;
         (offset < *end).then_some(*end)
     }
 
     fn mark_covered(&mut self, mut range: Range<u64>) {
-        while let Some((&begin, &end)) = self.covered.range(..=range.end).next_back()
+        while let Some((&begin, &end)) = self.indexed_ranges.range(..=range.end).next_back()
             && end >= range.start
         {
-            self.covered.remove(&begin);
+            self.indexed_ranges.remove(&begin);
             range = range.start.min(begin)..range.end.max(end);
         }
-        self.covered.insert(range.start, range.end);
+        self.indexed_ranges.insert(range.start, range.end);
     }
 
     fn add(&mut self, name: &str, offset: u64) {
@@ -130,17 +130,18 @@ impl CatchUpIndex {
             self.offsets_by_topic.insert(name.into(), BTreeSet::from([offset]));
             bytes += NAME_BYTES + name.len();
         }
-        self.bytes += bytes;
-        self.total_bytes.fetch_add(bytes, Relaxed);
+        self.memory_bytes += bytes;
+        self.all_indexes_bytes.fetch_add(bytes, Relaxed);
     }
 
     /// Indexes the log from the start of a range up to the next covered range.
-    async fn scan(&mut self, mqtt: &MqttGateway, queue: &Queue, offsets: Range<u64>) {
-        let covered = self.covered.range(offsets.start..).next().map(|(begin, _)| *begin);
+    async fn index_from_log(&mut self, mqtt: &MqttGateway, queue: &Queue, offsets: Range<u64>) {
+        let covered = self.indexed_ranges.range(offsets.start..).next().map(|(begin, _)| *begin);
         let mut offset = offsets.start;
         let end = offsets.end.min(covered.unwrap_or(u64::MAX));
         for _ in 0..SCAN_PULLS_MAX {
-            if offset >= end || self.total_bytes.load(Relaxed) >= mqtt.config.mqtt_index_bytes {
+            if offset >= end || self.all_indexes_bytes.load(Relaxed) >= mqtt.config.mqtt_index_bytes
+            {
                 return;
             }
             let count = (end - offset).min(PULL_MAX as u64) as usize;
@@ -149,10 +150,10 @@ impl CatchUpIndex {
             let Some(pulled) =
                 pulled.ok().filter(|it| it.min_offset <= offset && offset < it.next_offset)
             else {
-                self.failed_at = Some(Instant::now());
+                self.scan_failed_at = Some(Instant::now());
                 return;
             };
-            mqtt.metrics.mqtt_reread.fetch_add(pulled.records.len() as u64, Relaxed);
+            mqtt.metrics.mqtt_reread_from_log.fetch_add(pulled.records.len() as u64, Relaxed);
             for record in &pulled.records {
                 mqtt.mqtt_topic(record).inspect(|name| self.add(name, record.offset()));
             }
@@ -161,12 +162,12 @@ impl CatchUpIndex {
         }
     }
 
-    fn find(&self, offsets: Range<u64>, filters: &[String]) -> Option<PullRange> {
+    fn next_matching_range(&self, offsets: Range<u64>, filters: &[String]) -> Option<PullRange> {
         let end = self.covered_end(offsets.start)?.min(offsets.end);
         let mut found = BTreeSet::new();
         let mut left = MATCHED_TOPICS_MAX;
         for filter in filters {
-            let matcher = |name: &str| topic_names::seek(filter, name);
+            let matcher = |name: &str| topic_names::match_or_skip_in_sorted_names(filter, name);
             let max = left.max(1);
             let take = |_, own: &BTreeSet<u64>| {
                 left = left.saturating_sub(1);
@@ -180,7 +181,7 @@ impl CatchUpIndex {
                 }
             };
             let begin = Bound::Included(topic_names::literal_prefix(filter));
-            if seek(&self.offsets_by_topic, begin, max, matcher, take).is_some() {
+            if scan_matching_keys(&self.offsets_by_topic, begin, max, matcher, take).is_some() {
                 return None;
             }
         }
@@ -197,7 +198,7 @@ mod tests {
 
     fn find(index: &CatchUpIndex, offsets: Range<u64>, filters: &[&str]) -> Option<(u64, usize)> {
         let filters: Vec<_> = filters.iter().map(|filter| (*filter).to_owned()).collect();
-        index.find(offsets, &filters).map(|pull| (pull.offset, pull.count))
+        index.next_matching_range(offsets, &filters).map(|pull| (pull.offset, pull.count))
     }
 
     #[test]

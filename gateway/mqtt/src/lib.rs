@@ -63,5 +63,5 @@ mod topic_names;
 mod websocket;
 mod wire;
 
-pub use service::{close, serve, spawn};
+pub use service::{close, serve, spawn_background_tasks};
 pub use state::MqttGateway;

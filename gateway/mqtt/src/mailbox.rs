@@ -14,7 +14,7 @@
 use super::messages::MqttDelivery;
 use super::packet::{MqttRejection, MqttSubscription, ReasonCode};
 use super::session_record::{self, QueueCursor, QueueCursors};
-use super::shared::{self, AckHandle, FeederTask};
+use super::shared::{self, AckHandle, SubscriptionFeederTask};
 use super::subscriptions::SubscriptionSet;
 use super::topic_names;
 use ringmq::Queue;
@@ -38,13 +38,13 @@ pub(crate) struct QueuedDelivery {
     /// The DUP flag: the client may have the message already.
     pub(crate) is_duplicate: bool,
     /// Confirmed when the client has the message.
-    pub(crate) done: Option<AckHandle>,
+    pub(crate) ack_handle: Option<AckHandle>,
 }
 
 impl QueuedDelivery {
     /// The fixed packet id of a QoS 2 message. For others, the connection chooses one.
-    pub(crate) fn packet_id(&self) -> Option<u16> {
-        (self.qos > 1).then(|| self.delivery.packet_id())
+    pub(crate) fn qos2_packet_id(&self) -> Option<u16> {
+        (self.qos > 1).then(|| self.delivery.qos2_packet_id())
     }
 }
 
@@ -52,19 +52,19 @@ impl QueuedDelivery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReadPosition {
     /// The client reads the log from this offset.
-    Behind(u64),
+    BehindSharedReader(u64),
     /// The client has everything before this offset.
-    Ahead(u64),
+    AheadOfSharedReader(u64),
 }
 
 /// The state of one queue in a resumed session.
 #[derive(Debug, Clone, Copy)]
 struct ResumedQueue {
     /// The client had everything before this offset, except unacknowledged messages.
-    next: u64,
+    resume_offset: u64,
     /// The client was offline when the messages before this offset arrived, so it does not get
     /// those with QoS 0.
-    offline_until: u64,
+    offline_end_offset: u64,
     /// The client has caught up, and fallen behind again because it gets more than it reads.
     is_lagging: bool,
 }
@@ -77,7 +77,7 @@ enum EnqueueOutcome {
     NoMatch,
     Full,
     /// The message has QoS 0, and has waited too long for the client.
-    Stale,
+    StaleQos0,
 }
 
 #[derive(Debug, Default)]
@@ -87,8 +87,8 @@ struct MailboxState {
     suspended: BTreeMap<String, MqttSubscription>,
     /// When the client last fell behind the shared reader, in ms since 1970.
     lagging_since_ms: Option<u64>,
-    waiting: VecDeque<QueuedDelivery>,
-    bytes: usize,
+    send_queue: VecDeque<QueuedDelivery>,
+    queued_bytes: usize,
     positions: BTreeMap<Queue, ReadPosition>,
     /// The last queue from which the log was read.
     last_read_queue: Option<Queue>,
@@ -108,13 +108,13 @@ struct MailboxState {
     /// cursors.
     may_duplicate: bool,
     /// By filter, the tasks that supply shared or retained messages.
-    feeders: HashMap<String, FeederTask>,
+    feeders: HashMap<String, SubscriptionFeederTask>,
     /// The number of subscriptions whose retained messages are being sent.
     retained_replays: usize,
     /// MQTT topics for which a newer retained message arrived live during those replays.
     superseded_topics: HashSet<String>,
     /// A subscription has changed, and its client did not ask for that.
-    is_changed: bool,
+    needs_session_save: bool,
     disconnect_reason: Option<MqttRejection>,
 }
 
@@ -127,15 +127,15 @@ pub(crate) struct MailboxLimits {
     /// Maximum number of unacknowledged messages in flight to the client.
     pub(crate) unacknowledged: usize,
     /// How long a QoS 0 message waits in the log for the client.
-    pub(crate) lag_ms: u64,
+    pub(crate) qos0_lag_max_ms: u64,
 }
 
 /// One client's outgoing message queue, subscriptions and read positions.
 #[derive(Debug)]
 pub(crate) struct ClientMailbox {
     /// Unique among the mailboxes of this gateway.
-    pub(crate) number: u64,
-    client: String,
+    pub(crate) mailbox_id: u64,
+    client_id: String,
     /// The client's IP address.
     pub(crate) address: IpAddr,
     pub(crate) limits: MailboxLimits,
@@ -152,7 +152,14 @@ impl ClientMailbox {
         limits: MailboxLimits,
     ) -> ClientMailbox {
         let (inner, wakeup) = Default::default();
-        ClientMailbox { number, client: client.to_owned(), address, limits, inner, wakeup }
+        ClientMailbox {
+            mailbox_id: number,
+            client_id: client.to_owned(),
+            address,
+            limits,
+            inner,
+            wakeup,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, MailboxState> {
@@ -160,7 +167,7 @@ impl ClientMailbox {
     }
 
     pub(crate) fn client_id(&self) -> &str {
-        &self.client
+        &self.client_id
     }
 
     /// Adds a subscription, or replaces the one with the same filter, whose start position stays.
@@ -170,7 +177,7 @@ impl ClientMailbox {
         subscription: MqttSubscription,
     ) -> Result<Option<MqttSubscription>, MqttRejection> {
         let mut inner = self.lock();
-        inner.check_limit(&subscription.filter, self.limits)?;
+        inner.check_subscription_limit(&subscription.filter, self.limits)?;
         if let Some(same) = inner.subscriptions.find(&subscription.filter) {
             let subscription = MqttSubscription { start: same.start.clone(), ..subscription };
             return Ok(Some(std::mem::replace(same, subscription)));
@@ -180,8 +187,8 @@ impl ClientMailbox {
     }
 
     /// Fails if a subscription with this filter would be one too many. Returns whether it is new.
-    pub(crate) fn check_limit(&self, filter: &str) -> Result<bool, MqttRejection> {
-        self.lock().check_limit(filter, self.limits)
+    pub(crate) fn check_subscription_limit(&self, filter: &str) -> Result<bool, MqttRejection> {
+        self.lock().check_subscription_limit(filter, self.limits)
     }
 
     /// Whether an active subscription has this filter.
@@ -197,7 +204,7 @@ impl ClientMailbox {
         );
     }
 
-    pub(crate) fn suspended(&self) -> Vec<MqttSubscription> {
+    pub(crate) fn suspended_subscriptions(&self) -> Vec<MqttSubscription> {
         self.lock().suspended.values().cloned().collect()
     }
 
@@ -224,7 +231,7 @@ impl ClientMailbox {
         let had = inner.subscriptions.remove(filter);
         inner.feeders.remove(filter);
         if inner.is_persistent {
-            inner.drop_unsent(filter);
+            inner.drop_unsent_qos2(filter);
         }
         if inner.subscriptions.count() == 0 {
             let mut at = std::mem::take(&mut inner.positions);
@@ -236,7 +243,7 @@ impl ClientMailbox {
 
     /// Attaches the task that supplies a subscription with messages, unless the subscription has
     /// ended meanwhile.
-    pub(crate) fn attach_feeder(&self, filter: &str, feeder: FeederTask) {
+    pub(crate) fn attach_feeder(&self, filter: &str, feeder: SubscriptionFeederTask) {
         let mut inner = self.lock();
         if inner.subscriptions.find(filter).is_some() {
             inner.feeders.insert(filter.to_owned(), feeder);
@@ -244,7 +251,7 @@ impl ClientMailbox {
     }
 
     /// Queues a message of a shared subscription, which has its own limit.
-    pub(crate) fn push(&self, waiting: QueuedDelivery) {
+    pub(crate) fn push_shared_delivery(&self, waiting: QueuedDelivery) {
         self.lock().push(waiting);
         self.wakeup.notify_one();
     }
@@ -258,7 +265,7 @@ impl ClientMailbox {
     /// session was saved since the subscription began.
     pub(crate) fn set_retained_pending(&self, filter: &str, is_pending: bool, needs_save: bool) {
         let mut inner = self.lock();
-        inner.is_changed |= needs_save;
+        inner.needs_session_save |= needs_save;
         if let Some(subscription) = inner.subscriptions.find(filter) {
             subscription.is_owed_kept = is_pending;
         }
@@ -266,8 +273,8 @@ impl ClientMailbox {
     }
 
     /// Whether the session has to be saved.
-    pub(crate) fn take_changed(&self) -> bool {
-        std::mem::take(&mut self.lock().is_changed)
+    pub(crate) fn take_needs_session_save(&self) -> bool {
+        std::mem::take(&mut self.lock().needs_session_save)
     }
 
     /// Called when no more retained messages follow for a subscription.
@@ -287,9 +294,10 @@ impl ClientMailbox {
         delivery: Arc<MqttDelivery>,
         done: AckHandle,
     ) {
-        let is_own = delivery.publisher.as_deref() == Some(&*self.client);
+        let is_own = delivery.publisher_client_id.as_deref() == Some(&*self.client_id);
         let mut inner = self.lock();
-        if is_own && subscription.no_local || inner.superseded_topics.contains(&delivery.name) {
+        if is_own && subscription.no_local || inner.superseded_topics.contains(&delivery.mqtt_topic)
+        {
             drop(inner);
             return shared::confirm_delivery(Some(done));
         }
@@ -303,7 +311,7 @@ impl ClientMailbox {
             subscription_ids,
             retain: true,
             is_duplicate: false,
-            done,
+            ack_handle: done,
         });
         self.wakeup.notify_one();
     }
@@ -320,25 +328,32 @@ impl ClientMailbox {
     }
 
     /// Takes a message from the shared reader.
-    pub(crate) fn offer(&self, delivery: &Arc<MqttDelivery>) {
+    pub(crate) fn offer_live_message(&self, delivery: &Arc<MqttDelivery>) {
         let mut inner = self.lock();
         match inner.positions.get(&delivery.queue) {
-            Some(ReadPosition::Behind(_)) => return,
-            Some(ReadPosition::Ahead(next)) if delivery.offset < *next => return,
-            Some(ReadPosition::Ahead(_)) => drop(inner.positions.remove(&delivery.queue)),
+            Some(ReadPosition::BehindSharedReader(_)) => return,
+            Some(ReadPosition::AheadOfSharedReader(next)) if delivery.offset < *next => return,
+            Some(ReadPosition::AheadOfSharedReader(_)) => {
+                drop(inner.positions.remove(&delivery.queue))
+            }
             None => {}
         }
-        match inner.enqueue(delivery, &self.client, self.limits, 0) {
+        match inner.enqueue(delivery, &self.client_id, self.limits, 0) {
             EnqueueOutcome::Queued => self.wakeup.notify_one(),
-            EnqueueOutcome::NoMatch | EnqueueOutcome::Stale => {}
+            EnqueueOutcome::NoMatch | EnqueueOutcome::StaleQos0 => {}
             EnqueueOutcome::Full => {
-                if !inner.positions.values().any(|at| matches!(at, ReadPosition::Behind(_))) {
+                if !inner
+                    .positions
+                    .values()
+                    .any(|at| matches!(at, ReadPosition::BehindSharedReader(_)))
+                {
                     inner.lagging_since_ms = None;
                 }
                 inner.lagging_since_ms.get_or_insert_with(now_ms);
-                inner
-                    .positions
-                    .insert(delivery.queue.clone(), ReadPosition::Behind(delivery.offset));
+                inner.positions.insert(
+                    delivery.queue.clone(),
+                    ReadPosition::BehindSharedReader(delivery.offset),
+                );
                 if let Some(resumed) = inner.resumed.get_mut(&delivery.queue) {
                     resumed.is_lagging = true;
                 }
@@ -357,39 +372,50 @@ impl ClientMailbox {
             inner.topic_ids.extend(cursor.topic_id.map(|id| (queue.clone(), id)));
             let next = cursor.next;
             let first = cursor.owed.first().map_or(next, |first| next.min(*first));
-            inner.positions.insert(queue.clone(), ReadPosition::Behind(first));
+            inner.positions.insert(queue.clone(), ReadPosition::BehindSharedReader(first));
             let sent = |offset: &u64| (*offset, 1 + u8::from(cursor.qos_2.contains(offset)));
             inner.unacked.insert(queue.clone(), cursor.owed.iter().map(sent).collect());
-            inner
-                .resumed
-                .insert(queue, ResumedQueue { next, offline_until: u64::MAX, is_lagging: false });
+            inner.resumed.insert(
+                queue,
+                ResumedQueue {
+                    resume_offset: next,
+                    offline_end_offset: u64::MAX,
+                    is_lagging: false,
+                },
+            );
         }
     }
 
-    /// Records that the resumed session subscribes to this topic. `next`: the shared reader's
+    /// Records that the resumed session subscribes to this topic. `reader_offsets`: the shared reader's
     /// offsets, locked by the caller.
-    pub(crate) fn resume_topic(&self, topic: &Arc<str>, next: &HashMap<Queue, u64>) {
+    pub(crate) fn resume_topic(&self, topic: &Arc<str>, reader_offsets: &HashMap<Queue, u64>) {
         self.lock().resumed_topics.push(Arc::clone(topic));
-        next.iter().for_each(|(queue, shared)| self.add_queue(queue, *shared));
+        reader_offsets
+            .iter()
+            .for_each(|(queue, shared)| self.handle_reader_queue_added(queue, *shared));
     }
 
     /// Called when the shared reader starts a queue at this offset. A session without a cursor
     /// there may be older than the reader, and catches up from the start of its subscriptions.
-    pub(crate) fn add_queue(&self, queue: &Queue, shared: u64) {
+    pub(crate) fn handle_reader_queue_added(&self, queue: &Queue, reader_offset: u64) {
         let mut inner = self.lock();
         if let Some(resumed) = inner.resumed.get_mut(queue) {
-            resumed.offline_until = resumed.offline_until.min(shared);
+            resumed.offline_end_offset = resumed.offline_end_offset.min(reader_offset);
         } else if inner.resumed_topics.contains(&queue.topic) {
-            let resumed = ResumedQueue { next: 0, offline_until: shared, is_lagging: false };
+            let resumed = ResumedQueue {
+                resume_offset: 0,
+                offline_end_offset: reader_offset,
+                is_lagging: false,
+            };
             inner.resumed.insert(queue.clone(), resumed);
-            inner.positions.insert(queue.clone(), ReadPosition::Behind(0));
+            inner.positions.insert(queue.clone(), ReadPosition::BehindSharedReader(0));
             self.wakeup.notify_one();
         }
     }
 
     /// Whether the session had received nothing from a queue when it was resumed.
     pub(crate) fn has_no_cursor(&self, queue: &Queue) -> bool {
-        self.lock().resumed.get(queue).is_some_and(|resumed| resumed.next == 0)
+        self.lock().resumed.get(queue).is_some_and(|resumed| resumed.resume_offset == 0)
     }
 
     /// The last message of a queue that was sent with QoS 2, and not acknowledged.
@@ -409,23 +435,27 @@ impl ClientMailbox {
         inner.unacked.keys().filter_map(cursor).collect()
     }
 
-    /// Attaches the client to the shared reader. `next`: the reader's offsets, locked by the
+    /// Attaches the client to the shared reader. `reader_offsets`: the reader's offsets, locked by the
     /// caller.
-    pub(crate) fn join_reader(&self, next: &HashMap<Queue, u64>) {
+    pub(crate) fn join_shared_reader(&self, reader_offsets: &HashMap<Queue, u64>) {
         let mut inner = self.lock();
         let MailboxState { positions, unacked, resumed, .. } = &mut *inner;
-        for (queue, shared) in next {
+        for (queue, shared) in reader_offsets {
             if let Some(resumed) = resumed.get_mut(queue) {
-                resumed.offline_until = resumed.offline_until.min(*shared);
+                resumed.offline_end_offset = resumed.offline_end_offset.min(*shared);
             }
             let has_unacked = unacked.get(queue).is_some_and(|unacked| !unacked.is_empty());
             match positions.get(queue) {
-                Some(ReadPosition::Behind(offset)) if offset == shared && !has_unacked => {
+                Some(ReadPosition::BehindSharedReader(offset))
+                    if offset == shared && !has_unacked =>
+                {
                     positions.remove(queue);
                 }
-                Some(ReadPosition::Behind(offset)) if offset > shared && !has_unacked => {
+                Some(ReadPosition::BehindSharedReader(offset))
+                    if offset > shared && !has_unacked =>
+                {
                     let offset = *offset;
-                    positions.insert(queue.clone(), ReadPosition::Ahead(offset));
+                    positions.insert(queue.clone(), ReadPosition::AheadOfSharedReader(offset));
                 }
                 _ => {}
             }
@@ -433,8 +463,11 @@ impl ClientMailbox {
     }
 
     /// Whether an earlier connection is known to have sent this message.
-    pub(crate) fn was_sent(&self, delivery: &MqttDelivery) -> bool {
-        self.lock().resumed.get(&delivery.queue).is_some_and(|it| delivery.offset < it.next)
+    pub(crate) fn was_sent_before_resume(&self, delivery: &MqttDelivery) -> bool {
+        self.lock()
+            .resumed
+            .get(&delivery.queue)
+            .is_some_and(|it| delivery.offset < it.resume_offset)
     }
 
     /// Records the client's acknowledgement of a message.
@@ -444,41 +477,55 @@ impl ClientMailbox {
         }
     }
 
-    /// The client's cursors in the queues of a topic. `next`: the shared reader's offsets, locked
+    /// The client's cursors in the queues of a topic. `reader_offsets`: the shared reader's offsets, locked
     /// by the caller.
-    pub(crate) fn cursors(&self, topic: &str, next: &HashMap<Queue, u64>) -> QueueCursors {
+    pub(crate) fn cursors(
+        &self,
+        topic: &str,
+        reader_offsets: &HashMap<Queue, u64>,
+    ) -> QueueCursors {
         let inner = self.lock();
         let mut unsent: HashMap<&Queue, u64> = HashMap::new();
-        for waiting in inner.waiting.iter().filter(|waiting| waiting.done.is_none()) {
+        for waiting in inner.send_queue.iter().filter(|waiting| waiting.ack_handle.is_none()) {
             let queue = &waiting.delivery.queue;
             let offset = waiting.delivery.offset;
             if !inner.is_unacked(queue, offset) {
                 unsent.entry(queue).or_insert(offset);
             }
         }
-        let known =
-            next.keys().chain(inner.positions.keys()).filter(|queue| *queue.topic == *topic);
+        let known = reader_offsets
+            .keys()
+            .chain(inner.positions.keys())
+            .filter(|queue| *queue.topic == *topic);
         let cursor = |queue: &Queue| {
             let read = match inner.positions.get(queue) {
-                Some(ReadPosition::Behind(offset) | ReadPosition::Ahead(offset)) => *offset,
-                None => next.get(queue).copied().unwrap_or(0),
+                Some(
+                    ReadPosition::BehindSharedReader(offset)
+                    | ReadPosition::AheadOfSharedReader(offset),
+                ) => *offset,
+                None => reader_offsets.get(queue).copied().unwrap_or(0),
             };
-            let resumed_at = inner.resumed.get(queue).map_or(0, |resumed| resumed.next);
-            let next = unsent.get(queue).map_or(read, |first| read.min(*first)).max(resumed_at);
-            inner.cursor(queue, next)
+            let resumed_at = inner.resumed.get(queue).map_or(0, |resumed| resumed.resume_offset);
+            let reader_offsets =
+                unsent.get(queue).map_or(read, |first| read.min(*first)).max(resumed_at);
+            inner.cursor(queue, reader_offsets)
         };
         known.map(|queue| (queue.to_string(), cursor(queue))).collect()
     }
 
     /// The next queue and offset at which the client must catch up from the log, once half of the
     /// mailbox is free.
-    pub(crate) fn next_backlog(&self) -> Option<(Queue, u64)> {
+    pub(crate) fn next_catch_up_position(&self) -> Option<(Queue, u64)> {
         let mut inner = self.lock();
-        if inner.waiting.len() > self.limits.messages / 2 || inner.bytes > self.limits.bytes / 2 {
+        if inner.send_queue.len() > self.limits.messages / 2
+            || inner.queued_bytes > self.limits.bytes / 2
+        {
             return None;
         }
         let behind = |(queue, at): (&Queue, &ReadPosition)| match at {
-            ReadPosition::Behind(offset) if !inner.paused_brokers.contains(&queue.broker) => {
+            ReadPosition::BehindSharedReader(offset)
+                if !inner.paused_brokers.contains(&queue.broker) =>
+            {
                 Some((queue.clone(), *offset))
             }
             _ => None,
@@ -491,8 +538,8 @@ impl ClientMailbox {
         Some(next)
     }
 
-    /// Leaves the queues of one broker out of [`ClientMailbox::next_backlog`] for a time.
-    pub(crate) fn pause_broker(self: &Arc<Self>, broker: &Arc<str>, time: Duration) {
+    /// Leaves the queues of one broker out of [`ClientMailbox::next_catch_up_position`] for a time.
+    pub(crate) fn pause_catch_up_from_broker(self: &Arc<Self>, broker: &Arc<str>, time: Duration) {
         self.lock().paused_brokers.insert(Arc::clone(broker));
         let mailbox = Arc::downgrade(self);
         let broker = Arc::clone(broker);
@@ -506,14 +553,14 @@ impl ClientMailbox {
 
     /// The filters with which a resumed session looks up what it has missed in a queue. `None`: it
     /// is not resuming there.
-    pub(crate) fn missed_filters(&self, queue: &Queue) -> Option<Vec<String>> {
+    pub(crate) fn filters_if_resuming(&self, queue: &Queue) -> Option<Vec<String>> {
         let is_resuming = self.lock().resumed.get(queue).is_some_and(|it| !it.is_lagging);
         is_resuming.then(|| self.filters())
     }
 
     /// Stops expecting acknowledgements for offsets that no subscription matches, or that the log
     /// no longer has.
-    pub(crate) fn skip_offsets(&self, queue: &Queue, offsets: Range<u64>) {
+    pub(crate) fn forget_unacked_offsets(&self, queue: &Queue, offsets: Range<u64>) {
         if let Some(owed) = self.lock().unacked.get_mut(queue) {
             owed.retain(|offset, _| !offsets.contains(offset));
         }
@@ -533,9 +580,9 @@ impl ClientMailbox {
         self.lock().topic_ids.get(queue).copied()
     }
 
-    /// Restarts the session at offset 0 of a queue whose topic was recreated. `shared`: the next
+    /// Restarts the session at offset 0 of a queue whose topic was recreated. `reader_offset`: the next
     /// offset of the shared reader, which must not read meanwhile.
-    pub(crate) fn reset_queue(&self, queue: &Queue, topic_id: u32, shared: u64) {
+    pub(crate) fn restart_recreated_queue(&self, queue: &Queue, topic_id: u32, reader_offset: u64) {
         let mut inner = self.lock();
         if inner.topic_ids.insert(queue.clone(), topic_id) == Some(topic_id) {
             return;
@@ -546,45 +593,49 @@ impl ClientMailbox {
             .iter_mut()
             .for_each(|subscription| subscription.start.clear_offset(queue));
         if let Some(resumed) = inner.resumed.get_mut(queue) {
-            *resumed = ResumedQueue { next: 0, offline_until: shared, is_lagging: false };
+            *resumed = ResumedQueue {
+                resume_offset: 0,
+                offline_end_offset: reader_offset,
+                is_lagging: false,
+            };
         }
         if let Some(at) = inner.positions.get_mut(queue) {
-            *at = ReadPosition::Behind(0);
+            *at = ReadPosition::BehindSharedReader(0);
         }
-        inner.is_changed |= inner.is_persistent;
+        inner.needs_session_save |= inner.is_persistent;
         self.wakeup.notify_one();
     }
 
-    /// Takes messages that were read from the log. `next`: the offset after them. `shared`: the next offset
+    /// Takes messages that were read from the log. `next`: the offset after them. `reader_offset`: the next offset
     /// of the shared reader, which must not read meanwhile. Returns how many were dropped for the client's lag.
-    pub(crate) fn catch_up(
+    pub(crate) fn enqueue_backlog_count_dropped(
         &self,
         queue: &Queue,
         read: impl IntoIterator<Item = Arc<MqttDelivery>>,
         next: u64,
-        shared: u64,
+        reader_offset: u64,
     ) -> u64 {
         let mut inner = self.lock();
         // The client may have ended its subscriptions.
-        if !matches!(inner.positions.get(queue), Some(ReadPosition::Behind(_))) {
+        if !matches!(inner.positions.get(queue), Some(ReadPosition::BehindSharedReader(_))) {
             return 0;
         }
-        let limit_ms = now_ms().saturating_sub(self.limits.lag_ms);
+        let limit_ms = now_ms().saturating_sub(self.limits.qos0_lag_max_ms);
         // A burst of old messages, as after an outage, does not make a client slow.
         let is_slow = *inner.lagging_since_ms.get_or_insert_with(now_ms) <= limit_ms;
         let stale_ms = if is_slow { limit_ms } else { 0 };
         let mut dropped = 0;
         let full = read.into_iter().find(|delivery| {
-            let offered = inner.enqueue(delivery, &self.client, self.limits, stale_ms);
-            dropped += u64::from(offered == EnqueueOutcome::Stale);
+            let offered = inner.enqueue(delivery, &self.client_id, self.limits, stale_ms);
+            dropped += u64::from(offered == EnqueueOutcome::StaleQos0);
             offered == EnqueueOutcome::Full
         });
         let next =
             full.as_ref().map_or_else(|| inner.next_needed_offset(queue, next), |one| one.offset);
-        if full.is_some() || next < shared {
-            inner.positions.insert(queue.clone(), ReadPosition::Behind(next));
-        } else if next > shared {
-            inner.positions.insert(queue.clone(), ReadPosition::Ahead(next));
+        if full.is_some() || next < reader_offset {
+            inner.positions.insert(queue.clone(), ReadPosition::BehindSharedReader(next));
+        } else if next > reader_offset {
+            inner.positions.insert(queue.clone(), ReadPosition::AheadOfSharedReader(next));
         } else {
             inner.positions.remove(queue);
         }
@@ -598,15 +649,16 @@ impl ClientMailbox {
         can_send: impl Fn(&QueuedDelivery) -> bool,
     ) -> Option<QueuedDelivery> {
         let mut inner = self.lock();
-        if !inner.waiting.front().is_some_and(can_send) {
+        if !inner.send_queue.front().is_some_and(can_send) {
             return None;
         }
-        let mut next = inner.waiting.pop_front()?;
-        inner.bytes -= next.delivery.bytes();
-        if inner.is_persistent && next.done.is_none() && next.qos > 0 {
+        let mut next = inner.send_queue.pop_front()?;
+        inner.queued_bytes -= next.delivery.memory_bytes();
+        if inner.is_persistent && next.ack_handle.is_none() && next.qos > 0 {
             let MqttDelivery { queue, offset, .. } = &*next.delivery;
             inner.unacked.entry(queue.clone()).or_default().insert(*offset, next.qos);
-            next.done = Some(AckHandle::Session(Arc::clone(self), Arc::clone(&next.delivery)));
+            next.ack_handle =
+                Some(AckHandle::Session(Arc::clone(self), Arc::clone(&next.delivery)));
         }
         Some(next)
     }
@@ -624,7 +676,11 @@ impl ClientMailbox {
 }
 
 impl MailboxState {
-    fn check_limit(&mut self, filter: &str, limits: MailboxLimits) -> Result<bool, MqttRejection> {
+    fn check_subscription_limit(
+        &mut self,
+        filter: &str,
+        limits: MailboxLimits,
+    ) -> Result<bool, MqttRejection> {
         let max = limits.subscriptions;
         let is_new =
             self.subscriptions.find(filter).is_none() && !self.suspended.contains_key(filter);
@@ -636,20 +692,20 @@ impl MailboxState {
     }
 
     fn push(&mut self, waiting: QueuedDelivery) {
-        self.bytes += waiting.delivery.bytes();
-        self.waiting.push_back(waiting);
+        self.queued_bytes += waiting.delivery.memory_bytes();
+        self.send_queue.push_back(waiting);
     }
 
     /// Drops the QoS 2 messages that matched only a removed subscription. If this gateway sent them
     /// and died, the next one would not release their packet ids.
-    fn drop_unsent(&mut self, filter: &str) {
-        let MailboxState { waiting, subscriptions, bytes, .. } = self;
+    fn drop_unsent_qos2(&mut self, filter: &str) {
+        let MailboxState { send_queue: waiting, subscriptions, queued_bytes: bytes, .. } = self;
         waiting.retain(|QueuedDelivery { delivery, qos, is_duplicate, .. }| {
             let stays = *qos < 2
                 || *is_duplicate
-                || !topic_names::matches(filter, &delivery.name)
-                || subscriptions.matching(&delivery.name).next().is_some();
-            *bytes -= if stays { 0 } else { delivery.bytes() };
+                || !topic_names::matches(filter, &delivery.mqtt_topic)
+                || subscriptions.matching(&delivery.mqtt_topic).next().is_some();
+            *bytes -= if stays { 0 } else { delivery.memory_bytes() };
             stays
         });
     }
@@ -675,22 +731,24 @@ impl MailboxState {
 
     /// The first offset at or after `next` that a resumed session may need.
     fn next_needed_offset(&self, queue: &Queue, next: u64) -> u64 {
-        let Some(resumed) = self.resumed.get(queue).filter(|resumed| next < resumed.next) else {
+        let Some(resumed) = self.resumed.get(queue).filter(|resumed| next < resumed.resume_offset)
+        else {
             return next;
         };
-        let owed = self.unacked.get(queue).and_then(|owed| owed.range(next..resumed.next).next());
-        owed.map_or(resumed.next, |(offset, _)| *offset)
+        let owed =
+            self.unacked.get(queue).and_then(|owed| owed.range(next..resumed.resume_offset).next());
+        owed.map_or(resumed.resume_offset, |(offset, _)| *offset)
     }
 
     /// Whether the client may have had a message with this QoS on an earlier connection. `None`:
     /// the message is not sent.
-    fn dup_flag(&self, delivery: &MqttDelivery, qos: u8) -> Option<bool> {
+    fn dup_flag_if_deliverable(&self, delivery: &MqttDelivery, qos: u8) -> Option<bool> {
         let Some(resumed) = self.resumed.get(&delivery.queue) else { return Some(false) };
         let is_unacked = self.is_unacked(&delivery.queue, delivery.offset);
-        if delivery.offset < resumed.next {
+        if delivery.offset < resumed.resume_offset {
             return is_unacked.then_some(true);
         }
-        let was_offline = delivery.offset < resumed.offline_until;
+        let was_offline = delivery.offset < resumed.offline_end_offset;
         (qos > 0 || !was_offline).then_some(was_offline && self.may_duplicate)
     }
 
@@ -703,13 +761,16 @@ impl MailboxState {
         limits: MailboxLimits,
         stale_ms: u64,
     ) -> EnqueueOutcome {
-        let is_own = delivery.publisher.as_deref() == Some(client);
+        let is_own = delivery.publisher_client_id.as_deref() == Some(client);
         let wants = |subscription: &&MqttSubscription| {
-            let is_older =
-                subscription.start.is_after(&delivery.queue, delivery.offset, delivery.stored_ms);
+            let is_older = subscription.start.starts_after_message(
+                &delivery.queue,
+                delivery.offset,
+                delivery.stored_ms,
+            );
             !(is_older || is_own && subscription.no_local)
         };
-        let subscription = self.subscriptions.matching(&delivery.name).filter(wants);
+        let subscription = self.subscriptions.matching(&delivery.mqtt_topic).filter(wants);
         let sent =
             self.unacked.get(&delivery.queue).and_then(|it| it.get(&delivery.offset).copied());
         let unfinished = sent.filter(|qos| *qos > 1);
@@ -723,16 +784,16 @@ impl MailboxState {
         // A message that was in flight needs its acknowledgement, whatever the subscription says by
         // now.
         let qos = qos.min(delivery.qos).max(sent.unwrap_or(0));
-        let Some(is_duplicate) = self.dup_flag(delivery, qos) else {
+        let Some(is_duplicate) = self.dup_flag_if_deliverable(delivery, qos) else {
             return EnqueueOutcome::NoMatch;
         };
         if qos == 0 && delivery.stored_ms < stale_ms {
-            return EnqueueOutcome::Stale;
+            return EnqueueOutcome::StaleQos0;
         }
-        let bytes = self.bytes + delivery.bytes();
+        let bytes = self.queued_bytes + delivery.memory_bytes();
         // A message that is larger than the whole mailbox waits alone.
-        if !self.waiting.is_empty()
-            && (self.waiting.len() >= limits.messages || bytes > limits.bytes)
+        if !self.send_queue.is_empty()
+            && (self.send_queue.len() >= limits.messages || bytes > limits.bytes)
         {
             return EnqueueOutcome::Full;
         }
@@ -741,19 +802,19 @@ impl MailboxState {
         let subscription_ids =
             subscription.filter_map(|subscription| subscription.number).collect();
         if self.retained_replays > 0 && delivery.retain {
-            self.superseded_topics.insert(delivery.name.clone());
+            self.superseded_topics.insert(delivery.mqtt_topic.clone());
         }
         let delivery = Arc::clone(delivery);
         let done = None;
-        self.waiting.push_back(QueuedDelivery {
+        self.send_queue.push_back(QueuedDelivery {
             delivery,
             qos,
             subscription_ids,
             retain,
             is_duplicate,
-            done,
+            ack_handle: done,
         });
-        self.bytes = bytes;
+        self.queued_bytes = bytes;
         EnqueueOutcome::Queued
     }
 }

@@ -41,12 +41,12 @@ pub(crate) fn to_message(
     client: &str,
     now_ms: u64,
 ) -> Result<Message, MqttRejection> {
-    let PublishPacket { name, qos, retain, body, properties, .. } = publish;
+    let PublishPacket { mqtt_topic: name, qos, retain, body, properties, .. } = publish;
     let mut message = Message::new(Arc::clone(target.topic), body);
     if let Some(tag) = target.tag {
         message = message.tag(tag);
     }
-    if target.is_ambiguous {
+    if target.needs_mqtt_topic_property {
         message = message.property(TOPIC_PROPERTY, &*name);
     }
     if qos != 1 {
@@ -137,7 +137,7 @@ pub(crate) struct MqttDelivery {
     pub(crate) offset: u64,
     /// When it was stored, by the gateway's clock. Only for messages that are read for subscriptions.
     pub(crate) stored_ms: u64,
-    pub(crate) name: String,
+    pub(crate) mqtt_topic: String,
     pub(crate) body: Arc<[u8]>,
     /// The QoS with which the message was published.
     pub(crate) qos: u8,
@@ -145,7 +145,7 @@ pub(crate) struct MqttDelivery {
     pub(crate) retain: bool,
     pub(crate) properties: PublishProperties,
     /// Id of the client that published it, if one did.
-    pub(crate) publisher: Option<String>,
+    pub(crate) publisher_client_id: Option<String>,
     expires_ms: Option<u64>,
 }
 
@@ -153,9 +153,10 @@ impl MqttDelivery {
     /// `name`: the MQTT topic that the record maps to.
     pub(crate) fn from_record(record: &Record, name: String) -> MqttDelivery {
         let queue = record.queue().clone();
-        let mut delivery = MqttDelivery::plain(queue, record.offset(), name, record.body(), None);
+        let mut delivery =
+            MqttDelivery::without_properties(queue, record.offset(), name, record.body(), None);
         delivery.read_properties(&record.properties());
-        if delivery.publisher.is_none() {
+        if delivery.publisher_client_id.is_none() {
             // For messages from other protocols, the subscriber chooses the QoS.
             delivery.qos = 2;
         }
@@ -165,14 +166,14 @@ impl MqttDelivery {
     /// The message's packet id with QoS 2: the same on each connection, so that a client which got
     /// the message from one gateway recognizes it when another one sends it. The connection chooses
     /// smaller ids for other messages.
-    pub(crate) fn packet_id(&self) -> u16 {
+    pub(crate) fn qos2_packet_id(&self) -> u16 {
         const FIRST: u16 = 1 << 15;
         let slot = u64::from(crc32fast::hash(self.queue.to_string().as_bytes())) + self.offset;
         FIRST | (slot % u64::from(FIRST)) as u16
     }
 
     /// A message without properties.
-    pub(crate) fn plain(
+    pub(crate) fn without_properties(
         queue: Queue,
         offset: u64,
         name: String,
@@ -188,12 +189,12 @@ impl MqttDelivery {
             queue,
             offset,
             stored_ms: 0,
-            name,
+            mqtt_topic: name,
             body,
             qos,
             retain,
             properties,
-            publisher,
+            publisher_client_id: publisher,
             expires_ms,
         }
     }
@@ -208,7 +209,7 @@ impl MqttDelivery {
             match *key {
                 QOS => self.qos = value.parse().unwrap_or(1).min(2),
                 RETAIN => self.retain = *value == "1",
-                CLIENT => self.publisher = text(),
+                CLIENT => self.publisher_client_id = text(),
                 EXPIRES => self.expires_ms = value.parse().ok(),
                 TEXT => known.is_text = true,
                 // Other protocols allow what would end a subscriber's connection.
@@ -227,7 +228,7 @@ impl MqttDelivery {
     }
 
     /// The properties, with the remaining expiry interval. `None`: the message has expired.
-    pub(crate) fn properties_at(&self, now_ms: u64) -> Option<PublishProperties> {
+    pub(crate) fn properties_unless_expired(&self, now_ms: u64) -> Option<PublishProperties> {
         let mut properties = self.properties.clone();
         if let Some(expires_ms) = self.expires_ms {
             let left_ms = expires_ms.checked_sub(now_ms).filter(|left| *left > 0)?;
@@ -241,8 +242,8 @@ impl MqttDelivery {
     }
 
     /// Approximate size in memory.
-    pub(crate) fn bytes(&self) -> usize {
-        self.body.len() + self.name.len() + size_of::<MqttDelivery>()
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.body.len() + self.mqtt_topic.len() + size_of::<MqttDelivery>()
     }
 }
 
@@ -288,21 +289,22 @@ mod tests {
         assert!(written.contains(&pair("k#2", "2")), "{written:?}");
         let borrowed: Vec<_> = written.iter().map(|(k, v)| (&**k, &**v)).collect();
         let queue = Queue::new("mqtt", "a", 0);
-        let mut delivery = MqttDelivery::plain(queue, 0, "a".to_owned(), b"", None);
+        let mut delivery = MqttDelivery::without_properties(queue, 0, "a".to_owned(), b"", None);
         delivery.read_properties(&borrowed);
-        assert_eq!((delivery.qos, delivery.publisher.as_deref()), (0, Some("c")));
-        assert_eq!(delivery.properties_at(5_000), Some(sent.clone()));
+        assert_eq!((delivery.qos, delivery.publisher_client_id.as_deref()), (0, Some("c")));
+        assert_eq!(delivery.properties_unless_expired(5_000), Some(sent.clone()));
         // A second later, one second less is left.
         let later = PublishProperties { expiry: Some(6), ..sent };
-        assert_eq!(delivery.properties_at(6_000), Some(later));
-        assert_eq!(delivery.properties_at(12_000), None);
+        assert_eq!(delivery.properties_unless_expired(6_000), Some(later));
+        assert_eq!(delivery.properties_unless_expired(12_000), None);
     }
 
     #[test]
     fn a_message_has_the_same_packet_id_at_each_gateway() {
         let id = |number, offset| {
             let queue = Queue::new("mqtt", "a", number);
-            MqttDelivery::plain(queue, offset, "a".to_owned(), b"", None).packet_id()
+            MqttDelivery::without_properties(queue, offset, "a".to_owned(), b"", None)
+                .qos2_packet_id()
         };
         // Gateways of several versions work side by side.
         assert_eq!((id(0, 0), id(1, 70_000)), (44_794, 45_020));

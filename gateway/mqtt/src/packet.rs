@@ -128,7 +128,7 @@ pub(crate) enum InboundPacket {
     Disconnect {
         discards_will: bool,
         /// The new session expiry interval in seconds, if the client changes it.
-        expiry: Option<u32>,
+        session_expiry_s: Option<u32>,
     },
 }
 
@@ -136,11 +136,11 @@ pub(crate) enum InboundPacket {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ConnectPacket {
     /// The client id. If it is empty, the gateway assigns one.
-    pub(crate) client: String,
+    pub(crate) client_id: String,
     /// The Clean Start flag: any earlier session is discarded.
-    pub(crate) is_clean: bool,
+    pub(crate) clean_start: bool,
     /// The session expiry interval, in seconds.
-    pub(crate) expiry: u32,
+    pub(crate) session_expiry_s: u32,
     /// The client uses MQTT 5, so the CONNACK can tell it what was assigned or granted.
     pub(crate) is_v5: bool,
     /// The MQTT version, as operators see it.
@@ -154,17 +154,17 @@ pub(crate) struct ConnectPacket {
     /// Published when the connection ends without a normal DISCONNECT.
     pub(crate) will: Option<PublishPacket>,
     /// The will delay interval, in seconds.
-    pub(crate) will_delay: u32,
+    pub(crate) will_delay_s: u32,
 }
 
 /// A PUBLISH from a client, or its will.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct PublishPacket {
     /// The packet id. QoS 0 has none.
-    pub(crate) id: Option<u16>,
+    pub(crate) packet_id: Option<u16>,
     /// The DUP flag: the client may have sent the message before.
     pub(crate) is_duplicate: bool,
-    pub(crate) name: String,
+    pub(crate) mqtt_topic: String,
     pub(crate) qos: u8,
     pub(crate) retain: bool,
     pub(crate) body: Bytes,

@@ -36,18 +36,19 @@ fn authorize(
         not_authorized(AccessError::Denied { user, action, resource, advice, address })
     };
     let is_allowed = match device.authorize(action, filter) {
-        MqttAclDecision::Denied(at) => {
+        MqttAclDecision::DeniedByRule(at) => {
             return Err(denied(authorization::advice_on_denial(user, at)));
         }
         verdict => verdict == MqttAclDecision::Allowed,
     };
     for topic in topics.iter().map(|topic| AclResource::for_topic(topic)) {
-        let is_denied = || rule::find_denial(&user.rules, action, topic, address).is_some();
-        if is_allowed && !is_denied() || user.may(action, topic, address) {
+        let is_denied = || rule::denying_rule_index(&user.rules, action, topic, address).is_some();
+        if is_allowed && !is_denied() || user.is_allowed(action, topic, address) {
             continue;
         }
         if is_denied() {
-            return authorization::require(user, action, topic, address).map_err(not_authorized);
+            return authorization::require_permission(user, action, topic, address)
+                .map_err(not_authorized);
         }
         let name = &user.name;
         let right = action.name();
@@ -71,11 +72,11 @@ fn authorize_subscription(
 ) -> Result<(), MqttRejection> {
     if let Some((name, plain)) = shared::split_filter(filter) {
         let group = AclResource::Group(&shared::group_name(name, plain));
-        authorization::require(device.user, Action::Subscribe, group, device.address)
+        authorization::require_permission(device.user, Action::Subscribe, group, device.address)
             .map_err(not_authorized)?;
     }
     let filter = shared::plain_filter(filter);
-    authorize(device, Action::Subscribe, filter, &mqtt.mappings.topics(filter))
+    authorize(device, Action::Subscribe, filter, &mqtt.mappings.topics_for_filter(filter))
 }
 
 /// Runs an ACL check, and refreshes the ACLs before it rejects, because a session suspends what it
@@ -108,7 +109,7 @@ pub(crate) async fn check_subscribe(
     filter: &str,
 ) -> Result<(), MqttRejection> {
     let plain = shared::plain_filter(filter);
-    if topic_names::is_reserved(plain) && !topic_names::is_bridge_state(plain) {
+    if topic_names::is_reserved(plain) && !topic_names::is_bridge_state_topic(plain) {
         let text =
             format!("{filter} would get nothing: of $ topics, only $SYS/broker/connection/# exist");
         return Err(MqttRejection::new(ReasonCode::NotAuthorized, text));
@@ -136,7 +137,7 @@ pub(crate) async fn check_publish(
 
 /// Checks that a client may stay connected, with what it has subscribed to. Returns its suspended
 /// subscriptions that are allowed again.
-pub(crate) fn recheck(
+pub(crate) fn reauthorize_subscriptions(
     mqtt: &MqttGateway,
     login: &UserLogin,
     mailbox: &ClientMailbox,
@@ -146,7 +147,7 @@ pub(crate) fn recheck(
     let device =
         MqttPrincipal { user: &user, client_id: mailbox.client_id(), address: mailbox.address };
     mailbox.filters().iter().try_for_each(|filter| authorize_subscription(mqtt, device, filter))?;
-    let suspended = mailbox.suspended().into_iter();
+    let suspended = mailbox.suspended_subscriptions().into_iter();
     Ok(suspended
         .filter(|subscription| authorize_subscription(mqtt, device, &subscription.filter).is_ok())
         .collect())

@@ -36,9 +36,9 @@ pub(crate) type StoreFuture = BoxFuture<'static, Result<(), MqttRejection>>;
 /// Resolves when the producer has all earlier messages of a connection. They may wait for their
 /// retained copies.
 #[derive(Clone, Default)]
-pub(crate) struct PublishBarrier(Option<Shared<oneshot::Receiver<()>>>);
+pub(crate) struct PublishOrderBarrier(Option<Shared<oneshot::Receiver<()>>>);
 
-impl PublishBarrier {
+impl PublishOrderBarrier {
     pub(crate) async fn wait(self) {
         OptionFuture::from(self.0).await;
     }
@@ -93,7 +93,7 @@ fn map_publish(
     client: &str,
     publish: PublishPacket,
 ) -> Result<(Message, usize), MqttRejection> {
-    let name = publish.name.clone();
+    let name = publish.mqtt_topic.clone();
     let target = mqtt.mappings.resolve(&name).ok_or_else(|| {
         let text = format!("no mapping from MQTT topic {name} to a topic: see mqtt_topics");
         MqttRejection::permanent(ReasonCode::BadName, text)
@@ -103,7 +103,7 @@ fn map_publish(
         MqttOrder::Topic => message,
         MqttOrder::Publisher => ringmq::gateway::placed_by(message, format!("{user}/{client}")),
     };
-    Ok((message, target.mapping))
+    Ok((message, target.mapping_index))
 }
 
 /// Passes a message to the producer, and retains it if it has the retain flag. Barriers keep
@@ -115,15 +115,15 @@ pub(crate) async fn submit_publish(
     identity: &AuthenticatedClient,
     client: &str,
     writer: Option<Arc<SessionWriter>>,
-    barrier: PublishBarrier,
+    barrier: PublishOrderBarrier,
     publish: PublishPacket,
-) -> Result<(StoreFuture, PublishBarrier), MqttRejection> {
+) -> Result<(StoreFuture, PublishOrderBarrier), MqttRejection> {
     if !identity.user.is_empty() {
-        permissions::check_publish(mqtt, identity, client, &publish.name).await?;
+        permissions::check_publish(mqtt, identity, client, &publish.mqtt_topic).await?;
     }
     let qos = publish.qos;
     let is_duplicate = publish.is_duplicate;
-    let fence = writer.as_ref().filter(|_| qos > 0).map(|writer| writer.fence());
+    let fence = writer.as_ref().filter(|_| qos > 0).map(|writer| writer.producer_fence());
     if let Some(writer) = writer.as_ref().filter(|_| publish.retain && qos < 2) {
         // After a freeze, this may be older than what the client has retained through another gateway.
         writer
@@ -132,17 +132,19 @@ pub(crate) async fn submit_publish(
             .await
             .map_err(|rejection| unknown_outcome(rejection.text))?;
     }
-    let qos2 = writer.zip(publish.id.filter(|_| qos > 1));
+    let qos2 = writer.zip(publish.packet_id.filter(|_| qos > 1));
     let copy =
         (publish.retain && !mqtt.config.mqtt_forget_retained).then(|| Box::new(publish.clone()));
     let (mut message, mapping) = map_publish(mqtt, &identity.user, client, publish)?;
     let producer = identity
         .user_client
-        .producer_for_mapping(mapping, mqtt.mappings.count(), &mqtt.config)
+        .producer_for_mqtt_mapping(mapping, mqtt.mappings.count(), &mqtt.config)
         .await
         .map_err(to_rejection)?;
     if let Some((writer, id)) = &qos2 {
-        if is_duplicate && is_stored(mqtt, producer, writer, &message, *id).boxed().await? {
+        if is_duplicate
+            && is_qos2_retransmit_stored(mqtt, producer, writer, &message, *id).boxed().await?
+        {
             return Ok((ready(Ok(())).boxed(), barrier));
         }
         // This gateway may have been frozen for longer than brokers remember a fence.
@@ -151,7 +153,7 @@ pub(crate) async fn submit_publish(
             .boxed()
             .await
             .map_err(|rejection| unknown_outcome(rejection.text))?;
-        message = message.id(writer.message_id(*id, is_duplicate).to_string());
+        message = message.id(writer.qos2_message_id(*id, is_duplicate).to_string());
     }
     if let Some(fence) = &fence {
         message = ringmq::gateway::fenced(message, fence);
@@ -162,7 +164,7 @@ pub(crate) async fn submit_publish(
             Ok(delivery) => delivery.map_ok(drop).map(outcome).boxed(),
             Err(error) => ready(outcome(Err(error))).boxed(),
         };
-        return Ok((storing, PublishBarrier::default()));
+        return Ok((storing, PublishOrderBarrier::default()));
     }
     let retaining = match copy {
         Some(copy) => {
@@ -172,7 +174,7 @@ pub(crate) async fn submit_publish(
     };
     let (passed, next) = oneshot::channel();
     let storing = send_in_order(producer.clone(), message, retaining, barrier, passed, outcome);
-    Ok((storing.boxed(), PublishBarrier(Some(next.shared()))))
+    Ok((storing.boxed(), PublishOrderBarrier(Some(next.shared()))))
 }
 
 /// Sends a message after its retained copy and after earlier messages. Dropping `passed` opens the
@@ -181,7 +183,7 @@ async fn send_in_order(
     producer: Producer,
     message: Message,
     retaining: Option<(RetainedWrite, ringmq::Result<WriteFuture>)>,
-    barrier: PublishBarrier,
+    barrier: PublishOrderBarrier,
     passed: oneshot::Sender<()>,
     outcome: impl FnOnce(ringmq::Result<()>) -> Result<(), MqttRejection>,
 ) -> Result<(), MqttRejection> {
@@ -207,7 +209,7 @@ async fn send_in_order(
         // against.
         let position = reading.await;
         if outcome.is_err() {
-            write.undo(position).boxed().await;
+            write.undo_rejected_publish(position).boxed().await;
         }
     }
     outcome
@@ -222,8 +224,14 @@ pub(crate) async fn publish_will(
     is_due: &(dyn Fn() -> bool + Sync),
 ) {
     let published = loop {
-        let submitted =
-            submit_publish(mqtt, identity, client, None, PublishBarrier::default(), will.clone());
+        let submitted = submit_publish(
+            mqtt,
+            identity,
+            client,
+            None,
+            PublishOrderBarrier::default(),
+            will.clone(),
+        );
         match async { submitted.await?.0.await }.await {
             Err(rejection)
                 if rejection.permanence == RejectionPermanence::Temporary && is_due() =>
@@ -249,14 +257,14 @@ pub(crate) async fn publish_will(
 
 /// Whether a retransmitted QoS 2 message was stored on an earlier connection. Waits while the
 /// broker that may have it is offline.
-async fn is_stored(
+async fn is_qos2_retransmit_stored(
     mqtt: &MqttGateway,
     producer: &Producer,
     writer: &SessionWriter,
     sent: &Message,
-    id: u16,
+    packet_id: u16,
 ) -> Result<bool, MqttRejection> {
-    let fence = writer.fence();
+    let fence = writer.producer_fence();
     let raised =
         publish_result(Some(&fence), 2, ringmq::gateway::raise(producer, &fence, sent).await);
     if fence.is_revoked() {
@@ -288,16 +296,16 @@ async fn is_stored(
         }
     };
     let mut looked_up =
-        stream::iter(writer.candidate_message_ids(id)).map(look_up).buffered(LOOKUPS_MAX);
+        stream::iter(writer.candidate_message_ids(packet_id)).map(look_up).buffered(LOOKUPS_MAX);
     while let Some(found) = looked_up.next().await {
         let (number, is_found) = found?;
         if is_found {
-            writer.record_lookup_hit(id, number);
+            writer.record_lookup_hit(packet_id, number);
             return Ok(true);
         }
         // Without the fence, an earlier connection may still store it.
         if has_topic {
-            writer.record_lookup_miss(id, number);
+            writer.record_lookup_miss(packet_id, number);
         }
     }
     raised.map(|()| false)

@@ -7,7 +7,7 @@
 //! Invariants, with a crash at any point:
 //! - a message that came before record N was begun, and is not finished, is in record N;
 //! - one that came later has N or a higher number. A packet id whose message is finished in record N had a
-//!   lower one. So nothing else has the ids that [`Qos2State::candidates`] returns;
+//!   lower one. So nothing else has the ids that [`Qos2State::candidate_record_numbers`] returns;
 //! - a client sends again what is not finished, before it finishes a new message: Paho sends new ones first. Until
 //!   then, what came on several earlier connections may be missing in the records;
 //! - earlier connections are fenced before a look-up, so what it does not find is never stored. Later
@@ -61,7 +61,7 @@ impl Qos2State {
     }
 
     /// Advances the record number, and returns the snapshot to write.
-    pub(crate) fn begin_record(&mut self) -> Qos2State {
+    pub(crate) fn next_snapshot_to_persist(&mut self) -> Qos2State {
         self.record += 1;
         let mut snapshot = self.clone();
         snapshot.releasing.retain(|id| !self.completed.contains(id));
@@ -78,7 +78,7 @@ impl Qos2State {
     }
 
     /// Registers a new or retransmitted PUBLISH. Returns the record number for its message id.
-    pub(crate) fn handle_publish(&mut self, id: u16, is_duplicate: bool) -> u64 {
+    pub(crate) fn assign_record_number(&mut self, id: u16, is_duplicate: bool) -> u64 {
         if !is_duplicate {
             self.fresh.extend(self.since.map(|_| id));
             self.incoming.insert(id, self.record);
@@ -87,10 +87,10 @@ impl Qos2State {
     }
 
     /// The record numbers that the id of a retransmitted message may have.
-    pub(crate) fn candidates(&self, id: u16) -> Vec<u64> {
-        let since = self.settled.get(&id).copied().or(self.since);
+    pub(crate) fn candidate_record_numbers(&self, packet_id: u16) -> Vec<u64> {
+        let since = self.settled.get(&packet_id).copied().or(self.since);
         // The recorded message may have been rejected, and its packet id used again.
-        let recorded = self.incoming.get(&id).copied();
+        let recorded = self.incoming.get(&packet_id).copied();
         let later = since.unwrap_or(self.found)..=self.found + LOST_RECORDS_MAX;
         recorded.into_iter().chain(later.filter(|number| Some(*number) != recorded)).collect()
     }
@@ -136,21 +136,21 @@ impl Qos2State {
     }
 
     /// The packet ids that wait for the client's PUBREL, and those that wait for its PUBCOMP.
-    pub(crate) fn packet_ids(&self) -> (Vec<u16>, Vec<u16>) {
+    pub(crate) fn ids_awaiting_pubrel_pubcomp(&self) -> (Vec<u16>, Vec<u16>) {
         (self.incoming.keys().copied().collect(), self.releasing.iter().copied().collect())
     }
 }
 
 /// The id of a client's message.
-pub(crate) fn message_id(session: &str, id: u16, number: u64) -> MessageId {
-    let digest = digest(&SHA256, format!("{session} {id} {number}").as_bytes());
+pub(crate) fn message_id(session: &str, packet_id: u16, record_number: u64) -> MessageId {
+    let digest = digest(&SHA256, format!("{session} {packet_id} {record_number}").as_bytes());
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&digest.as_ref()[..16]);
     MessageId(bytes)
 }
 
 /// The fence of the connection that has this generation of a session.
-pub(crate) fn fence(session: &str, generation: u64) -> Fence {
+pub(crate) fn session_producer_fence(session: &str, generation: u64) -> Fence {
     // An epoch has 32 bits and must never fall, so the other bits are part of the sender.
     let sender = u128::from_be_bytes(message_id(session, 0, generation >> 32).0);
     Fence::new(sender as u64, generation as u32)
@@ -187,7 +187,7 @@ mod tests {
         fn publish(&mut self, id: u16, is_duplicate: bool) -> bool {
             let message = self.sending[&id].0;
             if is_duplicate {
-                for number in self.live.candidates(id) {
+                for number in self.live.candidate_record_numbers(id) {
                     if let Some(found) = self.log.get(&(id, number)) {
                         assert_eq!(*found, message, "another message has the id");
                         self.live.record_lookup_hit(id, number);
@@ -200,7 +200,7 @@ mod tests {
                     }
                 }
             }
-            let number = self.live.handle_publish(id, is_duplicate);
+            let number = self.live.assign_record_number(id, is_duplicate);
             if self.random.below(8) > 0 {
                 self.store(id, number, message);
                 if self.random.below(8) > 0 {
@@ -212,7 +212,7 @@ mod tests {
 
         /// Writes a record. Returns whether the gateway knows that it is durable.
         fn write(&mut self) -> bool {
-            let written = self.live.begin_record();
+            let written = self.live.next_snapshot_to_persist();
             let is_durable = self.random.below(8) > 0;
             let is_known = self.random.below(8) > 0;
             if is_durable {
@@ -261,7 +261,9 @@ mod tests {
                 let id = model.random.below(3) as u16;
                 match model.sending.get(&id).copied() {
                     // The message is rejected, so its packet id is free at once.
-                    None if model.random.below(6) == 0 => _ = model.live.handle_publish(id, false),
+                    None if model.random.below(6) == 0 => {
+                        _ = model.live.assign_record_number(id, false)
+                    }
                     None => {
                         model.next += 1;
                         model.sending.insert(id, (model.next, false));
@@ -293,28 +295,28 @@ mod tests {
         let mut state = Qos2State::default();
         // During an outage, nothing can be looked up.
         for _ in 0..100 {
-            state = state.resume().begin_record();
+            state = state.resume().next_snapshot_to_persist();
         }
         let is_done = (0..100).any(|_| {
-            state = state.clone().resume().begin_record();
-            let candidates = state.candidates(7);
+            state = state.clone().resume().next_snapshot_to_persist();
+            let candidates = state.candidate_record_numbers(7);
             candidates.iter().take(20).for_each(|number| state.record_lookup_miss(7, *number));
-            state = state.begin_record();
+            state = state.next_snapshot_to_persist();
             candidates.len() <= 20
         });
-        assert!(is_done, "{} look-ups are left", state.candidates(7).len());
+        assert!(is_done, "{} look-ups are left", state.candidate_record_numbers(7).len());
     }
 
     #[test]
     fn a_packet_id_is_free_once_its_pubcomp_is_durable() {
         let mut state = Qos2State::default();
         state.handle_pubrec(7);
-        let earlier = state.begin_record();
+        let earlier = state.next_snapshot_to_persist();
         state.handle_pubcomp(7);
         state.mark_durable(&earlier);
         assert!(state.is_reserved(7), "the record tells the client to forget it");
-        let later = state.begin_record();
+        let later = state.next_snapshot_to_persist();
         state.mark_durable(&later);
-        assert!(!state.is_reserved(7) && later.packet_ids().1.is_empty());
+        assert!(!state.is_reserved(7) && later.ids_awaiting_pubrel_pubcomp().1.is_empty());
     }
 }

@@ -46,7 +46,7 @@ pub(crate) struct SharedTopicReader {
     topic_ids: Mutex<HashMap<Queue, u32>>,
     pub(crate) indexes: Arc<CatchUpIndexes>,
     /// The last known end offsets. Locked while the brokers are queried.
-    ends: tokio::sync::Mutex<TopicEndOffsets>,
+    cached_end_offsets: tokio::sync::Mutex<TopicEndOffsets>,
 }
 
 /// The end offsets of a topic's queues.
@@ -55,7 +55,7 @@ pub(crate) struct TopicEndOffsets {
     queried_at: Option<Instant>,
     pub(crate) offsets: Vec<(Queue, u64)>,
     /// The brokers that did not report the end of all their queues.
-    pub(crate) unresponsive: HashSet<Arc<str>>,
+    pub(crate) unresponsive_brokers: HashSet<Arc<str>>,
 }
 
 impl Drop for SharedTopicReader {
@@ -95,7 +95,7 @@ impl SharedTopicReader {
         topic: &Arc<str>,
         not_before: Instant,
     ) -> TopicEndOffsets {
-        let mut ends = self.ends.lock().await;
+        let mut ends = self.cached_end_offsets.lock().await;
         if ends.queried_at.is_none_or(|queried_at| queried_at < not_before) {
             let mut found =
                 TopicEndOffsets { queried_at: Some(Instant::now()), ..TopicEndOffsets::default() };
@@ -109,7 +109,7 @@ impl SharedTopicReader {
             for (queue, end) in queues.into_iter().zip(responses) {
                 match end {
                     Ok(Ok(end)) => found.offsets.push((queue, end)),
-                    _ => _ = found.unresponsive.insert(queue.broker),
+                    _ => _ = found.unresponsive_brokers.insert(queue.broker),
                 }
             }
             *ends = found;
@@ -194,7 +194,7 @@ async fn read_loop(
                 if last_discovery.elapsed() >= POLL_TIMEOUT {
                     last_discovery = Instant::now();
                     let mut next = reader.next_offsets();
-                    mqtt.add_queues(&mut next, active.positions());
+                    mqtt.add_new_reader_queues(&mut next, active.positions());
                     reader.record_topic_ids(&mqtt, &next);
                 }
             }

@@ -13,7 +13,7 @@ use super::mailbox::ClientMailbox;
 use super::messages::MqttDelivery;
 use super::packet::{MqttSubscription, RetainedReplayPolicy};
 use super::retained_writes::PendingRetainedWrites;
-use super::shared::{self, AckHandle, FeederTask};
+use super::shared::{self, AckHandle, SubscriptionFeederTask};
 use super::topic_names;
 use ringmq::{Admin, Record, Result};
 use ringmq_gateway_base::compacted::{CompactedTable, RecordPosition, TableRow, TableValue};
@@ -42,7 +42,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub(crate) struct RetainedMessage {
     delivery: Arc<MqttDelivery>,
-    has_body: bool,
+    is_body_cached: bool,
     pub(crate) revision: RetainedRevision,
     /// When it was first stored, by its broker's clock.
     pub(crate) stored_ms: u64,
@@ -54,13 +54,13 @@ pub(crate) struct RetainedMessage {
 impl RetainedMessage {
     /// Whether its user or topic has been deleted since it was retained. After a change of the
     /// mapping, deleting the old or the new topic does not affect it.
-    pub(crate) fn is_orphan(&self, mqtt: &MqttGateway) -> bool {
+    pub(crate) fn is_user_or_topic_deleted(&self, mqtt: &MqttGateway) -> bool {
         let stored_at = UNIX_EPOCH + Duration::from_millis(self.stored_ms);
         let is_deleted = |topic: &str| {
             mqtt.accounts.was_topic_deleted(topic, stored_at)
                 && mqtt
                     .mappings
-                    .resolve(&self.delivery.name)
+                    .resolve(&self.delivery.mqtt_topic)
                     .is_some_and(|target| **target.topic == *topic)
         };
         self.owner.as_ref().is_some_and(|owner| mqtt.accounts.is_owner_deleted(owner))
@@ -88,7 +88,7 @@ impl TableValue for RetainedMessage {
         };
         RetainedMessage {
             delivery: Arc::new(delivery),
-            has_body,
+            is_body_cached: has_body,
             revision,
             stored_ms,
             topic,
@@ -103,8 +103,8 @@ pub(crate) struct RetainedStore {
     /// Opened when a client publishes a retained message, or may get one.
     table: OnceCell<Arc<CompactedTable<RetainedMessage>>>,
     /// Tells the sweep that the table is open.
-    pub(crate) opened: Notify,
-    pub(crate) pending: Arc<PendingRetainedWrites>,
+    pub(crate) table_opened: Notify,
+    pub(crate) pending_writes: Arc<PendingRetainedWrites>,
     /// When expired messages were last evicted, in seconds since 1970.
     last_eviction_secs: AtomicU64,
 }
@@ -121,12 +121,16 @@ impl RetainedStore {
         let replaces =
             |old: &RetainedMessage, new: &RetainedMessage| new.revision.replaces(&old.revision);
         let timeout = mqtt.config.mqtt_send_timeout;
-        let table =
-            CompactedTable::<RetainedMessage>::open_fenced(&mqtt.client, TOPIC, timeout, replaces)
-                .await?;
-        let pending = Arc::clone(&self.pending);
-        table.set_observer(move |name, _, old, new| pending.observe(name, old, new));
-        self.opened.notify_one();
+        let table = CompactedTable::<RetainedMessage>::open_with_replacement_rule(
+            &mqtt.client,
+            TOPIC,
+            timeout,
+            replaces,
+        )
+        .await?;
+        let pending = Arc::clone(&self.pending_writes);
+        table.set_observer(move |name, _, old, new| pending.add_to_write_history(name, old, new));
+        self.table_opened.notify_one();
         Ok(table)
     }
 
@@ -135,7 +139,7 @@ impl RetainedStore {
         let now_ms = now_ms();
         let second = now_ms / 1_000;
         if self.last_eviction_secs.swap(second, Relaxed) != second {
-            table.evict(|retained| retained.delivery.is_expired(now_ms));
+            table.evict_from_memory(|retained| retained.delivery.is_expired(now_ms));
         }
     }
 }
@@ -192,7 +196,7 @@ impl RetainedReplay {
                 tokio::time::sleep(RETRY_BACKOFF).await;
             }
         });
-        mailbox.attach_feeder(&filter, FeederTask::new(task.abort_handle()));
+        mailbox.attach_feeder(&filter, SubscriptionFeederTask::new(task.abort_handle()));
         let _ = tokio::time::timeout(SUBACK_DELAY_MAX, chosen).await;
     }
 
@@ -216,7 +220,7 @@ impl RetainedReplay {
             } else {
                 let prefix = topic_names::literal_prefix(filter);
                 table.search(prefix, after.as_deref(), SEARCH_PAGE_SIZE, |name| {
-                    topic_names::seek(filter, name)
+                    topic_names::match_or_skip_in_sorted_names(filter, name)
                 })
             };
             if !page.is_empty() || last.is_some() {
@@ -232,8 +236,8 @@ impl RetainedReplay {
                     in_flight_bytes -= bytes;
                 }
                 let (done, ack) = oneshot::channel();
-                in_flight_bytes += delivery.bytes();
-                in_flight.push_back((delivery.bytes(), ack));
+                in_flight_bytes += delivery.memory_bytes();
+                in_flight.push_back((delivery.memory_bytes(), ack));
                 let Some(mailbox) = self.mailbox.upgrade() else { return Ok(()) };
                 mailbox.push_retained(subscription, delivery, AckHandle::Feeder(done));
             }
@@ -267,9 +271,10 @@ async fn load_with_body(
     found: TableRow<RetainedMessage>,
 ) -> Result<Option<Arc<MqttDelivery>>> {
     let mut found = Some(found);
-    while let Some(TableRow { key, position, value }) = found.filter(|it| !it.value.is_orphan(mqtt))
+    while let Some(TableRow { key, position, value }) =
+        found.filter(|it| !it.value.is_user_or_topic_deleted(mqtt))
     {
-        if value.has_body {
+        if value.is_body_cached {
             return Ok(Some(value.delivery));
         }
         if let Some(record) = record_at(&mqtt.admin, &position).await? {

@@ -3,7 +3,7 @@
 //! Invariant: a rejected publish is undone before its client gets the error (`corrections.rs`).
 
 use super::MqttGateway;
-use super::corrections::{CORRECTION_PROPERTY, RetainedCorrection, WriteHistory};
+use super::corrections::{CORRECTION_PROPERTY, RetainedCorrection, RetainedWriteHistory};
 use super::messages::{self, RETAIN};
 use super::packet::{MqttRejection, PublishPacket, ReasonCode};
 use super::retained::{RetainedMessage, record_at};
@@ -38,24 +38,27 @@ const FOLLOW_UP_DELAY: Duration = Duration::from_millis(10);
 
 /// The MQTT topics that this gateway is writing.
 pub(crate) struct PendingRetainedWrites {
-    histories: Mutex<HashMap<String, WriteHistory>>,
-    undoing: Semaphore,
+    histories: Mutex<HashMap<String, RetainedWriteHistory>>,
+    undo_permits: Semaphore,
 }
 
 impl Default for PendingRetainedWrites {
     fn default() -> PendingRetainedWrites {
-        PendingRetainedWrites { histories: Mutex::default(), undoing: Semaphore::new(UNDOING_MAX) }
+        PendingRetainedWrites {
+            histories: Mutex::default(),
+            undo_permits: Semaphore::new(UNDOING_MAX),
+        }
     }
 }
 
 impl PendingRetainedWrites {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, WriteHistory>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, RetainedWriteHistory>> {
         self.histories.lock().expect("nothing panics with it locked")
     }
 
     /// Adds a record of any gateway to the history of its MQTT topic, if that is being written
     /// here.
-    pub(crate) fn observe(
+    pub(crate) fn add_to_write_history(
         &self,
         name: &str,
         old: Option<&RetainedMessage>,
@@ -72,15 +75,18 @@ pub(crate) struct RetainedWrite {
     table: Arc<CompactedTable<RetainedMessage>>,
     admin: Admin,
     pending: Arc<PendingRetainedWrites>,
-    name: String,
-    joined: usize,
+    mqtt_topic: String,
+    history_start_count: usize,
 }
 
 impl Drop for RetainedWrite {
     fn drop(&mut self) {
         let mut all = self.pending.lock();
-        if all.get_mut(&self.name).is_some_and(|history| history.remove_writer(self.joined)) {
-            all.remove(&self.name);
+        if all
+            .get_mut(&self.mqtt_topic)
+            .is_some_and(|history| history.remove_writer(self.history_start_count))
+        {
+            all.remove(&self.mqtt_topic);
         }
     }
 }
@@ -91,9 +97,15 @@ impl RetainedWrite {
         table: Arc<CompactedTable<RetainedMessage>>,
         name: String,
     ) -> RetainedWrite {
-        let pending = Arc::clone(&mqtt.retained.pending);
+        let pending = Arc::clone(&mqtt.retained.pending_writes);
         let joined = pending.lock().entry(name.clone()).or_default().add_writer();
-        RetainedWrite { table, admin: mqtt.admin.clone(), pending, name, joined }
+        RetainedWrite {
+            table,
+            admin: mqtt.admin.clone(),
+            pending,
+            mqtt_topic: name,
+            history_start_count: joined,
+        }
     }
 
     /// Applies the limits to a message with the retain flag, and begins to write it. The order of these calls
@@ -108,39 +120,45 @@ impl RetainedWrite {
         let table = Arc::clone(
             table.map_err(|error| MqttRejection::from_error(ReasonCode::Unspecified, &error))?,
         );
-        let name = publish.name.clone();
+        let name = publish.mqtt_topic.clone();
         let is_tombstone = publish.body.is_empty();
         let tag = mqtt.mappings.resolve(&name).map(|target| &**target.topic);
-        let target = MappedTopic { mapping: 0, topic: &Arc::from(TOPIC), tag, is_ambiguous: false };
+        let target = MappedTopic {
+            mapping_index: 0,
+            topic: &Arc::from(TOPIC),
+            tag,
+            needs_mqtt_topic_property: false,
+        };
         let mut message = messages::to_message(publish, &target, client, now_ms())?;
         if !is_tombstone {
             let stored_bytes = check_limits(mqtt, &table, user, &name, message.body().len())?;
-            let charged = mqtt.accounts.charge(user, stored_bytes, message).await;
+            let charged = mqtt.accounts.charge_message_to_user(user, stored_bytes, message).await;
             message = charged.map_err(MqttRejection::from)?;
         }
         let write = RetainedWrite::new(mqtt, table, name);
-        let writing = write.table.begin_write(&write.name, message).await;
+        let writing = write.table.begin_write(&write.mqtt_topic, message).await;
         Ok((write, writing))
     }
 
     /// Undoes the publish whose copy is at this position, because the broker of its topic has rejected it.
-    pub(crate) async fn undo(self, position: RecordPosition) {
+    pub(crate) async fn undo_rejected_publish(self, position: RecordPosition) {
         // The semaphore is never closed.
-        let _permit = self.pending.undoing.acquire().await;
-        let Some(correction) = self.plan_correction(|history| history.reject(position.offset))
+        let _permit = self.pending.undo_permits.acquire().await;
+        let Some(correction) =
+            self.plan_correction(|history| history.correction_for_rejected(position.offset))
         else {
             return;
         };
         if let Err(error) = self.write_corrections(&position.queue, correction).await {
-            tracing::warn!(%error, topic = self.name, "a rejected MQTT message stays retained");
+            tracing::warn!(%error, topic = self.mqtt_topic, "a rejected MQTT message stays retained");
         }
     }
 
     fn plan_correction(
         &self,
-        plan: impl FnOnce(&WriteHistory) -> Option<RetainedCorrection>,
+        plan: impl FnOnce(&RetainedWriteHistory) -> Option<RetainedCorrection>,
     ) -> Option<RetainedCorrection> {
-        self.pending.lock().get(&self.name).and_then(plan)
+        self.pending.lock().get(&self.mqtt_topic).and_then(plan)
     }
 
     /// Writes a correction, and those that have to follow it.
@@ -151,12 +169,13 @@ impl RetainedWrite {
     ) -> Result<()> {
         loop {
             let message = self.correction_message(queue, correction).await?;
-            let written = self.table.write(&self.name, message).await?.offset;
-            if self.plan_correction(|history| history.follow_up(written)).is_none() {
+            let written = self.table.write(&self.mqtt_topic, message).await?.offset;
+            if self.plan_correction(|history| history.follow_up_correction(written)).is_none() {
                 return Ok(());
             }
             tokio::time::sleep(FOLLOW_UP_DELAY).await;
-            let Some(next) = self.plan_correction(|history| history.follow_up(written)) else {
+            let Some(next) = self.plan_correction(|history| history.follow_up_correction(written))
+            else {
                 return Ok(());
             };
             correction = next;
@@ -173,7 +192,7 @@ impl RetainedWrite {
             correction.source.map(|it| RecordPosition { queue: queue.clone(), offset: it.offset });
         if let Some(position) = source
             && let Some(record) = record_at(&self.admin, &position).await?
-            && record.keys() == [self.name.as_str()]
+            && record.keys() == [self.mqtt_topic.as_str()]
         {
             correction.stored_ms = RetainedMessage::from_record(&record).stored_ms;
             message = Message::new(TOPIC, record.body().to_vec());
@@ -216,7 +235,7 @@ fn check_limits(
             return Err(MqttRejection::new(ReasonCode::QuotaExceeded, text));
         }
         let others = usage.bytes.saturating_sub(replaced);
-        mqtt.accounts.check_stored(user, others, TOPIC)?;
+        mqtt.accounts.check_stored_bytes_limit(user, others, TOPIC)?;
         Ok(others)
     };
     check().or_else(|_| {
@@ -231,8 +250,8 @@ pub(crate) async fn run_orphan_sweeper(mqtt: Arc<MqttGateway>) {
     let mut is_open = false;
     loop {
         let was_deleted = |topic: &Arc<str>| mqtt.accounts.was_topic_deleted(topic, UNIX_EPOCH);
-        let has_deletions =
-            mqtt.accounts.has_deleted_users() || mqtt.mappings.topics("#").iter().any(was_deleted);
+        let has_deletions = mqtt.accounts.has_deleted_users()
+            || mqtt.mappings.topics_for_filter("#").iter().any(was_deleted);
         if (is_open || has_deletions)
             && let Err(error) = sweep_orphans(&mqtt).await
         {
@@ -244,7 +263,7 @@ pub(crate) async fn run_orphan_sweeper(mqtt: Arc<MqttGateway>) {
         tokio::select! {
             // The gateway has the sender.
             _ = endings.changed() => {}
-            () = mqtt.retained.opened.notified() => is_open = true,
+            () = mqtt.retained.table_opened.notified() => is_open = true,
             () = tokio::time::sleep(SWEEP_INTERVAL) => {}
         }
     }
@@ -259,7 +278,7 @@ async fn sweep_orphans(mqtt: &MqttGateway) -> Result<()> {
     table.refresh().await?;
     let mut pages = table.pages("", SWEEP_BATCH_SIZE);
     while let Some(mut page) = pages.next_page().await {
-        page.retain(|found| found.value.is_orphan(mqtt));
+        page.retain(|found| found.value.is_user_or_topic_deleted(mqtt));
         let deletions: Vec<_> = page.into_iter().map(|found| delete(mqtt, table, found)).collect();
         try_join_all(deletions).await?;
     }
@@ -272,5 +291,7 @@ async fn delete(
     found: TableRow<RetainedMessage>,
 ) -> Result<()> {
     let write = RetainedWrite::new(mqtt, Arc::clone(table), found.key.to_string());
-    write.write_corrections(&found.position.queue, found.value.revision.deletion()).await
+    write
+        .write_corrections(&found.position.queue, found.value.revision.tombstone_correction())
+        .await
 }

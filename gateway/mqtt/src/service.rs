@@ -19,7 +19,7 @@ pub fn serve(
 }
 
 /// Starts the tasks that watch other gateways and deletions, and checkpoint sessions.
-pub fn spawn(mqtt: &Arc<MqttGateway>, tasks: &mut JoinSet<()>) {
+pub fn spawn_background_tasks(mqtt: &Arc<MqttGateway>, tasks: &mut JoinSet<()>) {
     tasks.spawn(client_ids::watch_gateways(Arc::clone(mqtt)));
     tasks.spawn(retained_writes::run_orphan_sweeper(Arc::clone(mqtt)));
     tasks.spawn(session_store::run_maintenance(Arc::clone(mqtt)));

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - a packet is read only when everything before it was decided: a client may send without waiting for
 //!   responses, and the order of its packets matters. Only a PINGREQ may overtake
-//!   ([`MqttSession::take_pings`]);
+//!   ([`MqttSession::respond_to_pings_early`]);
 //! - messages are acknowledged in the order in which they came, each after it is stored;
 //! - each step of a QoS 2 handshake ([`Qos2Step`]) is persisted for other gateways before the
 //!   client gets the response;
@@ -28,7 +28,7 @@ const OUTPUT_BYTES: usize = 64 << 10;
 /// Limits of a connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SessionLimits {
-    pub(crate) names: TopicNameLimits,
+    pub(crate) topic_names: TopicNameLimits,
     pub(crate) packet_bytes: usize,
     /// Maximum number of unacknowledged messages from a client.
     pub(crate) receive_max: u16,
@@ -40,9 +40,9 @@ pub(crate) struct SessionLimits {
     pub(crate) unacknowledged_bytes: usize,
     pub(crate) client_id_bytes: usize,
     /// Messages with the retain flag are delivered, but not retained.
-    pub(crate) forgets_retained: bool,
+    pub(crate) is_retain_disabled: bool,
     /// A client without reason codes gets an acknowledgement for a message that is rejected permanently.
-    pub(crate) drops_rejected: bool,
+    pub(crate) acks_rejected_publishes: bool,
 }
 
 impl SessionLimits {
@@ -50,15 +50,15 @@ impl SessionLimits {
         let bytes = config.mqtt_topic_bytes_max;
         let levels = config.mqtt_topic_levels_max;
         SessionLimits {
-            names: TopicNameLimits { bytes, levels },
+            topic_names: TopicNameLimits { bytes, levels },
             packet_bytes: config.mqtt_packet_bytes_max,
             receive_max: config.mqtt_receive_max,
             receive_bytes: config.request_bytes_max,
             unacknowledged_max: config.mqtt_unacknowledged_max,
             unacknowledged_bytes: config.mqtt_waiting_bytes_max,
             client_id_bytes: config.mqtt_client_id_bytes_max,
-            forgets_retained: config.mqtt_forget_retained,
-            drops_rejected: config.mqtt_drop_rejected,
+            is_retain_disabled: config.mqtt_forget_retained,
+            acks_rejected_publishes: config.mqtt_drop_rejected,
         }
     }
 }
@@ -67,9 +67,9 @@ impl SessionLimits {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ResumedPacketIds {
     /// Ids of messages from the client, which may already be stored.
-    pub(crate) incoming: Vec<u16>,
+    pub(crate) awaiting_pubrel: Vec<u16>,
     /// Ids of messages that the client has received, and for which it needs a PUBREL.
-    pub(crate) releasing: Vec<u16>,
+    pub(crate) pubrels_to_resend: Vec<u16>,
 }
 
 /// I/O that a session asks its connection to perform.
@@ -84,7 +84,7 @@ pub(crate) enum ClusterRequest {
     /// End these subscriptions, then call [`MqttSession::finish_unsubscribe`].
     Unsubscribe(Vec<String>),
     /// Persist this step, then call [`MqttSession::finish_qos2_step`], in the same order.
-    PersistStep(Qos2Step),
+    PersistQos2Step(Qos2Step),
 }
 
 /// A client's step in a QoS 2 handshake, with the packet id.
@@ -109,48 +109,48 @@ enum InboundQos2 {
     Released,
     /// The message is released, and no session record has it: it came after the last one, or was
     /// finished before.
-    Unknown,
+    ReleasedUnrecorded,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SessionPhase {
     /// The CONNECT has not arrived.
-    New,
+    AwaitingConnect,
     /// The request with this packet id needs its response before the next packet is read.
-    Processing(u16),
+    BlockedOnPacketId(u16),
     Open,
 }
 
 /// A message that is being stored.
 struct PendingPublish {
-    id: Option<u16>,
+    packet_id: Option<u16>,
     qos: u8,
     bytes: usize,
-    result: Option<Result<(), MqttRejection>>,
+    store_result: Option<Result<(), MqttRejection>>,
 }
 
 /// The protocol state machine of one MQTT connection.
 pub(crate) struct MqttSession {
-    wire: MqttCodec,
+    codec: MqttCodec,
     limits: SessionLimits,
     phase: SessionPhase,
     /// By packet id, the messages with QoS 2 that the client has not released.
-    incoming: HashMap<u16, InboundQos2>,
+    inbound_qos2: HashMap<u16, InboundQos2>,
     /// Packet ids of an earlier connection for which PUBREL has yet to be sent.
-    releasing: Vec<u16>,
-    storing: VecDeque<PendingPublish>,
-    storing_bytes: usize,
+    pubrels_to_resend: Vec<u16>,
+    pending_publishes: VecDeque<PendingPublish>,
+    pending_publish_bytes: usize,
     /// Number of the first message that is being stored.
-    first_pending: u64,
-    dropped: u64,
+    first_pending_sequence: u64,
+    silently_dropped_count: u64,
     /// By packet id, the messages that the client has not acknowledged: their bytes, and their
     /// acknowledgement handle.
     unacknowledged: HashMap<u16, (usize, Option<AckHandle>)>,
     unacknowledged_bytes: usize,
     /// The will delay in seconds, if the client has a will.
-    will_delay: Option<u32>,
+    will_delay_s: Option<u32>,
     /// The session expiry interval in seconds, if the DISCONNECT changed it.
-    expiry: Option<u32>,
+    new_session_expiry_s: Option<u32>,
     /// Why the gateway ended the connection.
     disconnect_reason: Option<MqttRejection>,
 }
@@ -158,31 +158,31 @@ pub(crate) struct MqttSession {
 impl MqttSession {
     pub(crate) fn new(limits: SessionLimits) -> MqttSession {
         MqttSession {
-            wire: MqttCodec::new(limits.packet_bytes, limits.receive_max),
+            codec: MqttCodec::new(limits.packet_bytes, limits.receive_max),
             limits,
-            phase: SessionPhase::New,
-            incoming: HashMap::new(),
-            releasing: Vec::new(),
-            storing: VecDeque::new(),
-            storing_bytes: 0,
-            first_pending: 0,
-            dropped: 0,
+            phase: SessionPhase::AwaitingConnect,
+            inbound_qos2: HashMap::new(),
+            pubrels_to_resend: Vec::new(),
+            pending_publishes: VecDeque::new(),
+            pending_publish_bytes: 0,
+            first_pending_sequence: 0,
+            silently_dropped_count: 0,
             unacknowledged: HashMap::new(),
             unacknowledged_bytes: 0,
-            will_delay: None,
-            expiry: None,
+            will_delay_s: None,
+            new_session_expiry_s: None,
             disconnect_reason: None,
         }
     }
 
     /// Bytes for the client.
     pub(crate) fn output(&mut self) -> &mut BytesMut {
-        self.wire.output()
+        self.codec.output()
     }
 
     /// Whether the connection ends once the output is written.
     pub(crate) fn is_closed(&self) -> bool {
-        self.wire.is_closed()
+        self.codec.is_closed()
     }
 
     /// Why the gateway ended the connection, if it did.
@@ -192,7 +192,7 @@ impl MqttSession {
 
     /// How long the client may be silent.
     pub(crate) fn keep_alive(&self) -> Option<Duration> {
-        self.wire.keep_alive()
+        self.codec.keep_alive()
     }
 
     /// Whether a next packet can be read.
@@ -200,15 +200,15 @@ impl MqttSession {
         // Clients of version 3.1.1 do not know how many messages they may send: they wait.
         let max = usize::from(self.limits.receive_max);
         !self.is_closed()
-            && !matches!(self.phase, SessionPhase::Processing(_))
-            && self.storing.len() < max
-            && self.storing_bytes <= self.limits.receive_bytes
+            && !matches!(self.phase, SessionPhase::BlockedOnPacketId(_))
+            && self.pending_publishes.len() < max
+            && self.pending_publish_bytes <= self.limits.receive_bytes
     }
 
     /// Processes bytes from the client until they yield a request or are used up.
     pub(crate) fn handle_input(&mut self, input: &mut BytesMut) -> Option<ClusterRequest> {
         while self.can_read() {
-            match self.wire.decode(input) {
+            match self.codec.decode(input) {
                 Ok(None) => return None,
                 Ok(Some(packet)) => {
                     if let Some(request) = self.handle_packet(packet) {
@@ -223,7 +223,7 @@ impl MqttSession {
             && !self.is_closed()
             && let Some(mut small) = take_ack_or_ping(input)
         {
-            match self.wire.decode(&mut small).map(|packet| self.handle_packet(packet?)) {
+            match self.codec.decode(&mut small).map(|packet| self.handle_packet(packet?)) {
                 Ok(None) => {}
                 Ok(request) => return request,
                 Err(rejection) => self.disconnect_reason = Some(rejection),
@@ -233,8 +233,8 @@ impl MqttSession {
     }
 
     /// Responds to the PINGREQs of an admitted client ahead of the packets before them.
-    pub(crate) fn take_pings(&mut self, input: &mut BytesMut) {
-        if let Err(rejection) = self.wire.take_pings(input) {
+    pub(crate) fn respond_to_pings_early(&mut self, input: &mut BytesMut) {
+        if let Err(rejection) = self.codec.respond_to_pings_early(input) {
             self.disconnect_reason = Some(rejection);
         }
     }
@@ -250,13 +250,13 @@ impl MqttSession {
                 }
             }
             InboundPacket::Subscribe { id, filters } => {
-                self.phase = SessionPhase::Processing(id);
+                self.phase = SessionPhase::BlockedOnPacketId(id);
                 let checked =
                     filters.into_iter().map(|subscription| self.check_filter(subscription));
                 return Some(ClusterRequest::Subscribe(checked.collect()));
             }
             InboundPacket::Unsubscribe { id, filters } => {
-                self.phase = SessionPhase::Processing(id);
+                self.phase = SessionPhase::BlockedOnPacketId(id);
                 return Some(ClusterRequest::Unsubscribe(filters));
             }
             InboundPacket::PubRec { id, is_rejected } => {
@@ -264,7 +264,7 @@ impl MqttSession {
                     self.unacknowledged_bytes -= std::mem::take(bytes);
                 }
                 if !is_rejected {
-                    return Some(ClusterRequest::PersistStep(Qos2Step::PubRec(id)));
+                    return Some(ClusterRequest::PersistQos2Step(Qos2Step::PubRec(id)));
                 }
                 shared::confirm_delivery(
                     self.unacknowledged.remove(&id).and_then(|(_, done)| done),
@@ -272,28 +272,28 @@ impl MqttSession {
             }
             InboundPacket::PubComp(id) => {
                 self.unacknowledged.remove(&id);
-                return Some(ClusterRequest::PersistStep(Qos2Step::PubComp(id)));
+                return Some(ClusterRequest::PersistQos2Step(Qos2Step::PubComp(id)));
             }
-            InboundPacket::PubRel(id) => match self.incoming.get_mut(&id) {
+            InboundPacket::PubRel(id) => match self.inbound_qos2.get_mut(&id) {
                 // The PUBCOMP is already pending.
-                Some(InboundQos2::Released | InboundQos2::Unknown) => {}
+                Some(InboundQos2::Released | InboundQos2::ReleasedUnrecorded) => {}
                 Some(state) => {
                     *state = InboundQos2::Released;
-                    return Some(ClusterRequest::PersistStep(Qos2Step::PubRel(id)));
+                    return Some(ClusterRequest::PersistQos2Step(Qos2Step::PubRel(id)));
                 }
                 // Unless the step is persisted, the next message with this id would be taken for
                 // the stored one.
                 None => {
-                    self.incoming.insert(id, InboundQos2::Unknown);
-                    return Some(ClusterRequest::PersistStep(Qos2Step::PubRel(id)));
+                    self.inbound_qos2.insert(id, InboundQos2::ReleasedUnrecorded);
+                    return Some(ClusterRequest::PersistQos2Step(Qos2Step::PubRel(id)));
                 }
             },
-            InboundPacket::Disconnect { discards_will, expiry } => {
+            InboundPacket::Disconnect { discards_will, session_expiry_s: expiry } => {
                 if discards_will {
-                    self.will_delay = None;
+                    self.will_delay_s = None;
                 }
-                self.expiry = expiry;
-                self.wire.close();
+                self.new_session_expiry_s = expiry;
+                self.codec.close();
             }
         }
         None
@@ -304,19 +304,19 @@ impl MqttSession {
             self.reject_connect(rejection);
             return None;
         }
-        self.will_delay = connect.will.as_ref().map(|_| connect.will_delay);
-        self.phase = SessionPhase::Processing(0);
+        self.will_delay_s = connect.will.as_ref().map(|_| connect.will_delay_s);
+        self.phase = SessionPhase::BlockedOnPacketId(0);
         Some(ClusterRequest::Admit(connect))
     }
 
     fn check_connect(&self, connect: &ConnectPacket) -> Result<(), MqttRejection> {
-        let length = connect.client.len();
+        let length = connect.client_id.len();
         let max = self.limits.client_id_bytes;
         if length > max {
             let text = format!("the client id has {length} bytes, and at most {max} are allowed");
             return Err(MqttRejection::new(ReasonCode::BadClientId, text));
         }
-        if connect.client.is_empty() && !connect.is_clean && !connect.is_v5 {
+        if connect.client_id.is_empty() && !connect.clean_start && !connect.is_v5 {
             let text = "a client without an id needs a clean session";
             return Err(MqttRejection::new(ReasonCode::BadClientId, text));
         }
@@ -326,10 +326,11 @@ impl MqttSession {
         }
         let Some(will) = &connect.will else { return Ok(()) };
         // The will is checked now, because its client is gone when it is published.
-        self.check_name(&will.name).and_then(|()| messages::check_properties(&will.properties))
+        self.check_topic_name(&will.mqtt_topic)
+            .and_then(|()| messages::check_properties(&will.properties))
     }
 
-    fn check_name(&self, name: &str) -> Result<(), MqttRejection> {
+    fn check_topic_name(&self, name: &str) -> Result<(), MqttRejection> {
         // A name that is not merely too long violates the protocol.
         let is_valid =
             || !name.is_empty() && topic_names::is_valid_text(name) && topic_names::is_exact(name);
@@ -337,8 +338,8 @@ impl MqttSession {
             true => MqttRejection::permanent(ReasonCode::BadName, text),
             false => MqttRejection::new(ReasonCode::BadName, text),
         };
-        self.limits.names.check_name(name).map_err(bad)?;
-        if topic_names::is_reserved(name) && !topic_names::is_bridge_state(name) {
+        self.limits.topic_names.check_name(name).map_err(bad)?;
+        if topic_names::is_reserved(name) && !topic_names::is_bridge_state_topic(name) {
             let text = "topics that begin with $ belong to the server";
             return Err(MqttRejection::permanent(ReasonCode::NotAuthorized, text));
         }
@@ -356,38 +357,48 @@ impl MqttSession {
             let text = "a shared subscription has a name: $share/NAME/FILTER";
             return Err(bad(text.to_owned()));
         }
-        self.limits.names.check_filter(shared::plain_filter(&subscription.filter)).map_err(bad)?;
+        self.limits
+            .topic_names
+            .check_filter(shared::plain_filter(&subscription.filter))
+            .map_err(bad)?;
         Ok(subscription)
     }
 
     fn handle_publish(&mut self, mut publish: PublishPacket) -> Option<ClusterRequest> {
-        if publish.id == Some(0) {
+        if publish.packet_id == Some(0) {
             self.disconnect(MqttRejection::new(ReasonCode::Malformed, "a packet id is above 0"));
             return None;
         }
-        let number = self.first_pending + self.storing.len() as u64;
+        let number = self.first_pending_sequence + self.pending_publishes.len() as u64;
         let bytes = publish.body.len();
         let qos = publish.qos;
-        if let Some(id) = publish.id.filter(|_| qos > 1) {
+        if let Some(id) = publish.packet_id.filter(|_| qos > 1) {
             // Until its PUBREL, a packet id names the same message, whatever the DUP flag says.
-            publish.is_duplicate |= self.incoming.get(&id) == Some(&InboundQos2::InDoubt);
-            match self.incoming.get(&id) {
+            publish.is_duplicate |= self.inbound_qos2.get(&id) == Some(&InboundQos2::InDoubt);
+            match self.inbound_qos2.get(&id) {
                 None | Some(InboundQos2::InDoubt) => {
-                    self.incoming.insert(id, InboundQos2::Storing);
+                    self.inbound_qos2.insert(id, InboundQos2::Storing);
                 }
                 Some(InboundQos2::Stored) => {
-                    self.wire.send_pubrec(id, Ok(()));
+                    self.codec.send_pubrec(id, Ok(()));
                     return None;
                 }
                 // The response is already pending.
-                Some(InboundQos2::Storing | InboundQos2::Released | InboundQos2::Unknown) => {
+                Some(
+                    InboundQos2::Storing | InboundQos2::Released | InboundQos2::ReleasedUnrecorded,
+                ) => {
                     return None;
                 }
             }
         }
-        self.storing_bytes += bytes;
-        self.storing.push_back(PendingPublish { id: publish.id, qos, bytes, result: None });
-        if let Err(rejection) = self.check_name(&publish.name) {
+        self.pending_publish_bytes += bytes;
+        self.pending_publishes.push_back(PendingPublish {
+            packet_id: publish.packet_id,
+            qos,
+            bytes,
+            store_result: None,
+        });
+        if let Err(rejection) = self.check_topic_name(&publish.mqtt_topic) {
             self.finish_publish(number, Err(rejection));
             return None;
         }
@@ -402,10 +413,13 @@ impl MqttSession {
         match admitted {
             Ok((connack, packet_ids)) => {
                 self.phase = SessionPhase::Open;
-                self.wire.send_connack(connack, !self.limits.forgets_retained);
-                self.incoming =
-                    packet_ids.incoming.into_iter().map(|id| (id, InboundQos2::InDoubt)).collect();
-                self.releasing = sort_newest_first(packet_ids.releasing);
+                self.codec.send_connack(connack, !self.limits.is_retain_disabled);
+                self.inbound_qos2 = packet_ids
+                    .awaiting_pubrel
+                    .into_iter()
+                    .map(|id| (id, InboundQos2::InDoubt))
+                    .collect();
+                self.pubrels_to_resend = sort_newest_first(packet_ids.pubrels_to_resend);
                 self.resend_pubrels();
             }
             Err(rejection) => self.reject_connect(rejection),
@@ -413,70 +427,75 @@ impl MqttSession {
     }
 
     /// Sends PUBREL for a message that the client may have, and does not get again.
-    pub(crate) fn release_unsent(&mut self, id: u16) {
-        self.releasing.push(id);
+    pub(crate) fn send_pubrel_without_resend(&mut self, id: u16) {
+        self.pubrels_to_resend.push(id);
         self.resend_pubrels();
     }
 
     /// Sends PUBREL for packet ids of an earlier connection, as many as the client accepts now.
     fn resend_pubrels(&mut self) {
         while !self.is_closed()
-            && let Some(id) = self.releasing.pop()
+            && let Some(id) = self.pubrels_to_resend.pop()
         {
-            if !self.wire.resend_pubrel(id) {
-                self.releasing.push(id);
+            if !self.codec.try_resend_pubrel(id) {
+                self.pubrels_to_resend.push(id);
                 return;
             }
         }
     }
 
     fn reject_connect(&mut self, rejection: MqttRejection) {
-        self.will_delay = None;
-        self.wire.reject_connect(&rejection);
+        self.will_delay_s = None;
+        self.codec.reject_connect(&rejection);
         self.disconnect_reason = Some(rejection);
     }
 
     /// Whether the client cannot be told that a message has failed, and will send it again.
     pub(crate) fn must_disconnect_for(&self, rejection: &MqttRejection) -> bool {
-        rejection.reason == ReasonCode::Busy || !self.wire.is_v5()
+        rejection.reason == ReasonCode::Busy || !self.codec.is_v5()
     }
 
     /// A client that was disconnected for this would resend the message for ever, and never get to its later
     /// ones. MQTT 3.1.1 allows an acknowledgement instead (3.3.5-2).
     fn acknowledges_despite(&self, rejection: &MqttRejection) -> bool {
         rejection.permanence == RejectionPermanence::Permanent
-            && self.limits.drops_rejected
-            && !self.wire.is_v5()
+            && self.limits.acks_rejected_publishes
+            && !self.codec.is_v5()
     }
 
     /// How many messages were rejected since the last call, without the client being told.
     pub(crate) fn take_dropped(&mut self) -> u64 {
-        std::mem::take(&mut self.dropped)
+        std::mem::take(&mut self.silently_dropped_count)
     }
 
     /// Whether the client waits for a response to the message with this number.
-    pub(crate) fn is_awaited(&self, number: u64) -> bool {
-        let at = number.checked_sub(self.first_pending);
-        at.and_then(|at| self.storing.get(at as usize)).is_some_and(|it| it.id.is_some())
+    pub(crate) fn publish_expects_ack(&self, sequence: u64) -> bool {
+        let at = sequence.checked_sub(self.first_pending_sequence);
+        at.and_then(|at| self.pending_publishes.get(at as usize))
+            .is_some_and(|it| it.packet_id.is_some())
     }
 
     /// Records the result of storing a message, and sends the acknowledgements that are now due, in
     /// order.
     pub(crate) fn finish_publish(&mut self, number: u64, stored: Result<(), MqttRejection>) {
-        let at = number.checked_sub(self.first_pending).map(|at| at as usize);
-        if let Some(storing) = at.and_then(|at| self.storing.get_mut(at)) {
-            storing.result = Some(stored);
+        let at = number.checked_sub(self.first_pending_sequence).map(|at| at as usize);
+        if let Some(storing) = at.and_then(|at| self.pending_publishes.get_mut(at)) {
+            storing.store_result = Some(stored);
         }
-        while let Some(PendingPublish { result: Some(_), .. }) = self.storing.front() {
-            let Some(PendingPublish { id, qos, bytes, result }) = self.storing.pop_front() else {
+        while let Some(PendingPublish { store_result: Some(_), .. }) =
+            self.pending_publishes.front()
+        {
+            let Some(PendingPublish { packet_id: id, qos, bytes, store_result: result }) =
+                self.pending_publishes.pop_front()
+            else {
                 break;
             };
-            self.first_pending += 1;
-            self.storing_bytes -= bytes;
+            self.first_pending_sequence += 1;
+            self.pending_publish_bytes -= bytes;
             let Some(mut result) = result else { continue };
             if let Err(rejection) = &result {
                 if id.is_none() || self.acknowledges_despite(rejection) {
-                    self.dropped += 1;
+                    self.silently_dropped_count += 1;
                     result = Ok(());
                 } else if self.must_disconnect_for(rejection) {
                     self.disconnect(rejection.clone());
@@ -485,14 +504,14 @@ impl MqttSession {
             let Some(id) = id else { continue };
             if qos > 1 {
                 match &result {
-                    Ok(()) => self.incoming.insert(id, InboundQos2::Stored),
-                    Err(_) => self.incoming.remove(&id),
+                    Ok(()) => self.inbound_qos2.insert(id, InboundQos2::Stored),
+                    Err(_) => self.inbound_qos2.remove(&id),
                 };
             }
             if !self.is_closed() {
                 match qos {
-                    2 => self.wire.send_pubrec(id, result.as_ref().copied()),
-                    _ => self.wire.send_puback(id, result.as_ref().copied()),
+                    2 => self.codec.send_pubrec(id, result.as_ref().copied()),
+                    _ => self.codec.send_puback(id, result.as_ref().copied()),
                 }
             }
         }
@@ -510,36 +529,37 @@ impl MqttSession {
             return;
         }
         match step {
-            Qos2Step::PubRec(id) => self.wire.send_pubrel(id),
+            Qos2Step::PubRec(id) => self.codec.send_pubrel(id),
             Qos2Step::PubComp(_) => self.resend_pubrels(),
             Qos2Step::PubRel(id) => {
-                let is_known = self.incoming.remove(&id) != Some(InboundQos2::Unknown);
-                self.wire.send_pubcomp(id, is_known);
+                let is_known =
+                    self.inbound_qos2.remove(&id) != Some(InboundQos2::ReleasedUnrecorded);
+                self.codec.send_pubcomp(id, is_known);
             }
         }
     }
 
     /// Resumes reading after a request, and returns the packet id for its response.
-    fn finish_request(&mut self) -> u16 {
+    fn unblock_and_take_packet_id(&mut self) -> u16 {
         match std::mem::replace(&mut self.phase, SessionPhase::Open) {
-            SessionPhase::Processing(id) => id,
-            SessionPhase::New | SessionPhase::Open => 0,
+            SessionPhase::BlockedOnPacketId(id) => id,
+            SessionPhase::AwaitingConnect | SessionPhase::Open => 0,
         }
     }
 
     /// Sends the SUBACK, with the granted QoS or the error for each filter.
     pub(crate) fn finish_subscribe(&mut self, results: &[Result<u8, MqttRejection>]) {
-        let id = self.finish_request();
+        let id = self.unblock_and_take_packet_id();
         if !self.is_closed() {
-            self.wire.send_suback(id, results);
+            self.codec.send_suback(id, results);
         }
     }
 
     /// Sends the UNSUBACK. `existed`: whether the client was subscribed to each filter.
     pub(crate) fn finish_unsubscribe(&mut self, existed: &[bool]) {
-        let id = self.finish_request();
+        let id = self.unblock_and_take_packet_id();
         if !self.is_closed() {
-            self.wire.send_unsuback(id, existed);
+            self.codec.send_unsuback(id, existed);
         }
     }
 
@@ -547,12 +567,12 @@ impl MqttSession {
     pub(crate) fn can_send(&mut self) -> bool {
         // Clients expect the SUBACK of a subscription before its messages.
         self.phase == SessionPhase::Open
-            && self.releasing.is_empty()
+            && self.pubrels_to_resend.is_empty()
             && !self.is_closed()
-            && self.wire.output().len() < OUTPUT_BYTES
+            && self.codec.output().len() < OUTPUT_BYTES
             && self.unacknowledged.len() < self.limits.unacknowledged_max
             && self.unacknowledged_bytes <= self.limits.unacknowledged_bytes
-            && self.wire.send_quota() > 0
+            && self.codec.send_quota() > 0
     }
 
     /// Whether a message with this packet id is in flight to the client.
@@ -566,7 +586,7 @@ impl MqttSession {
         message: &OutboundPublish<'_>,
         done: &mut Option<AckHandle>,
     ) -> Result<(), PacketTooLarge> {
-        if let Some(id) = self.wire.send_publish(message)? {
+        if let Some(id) = self.codec.send_publish(message)? {
             self.unacknowledged.insert(id, (message.body.len(), done.take()));
             self.unacknowledged_bytes += message.body.len();
         } else {
@@ -580,14 +600,14 @@ impl MqttSession {
         if self.is_closed() {
             return;
         }
-        self.wire.disconnect(&rejection);
+        self.codec.disconnect(&rejection);
         self.disconnect_reason = Some(rejection);
     }
 
     /// Disconnects a client that has exceeded its keep-alive interval.
     pub(crate) fn handle_idle_timeout(&mut self) {
         if !self.is_closed() {
-            self.wire.handle_idle_timeout();
+            self.codec.handle_idle_timeout();
             self.disconnect_reason = Some(MqttRejection::new(
                 ReasonCode::Unspecified,
                 "the client exceeded the idle timeout",
@@ -596,13 +616,13 @@ impl MqttSession {
     }
 
     /// The session expiry interval in seconds, if the DISCONNECT changed it.
-    pub(crate) fn expiry(&self) -> Option<u32> {
-        self.expiry
+    pub(crate) fn new_session_expiry_s(&self) -> Option<u32> {
+        self.new_session_expiry_s
     }
 
     /// After how many seconds the will is published, if the connection ends now. `None`: it is not.
     pub(crate) fn will_delay(&self) -> Option<u32> {
-        self.will_delay
+        self.will_delay_s
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn is_session(key: &str) -> bool {
 }
 
 /// The key of a gateway's checkpoint.
-pub(crate) fn gateway_key(gateway: &str) -> String {
+pub(crate) fn gateway_checkpoint_key(gateway: &str) -> String {
     format!("{GATEWAY_PREFIX}{gateway}")
 }
 
@@ -138,10 +138,11 @@ impl SessionRecord {
         self.holder.split_once('/').map_or("", |(gateway, _)| gateway)
     }
 
-    /// Whether the session has expired at `now_ms`. `seen_ms`: when its gateway was last known to
+    /// Whether the session has expired at `now_ms`. `gateway_last_alive_ms`: when its gateway was last known to
     /// be alive.
-    pub(crate) fn has_expired(&self, seen_ms: u64, now_ms: u64) -> bool {
-        let since = if self.is_connected { self.at_ms.max(seen_ms) } else { self.at_ms };
+    pub(crate) fn has_expired(&self, gateway_last_alive_ms: u64, now_ms: u64) -> bool {
+        let since =
+            if self.is_connected { self.at_ms.max(gateway_last_alive_ms) } else { self.at_ms };
         now_ms >= since.saturating_add(u64::from(self.expiry) * 1_000)
     }
 
@@ -182,7 +183,7 @@ pub(crate) struct GatewayCheckpoint {
 
 impl GatewayCheckpoint {
     /// Adds a session's cursors if it lags behind `next`.
-    pub(crate) fn add(&mut self, key: &str, cursors: QueueCursors) {
+    pub(crate) fn add_session_if_lagging(&mut self, key: &str, cursors: QueueCursors) {
         let is_lagging = |(queue, cursor): (&String, &QueueCursor)| {
             let next = self.next.get(queue).copied().unwrap_or(0);
             cursor.next < next || cursor.owed.first().is_some_and(|first| *first < next)
@@ -207,8 +208,8 @@ mod tests {
     fn a_session_continues_at_the_newer_of_record_and_checkpoint() {
         let next = BTreeMap::from([("mqtt/a/0".to_owned(), 50)]);
         let mut checkpoint = GatewayCheckpoint { number: 3, next, ..GatewayCheckpoint::default() };
-        checkpoint.add("quick", cursors(60, &[55]));
-        checkpoint.add("slow", cursors(60, &[20, 55]));
+        checkpoint.add_session_if_lagging("quick", cursors(60, &[55]));
+        checkpoint.add_session_if_lagging("slow", cursors(60, &[20, 55]));
         assert_eq!(checkpoint.late.keys().collect::<Vec<_>>(), ["slow"]);
         checkpoint.unsure.insert("unsure".to_owned());
         for (key, written, expected) in [

@@ -47,15 +47,15 @@ const PURGE_BATCH_SIZE: usize = 10_000;
 /// The session topic, and the persistent sessions that this gateway holds.
 pub(crate) struct SessionStore {
     /// The unique id of this incarnation of the gateway.
-    gateway: String,
+    gateway_incarnation: String,
     next_connection: AtomicU64,
     table: OnceCell<Arc<CompactedTable>>,
     /// Notified when `table` is open.
-    opened: Notify,
+    table_opened: Notify,
     /// By key, the sessions of clients that are connected here, or were a moment ago.
     writers: Mutex<HashMap<Arc<str>, Arc<SessionWriter>>>,
     /// Number of the last checkpoint that was begun.
-    checkpoint: AtomicU64,
+    last_checkpoint_number: AtomicU64,
 }
 
 /// The session of a client that was accepted.
@@ -63,10 +63,10 @@ pub(crate) struct SessionStore {
 pub(crate) struct OpenSession {
     /// `None`: the session ends with the connection.
     pub(crate) writer: Option<Arc<SessionWriter>>,
-    pub(crate) is_present: bool,
-    pub(crate) expiry: u32,
+    pub(crate) session_present: bool,
+    pub(crate) expiry_s: u32,
     pub(crate) packet_ids: ResumedPacketIds,
-    guard: Option<SessionOpenGuard>,
+    guard: Option<SessionHandoverGuard>,
 }
 
 impl OpenSession {
@@ -96,12 +96,12 @@ pub(crate) fn random_id() -> Result<String, MqttRejection> {
 
 /// Fails if a user may add no session, and no subscription to one. Existing ones are always
 /// updated.
-pub(crate) fn check_limit(
+pub(crate) fn check_storage_quota(
     mqtt: &MqttGateway,
     table: &CompactedTable,
     user: &str,
 ) -> Result<(), MqttRejection> {
-    Ok(mqtt.accounts.check_stored(user, table.usage(user).bytes, MQTT_SESSION_TOPIC)?)
+    Ok(mqtt.accounts.check_stored_bytes_limit(user, table.usage(user).bytes, MQTT_SESSION_TOPIC)?)
 }
 
 fn unavailable(error: ringmq::Error) -> MqttRejection {
@@ -124,7 +124,14 @@ impl SessionRecord {
 impl SessionStore {
     pub(crate) fn new(gateway: String) -> SessionStore {
         let (next_connection, table, opened, writers, checkpoint) = Default::default();
-        SessionStore { gateway, next_connection, table, opened, writers, checkpoint }
+        SessionStore {
+            gateway_incarnation: gateway,
+            next_connection,
+            table,
+            table_opened: opened,
+            writers,
+            last_checkpoint_number: checkpoint,
+        }
     }
 
     fn writers(&self) -> MutexGuard<'_, HashMap<Arc<str>, Arc<SessionWriter>>> {
@@ -132,8 +139,8 @@ impl SessionStore {
     }
 
     /// Number of the last checkpoint that was begun.
-    pub(crate) fn checkpoint(&self) -> u64 {
-        self.checkpoint.load(Relaxed)
+    pub(crate) fn last_checkpoint_number(&self) -> u64 {
+        self.last_checkpoint_number.load(Relaxed)
     }
 
     /// Whether other gateways can continue all sessions.
@@ -144,7 +151,7 @@ impl SessionStore {
     async fn table(&self, mqtt: &MqttGateway) -> Result<&Arc<CompactedTable>, MqttRejection> {
         let timeout = mqtt.config.mqtt_send_timeout;
         let open = || {
-            CompactedTable::open_fenced(
+            CompactedTable::open_with_replacement_rule(
                 &mqtt.client,
                 MQTT_SESSION_TOPIC,
                 timeout,
@@ -152,13 +159,13 @@ impl SessionStore {
             )
         };
         let table = self.table.get_or_try_init(open).await.map_err(unavailable)?;
-        self.opened.notify_one();
+        self.table_opened.notify_one();
         Ok(table)
     }
 
     /// The session table, refreshed with all durable records: a claim copies the known state, and
     /// would otherwise overwrite a newer one. Waits while the topic's broker is offline.
-    async fn current_table(
+    async fn refreshed_table(
         &self,
         mqtt: &MqttGateway,
     ) -> Result<&Arc<CompactedTable>, MqttRejection> {
@@ -187,8 +194,12 @@ impl SessionStore {
     ) -> (Arc<SessionWriter>, Option<Arc<SessionWriter>>) {
         let mut writers = self.writers();
         let holder = match writers.get(&key) {
-            Some(earlier) if earlier.is_claim_in_doubt() => earlier.holder.clone(),
-            _ => format!("{}/{}", self.gateway, self.next_connection.fetch_add(1, Relaxed)),
+            Some(earlier) if earlier.is_claim_in_doubt() => earlier.connection_id.clone(),
+            _ => format!(
+                "{}/{}",
+                self.gateway_incarnation,
+                self.next_connection.fetch_add(1, Relaxed)
+            ),
         };
         let writer = Arc::new(SessionWriter::new(
             Arc::clone(&key),
@@ -235,20 +246,20 @@ impl SessionStore {
     ) -> Result<OpenSession, MqttRejection> {
         let sessions = &mqtt.sessions;
         let key: Arc<str> = session_record::key(&identity.user, mailbox.client_id()).into();
-        let expiry = connect.expiry.min(max_expiry_secs(&mqtt.config));
-        if expiry == 0 && connect.is_clean {
+        let expiry = connect.session_expiry_s.min(max_expiry_secs(&mqtt.config));
+        if expiry == 0 && connect.clean_start {
             sessions.discard_session(mqtt, &key).await?;
             return Ok(OpenSession::default());
         }
-        let table = Arc::clone(sessions.current_table(mqtt).await?);
+        let table = Arc::clone(sessions.refreshed_table(mqtt).await?);
         let current = table.get(&key);
         if current.is_none() {
-            check_limit(mqtt, &table, &identity.user)?;
+            check_storage_quota(mqtt, &table, &identity.user)?;
         }
-        let owner = mqtt.accounts.owner(&identity.user);
+        let owner = mqtt.accounts.storage_owner(&identity.user);
         // A new user does not inherit the session of a deleted one with its name.
         let is_orphan = |stored: &SessionRecord| mqtt.is_user_deleted(&identity.user, stored.owner);
-        let is_new = connect.is_clean
+        let is_new = connect.clean_start
             || owner.is_some()
                 && current
                     .as_ref()
@@ -256,7 +267,8 @@ impl SessionStore {
                     .is_some_and(|it| is_orphan(&it));
         let (writer, earlier) = sessions.register_writer(key, table, mailbox, owner);
         // This future may be cancelled at any point.
-        let guard = SessionOpenGuard { mqtt: Arc::clone(mqtt), writer: Some(Arc::clone(&writer)) };
+        let guard =
+            SessionHandoverGuard { mqtt: Arc::clone(mqtt), writer: Some(Arc::clone(&writer)) };
         let handover = match earlier {
             Some(earlier) => {
                 earlier.wait_for_handover(HANDOVER_TIMEOUT).await.filter(|it| !is_orphan(it))
@@ -277,7 +289,7 @@ impl SessionStore {
     ) -> Result<(), MqttRejection> {
         let earlier = self.writers().remove(key);
         if let Some(earlier) = &earlier {
-            earlier.mark_taken_over(SessionTakeover::Replaced);
+            earlier.mark_taken_over(SessionTakeover::ReplacedByNewSession);
             let _ = timeout(HANDOVER_TIMEOUT, earlier.wait_for_writes()).await;
         }
         // Such a client connects also while the broker of the session topic is offline.
@@ -298,7 +310,8 @@ impl SessionStore {
         let table = self.table(mqtt).await.ok()?;
         table.refresh().await.ok()?;
         let mut changes = table.changes();
-        let is_elsewhere = |it: SessionRecord| it.is_connected && it.gateway() != self.gateway;
+        let is_elsewhere =
+            |it: SessionRecord| it.is_connected && it.gateway() != self.gateway_incarnation;
         while table.get(key).as_ref().and_then(SessionRecord::decode).is_some_and(is_elsewhere) {
             // Any change, and a lag too, is a reason to look again.
             let _ = changes.recv().await;
@@ -308,15 +321,15 @@ impl SessionStore {
 }
 
 /// Hands a session over if the connection ends before its client is served.
-struct SessionOpenGuard {
+struct SessionHandoverGuard {
     mqtt: Arc<MqttGateway>,
     writer: Option<Arc<SessionWriter>>,
 }
 
-impl Drop for SessionOpenGuard {
+impl Drop for SessionHandoverGuard {
     fn drop(&mut self) {
         let Some(writer) = self.writer.take() else { return };
-        if !writer.abort_open(&self.mqtt) {
+        if !writer.abort_open_needs_handover(&self.mqtt) {
             return self.mqtt.sessions.unregister_writer(&writer);
         }
         // The session may be claimed. Without a runtime, the process ends.
@@ -339,9 +352,12 @@ enum PreviousSession {
 }
 
 /// The last checkpoint of a session's gateway, if that has not handed it over.
-fn checkpoint_of(table: &CompactedTable, stored: &SessionRecord) -> Option<GatewayCheckpoint> {
+fn checkpoint_of_holding_gateway(
+    table: &CompactedTable,
+    stored: &SessionRecord,
+) -> Option<GatewayCheckpoint> {
     let bytes = table
-        .get(&session_record::gateway_key(stored.gateway()))
+        .get(&session_record::gateway_checkpoint_key(stored.gateway()))
         .filter(|_| stored.is_connected)?;
     serde_json::from_slice(&bytes).ok()
 }
@@ -373,15 +389,16 @@ async fn claim_session(
     let mut known = handover.or(current).filter(|_| !is_new);
     // Only before the claim: afterwards its gateway forgets the session, and checkpoints leave it out.
     if let Some(known) = &mut known
-        && let Some(checkpoint) = checkpoint_of(table, known)
+        && let Some(checkpoint) = checkpoint_of_holding_gateway(table, known)
     {
         known.apply_checkpoint(key, &checkpoint);
     }
     let fresh =
         || Ok::<_, MqttRejection>(SessionRecord { name: random_id()?, ..SessionRecord::default() });
     writer.load_record(&known.clone().map_or_else(fresh, Ok)?, expiry);
-    let is_elsewhere =
-        |stored: &&SessionRecord| stored.is_connected && stored.gateway() != mqtt.sessions.gateway;
+    let is_elsewhere = |stored: &&SessionRecord| {
+        stored.is_connected && stored.gateway() != mqtt.sessions.gateway_incarnation
+    };
     let after = known.as_ref().filter(is_elsewhere).map(|stored| stored.holder.clone());
     let written = writer
         .write(&SessionRecord { after: after.clone(), ..writer.next_record(mqtt, true) })
@@ -389,9 +406,9 @@ async fn claim_session(
     // If another claim came first, the client has to connect again.
     written.map_err(|rejection| MqttRejection { reason: ReasonCode::Unavailable, ..rejection })?;
     let newest = read(table.get(key));
-    if newest.is_some_and(|newest| newest.is_connected && newest.holder != writer.holder) {
+    if newest.is_some_and(|newest| newest.is_connected && newest.holder != writer.connection_id) {
         // The client has already connected again.
-        writer.mark_taken_over(SessionTakeover::Replaced);
+        writer.mark_taken_over(SessionTakeover::ReplacedByNewSession);
     }
     // Another gateway may have written between the read and the claim.
     let was_known = known.is_some();
@@ -401,7 +418,7 @@ async fn claim_session(
             continue;
         }
         let stored = read(change.value);
-        if stored.as_ref().is_some_and(|stored| stored.holder == writer.holder) {
+        if stored.as_ref().is_some_and(|stored| stored.holder == writer.connection_id) {
             break;
         }
         let both = stored.as_ref().zip(last.as_ref());
@@ -432,7 +449,8 @@ async fn claim_session(
             last = stored;
         }
     }
-    let seen_ms = checkpoint_of(table, &last).map_or(0, |checkpoint| checkpoint.at_ms);
+    let seen_ms =
+        checkpoint_of_holding_gateway(table, &last).map_or(0, |checkpoint| checkpoint.at_ms);
     if last.has_expired(seen_ms, now_ms()) {
         return Ok(PreviousSession::Ended);
     }
@@ -464,10 +482,10 @@ async fn resume_session(
         // The claim already has the complete state of a new session.
         PreviousSession::Absent => {
             writer.mailbox.resume(&QueueCursors::new(), false);
-            writer.mark_open();
+            writer.mark_client_connected();
             return Ok(OpenSession {
                 writer: Some(Arc::clone(writer)),
-                expiry,
+                expiry_s: expiry,
                 ..OpenSession::default()
             });
         }
@@ -477,7 +495,7 @@ async fn resume_session(
         PreviousSession::Present { stored, may_duplicate } => (*stored, may_duplicate),
     };
     writer.load_record(&stored, expiry);
-    let (incoming, releasing) = stored.once.packet_ids();
+    let (incoming, releasing) = stored.once.ids_awaiting_pubrel_pubcomp();
     let SessionRecord { subscriptions, places, at_ms, .. } = stored;
     let mut allowed = Vec::new();
     let mut denial = None;
@@ -509,18 +527,26 @@ async fn resume_session(
     if let Some(rejection) = denial {
         tracing::info!(client = writer.mailbox.client_id(), refusal = %rejection, "MQTT subscriptions are suspended");
     }
-    MqttGateway::resume(mqtt, identity, &writer.mailbox, allowed, places, may_duplicate, at_ms)
-        .await?;
-    writer.mark_open();
+    MqttGateway::resume_subscriptions(
+        mqtt,
+        identity,
+        &writer.mailbox,
+        allowed,
+        places,
+        may_duplicate,
+        at_ms,
+    )
+    .await?;
+    writer.mark_client_connected();
     writer.save(mqtt).await?;
     if is_present {
-        mqtt.metrics.mqtt_resumed.fetch_add(1, Relaxed);
+        mqtt.metrics.mqtt_sessions_resumed.fetch_add(1, Relaxed);
     }
-    let packet_ids = ResumedPacketIds { incoming, releasing };
+    let packet_ids = ResumedPacketIds { awaiting_pubrel: incoming, pubrels_to_resend: releasing };
     Ok(OpenSession {
         writer: Some(Arc::clone(writer)),
-        is_present,
-        expiry,
+        session_present: is_present,
+        expiry_s: expiry,
         packet_ids,
         guard: None,
     })
@@ -538,7 +564,7 @@ pub(crate) async fn run_maintenance(mqtt: Arc<MqttGateway>) {
     };
     tokio::select! {
         () = exists => {}
-        () = sessions.opened.notified() => {}
+        () = sessions.table_opened.notified() => {}
     }
     let table = loop {
         match sessions.table(&mqtt).await {
@@ -552,7 +578,7 @@ pub(crate) async fn run_maintenance(mqtt: Arc<MqttGateway>) {
     check_all_takeovers(&mqtt, table);
     let mut reader_offsets = BTreeMap::new();
     let mut purge_cursor = None;
-    let mut renewals = table.watch_replacements();
+    let mut renewals = table.watch_topic_replacements();
     loop {
         tokio::select! {
             change = changes.recv() => match change {
@@ -564,7 +590,7 @@ pub(crate) async fn run_maintenance(mqtt: Arc<MqttGateway>) {
             () = sleep_until(due) => {
                 due = Instant::now() + interval;
                 write_checkpoint(&mqtt, table, &mut reader_offsets);
-                purge_cursor = purge_expired(&mqtt, table, purge_cursor);
+                purge_cursor = purge_expired_page(&mqtt, table, purge_cursor);
             }
         }
     }
@@ -586,17 +612,17 @@ fn check_takeover(mqtt: &Arc<MqttGateway>, key: &Arc<str>, offset: u64, value: O
     }
     let stored = value.as_ref().and_then(SessionRecord::decode);
     let takeover = match stored {
-        None => SessionTakeover::Replaced,
-        Some(stored) if stored.holder == writer.holder => return,
-        Some(stored) if stored.is_connected && !writer.fences(&stored) => {
-            if stored.after.as_ref() == Some(&writer.holder) {
+        None => SessionTakeover::ReplacedByNewSession,
+        Some(stored) if stored.holder == writer.connection_id => return,
+        Some(stored) if stored.is_connected && !writer.fences_out_record(&stored) => {
+            if stored.after.as_ref() == Some(&writer.connection_id) {
                 SessionTakeover::AwaitsHandover
             } else {
-                SessionTakeover::Replaced
+                SessionTakeover::ReplacedByNewSession
             }
         }
         // The session will be stored when it is open.
-        Some(_) if !writer.is_open() => return,
+        Some(_) if !writer.is_client_connected() => return,
         // A late record of the earlier connection has to be overwritten.
         Some(_) => return spawn_save(mqtt, writer),
     };
@@ -608,7 +634,7 @@ fn save_all(mqtt: &Arc<MqttGateway>) {
     let writers: Vec<_> = mqtt.sessions.writers().values().cloned().collect();
     for writer in writers {
         writer.clear_claim_offset();
-        if writer.is_open() {
+        if writer.is_client_connected() {
             spawn_save(mqtt, writer);
         }
     }
@@ -631,7 +657,7 @@ fn write_checkpoint(
     reader_offsets: &mut BTreeMap<String, u64>,
 ) {
     let sessions = &mqtt.sessions;
-    let number = sessions.checkpoint.fetch_add(1, Relaxed) + 1;
+    let number = sessions.last_checkpoint_number.fetch_add(1, Relaxed) + 1;
     let next = std::mem::replace(reader_offsets, mqtt.reader_offsets());
     let writers: Vec<_> = sessions.writers().values().cloned().collect();
     if writers.is_empty() {
@@ -641,7 +667,7 @@ fn write_checkpoint(
         GatewayCheckpoint { number, at_ms: now_ms(), next, ..GatewayCheckpoint::default() };
     for writer in &writers {
         match writer.durable_cursors(mqtt) {
-            Some(cursors) => checkpoint.add(&writer.key, cursors),
+            Some(cursors) => checkpoint.add_session_if_lagging(&writer.key, cursors),
             None => _ = checkpoint.unsure.insert(writer.key.to_string()),
         }
     }
@@ -650,7 +676,9 @@ fn write_checkpoint(
     tokio::spawn(async move {
         let sessions = &mqtt.sessions;
         let bytes = serde_json::to_vec(&checkpoint).unwrap_or_default();
-        if let Err(error) = table.put(&session_record::gateway_key(&sessions.gateway), bytes).await
+        if let Err(error) = table
+            .put(&session_record::gateway_checkpoint_key(&sessions.gateway_incarnation), bytes)
+            .await
         {
             tracing::warn!(%error, "MQTT session checkpoints cannot be stored");
         }
@@ -663,17 +691,17 @@ fn write_checkpoint(
 
 /// Deletes, in one page of records, what expired long ago or belongs to a deleted user. Returns the
 /// last key examined.
-fn purge_expired(
+fn purge_expired_page(
     mqtt: &Arc<MqttGateway>,
     table: &Arc<CompactedTable>,
-    after: Option<Arc<str>>,
+    after_key: Option<Arc<str>>,
 ) -> Option<Arc<str>> {
-    let (entries, last) = table.page("", after.as_deref(), PURGE_BATCH_SIZE, |_| true);
+    let (entries, last) = table.page("", after_key.as_deref(), PURGE_BATCH_SIZE, |_| true);
     let now_ms = now_ms().saturating_sub(PURGE_GRACE_PERIOD.as_millis() as u64);
     let max_expiry_ms = mqtt.config.mqtt_session_expiry_max.as_millis() as u64;
     let read = |bytes: &Bytes| serde_json::from_slice::<GatewayCheckpoint>(bytes).ok();
     let seen = |gateway: &str| {
-        let bytes = table.get(&session_record::gateway_key(gateway));
+        let bytes = table.get(&session_record::gateway_checkpoint_key(gateway));
         bytes.as_ref().and_then(read).map_or(0, |checkpoint| checkpoint.at_ms)
     };
     let has_ended = |found: &TableRow<Bytes>| match session_record::is_session(&found.key) {

@@ -46,17 +46,17 @@ pub(crate) enum SessionTakeover {
     /// The new connection waits for the handover.
     AwaitsHandover,
     /// The new connection started a new session.
-    Replaced,
+    ReplacedByNewSession,
 }
 
 #[derive(Default)]
 struct SessionWriterState {
-    name: String,
+    unique_session_name: String,
     generation: u64,
     sequence: u64,
     /// When the last accepted write started.
     lease_start: Option<Instant>,
-    expiry: u32,
+    expiry_s: u32,
     qos2: Qos2State,
     /// Created for the client's first message.
     fence: Option<Arc<Fence>>,
@@ -74,20 +74,20 @@ struct SessionWriterState {
 pub(crate) struct SessionWriter {
     pub(crate) key: Arc<str>,
     /// Identifies this connection, as `GATEWAY/NUMBER`.
-    pub(crate) holder: String,
+    pub(crate) connection_id: String,
     pub(crate) table: Arc<CompactedTable>,
     pub(crate) mailbox: Arc<ClientMailbox>,
     owner: Option<StorageOwner>,
     state: Mutex<SessionWriterState>,
     /// The number of PUBRECs from the client, and how many of them a durable record covers. Locked
     /// while a message moves from the mailbox to `qos2`, and while both are read.
-    pubrec_counts: Mutex<(u64, u64)>,
+    pubrecs_received_and_durable: Mutex<(u64, u64)>,
     /// The number of saves that were requested.
     saves_requested: AtomicU64,
     /// The number of requested saves that are durable.
     saves_durable: tokio::sync::Mutex<u64>,
     /// The last record, for the next connection at this gateway.
-    handover: watch::Sender<Option<SessionRecord>>,
+    handover_record: watch::Sender<Option<SessionRecord>>,
 }
 
 impl SessionWriter {
@@ -101,15 +101,15 @@ impl SessionWriter {
         let (state, pubrec_counts, saves_requested, saves_durable) = Default::default();
         SessionWriter {
             key,
-            holder,
+            connection_id: holder,
             table,
             mailbox,
             owner,
             state,
-            pubrec_counts,
+            pubrecs_received_and_durable: pubrec_counts,
             saves_requested,
             saves_durable,
-            handover: watch::Sender::new(None),
+            handover_record: watch::Sender::new(None),
         }
     }
 
@@ -117,8 +117,8 @@ impl SessionWriter {
         self.state.lock().expect("nothing panics with it locked")
     }
 
-    fn pubrec_counts(&self) -> MutexGuard<'_, (u64, u64)> {
-        self.pubrec_counts.lock().expect("nothing panics with it locked")
+    fn pubrecs_received_and_durable(&self) -> MutexGuard<'_, (u64, u64)> {
+        self.pubrecs_received_and_durable.lock().expect("nothing panics with it locked")
     }
 
     /// Takes over from an earlier connection at this gateway.
@@ -145,7 +145,7 @@ impl SessionWriter {
     pub(crate) fn advance_generation(&self, generation: u64) {
         let (min, sequence) = self.predecessor().map_or((0, 0), |earlier| {
             let state = earlier.state();
-            if earlier.holder == self.holder {
+            if earlier.connection_id == self.connection_id {
                 (state.generation, state.sequence + LATE_RECORDS_MAX)
             } else {
                 (state.generation + 1, 0)
@@ -156,17 +156,17 @@ impl SessionWriter {
     }
 
     /// Whether a record of another connection is ignored after one of this connection.
-    pub(crate) fn fences(&self, stored: &SessionRecord) -> bool {
+    pub(crate) fn fences_out_record(&self, stored: &SessionRecord) -> bool {
         (1..=self.state().generation).contains(&stored.generation)
     }
 
     /// Loads the session's state from a record.
     pub(crate) fn load_record(&self, stored: &SessionRecord, expiry: u32) {
         // What an earlier connection handed over may not be durable.
-        self.pubrec_counts().0 += 1;
+        self.pubrecs_received_and_durable().0 += 1;
         let mut state = self.state();
-        state.name.clone_from(&stored.name);
-        state.expiry = expiry;
+        state.unique_session_name.clone_from(&stored.name);
+        state.expiry_s = expiry;
         state.qos2 = stored.once.clone().resume();
         state.offline_state = Some((stored.subscriptions.clone(), stored.places.clone()));
         state.predecessor = None;
@@ -188,12 +188,12 @@ impl SessionWriter {
     }
 
     /// Marks the client as connected. From now on, its mailbox has the cursors.
-    pub(crate) fn mark_open(&self) {
+    pub(crate) fn mark_client_connected(&self) {
         self.state().offline_state = None;
     }
 
     /// Whether the client is connected, and its mailbox has the cursors.
-    pub(crate) fn is_open(&self) -> bool {
+    pub(crate) fn is_client_connected(&self) -> bool {
         let state = self.state();
         state.offline_state.is_none() && state.predecessor.is_none()
     }
@@ -219,15 +219,15 @@ impl SessionWriter {
         if let Some(earlier) = earlier {
             return earlier.durable_cursors(mqtt);
         }
-        let received = self.pubrec_counts();
+        let received = self.pubrecs_received_and_durable();
         (received.0 == received.1).then(|| self.cursors(mqtt))
     }
 
     /// Builds the next session record, and advances the sequence number.
     pub(crate) fn next_record(&self, mqtt: &MqttGateway, is_connected: bool) -> SessionRecord {
-        let received = self.pubrec_counts();
+        let received = self.pubrecs_received_and_durable();
         // Read before the cursors, so that any later checkpoint is newer than they are.
-        let checkpoint = mqtt.sessions.checkpoint();
+        let checkpoint = mqtt.sessions.last_checkpoint_number();
         let places = self.cursors(mqtt);
         let mut state = self.state();
         let subscriptions = match &state.offline_state {
@@ -236,19 +236,19 @@ impl SessionWriter {
         };
         state.sequence += 1;
         SessionRecord {
-            holder: self.holder.clone(),
+            holder: self.connection_id.clone(),
             generation: state.generation,
             sequence: state.sequence,
             is_connected,
             after: None,
             at_ms: now_ms(),
-            expiry: state.expiry,
-            owner: self.owner.as_ref().map(|owner| owner.stamp),
-            name: state.name.clone(),
+            expiry: state.expiry_s,
+            owner: self.owner.as_ref().map(|owner| owner.user_change_stamp),
+            name: state.unique_session_name.clone(),
             checkpoint,
             subscriptions,
             places,
-            once: state.qos2.begin_record(),
+            once: state.qos2.next_snapshot_to_persist(),
             received: received.0,
         }
     }
@@ -258,7 +258,7 @@ impl SessionWriter {
         let started = Instant::now();
         let mut message = Message::new(MQTT_SESSION_TOPIC, stored.encode());
         if let Some(owner) = &self.owner {
-            message = owner.mark(message);
+            message = owner.add_owner_property(message);
         }
         let written = self.table.write(&self.key, message).await;
         let position = written.map_err(|error| {
@@ -268,26 +268,27 @@ impl SessionWriter {
             )
         })?;
         self.set_claim_offset(position.offset);
-        self.check_holder(position.offset).await?;
+        self.check_not_taken_over(position.offset).await?;
         self.state().lease_start = Some(started);
         self.state().qos2.mark_durable(&stored.once);
-        self.pubrec_counts().1 = stored.received;
+        self.pubrecs_received_and_durable().1 = stored.received;
         Ok(())
     }
 
     /// Fails if a later connection has the session. `offset`: of the record that was just written.
-    async fn check_holder(&self, offset: u64) -> Result<(), MqttRejection> {
+    async fn check_not_taken_over(&self, offset: u64) -> Result<(), MqttRejection> {
         let Some(found) = self.table.find(&self.key) else { return Ok(()) };
         let generation = self.state().generation;
-        let is_later = |it: &SessionRecord| it.holder != self.holder && it.generation >= generation;
+        let is_later =
+            |it: &SessionRecord| it.holder != self.connection_id && it.generation >= generation;
         let Some(later) = SessionRecord::decode(&found.value).filter(is_later) else {
             return Ok(());
         };
-        let awaits_handover = later.after.as_ref() == Some(&self.holder);
+        let awaits_handover = later.after.as_ref() == Some(&self.connection_id);
         self.mark_taken_over(if awaits_handover {
             SessionTakeover::AwaitsHandover
         } else {
-            SessionTakeover::Replaced
+            SessionTakeover::ReplacedByNewSession
         });
         // Compaction would keep the ignored record. A connection that waits for the handover writes
         // next anyway.
@@ -334,12 +335,16 @@ impl SessionWriter {
         Ok(())
     }
 
-    /// Applies a step of a QoS 2 handshake, and confirms the delivery in `done`. Returns whether
+    /// Applies a step of a QoS 2 handshake, and confirms the delivery in `ack_handle`. Returns whether
     /// the client must wait until the step is durable.
-    pub(crate) fn record_qos2_step(&self, step: Qos2Step, done: Option<AckHandle>) -> bool {
-        let mut received = self.pubrec_counts();
+    pub(crate) fn apply_qos2_step_needs_save(
+        &self,
+        step: Qos2Step,
+        ack_handle: Option<AckHandle>,
+    ) -> bool {
+        let mut received = self.pubrecs_received_and_durable();
         received.0 += u64::from(matches!(step, Qos2Step::PubRec(_)));
-        shared::confirm_delivery(done);
+        shared::confirm_delivery(ack_handle);
         let once = &mut self.state().qos2;
         match step {
             Qos2Step::PubRec(id) => once.handle_pubrec(id),
@@ -355,35 +360,40 @@ impl SessionWriter {
     }
 
     /// The fence for the messages of this connection.
-    pub(crate) fn fence(&self) -> Arc<Fence> {
-        let SessionWriterState { fence, name, generation, .. } = &mut *self.state();
-        Arc::clone(fence.get_or_insert_with(|| Arc::new(qos2::fence(name, *generation))))
+    pub(crate) fn producer_fence(&self) -> Arc<Fence> {
+        let SessionWriterState { fence, unique_session_name: name, generation, .. } =
+            &mut *self.state();
+        Arc::clone(
+            fence.get_or_insert_with(|| Arc::new(qos2::session_producer_fence(name, *generation))),
+        )
     }
 
     /// The message ids under which an earlier connection may have stored the PUBLISH with this
     /// packet id.
-    pub(crate) fn candidate_message_ids(&self, id: u16) -> Vec<(u64, MessageId)> {
+    pub(crate) fn candidate_message_ids(&self, packet_id: u16) -> Vec<(u64, MessageId)> {
         let state = self.state();
-        let numbers = state.qos2.candidates(id).into_iter();
-        numbers.map(|number| (number, qos2::message_id(&state.name, id, number))).collect()
+        let numbers = state.qos2.candidate_record_numbers(packet_id).into_iter();
+        numbers
+            .map(|number| (number, qos2::message_id(&state.unique_session_name, packet_id, number)))
+            .collect()
     }
 
     /// Records that an earlier connection stored the message under this candidate number.
-    pub(crate) fn record_lookup_hit(&self, id: u16, number: u64) {
-        self.state().qos2.record_lookup_hit(id, number);
+    pub(crate) fn record_lookup_hit(&self, packet_id: u16, record_number: u64) {
+        self.state().qos2.record_lookup_hit(packet_id, record_number);
     }
 
     /// Records that no earlier connection stored a message under this candidate number, or one
     /// before it.
-    pub(crate) fn record_lookup_miss(&self, id: u16, number: u64) {
-        self.state().qos2.record_lookup_miss(id, number);
+    pub(crate) fn record_lookup_miss(&self, packet_id: u16, record_number: u64) {
+        self.state().qos2.record_lookup_miss(packet_id, record_number);
     }
 
     /// The message id for a new or retransmitted QoS 2 PUBLISH.
-    pub(crate) fn message_id(&self, id: u16, is_duplicate: bool) -> MessageId {
+    pub(crate) fn qos2_message_id(&self, packet_id: u16, is_duplicate: bool) -> MessageId {
         let mut state = self.state();
-        let number = state.qos2.handle_publish(id, is_duplicate);
-        qos2::message_id(&state.name, id, number)
+        let number = state.qos2.assign_record_number(packet_id, is_duplicate);
+        qos2::message_id(&state.unique_session_name, packet_id, number)
     }
 
     /// Ends the connection because another one has the session. Returns `true` the first time.
@@ -397,28 +407,28 @@ impl SessionWriter {
     }
 
     /// Freezes the subscriptions and cursors after the client has disconnected.
-    pub(crate) fn freeze(&self, mqtt: &MqttGateway, expiry: Option<u32>) {
+    pub(crate) fn snapshot_at_disconnect(&self, mqtt: &MqttGateway, expiry: Option<u32>) {
         let places = self.cursors(mqtt);
         let subscriptions = self.mailbox.subscriptions();
         let mut state = self.state();
         state.offline_state.get_or_insert((subscriptions, places));
         if let Some(expiry) = expiry {
-            state.expiry = expiry;
+            state.expiry_s = expiry;
         }
     }
 
     /// How many seconds the will of the client may wait: not longer than the session.
-    pub(crate) fn will_delay(&self, delay: u32) -> u32 {
-        delay.min(self.state().expiry)
+    pub(crate) fn will_delay_capped_by_expiry(&self, delay: u32) -> u32 {
+        delay.min(self.state().expiry_s)
     }
 
     /// Handles a client that left before its CONNACK. Returns whether the session has to be handed
     /// over.
-    pub(crate) fn abort_open(&self, mqtt: &MqttGateway) -> bool {
+    pub(crate) fn abort_open_needs_handover(&self, mqtt: &MqttGateway) -> bool {
         // Even a record whose write failed may be stored, and say that the client is connected here.
-        let has_written = !self.state().name.is_empty();
+        let has_written = !self.state().unique_session_name.is_empty();
         if has_written {
-            self.freeze(mqtt, None);
+            self.snapshot_at_disconnect(mqtt, None);
             self.state().has_left = true;
         }
         has_written
@@ -435,8 +445,8 @@ impl SessionWriter {
             state.takeover
         };
         let stored = self.next_record(mqtt, false);
-        self.handover.send_replace(Some(stored.clone()));
-        if has_successor || takeover == Some(SessionTakeover::Replaced) {
+        self.handover_record.send_replace(Some(stored.clone()));
+        if has_successor || takeover == Some(SessionTakeover::ReplacedByNewSession) {
             return true;
         }
         let result = match stored.expiry {
@@ -461,14 +471,14 @@ impl SessionWriter {
 
     /// Returns when the client has gone, and no record of this connection is in flight.
     pub(crate) async fn wait_for_writes(&self) {
-        let _ = self.handover.subscribe().wait_for(Option::is_some).await;
+        let _ = self.handover_record.subscribe().wait_for(Option::is_some).await;
         // The hand-over is announced before its record is written.
         drop(self.saves_durable.lock().await);
     }
 
     /// Waits for the record that this connection hands over to the next one at this gateway.
     pub(crate) async fn wait_for_handover(&self, timeout: Duration) -> Option<SessionRecord> {
-        let mut handed = self.handover.subscribe();
+        let mut handed = self.handover_record.subscribe();
         let waited = tokio::time::timeout(timeout, handed.wait_for(Option::is_some)).await;
         waited.ok()?.ok()?.clone()
     }

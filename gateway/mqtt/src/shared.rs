@@ -91,9 +91,9 @@ pub(crate) fn broker_filter(mappings: &TopicMappings, filter: &str) -> Filter {
 
 /// The groups that have members at this gateway. Brokers list a member for a moment after it has left.
 #[derive(Default)]
-pub(crate) struct LocalGroupMembers(Mutex<HashMap<String, Weak<()>>>);
+pub(crate) struct GroupsWithLocalMembers(Mutex<HashMap<String, Weak<()>>>);
 
-impl LocalGroupMembers {
+impl GroupsWithLocalMembers {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Weak<()>>> {
         self.0.lock().expect("nothing panics with it locked")
     }
@@ -114,18 +114,18 @@ impl LocalGroupMembers {
 
 /// The task that supplies a subscription with shared or retained messages. Dropping this aborts it.
 #[derive(Debug)]
-pub(crate) struct FeederTask {
+pub(crate) struct SubscriptionFeederTask {
     task: AbortHandle,
     _membership: Option<Arc<()>>,
 }
 
-impl FeederTask {
-    pub(crate) fn new(task: AbortHandle) -> FeederTask {
-        FeederTask { task, _membership: None }
+impl SubscriptionFeederTask {
+    pub(crate) fn new(task: AbortHandle) -> SubscriptionFeederTask {
+        SubscriptionFeederTask { task, _membership: None }
     }
 }
 
-impl Drop for FeederTask {
+impl Drop for SubscriptionFeederTask {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -153,18 +153,19 @@ pub(crate) async fn subscribe(
     identity: &AuthenticatedClient,
     mailbox: &Arc<ClientMailbox>,
     subscription: &MqttSubscription,
-) -> Result<FeederTask, MqttRejection> {
+) -> Result<SubscriptionFeederTask, MqttRejection> {
     let reject = |error: Error| MqttRejection::new(ReasonCode::Unspecified, error.to_string());
     let (name, filter) = split_filter(&subscription.filter).unwrap_or_default();
     let group = group_name(name, filter);
     let mappings = &mqtt.mappings;
     create_group(mqtt, identity, &group, subscription.qos).await?;
-    let start_offsets = join_group(mqtt, &group, &mappings.topics(filter), subscription.qos)
-        .await
-        .map_err(reject)?;
+    let start_offsets =
+        join_group(mqtt, &group, &mappings.topics_for_filter(filter), subscription.qos)
+            .await
+            .map_err(reject)?;
     let selected = broker_filter(mappings, filter);
     let mut consumer = mqtt.client.simple_consumer(&*group).invisible_for(INVISIBLE_TIME);
-    for topic in mappings.topics(filter) {
+    for topic in mappings.topics_for_filter(filter) {
         // Auto-creates the topic if the brokers allow it.
         match mqtt
             .own_client
@@ -180,13 +181,13 @@ pub(crate) async fn subscribe(
     }
     let consumer =
         ConsumerCloseGuard(consumer.from(ConsumeFrom::Last).build().await.map_err(reject)?);
-    let _membership = Some(mqtt.members.add(group));
+    let _membership = Some(mqtt.shared_group_members.add(group));
     let mqtt = Arc::downgrade(mqtt);
     let mailbox = Arc::downgrade(mailbox);
     let task =
         tokio::spawn(feed_mailbox(mqtt, mailbox, consumer, subscription.clone(), start_offsets))
             .abort_handle();
-    Ok(FeederTask { task, _membership })
+    Ok(SubscriptionFeederTask { task, _membership })
 }
 
 /// Resumes a shared subscription of a session. The session goes on without it while its brokers are
@@ -196,7 +197,7 @@ pub(crate) async fn resume(
     identity: AuthenticatedClient,
     mailbox: &Arc<ClientMailbox>,
     subscription: MqttSubscription,
-) -> FeederTask {
+) -> SubscriptionFeederTask {
     let mqtt = Arc::clone(mqtt);
     let mailbox = Arc::clone(mailbox);
     let (ready_sender, ready) = oneshot::channel::<()>();
@@ -213,7 +214,7 @@ pub(crate) async fn resume(
         drop((mqtt, identity, mailbox, ready_sender));
         std::future::pending::<()>().await;
     });
-    let feeder = FeederTask::new(task.abort_handle());
+    let feeder = SubscriptionFeederTask::new(task.abort_handle());
     let _ = tokio::time::timeout(RESUME_TIMEOUT, ready).await;
     feeder
 }
@@ -270,7 +271,7 @@ async fn join_group(
 }
 
 async fn may_have_members(mqtt: &MqttGateway, group: &str) -> bool {
-    if mqtt.members.has_members(group) {
+    if mqtt.shared_group_members.has_members(group) {
         return true;
     }
     let Ok(clients) = mqtt.admin.clients().await else { return true };
@@ -332,13 +333,13 @@ async fn feed_mailbox(
             let qos = subscription.qos.min(delivery.qos).min(1);
             let numbers = subscription.number.into_iter().collect();
             let done = Some(AckHandle::Feeder(done));
-            mailbox.push(QueuedDelivery {
+            mailbox.push_shared_delivery(QueuedDelivery {
                 delivery,
                 qos,
                 subscription_ids: numbers,
                 retain: false,
                 is_duplicate: false,
-                done,
+                ack_handle: done,
             });
         }
         // What the filter leaves out counts as consumed: all clients of the group have the same filter.

@@ -38,7 +38,7 @@ fn broker_key(queue: &Queue) -> String {
 
 impl SubscriptionStart {
     /// Makes the start offset-based in this queue, and in the others of its topic and broker.
-    pub(crate) fn mark_offsets_known(&mut self, queue: &Queue) {
+    pub(crate) fn mark_broker_offsets_known(&mut self, queue: &Queue) {
         self.asked.insert(broker_key(queue));
     }
 
@@ -57,7 +57,7 @@ impl SubscriptionStart {
     }
 
     /// Whether a message is older than the subscription.
-    pub(crate) fn is_after(&self, queue: &Queue, offset: u64, stored_ms: u64) -> bool {
+    pub(crate) fn starts_after_message(&self, queue: &Queue, offset: u64, stored_ms: u64) -> bool {
         // These comparisons nearly always decide, which avoids formatting the queue's name.
         (stored_ms < self.since_ms || self.since.values().any(|since| offset < *since))
             && match self.in_queue(queue) {
@@ -77,9 +77,15 @@ mod tests {
             [("a", 0), ("a", 1), ("b", 0)].map(|(broker, id)| Queue::new("t", broker, id));
         let since = [(lagging.to_string(), 5)].into();
         let mut start = SubscriptionStart { since, since_ms: 100, ..SubscriptionStart::default() };
-        start.mark_offsets_known(&lagging);
-        assert!(start.is_after(&lagging, 4, 200) && !start.is_after(&lagging, 5, 0));
-        assert!(!start.is_after(&current, 0, 0));
-        assert!(start.is_after(&offline, 9, 99) && !start.is_after(&offline, 0, 100));
+        start.mark_broker_offsets_known(&lagging);
+        assert!(
+            start.starts_after_message(&lagging, 4, 200)
+                && !start.starts_after_message(&lagging, 5, 0)
+        );
+        assert!(!start.starts_after_message(&current, 0, 0));
+        assert!(
+            start.starts_after_message(&offline, 9, 99)
+                && !start.starts_after_message(&offline, 0, 100)
+        );
     }
 }

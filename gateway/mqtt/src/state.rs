@@ -50,10 +50,10 @@ pub struct MqttGateway {
     pub(crate) mappings: TopicMappings,
     pub(crate) retained: RetainedStore,
     pub(crate) sessions: SessionStore,
-    pub(crate) presences: ClientIdRegistry,
-    pub(crate) members: shared::LocalGroupMembers,
+    pub(crate) client_ids: ClientIdRegistry,
+    pub(crate) shared_group_members: shared::GroupsWithLocalMembers,
     /// Limits how many clients catch up at a time.
-    pub(crate) catching_up: Semaphore,
+    pub(crate) catch_up_permits: Semaphore,
     /// Memory of the readers' indexes.
     pub(crate) index_bytes: Arc<AtomicUsize>,
     mailbox_limits: MailboxLimits,
@@ -64,12 +64,12 @@ pub struct MqttGateway {
 }
 
 /// Keeps readers running while subscriptions are added, which may be cancelled at any point.
-pub(crate) struct ReaderLease<'a> {
+pub(crate) struct SharedReaderRefGuard<'a> {
     mqtt: &'a MqttGateway,
     readers: Vec<(Arc<str>, Arc<SharedTopicReader>)>,
 }
 
-impl Drop for ReaderLease<'_> {
+impl Drop for SharedReaderRefGuard<'_> {
     fn drop(&mut self) {
         for (topic, _) in &self.readers {
             self.mqtt.release_readers(std::slice::from_ref(topic));
@@ -95,16 +95,16 @@ impl MqttGateway {
             mappings: mappings.map_err(|error| anyhow::anyhow!("mqtt_topics: {error}"))?,
             retained: RetainedStore::default(),
             sessions: SessionStore::new(id.clone()),
-            presences: ClientIdRegistry::new(id),
-            members: shared::LocalGroupMembers::default(),
-            catching_up: Semaphore::new(config.mqtt_catching_up_max),
+            client_ids: ClientIdRegistry::new(id),
+            shared_group_members: shared::GroupsWithLocalMembers::default(),
+            catch_up_permits: Semaphore::new(config.mqtt_catching_up_max),
             index_bytes: Arc::default(),
             mailbox_limits: MailboxLimits {
                 messages: config.mqtt_waiting_max,
                 bytes: config.mqtt_waiting_bytes_max,
                 subscriptions: config.mqtt_subscriptions_max,
                 unacknowledged: config.mqtt_unacknowledged_max,
-                lag_ms: config.mqtt_lag_max.as_millis() as u64,
+                qos0_lag_max_ms: config.mqtt_lag_max.as_millis() as u64,
             },
             next_mailbox: AtomicU64::new(0),
             clients: Mutex::default(),
@@ -125,7 +125,8 @@ impl MqttGateway {
     /// Whether the user with this stamp was deleted.
     pub(crate) fn is_user_deleted(&self, user: &str, stamp: Option<u64>) -> bool {
         stamp.is_some_and(|stamp| {
-            self.accounts.is_owner_deleted(&StorageOwner { user: user.into(), stamp })
+            self.accounts
+                .is_owner_deleted(&StorageOwner { user: user.into(), user_change_stamp: stamp })
         })
     }
 
@@ -156,19 +157,19 @@ impl MqttGateway {
         self.unsubscribe(mailbox, &mailbox.filters());
         let key = (Arc::clone(user), mailbox.client_id().to_owned());
         let mut clients = self.clients();
-        if clients.get(&key).is_some_and(|current| current.number == mailbox.number) {
+        if clients.get(&key).is_some_and(|current| current.mailbox_id == mailbox.mailbox_id) {
             clients.remove(&key);
         }
     }
 
-    /// Ends all connections within `spread`, so that their clients do not all connect elsewhere at
+    /// Ends all connections within `drain_time`, so that their clients do not all connect elsewhere at
     /// once. Then waits until they have left and their sessions are handed over.
-    pub(crate) async fn close(&self, spread: Duration, timeout: Duration) {
+    pub(crate) async fn close(&self, drain_time: Duration, timeout: Duration) {
         let rejection =
             MqttRejection::new(ReasonCode::ShuttingDown, "the gateway is shutting down");
         let all: Vec<_> = self.clients().values().cloned().collect();
         let (pause, min_batch) = DRAIN_STEP;
-        let steps = (spread.div_duration_f64(pause) as usize).max(1);
+        let steps = (drain_time.div_duration_f64(pause) as usize).max(1);
         for (number, step) in all.chunks(all.len().div_ceil(steps).max(min_batch)).enumerate() {
             if number > 0 {
                 tokio::time::sleep(pause).await;
@@ -179,7 +180,9 @@ impl MqttGateway {
         let started = Instant::now();
         let is_done = || {
             let has_left = self.clients().is_empty();
-            has_left && self.sessions.are_handed_over() && self.presences.are_handed_over()
+            has_left
+                && self.sessions.are_handed_over()
+                && self.client_ids.are_all_wills_handed_over()
         };
         while !is_done() && started.elapsed() < timeout {
             tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
@@ -193,20 +196,20 @@ impl MqttGateway {
         mailbox: &ClientMailbox,
         filter: &str,
         requested_at: Instant,
-    ) -> Result<(SubscriptionStart, ReaderLease<'a>), MqttRejection> {
+    ) -> Result<(SubscriptionStart, SharedReaderRefGuard<'a>), MqttRejection> {
         let lease = MqttGateway::start_readers(mqtt, &[filter.to_owned()]).await;
         let lease = lease
             .map_err(|error| MqttRejection::new(ReasonCode::Unspecified, error.to_string()))?;
         let mut start = SubscriptionStart::default();
         for (topic, reader) in &lease.readers {
             let ends = reader.end_offsets(mqtt, topic, requested_at).await;
-            if !ends.unresponsive.is_empty() {
+            if !ends.unresponsive_brokers.is_empty() {
                 tokio::time::sleep_until((requested_at + CLOCK_MARGIN).into()).await;
             }
             let cursors = mailbox.cursors(topic, &reader.next_offsets());
             for (queue, end) in ends.offsets {
-                if !ends.unresponsive.contains(&queue.broker) {
-                    start.mark_offsets_known(&queue);
+                if !ends.unresponsive_brokers.contains(&queue.broker) {
+                    start.mark_broker_offsets_known(&queue);
                 }
                 let queue = queue.to_string();
                 if cursors.get(&queue).is_none_or(|at| at.next < end) {
@@ -224,8 +227,11 @@ impl MqttGateway {
     async fn start_readers<'a>(
         mqtt: &'a Arc<MqttGateway>,
         filters: &[String],
-    ) -> ringmq::Result<ReaderLease<'a>> {
-        let lease = ReaderLease { mqtt, readers: mqtt.acquire_readers(mqtt.topics(filters)) };
+    ) -> ringmq::Result<SharedReaderRefGuard<'a>> {
+        let lease = SharedReaderRefGuard {
+            mqtt,
+            readers: mqtt.acquire_readers(mqtt.topics_of_unshared_filters(filters)),
+        };
         let starting = lease.readers.iter().map(|(topic, reader)| reader.start(mqtt, topic));
         try_join_all(starting.collect::<Vec<_>>()).await?;
         Ok(lease)
@@ -241,7 +247,7 @@ impl MqttGateway {
         let filter = subscription.filter.clone();
         // Another client may get a shared message, and would not know the packet id.
         let qos = subscription.qos.min(if shared::split_filter(&filter).is_some() { 1 } else { 2 });
-        let topics = mqtt.mappings.topics(shared::plain_filter(&filter));
+        let topics = mqtt.mappings.topics_for_filter(shared::plain_filter(&filter));
         if topics.is_empty() {
             let text =
                 format!("no mapping from MQTT topic filter {filter} to a topic: see mqtt_topics");
@@ -261,7 +267,9 @@ impl MqttGateway {
             return Ok(qos);
         }
         mqtt.acquire_readers(topics);
-        mqtt.filters_mut(|filters| filters.insert(&filter, mailbox.number, Arc::clone(mailbox)));
+        mqtt.filters_mut(|filters| {
+            filters.insert(&filter, mailbox.mailbox_id, Arc::clone(mailbox))
+        });
         Ok(qos)
     }
 
@@ -289,16 +297,21 @@ impl MqttGateway {
     }
 
     /// The topics that a client reads, except for shared subscriptions.
-    fn topics(&self, filters: &[String]) -> Vec<Arc<str>> {
+    fn topics_of_unshared_filters(&self, filters: &[String]) -> Vec<Arc<str>> {
         let own = filters.iter().filter(|filter| shared::split_filter(filter).is_none());
-        let mut topics: Vec<_> = own.flat_map(|filter| self.mappings.topics(filter)).collect();
+        let mut topics: Vec<_> =
+            own.flat_map(|filter| self.mappings.topics_for_filter(filter)).collect();
         topics.sort();
         topics.dedup();
         topics
     }
 
     /// Adds the subscriptions of a client to what operators see of it.
-    pub(crate) fn describe(&self, mailbox: &ClientMailbox, mut info: ClientInfo) -> ClientInfo {
+    pub(crate) fn add_subscriptions_to_info(
+        &self,
+        mailbox: &ClientMailbox,
+        mut info: ClientInfo,
+    ) -> ClientInfo {
         for filter in mailbox.filters() {
             let (group, shown) = match shared::split_filter(&filter) {
                 Some((name, plain)) => {
@@ -306,7 +319,7 @@ impl MqttGateway {
                 }
                 None => (String::new(), Filter::tag(&filter)),
             };
-            for topic in self.mappings.topics(shared::plain_filter(&filter)) {
+            for topic in self.mappings.topics_for_filter(shared::plain_filter(&filter)) {
                 info = info.subscribe(&group, &*topic, &shown);
             }
         }
@@ -316,7 +329,7 @@ impl MqttGateway {
     /// A client's cursors in all queues that it reads.
     pub(crate) fn cursors(&self, mailbox: &ClientMailbox) -> QueueCursors {
         let mut cursors = mailbox.unacked_qos2_cursors();
-        for topic in self.topics(&mailbox.filters()) {
+        for topic in self.topics_of_unshared_filters(&mailbox.filters()) {
             if let Some(reader) = self.reader(&topic) {
                 let next = reader.next_offsets();
                 cursors.extend(mailbox.cursors(&topic, &next));
@@ -344,15 +357,15 @@ impl MqttGateway {
     }
 
     /// Resumes the subscriptions of an earlier connection at these cursors. `may_duplicate`: later
-    /// messages may have been sent, too. `at_ms`: when the cursors were saved.
-    pub(crate) async fn resume(
+    /// messages may have been sent, too. `saved_at_ms`: when the cursors were saved.
+    pub(crate) async fn resume_subscriptions(
         mqtt: &Arc<MqttGateway>,
         identity: &AuthenticatedClient,
         mailbox: &Arc<ClientMailbox>,
         subscriptions: Vec<MqttSubscription>,
         cursors: QueueCursors,
         may_duplicate: bool,
-        at_ms: u64,
+        saved_at_ms: u64,
     ) -> Result<(), MqttRejection> {
         let filters: Vec<_> =
             subscriptions.iter().map(|subscription| subscription.filter.clone()).collect();
@@ -374,11 +387,11 @@ impl MqttGateway {
             let start = &mut subscription.start;
             start.since.retain(|queue, since| cursors.get(queue).is_none_or(|at| at.next < *since));
             if start.since_ms == 0 {
-                start.since_ms = at_ms;
+                start.since_ms = saved_at_ms;
                 cursors
                     .keys()
                     .filter_map(|name| session_record::parse_queue(name))
-                    .for_each(|it| start.mark_offsets_known(&it));
+                    .for_each(|it| start.mark_broker_offsets_known(&it));
             }
             let replay = subscription.is_owed_kept.then(|| RetainedReplay::new(mailbox));
             MqttGateway::subscribe(mqtt, identity, mailbox, subscription.clone()).await?;
@@ -389,7 +402,10 @@ impl MqttGateway {
         for queue in cursors.keys().filter_map(|name| session_record::parse_queue(name)) {
             mqtt.reset_if_recreated(mailbox, &queue);
         }
-        lease.readers.iter().for_each(|(_, reader)| mailbox.join_reader(&reader.next_offsets()));
+        lease
+            .readers
+            .iter()
+            .for_each(|(_, reader)| mailbox.join_shared_reader(&reader.next_offsets()));
         Ok(())
     }
 
@@ -399,12 +415,12 @@ impl MqttGateway {
         let routed = ringmq::gateway::routed_topic_id(&self.client, queue);
         let Some(routed) = routed.filter(|routed| *routed != known) else { return };
         let Some(reader) = self.reader(&queue.topic) else {
-            return mailbox.reset_queue(queue, routed, u64::MAX);
+            return mailbox.restart_recreated_queue(queue, routed, u64::MAX);
         };
         let next = reader.next_offsets();
         // A reader that is still in the old topic tells all clients with the first new message.
         let read = reader.topic_ids().get(queue).copied();
-        mailbox.reset_queue(
+        mailbox.restart_recreated_queue(
             queue,
             read.unwrap_or(routed),
             next.get(queue).copied().unwrap_or(u64::MAX),
@@ -420,8 +436,8 @@ impl MqttGateway {
         let end = |filter: &String| {
             let had = mailbox.unsubscribe(filter);
             if had && shared::split_filter(filter).is_none() {
-                self.filters_mut(|filters| filters.remove(filter, mailbox.number));
-                self.release_readers(&self.mappings.topics(filter));
+                self.filters_mut(|filters| filters.remove(filter, mailbox.mailbox_id));
+                self.release_readers(&self.mappings.topics_for_filter(filter));
             }
             mailbox.remove_suspended(filter) || had
         };
@@ -449,10 +465,16 @@ impl MqttGateway {
     }
 
     /// Adds the queues that are new to a reader, each with the offset at which it begins.
-    pub(crate) fn add_queues(&self, next: &mut HashMap<Queue, u64>, queues: Vec<(Queue, u64)>) {
+    pub(crate) fn add_new_reader_queues(
+        &self,
+        reader_offsets: &mut HashMap<Queue, u64>,
+        queues: Vec<(Queue, u64)>,
+    ) {
         for (queue, offset) in queues {
-            if let Entry::Vacant(new) = next.entry(queue) {
-                self.clients().values().for_each(|mailbox| mailbox.add_queue(new.key(), offset));
+            if let Entry::Vacant(new) = reader_offsets.entry(queue) {
+                self.clients()
+                    .values()
+                    .for_each(|mailbox| mailbox.handle_reader_queue_added(new.key(), offset));
                 new.insert(offset);
             }
         }
@@ -467,7 +489,7 @@ impl MqttGateway {
             reader.indexes.invalidate(queue);
             self.clients()
                 .values()
-                .for_each(|mailbox| mailbox.reset_queue(queue, id, record.offset()));
+                .for_each(|mailbox| mailbox.restart_recreated_queue(queue, id, record.offset()));
         }
     }
 
@@ -485,12 +507,15 @@ impl MqttGateway {
                     *next = record.offset() + 1;
                 }
                 None => {
-                    self.add_queues(&mut next, vec![(record.queue().clone(), record.offset())]);
+                    self.add_new_reader_queues(
+                        &mut next,
+                        vec![(record.queue().clone(), record.offset())],
+                    );
                     next.insert(record.queue().clone(), record.offset() + 1);
                 }
             }
             let Some(name) = self.mqtt_topic(record) else {
-                self.metrics.mqtt_unnamed.fetch_add(1, Relaxed);
+                self.metrics.messages_without_mqtt_topic.fetch_add(1, Relaxed);
                 continue;
             };
             let mut found = BTreeMap::new();
@@ -502,7 +527,7 @@ impl MqttGateway {
                 continue;
             }
             let delivery = delivery(record, name);
-            found.values().for_each(|mailbox| mailbox.offer(&delivery));
+            found.values().for_each(|mailbox| mailbox.offer_live_message(&delivery));
         }
     }
 
@@ -511,7 +536,7 @@ impl MqttGateway {
     }
 
     /// Uses the index to skip backlog that matches no subscription. Returns the range to pull next.
-    async fn plan_pull(
+    async fn next_catch_up_range(
         &self,
         mailbox: &ClientMailbox,
         queue: &Queue,
@@ -524,9 +549,10 @@ impl MqttGateway {
         let reader = self.reader(&queue.topic)?;
         // A subscription that is added meanwhile begins here at the earliest.
         let shared = reader.next_offsets().get(queue).copied().filter(|shared| offset < *shared)?;
-        let filters = mailbox.missed_filters(queue)?;
-        let pull = reader.indexes.find(self, queue, offset..shared, &filters).await?;
-        mailbox.skip_offsets(queue, offset..pull.offset);
+        let filters = mailbox.filters_if_resuming(queue)?;
+        let pull =
+            reader.indexes.next_matching_range(self, queue, offset..shared, &filters).await?;
+        mailbox.forget_unacked_offsets(queue, offset..pull.offset);
         Some(pull)
     }
 
@@ -536,7 +562,9 @@ impl MqttGateway {
         let mut times = Vec::new();
         for subscription in mailbox.subscriptions().into_iter().filter(|it| !it.is_suspended) {
             match subscription.start.in_queue(queue) {
-                _ if !self.topics(&[subscription.filter]).contains(&queue.topic) => {}
+                _ if !self
+                    .topics_of_unshared_filters(&[subscription.filter])
+                    .contains(&queue.topic) => {}
                 QueueStart::Offset(offset) => offsets.push(offset),
                 QueueStart::TimeMs(ms) => {
                     times.push(Duration::from_millis(ms).saturating_sub(CLOCK_SKEW))
@@ -566,7 +594,7 @@ impl MqttGateway {
         if offset == 0 && mailbox.has_no_cursor(queue) {
             offset = mqtt.first_needed_offset(mailbox, queue).await.unwrap_or(0);
         }
-        let pull = mqtt.plan_pull(mailbox, queue, offset).await;
+        let pull = mqtt.next_catch_up_range(mailbox, queue, offset).await;
         let PullRange { offset, count } = pull.unwrap_or(PullRange { offset, count: PULL_MAX });
         if is_recreated() {
             return Ok(());
@@ -576,7 +604,7 @@ impl MqttGateway {
             return Ok(());
         }
         // The semaphore is never closed.
-        let _permit = mqtt.catching_up.acquire().await;
+        let _permit = mqtt.catch_up_permits.acquire().await;
         let drops = &mqtt.metrics.drops;
         let (records, (next_offset, end), dropped) =
             match ringmq::gateway::pull_limited(&mqtt.admin, queue, offset, count).await {
@@ -590,7 +618,7 @@ impl MqttGateway {
                     (Vec::new(), (next, u64::MAX), next - offset)
                 }
                 Ok(None) => {
-                    mailbox.pause_broker(&queue.broker, THROTTLED_PAUSE);
+                    mailbox.pause_catch_up_from_broker(&queue.broker, THROTTLED_PAUSE);
                     return Ok(());
                 }
                 Ok(Some(pulled)) => {
@@ -603,8 +631,8 @@ impl MqttGateway {
         if is_recreated() {
             return Ok(());
         }
-        mailbox.skip_offsets(queue, offset..offset + dropped);
-        mqtt.metrics.mqtt_reread.fetch_add(records.len() as u64, Relaxed);
+        mailbox.forget_unacked_offsets(queue, offset..offset + dropped);
+        mqtt.metrics.mqtt_reread_from_log.fetch_add(records.len() as u64, Relaxed);
         let mut delivery = mqtt.delivery_converter();
         let named = |record: &Record| Some(delivery(record, mqtt.mqtt_topic(record)?));
         let read = records.iter().filter_map(named).collect();
@@ -624,7 +652,14 @@ impl MqttGateway {
         let Some(reader) = self.reader(&queue.topic) else {
             // The client has no subscription to the topic any more.
             return match mailbox.last_unacked_qos2(queue) {
-                Some(last) => _ = mailbox.catch_up(queue, read, next_offset, end.min(last + 1)),
+                Some(last) => {
+                    _ = mailbox.enqueue_backlog_count_dropped(
+                        queue,
+                        read,
+                        next_offset,
+                        end.min(last + 1),
+                    )
+                }
                 None => mailbox.remove_queue(queue),
             };
         };
@@ -633,7 +668,7 @@ impl MqttGateway {
         // not deliver what is there already.
         let unknown = if next_offset < end { end } else { 0 };
         let shared = next.get(queue).copied().unwrap_or(unknown);
-        let dropped = mailbox.catch_up(queue, read, next_offset, shared);
+        let dropped = mailbox.enqueue_backlog_count_dropped(queue, read, next_offset, shared);
         self.metrics.drops.record(
             Protocol::Mqtt,
             DropReason::SlowClient,

@@ -22,14 +22,14 @@ pub(crate) struct StubConnection<'a> {
     input: BytesMut,
     topic: Arc<str>,
     /// A byte for each request: an odd one rejects it.
-    decisions: std::slice::Iter<'a, u8>,
+    rejection_decisions: std::slice::Iter<'a, u8>,
 }
 
 impl<'a> StubConnection<'a> {
     pub(crate) fn new(config: &Config, decisions: &'a [u8]) -> StubConnection<'a> {
         let session = MqttSession::new(SessionLimits::from_config(config));
         let input = BytesMut::new();
-        StubConnection { session, input, topic: "t".into(), decisions: decisions.iter() }
+        StubConnection { session, input, topic: "t".into(), rejection_decisions: decisions.iter() }
     }
 
     /// Processes these bytes, and responds to all requests in them. Fails if some of them were
@@ -49,7 +49,7 @@ impl<'a> StubConnection<'a> {
 
     /// Responds to a request. Returns the error if the request is invalid.
     fn respond(&mut self, request: ClusterRequest) -> Option<MqttRejection> {
-        let is_rejected = self.decisions.next().is_some_and(|byte| byte & 1 == 1);
+        let is_rejected = self.rejection_decisions.next().is_some_and(|byte| byte & 1 == 1);
         let outcome = || if is_rejected { Err(MqttRejection::cluster_busy()) } else { Ok(()) };
         match request {
             ClusterRequest::Admit(_) => {
@@ -57,10 +57,14 @@ impl<'a> StubConnection<'a> {
                 self.session
                     .finish_connect(outcome().map(|()| (&conn_ack, ResumedPacketIds::default())));
             }
-            ClusterRequest::PersistStep(step) => self.session.finish_qos2_step(step),
+            ClusterRequest::PersistQos2Step(step) => self.session.finish_qos2_step(step),
             ClusterRequest::Store(number, publish) => {
-                let place =
-                    MappedTopic { mapping: 0, topic: &self.topic, tag: None, is_ambiguous: false };
+                let place = MappedTopic {
+                    mapping_index: 0,
+                    topic: &self.topic,
+                    tag: None,
+                    needs_mqtt_topic_property: false,
+                };
                 let invalid = messages::to_message(publish, &place, "c", 1).err();
                 self.session.finish_publish(number, invalid.clone().map_or_else(outcome, Err));
                 return invalid;

@@ -7,7 +7,7 @@ use super::session::{ClusterRequest, MqttSession, Qos2Step, ResumedPacketIds, Se
 use super::session_record::{QueueCursor, QueueCursors};
 use super::shared::AckHandle;
 use super::wire::{ConnAck, OutboundPublish, PacketTooLarge};
-use crate::fuzzing::converse;
+use crate::fuzzing::serve_with_fuzzed_rejections;
 use bytes::BytesMut;
 use mqtt_protocol_core::mqtt::common::Cursor;
 use mqtt_protocol_core::mqtt::connection::Event;
@@ -112,10 +112,10 @@ fn outgoing<'a>(
     let numbers = &[7][..];
     let retain = false;
     OutboundPublish {
-        name: "a",
+        mqtt_topic: "a",
         body,
         qos,
-        id,
+        fixed_packet_id: id,
         is_duplicate: is_repeat,
         properties,
         subscription_ids: numbers,
@@ -135,9 +135,10 @@ fn an_mqtt_5_connack_has_the_capabilities_and_limits() {
     else {
         panic!("the session asks who it is");
     };
-    assert!(connect.client.is_empty() && connect.user.is_none());
+    assert!(connect.client_id.is_empty() && connect.user.is_none());
     let assigned = Some("chosen".to_owned());
-    let welcome = ConnAck { assigned_client_id: assigned, is_present: true, expiry: 7 };
+    let welcome =
+        ConnAck { assigned_client_id: assigned, session_present: true, session_expiry_s: 7 };
     pair.session.finish_connect(Ok((&welcome, ResumedPacketIds::default())));
     let [Packet::V5_0Connack(connack)] = &pair.read()[..] else { panic!("a CONNACK") };
     assert_eq!(connack.reason_code(), ConnectReasonCode::Success);
@@ -171,7 +172,7 @@ fn messages_are_acknowledged_in_order_each_after_it_is_stored() {
             let Some(ClusterRequest::Store(stored, publish)) = request else {
                 panic!("{request:?}")
             };
-            assert_eq!((stored, &*publish.name, &*publish.body), (number, "a/b", &b"x"[..]));
+            assert_eq!((stored, &*publish.mqtt_topic, &*publish.body), (number, "a/b", &b"x"[..]));
         }
         pair.session.finish_publish(2, Ok(()));
         pair.session.finish_publish(1, Ok(()));
@@ -243,7 +244,7 @@ fn each_qos_2_step_waits_until_it_is_durable() {
             Version::V5_0 => pair.send(v5_0::Pubrel::builder().packet_id(1).build()),
             _ => pair.send(release()),
         };
-        assert_eq!(request, Some(ClusterRequest::PersistStep(Qos2Step::PubRel(1))));
+        assert_eq!(request, Some(ClusterRequest::PersistQos2Step(Qos2Step::PubRel(1))));
         assert!(pair.read().is_empty());
         pair.session.finish_qos2_step(Qos2Step::PubRel(1));
         let packets = pair.read();
@@ -252,7 +253,7 @@ fn each_qos_2_step_waits_until_it_is_durable() {
         let body = Arc::from(&b"x"[..]);
         let properties = Default::default();
         let message = outgoing(&body, 2, &properties);
-        let message = OutboundPublish { id: Some(40_000), ..message };
+        let message = OutboundPublish { fixed_packet_id: Some(40_000), ..message };
         pair.session.send(&message, &mut None).unwrap();
         assert!(pair.session.is_in_flight(40_000));
         let packets = pair.read();
@@ -261,7 +262,7 @@ fn each_qos_2_step_waits_until_it_is_durable() {
             Version::V5_0 => pair.send(v5_0::Pubrec::builder().packet_id(40_000).build()),
             _ => pair.send(v3_1_1::Pubrec::builder().packet_id(40_000).build()),
         };
-        assert_eq!(request, Some(ClusterRequest::PersistStep(Qos2Step::PubRec(40_000))));
+        assert_eq!(request, Some(ClusterRequest::PersistQos2Step(Qos2Step::PubRec(40_000))));
         assert!(pair.read().is_empty());
         pair.session.finish_qos2_step(Qos2Step::PubRec(40_000));
         let packets = pair.read();
@@ -270,7 +271,7 @@ fn each_qos_2_step_waits_until_it_is_durable() {
             Version::V5_0 => pair.send(v5_0::Pubcomp::builder().packet_id(40_000).build()),
             _ => pair.send(v3_1_1::Pubcomp::builder().packet_id(40_000).build()),
         };
-        assert_eq!(request, Some(ClusterRequest::PersistStep(Qos2Step::PubComp(40_000))));
+        assert_eq!(request, Some(ClusterRequest::PersistQos2Step(Qos2Step::PubComp(40_000))));
         assert!(!pair.session.is_in_flight(40_000));
     }
 }
@@ -289,7 +290,8 @@ fn qos_2_handshakes_of_an_earlier_connection_are_completed() {
             session.handle_input(&mut BytesMut::from(bytes))
         };
         assert!(matches!(take(&mut session, connect), Some(ClusterRequest::Admit(_))));
-        let numbers = ResumedPacketIds { incoming: vec![7], releasing: vec![40_000, 40_001] };
+        let numbers =
+            ResumedPacketIds { awaiting_pubrel: vec![7], pubrels_to_resend: vec![40_000, 40_001] };
         session.finish_connect(Ok((&ConnAck::default(), numbers)));
         let output = session.output().split();
         let release = |id: u16| [&[0x62, 2][..], &id.to_be_bytes()].concat();
@@ -298,7 +300,7 @@ fn qos_2_handshakes_of_an_earlier_connection_are_completed() {
         let completed = [&[0x70, 2][..], &40_000_u16.to_be_bytes()].concat();
         assert_eq!(
             take(&mut session, &completed),
-            Some(ClusterRequest::PersistStep(Qos2Step::PubComp(40_000)))
+            Some(ClusterRequest::PersistQos2Step(Qos2Step::PubComp(40_000)))
         );
         session.finish_qos2_step(Qos2Step::PubComp(40_000));
         assert_eq!(session.output().split()[..], if is_5 { release(40_001) } else { vec![] });
@@ -324,7 +326,7 @@ fn qos_2_handshakes_of_an_earlier_connection_are_completed() {
         assert_eq!(session.output().split()[..], [0x50, 2, 0, 7]);
         assert!(matches!(
             take(&mut session, b"\x62\x02\0\x07"),
-            Some(ClusterRequest::PersistStep(Qos2Step::PubRel(7)))
+            Some(ClusterRequest::PersistQos2Step(Qos2Step::PubRel(7)))
         ));
         // The client may repeat its PUBREL, and gets the PUBCOMP once the step is durable.
         assert_eq!(take(&mut session, b"\x62\x02\0\x07"), None);
@@ -334,7 +336,7 @@ fn qos_2_handshakes_of_an_earlier_connection_are_completed() {
         // A PUBREL for a packet id that is unknown, or was already released.
         assert_eq!(
             take(&mut session, b"\x62\x02\0\x08"),
-            Some(ClusterRequest::PersistStep(Qos2Step::PubRel(8)))
+            Some(ClusterRequest::PersistQos2Step(Qos2Step::PubRel(8)))
         );
         assert!(session.output().is_empty());
         session.finish_qos2_step(Qos2Step::PubRel(8));
@@ -415,7 +417,7 @@ fn devices_with_version_3_1_and_bridges_are_served() {
             matches!(&request, Some(ClusterRequest::Admit(it)) if it.version == version),
             "{request:?}"
         );
-        let welcome = ConnAck { is_present: true, ..ConnAck::default() };
+        let welcome = ConnAck { session_present: true, ..ConnAck::default() };
         session.finish_connect(Ok((&welcome, ResumedPacketIds::default())));
         assert_eq!(session.output()[..], [0x20, 2, u8::from(version != "3.1"), 0]);
         let first = if version == "3.1" { 0x8a } else { 0x82 };
@@ -565,7 +567,7 @@ fn mutated_packets_never_panic() {
     for version in [Version::V3_1_1, Version::V5_0] {
         let intact = sample_traffic(version);
         assert!(intact.len() > 60, "{intact:?}");
-        converse(&intact);
+        serve_with_fuzzed_rejections(&intact);
         for seed in 1..20_000 {
             let mut random = SmallRng::xorshift(seed);
             let mut bytes = intact.clone();
@@ -578,7 +580,7 @@ fn mutated_packets_never_panic() {
                     _ => bytes.insert(at, random.below(256) as u8),
                 }
             }
-            converse(&bytes);
+            serve_with_fuzzed_rejections(&bytes);
         }
     }
 }
@@ -586,7 +588,13 @@ fn mutated_packets_never_panic() {
 fn delivery(offset: u64, publisher: Option<&str>) -> Arc<MqttDelivery> {
     let name = "a/b".to_owned();
     let publisher = publisher.map(str::to_owned);
-    Arc::new(MqttDelivery::plain(Queue::new("mqtt", "a", 0), offset, name, b"x", publisher))
+    Arc::new(MqttDelivery::without_properties(
+        Queue::new("mqtt", "a", 0),
+        offset,
+        name,
+        b"x",
+        publisher,
+    ))
 }
 
 fn mailbox(messages: usize) -> Arc<ClientMailbox> {
@@ -595,7 +603,7 @@ fn mailbox(messages: usize) -> Arc<ClientMailbox> {
         bytes: 1 << 20,
         subscriptions: 2,
         unacknowledged: 1,
-        lag_ms: 60_000,
+        qos0_lag_max_ms: 60_000,
     };
     Arc::new(ClientMailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), limits))
 }
@@ -613,37 +621,47 @@ fn subscription(filter: &str, qos: u8, number: u32) -> MqttSubscription {
 fn a_slow_client_gets_the_rest_from_the_log_once_and_in_order() {
     let mailbox = mailbox(4);
     mailbox.subscribe(subscription("a/b", 1, 1)).unwrap();
-    (0..10).for_each(|offset| mailbox.offer(&delivery(offset, None)));
+    (0..10).for_each(|offset| mailbox.offer_live_message(&delivery(offset, None)));
     let taken = |count: usize| {
         let next = || mailbox.pop_next(|_| true).map(|waiting| waiting.delivery.offset);
         std::iter::from_fn(next).take(count).collect::<Vec<_>>()
     };
-    assert_eq!(mailbox.next_backlog(), None, "half of the room must be free");
+    assert_eq!(mailbox.next_catch_up_position(), None, "half of the room must be free");
     assert_eq!(taken(4), [0, 1, 2, 3]);
     let queue = Queue::new("mqtt", "a", 0);
-    assert_eq!(mailbox.next_backlog(), Some((queue.clone(), 4)));
+    assert_eq!(mailbox.next_catch_up_position(), Some((queue.clone(), 4)));
     // Not all that was read fits into the mailbox.
-    mailbox.catch_up(&queue, (4..10).map(|offset| delivery(offset, None)), 10, 10);
+    mailbox.enqueue_backlog_count_dropped(
+        &queue,
+        (4..10).map(|offset| delivery(offset, None)),
+        10,
+        10,
+    );
     assert_eq!(taken(4), [4, 5, 6, 7]);
-    assert_eq!(mailbox.next_backlog(), Some((queue.clone(), 8)));
+    assert_eq!(mailbox.next_catch_up_position(), Some((queue.clone(), 8)));
     // The log has more than the shared reader has handed out.
-    mailbox.catch_up(&queue, (8..12).map(|offset| delivery(offset, None)), 12, 10);
-    assert_eq!((taken(4), mailbox.next_backlog()), (vec![8, 9, 10, 11], None));
-    (10..14).for_each(|offset| mailbox.offer(&delivery(offset, None)));
+    mailbox.enqueue_backlog_count_dropped(
+        &queue,
+        (8..12).map(|offset| delivery(offset, None)),
+        12,
+        10,
+    );
+    assert_eq!((taken(4), mailbox.next_catch_up_position()), (vec![8, 9, 10, 11], None));
+    (10..14).for_each(|offset| mailbox.offer_live_message(&delivery(offset, None)));
     assert_eq!(taken(4), [12, 13]);
 }
 
 #[test]
 fn a_client_that_lags_too_long_loses_only_its_qos_0_messages() {
     for (qos, dropped) in [(0, 2), (1, 0)] {
-        let limits = MailboxLimits { lag_ms: 0, ..mailbox(1).limits };
+        let limits = MailboxLimits { qos0_lag_max_ms: 0, ..mailbox(1).limits };
         let mailbox = Arc::new(ClientMailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), limits));
         mailbox.subscribe(subscription("a/b", qos, 1)).unwrap();
-        (0..3).for_each(|offset| mailbox.offer(&delivery(offset, None)));
+        (0..3).for_each(|offset| mailbox.offer_live_message(&delivery(offset, None)));
         mailbox.pop_next(|_| true).unwrap();
-        let (queue, first) = mailbox.next_backlog().unwrap();
+        let (queue, first) = mailbox.next_catch_up_position().unwrap();
         let read = (first..3).map(|offset| delivery(offset, None));
-        assert_eq!(mailbox.catch_up(&queue, read, 3, 3), dropped);
+        assert_eq!(mailbox.enqueue_backlog_count_dropped(&queue, read, 3, 3), dropped);
         assert_eq!(mailbox.pop_next(|_| true).is_some(), qos > 0);
     }
 }
@@ -658,22 +676,22 @@ fn overlapping_subscriptions_give_one_copy_with_the_highest_qos() {
         rejection.reason == ReasonCode::QuotaExceeded && rejection.text.contains('2'),
         "{rejection}"
     );
-    mailbox.offer(&delivery(0, None));
+    mailbox.offer_live_message(&delivery(0, None));
     let waiting = mailbox.pop_next(|_| true).unwrap();
     assert_eq!((waiting.qos, waiting.subscription_ids), (1, vec![1, 2]));
     assert!(mailbox.pop_next(|_| true).is_none());
     // QoS 0 messages are left in the log, too.
     assert!(mailbox.unsubscribe("a/#") && !mailbox.unsubscribe("a/#"));
-    (1..4).for_each(|offset| mailbox.offer(&delivery(offset, None)));
+    (1..4).for_each(|offset| mailbox.offer_live_message(&delivery(offset, None)));
     mailbox.pop_next(|_| true).unwrap();
-    let (queue, offset) = mailbox.next_backlog().unwrap();
-    assert_eq!(mailbox.catch_up(&queue, [delivery(offset, None)], 4, 4), 0);
+    let (queue, offset) = mailbox.next_catch_up_position().unwrap();
+    assert_eq!(mailbox.enqueue_backlog_count_dropped(&queue, [delivery(offset, None)], 4, 4), 0);
     assert_eq!(mailbox.pop_next(|_| true).unwrap().delivery.offset, 2);
     // A client may leave out its own messages.
     mailbox.subscribe(MqttSubscription { no_local: true, ..subscription("a/+", 1, 1) }).unwrap();
-    mailbox.offer(&delivery(4, Some("c")));
+    mailbox.offer_live_message(&delivery(4, Some("c")));
     assert!(mailbox.pop_next(|_| true).is_none());
-    mailbox.offer(&delivery(5, Some("d")));
+    mailbox.offer_live_message(&delivery(5, Some("d")));
     assert!(mailbox.pop_next(|_| true).is_some());
 }
 
@@ -689,22 +707,22 @@ fn a_resumed_session_redelivers_unacknowledged_messages() {
     let first = mailbox(9);
     first.resume(&QueueCursors::new(), false);
     first.subscribe(subscription("a/b", 1, 1)).unwrap();
-    (10..16).for_each(|offset| first.offer(&delivery(offset, None)));
+    (10..16).for_each(|offset| first.offer_live_message(&delivery(offset, None)));
     let mut sent: Vec<_> = (0..4).map(|_| first.pop_next(|_| true).unwrap()).collect();
     // The client acknowledges the first and the third of four. Two more wait.
-    super::shared::confirm_delivery(sent.remove(2).done);
-    super::shared::confirm_delivery(sent.remove(0).done);
+    super::shared::confirm_delivery(sent.remove(2).ack_handle);
+    super::shared::confirm_delivery(sent.remove(0).ack_handle);
     let left = first.cursors("mqtt", &shared(16));
     assert_eq!(left, cursor(14, &[11, 13]));
     // The next connection reads them from the log, and then what came meanwhile.
     let second = mailbox(40);
     second.resume(&left, false);
     second.subscribe(subscription("a/b", 1, 1)).unwrap();
-    second.join_reader(&shared(20));
+    second.join_shared_reader(&shared(20));
     // Nothing is lost if it ends at once.
     assert_eq!(second.cursors("mqtt", &shared(20)), left);
-    second.offer(&delivery(20, None));
-    assert_eq!(second.next_backlog(), Some((queue.clone(), 11)));
+    second.offer_live_message(&delivery(20, None));
+    assert_eq!(second.next_catch_up_position(), Some((queue.clone(), 11)));
     let mut read: Vec<_> = (11..20).map(|offset| delivery(offset, None)).collect();
     // QoS 0 messages are not kept for an offline client.
     read[7] = {
@@ -712,9 +730,9 @@ fn a_resumed_session_redelivers_unacknowledged_messages() {
         message.qos = 0;
         Arc::new(message)
     };
-    second.catch_up(&queue, read, 20, 21);
-    assert_eq!(second.next_backlog(), Some((queue.clone(), 20)));
-    second.catch_up(&queue, [delivery(20, None)], 21, 21);
+    second.enqueue_backlog_count_dropped(&queue, read, 20, 21);
+    assert_eq!(second.next_catch_up_position(), Some((queue.clone(), 20)));
+    second.enqueue_backlog_count_dropped(&queue, [delivery(20, None)], 21, 21);
     let next = || second.pop_next(|_| true).map(|one| (one.delivery.offset, one.is_duplicate));
     let received: Vec<_> = std::iter::from_fn(next).collect();
     let expected = [11, 13, 14, 15, 16, 17, 19, 20].map(|offset| (offset, offset < 14));
@@ -724,9 +742,9 @@ fn a_resumed_session_redelivers_unacknowledged_messages() {
     let third = mailbox(9);
     third.resume(&cursor(20, &[]), true);
     third.subscribe(subscription("a/b", 1, 1)).unwrap();
-    third.join_reader(&shared(21));
-    third.catch_up(&queue, [delivery(20, None)], 21, 21);
-    third.offer(&delivery(21, None));
+    third.join_shared_reader(&shared(21));
+    third.enqueue_backlog_count_dropped(&queue, [delivery(20, None)], 21, 21);
+    third.offer_live_message(&delivery(21, None));
     let received = [third.pop_next(|_| true).unwrap(), third.pop_next(|_| true).unwrap()];
     assert_eq!(received.map(|one| one.is_duplicate), [true, false]);
 }
@@ -748,9 +766,9 @@ fn a_client_gets_no_retained_message_after_a_newer_one() {
     mailbox.begin_retained_replay();
     push(0);
     // A message without the retain flag does not supersede the retained one.
-    mailbox.offer(&delivery(1, None));
+    mailbox.offer_live_message(&delivery(1, None));
     push(0);
-    mailbox.offer(&retained(2));
+    mailbox.offer_live_message(&retained(2));
     push(0);
     let expected = [(0, true), (1, false), (0, true), (2, false)].map(Some);
     assert_eq!([taken(), taken(), taken(), taken()], expected);
@@ -759,6 +777,6 @@ fn a_client_gets_no_retained_message_after_a_newer_one() {
     mailbox.end_retained_replay();
     mailbox.subscribe(MqttSubscription { as_published: true, ..wanted.clone() }).unwrap();
     push(2);
-    mailbox.offer(&retained(3));
+    mailbox.offer_live_message(&retained(3));
     assert_eq!([taken(), taken()], [(2, true), (3, true)].map(Some));
 }

@@ -29,11 +29,11 @@ struct TopicMapping {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct MappedTopic<'a> {
     /// The index of the mapping that matched.
-    pub(crate) mapping: usize,
+    pub(crate) mapping_index: usize,
     pub(crate) topic: &'a Arc<str>,
     pub(crate) tag: Option<&'a str>,
     /// Topic and tag do not determine the MQTT topic.
-    pub(crate) is_ambiguous: bool,
+    pub(crate) needs_mqtt_topic_property: bool,
 }
 
 /// All mappings, the most specific pattern first.
@@ -90,15 +90,15 @@ impl TopicMappings {
 
     /// The mapping for bridge state topics. It is that of `#`, although this matches no reserved
     /// topic.
-    fn for_bridge_state(&self, name: &str) -> Option<usize> {
+    fn bridge_state_mapping_index(&self, name: &str) -> Option<usize> {
         let last = self.0.len().checked_sub(1)?;
-        (self.0[last].pattern == "#" && topic_names::is_bridge_state(name)).then_some(last)
+        (self.0[last].pattern == "#" && topic_names::is_bridge_state_topic(name)).then_some(last)
     }
 
     /// The topic and tag for this MQTT topic. `None`: no mapping matches.
     pub(crate) fn resolve<'a>(&'a self, name: &'a str) -> Option<MappedTopic<'a>> {
         let index = self.0.iter().position(|mapping| topic_names::matches(&mapping.pattern, name));
-        let index = index.or_else(|| self.for_bridge_state(name))?;
+        let index = index.or_else(|| self.bridge_state_mapping_index(name))?;
         let mapping = &self.0[index];
         let rest = match &*mapping.prefix {
             "" if !mapping.pattern.starts_with('/') => Some(name),
@@ -107,10 +107,10 @@ impl TopicMappings {
         // A message cannot have an empty tag.
         let tag = rest.filter(|rest| !rest.is_empty());
         Some(MappedTopic {
-            mapping: index,
+            mapping_index: index,
             topic: &mapping.topic,
             tag,
-            is_ambiguous: rest.is_some() && tag.is_none(),
+            needs_mqtt_topic_property: rest.is_some() && tag.is_none(),
         })
     }
 
@@ -138,8 +138,8 @@ impl TopicMappings {
     }
 
     /// The RingMQ topics that may have messages which match a filter.
-    pub(crate) fn topics(&self, filter: &str) -> Vec<Arc<str>> {
-        if let Some(index) = self.for_bridge_state(filter) {
+    pub(crate) fn topics_for_filter(&self, filter: &str) -> Vec<Arc<str>> {
+        if let Some(index) = self.bridge_state_mapping_index(filter) {
             return vec![Arc::clone(&self.0[index].topic)];
         }
         let mut topics = Vec::new();
@@ -181,8 +181,8 @@ mod tests {
         ] {
             let target = mappings.resolve(name).unwrap();
             assert_eq!((&**target.topic, target.tag), (topic, tag), "{name}");
-            assert_eq!(&*mappings.0[target.mapping].topic, topic);
-            let explicit = target.is_ambiguous.then_some(name);
+            assert_eq!(&*mappings.0[target.mapping_index].topic, topic);
+            let explicit = target.needs_mqtt_topic_property.then_some(name);
             assert_eq!(mappings.mqtt_topic(topic, tag, explicit).as_deref(), Some(name));
         }
         assert_eq!(mappings.resolve("$SYS/load"), None);
@@ -214,7 +214,7 @@ mod tests {
     fn filters_map_to_each_topic_that_may_have_matches() {
         let mappings = TopicMappings::parse(MAPPINGS).unwrap();
         let topics = |filter| {
-            let mut topics = mappings.topics(filter);
+            let mut topics = mappings.topics_for_filter(filter);
             topics.sort();
             topics.join(" ")
         };

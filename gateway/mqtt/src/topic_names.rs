@@ -4,7 +4,7 @@
 //! end for any number of them, none included.
 
 pub(crate) use ringmq_access::mqtt::{check_wildcards, covers, overlap};
-use ringmq_gateway_base::seek::SeekDecision;
+use ringmq_gateway_base::seek::KeyScanDecision;
 use std::collections::HashMap;
 
 /// Limits of MQTT topic names and filters.
@@ -69,7 +69,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
 }
 
 /// Whether a name or a filter is one of the reserved ones in which bridges say if they are connected.
-pub(crate) fn is_bridge_state(name: &str) -> bool {
+pub(crate) fn is_bridge_state_topic(name: &str) -> bool {
     name.starts_with("$SYS/broker/connection/")
 }
 
@@ -98,9 +98,9 @@ pub(crate) fn literal_prefix(filter: &str) -> &str {
 }
 
 /// Whether a filter matches a name, or else where its next match can be among sorted names.
-pub(crate) fn seek(filter: &str, name: &str) -> SeekDecision {
+pub(crate) fn match_or_skip_in_sorted_names(filter: &str, name: &str) -> KeyScanDecision {
     if matches(filter, name) {
-        return SeekDecision::Take;
+        return KeyScanDecision::Match;
     }
     let mut filter_levels = filter.split('/');
     let mut at = 0;
@@ -115,11 +115,11 @@ pub(crate) fn seek(filter: &str, name: &str) -> SeekDecision {
                 let next = own.into_iter().flatten().find(|next| **next > *name);
                 // `0` follows the slash.
                 let beyond = || above.strip_suffix('/').map(|above| format!("{above}0"));
-                return next.or_else(beyond).map_or(SeekDecision::End, SeekDecision::SkipTo);
+                return next.or_else(beyond).map_or(KeyScanDecision::End, KeyScanDecision::SkipTo);
             }
         }
     }
-    SeekDecision::Next
+    KeyScanDecision::NoMatch
 }
 
 /// A trie of subscribers by topic filter. A lookup does not depend on the number of filters.
@@ -284,12 +284,16 @@ mod tests {
             let comparisons = Cell::new(0);
             let matcher = |name: &str| {
                 comparisons.set(comparisons.get() + 1);
-                seek(filter, name)
+                match_or_skip_in_sorted_names(filter, name)
             };
             let begin = Bound::Included(literal_prefix(filter));
-            ringmq_gateway_base::seek::seek(&names, begin, usize::MAX, matcher, |name, ()| {
-                found.push(name)
-            });
+            ringmq_gateway_base::seek::scan_matching_keys(
+                &names,
+                begin,
+                usize::MAX,
+                matcher,
+                |name, ()| found.push(name),
+            );
             assert!(
                 found.iter().copied().eq(names.keys().filter(|name| matches(filter, name))),
                 "{filter}"

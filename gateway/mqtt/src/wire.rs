@@ -41,11 +41,11 @@ const CONNACK_TOO_LARGE: [u8; 5] = [0x20, 3, 0, ReasonCode::TooLarge as u8, 0];
 /// A PUBLISH to send to a client.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OutboundPublish<'a> {
-    pub(crate) name: &'a str,
+    pub(crate) mqtt_topic: &'a str,
     pub(crate) body: &'a Arc<[u8]>,
     pub(crate) qos: u8,
     /// A fixed packet id. Without one, the connection chooses it.
-    pub(crate) id: Option<u16>,
+    pub(crate) fixed_packet_id: Option<u16>,
     /// The DUP flag: the client may have the message already.
     pub(crate) is_duplicate: bool,
     pub(crate) properties: &'a PublishProperties,
@@ -61,9 +61,9 @@ pub(crate) struct ConnAck {
     /// The client id, if the gateway chose it.
     pub(crate) assigned_client_id: Option<String>,
     /// The Session Present flag: an earlier session was resumed.
-    pub(crate) is_present: bool,
+    pub(crate) session_present: bool,
     /// The granted session expiry interval, in seconds.
-    pub(crate) expiry: u32,
+    pub(crate) session_expiry_s: u32,
 }
 
 /// The packet exceeds the client's maximum packet size.
@@ -162,7 +162,10 @@ impl MqttCodec {
     }
 
     /// Takes only the PINGREQs, to which the crate responds.
-    pub(crate) fn take_pings(&mut self, input: &mut BytesMut) -> Result<(), MqttRejection> {
+    pub(crate) fn respond_to_pings_early(
+        &mut self,
+        input: &mut BytesMut,
+    ) -> Result<(), MqttRejection> {
         let mut pings = self.framer.extract_pings(input);
         self.decode(&mut pings).map(drop)
     }
@@ -200,7 +203,7 @@ impl MqttCodec {
 
     /// Sends a response. If that fails, closes the connection, because the client would wait
     /// forever.
-    fn respond<P: Into<Any>>(&mut self, built: Result<P, MqttError>) {
+    fn send_response_or_close<P: Into<Any>>(&mut self, built: Result<P, MqttError>) {
         if let Err(error) = built.and_then(|packet| self.send(packet)) {
             tracing::debug!(%error, "cannot send a response to an MQTT client");
             self.is_closed = true;
@@ -218,18 +221,18 @@ impl MqttCodec {
                 InboundPacket::Connect(Box::new(read_connect_v5(&connect)))
             }
             Any::V3_1_1Publish(publish) => InboundPacket::Publish(PublishPacket {
-                id: publish.packet_id(),
+                packet_id: publish.packet_id(),
                 is_duplicate: publish.dup(),
-                name: publish.topic_name().to_owned(),
+                mqtt_topic: publish.topic_name().to_owned(),
                 qos: publish.qos() as u8,
                 retain: publish.retain(),
                 body: payload_bytes(publish.payload()),
                 properties: PublishProperties::default(),
             }),
             Any::V5_0Publish(publish) => InboundPacket::Publish(PublishPacket {
-                id: publish.packet_id(),
+                packet_id: publish.packet_id(),
                 is_duplicate: publish.dup(),
-                name: publish.topic_name().to_owned(),
+                mqtt_topic: publish.topic_name().to_owned(),
                 qos: publish.qos() as u8,
                 retain: publish.retain(),
                 body: payload_bytes(publish.payload()),
@@ -276,14 +279,14 @@ impl MqttCodec {
                 filters: unsubscribe.entries().iter().map(|f| f.as_str().to_owned()).collect(),
             },
             Any::V3_1_1Disconnect(_) => {
-                InboundPacket::Disconnect { discards_will: true, expiry: None }
+                InboundPacket::Disconnect { discards_will: true, session_expiry_s: None }
             }
             Any::V5_0Disconnect(disconnect) => {
                 let reason = disconnect.reason_code();
                 let discards_will =
                     reason.is_none_or(|code| code == DisconnectReasonCode::NormalDisconnection);
                 let expiry = disconnect.props().iter().flatten().find_map(session_expiry);
-                InboundPacket::Disconnect { discards_will, expiry }
+                InboundPacket::Disconnect { discards_will, session_expiry_s: expiry }
             }
             // The crate responds to pings. Other packets belong to exchanges that the gateway never
             // starts.
@@ -294,14 +297,15 @@ impl MqttCodec {
     /// Sends a successful CONNACK.
     pub(crate) fn send_connack(&mut self, accepted: &ConnAck, retain_available: bool) {
         // MQTT 3.1 has no such flag.
-        let is_present = accepted.is_present && !self.framer.is_3_1();
+        let is_present = accepted.session_present && !self.framer.is_3_1();
         if !self.is_v5() {
             let connack = v3_1_1::Connack::builder().session_present(is_present);
-            return self.respond(connack.return_code(ConnectReturnCode::Accepted).build());
+            return self
+                .send_response_or_close(connack.return_code(ConnectReturnCode::Accepted).build());
         }
         let connack = || {
             let mut props: Vec<Property> = vec![
-                SessionExpiryInterval::new(accepted.expiry)?.into(),
+                SessionExpiryInterval::new(accepted.session_expiry_s)?.into(),
                 ReceiveMaximum::new(self.receive_max)?.into(),
                 RetainAvailable::new(u8::from(retain_available))?.into(),
                 TopicAliasMaximum::new(ALIASES_MAX)?.into(),
@@ -312,7 +316,7 @@ impl MqttCodec {
             let connack = v5_0::Connack::builder().session_present(is_present).props(props);
             connack.reason_code(ConnectReasonCode::Success).build()
         };
-        self.respond(connack());
+        self.send_response_or_close(connack());
     }
 
     /// The Reason String property, for clients that want it.
@@ -327,7 +331,7 @@ impl MqttCodec {
             let code = ConnectReasonCode::try_from(rejection.reason as u8);
             let connack = v5_0::Connack::builder().session_present(false);
             let connack = connack.reason_code(code.unwrap_or(ConnectReasonCode::UnspecifiedError));
-            self.respond(connack.props(self.reason_properties(rejection)).build());
+            self.send_response_or_close(connack.props(self.reason_properties(rejection)).build());
         } else {
             let code = match rejection.reason {
                 ReasonCode::BadClientId => ConnectReturnCode::IdentifierRejected,
@@ -339,7 +343,7 @@ impl MqttCodec {
                 _ => ConnectReturnCode::NotAuthorized,
             };
             let connack = v3_1_1::Connack::builder().session_present(false);
-            self.respond(connack.return_code(code).build());
+            self.send_response_or_close(connack.return_code(code).build());
         }
         self.is_closed = true;
     }
@@ -349,14 +353,16 @@ impl MqttCodec {
     pub(crate) fn send_puback(&mut self, id: u16, stored: Result<(), &MqttRejection>) {
         match stored {
             Ok(()) if self.is_v5() => {
-                self.respond(v5_0::Puback::builder().packet_id(id).build());
+                self.send_response_or_close(v5_0::Puback::builder().packet_id(id).build());
             }
-            Ok(()) => self.respond(v3_1_1::Puback::builder().packet_id(id).build()),
+            Ok(()) => self.send_response_or_close(v3_1_1::Puback::builder().packet_id(id).build()),
             Err(rejection) if self.is_v5() => {
                 let code = PubackReasonCode::try_from(rejection.reason as u8);
                 let puback = v5_0::Puback::builder().packet_id(id);
                 let puback = puback.reason_code(code.unwrap_or(PubackReasonCode::UnspecifiedError));
-                self.respond(puback.props(self.reason_properties(rejection)).build());
+                self.send_response_or_close(
+                    puback.props(self.reason_properties(rejection)).build(),
+                );
             }
             Err(_) => self.is_closed = true,
         }
@@ -366,13 +372,17 @@ impl MqttCodec {
     /// instead.
     pub(crate) fn send_pubrec(&mut self, id: u16, stored: Result<(), &MqttRejection>) {
         match stored {
-            Ok(()) if self.is_v5() => self.respond(v5_0::Pubrec::builder().packet_id(id).build()),
-            Ok(()) => self.respond(v3_1_1::Pubrec::builder().packet_id(id).build()),
+            Ok(()) if self.is_v5() => {
+                self.send_response_or_close(v5_0::Pubrec::builder().packet_id(id).build())
+            }
+            Ok(()) => self.send_response_or_close(v3_1_1::Pubrec::builder().packet_id(id).build()),
             Err(rejection) if self.is_v5() => {
                 let code = PubrecReasonCode::try_from(rejection.reason as u8);
                 let pubrec = v5_0::Pubrec::builder().packet_id(id);
                 let pubrec = pubrec.reason_code(code.unwrap_or(PubrecReasonCode::UnspecifiedError));
-                self.respond(pubrec.props(self.reason_properties(rejection)).build());
+                self.send_response_or_close(
+                    pubrec.props(self.reason_properties(rejection)).build(),
+                );
             }
             Err(_) => self.is_closed = true,
         }
@@ -382,25 +392,25 @@ impl MqttCodec {
     pub(crate) fn send_pubcomp(&mut self, id: u16, is_known: bool) {
         if self.is_v5() {
             let pubcomp = v5_0::Pubcomp::builder().packet_id(id);
-            self.respond(match is_known {
+            self.send_response_or_close(match is_known {
                 true => pubcomp.build(),
                 false => pubcomp.reason_code(PubcompReasonCode::PacketIdentifierNotFound).build(),
             });
         } else {
-            self.respond(v3_1_1::Pubcomp::builder().packet_id(id).build());
+            self.send_response_or_close(v3_1_1::Pubcomp::builder().packet_id(id).build());
         }
     }
 
     pub(crate) fn send_pubrel(&mut self, id: u16) {
         if self.is_v5() {
-            self.respond(v5_0::Pubrel::builder().packet_id(id).build());
+            self.send_response_or_close(v5_0::Pubrel::builder().packet_id(id).build());
         } else {
-            self.respond(v3_1_1::Pubrel::builder().packet_id(id).build());
+            self.send_response_or_close(v3_1_1::Pubrel::builder().packet_id(id).build());
         }
     }
 
     /// Sends PUBREL for a message of an earlier connection. Returns `false` if that has to wait.
-    pub(crate) fn resend_pubrel(&mut self, id: u16) -> bool {
+    pub(crate) fn try_resend_pubrel(&mut self, id: u16) -> bool {
         if self.send_quota() == 0 || self.connection.register_packet_id(id).is_err() {
             return false;
         }
@@ -410,10 +420,10 @@ impl MqttCodec {
         let properties = PublishProperties::default();
         let body = Arc::from([]);
         let earlier = OutboundPublish {
-            name,
+            mqtt_topic: name,
             body: &body,
             qos: 2,
-            id: Some(id),
+            fixed_packet_id: Some(id),
             is_duplicate: true,
             properties: &properties,
             subscription_ids: &[],
@@ -442,7 +452,7 @@ impl MqttCodec {
             let props =
                 first_error.map_or_else(Vec::new, |rejection| self.reason_properties(rejection));
             let suback = v5_0::Suback::builder().packet_id(id).reason_codes(codes.collect());
-            self.respond(suback.props(props).build());
+            self.send_response_or_close(suback.props(props).build());
         } else {
             let codes = results.iter().map(|result| match result {
                 Ok(0) => SubackReturnCode::SuccessMaximumQos0,
@@ -451,7 +461,7 @@ impl MqttCodec {
                 Err(_) => SubackReturnCode::Failure,
             });
             let suback = v3_1_1::Suback::builder().packet_id(id).return_codes(codes.collect());
-            self.respond(suback.build());
+            self.send_response_or_close(suback.build());
         }
     }
 
@@ -463,9 +473,11 @@ impl MqttCodec {
                 false => UnsubackReasonCode::NoSubscriptionExisted,
             };
             let unsuback = v5_0::Unsuback::builder().packet_id(id);
-            self.respond(unsuback.reason_codes(existed.iter().map(code).collect()).build());
+            self.send_response_or_close(
+                unsuback.reason_codes(existed.iter().map(code).collect()).build(),
+            );
         } else {
-            self.respond(v3_1_1::Unsuback::builder().packet_id(id).build());
+            self.send_response_or_close(v3_1_1::Unsuback::builder().packet_id(id).build());
         }
     }
 
@@ -479,7 +491,7 @@ impl MqttCodec {
         &mut self,
         message: &OutboundPublish<'_>,
     ) -> Result<Option<u16>, PacketTooLarge> {
-        let id = match (message.qos, message.id) {
+        let id = match (message.qos, message.fixed_packet_id) {
             (0, _) => None,
             (_, Some(id)) => {
                 self.connection.register_packet_id(id).map_err(|_| PacketTooLarge)?;
@@ -488,7 +500,7 @@ impl MqttCodec {
             _ => Some(self.connection.acquire_packet_id().map_err(|_| PacketTooLarge)?),
         };
         if let Err(error) = self.build_publish(message, id).and_then(|packet| self.send(packet)) {
-            tracing::debug!(%error, name = message.name, "a message cannot be sent to an MQTT client");
+            tracing::debug!(%error, name = message.mqtt_topic, "a message cannot be sent to an MQTT client");
             if let Some(id) = id {
                 self.connection.release_packet_id(id);
             }
@@ -511,7 +523,9 @@ impl MqttCodec {
             let code = DisconnectReasonCode::try_from(rejection.reason as u8);
             let code = code.unwrap_or(DisconnectReasonCode::UnspecifiedError);
             let disconnect = v5_0::Disconnect::builder().reason_code(code);
-            self.respond(disconnect.props(self.reason_properties(rejection)).build());
+            self.send_response_or_close(
+                disconnect.props(self.reason_properties(rejection)).build(),
+            );
         }
         self.is_closed = true;
     }
@@ -531,17 +545,17 @@ impl MqttCodec {
 
 fn read_connect_v3(connect: &v3_1_1::Connect, is_3_1: bool) -> ConnectPacket {
     let will = connect.will_topic().map(|name| PublishPacket {
-        name: name.to_owned(),
+        mqtt_topic: name.to_owned(),
         qos: connect.will_qos() as u8,
         retain: connect.will_retain(),
         body: Bytes::copy_from_slice(connect.will_payload().unwrap_or_default()),
         ..PublishPacket::default()
     });
     ConnectPacket {
-        client: connect.client_id().to_owned(),
-        is_clean: connect.clean_session(),
+        client_id: connect.client_id().to_owned(),
+        clean_start: connect.clean_session(),
         // Before MQTT 5, a session ends with the connection, or never.
-        expiry: if connect.clean_session() { 0 } else { u32::MAX },
+        session_expiry_s: if connect.clean_session() { 0 } else { u32::MAX },
         is_v5: false,
         version: if is_3_1 { "3.1" } else { "3.1.1" },
         receive_max: None,
@@ -549,13 +563,13 @@ fn read_connect_v3(connect: &v3_1_1::Connect, is_3_1: bool) -> ConnectPacket {
         password: connect.password().map(Bytes::copy_from_slice),
         auth_method: None,
         will,
-        will_delay: 0,
+        will_delay_s: 0,
     }
 }
 
 fn read_connect_v5(connect: &v5_0::Connect) -> ConnectPacket {
     let will = connect.will_topic().map(|name| PublishPacket {
-        name: name.to_owned(),
+        mqtt_topic: name.to_owned(),
         qos: connect.will_qos() as u8,
         retain: connect.will_retain(),
         body: Bytes::copy_from_slice(connect.will_payload().unwrap_or_default()),
@@ -571,9 +585,9 @@ fn read_connect_v5(connect: &v5_0::Connect) -> ConnectPacket {
         _ => None,
     });
     ConnectPacket {
-        client: connect.client_id().to_owned(),
-        is_clean: connect.clean_start(),
-        expiry: connect.props().iter().find_map(session_expiry).unwrap_or(0),
+        client_id: connect.client_id().to_owned(),
+        clean_start: connect.clean_start(),
+        session_expiry_s: connect.props().iter().find_map(session_expiry).unwrap_or(0),
         is_v5: true,
         version: "5",
         receive_max: connect.props().iter().find_map(|one| match one {
@@ -584,7 +598,7 @@ fn read_connect_v5(connect: &v5_0::Connect) -> ConnectPacket {
         password: connect.password().map(Bytes::copy_from_slice),
         auth_method,
         will,
-        will_delay: will_delay.unwrap_or(0),
+        will_delay_s: will_delay.unwrap_or(0),
     }
 }
 
@@ -680,7 +694,8 @@ fn to_qos(qos: u8) -> Qos {
 }
 
 fn build_publish_v3(message: &OutboundPublish<'_>, id: Option<u16>) -> Result<Any, MqttError> {
-    let publish = v3_1_1::Publish::builder().topic_name(message.name)?.qos(to_qos(message.qos));
+    let publish =
+        v3_1_1::Publish::builder().topic_name(message.mqtt_topic)?.qos(to_qos(message.qos));
     let publish = publish
         .packet_id(id)
         .payload(Arc::clone(message.body))
@@ -690,7 +705,7 @@ fn build_publish_v3(message: &OutboundPublish<'_>, id: Option<u16>) -> Result<An
 }
 
 fn build_publish_v5(message: &OutboundPublish<'_>, id: Option<u16>) -> Result<Any, MqttError> {
-    let publish = v5_0::Publish::builder().topic_name(message.name)?.qos(to_qos(message.qos));
+    let publish = v5_0::Publish::builder().topic_name(message.mqtt_topic)?.qos(to_qos(message.qos));
     let publish = publish
         .packet_id(id)
         .payload(Arc::clone(message.body))

@@ -46,7 +46,7 @@ impl RequestPrincipal {
     }
 
     fn may(&self, action: Action, resource: AclResource<'_>) -> bool {
-        self.user.as_ref().is_none_or(|user| user.may(action, resource, self.address))
+        self.user.as_ref().is_none_or(|user| user.is_allowed(action, resource, self.address))
     }
 
     pub(crate) fn may_see(&self, topic: &str) -> bool {
@@ -73,7 +73,7 @@ impl RequestPrincipal {
         }
         Box::pin(base.accounts.refresh()).await?;
         let user = base.accounts.user(self.user_name()).ok_or(RequestAuthError::Revoked)?;
-        Ok(authorization::require(&user, action, resource, self.address)?)
+        Ok(authorization::require_permission(&user, action, resource, self.address)?)
     }
 
     /// Whether the sender may consume for a group. Brokers check what reads messages; this is for what
@@ -84,13 +84,17 @@ impl RequestPrincipal {
 
     /// Whether the sender may respond to check-backs for a producer group, in some topic or in this
     /// one.
-    pub(crate) fn may_resolve_transactions(&self, group: &str, topic: Option<&str>) -> bool {
-        self.may(Action::Publish, AclResource::Group(group))
+    pub(crate) fn may_respond_to_check_backs(
+        &self,
+        producer_group: &str,
+        topic: Option<&str>,
+    ) -> bool {
+        self.may(Action::Publish, AclResource::Group(producer_group))
             && topic.is_none_or(|topic| self.may(Action::Publish, AclResource::for_topic(topic)))
     }
 
     /// The lock holder id of a client of this user, which is the same at every gateway.
-    pub(crate) fn lock_holder(&self, client: &str, group: &str) -> Holder {
+    pub(crate) fn queue_lock_holder_id(&self, client: &str, group: &str) -> Holder {
         let user = self.user_name();
         // The separators are unambiguous, because only the client id may contain any character.
         let hash = digest(&SHA256, format!("{user}\n{group}\n{client}").as_bytes());
@@ -106,11 +110,14 @@ impl RequestPrincipal {
     /// The same sender with the rights that it has at present. `None`: its user or key is deleted.
     pub(crate) fn with_current_rights(&self, base: &GatewayBase) -> Option<RequestPrincipal> {
         let Some(earlier) = &self.user else { return Some(self.clone()) };
-        let user = base.accounts.user(&earlier.name).filter(|user| self.has_key_of(user))?;
+        let user = base
+            .accounts
+            .user(&earlier.name)
+            .filter(|user| self.is_access_key_still_valid(user))?;
         Some(RequestPrincipal { user: Some(user), ..self.clone() })
     }
 
-    fn has_key_of(&self, user: &User) -> bool {
+    fn is_access_key_still_valid(&self, user: &User) -> bool {
         self.access_key
             .as_ref()
             .is_none_or(|key| user.access_keys.iter().any(|it| *it.name == **key))
@@ -124,8 +131,9 @@ impl RequestPrincipal {
     ) -> Result<T, RequestAuthError> {
         let Some(user) = &self.user else { return Ok(poll.await) };
         let mut changes = base.accounts.watch_user(&user.name);
-        let is_revoked =
-            |user: &Option<Arc<User>>| !user.as_ref().is_some_and(|it| self.has_key_of(it));
+        let is_revoked = |user: &Option<Arc<User>>| {
+            !user.as_ref().is_some_and(|it| self.is_access_key_still_valid(it))
+        };
         tokio::select! {
             polled = poll => Ok(polled),
             () = async { drop(changes.wait_for(is_revoked).await) } => Err(RequestAuthError::Revoked),
@@ -202,8 +210,11 @@ impl ConnectionAuthenticator {
         let signed = signed.filter(|signed| !signed.access_key.is_empty());
         let access_key = signed.as_ref().map(|signed| signed.access_key.into());
         let user = match (signed, self.peer.implicit_user(&base.config)) {
-            (Some(SignedRequest { access_key, signature, parts }), _) => {
-                let found = base.accounts.find_or_refresh(|all| all.signer(access_key)).await?;
+            (Some(SignedRequest { access_key, signature, signed_parts: parts }), _) => {
+                let found = base
+                    .accounts
+                    .find_or_refresh(|all| all.user_and_signing_key(access_key))
+                    .await?;
                 let found = found.filter(|(_, key)| key.verify(parts, &signature));
                 found
                     .ok_or_else(|| {
@@ -221,7 +232,7 @@ impl ConnectionAuthenticator {
             (None, None) => return Err(RequestAuthError::Unsigned),
         };
         let address = self.peer.address;
-        if let Some(user_client) = self.reserve_quota_slot(base, &user)? {
+        if let Some(user_client) = self.reserve_connection_quota(base, &user)? {
             return Ok(RequestPrincipal { user_client, user: Some(user), access_key, address });
         }
         let user_client =
@@ -235,7 +246,7 @@ impl ConnectionAuthenticator {
 
     /// Counts the connection against a user's quota, once. Returns the user's client if it is
     /// cached.
-    fn reserve_quota_slot(
+    fn reserve_connection_quota(
         &self,
         base: &GatewayBase,
         user: &User,

@@ -29,22 +29,24 @@ pub(crate) type GroupSubscriptions = BTreeMap<String, (Filter, i64)>;
 /// The groups and subscriptions in a client's last heartbeat.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ClientHeartbeat {
-    pub(crate) producers: BTreeSet<String>,
-    pub(crate) consumers: BTreeMap<String, GroupSubscriptions>,
-    pub(crate) modes: BTreeMap<String, ConsumeMode>,
+    pub(crate) producer_groups: BTreeSet<String>,
+    pub(crate) subscriptions_by_group: BTreeMap<String, GroupSubscriptions>,
+    pub(crate) consume_modes_by_group: BTreeMap<String, ConsumeMode>,
 }
 
 impl ClientHeartbeat {
     fn subscription(&self, group: &str, topic: &str) -> Option<&(Filter, i64)> {
-        self.consumers.get(group)?.get(topic)
+        self.subscriptions_by_group.get(group)?.get(topic)
     }
 
     /// Merges the heartbeat of another connection. The newer subscription to a topic wins.
     fn merge(&mut self, other: &ClientHeartbeat) {
-        self.producers.extend(other.producers.iter().cloned());
-        self.modes.extend(other.modes.iter().map(|(group, mode)| (group.clone(), mode.clone())));
-        for (group, subscriptions) in &other.consumers {
-            let own = self.consumers.entry(group.clone()).or_default();
+        self.producer_groups.extend(other.producer_groups.iter().cloned());
+        self.consume_modes_by_group.extend(
+            other.consume_modes_by_group.iter().map(|(group, mode)| (group.clone(), mode.clone())),
+        );
+        for (group, subscriptions) in &other.subscriptions_by_group {
+            let own = self.subscriptions_by_group.entry(group.clone()).or_default();
             for (topic, subscription) in subscriptions {
                 if own.get(topic).is_none_or(|(_, version)| *version <= subscription.1) {
                     own.insert(topic.clone(), subscription.clone());
@@ -104,7 +106,7 @@ impl ClientChannel {
         self.key() == other.key()
     }
 
-    fn remoting(&self) -> Option<&Arc<RemotingConnection>> {
+    fn open_remoting_connection(&self) -> Option<&Arc<RemotingConnection>> {
         match self {
             ClientChannel::Remoting(link) => Some(link).filter(|link| !link.is_closed()),
             ClientChannel::Grpc(_) => None,
@@ -137,7 +139,7 @@ struct ClientEntry {
     /// The client's protocol and release.
     version: String,
     /// Shows the client to operators of the cluster.
-    registered: Option<RegisteredClient>,
+    broker_registration: Option<RegisteredClient>,
 }
 
 impl ClientEntry {
@@ -150,13 +152,15 @@ impl ClientEntry {
     }
 
     /// The remoting connections that consume for a group.
-    fn consumer_links<'a>(
+    fn consumer_connections<'a>(
         &'a self,
         group: &'a str,
     ) -> impl Iterator<Item = &'a Arc<RemotingConnection>> {
-        let members =
-            self.connections.iter().filter(|one| one.heartbeat.consumers.contains_key(group));
-        members.filter_map(|one| one.channel.remoting())
+        let members = self
+            .connections
+            .iter()
+            .filter(|one| one.heartbeat.subscriptions_by_group.contains_key(group));
+        members.filter_map(|one| one.channel.open_remoting_connection())
     }
 }
 
@@ -167,8 +171,8 @@ type ClientIdIndex<K> = BTreeMap<K, BTreeSet<String>>;
 #[derive(Default)]
 struct ClientTable {
     by_id: BTreeMap<String, ClientEntry>,
-    consumers: ClientIdIndex<String>,
-    producers: ClientIdIndex<String>,
+    by_consumer_group: ClientIdIndex<String>,
+    by_producer_group: ClientIdIndex<String>,
     by_channel: ClientIdIndex<usize>,
 }
 
@@ -183,7 +187,7 @@ impl ClientTable {
 
     /// The clients that consume for a group, sorted by id.
     fn consumers(&self, group: &str) -> impl Iterator<Item = (&String, &ClientEntry)> + use<'_> {
-        self.members(&self.consumers, group)
+        self.members(&self.by_consumer_group, group)
     }
 }
 
@@ -216,20 +220,27 @@ pub(crate) const PULL_CONSUMER: &str = "CONSUME_ACTIVELY";
 
 /// The RocketMQ clients that are connected to this gateway, with their groups.
 pub(crate) struct ClientRegistry {
-    client: Client,
+    cluster_client: Client,
     expiry: Duration,
     /// Maximum number of clients.
-    max: usize,
+    max_clients: usize,
     table: Mutex<ClientTable>,
     /// Groups with changes that have not been reported to brokers yet.
-    changed: Mutex<BTreeSet<String>>,
+    unreported_groups: Mutex<BTreeSet<String>>,
     has_changed: Notify,
 }
 
 impl ClientRegistry {
     pub(crate) fn new(client: Client, expiry: Duration, max: usize) -> ClientRegistry {
         let (table, changed, has_changed) = Default::default();
-        ClientRegistry { client, expiry, max, table, changed, has_changed }
+        ClientRegistry {
+            cluster_client: client,
+            expiry,
+            max_clients: max,
+            table,
+            unreported_groups: changed,
+            has_changed,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, ClientTable> {
@@ -246,8 +257,11 @@ impl ClientRegistry {
         version: String,
     ) -> Result<(), String> {
         let mut table = self.lock();
-        if table.by_id.len() >= self.max && !table.by_id.contains_key(id) {
-            return Err(format!("the gateway has {} clients, which is the limit", self.max));
+        if table.by_id.len() >= self.max_clients && !table.by_id.contains_key(id) {
+            return Err(format!(
+                "the gateway has {} clients, which is the limit",
+                self.max_clients
+            ));
         }
         let known = table.by_id.entry(id.to_owned()).or_insert_with(|| ClientEntry {
             connections: Vec::new(),
@@ -255,7 +269,7 @@ impl ClientRegistry {
             channel_keys: BTreeSet::new(),
             language: language.to_lowercase(),
             version,
-            registered: None,
+            broker_registration: None,
         });
         if let ClientChannel::Grpc(_) = channel {
             // Settings name only the topics that a producer knew when it started.
@@ -263,8 +277,8 @@ impl ClientRegistry {
                 .user_connections(sender)
                 .filter(|one| matches!(one.channel, ClientChannel::Grpc(_)));
             heartbeat
-                .producers
-                .extend(streams.flat_map(|one| one.heartbeat.producers.iter().cloned()));
+                .producer_groups
+                .extend(streams.flat_map(|one| one.heartbeat.producer_groups.iter().cloned()));
         }
         known
             .connections
@@ -277,13 +291,13 @@ impl ClientRegistry {
             last_seen: Instant::now(),
             heartbeat,
         });
-        self.refresh_client(&mut table, id);
+        self.reindex_client_changed_groups(&mut table, id);
         Ok(())
     }
 
     /// Updates the indexes after the connections with this id have changed. Returns the affected
     /// consumer groups.
-    fn refresh_client(&self, table: &mut ClientTable, id: &str) -> BTreeSet<String> {
+    fn reindex_client_changed_groups(&self, table: &mut ClientTable, id: &str) -> BTreeSet<String> {
         let Some(known) = table.by_id.get_mut(id) else { return BTreeSet::new() };
         let channel_keys: BTreeSet<usize> =
             known.connections.iter().map(|one| one.channel.key()).collect();
@@ -297,28 +311,28 @@ impl ClientRegistry {
         let has_changed = known.heartbeat != heartbeat;
         if has_changed {
             reindex(
-                &mut table.consumers,
+                &mut table.by_consumer_group,
                 id,
-                [&known.heartbeat, &heartbeat].map(|it| it.consumers.keys()),
+                [&known.heartbeat, &heartbeat].map(|it| it.subscriptions_by_group.keys()),
             );
             reindex(
-                &mut table.producers,
+                &mut table.by_producer_group,
                 id,
-                [&known.heartbeat, &heartbeat].map(|it| it.producers.iter()),
+                [&known.heartbeat, &heartbeat].map(|it| it.producer_groups.iter()),
             );
         }
         if known.connections.is_empty() {
             table.by_id.remove(id);
         } else if has_changed {
             known.heartbeat = heartbeat;
-            self.register(id, known);
+            self.register_with_brokers(id, known);
         }
         self.notify_changed(table, &changed);
         changed
     }
 
     /// Reports a client's groups and subscriptions to the brokers.
-    fn register(&self, id: &str, known: &mut ClientEntry) {
+    fn register_with_brokers(&self, id: &str, known: &mut ClientEntry) {
         let mut info = ClientInfo::new(id).language(&known.language);
         info = info.version(&known.version);
         // Clients of several users may have one id. Then none of them sees all that it does.
@@ -326,16 +340,16 @@ impl ClientRegistry {
         if let Some(first) = users.next().filter(|first| users.all(|other| other == *first)) {
             info = info.user(first);
         }
-        for group in &known.heartbeat.producers {
+        for group in &known.heartbeat.producer_groups {
             info = info.producer_group(group);
         }
-        for (group, subscriptions) in &known.heartbeat.consumers {
+        for (group, subscriptions) in &known.heartbeat.subscriptions_by_group {
             for (topic, (filter, _)) in subscriptions {
                 info = info.subscribe(group, topic, filter);
             }
         }
-        match self.client.register(info) {
-            Ok(registered) => known.registered = Some(registered),
+        match self.cluster_client.register(info) {
+            Ok(registered) => known.broker_registration = Some(registered),
             Err(error) => tracing::debug!(%error, id, "a client is not shown to operators"),
         }
     }
@@ -358,9 +372,9 @@ impl ClientRegistry {
         let mut is_new = false;
         known
             .user_connections(sender)
-            .for_each(|one| is_new |= one.heartbeat.producers.insert(group.to_owned()));
+            .for_each(|one| is_new |= one.heartbeat.producer_groups.insert(group.to_owned()));
         if is_new {
-            self.refresh_client(&mut table, id);
+            self.reindex_client_changed_groups(&mut table, id);
         }
     }
 
@@ -374,7 +388,7 @@ impl ClientRegistry {
         if let Some(known) = table.by_id.get_mut(id) {
             known.connections.retain(|one| !one.sender.is_same_user(sender));
         }
-        self.refresh_client(&mut table, id)
+        self.reindex_client_changed_groups(&mut table, id)
     }
 
     /// Removes a client from a producer or consumer group. This applies to all its connections,
@@ -388,12 +402,16 @@ impl ClientRegistry {
         let mut table = self.lock();
         let Some(known) = table.by_id.get_mut(id) else { return };
         for ClientConnection { heartbeat, .. } in known.user_connections(sender) {
-            producer.map(|group| heartbeat.producers.remove(group));
-            consumer
-                .map(|group| (heartbeat.consumers.remove(group), heartbeat.modes.remove(group)));
+            producer.map(|group| heartbeat.producer_groups.remove(group));
+            consumer.map(|group| {
+                (
+                    heartbeat.subscriptions_by_group.remove(group),
+                    heartbeat.consume_modes_by_group.remove(group),
+                )
+            });
         }
         known.connections.retain(|one| one.heartbeat != ClientHeartbeat::default());
-        self.refresh_client(&mut table, id);
+        self.reindex_client_changed_groups(&mut table, id);
     }
 
     /// Removes a closed connection.
@@ -406,14 +424,14 @@ impl ClientRegistry {
     /// Removes connections that have been silent for `client_expiry`.
     pub(crate) async fn expire(&self) {
         let mut from = Bound::Unbounded;
-        while let Some(last) = self.expire_batch(from) {
+        while let Some(last) = self.expire_batch_after_id(from) {
             from = Bound::Excluded(last);
             tokio::task::yield_now().await;
         }
     }
 
     /// Expires the connections of the next batch of ids. Returns the last id.
-    fn expire_batch(&self, from: Bound<String>) -> Option<String> {
+    fn expire_batch_after_id(&self, from: Bound<String>) -> Option<String> {
         let table = &mut *self.lock();
         let now = Instant::now();
         let stays = |one: &ClientConnection| now.duration_since(one.last_seen) < self.expiry;
@@ -433,17 +451,17 @@ impl ClientRegistry {
         for id in ids {
             if let Some(known) = table.by_id.get_mut(&id) {
                 known.connections.retain(&stays);
-                self.refresh_client(table, &id);
+                self.reindex_client_changed_groups(table, &id);
             }
         }
     }
 
     /// Ids of the remoting clients that consume for a group.
-    pub(crate) fn consumers(&self, group: &str) -> BTreeSet<String> {
+    pub(crate) fn remoting_consumer_ids(&self, group: &str) -> BTreeSet<String> {
         let table = self.lock();
         let members = table
             .consumers(group)
-            .filter(|(_, known)| known.consumer_links(group).next().is_some());
+            .filter(|(_, known)| known.consumer_connections(group).next().is_some());
         members.map(|(id, _)| id.clone()).collect()
     }
 
@@ -451,9 +469,9 @@ impl ClientRegistry {
     /// broadcasting ones.
     pub(crate) fn clustering_consumers(&self, group: &str) -> BTreeSet<String> {
         let shares = |known: &ClientEntry| {
-            let mode = known.heartbeat.modes.get(group);
+            let mode = known.heartbeat.consume_modes_by_group.get(group);
             let is_broadcasting = mode.is_some_and(|mode| mode.message_model == BROADCASTING);
-            !is_broadcasting && known.consumer_links(group).next().is_some()
+            !is_broadcasting && known.consumer_connections(group).next().is_some()
         };
         self.lock()
             .consumers(group)
@@ -463,18 +481,20 @@ impl ClientRegistry {
     }
 
     /// The groups that have remoting consumers at this gateway.
-    pub(crate) fn groups(&self) -> BTreeSet<String> {
+    pub(crate) fn remoting_consumer_groups(&self) -> BTreeSet<String> {
         let table = self.lock();
         let has_link = |group: &&String| {
-            table.consumers(group).any(|(_, known)| known.consumer_links(group).next().is_some())
+            table
+                .consumers(group)
+                .any(|(_, known)| known.consumer_connections(group).next().is_some())
         };
-        table.consumers.keys().filter(has_link).cloned().collect()
+        table.by_consumer_group.keys().filter(has_link).cloned().collect()
     }
 
     fn notify_changed(&self, table: &ClientTable, groups: &BTreeSet<String>) {
         groups.iter().for_each(|group| notify_rebalance(table, group));
         if !groups.is_empty() {
-            self.changed().extend(groups.iter().cloned());
+            self.lock_unreported_groups().extend(groups.iter().cloned());
             self.has_changed.notify_one();
         }
     }
@@ -484,20 +504,20 @@ impl ClientRegistry {
         notify_rebalance(&self.lock(), group);
     }
 
-    fn changed(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.changed.lock().expect("nothing panics with it locked")
+    fn lock_unreported_groups(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.unreported_groups.lock().expect("nothing panics with it locked")
     }
 
     /// Marks a group as having changes to report to brokers.
     pub(crate) fn mark_changed(&self, group: &str) {
-        self.changed().insert(group.to_owned());
+        self.lock_unreported_groups().insert(group.to_owned());
         self.has_changed.notify_one();
     }
 
     /// Waits until groups have changes to report to brokers, and returns these groups.
-    pub(crate) async fn changed_groups(&self) -> BTreeSet<String> {
+    pub(crate) async fn wait_for_changed_groups(&self) -> BTreeSet<String> {
         loop {
-            let changed = std::mem::take(&mut *self.changed());
+            let changed = std::mem::take(&mut *self.lock_unreported_groups());
             if !changed.is_empty() {
                 return changed;
             }
@@ -506,8 +526,8 @@ impl ClientRegistry {
     }
 
     /// Whether a client consumes for a group.
-    pub(crate) fn has_group(&self, group: &str) -> bool {
-        self.lock().consumers.contains_key(group)
+    pub(crate) fn has_consumers_in_group(&self, group: &str) -> bool {
+        self.lock().by_consumer_group.contains_key(group)
     }
 
     /// The filter for a pull, with its version: that of the pull's own connection if it has at least
@@ -536,15 +556,16 @@ impl ClientRegistry {
     pub(crate) fn consume_mode(&self, group: &str) -> Option<ConsumeMode> {
         self.lock()
             .consumers(group)
-            .find_map(|(_, known)| known.heartbeat.modes.get(group))
+            .find_map(|(_, known)| known.heartbeat.consume_modes_by_group.get(group))
             .cloned()
     }
 
     /// The topics to which clients of a group subscribe.
-    pub(crate) fn topics(&self, group: &str) -> BTreeSet<String> {
+    pub(crate) fn subscribed_topics(&self, group: &str) -> BTreeSet<String> {
         let table = self.lock();
-        let subscribed =
-            table.consumers(group).filter_map(|(_, known)| known.heartbeat.consumers.get(group));
+        let subscribed = table
+            .consumers(group)
+            .filter_map(|(_, known)| known.heartbeat.subscriptions_by_group.get(group));
         subscribed.flat_map(|topics| topics.keys().cloned()).collect()
     }
 
@@ -555,7 +576,7 @@ impl ClientRegistry {
     }
 
     /// A remoting connection to the client with this id, of this user or of any.
-    pub(crate) fn link(
+    pub(crate) fn remoting_connection(
         &self,
         id: &str,
         sender: Option<&RequestPrincipal>,
@@ -569,22 +590,29 @@ impl ClientRegistry {
             .connections
             .iter()
             .filter(is_same_user)
-            .find_map(|one| one.channel.remoting())
+            .find_map(|one| one.channel.open_remoting_connection())
             .cloned()
     }
 
     /// A remoting connection on which the client with this id consumes for a group.
-    pub(crate) fn consumer_link(&self, id: &str, group: &str) -> Option<Arc<RemotingConnection>> {
-        self.lock().by_id.get(id)?.consumer_links(group).next().cloned()
+    pub(crate) fn consumer_connection(
+        &self,
+        id: &str,
+        group: &str,
+    ) -> Option<Arc<RemotingConnection>> {
+        self.lock().by_id.get(id)?.consumer_connections(group).next().cloned()
     }
 
     /// The connections that claim to produce for a group, with their users. Nobody has checked that.
-    pub(crate) fn producers(&self, group: &str) -> Vec<(ClientChannel, RequestPrincipal)> {
+    pub(crate) fn claimed_producer_channels(
+        &self,
+        group: &str,
+    ) -> Vec<(ClientChannel, RequestPrincipal)> {
         let table = self.lock();
-        let members = table.members(&table.producers, group);
+        let members = table.members(&table.by_producer_group, group);
         let connections = members.flat_map(|(_, known)| &known.connections);
         let claims = |one: &&ClientConnection| {
-            one.heartbeat.producers.contains(group) && !one.channel.is_closed()
+            one.heartbeat.producer_groups.contains(group) && !one.channel.is_closed()
         };
         connections.filter(claims).map(|one| (one.channel.clone(), one.sender.clone())).collect()
     }
@@ -592,15 +620,17 @@ impl ClientRegistry {
 
 /// Groups in which a client begins or ends to consume, or consumes something else.
 fn changed_groups(before: &ClientHeartbeat, after: &ClientHeartbeat) -> BTreeSet<String> {
-    let groups = before.consumers.keys().chain(after.consumers.keys());
-    let is_changed = |group: &&String| before.consumers.get(*group) != after.consumers.get(*group);
+    let groups = before.subscriptions_by_group.keys().chain(after.subscriptions_by_group.keys());
+    let is_changed = |group: &&String| {
+        before.subscriptions_by_group.get(*group) != after.subscriptions_by_group.get(*group)
+    };
     groups.filter(is_changed).cloned().collect()
 }
 
 /// Tells the consumers of a group to rebalance.
 fn notify_rebalance(table: &ClientTable, group: &str) {
     for (_, known) in table.consumers(group) {
-        if let Some(link) = known.consumer_links(group).next() {
+        if let Some(link) = known.consumer_connections(group).next() {
             link.send_one_way(
                 NOTIFY_CONSUMER_IDS_CHANGED,
                 HeaderFields::default().with("consumerGroup", group),

@@ -17,12 +17,12 @@ const COMMIT_DELAY: Duration = Duration::from_millis(500);
 pub(crate) struct GroupConsumer {
     pub(crate) group: String,
     pub(crate) access: GroupAccess,
-    pub(crate) foreign: Foreign,
+    pub(crate) external_member: Foreign,
 }
 
 impl RocketMqGateway {
     fn fenced_queues(&self) -> MutexGuard<'_, HashSet<(String, Queue)>> {
-        self.fenced.lock().expect("nothing panics with it locked")
+        self.queues_owned_by_others.lock().expect("nothing panics with it locked")
     }
 
     /// Commits the offset of an explicit request that came at `arrived`. It may move the group
@@ -34,8 +34,11 @@ impl RocketMqGateway {
         offset: u64,
         arrived: Instant,
     ) -> Result<()> {
-        let Some(commits) = self.resets.commit_state(&consumer.group, queue) else { return Ok(()) };
-        commits.replace_pending(None);
+        let Some(commits) = self.offset_resets.commit_state_unless_reset(&consumer.group, queue)
+        else {
+            return Ok(());
+        };
+        commits.replace_offset_from_pull(None);
         self.send_commit(&commits, consumer, queue, offset, Some(arrived)).await
     }
 
@@ -46,8 +49,11 @@ impl RocketMqGateway {
         queue: &Queue,
         offset: u64,
     ) {
-        let Some(commits) = self.resets.commit_state(&consumer.group, queue) else { return };
-        if commits.replace_pending(Some(offset)).is_some() {
+        let Some(commits) = self.offset_resets.commit_state_unless_reset(&consumer.group, queue)
+        else {
+            return;
+        };
+        if commits.replace_offset_from_pull(Some(offset)).is_some() {
             return;
         }
         let rocketmq = Arc::clone(self);
@@ -55,7 +61,7 @@ impl RocketMqGateway {
         let queue = queue.clone();
         tokio::spawn(async move {
             tokio::time::sleep(COMMIT_DELAY).await;
-            let Some(offset) = commits.replace_pending(None) else { return };
+            let Some(offset) = commits.replace_offset_from_pull(None) else { return };
             if let Err(error) =
                 rocketmq.send_commit(&commits, &consumer, &queue, offset, None).await
             {
@@ -70,8 +76,11 @@ impl RocketMqGateway {
         consumer: &GroupConsumer,
         queue: &Queue,
     ) -> Result<()> {
-        let Some(commits) = self.resets.commit_state(&consumer.group, queue) else { return Ok(()) };
-        let Some(waiting) = commits.replace_pending(None) else { return Ok(()) };
+        let Some(commits) = self.offset_resets.commit_state_unless_reset(&consumer.group, queue)
+        else {
+            return Ok(());
+        };
+        let Some(waiting) = commits.replace_offset_from_pull(None) else { return Ok(()) };
         self.send_commit(&commits, consumer, queue, waiting, None).await
     }
 
@@ -85,25 +94,25 @@ impl RocketMqGateway {
         offset: u64,
         arrived: Option<Instant>,
     ) -> Result<()> {
-        let GroupConsumer { group, access, foreign } = consumer;
-        let mut last = commits.last.lock().await;
+        let GroupConsumer { group, access, external_member: foreign } = consumer;
+        let mut last = commits.last_commit.lock().await;
         // The task of a later request was faster.
-        if arrived.is_some() && arrived < last.arrived {
+        if arrived.is_some() && arrived < last.explicit_commit_arrived_at {
             return Ok(());
         }
-        last.arrived = last.arrived.max(arrived);
+        last.explicit_commit_arrived_at = last.explicit_commit_arrived_at.max(arrived);
         let expected = last.offset;
         let committing = async {
             let has_state = foreign.has_state_at(queue).await?;
             let current = if has_state { None } else { access.committed(queue).await? };
-            if commits.is_void() {
+            if commits.is_voided_by_reset() {
                 return Ok(None);
             }
             if let Some(moved) =
                 current.filter(|current| expected.is_some_and(|expected| expected != *current))
-                && self.clients.has_group(group)
+                && self.clients.has_consumers_in_group(group)
             {
-                self.resets.record_reset(group, &[(queue.clone(), moved)]);
+                self.offset_resets.record_reset(group, &[(queue.clone(), moved)]);
                 return Ok(None);
             }
             if current != Some(offset) {
@@ -115,13 +124,13 @@ impl RocketMqGateway {
         let committed: Result<Option<u64>> = committing.await;
         last.offset = committed.as_ref().ok().copied().flatten();
         if committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced) {
-            self.mark_fenced(group, queue);
+            self.mark_owned_by_other_member(group, queue);
         }
         committed.map(drop)
     }
 
     /// The group's committed offset, for a consumer that is about to continue there.
-    pub(crate) async fn result(
+    pub(crate) async fn committed_offset_for_resume(
         &self,
         consumer: &GroupConsumer,
         queue: &Queue,
@@ -131,28 +140,29 @@ impl RocketMqGateway {
             Err(error) if error.kind() == ErrorKind::Fenced => {}
             committed => committed?,
         }
-        let Some(commits) = self.resets.commit_state(&consumer.group, queue) else {
+        let Some(commits) = self.offset_resets.commit_state_unless_reset(&consumer.group, queue)
+        else {
             return consumer.access.committed(queue).await;
         };
-        let mut last = commits.last.lock().await;
+        let mut last = commits.last_commit.lock().await;
         last.offset = consumer.access.committed(queue).await?;
         Ok(last.offset)
     }
 
     /// Records that another group member owns the queue.
-    pub(crate) fn mark_fenced(&self, group: &str, queue: &Queue) {
+    pub(crate) fn mark_owned_by_other_member(&self, group: &str, queue: &Queue) {
         self.fenced_queues().insert((group.to_owned(), queue.clone()));
     }
 
-    fn starting_queues(&self) -> MutexGuard<'_, HashSet<(String, Queue)>> {
-        self.starting.lock().expect("nothing panics with it locked")
+    fn queues_awaiting_start_offset(&self) -> MutexGuard<'_, HashSet<(String, Queue)>> {
+        self.awaiting_start_offset.lock().expect("nothing panics with it locked")
     }
 
     /// Records that a consumer is about to choose the group's start offset in a queue.
     pub(crate) fn expect_start_offset(&self, group: &str, queue: &Queue) {
         // Pull consumers read wherever they like.
         if self.clients.consume_mode(group).is_some_and(|way| way.consume_type != PULL_CONSUMER) {
-            self.starting_queues().insert((group.to_owned(), queue.clone()));
+            self.queues_awaiting_start_offset().insert((group.to_owned(), queue.clone()));
         }
     }
 
@@ -166,11 +176,11 @@ impl RocketMqGateway {
     ) {
         let group = consumer.group.as_str();
         let is_starting = {
-            let mut starting = self.starting_queues();
+            let mut starting = self.queues_awaiting_start_offset();
             !starting.is_empty() && starting.remove(&(group.to_owned(), queue.clone()))
         };
         if is_starting
-            && let Some(commits) = self.resets.commit_state(group, queue)
+            && let Some(commits) = self.offset_resets.commit_state_unless_reset(group, queue)
             && let Err(error) = self.send_commit(&commits, consumer, queue, offset, None).await
         {
             tracing::debug!(%error, "the beginning of a group was not committed");
@@ -178,20 +188,21 @@ impl RocketMqGateway {
     }
 
     /// Whether another member owned the queue when the group last committed.
-    pub(crate) fn is_fenced(&self, group: &str, queue: &Queue) -> bool {
+    pub(crate) fn is_owned_by_other_member(&self, group: &str, queue: &Queue) -> bool {
         let fenced = self.fenced_queues();
         !fenced.is_empty() && fenced.contains(&(group.to_owned(), queue.clone()))
     }
 
     /// Records that no other member owns the queue any more.
-    pub(crate) fn clear_fenced(&self, group: &str, queue: &Queue) {
+    pub(crate) fn clear_owned_by_other_member(&self, group: &str, queue: &Queue) {
         self.fenced_queues().remove(&(group.to_owned(), queue.clone()));
     }
 
     /// Forgets queues that nobody here consumes any more.
     pub(crate) fn prune_unused_queues(&self) {
-        self.resets.retain(|group| self.clients.has_group(group));
-        self.fenced_queues().retain(|(group, _)| self.clients.has_group(group));
-        self.starting_queues().retain(|(group, _)| self.clients.has_group(group));
+        self.offset_resets.retain_groups(|group| self.clients.has_consumers_in_group(group));
+        self.fenced_queues().retain(|(group, _)| self.clients.has_consumers_in_group(group));
+        self.queues_awaiting_start_offset()
+            .retain(|(group, _)| self.clients.has_consumers_in_group(group));
     }
 }

@@ -44,35 +44,43 @@ const LONG_POLL_GROUPS_MAX: usize = 1_000;
 #[derive(Debug, Default)]
 struct BrokerGroupView {
     /// Ids of consumers that are not known here.
-    others: BTreeSet<String>,
-    members: usize,
+    remote_consumer_ids: BTreeSet<String>,
+    native_member_count: usize,
     returned: u64,
 }
 
 /// The brokers' views of the groups that have clients at this gateway.
 #[derive(Debug, Default)]
 pub(crate) struct GroupMembershipViews {
-    views: Mutex<BTreeMap<String, BTreeMap<String, BrokerGroupView>>>,
+    views_by_group_and_broker: Mutex<BTreeMap<String, BTreeMap<String, BrokerGroupView>>>,
     updated: Notify,
     /// Number of groups with sessions.
-    groups: AtomicUsize,
+    synced_group_count: AtomicUsize,
 }
 
 impl GroupMembershipViews {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<String, BrokerGroupView>>> {
-        self.views.lock().expect("nothing panics with it locked")
+        self.views_by_group_and_broker.lock().expect("nothing panics with it locked")
     }
 
     /// Whether a broker has reported native members in the group.
-    pub(crate) fn is_mixed(&self, group: &str) -> bool {
+    pub(crate) fn has_native_members(&self, group: &str) -> bool {
         let views = self.lock();
-        views.get(group).is_some_and(|views| views.values().any(|views| views.members > 0))
+        views
+            .get(group)
+            .is_some_and(|views| views.values().any(|views| views.native_member_count > 0))
     }
 
     /// Ids of consumers that are not known here. `None`: no broker has responded.
     fn cached_remote_consumers(&self, group: &str) -> Option<BTreeSet<String>> {
         let views = self.lock();
-        Some(views.get(group)?.values().flat_map(|views| views.others.iter().cloned()).collect())
+        Some(
+            views
+                .get(group)?
+                .values()
+                .flat_map(|views| views.remote_consumer_ids.iter().cloned())
+                .collect(),
+        )
     }
 
     /// Ids of consumers that are not known here. Waits briefly for the first broker's view.
@@ -90,7 +98,12 @@ impl GroupMembershipViews {
     }
 
     /// Stores a broker's view. Returns whether the group's clients have to rebalance.
-    fn update_view(&self, group: &str, broker: &str, view: BrokerGroupView) -> bool {
+    fn update_view_needs_rebalance(
+        &self,
+        group: &str,
+        broker: &str,
+        view: BrokerGroupView,
+    ) -> bool {
         let before = self.cached_remote_consumers(group);
         let returned = view.returned;
         let mut views = self.lock();
@@ -105,7 +118,7 @@ impl GroupMembershipViews {
     }
 
     /// Drops a broker's view. Returns whether the group's clients have to rebalance.
-    fn remove_view(&self, group: &str, broker: &str) -> bool {
+    fn remove_view_needs_rebalance(&self, group: &str, broker: &str) -> bool {
         let before = self.cached_remote_consumers(group);
         let mut views = self.lock();
         if let Some(of_group) = views.get_mut(group) {
@@ -119,13 +132,13 @@ impl GroupMembershipViews {
     }
 
     fn may_long_poll(&self) -> bool {
-        self.groups.load(Ordering::Relaxed) <= LONG_POLL_GROUPS_MAX
+        self.synced_group_count.load(Ordering::Relaxed) <= LONG_POLL_GROUPS_MAX
     }
 }
 
 /// The task that synchronizes one group with one broker.
 struct GroupSyncSession {
-    shards: u16,
+    broker_shard_count: u16,
     wake: Arc<Notify>,
     task: AbortHandle,
 }
@@ -137,7 +150,7 @@ pub(crate) async fn maintain_sessions(rocketmq: Arc<RocketMqGateway>) {
     let mut brokers: Vec<BrokerStatus> = Vec::new();
     let mut last_discovery: Option<Instant> = None;
     loop {
-        let changed = timeout(DISCOVERY_INTERVAL, rocketmq.clients.changed_groups())
+        let changed = timeout(DISCOVERY_INTERVAL, rocketmq.clients.wait_for_changed_groups())
             .await
             .unwrap_or_default();
         let mut groups = changed.clone();
@@ -150,15 +163,16 @@ pub(crate) async fn maintain_sessions(rocketmq: Arc<RocketMqGateway>) {
                 }
                 Err(error) => tracing::debug!(%error, "the brokers are not known"),
             }
-            groups.extend(rocketmq.clients.groups());
-            rocketmq.membership.groups.store(groups.len(), Ordering::Relaxed);
+            groups.extend(rocketmq.clients.remoting_consumer_groups());
+            rocketmq.membership.synced_group_count.store(groups.len(), Ordering::Relaxed);
             sessions.retain(|(group, broker), session| {
-                let is_same =
-                    |it: &BrokerStatus| it.broker == *broker && it.shards == session.shards;
+                let is_same = |it: &BrokerStatus| {
+                    it.broker == *broker && it.shards == session.broker_shard_count
+                };
                 let stays = groups.contains(group) && brokers.iter().any(is_same);
                 if !stays {
                     session.task.abort();
-                    if rocketmq.membership.remove_view(group, broker) {
+                    if rocketmq.membership.remove_view_needs_rebalance(group, broker) {
                         rocketmq.clients.notify_rebalance(group);
                     }
                 }
@@ -174,7 +188,7 @@ pub(crate) async fn maintain_sessions(rocketmq: Arc<RocketMqGateway>) {
                     let group = group.clone();
                     let woken = Arc::clone(&wake);
                     let task = tasks.spawn(run_session(rocketmq, group, broker.clone(), woken));
-                    GroupSyncSession { shards: broker.shards, wake, task }
+                    GroupSyncSession { broker_shard_count: broker.shards, wake, task }
                 });
                 if changed.contains(&group) {
                     session.wake.notify_one();
@@ -214,8 +228,9 @@ async fn run_session(
         if newest.1.elapsed() >= REBALANCE_GRACE {
             sharers.known_version = newest.0;
         }
-        let is_mixed = rocketmq.membership.is_mixed(&group);
-        sharers.kept = if is_mixed { rocketmq.locks.locked_queues(&group) } else { Vec::new() };
+        let is_mixed = rocketmq.membership.has_native_members(&group);
+        sharers.kept =
+            if is_mixed { rocketmq.queue_locks.locked_queues(&group) } else { Vec::new() };
         let wait =
             if rocketmq.membership.may_long_poll() { LONG_POLL_TIMEOUT } else { Duration::ZERO };
         let result = tokio::select! {
@@ -232,12 +247,18 @@ async fn run_session(
                 let Companions { members, returned, .. } = response;
                 let others = response.consumers.difference(&sharers.consumers).cloned().collect();
                 let has_changed = match is_registered {
-                    true => rocketmq.membership.update_view(
+                    true => rocketmq.membership.update_view_needs_rebalance(
                         &group,
                         &broker.broker,
-                        BrokerGroupView { others, members, returned },
+                        BrokerGroupView {
+                            remote_consumer_ids: others,
+                            native_member_count: members,
+                            returned,
+                        },
                     ),
-                    false => rocketmq.membership.remove_view(&group, &broker.broker),
+                    false => {
+                        rocketmq.membership.remove_view_needs_rebalance(&group, &broker.broker)
+                    }
                 };
                 if has_changed {
                     rocketmq.clients.notify_rebalance(&group);
@@ -259,14 +280,16 @@ async fn run_session(
                 let has_changed = match is_rejected {
                     // This broker will report nothing. Without an empty view, the clients here
                     // would get no queues at all.
-                    true => rocketmq.membership.update_view(
+                    true => rocketmq.membership.update_view_needs_rebalance(
                         &group,
                         &broker.broker,
                         BrokerGroupView::default(),
                     ),
                     false => {
                         last_response.elapsed() > VIEW_TTL
-                            && rocketmq.membership.remove_view(&group, &broker.broker)
+                            && rocketmq
+                                .membership
+                                .remove_view_needs_rebalance(&group, &broker.broker)
                     }
                 };
                 if has_changed {

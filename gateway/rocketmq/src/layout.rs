@@ -14,7 +14,7 @@ pub(crate) const SHARDS_UNKNOWN: u16 = 0;
 
 /// Returns the masters with queues, sorted by name. Only their names, clusters, shards, queues,
 /// permissions and message types are meaningful.
-pub(crate) fn route_brokers(route: &TopicRoute) -> Vec<BrokerRoute> {
+pub(crate) fn masters_for_client_route(route: &TopicRoute) -> Vec<BrokerRoute> {
     let route = &ringmq::gateway::by_name(route);
     let masters = route.brokers.iter().filter(|broker| broker.broker_id == 0);
     let mut listed: Vec<BrokerRoute> = masters.cloned().collect();

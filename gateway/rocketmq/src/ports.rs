@@ -39,18 +39,18 @@ pub type BrokerListener = (TcpListener, Arc<str>);
 #[derive(Debug, Clone)]
 pub(crate) struct BrokerPort {
     pub(crate) port: u16,
-    pub(crate) shards: u16,
+    pub(crate) shard_count: u16,
     pub(crate) cluster: Arc<str>,
 }
 
 /// The brokers that have a port here.
 #[derive(Default)]
 pub(super) struct BrokerPorts {
-    open: Mutex<BTreeMap<Arc<str>, BrokerPort>>,
+    open_by_broker: Mutex<BTreeMap<Arc<str>, BrokerPort>>,
     /// The indexes of open ports. Locked while a port is opened.
-    indexes: tokio::sync::Mutex<BTreeSet<u16>>,
+    used_port_indexes: tokio::sync::Mutex<BTreeSet<u16>>,
     /// Ports of brokers that no name server lists, and no route has named yet.
-    retired: Mutex<BTreeMap<Arc<str>, u16>>,
+    retired_broker_ports: Mutex<BTreeMap<Arc<str>, u16>>,
 }
 
 /// The port index for a broker without an open port: its stored one, or a free one.
@@ -76,7 +76,7 @@ fn choose_port_index(
 
 impl RocketMqGateway {
     fn open_ports(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, BrokerPort>> {
-        self.ports.open.lock().expect("nothing panics with it locked")
+        self.ports.open_by_broker.lock().expect("nothing panics with it locked")
     }
 
     /// Opens the ports of brokers that appear: clients with a cached route do not ask for them.
@@ -124,22 +124,26 @@ impl RocketMqGateway {
             let known = open.get_mut(broker)?;
             // The broker may have restarted with other data.
             if shards != SHARDS_UNKNOWN {
-                known.shards = shards;
+                known.shard_count = shards;
             }
             Some(known.clone())
         };
         if let Some(known) = known() {
             return Some(known);
         }
-        let mut numbers = self.ports.indexes.lock().await;
+        let mut numbers = self.ports.used_port_indexes.lock().await;
         if let Some(known) = known() {
             return Some(known);
         }
-        let retired =
-            self.ports.retired.lock().expect("nothing panics with it locked").remove(broker);
+        let retired = self
+            .ports
+            .retired_broker_ports
+            .lock()
+            .expect("nothing panics with it locked")
+            .remove(broker);
         let listening = match retired {
             Some(port) => Ok(port),
-            None => Box::pin(self.listen_for(broker, &mut numbers)).await,
+            None => Box::pin(self.open_broker_port(broker, &mut numbers)).await,
         };
         let port = match listening {
             Ok(port) => port,
@@ -148,13 +152,17 @@ impl RocketMqGateway {
                 return None;
             }
         };
-        let broker_port = BrokerPort { port, shards, cluster: cluster.into() };
+        let broker_port = BrokerPort { port, shard_count: shards, cluster: cluster.into() };
         self.open_ports().insert(Arc::clone(broker), broker_port.clone());
         Some(broker_port)
     }
 
     /// Returns the stored port index of a broker, and stores one if it has none.
-    async fn port_index(&self, broker: &str, open: &BTreeSet<u16>) -> anyhow::Result<u16> {
+    async fn load_or_assign_port_index(
+        &self,
+        broker: &str,
+        open: &BTreeSet<u16>,
+    ) -> anyhow::Result<u16> {
         let mut tried = None;
         loop {
             let mut table =
@@ -187,7 +195,11 @@ impl RocketMqGateway {
         }
     }
 
-    async fn listen_for(&self, broker: &Arc<str>, open: &mut BTreeSet<u16>) -> anyhow::Result<u16> {
+    async fn open_broker_port(
+        &self,
+        broker: &Arc<str>,
+        open: &mut BTreeSet<u16>,
+    ) -> anyhow::Result<u16> {
         let ip = self.config.listen.ip();
         let first = self.config.broker_port;
         let own = |port: u16| (SocketAddr::new(ip, port), Arc::clone(broker));
@@ -196,20 +208,20 @@ impl RocketMqGateway {
             let listener = socket::listen(address).context("no port is free")?;
             let port = listener.local_addr()?.port();
             // The receiver lives as long as the gateway.
-            let _ = self.listeners.send((listener, broker));
+            let _ = self.new_broker_listeners.send((listener, broker));
             return Ok(port);
         }
-        let number = self.port_index(broker, open).await?;
+        let number = self.load_or_assign_port_index(broker, open).await?;
         let port = number.checked_mul(PORT_STEP).and_then(|step| first.checked_add(step));
         let port = port.context("no port is left above broker_port")?;
         let (address, owner) = own(port);
         let listener = socket::listen(address)
             .with_context(|| format!("cannot listen on {address}: choose another broker_port"))?;
         open.insert(number);
-        let _ = self.listeners.send((listener, owner));
+        let _ = self.new_broker_listeners.send((listener, owner));
         let (address, owner) = own(port.saturating_sub(VIP_STEP));
         match socket::listen(address) {
-            Ok(listener) => drop(self.listeners.send((listener, owner))),
+            Ok(listener) => drop(self.new_broker_listeners.send((listener, owner))),
             Err(error) => tracing::warn!(
                 %error, %address, "clients with vipChannelEnabled cannot use a broker"
             ),
@@ -219,30 +231,31 @@ impl RocketMqGateway {
 
     /// Returns a known broker, or looks for it. A broker that only the layout of a fixed topic names
     /// has a port, but is not known.
-    pub(crate) async fn find_broker(&self, name: &str) -> Result<Option<BrokerPort>> {
-        if let Some(known) = self.known_broker(name) {
+    pub(crate) async fn find_broker_port(&self, name: &str) -> Result<Option<BrokerPort>> {
+        if let Some(known) = self.cached_broker_port(name) {
             return Ok(Some(known));
         }
         Box::pin(self.discover_brokers()).await?;
-        Ok(self.known_broker(name))
+        Ok(self.cached_broker_port(name))
     }
 
     /// Returns a known broker, without asking the name servers.
-    pub(crate) fn known_broker(&self, name: &str) -> Option<BrokerPort> {
+    pub(crate) fn cached_broker_port(&self, name: &str) -> Option<BrokerPort> {
         self.open_ports()
             .get(name)
-            .filter(|broker_port| broker_port.shards != SHARDS_UNKNOWN)
+            .filter(|broker_port| broker_port.shard_count != SHARDS_UNKNOWN)
             .cloned()
     }
 
     /// The message at a commit log offset whose high bits identify its broker.
-    pub(crate) async fn resolve_moved_offset(
+    pub(crate) async fn resolve_broker_tagged_offset(
         &self,
-        number: u64,
+        commit_log_offset: u64,
     ) -> Result<Option<StoredMessageId>> {
         let find = || {
             self.open_ports().iter().find_map(|(name, on)| {
-                decode_for_broker(number, name, on.shards).filter(|_| on.shards != SHARDS_UNKNOWN)
+                decode_for_broker(commit_log_offset, name, on.shard_count)
+                    .filter(|_| on.shard_count != SHARDS_UNKNOWN)
             })
         };
         if find().is_none() {
@@ -259,12 +272,12 @@ impl RocketMqGateway {
         }
         let stored =
             kv_config::read_all(&self.admin).await?.remove(PORTS_NAMESPACE).into_iter().flatten();
-        let mut numbers = self.ports.indexes.lock().await;
+        let mut numbers = self.ports.used_port_indexes.lock().await;
         for broker in stored.map(|(_, broker)| broker.into()).collect::<BTreeSet<Arc<str>>>() {
             if !self.open_ports().contains_key(&broker) {
-                let port = self.listen_for(&broker, &mut numbers).await?;
+                let port = self.open_broker_port(&broker, &mut numbers).await?;
                 self.ports
-                    .retired
+                    .retired_broker_ports
                     .lock()
                     .expect("nothing panics with it locked")
                     .insert(broker, port);
@@ -280,7 +293,7 @@ impl RocketMqGateway {
     }
 
     /// Whether a broker is in the cluster with this name.
-    pub(crate) fn is_cluster(&self, name: &str) -> bool {
+    pub(crate) fn is_known_cluster_name(&self, name: &str) -> bool {
         self.open_ports().values().any(|broker_port| *broker_port.cluster == *name)
     }
 }

@@ -31,12 +31,12 @@ fn decode_handle(text: &str) -> Option<(RecallHandle, String)> {
 
 /// Recalls the message with this handle. Returns its id.
 pub(crate) async fn recall_message(
-    agent: &UserClient,
+    user_client: &UserClient,
     text: &str,
 ) -> Result<String, RemotingError> {
     let illegal = |text: &str| RemotingError::new(response::ILLEGAL_OPERATION, text);
     let (handle, id) = decode_handle(text).ok_or_else(|| illegal("recall handle is invalid"))?;
-    match agent.admin.recall(&handle).await {
+    match user_client.admin.recall(&handle).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             Err(illegal("the message was delivered or recalled before"))
         }

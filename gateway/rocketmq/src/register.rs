@@ -29,7 +29,7 @@ const OK_RESPONSE: &[u8] = b"OK\n";
 /// Keeps the gateway registered at all name servers, which may change.
 pub(crate) async fn keep_registered(base: Arc<GatewayBase>, address: SocketAddr) {
     if !base.config.cluster_key_file.is_empty() {
-        return keep_registered_as_server(&base, address).await;
+        return keep_registered_by_cluster_key(&base, address).await;
     }
     let mut tasks = JoinSet::new();
     let mut registrations: HashMap<Arc<str>, AbortHandle> = HashMap::new();
@@ -44,7 +44,7 @@ pub(crate) async fn keep_registered(base: Arc<GatewayBase>, address: SocketAddr)
         });
         for server in servers {
             registrations.entry(Arc::clone(&server)).or_insert_with(|| {
-                let connector = base.connector.clone();
+                let connector = base.cluster_tls_connector.clone();
                 tasks.spawn(keep_registered_at(server, address, connector))
             });
         }
@@ -53,7 +53,7 @@ pub(crate) async fn keep_registered(base: Arc<GatewayBase>, address: SocketAddr)
     }
 }
 
-async fn keep_registered_as_server(base: &GatewayBase, address: SocketAddr) {
+async fn keep_registered_by_cluster_key(base: &GatewayBase, address: SocketAddr) {
     let mut failed = false;
     loop {
         let registering = async {

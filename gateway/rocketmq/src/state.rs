@@ -5,7 +5,7 @@ use super::group_sync::{self, GroupMembershipViews};
 use super::grpc::PushConsumerLeases;
 use super::ports::{BrokerListener, BrokerPorts};
 use super::remoting::locks::QueueLockTable;
-use super::remoting::resets::OffsetResets;
+use super::remoting::resets::OffsetCommitsAndResets;
 use super::remoting::samples::CounterSamples;
 use super::transactions::TransactionProducers;
 use anyhow::Context;
@@ -23,18 +23,18 @@ pub struct RocketMqGateway {
     base: Arc<GatewayBase>,
     pub(super) clients: ClientRegistry,
     pub(super) membership: GroupMembershipViews,
-    pub(super) locks: QueueLockTable,
-    pub(super) resets: OffsetResets,
+    pub(super) queue_locks: QueueLockTable,
+    pub(super) offset_resets: OffsetCommitsAndResets,
     pub(super) kv_config: KvConfigCache,
-    pub(super) samples: CounterSamples,
+    pub(super) rate_samples: CounterSamples,
     pub(super) transactions: TransactionProducers,
     pub(super) leases: PushConsumerLeases,
     pub(super) ports: BrokerPorts,
     /// Queues in which a commit or pull was fenced, because another group member owns them.
-    pub(super) fenced: Mutex<HashSet<(String, Queue)>>,
+    pub(super) queues_owned_by_others: Mutex<HashSet<(String, Queue)>>,
     /// Queues in which a group has no position, and a consumer is about to choose one.
-    pub(super) starting: Mutex<HashSet<(String, Queue)>>,
-    pub(super) listeners: mpsc::UnboundedSender<BrokerListener>,
+    pub(super) awaiting_start_offset: Mutex<HashSet<(String, Queue)>>,
+    pub(super) new_broker_listeners: mpsc::UnboundedSender<BrokerListener>,
 }
 
 impl Deref for RocketMqGateway {
@@ -59,16 +59,16 @@ impl RocketMqGateway {
                 config.clients_max,
             ),
             membership: GroupMembershipViews::default(),
-            locks: QueueLockTable::new(config.lock_time, config.locks_max),
-            resets: OffsetResets::default(),
+            queue_locks: QueueLockTable::new(config.lock_time, config.locks_max),
+            offset_resets: OffsetCommitsAndResets::default(),
             kv_config: KvConfigCache::default(),
-            samples: CounterSamples::default(),
+            rate_samples: CounterSamples::default(),
             transactions: TransactionProducers::default(),
             leases: PushConsumerLeases::default(),
             ports: BrokerPorts::default(),
-            fenced: Mutex::default(),
-            starting: Mutex::default(),
-            listeners,
+            queues_owned_by_others: Mutex::default(),
+            awaiting_start_offset: Mutex::default(),
+            new_broker_listeners: listeners,
             base,
         });
         rocketmq.discover_brokers().await.context("asking for the brokers")?;
@@ -82,7 +82,7 @@ impl RocketMqGateway {
     }
 
     /// Starts the background tasks.
-    pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
+    pub fn spawn_background_tasks(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
         tasks.spawn(Arc::clone(self).run_broker_discovery());
         tasks.spawn(group_sync::maintain_sessions(Arc::clone(self)));
         let gateway = Arc::clone(self);
@@ -92,8 +92,8 @@ impl RocketMqGateway {
     /// Forgets what has expired, and looks for transactions without a gateway.
     pub(crate) async fn expire_and_refresh(self: &Arc<Self>) {
         self.clients.expire().await;
-        self.locks.expire();
-        self.samples.expire();
+        self.queue_locks.expire();
+        self.rate_samples.expire();
         self.prune_unused_queues();
         if let Err(error) = self.kv_config.refresh(&self.admin).await {
             tracing::debug!(%error, "the KV config of RocketMQ's tools could not be refreshed");

@@ -15,12 +15,12 @@ use crate::codec::codes::response;
 use crate::codec::commit_log_offset;
 use crate::codec::error::RemotingError;
 use crate::codec::fields::HeaderFields;
-use crate::codec::stored::{self, StoringBroker, offset_id};
+use crate::codec::stored::{self, StoringBroker, offset_message_id};
 use crate::remoting::connection::RemotingConnection;
 use ringmq::gateway::any_type;
 use ringmq::{Producer, Record, Resolution, StoredMessageId};
 use ringmq_gateway_base::users::UserClient;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -34,7 +34,7 @@ const OPEN_TRANSACTIONS_MAX: usize = 1_000;
 pub(crate) struct TransactionProducers {
     producers: tokio::sync::Mutex<ProducersByGroup>,
     /// Counts the choices of a client, to spread check-backs over clients.
-    selections: AtomicU64,
+    check_back_round_robin: AtomicU64,
 }
 
 /// Producers by user client, producer group, and whether topics of any type accept their messages.
@@ -47,11 +47,11 @@ impl TransactionProducers {
         rocketmq: &Arc<RocketMqGateway>,
         user_client: &UserClient,
         group: &str,
-        is_untyped: bool,
+        allows_any_topic_type: bool,
     ) -> Result<Producer, RemotingError> {
         let mut producers = self.producers.lock().await;
         let group: Arc<str> = group.into();
-        let key = (Arc::clone(&user_client.name), Arc::clone(&group), is_untyped);
+        let key = (Arc::clone(&user_client.name), Arc::clone(&group), allows_any_topic_type);
         if let Some(producer) = producers.get(&key) {
             return Ok(producer.clone());
         }
@@ -77,7 +77,7 @@ impl TransactionProducers {
                 Resolution::Unknown
             }
         });
-        let producer = any_type(producer, is_untyped).build().await?;
+        let producer = any_type(producer, allows_any_topic_type).build().await?;
         producers.insert(key, producer.clone());
         Ok(producer)
     }
@@ -90,7 +90,10 @@ impl TransactionProducers {
     ) -> Result<(), RemotingError> {
         self.producers.lock().await.retain(|(_, group, _), _| has_producer(rocketmq, group));
         for open in rocketmq.admin.open_transactions(OPEN_TRANSACTIONS_MAX).await? {
-            if choose_resolver(rocketmq, &open.producer_group, &open.queue.topic).await.is_some() {
+            if choose_check_back_client(rocketmq, &open.producer_group, &open.queue.topic)
+                .await
+                .is_some()
+            {
                 self.producer(rocketmq, &rocketmq.own_client, &open.producer_group, true).await?;
             }
         }
@@ -101,25 +104,26 @@ impl TransactionProducers {
 fn has_producer(rocketmq: &RocketMqGateway, group: &str) -> bool {
     rocketmq
         .clients
-        .producers(group)
+        .claimed_producer_channels(group)
         .iter()
-        .any(|(_, sender)| sender.may_resolve_transactions(group, None))
+        .any(|(_, sender)| sender.may_respond_to_check_backs(group, None))
 }
 
 /// A client that may get a check-back for this group and topic.
-async fn choose_resolver(
+async fn choose_check_back_client(
     rocketmq: &RocketMqGateway,
     group: &str,
     topic: &str,
 ) -> Option<ClientChannel> {
-    let mut producers = rocketmq.clients.producers(group);
+    let mut producers = rocketmq.clients.claimed_producer_channels(group);
     // A producer that hangs must not get every check-back of a transaction.
-    let first = mix(rocketmq.transactions.selections.fetch_add(1, Relaxed)) as usize
+    let first = mix_bits(rocketmq.transactions.check_back_round_robin.fetch_add(1, Relaxed))
+        as usize
         % producers.len().max(1);
     producers.rotate_left(first);
     for (channel, sender) in producers {
         let sender = sender.with_current_rights(rocketmq);
-        if sender.is_some_and(|sender| sender.may_resolve_transactions(group, Some(topic))) {
+        if sender.is_some_and(|sender| sender.may_respond_to_check_backs(group, Some(topic))) {
             return Some(channel);
         }
     }
@@ -127,7 +131,7 @@ async fn choose_resolver(
 }
 
 async fn forward_check_back(rocketmq: &RocketMqGateway, group: &str, record: &Record) {
-    match choose_resolver(rocketmq, group, record.topic()).await {
+    match choose_check_back_client(rocketmq, group, record.topic()).await {
         Some(ClientChannel::Remoting(link)) => {
             send_remoting_check_back(rocketmq, &link, record).await
         }
@@ -141,13 +145,13 @@ async fn send_remoting_check_back(
     link: &RemotingConnection,
     record: &Record,
 ) {
-    let Ok(Some(broker_port)) = rocketmq.find_broker(record.broker()).await else { return };
-    let host = SocketAddr::new(link.host, broker_port.port);
+    let Ok(Some(broker_port)) = rocketmq.find_broker_port(record.broker()).await else { return };
+    let host = SocketAddr::new(link.gateway_ip, broker_port.port);
     // Older clients respond without `bname`, and may know only the port of a retired broker.
     let has_moves = rocketmq.admin.route(record.topic()).await.is_ok_and(|it| it.has_moves());
     let number =
         if has_moves { commit_log_offset::encode_with_broker } else { StoredMessageId::number };
-    let number = number(&record.stored_id(), broker_port.shards);
+    let number = number(&record.stored_id(), broker_port.shard_count);
     let id = record.id();
     let fields = HeaderFields::default()
         .with("topic", record.topic())
@@ -155,10 +159,11 @@ async fn send_remoting_check_back(
         .with("commitLogOffset", number)
         .with("msgId", &id)
         .with("transactionId", &id)
-        .with("offsetMsgId", offset_id(host, number))
+        .with("offsetMsgId", offset_message_id(host, number))
         .with("bname", record.broker());
     let mut body = Vec::new();
-    let storing = StoringBroker { host, shards: broker_port.shards, cluster: broker_port.cluster };
+    let storing =
+        StoringBroker { host, shard_count: broker_port.shard_count, cluster: broker_port.cluster };
     stored::append(&mut body, record, &storing);
     link.send_one_way(CHECK_TRANSACTION_STATE, fields, &body);
 }

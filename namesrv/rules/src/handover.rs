@@ -9,7 +9,7 @@ use crate::replica_set::{ControllerCommand, ReplicaNumber, ReplicaSetState};
 
 /// Returns what to do instead of a request to change the in-sync set: the request itself, an
 /// election, or `None` if it is too early to tell. `min_in_sync` is 0 for an `async_master`.
-pub fn review_in_sync_change(
+pub fn in_sync_change_or_handover(
     name: &str,
     set: &ReplicaSetState,
     liveness: &mut LivenessTracker,

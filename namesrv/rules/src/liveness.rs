@@ -19,23 +19,23 @@ const ACCEPT_LOSS_TTL_MS: u64 = 4_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaHeartbeat {
     /// Id of the replica's data directory.
-    pub id: u64,
+    pub data_dir_id: u64,
     /// Identifies this start of the broker.
     pub incarnation: u64,
     /// End of each shard's log.
-    pub ends: Vec<u64>,
+    pub log_end_by_shard: Vec<u64>,
     /// The epoch in which the replica is master; 0: none.
     pub master_epoch: u32,
     /// The replica began that epoch without the controller.
-    pub alone: bool,
+    pub began_without_controller: bool,
     /// Masters only: the high watermark of each shard.
     pub watermarks: Vec<u64>,
     /// Masters only: the members that have the first write unit of the epoch.
-    pub reached: Vec<ReplicaNumber>,
+    pub members_with_epoch_start: Vec<ReplicaNumber>,
     /// How far the replica's wall clock was ahead of this name server's; `None`: not reported.
     pub clock_ahead_ms: Option<i64>,
     /// The replica's disk has no space for messages.
-    pub is_full: bool,
+    pub is_disk_full: bool,
     /// Slaves only: the replica receives nothing from a master.
     pub master_unreachable: bool,
 }
@@ -55,12 +55,12 @@ pub enum LivenessVerdict {
 #[derive(Debug)]
 pub struct LivenessTracker {
     started_ms: u64,
-    silence_ms: u64,
+    heartbeat_timeout_ms: u64,
     heartbeats: BTreeMap<(String, ReplicaNumber), (u64, ReplicaHeartbeat)>,
     /// By replica set: the epoch of the reporting master, and the high watermark of each shard.
     watermarks: BTreeMap<String, (u32, Vec<u64>)>,
     /// By replica set: the version from which its master wants to remove a slave, and since when.
-    removals: BTreeMap<String, (u64, u64)>,
+    pending_in_sync_removals: BTreeMap<String, (u64, u64)>,
     /// By replica set: when an operator accepted a loss. It is not durable, so it ends with an
     /// outage of the leader.
     loss_accepted_at: BTreeMap<String, u64>,
@@ -72,10 +72,10 @@ impl LivenessTracker {
         let (heartbeats, watermarks, removals, loss_accepted_at) = Default::default();
         LivenessTracker {
             started_ms: now_ms,
-            silence_ms,
+            heartbeat_timeout_ms: silence_ms,
             heartbeats,
             watermarks,
-            removals,
+            pending_in_sync_removals: removals,
             loss_accepted_at,
         }
     }
@@ -102,7 +102,8 @@ impl LivenessTracker {
         }
         *epoch = heartbeat.master_epoch;
         // If the master's log ends below a watermark, an operator accepted a loss.
-        let has_less = common.iter().zip(&heartbeat.ends).any(|(common, end)| end < common);
+        let has_less =
+            common.iter().zip(&heartbeat.log_end_by_shard).any(|(common, end)| end < common);
         if has_less || common.len() != heartbeat.watermarks.len() {
             common.clone_from(&heartbeat.watermarks);
         }
@@ -113,22 +114,22 @@ impl LivenessTracker {
 
     /// Marks a replica as alive because its request arrived, perhaps through another name server.
     /// The request was accepted, so the replica is registered.
-    pub fn touch(&mut self, set: &str, number: ReplicaNumber, id: u64, now_ms: u64) {
+    pub fn mark_alive(&mut self, set: &str, number: ReplicaNumber, id: u64, now_ms: u64) {
         let entry = self.heartbeats.entry((set.to_owned(), number)).or_default();
-        if entry.1.id != id {
-            entry.1 = ReplicaHeartbeat { id, ..ReplicaHeartbeat::default() };
+        if entry.1.data_dir_id != id {
+            entry.1 = ReplicaHeartbeat { data_dir_id: id, ..ReplicaHeartbeat::default() };
         }
         entry.0 = now_ms;
     }
 
     /// Records that a failover that accepts data loss has reached this name server as the leader.
-    pub fn accept_loss(&mut self, set: &str, now_ms: u64) {
+    pub fn record_loss_accepted(&mut self, set: &str, now_ms: u64) {
         self.loss_accepted_at.insert(set.to_owned(), now_ms);
     }
 
     pub(crate) fn accepts_loss(&self, set: &str, now_ms: u64) -> bool {
         // An election waits for one heartbeat timeout before it ends.
-        let ttl_ms = ACCEPT_LOSS_TTL_MS.max(self.silence_ms.saturating_mul(2));
+        let ttl_ms = ACCEPT_LOSS_TTL_MS.max(self.heartbeat_timeout_ms.saturating_mul(2));
         self.loss_accepted_at.get(set).is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < ttl_ms)
     }
 
@@ -146,7 +147,9 @@ impl LivenessTracker {
     /// Whether the replica, with this disk id, was seen within the heartbeat timeout.
     pub fn is_online(&self, set: &str, number: ReplicaNumber, id: u64, now_ms: u64) -> bool {
         let last = self.last_heartbeat(set, number, now_ms);
-        last.is_some_and(|(idle_ms, heartbeat)| heartbeat.id == id && idle_ms < self.silence_ms)
+        last.is_some_and(|(idle_ms, heartbeat)| {
+            heartbeat.data_dir_id == id && idle_ms < self.heartbeat_timeout_ms
+        })
     }
 
     /// Returns whether one incarnation of a replica is alive.
@@ -161,7 +164,7 @@ impl LivenessTracker {
             .last_heartbeat(set, number, now_ms)
             .filter(|(_, heartbeat)| heartbeat.incarnation == incarnation)
         {
-            Some((idle_ms, _)) if idle_ms < self.silence_ms => LivenessVerdict::Alive,
+            Some((idle_ms, _)) if idle_ms < self.heartbeat_timeout_ms => LivenessVerdict::Alive,
             Some(_) => LivenessVerdict::Silent,
             None if now_ms.saturating_sub(self.started_ms) < BROKER_RECONNECT_MS => {
                 LivenessVerdict::Unknown
@@ -172,7 +175,12 @@ impl LivenessTracker {
 
     /// Whether a log with these ends is below a high watermark that a master of `set` reported, and
     /// so is a stale copy of the disk.
-    pub fn is_outdated(&self, name: &str, set: &ReplicaSetState, ends: &[u64]) -> bool {
+    pub fn is_below_reported_watermark(
+        &self,
+        name: &str,
+        set: &ReplicaSetState,
+        ends: &[u64],
+    ) -> bool {
         let is_behind = |common: &[u64]| {
             common.len() == ends.len() && common.iter().zip(ends).any(|(common, end)| end < common)
         };
@@ -205,11 +213,12 @@ impl LivenessTracker {
     /// Records that a master wants to remove a slave from this version of the in-sync set. Returns
     /// whether it has wanted that for long enough to know which slaves are alive.
     pub(crate) fn removal_wait_elapsed(&mut self, name: &str, version: u64, now_ms: u64) -> bool {
-        let pending = self.removals.entry(name.to_owned()).or_insert((version, now_ms));
+        let pending =
+            self.pending_in_sync_removals.entry(name.to_owned()).or_insert((version, now_ms));
         if pending.0 != version {
             *pending = (version, now_ms);
         }
-        now_ms.saturating_sub(pending.1) >= self.silence_ms * 3 / 2
+        now_ms.saturating_sub(pending.1) >= self.heartbeat_timeout_ms * 3 / 2
     }
 }
 
@@ -222,13 +231,14 @@ mod tests {
         let mut liveness = LivenessTracker::new(600, 1_000);
         assert_eq!(liveness.verdict("s", 0, 7, 3_400), LivenessVerdict::Unknown);
         assert_eq!(liveness.verdict("s", 0, 7, 3_500), LivenessVerdict::Silent);
-        let heartbeat = ReplicaHeartbeat { id: 1, incarnation: 7, ..ReplicaHeartbeat::default() };
+        let heartbeat =
+            ReplicaHeartbeat { data_dir_id: 1, incarnation: 7, ..ReplicaHeartbeat::default() };
         liveness.record_heartbeat("s", 0, heartbeat, 1_000);
         assert_eq!(liveness.verdict("s", 0, 7, 1_599), LivenessVerdict::Alive);
         assert_eq!(liveness.verdict("s", 0, 7, 1_600), LivenessVerdict::Silent);
         assert_eq!(liveness.verdict("s", 0, 8, 1_100), LivenessVerdict::Unknown, "another run");
         assert!(liveness.is_online("s", 0, 1, 1_100) && !liveness.is_online("s", 0, 2, 1_100));
-        liveness.touch("s", 0, 2, 1_700);
+        liveness.mark_alive("s", 0, 2, 1_700);
         assert!(liveness.is_online("s", 0, 2, 1_800));
     }
 
@@ -236,17 +246,17 @@ mod tests {
     fn a_log_that_ends_below_the_watermark_is_an_old_copy() {
         let mut liveness = LivenessTracker::new(600, 0);
         let mut set = ReplicaSetState { epoch: 3, ..ReplicaSetState::default() };
-        assert!(!liveness.is_outdated("s", &set, &[0, 0]));
+        assert!(!liveness.is_below_reported_watermark("s", &set, &[0, 0]));
         let ends = vec![90, 90];
         let heartbeat = ReplicaHeartbeat {
             master_epoch: 3,
-            ends,
+            log_end_by_shard: ends,
             watermarks: vec![10, 20],
             ..ReplicaHeartbeat::default()
         };
         liveness.record_heartbeat("s", 0, heartbeat.clone(), 1);
-        assert!(!liveness.is_outdated("s", &set, &[10, 20]));
-        assert!(liveness.is_outdated("s", &set, &[90, 19]));
+        assert!(!liveness.is_below_reported_watermark("s", &set, &[10, 20]));
+        assert!(liveness.is_below_reported_watermark("s", &set, &[90, 19]));
         // A new master does not know yet what the others have.
         set.epoch = 4;
         liveness.record_heartbeat(
@@ -261,18 +271,21 @@ mod tests {
             ReplicaHeartbeat { watermarks: vec![80, 80], ..heartbeat.clone() },
             3,
         );
-        assert!(!liveness.is_outdated("s", &set, &[10, 20]), "a master that was replaced");
-        assert!(liveness.is_outdated("s", &set, &[90, 19]));
+        assert!(
+            !liveness.is_below_reported_watermark("s", &set, &[10, 20]),
+            "a master that was replaced"
+        );
+        assert!(liveness.is_below_reported_watermark("s", &set, &[90, 19]));
         (set.epoch, set.loss_accepted) = (5, true);
-        assert!(!liveness.is_outdated("s", &set, &[5, 5]), "a loss was accepted");
+        assert!(!liveness.is_below_reported_watermark("s", &set, &[5, 5]), "a loss was accepted");
         let after = ReplicaHeartbeat {
             master_epoch: 5,
-            ends: vec![5, 5],
+            log_end_by_shard: vec![5, 5],
             watermarks: vec![4, 4],
             ..heartbeat
         };
         liveness.record_heartbeat("s", 2, after, 4);
-        assert!(!liveness.is_outdated("s", &set, &[4, 4]));
-        assert!(liveness.is_outdated("s", &set, &[3, 4]));
+        assert!(!liveness.is_below_reported_watermark("s", &set, &[4, 4]));
+        assert!(liveness.is_below_reported_watermark("s", &set, &[3, 4]));
     }
 }

@@ -104,7 +104,7 @@ pub struct MasterElection {
 
 /// The end of one shard's log on a replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct ShardEnd {
+pub struct ShardLogEnd {
     /// Epoch of the last write unit.
     pub epoch: u32,
     /// End position of the log.
@@ -134,7 +134,7 @@ pub struct ElectionPromise {
     pub restarted: bool,
     /// The log end of each shard.
     #[serde(default)]
-    pub shards: Vec<ShardEnd>,
+    pub shards: Vec<ShardLogEnd>,
 }
 
 /// What a broker sends to the controller when it starts or reconnects.

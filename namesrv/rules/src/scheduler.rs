@@ -42,11 +42,11 @@ pub struct ElectionScheduler {
     /// that is stepping down.
     candidate_since: BTreeMap<String, ((u32, bool), u64)>,
     /// When the leader first saw each newly adopted replica set.
-    adopted_since: BTreeMap<String, u64>,
+    first_seen_ms_by_new_set: BTreeMap<String, u64>,
     /// By replica set: since when the master's disk has been full.
     disk_full_since: BTreeMap<String, u64>,
     /// When high watermarks were last recorded, for any replica set.
-    recorded_ms: Option<u64>,
+    watermarks_recorded_ms: Option<u64>,
 }
 
 impl ElectionScheduler {
@@ -58,9 +58,9 @@ impl ElectionScheduler {
         ElectionScheduler {
             policy,
             candidate_since: candidates,
-            adopted_since: adopted,
+            first_seen_ms_by_new_set: adopted,
             disk_full_since: full,
-            recorded_ms: None,
+            watermarks_recorded_ms: None,
         }
     }
 
@@ -78,47 +78,57 @@ impl ElectionScheduler {
     ) -> Vec<LeaderAction> {
         let mut due = Vec::new();
         let watermarks_due =
-            self.recorded_ms.is_none_or(|at_ms| now_ms >= at_ms + WATERMARK_INTERVAL_MS);
+            self.watermarks_recorded_ms.is_none_or(|at_ms| now_ms >= at_ms + WATERMARK_INTERVAL_MS);
         for (name, entry) in table.sets.iter().filter(|(_, entry)| entry.set.rivals.is_empty()) {
-            let view = ReplicaSetStatus { name, set: &entry.set, presence: liveness, now_ms };
+            let view = ReplicaSetWithLiveness { name, set: &entry.set, liveness, now_ms };
             let propose =
                 |command| LeaderAction::Propose(CommandProposal { set: name.clone(), command });
             let reported = view.command_from_heartbeat(watermarks_due);
             if matches!(&reported, Some(ControllerCommand::Reached { watermarks, .. }) if !watermarks.is_empty())
             {
-                self.recorded_ms = Some(now_ms);
+                self.watermarks_recorded_ms = Some(now_ms);
             }
             due.extend(reported.map(propose));
-            due.extend(self.settle_adoption(&view).map(propose));
+            due.extend(self.settle_after_dispute_window(&view).map(propose));
             if entry.set.election.is_some() {
                 due.extend(
-                    view.revoke_expired_loss().or_else(|| self.end_election(&view)).map(propose),
+                    view.revoke_expired_accept_loss()
+                        .or_else(|| self.choose_master_when_ready(&view))
+                        .map(propose),
                 );
             } else {
                 self.candidate_since.remove(name);
                 due.extend(
-                    view.suspect_master().or_else(|| self.replace_full_master(&view).map(propose)),
+                    view.suspect_silent_master()
+                        .or_else(|| self.replace_master_with_full_disk(&view).map(propose)),
                 );
             }
         }
         due
     }
 
-    fn settle_adoption(&mut self, view: &ReplicaSetStatus<'_>) -> Option<ControllerCommand> {
+    fn settle_after_dispute_window(
+        &mut self,
+        view: &ReplicaSetWithLiveness<'_>,
+    ) -> Option<ControllerCommand> {
         if view.set.settled || view.set.in_sync.is_empty() {
-            self.adopted_since.remove(view.name);
+            self.first_seen_ms_by_new_set.remove(view.name);
             return None;
         }
-        let since_ms = *self.adopted_since.entry(view.name.to_owned()).or_insert(view.now_ms);
+        let since_ms =
+            *self.first_seen_ms_by_new_set.entry(view.name.to_owned()).or_insert(view.now_ms);
         let is_over = view.now_ms.saturating_sub(since_ms) >= DISPUTE_WINDOW_MS;
         is_over.then_some(ControllerCommand::Settle { epoch: view.set.epoch })
     }
 
     /// Replaces a master whose disk is full, if a member has space and a good clock.
-    fn replace_full_master(&mut self, view: &ReplicaSetStatus<'_>) -> Option<ControllerCommand> {
-        let ReplicaSetStatus { name, set, presence: liveness, now_ms } = *view;
+    fn replace_master_with_full_disk(
+        &mut self,
+        view: &ReplicaSetWithLiveness<'_>,
+    ) -> Option<ControllerCommand> {
+        let ReplicaSetWithLiveness { name, set, liveness, now_ms } = *view;
         let is_full = |n: ReplicaNumber| {
-            liveness.last_heartbeat(name, n, now_ms).is_some_and(|(_, b)| b.is_full)
+            liveness.last_heartbeat(name, n, now_ms).is_some_and(|(_, b)| b.is_disk_full)
         };
         let is_better = |(number, member): (&ReplicaNumber, &InSyncMember)| {
             let skew_ms = liveness.clock_skew_ms(name, set, *number).unsigned_abs();
@@ -146,15 +156,18 @@ impl ElectionScheduler {
     }
 
     /// Ends an election as soon as no better candidate can be expected.
-    fn end_election(&mut self, view: &ReplicaSetStatus<'_>) -> Option<ControllerCommand> {
-        let ReplicaSetStatus { name, set, presence: liveness, now_ms } = *view;
+    fn choose_master_when_ready(
+        &mut self,
+        view: &ReplicaSetWithLiveness<'_>,
+    ) -> Option<ControllerCommand> {
+        let ReplicaSetWithLiveness { name, set, liveness, now_ms } = *view;
         let election = set.election.as_ref()?;
         let candidates = ElectionCandidates::new(name, set, liveness, self.policy, now_ms)?;
-        let barred = set.barred_replica();
+        let barred = set.replica_barred_from_winning();
         let best = candidates.best_candidate();
         // If no replica can take over, the master that wanted to step down stays.
-        let can_stay = |(n, promise)| barred == Some(n) && !candidates.is_surpassed(promise);
-        let stays = || barred.filter(|_| candidates.eligible().any(can_stay));
+        let can_stay = |(n, promise)| barred == Some(n) && !candidates.has_safer_rival(promise);
+        let stays = || barred.filter(|_| candidates.eligible_members().any(can_stay));
         // The replica that an operator names would discard what another winner lacks.
         let is_acceptable =
             |n: &ReplicaNumber| !election.accept_loss || election.wanted.is_none_or(|it| it == *n);
@@ -176,26 +189,29 @@ impl ElectionScheduler {
         let has_promised =
             |wanted: ReplicaNumber| candidates.connected_promises().any(|(n, _)| n == wanted);
         let awaits_preferred = election.wanted.is_some_and(|wanted| !has_promised(wanted));
-        let mut others = candidates.eligible().filter(|(number, _)| barred != Some(*number));
+        let mut others =
+            candidates.eligible_members().filter(|(number, _)| barred != Some(*number));
         let all_crashed = others.all(|(_, promise)| promise.crashed);
-        let all_restarted = !candidates.has_confirmed();
-        let wait_ms =
-            if awaited.is_empty() && !awaits_preferred && candidates.eligible().next().is_some() {
-                0
-            } else if !election.accept_loss && !candidates.is_certain() {
-                candidates.has_majority().then_some(self.policy.return_wait_ms)?
-            } else if all_crashed && !election.accept_loss {
-                self.policy.return_wait_ms
-            } else if awaited.iter().any(is_promise_pending) || awaits_preferred || all_restarted {
-                self.policy.silence_ms
-            } else {
-                0
-            };
+        let all_restarted = !candidates.has_unrestarted_candidate();
+        let wait_ms = if awaited.is_empty()
+            && !awaits_preferred
+            && candidates.eligible_members().next().is_some()
+        {
+            0
+        } else if !election.accept_loss && !candidates.is_safe_without_offline() {
+            candidates.has_majority().then_some(self.policy.offline_member_wait_ms)?
+        } else if all_crashed && !election.accept_loss {
+            self.policy.offline_member_wait_ms
+        } else if awaited.iter().any(is_promise_pending) || awaits_preferred || all_restarted {
+            self.policy.heartbeat_timeout_ms
+        } else {
+            0
+        };
         if waited_ms < wait_ms {
             return None;
         }
         let present = candidates.next_in_sync(winner);
-        if set.winner(&present).is_some_and(|(number, _)| number == winner) {
+        if set.winner_and_is_in_sync(&present).is_some_and(|(number, _)| number == winner) {
             return Some(ControllerCommand::Choose { epoch: election.epoch, present });
         }
         // The state machine ranks by logs alone, so name the winner with a `FailOver` first.
@@ -211,16 +227,16 @@ impl ElectionScheduler {
 
 /// A replica set and the liveness of its replicas at one point in time.
 #[derive(Clone, Copy)]
-struct ReplicaSetStatus<'a> {
+struct ReplicaSetWithLiveness<'a> {
     name: &'a str,
     set: &'a ReplicaSetState,
-    presence: &'a LivenessTracker,
+    liveness: &'a LivenessTracker,
     now_ms: u64,
 }
 
-impl ReplicaSetStatus<'_> {
+impl ReplicaSetWithLiveness<'_> {
     fn is_online(&self, number: ReplicaNumber, id: u64) -> bool {
-        self.presence.is_online(self.name, number, id, self.now_ms)
+        self.liveness.is_online(self.name, number, id, self.now_ms)
     }
 
     /// Returns the command that records what the master's last heartbeat reported, if anything is
@@ -228,12 +244,12 @@ impl ReplicaSetStatus<'_> {
     fn command_from_heartbeat(&self, watermarks_due: bool) -> Option<ControllerCommand> {
         let ReplicaSetState { epoch, version, .. } = *self.set;
         let number = self.set.master?.number;
-        let (_, heartbeat) = self.presence.last_heartbeat(self.name, number, self.now_ms)?;
+        let (_, heartbeat) = self.liveness.last_heartbeat(self.name, number, self.now_ms)?;
         let id = self.set.in_sync.get(&number)?.id;
-        if heartbeat.id != id {
+        if heartbeat.data_dir_id != id {
             return None;
         }
-        if heartbeat.alone && heartbeat.master_epoch > epoch {
+        if heartbeat.began_without_controller && heartbeat.master_epoch > epoch {
             return Some(ControllerCommand::Alone {
                 epoch,
                 led: heartbeat.master_epoch,
@@ -244,7 +260,8 @@ impl ReplicaSetStatus<'_> {
         }
         let is_new =
             |number: &ReplicaNumber| self.set.in_sync.get(number).is_some_and(|m| m.epoch < epoch);
-        let numbers: BTreeSet<_> = heartbeat.reached.iter().copied().filter(is_new).collect();
+        let numbers: BTreeSet<_> =
+            heartbeat.members_with_epoch_start.iter().copied().filter(is_new).collect();
         let recorded = |shard: usize| self.set.watermarks.get(shard).copied().unwrap_or(0);
         let has_risen = (0..).zip(&heartbeat.watermarks).any(|(shard, end)| *end > recorded(shard));
         let is_needed = self.set.replicas.len() > self.set.in_sync.len();
@@ -256,7 +273,7 @@ impl ReplicaSetStatus<'_> {
     }
 
     /// Revokes an expired acceptance of data loss: the next replica to start must not win by it.
-    fn revoke_expired_loss(&self) -> Option<ControllerCommand> {
+    fn revoke_expired_accept_loss(&self) -> Option<ControllerCommand> {
         let is_accepted = self.set.election.as_ref()?.accept_loss;
         let ReplicaSetState { epoch, version, .. } = *self.set;
         let call = ControllerCommand::Call {
@@ -266,17 +283,17 @@ impl ReplicaSetStatus<'_> {
             is_cut_off: false,
             forbids_loss: true,
         };
-        (is_accepted && !self.presence.accepts_loss(self.name, self.now_ms)).then_some(call)
+        (is_accepted && !self.liveness.accepts_loss(self.name, self.now_ms)).then_some(call)
     }
 
     /// Suspects a master whose heartbeats have stopped, if another in-sync replica is online.
-    fn suspect_master(&self) -> Option<LeaderAction> {
+    fn suspect_silent_master(&self) -> Option<LeaderAction> {
         let master = self.set.master?;
         let others = || self.set.in_sync.iter().filter(|(number, _)| **number != master.number);
-        let opinion = self.presence.verdict(self.name, master.number, master.run, self.now_ms);
+        let opinion = self.liveness.verdict(self.name, master.number, master.run, self.now_ms);
         // An elected broker first restarts and replays its log. Its incarnation stays the same:
         // another incarnation has lost the master's disk, and will not become master.
-        let last = self.presence.last_heartbeat(self.name, master.number, self.now_ms);
+        let last = self.liveness.last_heartbeat(self.name, master.number, self.now_ms);
         let is_starting = |(idle_ms, heartbeat): (u64, &ReplicaHeartbeat)| {
             let is_elected_incarnation = [0, master.run].contains(&heartbeat.incarnation);
             let seeks_member = others().any(|(_, member)| member.epoch < self.set.epoch);

@@ -79,7 +79,7 @@ impl ReplicaSetState {
             }
             ControllerCommand::Choose { epoch, present } => self.elect_master(*epoch, present),
             ControllerCommand::Alone { epoch, led, number, id, run } => {
-                self.accept_sole_master(*epoch, *led, *number, *id, *run)
+                self.accept_self_assigned_epoch(*epoch, *led, *number, *id, *run)
             }
             ControllerCommand::Settle { epoch } => {
                 self.check_epoch_and_version(*epoch, self.version)?;
@@ -150,7 +150,7 @@ impl ReplicaSetState {
         let has_claim = broker.leads > 0 || (broker.claims && has_own_log);
         let is_member = self.in_sync.get(&number).is_some_and(|member| member.id == broker.id);
         if has_claim && !is_known && !self.in_sync.is_empty() && !self.settled {
-            self.open_dispute(broker)?;
+            self.record_rival_master(broker)?;
         }
         let replica = RegisteredReplica {
             id: broker.id,
@@ -172,11 +172,11 @@ impl ReplicaSetState {
         } else if self.in_sync.is_empty() {
             if (broker.claims || broker.leads > 0) && broker.votes {
                 self.adopt_first_master(broker);
-                self.supersede_lost_election();
+                self.elect_if_later_epoch_promised();
             }
             return Ok(());
         } else if !is_known && broker.seen > broker.begun {
-            self.supersede_lost_election();
+            self.elect_if_later_epoch_promised();
         }
         let master_restarted =
             self.master.is_some_and(|m| m.number == number && m.run != broker.run);
@@ -213,7 +213,7 @@ impl ReplicaSetState {
 
     /// Replicas may have promised a later epoch to a controller that has lost its entry since. They do
     /// not follow the adopted master, so it needs a new epoch.
-    fn supersede_lost_election(&mut self) {
+    fn elect_if_later_epoch_promised(&mut self) {
         let Some(master) = self.master else { return };
         if self.replicas.iter().any(|(n, replica)| *n != master.number && replica.seen > self.epoch)
         {
@@ -244,7 +244,10 @@ impl ReplicaSetState {
     }
 
     /// Records that a second master claims a replica set that was just adopted.
-    fn open_dispute(&mut self, broker: &ReplicaRegistration) -> Result<(), CommandRejection> {
+    fn record_rival_master(
+        &mut self,
+        broker: &ReplicaRegistration,
+    ) -> Result<(), CommandRejection> {
         if let Some(known) = self.replicas.get(&broker.number).filter(|r| r.id != broker.id) {
             let ReplicaRegistration { number, address, .. } = broker;
             let text = format!(
@@ -398,7 +401,7 @@ impl ReplicaSetState {
 
     /// The replica that must not win: the master being replaced, unless all other members have lost
     /// their disks since.
-    pub(crate) fn barred_replica(&self) -> Option<ReplicaNumber> {
+    pub(crate) fn replica_barred_from_winning(&self) -> Option<ReplicaNumber> {
         let leaving = self.election.as_ref()?.leaving?;
         let mut others = self.in_sync.iter().filter(|(number, _)| **number != leaving);
         let has_successor = others.any(|(number, member)| {
@@ -456,7 +459,7 @@ impl ReplicaSetState {
 
     /// The winner among the `present` replicas if the election ended now, and whether it is in
     /// sync.
-    pub(crate) fn winner(
+    pub(crate) fn winner_and_is_in_sync(
         &self,
         present: &BTreeSet<ReplicaNumber>,
     ) -> Option<(ReplicaNumber, bool)> {
@@ -470,7 +473,7 @@ impl ReplicaSetState {
             let ElectionPromise { damaged, log_epoch, length, .. } = **promise;
             (election.wanted != Some(**number), damaged, Reverse((log_epoch, length)), **number)
         };
-        let barred = self.barred_replica();
+        let barred = self.replica_barred_from_winning();
         let is_eligible =
             |(number, _): &(&ReplicaNumber, &ElectionPromise)| barred != Some(**number);
         let best = in_sync.iter().copied().filter(is_eligible).min_by_key(rank);
@@ -498,7 +501,7 @@ impl ReplicaSetState {
                 now_version,
             });
         };
-        let Some((number, is_member)) = self.winner(present) else {
+        let Some((number, is_member)) = self.winner_and_is_in_sync(present) else {
             let text = format!("no replica that can be the master of epoch {epoch} is connected");
             return Err(CommandRejection::Impossible(text));
         };
@@ -528,7 +531,7 @@ impl ReplicaSetState {
         Ok(())
     }
 
-    fn accept_sole_master(
+    fn accept_self_assigned_epoch(
         &mut self,
         epoch: u32,
         new_epoch: u32,

@@ -21,7 +21,7 @@ const EPOCH_START: u8 = 8;
 
 /// The safety rule that a search leaves out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum BrokenRule {
+enum DisabledSafetyRule {
     Nothing,
     /// Only members of the in-sync set can be elected.
     OnlyMembers,
@@ -59,7 +59,7 @@ struct ModelReplica {
     /// The epoch in which the replica is master; 0: it is a slave.
     master_epoch: u8,
     /// Bit set of the members whose acknowledgements the master waits for.
-    waits_for: u8,
+    in_sync_mask: u8,
     /// The requested change of the in-sync set that has no response yet: the replica, and whether
     /// it is added.
     pending_change: Option<(u8, bool)>,
@@ -106,11 +106,11 @@ enum ModelMessage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct ModelState {
     replicas: [ModelReplica; REPLICAS],
-    /// Index in [`ModelChecker::sets`].
-    set: u16,
+    /// Index in [`ModelChecker::controller_states`].
+    controller_state_index: u16,
     network: [Option<ModelMessage>; 3],
     /// One bit for each message that was acknowledged to a producer.
-    acknowledged: u32,
+    acknowledged_mask: u32,
 }
 
 fn entry_bit(entry: u8) -> u32 {
@@ -176,10 +176,10 @@ impl Hasher for MultiplyHasher {
 type FastHashMap<K, V> = HashMap<K, V, BuildHasherDefault<MultiplyHasher>>;
 
 struct ModelChecker {
-    broken: BrokenRule,
+    broken: DisabledSafetyRule,
     bounds: SearchBounds,
     /// Every state of the controller that was reached. Transitions are computed once for each.
-    sets: Vec<ReplicaSetState>,
+    controller_states: Vec<ReplicaSetState>,
     indexes: HashMap<ReplicaSetState, u16>,
     transitions: HashMap<(u16, ControllerCommand), Option<u16>>,
     successors: Vec<ModelState>,
@@ -187,7 +187,7 @@ struct ModelChecker {
 
 impl ModelChecker {
     fn intern(&mut self, set: ReplicaSetState) -> u16 {
-        let ModelChecker { sets, indexes, .. } = self;
+        let ModelChecker { controller_states: sets, indexes, .. } = self;
         *indexes.entry(set).or_insert_with_key(|set| {
             sets.push(set.clone());
             u16::try_from(sets.len() - 1).unwrap()
@@ -196,7 +196,11 @@ impl ModelChecker {
 
     /// Returns the id of a replica's disk, as the controller sees it.
     fn disk_id(&self, replica: &ModelReplica) -> u64 {
-        if self.broken == BrokenRule::OtherDisk { 1 } else { 1 + u64::from(replica.lost_disks) }
+        if self.broken == DisabledSafetyRule::OtherDisk {
+            1
+        } else {
+            1 + u64::from(replica.lost_disks)
+        }
     }
 
     /// Returns the controller's state after a command, or `None` if it is rejected.
@@ -204,15 +208,15 @@ impl ModelChecker {
         if let Some(known) = self.transitions.get(&(at, command.clone())) {
             return *known;
         }
-        let mut set = self.sets[at as usize].clone();
+        let mut set = self.controller_states[at as usize].clone();
         let mut after = set.apply(&command).is_ok().then_some(set);
-        if let (Some(set), ControllerCommand::Call { .. }, BrokenRule::OnlyMembers) =
+        if let (Some(set), ControllerCommand::Call { .. }, DisabledSafetyRule::OnlyMembers) =
             (&mut after, &command, self.broken)
         {
             set.in_sync =
                 (0..REPLICAS as u32).map(|n| (n, InSyncMember { id: 1, epoch: 0 })).collect();
         }
-        if let (Some(set), BrokenRule::FirstUnit | BrokenRule::OtherDisk) =
+        if let (Some(set), DisabledSafetyRule::FirstUnit | DisabledSafetyRule::OtherDisk) =
             (&mut after, self.broken)
         {
             // The controller would notice that the member lacks the epoch.
@@ -235,15 +239,15 @@ impl ModelChecker {
         for f in (0..REPLICAS).filter(|f| *f != m) {
             self.explore_replication(state, m, f);
         }
-        let others = (0..REPLICAS).filter(|f| *f != m && master.waits_for >> f & 1 == 1);
+        let others = (0..REPLICAS).filter(|f| *f != m && master.in_sync_mask >> f & 1 == 1);
         let complete = others.map(|f| master.acks[f]).fold(master.len, u8::min);
         let mut successor = state;
-        successor.acknowledged |= log_bits(&master.log()[..complete as usize]);
+        successor.acknowledged_mask |= log_bits(&master.log()[..complete as usize]);
         self.successors.push(successor);
 
         let first =
             master.log().iter().position(|entry| entry >> 4 == epoch).map_or(0, |i| i as u8 + 1);
-        let first = if self.broken == BrokenRule::FirstUnit { 0 } else { first };
+        let first = if self.broken == DisabledSafetyRule::FirstUnit { 0 } else { first };
         let max = self.bounds.in_flight;
         let ids = state.replicas.map(|replica| self.disk_id(&replica) as u8);
         let change_request = |replica: u8, add| {
@@ -253,16 +257,16 @@ impl ModelChecker {
         };
         let Some((replica, add)) = master.pending_change else {
             for f in (0..REPLICAS).filter(|f| *f != m) {
-                let add = master.waits_for >> f & 1 == 0;
+                let add = master.in_sync_mask >> f & 1 == 0;
                 if add && master.acks[f] < complete.max(first) {
                     continue;
                 }
                 let mut successor = state;
-                let waits_for = &mut successor.replicas[m].waits_for;
-                if add && self.broken != BrokenRule::GrowsAtMaster {
+                let waits_for = &mut successor.replicas[m].in_sync_mask;
+                if add && self.broken != DisabledSafetyRule::GrowsAtMaster {
                     *waits_for |= 1 << f;
                 }
-                if !add && self.broken == BrokenRule::ShrinksAtController {
+                if !add && self.broken == DisabledSafetyRule::ShrinksAtController {
                     *waits_for &= !(1 << f);
                 }
                 successor.replicas[m].pending_change = Some((f as u8, add));
@@ -270,7 +274,7 @@ impl ModelChecker {
             }
             return;
         };
-        let set = &self.sets[state.set as usize];
+        let set = &self.controller_states[state.controller_state_index as usize];
         if set.election.is_some() || set.epoch != u32::from(epoch) {
             return;
         }
@@ -278,13 +282,13 @@ impl ModelChecker {
         if set.version > u64::from(master.version) {
             // The master reads the controller's entry.
             let leader = &mut successor.replicas[m];
-            leader.waits_for = set.in_sync.keys().fold(0, |all, n| all | 1 << n);
+            leader.in_sync_mask = set.in_sync.keys().fold(0, |all, n| all | 1 << n);
             (leader.pending_change, leader.version) = (None, set.version as u8);
             self.successors.push(successor);
             return;
         }
-        if self.broken == BrokenRule::LostAnswer && add {
-            successor.replicas[m].waits_for &= !(1 << replica);
+        if self.broken == DisabledSafetyRule::LostAnswer && add {
+            successor.replicas[m].in_sync_mask &= !(1 << replica);
             successor.replicas[m].pending_change = None;
             self.successors.push(successor);
         }
@@ -296,7 +300,7 @@ impl ModelChecker {
         let master = state.replicas[m];
         let follower = state.replicas[f];
         let epoch = master.master_epoch;
-        let breaks = self.broken == BrokenRule::Promise;
+        let breaks = self.broken == DisabledSafetyRule::Promise;
         if follower.promised > epoch && !breaks {
             return;
         }
@@ -330,7 +334,9 @@ impl ModelChecker {
                 }
             }
             ModelMessage::Change { from, replica, id, epoch, version, add } => {
-                if self.sets[state.set as usize].version >= self.bounds.changes {
+                if self.controller_states[state.controller_state_index as usize].version
+                    >= self.bounds.changes
+                {
                     return;
                 }
                 let number = u32::from(replica);
@@ -339,8 +345,8 @@ impl ModelChecker {
                 let at = u64::from(version);
                 let command =
                     ControllerCommand::Change { epoch: old, version: at, number, id, add };
-                if let Some(set) = self.apply_command(state.set, command) {
-                    let successor = ModelState { set, ..rest };
+                if let Some(set) = self.apply_command(state.controller_state_index, command) {
+                    let successor = ModelState { controller_state_index: set, ..rest };
                     self.successors.push(successor);
                     let version = version + 1;
                     let yes = ModelMessage::Yes { to: from, replica, epoch, version, add };
@@ -349,7 +355,8 @@ impl ModelChecker {
             }
             ModelMessage::Yes { to, replica, epoch, version, add } => {
                 let master = state.replicas[to as usize];
-                let is_next = version == master.version + 1 || self.broken == BrokenRule::OldAnswer;
+                let is_next =
+                    version == master.version + 1 || self.broken == DisabledSafetyRule::OldAnswer;
                 if master.master_epoch == epoch
                     && master.pending_change == Some((replica, add))
                     && is_next
@@ -357,8 +364,8 @@ impl ModelChecker {
                     let mut successor = rest;
                     let master = &mut successor.replicas[to as usize];
                     let bit = 1 << replica;
-                    master.waits_for =
-                        if add { master.waits_for | bit } else { master.waits_for & !bit };
+                    master.in_sync_mask =
+                        if add { master.in_sync_mask | bit } else { master.in_sync_mask & !bit };
                     (master.pending_change, master.version) = (None, version);
                     self.successors.push(successor);
                 }
@@ -367,7 +374,7 @@ impl ModelChecker {
     }
 
     fn explore_election(&mut self, state: ModelState) {
-        let set = &self.sets[state.set as usize];
+        let set = &self.controller_states[state.controller_state_index as usize];
         let epoch = set.epoch;
         let version = set.version;
         let Some(election) = set.election.clone() else {
@@ -379,8 +386,8 @@ impl ModelChecker {
                     is_cut_off: false,
                     forbids_loss: false,
                 };
-                if let Some(set) = self.apply_command(state.set, call) {
-                    self.successors.push(ModelState { set, ..state });
+                if let Some(set) = self.apply_command(state.controller_state_index, call) {
+                    self.successors.push(ModelState { controller_state_index: set, ..state });
                 }
             }
             return;
@@ -394,8 +401,8 @@ impl ModelChecker {
                 let promise =
                     ElectionPromise { id, log_epoch, length, ..ElectionPromise::default() };
                 let command = ControllerCommand::Promise { epoch, number: x as u32, promise };
-                if let Some(set) = self.apply_command(state.set, command) {
-                    let mut successor = ModelState { set, ..state };
+                if let Some(set) = self.apply_command(state.controller_state_index, command) {
+                    let mut successor = ModelState { controller_state_index: set, ..state };
                     successor.replicas[x].become_slave(epoch as u8);
                     self.successors.push(successor);
                 }
@@ -408,18 +415,19 @@ impl ModelChecker {
             if !present.iter().all(|number| election.promises.contains_key(number)) {
                 continue;
             }
-            let Some(set) =
-                self.apply_command(state.set, ControllerCommand::Choose { epoch, present })
-            else {
+            let Some(set) = self.apply_command(
+                state.controller_state_index,
+                ControllerCommand::Choose { epoch, present },
+            ) else {
                 continue;
             };
-            let mut successor = ModelState { set, ..state };
-            let entry = &self.sets[set as usize];
+            let mut successor = ModelState { controller_state_index: set, ..state };
+            let entry = &self.controller_states[set as usize];
             let leader = &mut successor.replicas[entry.master.unwrap().number as usize];
             if (leader.len as usize) < LOG_ENTRIES_MAX {
                 leader.append((epoch as u8) << 4 | EPOCH_START);
                 leader.master_epoch = epoch as u8;
-                leader.waits_for = entry.in_sync.keys().fold(0, |all, n| all | 1 << n);
+                leader.in_sync_mask = entry.in_sync.keys().fold(0, |all, n| all | 1 << n);
                 leader.version = entry.version as u8;
                 self.successors.push(successor);
             }
@@ -461,24 +469,27 @@ impl ModelChecker {
                 ..ReplicaRegistration::default()
             };
             let command = ControllerCommand::Register(ReplicaRegistration { votes: true, ..known });
-            let Some(set) = self.apply_command(state.set, command) else { continue };
-            let election = self.sets[set as usize].election.as_ref();
+            let Some(set) = self.apply_command(state.controller_state_index, command) else {
+                continue;
+            };
+            let election = self.controller_states[set as usize].election.as_ref();
             if election.is_none_or(|election| election.epoch <= self.bounds.epochs) {
-                self.successors.push(ModelState { set, ..successor });
+                self.successors.push(ModelState { controller_state_index: set, ..successor });
             }
         }
     }
 
     fn has_lost_message(&self, state: &ModelState) -> bool {
-        let set = &self.sets[state.set as usize];
+        let set = &self.controller_states[state.controller_state_index as usize];
         let is_master = |replica: &&ModelReplica| u32::from(replica.master_epoch) == set.epoch;
-        let misses = |replica: &ModelReplica| state.acknowledged & !log_bits(replica.log()) != 0;
+        let misses =
+            |replica: &ModelReplica| state.acknowledged_mask & !log_bits(replica.log()) != 0;
         set.election.is_none() && state.replicas.iter().filter(is_master).any(misses)
     }
 }
 
 /// Explores all states within the bounds. Returns their number, or the trace that loses a message.
-fn check_model(broken: BrokenRule, bounds: SearchBounds) -> Result<usize, Vec<ModelState>> {
+fn check_model(broken: DisabledSafetyRule, bounds: SearchBounds) -> Result<usize, Vec<ModelState>> {
     let mut set = ReplicaSetState::default();
     for number in 0..REPLICAS as u32 {
         let leads = u32::from(number == 0);
@@ -496,14 +507,24 @@ fn check_model(broken: BrokenRule, bounds: SearchBounds) -> Result<usize, Vec<Mo
         .unwrap();
     let bounds = SearchBounds { changes: set.version + bounds.changes, ..bounds };
     let mut replicas = [ModelReplica { promised: 1, ..ModelReplica::default() }; REPLICAS];
-    (replicas[0].master_epoch, replicas[0].waits_for, replicas[0].version) =
+    (replicas[0].master_epoch, replicas[0].in_sync_mask, replicas[0].version) =
         (1, 0b011, set.version as u8);
     let indexes = HashMap::new();
     let transitions = HashMap::new();
-    let mut search =
-        ModelChecker { broken, bounds, sets: vec![], indexes, transitions, successors: vec![] };
-    let first =
-        ModelState { replicas, set: search.intern(set), network: [None; 3], acknowledged: 0 };
+    let mut search = ModelChecker {
+        broken,
+        bounds,
+        controller_states: vec![],
+        indexes,
+        transitions,
+        successors: vec![],
+    };
+    let first = ModelState {
+        replicas,
+        controller_state_index: search.intern(set),
+        network: [None; 3],
+        acknowledged_mask: 0,
+    };
     let mut all = vec![(first, 0)];
     let mut seen: FastHashMap<ModelState, ()> = FastHashMap::default();
     seen.insert(first, ());
@@ -549,7 +570,7 @@ fn no_interleaving_loses_an_acknowledged_message() {
     let further = further.into_iter().filter(|_| all);
     for (messages, epochs, changes, in_flight) in [(1, 2, 2, 2)].into_iter().chain(further) {
         let bounds = SearchBounds { messages, epochs, changes, in_flight, restarts: 0 };
-        let states = check_model(BrokenRule::Nothing, bounds).unwrap_or_else(|trace| {
+        let states = check_model(DisabledSafetyRule::Nothing, bounds).unwrap_or_else(|trace| {
             panic!("a message is lost after {} steps: {trace:#?}", trace.len())
         });
         println!("no loss in {states} states");
@@ -560,13 +581,13 @@ fn no_interleaving_loses_an_acknowledged_message() {
 #[test]
 fn each_of_the_seven_rules_is_needed() {
     for (broken, messages, epochs, changes, in_flight) in [
-        (BrokenRule::OnlyMembers, 1, 2, 2, 1),
-        (BrokenRule::Promise, 1, 3, 3, 1),
-        (BrokenRule::GrowsAtMaster, 1, 2, 2, 1),
-        (BrokenRule::ShrinksAtController, 1, 2, 2, 1),
-        (BrokenRule::FirstUnit, 1, 3, 3, 1),
-        (BrokenRule::LostAnswer, 1, 2, 2, 1),
-        (BrokenRule::OldAnswer, 1, 2, 2, 2),
+        (DisabledSafetyRule::OnlyMembers, 1, 2, 2, 1),
+        (DisabledSafetyRule::Promise, 1, 3, 3, 1),
+        (DisabledSafetyRule::GrowsAtMaster, 1, 2, 2, 1),
+        (DisabledSafetyRule::ShrinksAtController, 1, 2, 2, 1),
+        (DisabledSafetyRule::FirstUnit, 1, 3, 3, 1),
+        (DisabledSafetyRule::LostAnswer, 1, 2, 2, 1),
+        (DisabledSafetyRule::OldAnswer, 1, 2, 2, 2),
     ] {
         let bounds = SearchBounds { messages, epochs, changes, in_flight, restarts: 0 };
         match check_model(broken, bounds) {
@@ -582,10 +603,11 @@ fn restarts_and_lost_disks_lose_no_acknowledged_message() {
     let changes = u64::from(all);
     let bounds =
         |changes| SearchBounds { messages: 1, epochs: 2, changes, in_flight: 1, restarts: 1 };
-    let states = check_model(BrokenRule::Nothing, bounds(changes)).unwrap_or_else(|trace| {
-        panic!("a message is lost after {} steps: {trace:#?}", trace.len())
-    });
+    let states =
+        check_model(DisabledSafetyRule::Nothing, bounds(changes)).unwrap_or_else(|trace| {
+            panic!("a message is lost after {} steps: {trace:#?}", trace.len())
+        });
     println!("no loss in {states} states with restarts");
-    let trace = check_model(BrokenRule::OtherDisk, bounds(changes));
+    let trace = check_model(DisabledSafetyRule::OtherDisk, bounds(changes));
     println!("if replaced disks counted: a loss after {} steps", trace.unwrap_err().len());
 }

@@ -14,7 +14,7 @@ use ringmq_service::settings::{ConfigError, OnOffFormat, ServerSettings, Setting
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
-use value::{FrameSizeFormat, NameFormat, TimeoutFormat};
+use value::{FrameSizeSettingFormat, NameSettingFormat, TimeoutSettingFormat};
 
 /// Port of name servers (RocketMQ's).
 pub const PORT_DEFAULT: u16 = 9876;
@@ -26,7 +26,7 @@ ringmq_service::settings! {
     pub struct NamesrvConfig;
 
     /// Name of this name server, as shown to clients
-    name: String as NameFormat = "namesrv".to_owned();
+    name: String as NameSettingFormat = "namesrv".to_owned();
     /// Address to listen on; port 0 picks a free port
     listen: SocketAddr = SocketAddr::from((Ipv4Addr::LOCALHOST, PORT_DEFAULT));
     /// Listen address for /metrics, /healthz and /readyz; "off" disables the endpoints
@@ -61,7 +61,7 @@ ringmq_service::settings! {
     /// Maximum number of connections
     connections_max: usize = 10_000;
     /// Maximum size of a request frame
-    frame_bytes_max: u32 as FrameSizeFormat = (limits::TABLE_BYTES_MAX + (64 << 10)) as u32;
+    frame_bytes_max: u32 as FrameSizeSettingFormat = (limits::TABLE_BYTES_MAX + (64 << 10)) as u32;
     /// Maximum number of topics whose routes one connection may subscribe to
     subscriptions_max: usize = 100_000;
     /// Maximum number of topics per route query
@@ -71,17 +71,17 @@ ringmq_service::settings! {
     /// Maximum number of topics per broker
     topics_per_broker_max: usize = 200_000;
     /// Time without a heartbeat after which a broker is considered offline
-    expiry: Duration as TimeoutFormat = Duration::from_secs(10);
+    expiry: Duration as TimeoutSettingFormat = Duration::from_secs(10);
     /// How long an offline broker and its topics are remembered
-    remember_brokers: Duration as TimeoutFormat = Duration::from_secs(24 * 3_600);
+    remember_brokers: Duration as TimeoutSettingFormat = Duration::from_secs(24 * 3_600);
     /// Time within which a new connection must send its Hello request
-    handshake_timeout: Duration as TimeoutFormat = Duration::from_secs(5);
+    handshake_timeout: Duration as TimeoutSettingFormat = Duration::from_secs(5);
     /// Timeout for receiving the rest of a partially received frame
-    frame_timeout: Duration as TimeoutFormat = Duration::from_secs(5);
+    frame_timeout: Duration as TimeoutSettingFormat = Duration::from_secs(5);
     /// Time after which an idle connection is closed
-    idle_timeout: Duration as TimeoutFormat = Duration::from_secs(120);
+    idle_timeout: Duration as TimeoutSettingFormat = Duration::from_secs(120);
     /// Time after which a connection is closed if the peer does not read any of the data sent to it
-    write_timeout: Duration as TimeoutFormat = Duration::from_secs(10);
+    write_timeout: Duration as TimeoutSettingFormat = Duration::from_secs(10);
     /// Node ID of this name server in the controller quorum, which elects masters; 0 disables the
     /// controller
     controller: u64 = 0;
@@ -91,18 +91,18 @@ ringmq_service::settings! {
     data_dir: PathBuf = PathBuf::from("ringmq-namesrv-data");
     /// Time without a heartbeat from the controller leader after which a new leader is elected;
     /// increase it for slow disks
-    election_timeout: Duration as TimeoutFormat = Duration::from_millis(600);
+    election_timeout: Duration as TimeoutSettingFormat = Duration::from_millis(600);
     /// Time without a heartbeat from a master after which the controller starts a failover
-    replica_silence: Duration as TimeoutFormat = Duration::from_millis(600);
+    replica_silence: Duration as TimeoutSettingFormat = Duration::from_millis(600);
     /// Time that an election waits for offline replicas before a master that stepped down
     /// continues, or before elect_by_majority applies
-    return_wait: Duration as TimeoutFormat = Duration::from_secs(10);
+    return_wait: Duration as TimeoutSettingFormat = Duration::from_secs(10);
     /// After all in-sync replicas restarted, elect a master when a majority of them is back instead
     /// of all; messages can be lost if two of them run on restored disks
     elect_by_majority: bool as OnOffFormat = false;
     /// A replica whose clock is further ahead of the others is not elected while another replica is
     /// in sync
-    max_clock_skew: Duration as TimeoutFormat = Duration::from_secs(60);
+    max_clock_skew: Duration as TimeoutSettingFormat = Duration::from_secs(60);
 }
 
 impl ServerSettings for NamesrvConfig {
@@ -120,7 +120,7 @@ impl ServerSettings for NamesrvConfig {
 
     fn check(&self) -> Result<(), ConfigError> {
         let guards = PortProtection { tls: self.tls_cert.is_some(), access_control: self.access };
-        exposure::check(self.listen.ip(), self.insecure, guards)
+        exposure::check_listen_address(self.listen.ip(), self.insecure, guards)
             .map_err(|reason| ConfigError::Rejected { key: "listen", reason })?;
         // With TLS and access control, metrics without a token are only worth the warning.
         match self.warning().filter(|_| !(guards.tls && guards.access_control)) {
@@ -162,7 +162,7 @@ impl NamesrvConfig {
     /// Returns how client certificates map to users and servers.
     pub(crate) fn certificates(&self) -> CertificateMapping {
         let servers = self.certificate_servers.clone();
-        CertificateMapping { are_users: self.certificate_users, servers }
+        CertificateMapping { authenticates_users: self.certificate_users, server_names: servers }
     }
 }
 

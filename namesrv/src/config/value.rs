@@ -33,9 +33,9 @@ impl SettingValue for QuorumPeers {
 }
 
 /// Text that is not empty, and fits into a response.
-pub(super) struct NameFormat;
+pub(super) struct NameSettingFormat;
 
-impl SettingFormat<String> for NameFormat {
+impl SettingFormat<String> for NameSettingFormat {
     fn parse(text: &str) -> Result<String, String> {
         if text.is_empty() || text.len() > 255 {
             return Err("1 to 255 characters are needed".to_owned());
@@ -49,9 +49,9 @@ impl SettingFormat<String> for NameFormat {
 }
 
 /// A size that fits into a frame's length field.
-pub(super) struct FrameSizeFormat;
+pub(super) struct FrameSizeSettingFormat;
 
-impl SettingFormat<u32> for FrameSizeFormat {
+impl SettingFormat<u32> for FrameSizeSettingFormat {
     fn parse(text: &str) -> Result<u32, String> {
         u32::try_from(ByteSize::parse(text)?.0)
             .map_err(|_| "at most 4095 MiB are possible".to_owned())
@@ -63,9 +63,9 @@ impl SettingFormat<u32> for FrameSizeFormat {
 }
 
 /// A duration above 0, in whole milliseconds.
-pub(super) struct TimeoutFormat;
+pub(super) struct TimeoutSettingFormat;
 
-impl SettingFormat<Duration> for TimeoutFormat {
+impl SettingFormat<Duration> for TimeoutSettingFormat {
     fn parse(text: &str) -> Result<Duration, String> {
         let time = Some(Duration::parse(text)?).filter(|time| !time.is_zero());
         time.ok_or_else(|| "more than 0 is needed".to_owned())

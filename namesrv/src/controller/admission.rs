@@ -13,7 +13,7 @@ const REJECTIONS_MAX: usize = 64;
 
 /// Rejects a second broker that was started under the replica number of another one: they would
 /// take it from each other for ever.
-pub(super) fn check_replica_number(
+pub(super) fn check_replica_number_free(
     name: &str,
     set: &ReplicaSetState,
     broker: &ReplicaRegistration,
@@ -27,9 +27,9 @@ pub(super) fn check_replica_number(
     };
     let Some(holder) = set.replicas.get(&number).filter(is_other) else { return Ok(()) };
     let last = liveness.last_heartbeat(name, number, now_ms);
-    if last
-        .is_some_and(|(idle_ms, heartbeat)| heartbeat.id == holder.id && idle_ms < NUMBER_HOLD_MS)
-    {
+    if last.is_some_and(|(idle_ms, heartbeat)| {
+        heartbeat.data_dir_id == holder.id && idle_ms < NUMBER_HOLD_MS
+    }) {
         return Err(format!(
             "replica {number} of {name} already runs at {}: give the one at {} another broker_id, \
              or another name",

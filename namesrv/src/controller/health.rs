@@ -5,7 +5,7 @@
 //! the next vote.
 
 use super::node::Controller;
-use super::peers::{NodeStatus, PeerCall, PeerRequest};
+use super::peers::{AddressedPeerRequest, NodeStatus, PeerRequest};
 use super::types::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -24,8 +24,8 @@ const FAILURE_TTL: Duration = Duration::from_secs(3);
 
 /// A streak of commands that reached no majority while the table did not change.
 #[derive(Debug, Clone, Copy)]
-struct CommitFailures {
-    change: u64,
+struct CommitFailureStreak {
+    table_change_number: u64,
     first: Instant,
     last: Instant,
 }
@@ -37,12 +37,12 @@ type ProbeResults = BTreeMap<NodeId, Result<Duration, String>>;
 #[derive(Debug)]
 pub(super) struct ControllerHealth {
     /// The Raft library has stopped, after this error.
-    pub(super) stopped: Option<String>,
+    pub(super) raft_stop_error: Option<String>,
     /// Why the name server is not in the quorum yet.
     pub(super) join_error: Option<String>,
     /// Why nothing is committed.
-    stalled: Option<String>,
-    failures: Option<CommitFailures>,
+    commit_stall_reason: Option<String>,
+    failures: Option<CommitFailureStreak>,
     checked_at: Instant,
     stall_timeout: Duration,
 }
@@ -52,9 +52,9 @@ impl ControllerHealth {
         let checked_at = Instant::now();
         let stall_timeout = election_timeout * STALL_TIMEOUTS;
         ControllerHealth {
-            stopped: None,
+            raft_stop_error: None,
             join_error: None,
-            stalled: None,
+            commit_stall_reason: None,
             failures: None,
             checked_at,
             stall_timeout,
@@ -68,10 +68,10 @@ impl ControllerHealth {
                 self.stall_timeout
             )
         });
-        self.stopped
+        self.raft_stop_error
             .clone()
             .or(blocked)
-            .or_else(|| self.join_error.clone().or(self.stalled.clone()))
+            .or_else(|| self.join_error.clone().or(self.commit_stall_reason.clone()))
     }
 }
 
@@ -88,14 +88,17 @@ impl Controller {
                 in_flight.remove(&id);
                 probed.insert(id, result);
             }
-            let others = self.other_nodes();
+            let others = self.peer_addresses_and_disk_ids();
             self.peers()
                 .retain_links(others.values().map(|(address, _)| address.as_str()).collect());
             for (id, (address, disk)) in others.into_iter().filter(|(id, _)| in_flight.insert(*id))
             {
                 let peers = self.peers().clone();
                 probes.spawn(async move {
-                    let call = PeerCall { to: disk.map(|disk| (id, disk)), ask: PeerRequest::Who };
+                    let call = AddressedPeerRequest {
+                        to: disk.map(|disk| (id, disk)),
+                        ask: PeerRequest::Who,
+                    };
                     let started = Instant::now();
                     let response = peers.call::<NodeStatus>(&address, &call).await;
                     (id, response.map(|_| started.elapsed()).map_err(|error| error.to_string()))
@@ -124,23 +127,24 @@ impl Controller {
     pub(super) fn record_commit_failure(&self) {
         let last = Instant::now();
         let first = self.recent_failures().map_or(last, |failures| failures.first);
-        let change = self.last_change();
-        self.health().failures = Some(CommitFailures { change, first, last });
+        let change = self.last_table_change_number();
+        self.health().failures =
+            Some(CommitFailureStreak { table_change_number: change, first, last });
     }
 
-    fn recent_failures(&self) -> Option<CommitFailures> {
+    fn recent_failures(&self) -> Option<CommitFailureStreak> {
         let failures = self.health().failures?;
-        let is_current =
-            failures.last.elapsed() < FAILURE_TTL && failures.change == self.last_change();
+        let is_current = failures.last.elapsed() < FAILURE_TTL
+            && failures.table_change_number == self.last_table_change_number();
         is_current.then_some(failures)
     }
 
-    fn last_change(&self) -> u64 {
+    fn last_table_change_number(&self) -> u64 {
         self.with_table(|table| table.sets.values().map(|entry| entry.change).max().unwrap_or(0))
     }
 
     /// Returns the address of each other name server, and its disk if it votes.
-    fn other_nodes(&self) -> BTreeMap<NodeId, (String, Option<u64>)> {
+    fn peer_addresses_and_disk_ids(&self) -> BTreeMap<NodeId, (String, Option<u64>)> {
         let voters = self.voters();
         let mut others = BTreeMap::new();
         if !voters.contains_key(&self.node_id()) {
@@ -154,12 +158,12 @@ impl Controller {
 
     fn set_stalled(&self, stalled: Option<String>) {
         let mut health = self.health();
-        match (&health.stalled, &stalled) {
+        match (&health.commit_stall_reason, &stalled) {
             (None, Some(reason)) => tracing::warn!("this name server {reason}"),
             (Some(_), None) => tracing::info!("the controller commits again"),
             _ => {}
         }
-        (health.stalled, health.checked_at) = (stalled, Instant::now());
+        (health.commit_stall_reason, health.checked_at) = (stalled, Instant::now());
     }
 
     fn stall_reason(&self, probed: &ProbeResults) -> String {

@@ -63,8 +63,8 @@ impl QueuedPeerRequest {
 pub(super) struct PeerLink {
     /// Bounded by the semaphores.
     requests: mpsc::UnboundedSender<QueuedPeerRequest>,
-    reserved: Arc<Semaphore>,
-    unreserved: Arc<Semaphore>,
+    quorum_request_permits: Arc<Semaphore>,
+    other_request_permits: Arc<Semaphore>,
 }
 
 impl PeerLink {
@@ -85,22 +85,22 @@ impl PeerLink {
         let permits = |count| Arc::new(Semaphore::new(count));
         PeerLink {
             requests,
-            reserved: permits(RESERVED_SLOTS),
-            unreserved: permits(CONTROLLER_REQUESTS_MAX - RESERVED_SLOTS),
+            quorum_request_permits: permits(RESERVED_SLOTS),
+            other_request_permits: permits(CONTROLLER_REQUESTS_MAX - RESERVED_SLOTS),
         }
     }
 
     /// Sends a request that the quorum itself depends on.
     pub(super) fn send(&self, body: Vec<u8>) -> io::Result<PendingPeerResponse> {
-        let permit = self.reserved.clone().try_acquire_owned();
+        let permit = self.quorum_request_permits.clone().try_acquire_owned();
         let busy =
             |_| io::Error::other(format!("it has not responded to {RESERVED_SLOTS} requests"));
         Ok(self.enqueue(body, permit.map_err(busy)?))
     }
 
     /// Sends any other request, as soon as an unreserved slot is free.
-    pub(super) async fn send_unreserved(&self, body: Vec<u8>) -> io::Result<PendingPeerResponse> {
-        let permit = self.unreserved.clone().acquire_owned().await;
+    pub(super) async fn send_low_priority(&self, body: Vec<u8>) -> io::Result<PendingPeerResponse> {
+        let permit = self.other_request_permits.clone().acquire_owned().await;
         Ok(self.enqueue(body, permit.map_err(io::Error::other)?))
     }
 
@@ -152,7 +152,7 @@ impl PeerLinkTask {
         socket.set_nodelay(true)?;
         let handshake_timeout = self.read_timeout * HANDSHAKE_TIMEOUT_FACTOR;
         let handshake = async {
-            let stream = self.dial.secure(&self.address, socket).await?;
+            let stream = self.dial.tls_handshake_if_enabled(&self.address, socket).await?;
             let hello = ClientHello::new("ringmq-namesrv");
             let key = self.dial.credentials();
             PeerConnection::open(stream, hello, key, FETCH_BYTES_MAX as u32, handshake_timeout)
@@ -187,7 +187,7 @@ impl PeerLinkTask {
                 // After this thread blocked on its disk, buffered responses must be read before the
                 // timeout fires.
                 biased;
-                read = connection.read() => {
+                read = connection.fill_read_buffer() => {
                     read?;
                     last_read = Instant::now();
                     self.dispatch_responses(&mut connection)?;

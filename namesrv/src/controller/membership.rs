@@ -11,7 +11,7 @@
 //!   so an interrupted change is resumed.
 
 use super::node::Controller;
-use super::peers::{NodeStatus, PeerCall, PeerRequest};
+use super::peers::{AddressedPeerRequest, NodeStatus, PeerRequest};
 use super::types::{NodeId, RaftNode};
 use anyhow::{Context, ensure};
 use openraft::ChangeMembers;
@@ -81,7 +81,7 @@ impl Controller {
         let mut found = BTreeMap::from([(me, own.clone())]);
         let mut missing = Vec::new();
         for (id, address) in own.peers.iter().filter(|(id, _)| **id != me) {
-            let call = PeerCall { to: None, ask: PeerRequest::Who };
+            let call = AddressedPeerRequest { to: None, ask: PeerRequest::Who };
             match timeout(STATUS_TIMEOUT, self.peers().call::<NodeStatus>(address, &call)).await {
                 Ok(Ok(other)) => drop(found.insert(*id, other)),
                 Ok(Err(error)) => missing.push(format!("{id} at {address} ({error})")),
@@ -91,7 +91,7 @@ impl Controller {
         if let Some((id, other)) =
             found.iter().find(|(id, status)| **id != me && !status.members.is_empty())
         {
-            check_majority(&other.members, &own, &found)?;
+            check_majority_not_lost(&other.members, &own, &found)?;
             return self.request_join(&own.peers[id], &own, other).await;
         }
         ensure!(
@@ -131,7 +131,8 @@ impl Controller {
         }
         let at = RaftNode { address: own.peers[&me].clone(), disk: own.disk };
         let members = own.peers.keys().copied().collect();
-        let call = PeerCall { to: None, ask: PeerRequest::Join { node: me, at, members } };
+        let call =
+            AddressedPeerRequest { to: None, ask: PeerRequest::Join { node: me, at, members } };
         let joined = timeout(JOIN_TIMEOUT, self.peers().call::<()>(address, &call)).await;
         joined.context("the quorum did not respond in time")?.context("joining the quorum")
     }
@@ -145,7 +146,7 @@ impl Controller {
     ) -> anyhow::Result<()> {
         let (leader, node) = self.leader().context("the name servers have no leader")?;
         if leader != self.node_id() {
-            let call = PeerCall {
+            let call = AddressedPeerRequest {
                 to: Some((leader, node.disk)),
                 ask: PeerRequest::Join { node: id, at, members },
             };
@@ -195,7 +196,7 @@ impl Controller {
 
 /// Fails if the quorum has permanently lost its majority, and so cannot admit anybody. A member is
 /// lost if it has another disk, or is no longer in `peers`.
-fn check_majority(
+fn check_majority_not_lost(
     members: &BTreeMap<NodeId, RaftNode>,
     own: &NodeStatus,
     found: &BTreeMap<NodeId, NodeStatus>,

@@ -6,7 +6,9 @@
 
 use super::admission::RejectedRegistrations;
 use super::health::ControllerHealth;
-use super::peers::{MasterLiveness, NodeStatus, PeerCall, PeerNetwork, PeerRequest, SnapshotCopy};
+use super::peers::{
+    AddressedPeerRequest, MasterLiveness, NodeStatus, PeerNetwork, PeerRequest, SnapshotCopy,
+};
 use super::restore::open_state_machine;
 use super::store::log::LogStore;
 use super::store::machine::{self, ControllerStateMachine};
@@ -153,7 +155,7 @@ impl ControllerSetup {
         let disk = uuid::Uuid::new_v4().as_u64_pair().1;
         let directory = store::open(&config.data_dir, node, disk)?;
         let log = LogStore::open(&config.data_dir)?;
-        log.resign(node);
+        log.demote_to_candidate(node);
         Ok(ControllerSetup { directory, log, peers, config: config.clone(), dial })
     }
 
@@ -180,10 +182,10 @@ impl ControllerSetup {
             liveness: Mutex::new(LivenessTracker::new(silence_ms, 0)),
             started: Instant::now(),
             policy: ElectionPolicy {
-                silence_ms,
-                return_wait_ms: millis(config.return_wait),
+                heartbeat_timeout_ms: silence_ms,
+                offline_member_wait_ms: millis(config.return_wait),
                 clock_skew_ms_max: millis(config.max_clock_skew),
-                by_majority: config.elect_by_majority,
+                majority_after_full_restart: config.elect_by_majority,
             },
             health: Mutex::new(ControllerHealth::new(election_timeout)),
             rejections: Mutex::default(),
@@ -259,8 +261,10 @@ impl Controller {
         if leader == self.identity.node {
             return self.commit_as_leader(proposal.clone()).await;
         }
-        let call =
-            PeerCall { to: Some((leader, node.disk)), ask: PeerRequest::Give(proposal.clone()) };
+        let call = AddressedPeerRequest {
+            to: Some((leader, node.disk)),
+            ask: PeerRequest::Give(proposal.clone()),
+        };
         self.peers.call(&node.address, &call).await
     }
 
@@ -280,7 +284,7 @@ impl Controller {
         };
         self.mark_sender_alive(&proposal);
         if matches!(proposal.command, ControllerCommand::FailOver { accept_loss: true, .. }) {
-            self.liveness().accept_loss(&proposal.set, self.now_ms());
+            self.liveness().record_loss_accepted(&proposal.set, self.now_ms());
         }
         if let Some(entry) = unchanged {
             return Ok(Ok(entry));
@@ -302,7 +306,7 @@ impl Controller {
             ControllerCommand::Promise { number, promise, .. } => (*number, promise.id),
             _ => return,
         };
-        self.liveness().touch(&proposal.set, number, id, self.now_ms());
+        self.liveness().mark_alive(&proposal.set, number, id, self.now_ms());
     }
 
     /// Whether the replica has registered with this id and incarnation.
@@ -342,7 +346,7 @@ impl Controller {
         number: u32,
         heartbeat: ReplicaHeartbeat,
     ) -> Result<(), CommandRejection> {
-        if !self.is_registered(set, number, heartbeat.id, heartbeat.incarnation) {
+        if !self.is_registered(set, number, heartbeat.data_dir_id, heartbeat.incarnation) {
             let text = format!("replica {number} of {set:?} has not registered since it started");
             return Err(CommandRejection::Unknown(text));
         }
@@ -412,7 +416,7 @@ impl Controller {
     }
 
     /// Returns the leader, if commands are committed.
-    pub fn working_leader(&self) -> Option<NodeId> {
+    pub fn leader_if_committing(&self) -> Option<NodeId> {
         self.leader().map(|(leader, _)| leader).filter(|_| self.fault().is_none())
     }
 
@@ -423,15 +427,15 @@ impl Controller {
 
     /// Handles an RPC from another name server, and returns the response as JSON.
     pub async fn handle_peer_call(&self, body: &[u8]) -> Vec<u8> {
-        let response = match serde_json::from_slice::<PeerCall>(body) {
+        let response = match serde_json::from_slice::<AddressedPeerRequest>(body) {
             Err(error) => Err(format!("the request cannot be read: {error}")),
-            Ok(PeerCall { to: Some(to), .. }) if to.0 != self.identity.node => {
+            Ok(AddressedPeerRequest { to: Some(to), .. }) if to.0 != self.identity.node => {
                 Err(format!("it is name server {}, not {}", self.identity.node, to.0))
             }
-            Ok(PeerCall { to: Some((_, disk)), .. }) if disk != self.identity.disk => {
+            Ok(AddressedPeerRequest { to: Some((_, disk)), .. }) if disk != self.identity.disk => {
                 Err(format!("it has lost its disk {disk:016x}"))
             }
-            Ok(PeerCall { ask, .. }) => self.dispatch_peer_request(ask).await,
+            Ok(AddressedPeerRequest { ask, .. }) => self.dispatch_peer_request(ask).await,
         };
         // Strings can always be written as JSON.
         let response =
@@ -459,11 +463,11 @@ impl Controller {
                 self.handle_join(node, at, members).await.map_err(|error| format!("{error:#}"))?;
                 ok(&())
             }
-            PeerRequest::CopySnapshot { node, disk } => ok(&self.copy_snapshot(node, disk)?),
+            PeerRequest::CopySnapshot { node, disk } => ok(&self.snapshot_for_member(node, disk)?),
         }
     }
 
-    fn copy_snapshot(&self, node: NodeId, disk: u64) -> Result<SnapshotCopy, String> {
+    fn snapshot_for_member(&self, node: NodeId, disk: u64) -> Result<SnapshotCopy, String> {
         let members = self.raft.metrics().borrow().membership_config.clone();
         if members.membership().get_node(&node).is_none_or(|known| known.disk != disk) {
             return Err(format!("name server {node} on disk {disk:016x} is not in its quorum"));
@@ -480,8 +484,9 @@ impl Controller {
         let now_ms = self.now_ms();
         let opinion = liveness.verdict(set, master.number, master.run, now_ms);
         let last = liveness.last_heartbeat(set, master.number, now_ms);
-        let alone =
-            last.filter(|(_, heartbeat)| heartbeat.alone && heartbeat.incarnation == master.run);
+        let alone = last.filter(|(_, heartbeat)| {
+            heartbeat.began_without_controller && heartbeat.incarnation == master.run
+        });
         MasterLiveness { opinion, alone: alone.map(|(_, heartbeat)| heartbeat.master_epoch) }
     }
 
@@ -520,7 +525,7 @@ impl Controller {
             if let Err(error) = ended {
                 let fault = format!("the controller of this name server has stopped: {error}");
                 tracing::error!("{fault}; restart it");
-                self.health().stopped = Some(fault);
+                self.health().raft_stop_error = Some(fault);
                 return std::future::pending().await;
             }
             let leader = self.leader().map(|(leader, _)| leader);
@@ -587,7 +592,7 @@ impl Controller {
         let mut queries = JoinSet::new();
         for (id, node) in voters.into_iter().filter(|(id, _)| *id != self.identity.node) {
             let ask = PeerRequest::Heard { set: proposal.set.clone(), master };
-            let call = PeerCall { to: Some((id, node.disk)), ask };
+            let call = AddressedPeerRequest { to: Some((id, node.disk)), ask };
             let peers = self.peers.clone();
             let wait = VERDICT_TIMEOUT.max(self.election_timeout / 2);
             queries.spawn(async move {

@@ -59,7 +59,7 @@ pub(super) enum PeerRequest {
 /// A request with the node id and disk id of its recipient. A name server on another disk rejects
 /// it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct PeerCall {
+pub(super) struct AddressedPeerRequest {
     pub(super) to: Option<(NodeId, u64)>,
     pub(super) ask: PeerRequest,
 }
@@ -129,13 +129,13 @@ impl PeerNetwork {
     pub(super) async fn call<T: DeserializeOwned>(
         &self,
         address: &str,
-        call: &PeerCall,
+        call: &AddressedPeerRequest,
     ) -> io::Result<T> {
         let link = self.link(address);
         let body = serde_json::to_vec(call)?;
         let mut pending = match call.ask {
             PeerRequest::Who => link.send(body)?,
-            _ => link.send_unreserved(body).await?,
+            _ => link.send_low_priority(body).await?,
         };
         decode_response(&pending.wait().await?)
     }
@@ -165,7 +165,13 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
 
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> RaftPeer {
         let link = self.link(&self.resolve_address(target, node).address);
-        RaftPeer { target, disk: node.disk, link, entries: None, heartbeat: None }
+        RaftPeer {
+            target,
+            disk_id: node.disk,
+            link,
+            entries_in_flight: None,
+            heartbeat_in_flight: None,
+        }
     }
 }
 
@@ -177,17 +183,17 @@ impl RaftNetworkFactory<Types> for PeerNetwork {
 #[derive(Debug)]
 pub(super) struct RaftPeer {
     target: NodeId,
-    disk: u64,
+    disk_id: u64,
     link: PeerLink,
     /// The library sends heartbeats between retries, so each kind has a slot of its own.
-    entries: Option<InFlightAppend>,
-    heartbeat: Option<InFlightAppend>,
+    entries_in_flight: Option<InFlightAppend>,
+    heartbeat_in_flight: Option<InFlightAppend>,
 }
 
 /// An `AppendEntries` request that awaits its response.
 #[derive(Debug)]
 struct InFlightAppend {
-    key: AppendKey,
+    key: AppendEntriesRetryKey,
     /// The entry up to which the logs match if it succeeds.
     last: Option<LogId>,
     pending: PendingPeerResponse,
@@ -195,7 +201,7 @@ struct InFlightAppend {
 
 /// What a retry has in common with the first attempt. It may have more entries.
 #[derive(Debug, PartialEq, Eq)]
-struct AppendKey {
+struct AppendEntriesRetryKey {
     vote: Vote,
     previous: Option<LogId>,
     /// The leader's commit index. Set only for heartbeats, which tell followers of a commit without
@@ -211,14 +217,14 @@ fn unreachable<E: std::error::Error>(error: &io::Error) -> RPCError<NodeId, Raft
 
 impl RaftPeer {
     fn send(&self, request: PeerRequest) -> io::Result<PendingPeerResponse> {
-        self.link.send(serde_json::to_vec(&PeerCall {
-            to: Some((self.target, self.disk)),
+        self.link.send(serde_json::to_vec(&AddressedPeerRequest {
+            to: Some((self.target, self.disk_id)),
             ask: request,
         })?)
     }
 
-    fn in_flight(&mut self, is_heartbeat: bool) -> &mut Option<InFlightAppend> {
-        if is_heartbeat { &mut self.heartbeat } else { &mut self.entries }
+    fn in_flight_append_slot(&mut self, is_heartbeat: bool) -> &mut Option<InFlightAppend> {
+        if is_heartbeat { &mut self.heartbeat_in_flight } else { &mut self.entries_in_flight }
     }
 
     async fn call<T, E>(&self, request: PeerRequest) -> Result<T, RPCError<NodeId, RaftNode, E>>
@@ -255,18 +261,20 @@ impl RaftNetwork<Types> for RaftPeer {
     ) -> Result<AppendEntriesResponse<NodeId>, RPCError<NodeId, RaftNode, RaftError<NodeId>>> {
         let is_heartbeat = request.entries.is_empty();
         let committed = request.leader_commit.filter(|_| is_heartbeat);
-        let key = AppendKey { vote: request.vote, previous: request.prev_log_id, committed };
+        let key =
+            AppendEntriesRetryKey { vote: request.vote, previous: request.prev_log_id, committed };
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        let append = match self.in_flight(is_heartbeat).take().filter(|sent| sent.key == key) {
-            Some(sent) => sent,
-            None => match self.send(PeerRequest::Append(request)) {
-                Ok(pending) => InFlightAppend { key, last, pending },
-                Err(error) => return Err(unreachable(&error)),
-            },
-        };
+        let append =
+            match self.in_flight_append_slot(is_heartbeat).take().filter(|sent| sent.key == key) {
+                Some(sent) => sent,
+                None => match self.send(PeerRequest::Append(request)) {
+                    Ok(pending) => InFlightAppend { key, last, pending },
+                    Err(error) => return Err(unreachable(&error)),
+                },
+            };
         let sent_last = append.last;
-        let body = self.in_flight(is_heartbeat).insert(append).pending.wait().await;
-        *self.in_flight(is_heartbeat) = None;
+        let body = self.in_flight_append_slot(is_heartbeat).insert(append).pending.wait().await;
+        *self.in_flight_append_slot(is_heartbeat) = None;
         Ok(match self.parse_response::<_, RaftError<NodeId>>(body)? {
             AppendEntriesResponse::Success if sent_last < last => {
                 AppendEntriesResponse::PartialSuccess(sent_last)

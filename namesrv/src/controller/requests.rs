@@ -4,7 +4,7 @@
 //! Many of them wait, for a majority or for a change, so each is a future. Input is checked before
 //! the future is made.
 
-use super::admission::{NUMBER_HOLD_MS, check_cluster, check_replica_number};
+use super::admission::{NUMBER_HOLD_MS, check_cluster, check_replica_number_free};
 use super::node::{Controller, ProposalError};
 use crate::clock::wall_ms;
 use crate::config::NamesrvConfig;
@@ -14,7 +14,7 @@ use ringmq_rules::handover;
 use ringmq_rules::liveness::{LivenessTracker, ReplicaHeartbeat};
 use ringmq_rules::replica_set::{
     CommandRejection, ControllerCommand, ElectionPromise, ReplicaNumber, ReplicaRegistration,
-    ReplicaSetState, ShardEnd,
+    ReplicaSetState, ShardLogEnd,
 };
 use ringmq_rules::table::{CommandProposal, ReplicaSetEntry, unknown_replica_set};
 use ringmq_rules::transitions::REPLICAS_MAX;
@@ -181,7 +181,7 @@ fn decode_request(
     opcode: Opcode,
     frame: &Frame<'_>,
 ) -> Result<ControllerRequest, ControllerRequestError> {
-    if !frame.run.is_empty() {
+    if !frame.records.is_empty() {
         return Err(bad_request(format!(
             "{} has no records, but bytes follow its metadata",
             opcode.name()
@@ -242,7 +242,7 @@ fn decode_request(
             let known = find_replica_set(controller, table.set())
                 .ok_or_else(|| unknown_replica_set(table.set()))?;
             if let Some(to) = to.filter(|_| !known.rivals.is_empty() && !table.accept_loss()) {
-                check_rival(controller, table.set(), to, &known)?;
+                check_rival_has_longest_log(controller, table.set(), to, &known)?;
             }
             let ReplicaSetState { epoch, version, .. } = known;
             (
@@ -316,7 +316,7 @@ fn in_sync_command(
     let known = find_replica_set(controller, table.set())
         .ok_or_else(|| unknown_replica_set(table.set()))?;
     let now_ms = controller.now_ms();
-    let reviewed = handover::review_in_sync_change(
+    let reviewed = handover::in_sync_change_or_handover(
         table.set(),
         &known,
         &mut controller.liveness(),
@@ -332,7 +332,7 @@ fn in_sync_command(
 
 /// Rejects choosing a rival master while another replica has a longer log, which would be
 /// truncated.
-fn check_rival(
+fn check_rival_has_longest_log(
     controller: &Controller,
     set: &str,
     to: ReplicaNumber,
@@ -343,7 +343,7 @@ fn check_rival(
     let length = |number: ReplicaNumber| {
         let last = liveness.last_heartbeat(set, number, now_ms);
         last.map_or(0, |(_, heartbeat)| {
-            heartbeat.ends.iter().fold(0, |all: u64, end| all.saturating_add(*end))
+            heartbeat.log_end_by_shard.iter().fold(0, |all: u64, end| all.saturating_add(*end))
         })
     };
     let longest = known.replicas.keys().copied().max_by_key(|number| length(*number));
@@ -361,7 +361,7 @@ fn find_replica_set(controller: &Controller, name: &str) -> Option<ReplicaSetSta
     controller.with_table(|table| table.sets.get(name).map(|entry| entry.set.clone()))
 }
 
-fn check_shards(count: usize) -> Result<(), ControllerRequestError> {
+fn check_shard_count(count: usize) -> Result<(), ControllerRequestError> {
     if (1..=SHARDS_MAX).contains(&count) {
         return Ok(());
     }
@@ -369,11 +369,11 @@ fn check_shards(count: usize) -> Result<(), ControllerRequestError> {
 }
 
 /// Returns the lowest of the shards' last epochs, the highest, and the end of each log.
-fn decode_shard_logs(
+fn decode_epoch_range_and_ends(
     list: Option<Vector<'_, ShardLog>>,
 ) -> Result<(u32, u32, Vec<u64>), ControllerRequestError> {
     let shards: Vec<_> = list.into_iter().flatten().copied().collect();
-    check_shards(shards.len())?;
+    check_shard_count(shards.len())?;
     let epochs = || shards.iter().map(ShardLog::epoch);
     let lowest = epochs().min().unwrap_or(0);
     let highest = epochs().max().unwrap_or(0);
@@ -392,7 +392,7 @@ fn decode_registration(
     if table.id() == 0 || table.run() == 0 {
         return Err(bad_request("id and run must not be 0: both are random numbers".to_owned()));
     }
-    let (log_epoch, highest, _) = decode_shard_logs(table.shards())?;
+    let (log_epoch, highest, _) = decode_epoch_range_and_ends(table.shards())?;
     if table.roster().is_some_and(|roster| roster.len() > REPLICAS_MAX) {
         return Err(bad_request(format!("the roster names more than {REPLICAS_MAX} replicas")));
     }
@@ -451,11 +451,11 @@ fn check_registration(
     check_cluster(set, &known, broker).map_err(denied)?;
     let liveness = controller.liveness();
     let now_ms = controller.now_ms();
-    check_replica_number(set, &known, broker, &liveness, now_ms).map_err(denied)
+    check_replica_number_free(set, &known, broker, &liveness, now_ms).map_err(denied)
 }
 
 fn decode_heartbeat(table: &ReportReplica<'_>) -> Result<ReplicaHeartbeat, ControllerRequestError> {
-    let (_, _, ends) = decode_shard_logs(table.shards())?;
+    let (_, _, ends) = decode_epoch_range_and_ends(table.shards())?;
     let watermarks: Vec<u64> = table.watermarks().into_iter().flatten().collect();
     let reached: Vec<ReplicaNumber> = table.reached().into_iter().flatten().collect();
     if watermarks.len() > ends.len() || reached.len() > REPLICAS_MAX {
@@ -472,15 +472,15 @@ fn decode_heartbeat(table: &ReportReplica<'_>) -> Result<ReplicaHeartbeat, Contr
     let is_full = table.full();
     let master_unreachable = table.lacks_master();
     Ok(ReplicaHeartbeat {
-        id,
+        data_dir_id: id,
         incarnation,
-        ends,
+        log_end_by_shard: ends,
         master_epoch,
-        alone,
+        began_without_controller: alone,
         watermarks,
-        reached,
+        members_with_epoch_start: reached,
         clock_ahead_ms,
-        is_full,
+        is_disk_full: is_full,
         master_unreachable,
     })
 }
@@ -489,13 +489,16 @@ fn decode_promise(
     controller: &Controller,
     table: &PromiseEpoch<'_>,
 ) -> Result<ElectionPromise, ControllerRequestError> {
-    let (log_epoch, _, ends) = decode_shard_logs(table.shards())?;
+    let (log_epoch, _, ends) = decode_epoch_range_and_ends(table.shards())?;
     let known = find_replica_set(controller, table.set())
         .ok_or_else(|| unknown_replica_set(table.set()))?;
     let watermarks = table.watermarks().into_iter().flatten().chain(std::iter::repeat(0));
     let shards = table.shards().into_iter().flatten().zip(watermarks);
-    let shards =
-        shards.map(|(log, watermark)| ShardEnd { epoch: log.epoch(), end: log.end(), watermark });
+    let shards = shards.map(|(log, watermark)| ShardLogEnd {
+        epoch: log.epoch(),
+        end: log.end(),
+        watermark,
+    });
     Ok(ElectionPromise {
         id: table.id(),
         log_epoch,
@@ -504,7 +507,7 @@ fn decode_promise(
         crashed: table.crashed(),
         restarted: table.restarted(),
         shards: shards.collect(),
-        outdated: controller.liveness().is_outdated(table.set(), &known, &ends),
+        outdated: controller.liveness().is_below_reported_watermark(table.set(), &known, &ends),
     })
 }
 
@@ -529,7 +532,7 @@ fn encode_status<'a>(
     let rejected: Vec<_> = rejected.iter().map(|reason| fbb.create_string(reason)).collect();
     let args = QueryControllerAnswerArgs {
         node: controller.node_id(),
-        leader: controller.working_leader().unwrap_or(0),
+        leader: controller.leader_if_committing().unwrap_or(0),
         voters: Some(fbb.create_vector(&voters)),
         sets: Some(fbb.create_vector(&sets)),
         fault: controller.fault().map(|fault| fbb.create_string(&fault)),
@@ -540,7 +543,7 @@ fn encode_status<'a>(
 
 /// Encodes replica set entries, adding this name server's view of liveness.
 struct SetEntryEncoder<'c> {
-    group: u64,
+    raft_group_id: u64,
     liveness: MutexGuard<'c, LivenessTracker>,
     policy: ElectionPolicy,
     now_ms: u64,
@@ -551,7 +554,7 @@ impl SetEntryEncoder<'_> {
         let group = controller.with_table(|table| table.group);
         let now_ms = controller.now_ms();
         SetEntryEncoder {
-            group,
+            raft_group_id: group,
             liveness: controller.liveness(),
             policy: controller.policy,
             now_ms,
@@ -571,7 +574,7 @@ impl SetEntryEncoder<'_> {
             .map(|(number, replica)| {
                 let member = set.in_sync.get(number);
                 let last = self.liveness.last_heartbeat(name, *number, self.now_ms);
-                let last = last.filter(|(_, heartbeat)| heartbeat.id == replica.id);
+                let last = last.filter(|(_, heartbeat)| heartbeat.data_dir_id == replica.id);
                 let args = ReplicaEntryArgs {
                     replica: *number,
                     id: replica.id,
@@ -582,7 +585,7 @@ impl SetEntryEncoder<'_> {
                     promised: election
                         .is_some_and(|election| election.promises.contains_key(number)),
                     end: last.map_or(0, |(_, heartbeat)| {
-                        heartbeat.ends.iter().fold(0, |a, e| a.saturating_add(*e))
+                        heartbeat.log_end_by_shard.iter().fold(0, |a, e| a.saturating_add(*e))
                     }),
                     idle_ms: last.map_or(u32::MAX, |(idle_ms, _)| {
                         idle_ms.min(u64::from(u32::MAX - 1)) as u32
@@ -599,7 +602,7 @@ impl SetEntryEncoder<'_> {
             loss_epoch: set.loss_epoch,
             obstacle: obstacle.map(|text| fbb.create_string(&text)),
             set: Some(fbb.create_string(name)),
-            group: self.group,
+            group: self.raft_group_id,
             change: *change,
             epoch: set.epoch,
             version: set.version,

@@ -4,10 +4,10 @@
 //! This is safe because a snapshot has only committed entries, and the votes and the rest of the
 //! log stay: the name server revokes no vote or acknowledgement.
 
-use super::peers::{PeerCall, PeerNetwork, PeerRequest, SnapshotCopy};
+use super::peers::{AddressedPeerRequest, PeerNetwork, PeerRequest, SnapshotCopy};
 use super::store::log::LogStore;
 use super::store::machine::ControllerStateMachine;
-use super::store::{NodeIdentity, REMEDY};
+use super::store::{BAD_DATA_DIR_ADVICE, NodeIdentity};
 use anyhow::bail;
 use std::collections::BTreeMap;
 use std::io;
@@ -26,7 +26,7 @@ pub(super) async fn open_state_machine(
     log: &LogStore,
     peers: &PeerNetwork,
 ) -> anyhow::Result<ControllerStateMachine> {
-    let fault = match ControllerStateMachine::open(directory, log.purged()) {
+    let fault = match ControllerStateMachine::open(directory, log.last_purged_id()) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => error,
         opened => return Ok(opened?),
     };
@@ -35,19 +35,19 @@ pub(super) async fn open_state_machine(
         bail!("{fault}, and `peers` has no other name server to copy it from");
     }
     tracing::warn!("{fault}: copying the snapshot of another name server");
-    let call = PeerCall { to: None, ask: PeerRequest::CopySnapshot { node, disk } };
+    let call = AddressedPeerRequest { to: None, ask: PeerRequest::CopySnapshot { node, disk } };
     let started = Instant::now();
     let mut reasons = BTreeMap::new();
     while started.elapsed() < COPY_TIMEOUT {
         for (id, address) in others() {
             let reason = match peers.call::<SnapshotCopy>(address, &call).await {
-                Ok(SnapshotCopy { meta, table }) if meta.last_log_id >= log.purged() => {
+                Ok(SnapshotCopy { meta, table }) if meta.last_log_id >= log.last_purged_id() => {
                     // The same steps, in the same order, as when the leader sends a snapshot.
-                    log.drop_conflicts(meta.last_log_id)?;
+                    log.truncate_snapshot_conflicts(meta.last_log_id)?;
                     ControllerStateMachine::store_snapshot(directory, &meta, table.as_bytes())?;
                     log.drop_up_to(meta.last_log_id)?;
                     tracing::info!(from = id, "the snapshot was copied");
-                    return Ok(ControllerStateMachine::open(directory, log.purged())?);
+                    return Ok(ControllerStateMachine::open(directory, log.last_purged_id())?);
                 }
                 Ok(_) => "its snapshot is too old".to_owned(),
                 Err(error) => error.to_string(),
@@ -58,6 +58,6 @@ pub(super) async fn open_state_machine(
     }
     let reasons = reasons.into_values().collect::<Vec<_>>().join("; ");
     bail!(
-        "{fault}, and no copy is available ({reasons}): start the other name servers, or {REMEDY}"
+        "{fault}, and no copy is available ({reasons}): start the other name servers, or {BAD_DATA_DIR_ADVICE}"
     )
 }

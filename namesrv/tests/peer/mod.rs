@@ -62,7 +62,7 @@ impl ReceivedFrame {
         response.topics().unwrap().iter().map(|t| (t.topic().to_owned(), hosts(t))).collect()
     }
 
-    pub fn need_full(&self) -> bool {
+    pub fn needs_full_registration(&self) -> bool {
         assert_eq!(self.status, Status::Ok, "{}", self.error_message());
         frame::read_table::<BrokerAnswer>(&self.table).unwrap().need_full()
     }
@@ -71,7 +71,7 @@ impl ReceivedFrame {
 pub struct NamesrvTestClient {
     pub stream: TcpStream,
     /// The address that its broker registers.
-    pub address: String,
+    pub advertised_address: String,
     builder: FrameBuilder,
     correlation: u64,
 }
@@ -90,7 +90,12 @@ impl NamesrvTestClient {
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let address = "127.0.0.1:10911".to_owned();
-        NamesrvTestClient { stream, address, builder: FrameBuilder::new(), correlation: 0 }
+        NamesrvTestClient {
+            stream,
+            advertised_address: address,
+            builder: FrameBuilder::new(),
+            correlation: 0,
+        }
     }
 
     pub fn new(server: &NameServerHandle) -> NamesrvTestClient {
@@ -167,7 +172,7 @@ impl NamesrvTestClient {
         hash: u64,
         topics: &[TestTopic],
     ) -> ReceivedFrame {
-        let address = self.address.clone();
+        let address = self.advertised_address.clone();
         self.call(Opcode::RegisterBroker, |fbb| {
             let cluster = Some(fbb.create_string("test"));
             let broker = Some(fbb.create_string(broker));

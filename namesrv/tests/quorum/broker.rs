@@ -22,52 +22,62 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// The simulated disk and memory of a fake broker.
 #[derive(Debug, Clone, Default)]
 pub struct FakeBrokerState {
-    pub number: u32,
-    pub id: u64,
-    pub run: u64,
-    pub claims: bool,
+    pub replica_number: u32,
+    pub disk_id: u64,
+    pub incarnation: u64,
+    pub claims_master: bool,
     pub cluster: Option<&'static str>,
     /// Added to the advertised port, to simulate a new address.
     pub port_offset: u32,
     pub log_epoch: u32,
-    pub end: u64,
+    pub log_end: u64,
     pub crashed: bool,
-    pub promised: u32,
+    pub promised_epoch: u32,
     /// The epoch in which the broker is master; 0: none.
     pub master_epoch: u32,
-    pub alone: bool,
+    pub began_without_controller: bool,
     /// The newest entry that the broker has seen.
-    pub entry: DecodedSetEntry,
+    pub newest_entry: DecodedSetEntry,
     /// Name servers that the broker cannot reach.
-    pub cut_off: BTreeSet<String>,
+    pub unreachable_name_servers: BTreeSet<String>,
     pub errors: Vec<String>,
     pub stopped: bool,
 }
 
 impl FakeBrokerState {
     fn shards(&self) -> [ShardLog; 1] {
-        [ShardLog::new(self.end, self.log_epoch)]
+        [ShardLog::new(self.log_end, self.log_epoch)]
     }
 
     /// Applies an entry from the controller. Returns whether the broker must send a promise.
-    fn apply_entry(&mut self, entry: DecodedSetEntry) -> bool {
-        if entry.group == self.entry.group && entry.change < self.entry.change {
+    fn apply_entry_needs_promise(&mut self, entry: DecodedSetEntry) -> bool {
+        if entry.group == self.newest_entry.group
+            && entry.change_number < self.newest_entry.change_number
+        {
             return false;
         }
-        self.entry = entry;
-        let DecodedSetEntry { epoch, electing, master, master_run, everyone, .. } = self.entry;
+        self.newest_entry = entry;
+        let DecodedSetEntry {
+            epoch,
+            electing_epoch: electing,
+            master,
+            master_incarnation: master_run,
+            everyone,
+            ..
+        } = self.newest_entry;
         if electing > 0 {
-            if !everyone && !self.entry.in_sync().contains(&self.number) {
+            if !everyone && !self.newest_entry.in_sync().contains(&self.replica_number) {
                 return false;
             }
-            if electing >= self.promised {
-                (self.promised, self.master_epoch) = (electing, 0);
+            if electing >= self.promised_epoch {
+                (self.promised_epoch, self.master_epoch) = (electing, 0);
                 return true;
             }
-        } else if (master, master_run) == (self.number, self.run) {
+        } else if (master, master_run) == (self.replica_number, self.incarnation) {
             if epoch > self.master_epoch {
                 // The first unit of the epoch.
-                (self.master_epoch, self.log_epoch, self.end) = (epoch, epoch, self.end + 1);
+                (self.master_epoch, self.log_epoch, self.log_end) =
+                    (epoch, epoch, self.log_end + 1);
             }
         } else if master_run > 0 && epoch >= self.master_epoch {
             // As a slave, it catches up with the master instantly.
@@ -82,12 +92,12 @@ pub fn broker_state(number: u32) -> FakeBrokerState {
     let id = u64::from(number) + 10;
     let run = 100 * u64::from(number) + 1;
     FakeBrokerState {
-        number,
-        id,
-        run,
-        claims: number == 0,
+        replica_number: number,
+        disk_id: id,
+        incarnation: run,
+        claims_master: number == 0,
         log_epoch: 1,
-        end: 50,
+        log_end: 50,
         ..FakeBrokerState::default()
     }
 }
@@ -101,7 +111,7 @@ pub fn start_brokers(servers: &TestQuorum, count: u32) -> Vec<FakeBroker> {
             .map(|number| FakeBroker::start(servers.addresses.values(), broker_state(number))),
     );
     wait_until("all are in sync", || {
-        let entry = all[0].state().entry.clone();
+        let entry = all[0].state().newest_entry.clone();
         (entry.in_sync().len() == count as usize).then_some(())
     });
     all
@@ -148,17 +158,25 @@ impl FakeBroker {
     /// Stops the broker as `kill -9` would, and returns its persistent state.
     pub fn kill(mut self) -> FakeBrokerState {
         self.stop();
-        let FakeBrokerState { number, id, run, claims, log_epoch, end, promised, .. } =
-            self.state().clone();
+        let FakeBrokerState {
+            replica_number: number,
+            disk_id: id,
+            incarnation: run,
+            claims_master: claims,
+            log_epoch,
+            log_end: end,
+            promised_epoch: promised,
+            ..
+        } = self.state().clone();
         let run = run + 1;
         FakeBrokerState {
-            number,
-            id,
-            run,
-            claims,
+            replica_number: number,
+            disk_id: id,
+            incarnation: run,
+            claims_master: claims,
             log_epoch,
-            end,
-            promised,
+            log_end: end,
+            promised_epoch: promised,
             ..FakeBrokerState::default()
         }
     }
@@ -184,13 +202,13 @@ impl Drop for FakeBroker {
 fn run_session(address: &str, state: &Mutex<FakeBrokerState>) -> io::Result<()> {
     let is_over = || {
         let state = state.lock().unwrap();
-        state.stopped || state.cut_off.contains(address)
+        state.stopped || state.unreachable_name_servers.contains(address)
     };
     if is_over() {
         return Ok(());
     }
     let mut client = ControllerTestClient::connect(address)?;
-    register(&mut client, &state.lock().unwrap())?;
+    send_registration(&mut client, &state.lock().unwrap())?;
     let mut last_heartbeat = Instant::now();
     let mut seen = 0;
     while !is_over() {
@@ -205,14 +223,14 @@ fn run_session(address: &str, state: &Mutex<FakeBrokerState>) -> io::Result<()> 
             state.lock().unwrap().errors.push(super::client::error_message(&table));
             // Register again to get the current entry.
             if opcode == Opcode::ReportReplica || opcode == Opcode::RegisterReplica {
-                register(&mut client, &state.lock().unwrap())?;
+                send_registration(&mut client, &state.lock().unwrap())?;
             }
         }
         if status == Status::Ok && opcode != Opcode::ReportReplica {
             let entry = DecodedSetEntry::new(&frame::read_table::<SetEntry<'_>>(&table).unwrap());
-            seen = seen.max(entry.change);
+            seen = seen.max(entry.change_number);
             let mut state = state.lock().unwrap();
-            if state.apply_entry(entry) {
+            if state.apply_entry_needs_promise(entry) {
                 send_promise(&mut client, &state)?;
             }
         }
@@ -227,15 +245,27 @@ fn run_session(address: &str, state: &Mutex<FakeBrokerState>) -> io::Result<()> 
 }
 
 /// Registers, without waiting for the response.
-pub fn register(client: &mut ControllerTestClient, state: &FakeBrokerState) -> io::Result<u64> {
+pub fn send_registration(
+    client: &mut ControllerTestClient,
+    state: &FakeBrokerState,
+) -> io::Result<u64> {
     client.send(Opcode::RegisterReplica, |fbb| {
         let set = Some(fbb.create_string("s"));
         let address =
-            Some(fbb.create_string(&format!("127.0.0.1:{}", 1 + state.number + state.port_offset)));
+            Some(fbb.create_string(&format!(
+                "127.0.0.1:{}",
+                1 + state.replica_number + state.port_offset
+            )));
         let cluster = state.cluster.map(|cluster| fbb.create_string(cluster));
         let shards = Some(fbb.create_vector(&state.shards()));
         let FakeBrokerState {
-            number: replica, id, run, promised, master_epoch: leads, claims, ..
+            replica_number: replica,
+            disk_id: id,
+            incarnation: run,
+            promised_epoch: promised,
+            master_epoch: leads,
+            claims_master: claims,
+            ..
         } = *state;
         let known =
             RegisterReplicaArgs { set, address, shards, replica, id, run, ..Default::default() };
@@ -251,7 +281,7 @@ pub fn register_and_wait(
     client: &mut ControllerTestClient,
     state: &FakeBrokerState,
 ) -> Result<DecodedSetEntry, String> {
-    register(client, state).unwrap();
+    send_registration(client, state).unwrap();
     match client.receive(WAIT_TIMEOUT).unwrap().unwrap() {
         (_, _, Status::Ok, table) => {
             Ok(DecodedSetEntry::new(&frame::read_table::<SetEntry<'_>>(&table).unwrap()))
@@ -261,8 +291,15 @@ pub fn register_and_wait(
 }
 
 fn send_heartbeat(client: &mut ControllerTestClient, state: &FakeBrokerState) -> io::Result<()> {
-    let FakeBrokerState { number: replica, id, run, master_epoch: leads, alone, .. } = *state;
-    let in_sync = state.entry.in_sync();
+    let FakeBrokerState {
+        replica_number: replica,
+        disk_id: id,
+        incarnation: run,
+        master_epoch: leads,
+        began_without_controller: alone,
+        ..
+    } = *state;
+    let in_sync = state.newest_entry.in_sync();
     client.send(Opcode::ReportReplica, |fbb| {
         let set = Some(fbb.create_string("s"));
         let shards = Some(fbb.create_vector(&state.shards()));
@@ -271,7 +308,8 @@ fn send_heartbeat(client: &mut ControllerTestClient, state: &FakeBrokerState) ->
             ReportReplicaArgs { set, shards, reached, replica, id, run, ..Default::default() };
         ReportReplica::create(fbb, &ReportReplicaArgs { leads, alone, ..known })
     })?;
-    let DecodedSetEntry { epoch, version, electing, ref replicas, .. } = state.entry;
+    let DecodedSetEntry { epoch, version, electing_epoch: electing, ref replicas, .. } =
+        state.newest_entry;
     if leads != epoch || leads == 0 || electing > 0 {
         return Ok(());
     }
@@ -294,7 +332,13 @@ fn send_promise(client: &mut ControllerTestClient, state: &FakeBrokerState) -> i
     client.send(Opcode::PromiseEpoch, |fbb| {
         let set = Some(fbb.create_string("s"));
         let shards = Some(fbb.create_vector(&state.shards()));
-        let FakeBrokerState { number: replica, id, crashed, promised: epoch, .. } = *state;
+        let FakeBrokerState {
+            replica_number: replica,
+            disk_id: id,
+            crashed,
+            promised_epoch: epoch,
+            ..
+        } = *state;
         PromiseEpoch::create(
             fbb,
             &PromiseEpochArgs { set, epoch, replica, id, shards, crashed, ..Default::default() },
@@ -306,8 +350,8 @@ fn send_promise(client: &mut ControllerTestClient, state: &FakeBrokerState) -> i
 pub fn step_down(address: &str, state: &FakeBrokerState) -> Result<DecodedSetEntry, String> {
     ControllerTestClient::connect(address).unwrap().call_for_entry(Opcode::StepDown, |fbb| {
         let set = Some(fbb.create_string("s"));
-        let replica = state.number;
-        let DecodedSetEntry { epoch, version, .. } = state.entry;
+        let replica = state.replica_number;
+        let DecodedSetEntry { epoch, version, .. } = state.newest_entry;
         StepDown::create(fbb, &StepDownArgs { set, epoch, version, replica })
     })
 }

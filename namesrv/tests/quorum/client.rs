@@ -21,17 +21,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DecodedSetEntry {
     pub group: u64,
-    pub change: u64,
+    pub change_number: u64,
     pub epoch: u32,
     pub version: u64,
     pub master: u32,
-    pub master_run: u64,
-    pub electing: u32,
+    pub master_incarnation: u64,
+    pub electing_epoch: u32,
     pub everyone: bool,
     pub loss_accepted: bool,
     /// By replica number: its id, whether it is in sync, and the ms since its last heartbeat.
     pub replicas: BTreeMap<u32, (u64, bool, u32)>,
-    pub rivals: Vec<u32>,
+    pub rival_masters: Vec<u32>,
 }
 
 impl DecodedSetEntry {
@@ -39,16 +39,16 @@ impl DecodedSetEntry {
         let replicas = entry.replicas().unwrap().iter();
         DecodedSetEntry {
             group: entry.group(),
-            change: entry.change(),
+            change_number: entry.change(),
             epoch: entry.epoch(),
             version: entry.version(),
             master: entry.master(),
-            master_run: entry.master_run(),
-            electing: entry.electing(),
+            master_incarnation: entry.master_run(),
+            electing_epoch: entry.electing(),
             everyone: entry.everyone(),
             loss_accepted: entry.loss_accepted(),
             replicas: replicas.map(|r| (r.replica(), (r.id(), r.in_sync(), r.idle_ms()))).collect(),
-            rivals: entry.rivals().unwrap().iter().collect(),
+            rival_masters: entry.rivals().unwrap().iter().collect(),
         }
     }
 

@@ -44,7 +44,7 @@ pub fn wait_until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
 pub struct QuorumStatus {
     pub leader: u64,
     pub voters: Vec<u64>,
-    pub sets: BTreeMap<String, DecodedSetEntry>,
+    pub replica_sets: BTreeMap<String, DecodedSetEntry>,
     pub fault: Option<String>,
 }
 
@@ -77,7 +77,7 @@ impl TestQuorum {
     pub fn prepare() -> TestQuorum {
         TestQuorum {
             dir: tempfile::tempdir().unwrap(),
-            addresses: TestQuorum::addresses(1),
+            addresses: TestQuorum::choose_addresses(1),
             election_timeout: Some("2s"),
             proxies: BTreeMap::new(),
             flags: Vec::new(),
@@ -88,7 +88,7 @@ impl TestQuorum {
 
     /// Chooses three addresses. The ports have to stay the same over restarts, so they are on
     /// loopback addresses that no outgoing connection uses.
-    pub fn addresses(first_host: u64) -> BTreeMap<u64, String> {
+    pub fn choose_addresses(first_host: u64) -> BTreeMap<u64, String> {
         let [high, low] = (std::process::id() as u16).to_be_bytes();
         let address = |number: u64| {
             let listener =
@@ -126,21 +126,21 @@ impl TestQuorum {
             Some((TlsConnector::new(trusted, None).unwrap(), Credentials::for_server(&key)));
     }
 
-    pub fn client(&self, number: u64) -> std::io::Result<ControllerTestClient> {
+    pub fn client(&self, node_id: u64) -> std::io::Result<ControllerTestClient> {
         match &self.client_auth {
             Some((tls, user)) => {
-                ControllerTestClient::connect_secure(&self.addresses[&number], tls, user)
+                ControllerTestClient::connect_secure(&self.addresses[&node_id], tls, user)
             }
-            None => ControllerTestClient::connect(&self.addresses[&number]),
+            None => ControllerTestClient::connect(&self.addresses[&node_id]),
         }
     }
 
-    pub fn running(&self) -> Vec<u64> {
+    pub fn running_node_ids(&self) -> Vec<u64> {
         self.running.keys().copied().collect()
     }
 
-    pub fn data_dir(&self, number: u64) -> PathBuf {
-        self.dir.path().join(number.to_string())
+    pub fn data_dir(&self, node_id: u64) -> PathBuf {
+        self.dir.path().join(node_id.to_string())
     }
 
     /// Starts one name server, and waits until it listens.
@@ -167,14 +167,14 @@ impl TestQuorum {
     }
 
     /// Kills one name server without a clean shutdown.
-    pub fn kill(&mut self, number: u64) {
-        let mut child = self.running.remove(&number).unwrap();
+    pub fn kill(&mut self, node_id: u64) {
+        let mut child = self.running.remove(&node_id).unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    pub fn status(&self, number: u64) -> Option<QuorumStatus> {
-        let mut client = self.client(number).ok()?;
+    pub fn status(&self, node_id: u64) -> Option<QuorumStatus> {
+        let mut client = self.client(node_id).ok()?;
         let (_, table) = client.call(Opcode::QueryController, |fbb| {
             QueryController::create(fbb, &QueryControllerArgs {})
         });
@@ -182,7 +182,7 @@ impl TestQuorum {
         Some(QuorumStatus {
             leader: response.leader(),
             voters: response.voters().unwrap().iter().map(|voter| voter.node()).collect(),
-            sets: response
+            replica_sets: response
                 .sets()
                 .unwrap()
                 .iter()
@@ -204,20 +204,20 @@ impl TestQuorum {
     }
 
     /// Returns the entry of the replica set `s`, as one server has it.
-    pub fn entry(&self, number: u64) -> Option<DecodedSetEntry> {
-        self.status(number)?.sets.remove("s")
+    pub fn replica_set_entry(&self, node_id: u64) -> Option<DecodedSetEntry> {
+        self.status(node_id)?.replica_sets.remove("s")
     }
 
     pub fn fail_over(
         &self,
-        number: u64,
-        to: i64,
+        node_id: u64,
+        to_replica: i64,
         accept_loss: bool,
     ) -> Result<DecodedSetEntry, String> {
-        let mut client = ControllerTestClient::connect(&self.addresses[&number]).unwrap();
+        let mut client = ControllerTestClient::connect(&self.addresses[&node_id]).unwrap();
         client.call_for_entry(Opcode::FailOver, |fbb| {
             let set = Some(fbb.create_string("s"));
-            FailOver::create(fbb, &FailOverArgs { set, to, accept_loss })
+            FailOver::create(fbb, &FailOverArgs { set, to: to_replica, accept_loss })
         })
     }
 }

@@ -30,8 +30,8 @@ impl LatencyProxy {
                 let (Ok(near), Ok(far)) = (near, TcpStream::connect(&target)) else { continue };
                 // TCP's own handshake takes a round trip.
                 let open = Instant::now() + round_trip;
-                forward(&near, &far, open, round_trip / 2, drop_pattern.clone());
-                forward(&far, &near, open, round_trip / 2, drop_pattern.clone());
+                forward_with_delay(&near, &far, open, round_trip / 2, drop_pattern.clone());
+                forward_with_delay(&far, &near, open, round_trip / 2, drop_pattern.clone());
             }
         });
         proxy
@@ -50,7 +50,7 @@ impl Drop for LatencyProxy {
     }
 }
 
-fn forward(
+fn forward_with_delay(
     from: &TcpStream,
     to: &TcpStream,
     open: Instant,

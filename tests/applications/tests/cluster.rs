@@ -5,9 +5,9 @@
 
 use crate::instance::{message_number, numbered_message, output_topic, second_topic};
 use crate::oracle::InputPosition;
-use crate::plan::{AppKind, AppPlan, HandlerOutput, SubscriptionRollout};
+use crate::plan::{AppKind, AppPlan, HandlerSendMode, SubscriptionRollout};
 use ringmq::{Client, Filter, GroupSpec, Message, MessageType, Producer, Queue, TopicSpec};
-use ringmq_tests::proxy::{BrokerProxy, SimulatedLink};
+use ringmq_tests::proxy::{BrokerProxy, SimulatedNetworkLink};
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::test_cluster::{TestCluster, send_all};
 use ringmq_tests::wait::{WAIT_TIMEOUT, until_ok};
@@ -33,7 +33,7 @@ struct LatencyProbe {
     responded_at: Instant,
     stalled_at: Option<Instant>,
     /// The highest recent latency; it decays with each response.
-    latency: Duration,
+    decaying_peak_latency: Duration,
 }
 
 /// The input topics of an application.
@@ -43,7 +43,7 @@ pub(crate) struct InputTopics {
     /// The queue and offset of each message, by its number.
     pub(crate) positions: Vec<InputPosition>,
     /// The messages that only the second instance subscribes to, until they are sent.
-    pub(crate) unsent: Vec<Message>,
+    pub(crate) unsent_for_second_instance: Vec<Message>,
 }
 
 impl ProxiedCluster {
@@ -65,7 +65,7 @@ impl ProxiedCluster {
         let probe = Arc::new(Mutex::new(LatencyProbe {
             responded_at: Instant::now(),
             stalled_at: None,
-            latency: Duration::ZERO,
+            decaying_peak_latency: Duration::ZERO,
         }));
         ProxiedCluster { client, producer, proxies, probe, runtime, servers: Mutex::new(servers) }
     }
@@ -89,7 +89,7 @@ impl ProxiedCluster {
 
     /// How long a send has recently taken.
     pub(crate) fn latency(&self) -> Duration {
-        self.probe.lock().unwrap().latency
+        self.probe.lock().unwrap().decaying_peak_latency
     }
 
     pub(crate) fn has_stalled_since(&self, since: Instant) -> bool {
@@ -99,14 +99,14 @@ impl ProxiedCluster {
     }
 
     /// Gives a client its link, and returns the address of the name server.
-    pub(crate) fn attach_link(&self, client: &str, link: &Arc<SimulatedLink>) -> String {
+    pub(crate) fn attach_link(&self, client: &str, link: &Arc<SimulatedNetworkLink>) -> String {
         self.proxies.iter().for_each(|proxy| proxy.attach_link(client, link));
         self.proxies[2].address.to_string()
     }
 
     pub(crate) fn kill_broker(&self) {
         self.proxies[0].set_target(None);
-        self.servers.lock().unwrap().kill(0);
+        self.servers.lock().unwrap().kill_broker(0);
     }
 
     pub(crate) fn restart_broker(&self) {
@@ -116,7 +116,7 @@ impl ProxiedCluster {
     }
 
     /// Creates an application's consumer group, and its input topics with the first messages.
-    pub(crate) fn create_input(&self, name: &str, plan: &AppPlan) -> InputTopics {
+    pub(crate) fn create_group_and_input_topics(&self, name: &str, plan: &AppPlan) -> InputTopics {
         if plan.kind == AppKind::Sender {
             return InputTopics::default();
         }
@@ -136,7 +136,7 @@ impl ProxiedCluster {
             }
             let mut input = InputTopics { queues, ..InputTopics::default() };
             for number in 0..plan.messages {
-                let is_new = number >= plan.first_new_message();
+                let is_new = number >= plan.first_second_instance_message();
                 let end = if is_new { input.queues.len() } else { count };
                 // From the last queue on, which is the first to move to a new member.
                 let index = end - 1 - plan.message_group(number).unwrap_or(number) as usize % count;
@@ -144,28 +144,33 @@ impl ProxiedCluster {
                 input.positions.push(InputPosition { queue: index, offset });
                 let queue = input.queues[index].clone();
                 let message = numbered_message(&queue.topic, number, 8, plan.message_group(number));
-                input.unsent.push(message.queue(queue).tag(if is_new { "new" } else { "both" }));
+                input.unsent_for_second_instance.push(message.queue(queue).tag(if is_new {
+                    "new"
+                } else {
+                    "both"
+                }));
             }
-            self.send_input(&mut input, plan.first_new_message() as usize).await;
+            self.send_input(&mut input, plan.first_second_instance_message() as usize).await;
             input
         })
     }
 
     pub(crate) fn send_remaining_input(&self, input: &mut InputTopics) {
-        let count = input.unsent.len();
+        let count = input.unsent_for_second_instance.len();
         self.runtime.block_on(self.send_input(input, count));
     }
 
     async fn send_input(&self, input: &mut InputTopics, count: usize) {
-        let first = input.positions.len() - input.unsent.len();
-        let receipts = send_all(&self.producer, input.unsent.drain(..count)).await;
+        let first = input.positions.len() - input.unsent_for_second_instance.len();
+        let receipts =
+            send_all(&self.producer, input.unsent_for_second_instance.drain(..count)).await;
         for (position, receipt) in input.positions[first..].iter_mut().zip(receipts) {
             position.offset = receipt.offset;
         }
     }
 
-    pub(crate) fn create_output(&self, name: &str, plan: &AppPlan) -> Vec<Queue> {
-        if plan.output == HandlerOutput::None {
+    pub(crate) fn create_output_topic(&self, name: &str, plan: &AppPlan) -> Vec<Queue> {
+        if plan.output == HandlerSendMode::None {
             return Vec::new();
         }
         self.runtime.block_on(self.create_topic(&output_topic(name), plan.brokers, plan.queues))
@@ -217,7 +222,7 @@ impl LatencyProbe {
             self.stalled_at = Some(now);
         }
         let latency = (now - self.responded_at).saturating_sub(PROBE_INTERVAL);
-        self.latency = latency.max(self.latency * 7 / 8);
+        self.decaying_peak_latency = latency.max(self.decaying_peak_latency * 7 / 8);
         self.responded_at = now;
     }
 }

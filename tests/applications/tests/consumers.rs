@@ -133,7 +133,9 @@ async fn run_pull_consumer(
     for round in (0..).take_while(|_| !app.has_reached(InstanceStage::Stopping)) {
         let polling = async { wait!(&mut consumer, |it| it.poll(POLL_TIMEOUT)) };
         let polled = cancel_after_polls(plan.cancel_at.filter(|_| round % 2 == 0), polling).await;
-        let Some(records) = polled.and_then(|polled| app.ok_or_record(polled)) else { continue };
+        let Some(records) = polled.and_then(|polled| app.ok_or_journal_error(polled)) else {
+            continue;
+        };
         if !records.is_empty() {
             app.record(AppEvent::Polled(records.iter().map(message_number).collect()));
         }
@@ -150,14 +152,14 @@ async fn run_pull_consumer(
             return Ok(consumer);
         };
         if plan.kind == AppKind::PullCommit
-            && app.ok_or_record(wait!(&mut consumer, |it| it.commit())).is_some()
+            && app.ok_or_journal_error(wait!(&mut consumer, |it| it.commit())).is_some()
         {
             app.record(AppEvent::Committed(processed));
         }
     }
     if plan.kind == AppKind::PullAutoCommit && plan.ending == ExitMode::Shutdown {
         // A shutdown cannot know that the last poll is processed.
-        app.ok_or_record(wait!(&mut consumer, |it| it.commit()));
+        app.ok_or_journal_error(wait!(&mut consumer, |it| it.commit()));
     }
     Ok(consumer)
 }
@@ -185,7 +187,7 @@ async fn process_poll(
             continue;
         }
         let to = SeekTo::Offset(record.offset());
-        app.ok_or_record(wait!(&mut *consumer, |it| it.seek(record.queue(), to)));
+        app.ok_or_journal_error(wait!(&mut *consumer, |it| it.seek(record.queue(), to)));
         rewound.push(record.queue());
         app.sleep(SEEK_BACKOFF).await;
     }
@@ -205,11 +207,11 @@ async fn run_simple_consumer(
     app.record(AppEvent::Subscribed);
     let rounds = (0..).take_while(|_| !app.has_reached(InstanceStage::Stopping));
     let process = async |received: Result<Option<EitherReceived>>| {
-        let Some(message) = app.ok_or_record(received).flatten() else { return };
+        let Some(message) = app.ok_or_journal_error(received).flatten() else { return };
         let number = immediate!(&message, |it| message_number(it));
         if app.handle(producer, &[number]).await.is_err() {
-            app.ok_or_record(wait!(message, |it| it.retry_after(Duration::from_secs(1))));
-        } else if app.ok_or_record(wait!(message, |it| it.ack())).is_some() {
+            app.ok_or_journal_error(wait!(message, |it| it.retry_after(Duration::from_secs(1))));
+        } else if app.ok_or_journal_error(wait!(message, |it| it.ack())).is_some() {
             app.record(AppEvent::Acked(number));
         }
     };
@@ -228,7 +230,7 @@ async fn run_simple_consumer(
             let closing = std::thread::spawn(move || {
                 app.wait_for_stage(InstanceStage::Stopping).now_or_never().unwrap();
                 app.record(AppEvent::Closing);
-                app.ok_or_record(clone.close(app.close_timeout()));
+                app.ok_or_journal_error(clone.close(app.close_timeout()));
             });
             for next in consumer.messages() {
                 process(next.map(|it| Some(Either::Blocking(it)))).await;

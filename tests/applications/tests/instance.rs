@@ -6,10 +6,10 @@
 use crate::api::{Either, EitherClient, EitherDelivery, EitherProducer, open, wait};
 use crate::cluster::STALL_THRESHOLD;
 use crate::consumers::{self, AppConsumer};
-use crate::journal::{AppEvent, FIRST, HandlerOutcome, SECOND, describe_error};
+use crate::journal::{AppEvent, FIRST_INSTANCE, HandlerOutcome, SECOND_INSTANCE, describe_error};
 use crate::plan::{
-    AppKind, AppPlan, ClientRuntime, ExitMode, HandlerFault, HandlerOutput, LISTENER_TIMEOUT_MS,
-    SubscriptionRollout,
+    AppKind, AppPlan, AppThreadingModel, ExitMode, HandlerFault, HandlerSendMode,
+    LISTENER_TIMEOUT_MS, SubscriptionRollout,
 };
 use futures_util::FutureExt;
 use ringmq::{Compression, Filter, Message, Result, blocking};
@@ -26,7 +26,7 @@ pub(crate) const INSTANCE_ENV_VAR: &str = "RINGMQ_APP_INSTANCE";
 pub(crate) const DELIVERY_DELAY: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(100);
 /// The handler call that has the plan's `mishap`, counted from 0.
-const FAULTY_CALL: u64 = 1;
+const FAULTY_HANDLER_CALL_INDEX: u64 = 1;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct AppInstance {
@@ -42,8 +42,8 @@ pub(crate) struct AppInstance {
 #[derive(Default)]
 pub(crate) struct InstanceState {
     stage: AtomicU64,
-    calls: AtomicU64,
-    deliveries: Mutex<Vec<(u64, EitherDelivery)>>,
+    handler_calls: AtomicU64,
+    enqueued_sends: Mutex<Vec<(u64, EitherDelivery)>>,
 }
 
 #[derive(Clone, Copy)]
@@ -56,13 +56,13 @@ pub(crate) enum InstanceStage {
 /// Journals the end of a call, also if its future is dropped.
 struct HandlerCallGuard<'a> {
     instance: &'a AppInstance,
-    numbers: &'a [u64],
+    message_numbers: &'a [u64],
     outcome: HandlerOutcome,
 }
 
 impl Drop for HandlerCallGuard<'_> {
     fn drop(&mut self) {
-        self.instance.record(AppEvent::Ended(self.numbers.to_vec(), self.outcome));
+        self.instance.record(AppEvent::Ended(self.message_numbers.to_vec(), self.outcome));
     }
 }
 
@@ -82,13 +82,13 @@ pub(crate) fn main(json: &str) -> ! {
         }
         std::process::exit(1);
     });
-    std::thread::spawn(|| instance.report_stalls());
+    std::thread::spawn(|| instance.journal_host_stalls());
     let run_on =
         |builder: &mut Builder| builder.enable_all().build().unwrap().block_on(instance.run());
-    instance.ok_or_record(match instance.plan.api {
-        ClientRuntime::TwoThreads => run_on(Builder::new_multi_thread().worker_threads(2)),
-        ClientRuntime::CurrentThread => run_on(&mut Builder::new_current_thread()),
-        ClientRuntime::Blocking => instance.run().now_or_never().unwrap(),
+    instance.ok_or_journal_error(match instance.plan.api {
+        AppThreadingModel::TwoThreads => run_on(Builder::new_multi_thread().worker_threads(2)),
+        AppThreadingModel::CurrentThread => run_on(&mut Builder::new_current_thread()),
+        AppThreadingModel::Blocking => instance.run().now_or_never().unwrap(),
     });
     std::process::exit(0)
 }
@@ -147,7 +147,8 @@ impl AppInstance {
     /// Adds the subscriptions of this version to a consumer's builder.
     pub(crate) fn subscribe<B>(&self, mut builder: B, add: impl Fn(B, &str, Filter) -> B) -> B {
         let tags = match (self.plan.rollout, self.index) {
-            (SubscriptionRollout::AddTopic, SECOND) | (SubscriptionRollout::DropTopic, FIRST) => {
+            (SubscriptionRollout::AddTopic, SECOND_INSTANCE)
+            | (SubscriptionRollout::DropTopic, FIRST_INSTANCE) => {
                 builder = add(builder, &second_topic(&self.name), Filter::all());
                 "*"
             }
@@ -157,10 +158,10 @@ impl AppInstance {
                 | SubscriptionRollout::DropTopic,
                 _,
             ) => "*",
-            (SubscriptionRollout::AddTag | SubscriptionRollout::ReplaceTag, SECOND) => {
+            (SubscriptionRollout::AddTag | SubscriptionRollout::ReplaceTag, SECOND_INSTANCE) => {
                 "both || new"
             }
-            (SubscriptionRollout::DropTag | SubscriptionRollout::ReplaceTag, FIRST) => {
+            (SubscriptionRollout::DropTag | SubscriptionRollout::ReplaceTag, FIRST_INSTANCE) => {
                 "both || old"
             }
             _ => "both",
@@ -177,7 +178,7 @@ impl AppInstance {
     }
 
     /// Returns the value, or journals the error.
-    pub(crate) fn ok_or_record<T>(&self, result: Result<T>) -> Option<T> {
+    pub(crate) fn ok_or_journal_error<T>(&self, result: Result<T>) -> Option<T> {
         result.map_err(|error| self.record(AppEvent::Failed(describe_error(&error)))).ok()
     }
 
@@ -193,12 +194,12 @@ impl AppInstance {
 
     pub(crate) async fn sleep(&self, time: Duration) {
         match self.plan.api {
-            ClientRuntime::Blocking => std::thread::sleep(time),
+            AppThreadingModel::Blocking => std::thread::sleep(time),
             _ => tokio::time::sleep(time).await,
         }
     }
 
-    fn report_stalls(&self) {
+    fn journal_host_stalls(&self) {
         let mut last = Instant::now();
         loop {
             std::thread::sleep(STALL_THRESHOLD / 2);
@@ -210,7 +211,7 @@ impl AppInstance {
 
     async fn run(&'static self) -> Result<()> {
         let builder = match self.plan.api {
-            ClientRuntime::Blocking => Either::Blocking(
+            AppThreadingModel::Blocking => Either::Blocking(
                 blocking::Client::builder(&self.namesrv).drop_timeout(self.close_timeout()),
             ),
             _ => Either::Async(ringmq::Client::builder(&self.namesrv)),
@@ -220,7 +221,7 @@ impl AppInstance {
             open!(&client, |it| it.producer(&self.name).compression(Compression::None).build())?;
         let consumer = loop {
             // An instance that starts during a fault tries again, as its supervisor would.
-            match self.ok_or_record(consumers::run(self, &client, &producer).await) {
+            match self.ok_or_journal_error(consumers::run(self, &client, &producer).await) {
                 Some(consumer) => break consumer,
                 None => self.sleep(5 * TICK).await,
             }
@@ -233,7 +234,7 @@ impl AppInstance {
             ExitMode::Drop | ExitMode::Kill => return Ok(()),
         };
         self.record(AppEvent::Closed(closed.map_err(|error| describe_error(&error))));
-        let deliveries = std::mem::take(&mut *self.state.deliveries.lock().unwrap());
+        let deliveries = std::mem::take(&mut *self.state.enqueued_sends.lock().unwrap());
         for (id, delivery) in deliveries {
             let sent = match delivery {
                 Either::Async(it) => it.await,
@@ -269,10 +270,14 @@ impl AppInstance {
         numbers: &[u64],
     ) -> Result<(), String> {
         self.record(AppEvent::Began(numbers.to_vec()));
-        let mut call =
-            HandlerCallGuard { instance: self, numbers, outcome: HandlerOutcome::Cancelled };
-        let count = self.state.calls.fetch_add(1, Ordering::Relaxed);
-        let mishap = if count == FAULTY_CALL { self.plan.mishap } else { HandlerFault::None };
+        let mut call = HandlerCallGuard {
+            instance: self,
+            message_numbers: numbers,
+            outcome: HandlerOutcome::Cancelled,
+        };
+        let count = self.state.handler_calls.fetch_add(1, Ordering::Relaxed);
+        let mishap =
+            if count == FAULTY_HANDLER_CALL_INDEX { self.plan.mishap } else { HandlerFault::None };
         let time = Duration::from_millis(match mishap {
             HandlerFault::Lingers => self.plan.session_ms + 4000,
             HandlerFault::TimesOut => 2 * LISTENER_TIMEOUT_MS,
@@ -302,26 +307,26 @@ impl AppInstance {
 
     async fn send_output(&self, producer: &EitherProducer, id: u64) -> Result<()> {
         let plan = &self.plan;
-        let is_ordered = plan.kind == AppKind::Sender && plan.output != HandlerOutput::Recall;
+        let is_ordered = plan.kind == AppKind::Sender && plan.output != HandlerSendMode::Recall;
         let group = plan.message_group(id).filter(|_| is_ordered);
         let message = numbered_message(&output_topic(&self.name), id, plan.output_bytes, group);
         match plan.output {
-            HandlerOutput::None => {}
-            HandlerOutput::Send => {
+            HandlerSendMode::None => {}
+            HandlerSendMode::Send => {
                 let _receipt = wait!(producer, |it| it.send(message))?;
                 self.record(AppEvent::Sent(id));
             }
-            HandlerOutput::Enqueue | HandlerOutput::Forget => {
+            HandlerSendMode::Enqueue | HandlerSendMode::Forget => {
                 let delivery = open!(producer, |it| it.enqueue(message))?;
                 self.record(AppEvent::Enqueued(id));
-                if plan.output == HandlerOutput::Enqueue {
-                    self.state.deliveries.lock().unwrap().push((id, delivery));
+                if plan.output == HandlerSendMode::Enqueue {
+                    self.state.enqueued_sends.lock().unwrap().push((id, delivery));
                 }
             }
-            HandlerOutput::Recall => {
+            HandlerSendMode::Recall => {
                 let receipt = wait!(producer, |it| it.send(message.deliver_after(DELIVERY_DELAY)))?;
                 if let Some(handle) = receipt.recall_handle()
-                    && self.ok_or_record(wait!(producer, |it| it.recall(&handle))).is_some()
+                    && self.ok_or_journal_error(wait!(producer, |it| it.recall(&handle))).is_some()
                 {
                     self.record(AppEvent::Recalled(id));
                 }

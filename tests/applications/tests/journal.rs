@@ -11,9 +11,9 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 /// The instance that has the plan's `mishap`, `fault` and `ending`.
-pub(crate) const FIRST: usize = 0;
+pub(crate) const FIRST_INSTANCE: usize = 0;
 /// The instance that joins it or succeeds it.
-pub(crate) const SECOND: usize = 1;
+pub(crate) const SECOND_INSTANCE: usize = 1;
 
 /// An instance and what happened to it.
 pub(crate) type JournalEntry = (usize, AppEvent);
@@ -109,11 +109,11 @@ impl AppJournal {
 
     pub(crate) fn record(&mut self, instance: usize, event: AppEvent) {
         event.append(instance, &self.file);
-        self.refresh();
+        self.read_new_entries();
     }
 
     /// Reads the lines that are new and complete.
-    pub(crate) fn refresh(&mut self) {
+    pub(crate) fn read_new_entries(&mut self) {
         while self.reader.read_line(&mut self.line).unwrap() > 0 && self.line.ends_with('\n') {
             // SIGKILL can cut a write at a page boundary. The next entry then ends that line.
             let mut starts = self.line.match_indices("[\"");

@@ -4,15 +4,16 @@
 //! - no rule reads a clock;
 //! - a violation in a prefix of a journal is also one in the whole journal.
 
-use crate::journal::{AppEvent, FIRST, HandlerOutcome, JournalEntry, SECOND};
+use crate::journal::{AppEvent, FIRST_INSTANCE, HandlerOutcome, JournalEntry, SECOND_INSTANCE};
 use crate::plan::{
-    AMPLE_CLOSE_TIMEOUT_MS, AppKind, AppPlan, ClientRuntime, ExitMode, HandlerFault, InstanceFault,
+    AMPLE_CLOSE_TIMEOUT_MS, AppKind, AppPlan, AppThreadingModel, ExitMode, HandlerFault,
+    InstanceFault,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The ways in which a run of an application can violate the client's guarantees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum AppRule {
+pub(crate) enum AppViolationKind {
     /// A send, `close` or `shutdown` returned `Ok`, but the message is not stored.
     Lost,
     /// A message is stored although its error or a recall said otherwise.
@@ -47,7 +48,7 @@ pub(crate) enum AppRule {
 
 #[derive(Debug, Clone)]
 pub(crate) struct AppViolation {
-    pub(crate) rule: AppRule,
+    pub(crate) rule: AppViolationKind,
     pub(crate) detail: String,
 }
 
@@ -64,21 +65,21 @@ struct AppOracle<'a> {
     instances: [InstanceHistory; 2],
     is_in_fault: bool,
     /// Queues that the second instance has read during the fault.
-    taken_over: BTreeSet<usize>,
+    queues_taken_over: BTreeSet<usize>,
     /// Number of messages in calls that may have been frozen between the client's check and their
     /// journal entry.
-    in_transit: u64,
-    offsets: Vec<u64>,
+    maybe_frozen_deliveries: u64,
+    committed_offsets: Vec<u64>,
     /// Messages that `commit` has covered.
-    committed: Vec<u64>,
+    committed_messages: Vec<u64>,
     /// What the next offsets must cover: the messages of `commit`, and those of graceful shutdowns.
-    due_by_commit: Vec<u64>,
-    due_by_ending: Vec<u64>,
-    sent: BTreeSet<u64>,
+    expected_after_commit: Vec<u64>,
+    expected_after_shutdown: Vec<u64>,
+    sent_output_ids: BTreeSet<u64>,
     /// Output that must not be stored, with the reason.
-    forbidden: Vec<(u64, &'a str)>,
+    forbidden_outputs: Vec<(u64, &'a str)>,
     /// The first violation of each rule.
-    violations: BTreeMap<AppRule, String>,
+    violations: BTreeMap<AppViolationKind, String>,
 }
 
 /// What one instance has done so far.
@@ -86,7 +87,7 @@ struct AppOracle<'a> {
 struct InstanceHistory {
     running_calls: u64,
     /// The messages of the running calls.
-    running: Vec<u64>,
+    running_messages: Vec<u64>,
     processed: BTreeSet<u64>,
     failed: BTreeSet<u64>,
     acked: BTreeSet<u64>,
@@ -99,11 +100,11 @@ struct InstanceHistory {
     has_exited: bool,
 }
 
-impl AppRule {
+impl AppViolationKind {
     /// Whether a correct client can break this rule if the machine stalls for longer than a
     /// timeout.
     pub(crate) fn assumes_no_stall(self) -> bool {
-        self >= AppRule::TwoOwners
+        self >= AppViolationKind::TwoOwners
     }
 }
 
@@ -118,14 +119,14 @@ pub(crate) fn check_journal(
         positions,
         instances: Default::default(),
         is_in_fault: false,
-        taken_over: BTreeSet::new(),
-        in_transit: 0,
-        offsets: Vec::new(),
-        committed: Vec::new(),
-        due_by_commit: Vec::new(),
-        due_by_ending: Vec::new(),
-        sent: BTreeSet::new(),
-        forbidden: Vec::new(),
+        queues_taken_over: BTreeSet::new(),
+        maybe_frozen_deliveries: 0,
+        committed_offsets: Vec::new(),
+        committed_messages: Vec::new(),
+        expected_after_commit: Vec::new(),
+        expected_after_shutdown: Vec::new(),
+        sent_output_ids: BTreeSet::new(),
+        forbidden_outputs: Vec::new(),
         violations: BTreeMap::new(),
     };
     entries.iter().for_each(|(instance, event)| oracle.apply(*instance, event));
@@ -148,32 +149,33 @@ impl<'a> AppOracle<'a> {
             }
             AppEvent::Resumed => history.paused_queue = None,
             AppEvent::Interrupted => history.is_aborting = true,
-            AppEvent::Committed(numbers) => self.committed.extend(numbers),
+            AppEvent::Committed(numbers) => self.committed_messages.extend(numbers),
             AppEvent::Acked(number) => history.acked.extend([number]),
             AppEvent::Enqueued(id) => history.enqueued.push(*id),
-            AppEvent::Sent(id) => self.sent.extend([id]),
+            AppEvent::Sent(id) => self.sent_output_ids.extend([id]),
             AppEvent::SendFailed { id, maybe_stored, error } => {
-                self.forbidden.extend((!maybe_stored).then_some((*id, error.as_str())));
+                self.forbidden_outputs.extend((!maybe_stored).then_some((*id, error.as_str())));
                 self.on_client_error(instance, error);
             }
-            AppEvent::Recalled(id) => self.forbidden.push((*id, "a recall")),
+            AppEvent::Recalled(id) => self.forbidden_outputs.push((*id, "a recall")),
             AppEvent::Failed(error) | AppEvent::Closed(Err(error)) => {
                 self.on_client_error(instance, error)
             }
-            AppEvent::Panicked(text) => self.report(AppRule::Panic, text.clone()),
+            AppEvent::Panicked(text) => self.report(AppViolationKind::Panic, text.clone()),
             AppEvent::Closing => {
                 // The tasks of an async client end with the runtime of `main`.
                 let is_abrupt =
-                    plan.ending == ExitMode::Drop && plan.api != ClientRuntime::Blocking;
-                history.is_aborting |=
-                    instance == FIRST && (is_abrupt || plan.limit_ms < AMPLE_CLOSE_TIMEOUT_MS);
+                    plan.ending == ExitMode::Drop && plan.api != AppThreadingModel::Blocking;
+                history.is_aborting |= instance == FIRST_INSTANCE
+                    && (is_abrupt || plan.limit_ms < AMPLE_CLOSE_TIMEOUT_MS);
             }
             AppEvent::Closed(Ok(())) => history.has_closed_ok = true,
             AppEvent::Stalled | AppEvent::Subscribed => {}
             AppEvent::FaultBegan => {
                 self.is_in_fault = true;
-                self.in_transit = plan.max_concurrent_calls().saturating_sub(history.running_calls)
-                    * plan.batch as u64;
+                self.maybe_frozen_deliveries =
+                    plan.max_concurrent_calls().saturating_sub(history.running_calls)
+                        * plan.batch as u64;
             }
             AppEvent::FaultEnding => self.is_in_fault = false,
             AppEvent::Killing => {
@@ -182,19 +184,19 @@ impl<'a> AppOracle<'a> {
             }
             AppEvent::Exited => {
                 history.has_exited = true;
-                let abandoned = history.running.drain(..);
+                let abandoned = history.running_messages.drain(..);
                 history.failed.extend(abandoned.filter(|_| plan.mishap == HandlerFault::TimesOut));
             }
             AppEvent::Querying => self.on_offset_query(),
             AppEvent::Offsets(offsets) => self.check_offsets(offsets),
             AppEvent::Stored(queues) => self.check_output(queues),
             AppEvent::GaveUp(what) => {
-                self.report(AppRule::Stuck, format!("waited in vain for {what}"))
+                self.report(AppViolationKind::Stuck, format!("waited in vain for {what}"))
             }
         }
     }
 
-    fn report(&mut self, rule: AppRule, detail: String) {
+    fn report(&mut self, rule: AppViolationKind, detail: String) {
         self.violations.entry(rule).or_insert(detail);
     }
 
@@ -208,18 +210,18 @@ impl<'a> AppOracle<'a> {
 
     fn is_committed(&self, number: u64) -> bool {
         let InputPosition { queue, offset } = self.position(number);
-        self.offsets.get(queue).is_some_and(|committed| offset < *committed)
+        self.committed_offsets.get(queue).is_some_and(|committed| offset < *committed)
     }
 
     /// Whether a concurrent listener may have sent the message to the retry topic.
     fn may_be_retried(&self, number: u64) -> bool {
         let has_failed = self.instances.iter().any(|it| it.failed.contains(&number));
         let is_overdue = self.plan.mishap == HandlerFault::TimesOut
-            && self.instances[FIRST].running.contains(&number);
+            && self.instances[FIRST_INSTANCE].running_messages.contains(&number);
         self.plan.kind == AppKind::Concurrent && (has_failed || is_overdue)
     }
 
-    fn are_ordered(&self, one: u64, other: u64) -> bool {
+    fn must_run_in_order(&self, one: u64, other: u64) -> bool {
         self.plan.kind == AppKind::Orderly
             && self.position(one).queue == self.position(other).queue
             && self.plan.message_group(one) == self.plan.message_group(other)
@@ -231,82 +233,95 @@ impl<'a> AppOracle<'a> {
 
     /// A rebalance waits only 8 s for concurrent calls. The next owner then repeats messages, and a
     /// close at that time says so.
-    fn outlasts_rebalance(&self) -> bool {
+    fn handler_outlasts_rebalance(&self) -> bool {
         self.plan.kind == AppKind::Concurrent
             && self.plan.joins
             && self.plan.mishap == HandlerFault::Lingers
     }
 
     /// Whether all that the instance processes must count as consumed.
-    fn keeps_progress(&self, instance: usize) -> bool {
+    fn must_commit_all_processed(&self, instance: usize) -> bool {
         let plan = self.plan;
         let drops_last_poll = plan.kind == AppKind::PullAutoCommit && plan.ending == ExitMode::Drop;
         // A call that cannot be cancelled has failed by the time at which it succeeds.
         let succeeds_late = plan.mishap == HandlerFault::TimesOut && plan.blocks;
-        let loses_progress = drops_last_poll || succeeds_late || self.outlasts_rebalance();
-        self.is_healthy(instance) && (instance == SECOND || !loses_progress)
+        let loses_progress = drops_last_poll || succeeds_late || self.handler_outlasts_rebalance();
+        self.is_healthy(instance) && (instance == SECOND_INSTANCE || !loses_progress)
     }
 
     /// Whether the instance has processed the message, and no copy may be left. If a failure was not
     /// committed, the message is both in its queue and in the retry topic.
-    fn has_consumed(&self, instance: usize, number: u64) -> bool {
-        let has_copy = self.may_be_retried(number) && !self.keeps_progress(FIRST);
+    fn is_finally_consumed(&self, instance: usize, number: u64) -> bool {
+        let has_copy =
+            self.may_be_retried(number) && !self.must_commit_all_processed(FIRST_INSTANCE);
         self.instances[instance].processed.contains(&number)
-            && self.keeps_progress(instance)
+            && self.must_commit_all_processed(instance)
             && !has_copy
     }
 
     fn on_client_error(&mut self, instance: usize, error: &str) {
-        let is_revoked =
-            instance == FIRST && self.outlasts_rebalance() && error.starts_with("Fenced");
+        let is_revoked = instance == FIRST_INSTANCE
+            && self.handler_outlasts_rebalance()
+            && error.starts_with("Fenced");
         if self.is_healthy(instance) && !is_revoked {
-            self.report(AppRule::Failed, format!("instance {instance}: {error}"));
+            self.report(AppViolationKind::Failed, format!("instance {instance}: {error}"));
         }
     }
 
     fn on_call_started(&mut self, instance: usize, numbers: &[u64]) {
         for (index, number) in numbers.iter().enumerate() {
-            self.check_start(instance, *number, &numbers[..index]);
+            self.check_handler_call_start(instance, *number, &numbers[..index]);
         }
         let history = &mut self.instances[instance];
-        history.running.extend(numbers);
+        history.running_messages.extend(numbers);
         history.running_calls += 1;
     }
 
-    fn check_start(&mut self, instance: usize, number: u64, earlier_in_batch: &[u64]) {
+    fn check_handler_call_start(&mut self, instance: usize, number: u64, earlier_in_batch: &[u64]) {
         let call = format!("instance {instance} began message {number}");
-        if instance == FIRST && number >= self.plan.first_new_message() {
-            self.report(AppRule::NotSubscribed, call.clone());
+        if instance == FIRST_INSTANCE && number >= self.plan.first_second_instance_message() {
+            self.report(AppViolationKind::NotSubscribed, call.clone());
         }
         if self.plan.kind.is_push() {
             self.on_delivery(instance, number);
         }
-        let earlier = (0..number).rfind(|it| self.are_ordered(*it, number));
+        let earlier = (0..number).rfind(|it| self.must_run_in_order(*it, number));
         if let Some(earlier) =
             earlier.filter(|it| !self.is_processed(*it) && !earlier_in_batch.contains(it))
         {
-            self.report(AppRule::Reordered, format!("{call} before {earlier} was processed"));
+            self.report(
+                AppViolationKind::Reordered,
+                format!("{call} before {earlier} was processed"),
+            );
         }
         if self.instances[instance].running_calls >= self.plan.concurrency {
-            self.report(AppRule::Overlap, format!("{call} beyond its concurrency"));
+            self.report(AppViolationKind::Overlap, format!("{call} beyond its concurrency"));
         }
-        for other in [FIRST, SECOND] {
+        for other in [FIRST_INSTANCE, SECOND_INSTANCE] {
             let history = &self.instances[other];
-            let rival = history.running.iter().copied().find(|it| self.are_ordered(*it, number));
+            let rival = history
+                .running_messages
+                .iter()
+                .copied()
+                .find(|it| self.must_run_in_order(*it, number));
             // The client cannot cancel a call in a frozen process, or one that blocks its thread.
             let is_uncancellable = history.is_killed
                 || self.plan.fault == InstanceFault::Freeze
                 || (self.plan.blocks && !self.is_healthy(other));
             let is_acked =
                 history.acked.contains(&number) && self.plan.fault != InstanceFault::Freeze;
-            if is_acked || self.has_consumed(other, number) {
+            if is_acked || self.is_finally_consumed(other, number) {
                 self.report(
-                    AppRule::Repeated,
+                    AppViolationKind::Repeated,
                     format!("{call}, which instance {other} had processed"),
                 );
             }
             if let Some(rival) = rival.filter(|_| other == instance || !is_uncancellable) {
-                let rule = if other == instance { AppRule::Overlap } else { AppRule::TwoOwners };
+                let rule = if other == instance {
+                    AppViolationKind::Overlap
+                } else {
+                    AppViolationKind::TwoOwners
+                };
                 self.report(rule, format!("{call} while instance {other} processed {rival}"));
             }
         }
@@ -316,16 +331,19 @@ impl<'a> AppOracle<'a> {
     fn on_delivery(&mut self, instance: usize, number: u64) {
         let queue = self.position(number).queue;
         if self.instances[instance].paused_queue == Some(queue) {
-            self.report(AppRule::NotPaused, format!("instance {instance} got message {number}"));
+            self.report(
+                AppViolationKind::NotPaused,
+                format!("instance {instance} got message {number}"),
+            );
         }
         if self.may_be_retried(number) {
             return;
         }
-        if instance == SECOND {
-            self.taken_over.extend(self.is_in_fault.then_some(queue));
+        if instance == SECOND_INSTANCE {
+            self.queues_taken_over.extend(self.is_in_fault.then_some(queue));
             return;
         }
-        let is_stale = self.taken_over.contains(&queue)
+        let is_stale = self.queues_taken_over.contains(&queue)
             && match self.plan.fault {
                 // No assignment can reach the instance, so the queue has not returned to it.
                 InstanceFault::Partition | InstanceFault::Disconnect => self.is_in_fault,
@@ -333,36 +351,39 @@ impl<'a> AppOracle<'a> {
                 InstanceFault::Freeze => self.plan.kind.is_push() && self.is_committed(number),
                 InstanceFault::None | InstanceFault::Restart => false,
             };
-        if is_stale && self.plan.fault == InstanceFault::Freeze && self.in_transit > 0 {
-            self.in_transit -= 1;
+        if is_stale && self.plan.fault == InstanceFault::Freeze && self.maybe_frozen_deliveries > 0
+        {
+            self.maybe_frozen_deliveries -= 1;
         } else if is_stale {
             self.report(
-                AppRule::Stale,
+                AppViolationKind::Stale,
                 format!("instance 0 got message {number} after its queue had moved"),
             );
         }
     }
 
     fn on_offset_query(&mut self) {
-        self.due_by_commit = std::mem::take(&mut self.committed);
-        let ended = [FIRST, SECOND].into_iter().filter(|it| self.instances[*it].has_exited);
-        let is_due = |number: &u64| ended.clone().any(|it| self.has_consumed(it, *number));
-        self.due_by_ending = (0..self.plan.messages).filter(is_due).collect();
+        self.expected_after_commit = std::mem::take(&mut self.committed_messages);
+        let ended = [FIRST_INSTANCE, SECOND_INSTANCE]
+            .into_iter()
+            .filter(|it| self.instances[*it].has_exited);
+        let is_due = |number: &u64| ended.clone().any(|it| self.is_finally_consumed(it, *number));
+        self.expected_after_shutdown = (0..self.plan.messages).filter(is_due).collect();
     }
 
     fn check_offsets(&mut self, offsets: &[u64]) {
-        self.offsets = offsets.to_vec();
+        self.committed_offsets = offsets.to_vec();
         for number in 0..self.plan.messages {
             let InputPosition { queue, offset } = self.position(number);
             let committed = offsets[queue];
             let rule = if offset < committed {
                 (!self.is_processed(number) && !self.may_be_retried(number))
-                    .then_some(AppRule::Skipped)
-            } else if self.due_by_commit.contains(&number) {
-                Some(AppRule::FalseCommit)
+                    .then_some(AppViolationKind::Skipped)
+            } else if self.expected_after_commit.contains(&number) {
+                Some(AppViolationKind::FalseCommit)
             } else {
-                (offset == committed && self.due_by_ending.contains(&number))
-                    .then_some(AppRule::Unfinished)
+                (offset == committed && self.expected_after_shutdown.contains(&number))
+                    .then_some(AppViolationKind::Unfinished)
             };
             if let Some(rule) = rule {
                 let detail =
@@ -379,36 +400,44 @@ impl<'a> AppOracle<'a> {
             for &id in queue {
                 if !stored.insert(id) {
                     if self.plan.fault == InstanceFault::None {
-                        self.report(AppRule::Repeated, format!("output {id} is stored twice"));
+                        self.report(
+                            AppViolationKind::Repeated,
+                            format!("output {id} is stored twice"),
+                        );
                     }
                 } else if self.plan.kind == AppKind::Sender
-                    && self.sent.contains(&id)
+                    && self.sent_output_ids.contains(&id)
                     && let Some(group) = self.plan.message_group(id)
                     && let Some(later) = latest.insert(group, id).filter(|it| *it > id)
                 {
-                    self.report(AppRule::Reordered, format!("output {id} is stored after {later}"));
+                    self.report(
+                        AppViolationKind::Reordered,
+                        format!("output {id} is stored after {later}"),
+                    );
                 }
             }
         }
-        if let Some(id) = self.sent.difference(&stored).next() {
-            self.report(AppRule::Lost, format!("output {id} was acknowledged"));
+        if let Some(id) = self.sent_output_ids.difference(&stored).next() {
+            self.report(AppViolationKind::Lost, format!("output {id} was acknowledged"));
         }
-        if let Some((id, reason)) = self.forbidden.iter().find(|(id, _)| stored.contains(id)) {
-            self.report(AppRule::Phantom, format!("output {id} is stored after {reason}"));
+        if let Some((id, reason)) =
+            self.forbidden_outputs.iter().find(|(id, _)| stored.contains(id))
+        {
+            self.report(AppViolationKind::Phantom, format!("output {id} is stored after {reason}"));
         }
-        for instance in [FIRST, SECOND] {
+        for instance in [FIRST_INSTANCE, SECOND_INSTANCE] {
             let history = &self.instances[instance];
             let Some(id) = history.enqueued.iter().find(|id| !stored.contains(id)) else {
                 continue;
             };
             if history.has_closed_ok {
                 self.report(
-                    AppRule::Lost,
+                    AppViolationKind::Lost,
                     format!("output {id} was enqueued, and closing returned Ok"),
                 );
             } else if history.has_exited && self.is_healthy(instance) {
                 self.report(
-                    AppRule::Unfinished,
+                    AppViolationKind::Unfinished,
                     format!("output {id} was enqueued, and is not stored"),
                 );
             }
@@ -420,8 +449,9 @@ impl InstanceHistory {
     fn end_call(&mut self, numbers: &[u64], outcome: HandlerOutcome) {
         self.running_calls -= 1;
         for number in numbers {
-            let index = self.running.iter().position(|it| it == number).expect("it has begun");
-            self.running.swap_remove(index);
+            let index =
+                self.running_messages.iter().position(|it| it == number).expect("it has begun");
+            self.running_messages.swap_remove(index);
         }
         match outcome {
             HandlerOutcome::Processed => self.processed.extend(numbers),
@@ -449,13 +479,15 @@ mod tests {
         before: &[AppEvent],
         second: &[AppEvent],
         after: &[AppEvent],
-    ) -> Vec<AppRule> {
+    ) -> Vec<AppViolationKind> {
         let plain = AppPlan::from_seed(0).for_second_instance();
         let plan =
             AppPlan { kind: AppKind::Orderly, messages: 2, message_groups: 1, fault, ..plain };
         let positions = [0, 1].map(|offset| InputPosition { queue: 0, offset });
         let mut entries = Vec::new();
-        for (instance, events) in [(FIRST, before), (SECOND, second), (FIRST, after)] {
+        for (instance, events) in
+            [(FIRST_INSTANCE, before), (SECOND_INSTANCE, second), (FIRST_INSTANCE, after)]
+        {
             entries.extend(events.iter().map(|event| (instance, event.clone())));
         }
         check_journal(&plan, &positions, &entries).iter().map(|it| it.rule).collect()
@@ -464,21 +496,21 @@ mod tests {
     #[test]
     fn the_last_entry_of_each_journal_breaks_its_rule() {
         for (rule, events) in [
-            (AppRule::Lost, vec![Sent(0), Stored(vec![])]),
-            (AppRule::Lost, vec![Enqueued(0), Closed(Ok(())), Stored(vec![])]),
-            (AppRule::Phantom, vec![Recalled(0), Stored(vec![vec![0]])]),
-            (AppRule::Skipped, vec![began_event(0), Offsets(vec![1])]),
-            (AppRule::FalseCommit, vec![Committed(vec![0]), Querying, Offsets(vec![0])]),
-            (AppRule::Reordered, vec![began_event(1)]),
-            (AppRule::Overlap, vec![began_event(0), began_event(0)]),
-            (AppRule::NotPaused, vec![Paused(0), Polled(vec![1])]),
+            (AppViolationKind::Lost, vec![Sent(0), Stored(vec![])]),
+            (AppViolationKind::Lost, vec![Enqueued(0), Closed(Ok(())), Stored(vec![])]),
+            (AppViolationKind::Phantom, vec![Recalled(0), Stored(vec![vec![0]])]),
+            (AppViolationKind::Skipped, vec![began_event(0), Offsets(vec![1])]),
+            (AppViolationKind::FalseCommit, vec![Committed(vec![0]), Querying, Offsets(vec![0])]),
+            (AppViolationKind::Reordered, vec![began_event(1)]),
+            (AppViolationKind::Overlap, vec![began_event(0), began_event(0)]),
+            (AppViolationKind::NotPaused, vec![Paused(0), Polled(vec![1])]),
             (
-                AppRule::Unfinished,
+                AppViolationKind::Unfinished,
                 vec![began_event(0), processed_event(0), Exited, Querying, Offsets(vec![0])],
             ),
-            (AppRule::Unfinished, vec![Enqueued(0), Exited, Stored(vec![])]),
-            (AppRule::Failed, vec![Closed(Err(String::new()))]),
-            (AppRule::Repeated, vec![began_event(0), processed_event(0), began_event(0)]),
+            (AppViolationKind::Unfinished, vec![Enqueued(0), Exited, Stored(vec![])]),
+            (AppViolationKind::Failed, vec![Closed(Err(String::new()))]),
+            (AppViolationKind::Repeated, vec![began_event(0), processed_event(0), began_event(0)]),
         ] {
             assert_eq!(broken_rules(InstanceFault::None, &events, &[], &[]), [rule]);
             assert_eq!(
@@ -492,13 +524,13 @@ mod tests {
     fn a_fault_excuses_repeats_but_no_call_after_a_takeover() {
         assert_eq!(
             broken_rules(InstanceFault::None, &[began_event(0)], &[began_event(0)], &[]),
-            [AppRule::TwoOwners]
+            [AppViolationKind::TwoOwners]
         );
         let before = [began_event(0), FaultBegan, processed_event(0)];
         let second = [began_event(0), processed_event(0)];
         assert_eq!(
             broken_rules(InstanceFault::Partition, &before, &second, &[began_event(1)]),
-            [AppRule::Stale]
+            [AppViolationKind::Stale]
         );
         assert_eq!(
             broken_rules(

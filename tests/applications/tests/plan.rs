@@ -19,7 +19,7 @@ const MAX_WORK_MS: u64 = 500;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AppPlan {
-    pub(crate) api: ClientRuntime,
+    pub(crate) api: AppThreadingModel,
     pub(crate) kind: AppKind,
     pub(crate) brokers: usize,
     /// Number of queues on each broker.
@@ -37,7 +37,7 @@ pub(crate) struct AppPlan {
     /// The handler works without awaiting.
     pub(crate) blocks: bool,
     pub(crate) mishap: HandlerFault,
-    pub(crate) output: HandlerOutput,
+    pub(crate) output: HandlerSendMode,
     pub(crate) output_bytes: usize,
     /// A pull consumer pauses and resumes its queues.
     pub(crate) pauses: bool,
@@ -57,7 +57,7 @@ pub(crate) struct AppPlan {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum ClientRuntime {
+pub(crate) enum AppThreadingModel {
     TwoThreads,
     CurrentThread,
     Blocking,
@@ -90,7 +90,7 @@ pub(crate) enum HandlerFault {
 
 /// What the handler sends for each message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum HandlerOutput {
+pub(crate) enum HandlerSendMode {
     None,
     Send,
     /// Enqueues, and checks the deliveries only after closing.
@@ -155,12 +155,12 @@ pub(crate) const SIMPLIFICATIONS: [fn(&mut AppPlan); 20] = [
     |plan| plan.joins = false,
     |plan| plan.network = NetworkProfile::Fast,
     |plan| plan.mishap = HandlerFault::None,
-    |plan| plan.output = HandlerOutput::None,
+    |plan| plan.output = HandlerSendMode::None,
     |plan| plan.cancel_at = None,
     |plan| plan.batch = 1,
     |plan| plan.budget_bytes = AMPLE_BUDGET_BYTES,
     |plan| plan.pauses = false,
-    |plan| plan.api = ClientRuntime::TwoThreads,
+    |plan| plan.api = AppThreadingModel::TwoThreads,
     |plan| plan.blocks = false,
     |plan| plan.ending = ExitMode::Close,
     |plan| plan.limit_ms = AMPLE_CLOSE_TIMEOUT_MS,
@@ -187,9 +187,9 @@ impl AppPlan {
         let random = &mut SeededRng::new(seed);
         let mut plan = AppPlan {
             api: *random.pick(&[
-                ClientRuntime::TwoThreads,
-                ClientRuntime::CurrentThread,
-                ClientRuntime::Blocking,
+                AppThreadingModel::TwoThreads,
+                AppThreadingModel::CurrentThread,
+                AppThreadingModel::Blocking,
             ]),
             kind: pick_weighted(
                 random,
@@ -226,10 +226,10 @@ impl AppPlan {
             output: pick_weighted(
                 random,
                 &[
-                    (3, HandlerOutput::None),
-                    (3, HandlerOutput::Send),
-                    (2, HandlerOutput::Enqueue),
-                    (2, HandlerOutput::Forget),
+                    (3, HandlerSendMode::None),
+                    (3, HandlerSendMode::Send),
+                    (2, HandlerSendMode::Enqueue),
+                    (2, HandlerSendMode::Forget),
                 ],
             ),
             output_bytes: 8,
@@ -267,10 +267,10 @@ impl AppPlan {
         }
         .normalized();
         let busy_ms = *random.pick(&[0, 2000, 8000, 16_000]);
-        plan.work_ms = (busy_ms * plan.parallel_calls() / plan.messages).min(MAX_WORK_MS);
+        plan.work_ms = (busy_ms * plan.effective_parallel_calls() / plan.messages).min(MAX_WORK_MS);
         if plan.kind == AppKind::Sender {
-            if plan.output == HandlerOutput::Send && random.percent(50) {
-                plan.output = HandlerOutput::Recall;
+            if plan.output == HandlerSendMode::Send && random.percent(50) {
+                plan.output = HandlerSendMode::Recall;
             } else if plan.network == NetworkProfile::Slow && random.percent(60) {
                 // A burst that occupies the link for twice the timeout of a send.
                 plan = AppPlan { messages: 120, output_bytes: 64 << 10, work_ms: 0, ..plan };
@@ -299,7 +299,7 @@ impl AppPlan {
 
     /// Resets what does not apply, so that equal applications have equal plans.
     pub(crate) fn normalized(mut self) -> AppPlan {
-        if self.api == ClientRuntime::Blocking {
+        if self.api == AppThreadingModel::Blocking {
             self.blocks = true;
             self.cancel_at = None;
         }
@@ -316,15 +316,15 @@ impl AppPlan {
             self.joins = false;
             self.mishap = HandlerFault::None;
             self.ends_at_percent = 100;
-            if self.output == HandlerOutput::None {
-                self.output = HandlerOutput::Enqueue;
+            if self.output == HandlerSendMode::None {
+                self.output = HandlerSendMode::Enqueue;
             }
         } else if self.kind != AppKind::Orderly {
             self.message_groups = 0;
         }
         // A delivery of the blocking API is a handle that keeps the client open.
-        if self.ending == ExitMode::Drop && self.output == HandlerOutput::Enqueue {
-            self.output = HandlerOutput::Forget;
+        if self.ending == ExitMode::Drop && self.output == HandlerSendMode::Enqueue {
+            self.output = HandlerSendMode::Forget;
         }
         if self.fault == InstanceFault::None {
             self.fault_ms = 0;
@@ -352,7 +352,7 @@ impl AppPlan {
 
     /// Only the second instance subscribes to the messages from this number on. They are sent when
     /// it has subscribed.
-    pub(crate) fn first_new_message(&self) -> u64 {
+    pub(crate) fn first_second_instance_message(&self) -> u64 {
         match self.rollout {
             SubscriptionRollout::None
             | SubscriptionRollout::DropTopic
@@ -370,10 +370,10 @@ impl AppPlan {
         })
     }
 
-    fn parallel_calls(&self) -> u64 {
+    fn effective_parallel_calls(&self) -> u64 {
         self.max_concurrent_calls().min(match self.api {
-            ClientRuntime::TwoThreads if self.blocks => 2,
-            ClientRuntime::CurrentThread if self.blocks => 1,
+            AppThreadingModel::TwoThreads if self.blocks => 2,
+            AppThreadingModel::CurrentThread if self.blocks => 1,
             _ => u64::MAX,
         })
     }

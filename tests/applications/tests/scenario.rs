@@ -3,12 +3,12 @@
 
 use crate::cluster::{InputTopics, ProxiedCluster};
 use crate::instance::{self, AppInstance, DELIVERY_DELAY, InstanceStage, InstanceState};
-use crate::journal::{AppEvent, AppJournal, FIRST, HandlerOutcome, SECOND};
+use crate::journal::{AppEvent, AppJournal, FIRST_INSTANCE, HandlerOutcome, SECOND_INSTANCE};
 use crate::oracle::{self, AppViolation};
 use crate::plan::{
-    AppKind, AppPlan, ExitMode, HandlerOutput, InstanceFault, NetworkProfile, SubscriptionRollout,
+    AppKind, AppPlan, ExitMode, HandlerSendMode, InstanceFault, NetworkProfile, SubscriptionRollout,
 };
-use ringmq_tests::proxy::{SimulatedLink, SimulatedLinkState};
+use ringmq_tests::proxy::{SimulatedLinkState, SimulatedNetworkLink};
 use ringmq_tests::wait::{WAIT_TIMEOUT, freeze};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
@@ -43,7 +43,7 @@ struct AppScenario<'a> {
 
 struct InstanceProcess {
     child: Child,
-    link: Arc<SimulatedLink>,
+    link: Arc<SimulatedNetworkLink>,
 }
 
 impl Drop for InstanceProcess {
@@ -61,8 +61,8 @@ pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
     let cluster = own.as_ref().unwrap_or(shared);
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("journal");
-    let input = cluster.create_input(&name, &plan);
-    let output = cluster.create_output(&name, &plan);
+    let input = cluster.create_group_and_input_topics(&name, &plan);
+    let output = cluster.create_output_topic(&name, &plan);
     let started = Instant::now();
     let mut scenario = AppScenario {
         plan,
@@ -74,13 +74,13 @@ pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
         fault_until: None,
         queried_at: started,
     };
-    if scenario.run_steps().is_continue() && plan.output == HandlerOutput::Recall {
+    if scenario.run_steps().is_continue() && plan.output == HandlerSendMode::Recall {
         // Too short a wait could only hide a violation.
         std::thread::sleep(DELIVERY_DELAY + Duration::from_secs(1));
     }
     scenario.end_fault();
     scenario.processes.clear();
-    scenario.journal.record(FIRST, AppEvent::Stored(cluster.stored_numbers(&output)));
+    scenario.journal.record(FIRST_INSTANCE, AppEvent::Stored(cluster.stored_numbers(&output)));
     let stalls = scenario.journal.events().filter(|event| **event == AppEvent::Stalled).count();
     ScenarioResult {
         violations: scenario.violations(),
@@ -98,13 +98,13 @@ impl AppScenario<'_> {
             it.journal.events().any(|it| matches!(it, AppEvent::Began(_)))
         })?;
         self.begin_fault();
-        self.advance_stage(FIRST, InstanceStage::Working);
+        self.advance_stage(FIRST_INSTANCE, InstanceStage::Working);
         if plan.joins {
             self.start_instance(plan.for_second_instance());
         }
         if plan.rollout != SubscriptionRollout::None {
             self.wait_until("the new version", |it| {
-                it.journal.entries.contains(&(SECOND, AppEvent::Subscribed))
+                it.journal.entries.contains(&(SECOND_INSTANCE, AppEvent::Subscribed))
             })?;
             self.cluster.send_remaining_input(&mut self.input);
         }
@@ -117,24 +117,24 @@ impl AppScenario<'_> {
                 it.finished_messages() * 100 >= plan.messages * plan.ends_at_percent
             })?;
         }
-        self.stop_instance(FIRST, plan.ending)?;
+        self.stop_instance(FIRST_INSTANCE, plan.ending)?;
         if !plan.joins && self.finished_messages() < plan.messages {
             self.start_instance(plan.for_second_instance());
         }
-        if self.processes.len() > SECOND {
+        if self.processes.len() > SECOND_INSTANCE {
             self.wait_until("the remaining messages", |it| {
                 it.finished_messages() == plan.messages
             })?;
-            self.stop_instance(SECOND, ExitMode::Close)?;
+            self.stop_instance(SECOND_INSTANCE, ExitMode::Close)?;
         }
         ControlFlow::Continue(())
     }
 
     fn start_instance(&mut self, plan: AppPlan) {
         let link = match plan.network {
-            NetworkProfile::Fast => SimulatedLink::new(Duration::ZERO, None),
-            NetworkProfile::Slow => SimulatedLink::new(Duration::ZERO, Some(10_000_000)),
-            NetworkProfile::Distant => SimulatedLink::new(Duration::from_millis(100), None),
+            NetworkProfile::Fast => SimulatedNetworkLink::new(Duration::ZERO, None),
+            NetworkProfile::Slow => SimulatedNetworkLink::new(Duration::ZERO, Some(10_000_000)),
+            NetworkProfile::Distant => SimulatedNetworkLink::new(Duration::from_millis(100), None),
         };
         let mut instance = AppInstance {
             plan,
@@ -184,7 +184,7 @@ impl AppScenario<'_> {
     }
 
     fn begin_fault(&mut self) {
-        let InstanceProcess { child, link } = &self.processes[FIRST];
+        let InstanceProcess { child, link } = &self.processes[FIRST_INSTANCE];
         match self.plan.fault {
             InstanceFault::None => return,
             InstanceFault::Partition => link.set_state(SimulatedLinkState::Partitioned),
@@ -192,7 +192,7 @@ impl AppScenario<'_> {
             InstanceFault::Freeze => freeze(child),
             InstanceFault::Restart => self.cluster.kill_broker(),
         }
-        self.journal.record(FIRST, AppEvent::FaultBegan);
+        self.journal.record(FIRST_INSTANCE, AppEvent::FaultBegan);
         self.fault_until = Some(Instant::now() + Duration::from_millis(self.plan.fault_ms));
     }
 
@@ -200,8 +200,8 @@ impl AppScenario<'_> {
         if self.fault_until.take().is_none() {
             return;
         }
-        self.journal.record(FIRST, AppEvent::FaultEnding);
-        let InstanceProcess { child, link } = &self.processes[FIRST];
+        self.journal.record(FIRST_INSTANCE, AppEvent::FaultEnding);
+        let InstanceProcess { child, link } = &self.processes[FIRST_INSTANCE];
         match self.plan.fault {
             InstanceFault::Freeze => kill_process(Pid::from_child(child), Signal::CONT).unwrap(),
             InstanceFault::Restart => self.cluster.restart_broker(),
@@ -215,7 +215,7 @@ impl AppScenario<'_> {
         let mut progress_at = Instant::now();
         while !condition(self) {
             std::thread::sleep(TICK);
-            self.journal.refresh();
+            self.journal.read_new_entries();
             if self.fault_until.is_some_and(|until| until <= Instant::now()) {
                 self.end_fault();
             }
@@ -227,7 +227,7 @@ impl AppScenario<'_> {
                 finished = self.finished_messages();
                 progress_at = Instant::now();
             } else if progress_at.elapsed() > WAIT_TIMEOUT {
-                self.journal.record(FIRST, AppEvent::GaveUp(what.to_owned()));
+                self.journal.record(FIRST_INSTANCE, AppEvent::GaveUp(what.to_owned()));
             }
             if !self.violations().is_empty() {
                 return ControlFlow::Break(());
@@ -239,9 +239,9 @@ impl AppScenario<'_> {
     fn query_offsets(&mut self) {
         let is_offline = self.plan.fault == InstanceFault::Restart && self.fault_until.is_some();
         if !is_offline && (self.plan.kind.is_push() || self.plan.kind.is_pull()) {
-            self.journal.record(FIRST, AppEvent::Querying);
+            self.journal.record(FIRST_INSTANCE, AppEvent::Querying);
             let offsets = self.cluster.committed_offsets(&self.name, &self.input.queues);
-            self.journal.record(FIRST, AppEvent::Offsets(offsets));
+            self.journal.record(FIRST_INSTANCE, AppEvent::Offsets(offsets));
         }
         self.queried_at = Instant::now();
     }

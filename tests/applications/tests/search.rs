@@ -3,7 +3,7 @@
 //! A stall of the machine excuses only the rules that assume none, and the plan then runs again.
 
 use crate::cluster::ProxiedCluster;
-use crate::oracle::AppRule;
+use crate::oracle::AppViolationKind;
 use crate::plan::{AppPlan, SIMPLIFICATIONS};
 use crate::scenario::{self, ScenarioResult};
 use std::sync::Mutex;
@@ -13,7 +13,7 @@ use std::time::Duration;
 const MAX_PARALLEL_PLANS: usize = 100;
 /// Starts are this many of the cluster's latencies apart, so that the test does not stall a busy
 /// machine by itself. At a fixed rate, half a core left a tenth of the seeds inconclusive.
-const START_LATENCIES: u32 = 4;
+const START_INTERVAL_IN_LATENCIES: u32 = 4;
 const MIN_START_INTERVAL: Duration = Duration::from_millis(150);
 const MAX_START_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 3;
@@ -35,7 +35,7 @@ pub(crate) fn run_all(plans: &[AppPlan], on_verdict: impl FnMut(usize, PlanVerdi
     let starts = Mutex::new(());
     let run = |plan| {
         let start_lock = starts.lock().unwrap();
-        let interval = START_LATENCIES * cluster.latency();
+        let interval = START_INTERVAL_IN_LATENCIES * cluster.latency();
         std::thread::sleep(interval.clamp(MIN_START_INTERVAL, MAX_START_INTERVAL));
         drop(start_lock);
         scenario::run(&cluster, plan)
@@ -68,7 +68,7 @@ fn run_until_conclusive(mut run: impl FnMut() -> ScenarioResult) -> PlanVerdict 
 }
 
 /// Which of the plans break `rule`.
-pub(crate) fn plans_breaking(rule: AppRule, plans: &[AppPlan]) -> Vec<bool> {
+pub(crate) fn plans_breaking(rule: AppViolationKind, plans: &[AppPlan]) -> Vec<bool> {
     let mut broken = vec![false; plans.len()];
     run_all(plans, |index, finding| {
         if let PlanVerdict::Failed(verdict) = finding {
@@ -130,8 +130,14 @@ mod tests {
                 }
             })
         };
-        assert!(matches!(finding(AppRule::Lost, MAX_ATTEMPTS), PlanVerdict::Failed(_)));
-        assert!(matches!(finding(AppRule::Repeated, MAX_ATTEMPTS - 1), PlanVerdict::Failed(_)));
-        assert!(matches!(finding(AppRule::Repeated, MAX_ATTEMPTS), PlanVerdict::Inconclusive));
+        assert!(matches!(finding(AppViolationKind::Lost, MAX_ATTEMPTS), PlanVerdict::Failed(_)));
+        assert!(matches!(
+            finding(AppViolationKind::Repeated, MAX_ATTEMPTS - 1),
+            PlanVerdict::Failed(_)
+        ));
+        assert!(matches!(
+            finding(AppViolationKind::Repeated, MAX_ATTEMPTS),
+            PlanVerdict::Inconclusive
+        ));
     }
 }

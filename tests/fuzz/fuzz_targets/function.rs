@@ -11,14 +11,15 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
         attempts: 0,
         tag: text.lines().next(),
         keys: text.split('\0'),
-        group: text.lines().last(),
+        message_group: text.lines().last(),
         properties: text.split('\0').filter_map(|pair| pair.split_once('\u{1}')),
         body: InputBody::with_limit(bytes, 1024),
     };
     let mut input = FunctionInput::default();
     let written = input.encode(&[], message);
     let limits = FunctionLimits { fuel: 10_000, fuel_per_byte: 0, ..FunctionLimits::default() };
-    if let (Ok(mut function), Ok(())) = (WasmFunction::new_checked(bytes, limits), written) {
+    if let (Ok(mut function), Ok(())) = (WasmFunction::new_with_trial_call(bytes, limits), written)
+    {
         let first = function.call(&input);
         function.drop_instance();
         assert_eq!(first, function.call(&input));

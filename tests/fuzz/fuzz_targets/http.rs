@@ -2,5 +2,5 @@
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    ringmq_gateway_http::fuzzing::read_request(bytes);
+    ringmq_gateway_http::fuzzing::parses_as_valid_request(bytes);
 });

@@ -2,7 +2,7 @@
 #![no_main]
 
 use ringmq_core::offline::{LogWalker, VerifyLevel};
-use ringmq_core::{RingLayout, SegmentFile, StagedUnits};
+use ringmq_core::{RecoveredRingUnits, SegmentFile, StagingRingLayout};
 use std::ops::ControlFlow;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
@@ -19,14 +19,15 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
         })
     };
     let mut walk = LogWalker::new(None, VerifyLevel::Everything);
-    let _ = walk.segment(file, &mut read, &mut |_| ControlFlow::Continue(()));
+    let _ = walk.walk_segment(file, &mut read, &mut |_| ControlFlow::Continue(()));
 
-    let _ = StagedUnits::read(bytes, None);
-    let mut ring = RingLayout { log_id: 1, key: 0, bytes: file.bytes }.header();
+    let _ = RecoveredRingUnits::read(bytes, None);
+    let mut ring = StagingRingLayout { log_id: 1, secret_key: 0, bytes: file.bytes }.header();
     ring.resize(4096, 0);
     ring.extend_from_slice(&segment);
-    let mut staged = StagedUnits::read(&ring, None).expect("the header is whole");
-    let _ =
-        staged.reconcile(&[file], |_, position, out| read(position, out).then_some(()).ok_or(()));
-    staged.overlay(0, &mut segment);
+    let mut staged = RecoveredRingUnits::read(&ring, None).expect("the header is whole");
+    let _ = staged.retain_units_continuing_log(&[file], |_, position, out| {
+        read(position, out).then_some(()).ok_or(())
+    });
+    staged.overlay_on_log_bytes(0, &mut segment);
 });

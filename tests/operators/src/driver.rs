@@ -62,7 +62,7 @@ pub struct StepOutcome {
     /// How the step ended.
     pub status: StepStatus,
     /// The messages that the step reports. A send adds the broker that stored each, if it is known.
-    pub messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    pub reported_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
 }
 
 /// The messages, definitions and moves that a driver finds in a cluster.
@@ -71,7 +71,7 @@ pub struct ClusterObservation {
     /// Messages that a consumer can read in their topic.
     pub readable: BTreeSet<MessageNumber>,
     /// Delayed messages that are not due, and those of open transactions.
-    pub pending: BTreeSet<MessageNumber>,
+    pub delayed_or_half: BTreeSet<MessageNumber>,
     /// Unhandled dead letters.
     pub dead_letters: BTreeSet<MessageNumber>,
     /// Messages that can be exported from a broker's trash.
@@ -79,11 +79,11 @@ pub struct ClusterObservation {
     /// Each broker's definitions. A field that is left out counts as 0.
     pub definitions: BTreeMap<(MetadataObject, HistoryBroker), BTreeMap<ObjectField, u64>>,
     /// A description of each move that has not ended.
-    pub moves: Vec<String>,
+    pub unfinished_moves: Vec<String>,
 }
 
 impl From<StepStatus> for StepOutcome {
     fn from(status: StepStatus) -> StepOutcome {
-        StepOutcome { status, messages: Vec::new() }
+        StepOutcome { status, reported_messages: Vec::new() }
     }
 }

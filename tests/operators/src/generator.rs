@@ -27,8 +27,8 @@ type GeneratorAction = fn(&mut HistoryGenerator);
 const ACTIONS: [(GeneratorAction, u64, usize); 19] = [
     (HistoryGenerator::send, 100, 5),
     (HistoryGenerator::swap_online_brokers, 40, 3),
-    (HistoryGenerator::miss_change, 60, 6),
-    (HistoryGenerator::replace_hosts, 15, 10),
+    (HistoryGenerator::let_broker_miss_change, 60, 6),
+    (HistoryGenerator::retire_all_for_new_broker, 15, 10),
     (HistoryGenerator::stop_or_start, 60, 2),
     (HistoryGenerator::add_broker, 40, 1),
     (HistoryGenerator::alter_topic, 60, 5),
@@ -38,11 +38,11 @@ const ACTIONS: [(GeneratorAction, u64, usize); 19] = [
     (HistoryGenerator::move_queues, 40, 3),
     (HistoryGenerator::retire, 40, 2),
     (HistoryGenerator::back_up_and_restore, 25, 4),
-    (HistoryGenerator::change_disk, 15, 5),
-    (HistoryGenerator::handle_messages, 35, 2),
-    (HistoryGenerator::handle_dead_letters, 10, 12),
+    (HistoryGenerator::salvage_or_move_shard, 15, 5),
+    (HistoryGenerator::add_message_admin_step, 35, 2),
+    (HistoryGenerator::add_dead_letter_steps, 10, 12),
     (HistoryGenerator::change_function, 10, 4),
-    (HistoryGenerator::maintain, 35, 5),
+    (HistoryGenerator::add_maintenance_step, 35, 5),
     (HistoryGenerator::wait, 50, 1),
 ];
 
@@ -51,9 +51,9 @@ struct HistoryGenerator {
     topology: ClusterTopology,
     topics: Vec<HistoryTopic>,
     groups: Vec<HistoryGroup>,
-    has_orderly: bool,
+    has_orderly_groups: bool,
     /// The percentage of starts that use the last release.
-    released_percent: u64,
+    last_release_start_percent: u64,
     next_number: MessageNumber,
     steps: Vec<HistoryStep>,
 }
@@ -65,9 +65,11 @@ impl OperatorHistory {
     }
 
     /// A history with servers or clients of the last release, and with upgrades and rollbacks.
-    pub fn mixed_from_seed(seed: u64) -> OperatorHistory {
+    pub fn mixed_versions_from_seed(seed: u64) -> OperatorHistory {
         let mut generator = HistoryGenerator::new(seed);
-        let HistoryGenerator { random, topology, released_percent, .. } = &mut generator;
+        let HistoryGenerator {
+            random, topology, last_release_start_percent: released_percent, ..
+        } = &mut generator;
         *released_percent = *random.pick(&[0, 50, 50, 50]);
         topology.setup.released_client = *released_percent == 0 || random.percent(30);
         topology.setup.released_name_server = random.percent(30);
@@ -95,8 +97,8 @@ impl HistoryGenerator {
             random,
             topology: ClusterTopology::new(&setup),
             topics,
-            has_orderly: seed.is_multiple_of(ORDERLY_SEED_INTERVAL),
-            released_percent: 0,
+            has_orderly_groups: seed.is_multiple_of(ORDERLY_SEED_INTERVAL),
+            last_release_start_percent: 0,
             next_number: 0,
             steps: Vec::new(),
         }
@@ -112,7 +114,7 @@ impl HistoryGenerator {
         }
         self.push(HistoryStep::Start {
             broker: HistoryBroker(0),
-            released: self.released_percent > 0,
+            released: self.last_release_start_percent > 0,
         });
         for _ in 0..*self.random.pick(&[0, 1, 1, 1, 1, 2]) {
             self.add_broker();
@@ -127,7 +129,7 @@ impl HistoryGenerator {
             self.push(HistoryStep::Create { object: MetadataObject::User, fields: Vec::new() });
             actions.extend([HistoryGenerator::change_user as GeneratorAction; 10]);
         }
-        if self.has_orderly {
+        if self.has_orderly_groups {
             self.groups.push(HistoryGroup::Pop);
             actions.extend([HistoryGenerator::change_group as GeneratorAction; 5]);
             actions.extend([HistoryGenerator::consume as GeneratorAction; 2]);
@@ -135,7 +137,7 @@ impl HistoryGenerator {
         if setup.replica_set.is_some() {
             actions.extend([HistoryGenerator::change_replica_set as GeneratorAction; 3]);
         }
-        if self.released_percent > 0 {
+        if self.last_release_start_percent > 0 {
             actions.extend([HistoryGenerator::upgrade as GeneratorAction; 2]);
         }
         let count = self.random.between(MIN_STEPS, MAX_STEPS) as usize;
@@ -219,7 +221,7 @@ impl HistoryGenerator {
     }
 
     fn start(&mut self, broker: HistoryBroker) {
-        if self.random.percent(self.released_percent) {
+        if self.random.percent(self.last_release_start_percent) {
             self.push(HistoryStep::Start { broker, released: true });
         }
         self.push(HistoryStep::Start { broker, released: false });
@@ -269,7 +271,7 @@ impl HistoryGenerator {
             return self.start(broker);
         }
         self.push(HistoryStep::RestartNameServers);
-        for broker in self.topology.unfinalized.clone() {
+        for broker in self.topology.with_unfinalized_upgrade.clone() {
             self.stop(broker);
             self.push(HistoryStep::Start { broker, released: false });
         }
@@ -291,7 +293,7 @@ impl HistoryGenerator {
 
     /// A broker misses a change, and is used before it meets one that knows of it. Independent draws
     /// would hardly ever give this order.
-    fn miss_change(&mut self) {
+    fn let_broker_miss_change(&mut self) {
         if self.topology.existing().len() < 2 {
             self.add_broker();
         }
@@ -334,7 +336,7 @@ impl HistoryGenerator {
         }
     }
 
-    fn change_disk(&mut self) {
+    fn salvage_or_move_shard(&mut self) {
         let broker = self.pick_online_broker();
         let lost_shard = self.random.below(2) as u16;
         self.stop(broker);
@@ -348,7 +350,7 @@ impl HistoryGenerator {
         self.push(HistoryStep::Wait { ms });
     }
 
-    fn maintain(&mut self) {
+    fn add_maintenance_step(&mut self) {
         let broker = self.pick_online_broker();
         let topic = self.pick_topic();
         let mut steps = vec![HistoryStep::RestartNameServers; 3];
@@ -376,7 +378,7 @@ impl HistoryGenerator {
     fn create_topic(&mut self, topic: HistoryTopic) {
         let mut fields = vec![self.pick_value(ObjectField::Queues)];
         match self.random.below(5) {
-            _ if self.topology.is_mixed() => {}
+            _ if self.topology.has_mixed_versions() => {}
             0 => fields.push((ObjectField::Retention, SHORT_RETENTION_S)),
             1 => fields.push(self.pick_value(ObjectField::RetentionBytes)),
             2 => fields.extend(self.pick_field(&[ObjectField::Retention, ObjectField::Flush])),
@@ -389,7 +391,7 @@ impl HistoryGenerator {
         let topic = self.pick_topic();
         let deletes = self.random.percent(75);
         if deletes {
-            let no_trash = self.random.percent(10) && !self.topology.is_mixed();
+            let no_trash = self.random.percent(10) && !self.topology.has_mixed_versions();
             self.push(HistoryStep::Delete { object: MetadataObject::Topic(topic), no_trash });
         }
         if !deletes || self.random.percent(75) {
@@ -410,7 +412,7 @@ impl HistoryGenerator {
     }
 
     /// The number of bytes that fills a topic to nine tenths of its size limit, if it has one.
-    fn bytes_below_limit(&self, topic: HistoryTopic) -> Option<u64> {
+    fn bytes_to_nearly_fill_topic(&self, topic: HistoryTopic) -> Option<u64> {
         let mut limit = None;
         let mut sent = 0;
         for step in
@@ -434,7 +436,7 @@ impl HistoryGenerator {
         let pending = matches!(topic, HistoryTopic::Delay | HistoryTopic::Transaction)
             && self.random.percent(35);
         // Large batches fill segments, without which nothing expires.
-        let large = match self.bytes_below_limit(topic) {
+        let large = match self.bytes_to_nearly_fill_topic(topic) {
             _ if pending => 0,
             Some(bytes) if self.random.percent(80) => bytes / u64::from(LARGE_BODY_BYTES),
             _ if self.random.percent(30) => self.random.between(10, 30),
@@ -462,7 +464,10 @@ impl HistoryGenerator {
         let group = *self.random.pick(&self.groups);
         let object = MetadataObject::Group(group);
         let topic = self.pick_topic();
-        let fields = if self.has_orderly && !self.topology.is_mixed() && self.random.percent(70) {
+        let fields = if self.has_orderly_groups
+            && !self.topology.has_mixed_versions()
+            && self.random.percent(70)
+        {
             vec![self.pick_value(ObjectField::Orderly)]
         } else {
             self.pick_field(&[ObjectField::MaxAttempts, ObjectField::ConsumeRate])
@@ -481,7 +486,7 @@ impl HistoryGenerator {
         self.push(step);
     }
 
-    fn handle_messages(&mut self) {
+    fn add_message_admin_step(&mut self) {
         let topic = self.pick_topic();
         let mut steps = vec![HistoryStep::Purge(topic), HistoryStep::Resend(topic)];
         match topic {
@@ -494,7 +499,7 @@ impl HistoryGenerator {
         self.push_one_of(&steps);
     }
 
-    fn handle_dead_letters(&mut self) {
+    fn add_dead_letter_steps(&mut self) {
         let reject = HistoryStep::Consume {
             group: HistoryGroup::Pop,
             topic: self.pick_topic(),
@@ -547,7 +552,7 @@ impl HistoryGenerator {
 
     /// Adds the steps that precede a move. Returns whether the command is to wait for its moves,
     /// which wait for open transactions.
-    fn prepare_moves(&mut self) -> bool {
+    fn prepare_moves_and_pick_wait(&mut self) -> bool {
         if self.random.percent(80) {
             self.start_all();
         }
@@ -571,21 +576,21 @@ impl HistoryGenerator {
             0 => self.push(HistoryStep::Fix(topic)),
             1 => self.push(HistoryStep::Grow(topic)),
             _ => {
-                let wait = self.prepare_moves();
+                let wait = self.prepare_moves_and_pick_wait();
                 self.push(HistoryStep::Rebalance { topic, wait });
-                self.maybe_cancel(wait);
+                self.maybe_cancel_moves(wait);
             }
         }
     }
 
-    fn maybe_cancel(&mut self, has_waited: bool) {
+    fn maybe_cancel_moves(&mut self, has_waited: bool) {
         if !has_waited && self.random.percent(30) {
             self.push(HistoryStep::CancelMoves);
         }
     }
 
     /// Retires all brokers in favour of a new one.
-    fn replace_hosts(&mut self) {
+    fn retire_all_for_new_broker(&mut self) {
         self.start_all();
         let old = self.topology.online.clone();
         self.add_broker();
@@ -601,10 +606,10 @@ impl HistoryGenerator {
 
     fn retire(&mut self) {
         let broker = self.pick_online_broker();
-        let wait = self.prepare_moves();
+        let wait = self.prepare_moves_and_pick_wait();
         let to = Some(self.pick_online_broker()).filter(|to| *to != broker);
         self.push(HistoryStep::Retire { broker, to, wait });
-        self.maybe_cancel(wait);
+        self.maybe_cancel_moves(wait);
         if self.random.percent(75) {
             self.push(HistoryStep::Decommission(broker));
         }

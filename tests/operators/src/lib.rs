@@ -18,7 +18,7 @@ pub use driver::{
     ClusterDriver, ClusterObservation, ClusterSetup, MAX_BROKERS, StepOutcome, StepStatus,
 };
 pub use history::{OperatorHistory, shrink};
-pub use oracle::{HistoryRule, HistoryViolation};
+pub use oracle::{HistoryViolation, HistoryViolationKind};
 pub use runner::{HistoryVerdict, run_history};
 pub use step::{
     FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,

@@ -5,7 +5,7 @@
 
 use crate::driver::{ClusterDriver, ClusterSetup, StepOutcome, StepStatus};
 use crate::history::OperatorHistory;
-use crate::oracle::{HistoryOracle, HistoryRule, HistoryViolation, format_ranges};
+use crate::oracle::{HistoryOracle, HistoryViolation, HistoryViolationKind, format_ranges};
 use crate::step::{
     HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, MessageNumber, MetadataObject,
 };
@@ -87,7 +87,7 @@ impl HistoryRunner<'_> {
         }
         match status {
             StepStatus::Crashed(detail) => {
-                Err(vec![HistoryViolation { rule: HistoryRule::Crashed, detail }])
+                Err(vec![HistoryViolation { rule: HistoryViolationKind::Crashed, detail }])
             }
             status => Ok(status),
         }
@@ -98,13 +98,13 @@ impl HistoryRunner<'_> {
             self.perform(HistoryStep::Start { broker, released: false })?;
         }
         // The last release records no retirement.
-        let has_released = ClusterTopology::new(self.setup).is_mixed()
+        let has_released = ClusterTopology::new(self.setup).has_mixed_versions()
             || self
                 .journal
                 .iter()
                 .any(|it| matches!(it.0, HistoryStep::Start { released: true, .. }));
         for broker in self.topology.decommissioned.clone() {
-            if has_released || self.has_lost_retirement(broker) {
+            if has_released || self.is_retirement_record_lost(broker) {
                 self.perform(HistoryStep::Forget(broker))?;
             }
         }
@@ -119,7 +119,7 @@ impl HistoryRunner<'_> {
 
     /// Whether a disk was lost since a retirement, and none is left that has seen it. Then nothing
     /// distinguishes the retired broker from one that is offline.
-    fn has_lost_retirement(&self, retired: HistoryBroker) -> bool {
+    fn is_retirement_record_lost(&self, retired: HistoryBroker) -> bool {
         let mut topology = ClusterTopology::new(self.setup);
         let mut steps = self.journal.iter();
         for (step, outcome) in
@@ -144,18 +144,22 @@ impl HistoryRunner<'_> {
                 Ok(observation) => {
                     HistoryOracle::new(self.setup, &self.journal).check(&observation, has_consumed)
                 }
-                Err(detail) => vec![HistoryViolation { rule: HistoryRule::Unavailable, detail }],
+                Err(detail) => {
+                    vec![HistoryViolation { rule: HistoryViolationKind::Unavailable, detail }]
+                }
             };
             if violations.is_empty() {
                 return Ok(());
             }
             let breaks = |rule| violations.iter().any(|it| it.rule == rule);
-            let may_move = breaks(HistoryRule::Stuck) || breaks(HistoryRule::Unavailable);
-            let may_help =
-                |ms: &u64| !breaks(HistoryRule::Repeated) && (may_move || *ms <= MAX_IDLE_DELAY_MS);
+            let may_move =
+                breaks(HistoryViolationKind::Stuck) || breaks(HistoryViolationKind::Unavailable);
+            let may_help = |ms: &u64| {
+                !breaks(HistoryViolationKind::Repeated) && (may_move || *ms <= MAX_IDLE_DELAY_MS)
+            };
             let Some(ms) = delays.next().filter(may_help) else { return Err(violations) };
             self.perform(HistoryStep::Wait { ms })?;
-            if breaks(HistoryRule::Skipped) {
+            if breaks(HistoryViolationKind::Skipped) {
                 self.consume_all()?;
             }
         }
@@ -167,10 +171,10 @@ impl HistoryRunner<'_> {
         let mut first = PROBE_NUMBER_BASE;
         for topic in HistoryTopic::ALL.into_iter().filter(|topic| oracle.is_usable(*topic)) {
             let object = MetadataObject::Topic(topic);
-            if !self.topology.is_mixed() {
+            if !self.topology.has_mixed_versions() {
                 self.require_success(|| HistoryStep::Create {
                     object,
-                    fields: oracle.certain_fields(object),
+                    fields: oracle.fields_with_known_value(object),
                 })?;
             }
             self.require_success(|| {
@@ -210,7 +214,8 @@ impl HistoryRunner<'_> {
         let mut backoff = BACKOFF_MS.into_iter();
         while let StepStatus::Failed(detail) = self.perform(step())? {
             let Some(ms) = backoff.next() else {
-                self.rejections.push(HistoryViolation { rule: HistoryRule::Unavailable, detail });
+                self.rejections
+                    .push(HistoryViolation { rule: HistoryViolationKind::Unavailable, detail });
                 break;
             };
             self.perform(HistoryStep::Wait { ms })?;
@@ -221,12 +226,12 @@ impl HistoryRunner<'_> {
 
 impl HistoryVerdict {
     /// Whether this rule is broken.
-    pub fn breaks(&self, rule: HistoryRule) -> bool {
+    pub fn breaks(&self, rule: HistoryViolationKind) -> bool {
         self.violations.iter().any(|violation| violation.rule == rule)
     }
 
     /// The commands with their results. What hosts and applications do is in comments.
-    pub fn script(&self) -> String {
+    pub fn to_shell_script(&self) -> String {
         let mut text = format!("# {:?}\n", self.setup);
         for (step, outcome) in &self.journal {
             let commands = step.commands(&self.setup);
@@ -250,8 +255,9 @@ impl HistoryVerdict {
                 _ if commands.is_empty() => write!(text, "# {step:?}"),
                 _ => write!(text, "ringmq {}", commands.join(separator)),
             };
-            for host in outcome.messages.iter().map(|it| it.1).collect::<BTreeSet<_>>() {
-                let numbers = outcome.messages.iter().filter(|it| it.1 == host).map(|it| it.0);
+            for host in outcome.reported_messages.iter().map(|it| it.1).collect::<BTreeSet<_>>() {
+                let numbers =
+                    outcome.reported_messages.iter().filter(|it| it.1 == host).map(|it| it.0);
                 let host = host.map(|it| format!(" on {it}")).unwrap_or_default();
                 let _ = write!(text, "  # {}{host}", format_ranges(numbers));
             }

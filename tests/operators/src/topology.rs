@@ -21,7 +21,7 @@ pub(crate) struct ClusterTopology {
     pub(crate) backed_up: HistoryBrokers,
     /// Brokers whose directories the last release has created, and for which no finalization has
     /// succeeded.
-    pub(crate) unfinalized: HistoryBrokers,
+    pub(crate) with_unfinalized_upgrade: HistoryBrokers,
     may_be_finalized: bool,
     /// The broker that the previous step has retired.
     just_retired: Option<HistoryBroker>,
@@ -36,14 +36,14 @@ impl ClusterTopology {
         &self.online | &self.stopped
     }
 
-    pub(crate) fn is_mixed(&self) -> bool {
+    pub(crate) fn has_mixed_versions(&self) -> bool {
         self.setup.released_client
             || self.setup.released_name_server
-            || !self.unfinalized.is_empty()
+            || !self.with_unfinalized_upgrade.is_empty()
     }
 
     pub(crate) fn allows(&self, step: &HistoryStep) -> bool {
-        self.is_possible(step) && (!self.is_mixed() || self.works_in_last_release(step))
+        self.is_possible(step) && (!self.has_mixed_versions() || self.works_in_last_release(step))
     }
 
     fn is_possible(&self, step: &HistoryStep) -> bool {
@@ -52,8 +52,8 @@ impl ClusterTopology {
         let restarts_from_any_log = |broker| !is_replicated(broker) && !self.setup.controller;
         match step {
             HistoryStep::Start { broker, released } => {
-                let is_current =
-                    self.stopped.contains(broker) && !self.unfinalized.contains(broker);
+                let is_current = self.stopped.contains(broker)
+                    && !self.with_unfinalized_upgrade.contains(broker);
                 let is_too_old = *released && (is_current || self.may_be_finalized);
                 !self.online.contains(broker)
                     && !self.decommissioned.contains(broker)
@@ -114,7 +114,7 @@ impl ClusterTopology {
             // The last release's brokers each create a group on first use. One that stops before
             // they have agreed keeps it.
             HistoryStep::Delete { object: MetadataObject::Group(_), .. } => {
-                self.stopped.is_disjoint(&self.unfinalized)
+                self.stopped.is_disjoint(&self.with_unfinalized_upgrade)
             }
             HistoryStep::Backup(_) | HistoryStep::Restore(_) | HistoryStep::Salvage { .. } => false,
             _ => true,
@@ -128,7 +128,7 @@ impl ClusterTopology {
             HistoryStep::Start { broker, released } => {
                 self.stopped.remove(&broker);
                 self.online.insert(broker);
-                self.unfinalized.extend(released.then_some(broker));
+                self.with_unfinalized_upgrade.extend(released.then_some(broker));
             }
             HistoryStep::Stop { broker, .. } => {
                 self.online.remove(&broker);
@@ -154,7 +154,8 @@ impl ClusterTopology {
             }
             HistoryStep::Finalize => {
                 self.may_be_finalized = true;
-                self.unfinalized.retain(|broker| !is_done || self.stopped.contains(broker));
+                self.with_unfinalized_upgrade
+                    .retain(|broker| !is_done || self.stopped.contains(broker));
             }
             _ => {}
         }

@@ -18,14 +18,20 @@ pub(crate) struct RunningCommand {
 }
 
 impl RunningCommand {
-    pub(crate) fn start(servers: &HistoryServers, line: &str, released: bool) -> RunningCommand {
+    pub(crate) fn start(
+        servers: &HistoryServers,
+        line: &str,
+        use_last_release: bool,
+    ) -> RunningCommand {
         let stdout = tempfile::tempfile().unwrap();
         let stderr = tempfile::tempfile().unwrap();
-        let mut command = Command::new(program_path("ringmq", released));
+        let mut command = Command::new(program_path("ringmq", use_last_release));
         command.env_clear().env("HOME", servers.path("")).current_dir(servers.path(""));
-        command.arg(format!("--namesrv={}", servers.address)).arg("--yes");
+        command.arg(format!("--namesrv={}", servers.namesrv_address)).arg("--yes");
         if servers.setup.access_control {
-            command.env("RINGMQ_USER", ringmq_access::SERVER).env("RINGMQ_PASSWORD_FILE", "key");
+            command
+                .env("RINGMQ_USER", ringmq_access::SERVER_USER)
+                .env("RINGMQ_PASSWORD_FILE", "key");
         }
         command.args(line.split_whitespace()).stdin(Stdio::null());
         command.stdout(stdout.try_clone().unwrap()).stderr(stderr.try_clone().unwrap());

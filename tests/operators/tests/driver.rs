@@ -22,17 +22,17 @@ const MAX_LISTED: usize = 1000;
 
 pub(crate) struct ProcessDriver {
     pub(crate) servers: HistoryServers,
-    numbers: HashMap<MessageId, MessageNumber>,
+    number_by_message_id: HashMap<MessageId, MessageNumber>,
     /// The topics that messages were sent to.
     topics: BTreeSet<HistoryTopic>,
     command_count: u32,
     has_administrator: bool,
-    has_released_directory: bool,
+    has_last_release_data_dir: bool,
     /// Only after a deletion or a restore can the oracle need the trash, whose export costs a
     /// process for each broker.
     has_deleted_or_restored: bool,
     /// The messages that the current step reports.
-    reported: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    reported_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
 }
 
 impl ClusterDriver for ProcessDriver {
@@ -42,7 +42,7 @@ impl ClusterDriver for ProcessDriver {
         let result = self.perform(step);
         let status = self.servers.check_running().and(result);
         let status = status.unwrap_or_else(|error| StepStatus::Crashed(error.to_string()));
-        StepOutcome { status, messages: std::mem::take(&mut self.reported) }
+        StepOutcome { status, reported_messages: std::mem::take(&mut self.reported_messages) }
     }
 
     fn observe(&mut self) -> Result<ClusterObservation, String> {
@@ -50,9 +50,9 @@ impl ClusterDriver for ProcessDriver {
             let mut observation =
                 observer::observe(client, self.servers.setup.access_control).await?;
             for topic in &self.topics {
-                observation
-                    .pending
-                    .extend(self.pending_messages(client, *topic).await?.iter().map(|it| it.0));
+                observation.delayed_or_half.extend(
+                    self.delayed_or_half_messages(client, *topic).await?.iter().map(|it| it.0),
+                );
             }
             Ok(observation)
         });
@@ -77,13 +77,13 @@ impl ProcessDriver {
         servers.write_private_file("password", b"the-password-of-shop");
         ProcessDriver {
             servers,
-            numbers: HashMap::new(),
+            number_by_message_id: HashMap::new(),
             topics: BTreeSet::new(),
             command_count: 0,
             has_administrator: false,
-            has_released_directory: false,
+            has_last_release_data_dir: false,
             has_deleted_or_restored: false,
-            reported: Vec::new(),
+            reported_messages: Vec::new(),
         }
     }
 
@@ -91,7 +91,7 @@ impl ProcessDriver {
     fn perform(&mut self, step: &HistoryStep) -> DriverResult<StepStatus> {
         match *step {
             HistoryStep::Start { broker, released } => {
-                self.has_released_directory |= released;
+                self.has_last_release_data_dir |= released;
                 self.servers.start(broker, released)?;
                 if self.servers.setup.access_control && !self.has_administrator {
                     self.run_cli("user create root --administrator yes --no-password")?;
@@ -144,7 +144,7 @@ impl ProcessDriver {
         for entry in std::fs::read_dir(&shard_dir)? {
             let path = entry?.path();
             if path.extension() == Some("log".as_ref()) {
-                self.reported
+                self.reported_messages
                     .extend(scan_message_numbers(&std::fs::read(path)?).map(|it| (it, None)));
             }
         }
@@ -155,10 +155,10 @@ impl ProcessDriver {
     fn run_application(&mut self, step: &HistoryStep) -> DriverResult<StepStatus> {
         let timeout =
             if self.servers.stopped.is_empty() { HEALTHY_TIMEOUT } else { DEGRADED_TIMEOUT };
-        let mut application = ApplicationRun { timeout, messages: Vec::new() };
+        let mut application = ApplicationRun { timeout, sent_or_received: Vec::new() };
         if let HistoryStep::Send(batch) = step {
             self.topics.insert(batch.topic);
-            self.numbers
+            self.number_by_message_id
                 .extend(batch.numbers.clone().map(|it| (MessageId::of(&it.to_string()), it)));
         }
         let result = self.servers.with_client(async |client| match *step {
@@ -171,7 +171,7 @@ impl ProcessDriver {
             }
             _ => unreachable!("{step:?} is no application"),
         });
-        self.reported = application.messages;
+        self.reported_messages = application.sent_or_received;
         result.map(|()| StepStatus::Done)
     }
 
@@ -253,7 +253,7 @@ impl ProcessDriver {
             // A move out of the replica set loses a replica, and an older format lacks what a move checks.
             HistoryStep::Rebalance { .. } | HistoryStep::Retire { .. } => {
                 let forces =
-                    self.servers.setup.replica_set.is_some() || self.has_released_directory;
+                    self.servers.setup.replica_set.is_some() || self.has_last_release_data_dir;
                 return Ok(Some(if forces { "--force" } else { "" }.to_owned()));
             }
             HistoryStep::Alter { .. } => {
@@ -268,13 +268,16 @@ impl ProcessDriver {
             HistoryStep::Commit if !self.topics.contains(&HistoryTopic::Transaction) => Vec::new(),
             _ => self.servers.with_client(async |client| match *step {
                 HistoryStep::Resend(topic) => first_message(client, topic).await,
-                HistoryStep::Discard(topic) => {
-                    Ok(self.pending_messages(client, topic).await?.into_iter().step_by(2).collect())
-                }
-                _ => self.pending_messages(client, HistoryTopic::Transaction).await,
+                HistoryStep::Discard(topic) => Ok(self
+                    .delayed_or_half_messages(client, topic)
+                    .await?
+                    .into_iter()
+                    .step_by(2)
+                    .collect()),
+                _ => self.delayed_or_half_messages(client, HistoryTopic::Transaction).await,
             })?,
         };
-        self.reported = messages.iter().map(|(number, _)| (*number, None)).collect();
+        self.reported_messages = messages.iter().map(|(number, _)| (*number, None)).collect();
         Ok(messages.into_iter().map(|(_, id)| id).reduce(|ids, id| ids + " " + &id))
     }
 
@@ -328,7 +331,7 @@ impl ProcessDriver {
     }
 
     /// The pending messages of a topic, each with the ID by which commands name it.
-    async fn pending_messages(
+    async fn delayed_or_half_messages(
         &self,
         client: &Client,
         topic: HistoryTopic,
@@ -339,11 +342,15 @@ impl ProcessDriver {
                 let handles = pending.into_iter().map(|message| message.handle);
                 // Messages of deleted topics are listed without a topic name until they are due.
                 let handles = handles.filter(|it| *it.queue().topic == topic.to_string());
-                handles.map(|it| (self.numbers[&it.message_id()], it.to_string())).collect()
+                handles
+                    .map(|it| (self.number_by_message_id[&it.message_id()], it.to_string()))
+                    .collect()
             }
             HistoryTopic::Transaction => {
                 let open = client.admin().open_transactions(MAX_LISTED).await?;
-                open.iter().map(|it| (self.numbers[&it.message_id], it.id.to_string())).collect()
+                open.iter()
+                    .map(|it| (self.number_by_message_id[&it.message_id], it.id.to_string()))
+                    .collect()
             }
             _ => Vec::new(),
         })

@@ -20,7 +20,7 @@ mod traffic;
 
 use driver::ProcessDriver;
 use ringmq_operators::{
-    HistoryRule, HistoryVerdict, OperatorHistory, StepStatus, run_history, shrink,
+    HistoryVerdict, HistoryViolationKind, OperatorHistory, StepStatus, run_history, shrink,
 };
 use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::BTreeSet;
@@ -63,7 +63,7 @@ fn generated_histories_are_clean() {
         failures.extend(verdict.violations.first().map(|violation| (index, violation.rule)));
     });
     let failed = failures.len();
-    let mixed = seeds.iter().filter(|seed| is_mixed(**seed)).count();
+    let mixed = seeds.iter().filter(|seed| is_mixed_version_seed(**seed)).count();
     print_uncaptured(format!(
         "histories: {} clean, {failed} failed, {mixed} mixed",
         seeds.len() - failed
@@ -98,13 +98,13 @@ fn selected_seeds() -> Vec<u64> {
     })
 }
 
-fn is_mixed(seed: u64) -> bool {
-    seed.is_multiple_of(10) && servers::released_programs().is_some()
+fn is_mixed_version_seed(seed: u64) -> bool {
+    seed.is_multiple_of(10) && servers::last_release_bin_dir().is_some()
 }
 
 fn history_for_seed(seed: u64) -> OperatorHistory {
-    let history = if is_mixed(seed) {
-        OperatorHistory::mixed_from_seed(seed)
+    let history = if is_mixed_version_seed(seed) {
+        OperatorHistory::mixed_versions_from_seed(seed)
     } else {
         OperatorHistory::from_seed(seed)
     };
@@ -149,7 +149,8 @@ fn report_verdict(seed: u64, verdict: &HistoryVerdict, logs: &str) {
     let path = directory.join(format!("seed-{seed}"));
     if !violations.is_empty() || std::env::var_os("TEST_LOG").is_some() {
         std::fs::create_dir_all(directory).unwrap();
-        std::fs::write(&path, format!("{}# {violations}\n{logs}", verdict.script())).unwrap();
+        std::fs::write(&path, format!("{}# {violations}\n{logs}", verdict.to_shell_script()))
+            .unwrap();
     }
     if !violations.is_empty() {
         print_uncaptured(format!(
@@ -163,7 +164,7 @@ fn report_verdict(seed: u64, verdict: &HistoryVerdict, logs: &str) {
     }
 }
 
-fn report_shrunk(seed: u64, history: &OperatorHistory, rule: HistoryRule) {
+fn report_shrunk(seed: u64, history: &OperatorHistory, rule: HistoryViolationKind) {
     let mut scripts = Vec::new();
     let kept = shrink(history, |histories| {
         let mut fails = vec![false; histories.len()];
@@ -174,7 +175,7 @@ fn report_shrunk(seed: u64, history: &OperatorHistory, rule: HistoryRule) {
             run_all(&reruns, |index, verdict, _| {
                 if verdict.breaks(rule) {
                     fails[open[index]] = true;
-                    scripts.push((reruns[index].clone(), verdict.script()));
+                    scripts.push((reruns[index].clone(), verdict.to_shell_script()));
                 }
             });
         }

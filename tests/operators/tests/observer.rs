@@ -31,7 +31,7 @@ pub(crate) async fn observe(
         let mut connection = WireClient::connect(master.address.parse()?, 0)?;
         let mut definitions = list_topics(&admin, &master.broker).await?;
         if authenticates {
-            connection.authenticate(ringmq_access::SERVER, CLUSTER_KEY)?;
+            connection.authenticate(ringmq_access::SERVER_USER, CLUSTER_KEY)?;
             definitions.extend(list_users(&mut connection)?);
         }
         definitions.extend(list_groups(&mut connection)?);
@@ -46,7 +46,7 @@ pub(crate) async fn observe(
     let moves = moves
         .iter()
         .map(|it| format!("{} to {} is {:?}: {:?}", it.queue, it.to, it.stage, it.waits_for));
-    observation.moves = moves.collect();
+    observation.unfinished_moves = moves.collect();
     for object in observation.definitions.keys().map(|(object, _)| *object).collect::<BTreeSet<_>>()
     {
         if let MetadataObject::Topic(topic) = object {

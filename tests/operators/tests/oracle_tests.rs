@@ -2,7 +2,7 @@
 
 use ringmq_operators::{
     ClusterDriver, ClusterObservation, ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup,
-    HistoryRule, HistoryStep, HistoryTopic, MetadataObject, ObjectField, OperatorHistory,
+    HistoryStep, HistoryTopic, HistoryViolationKind, MetadataObject, ObjectField, OperatorHistory,
     StepOutcome, StepStatus, run_history, shrink,
 };
 
@@ -29,18 +29,18 @@ struct StubCluster {
     is_readable: bool,
     is_trashed: bool,
     delivers: bool,
-    rejects: Option<HistoryStep>,
+    rejected_step: Option<HistoryStep>,
 }
 
 impl ClusterDriver for StubCluster {
     fn apply(&mut self, step: &HistoryStep) -> StepOutcome {
-        if self.rejects.as_ref() == Some(step) {
+        if self.rejected_step.as_ref() == Some(step) {
             return StepStatus::Failed(String::new()).into();
         }
         let reports = *step == SEND || self.delivers && matches!(step, HistoryStep::Consume { .. });
         StepOutcome {
             status: StepStatus::Done,
-            messages: Vec::from_iter(reports.then_some((0, Some(A)))),
+            reported_messages: Vec::from_iter(reports.then_some((0, Some(A)))),
         }
     }
 
@@ -55,7 +55,7 @@ impl ClusterDriver for StubCluster {
     }
 }
 
-fn broken_rules(steps: &[HistoryStep], mut cluster: StubCluster) -> Vec<HistoryRule> {
+fn broken_rules(steps: &[HistoryStep], mut cluster: StubCluster) -> Vec<HistoryViolationKind> {
     let steps =
         [&[START, HistoryStep::Create { object: OBJECT, fields: Vec::new() }], steps].concat();
     let verdict =
@@ -85,7 +85,7 @@ fn only_a_later_command_or_a_current_retention_excuses_a_loss() {
     assert_eq!(broken_rules(&[SEND, HistoryStep::Purge(TOPIC)], empty_cluster(0)), []);
     assert_eq!(
         broken_rules(&[HistoryStep::Purge(TOPIC), SEND], empty_cluster(0)),
-        [HistoryRule::Lost]
+        [HistoryViolationKind::Lost]
     );
     assert_eq!(
         broken_rules(&[alter_retention(1), SEND, alter_retention(999)], empty_cluster(999)),
@@ -93,7 +93,7 @@ fn only_a_later_command_or_a_current_retention_excuses_a_loss() {
     );
     assert_eq!(
         broken_rules(&[alter_retention(1), alter_retention(999), SEND], empty_cluster(999)),
-        [HistoryRule::Lost]
+        [HistoryViolationKind::Lost]
     );
 }
 
@@ -101,9 +101,12 @@ fn only_a_later_command_or_a_current_retention_excuses_a_loss() {
 fn a_failed_alter_may_have_applied_but_a_failed_repeated_create_has_not() {
     let create = HistoryStep::Create { object: OBJECT, fields: vec![(ObjectField::Retention, 1)] };
     let rejecting =
-        |step: &HistoryStep| StubCluster { rejects: Some(step.clone()), ..empty_cluster(0) };
+        |step: &HistoryStep| StubCluster { rejected_step: Some(step.clone()), ..empty_cluster(0) };
     assert_eq!(broken_rules(&[SEND, alter_retention(1)], rejecting(&alter_retention(1))), []);
-    assert_eq!(broken_rules(&[SEND, create.clone()], rejecting(&create)), [HistoryRule::Lost]);
+    assert_eq!(
+        broken_rules(&[SEND, create.clone()], rejecting(&create)),
+        [HistoryViolationKind::Lost]
+    );
 }
 
 #[test]
@@ -112,31 +115,31 @@ fn the_trash_counts_only_after_a_restore() {
     let stop = HistoryStep::Stop { broker: A, kill: false };
     let restored = [SEND, HistoryStep::Backup(A), DELETE, stop, HistoryStep::Restore(A)];
     assert_eq!(broken_rules(&restored, trashed()), []);
-    assert_eq!(broken_rules(&restored, empty_cluster(0)), [HistoryRule::Lost]);
-    assert_eq!(broken_rules(&[SEND], trashed()), [HistoryRule::Lost]);
+    assert_eq!(broken_rules(&restored, empty_cluster(0)), [HistoryViolationKind::Lost]);
+    assert_eq!(broken_rules(&[SEND], trashed()), [HistoryViolationKind::Lost]);
 }
 
 #[test]
 fn commands_must_have_their_effect() {
     assert_eq!(
         broken_rules(&[SEND, HistoryStep::Purge(TOPIC)], intact_cluster()),
-        [HistoryRule::Undeleted]
+        [HistoryViolationKind::Undeleted]
     );
-    assert_eq!(broken_rules(&[DELETE], empty_cluster(0)), [HistoryRule::Undeleted]);
+    assert_eq!(broken_rules(&[DELETE], empty_cluster(0)), [HistoryViolationKind::Undeleted]);
     assert_eq!(
         broken_rules(&[alter_retention(888), alter_retention(999)], empty_cluster(888)),
-        [HistoryRule::Reverted]
+        [HistoryViolationKind::Reverted]
     );
-    assert_eq!(broken_rules(&[], StubCluster::default()), [HistoryRule::Reverted]);
+    assert_eq!(broken_rules(&[], StubCluster::default()), [HistoryViolationKind::Reverted]);
 }
 
 #[test]
 fn a_group_gets_each_later_message_once() {
     assert_eq!(broken_rules(&[SEND, CONSUME], intact_cluster()), []);
-    assert_eq!(broken_rules(&[CONSUME, SEND], intact_cluster()), [HistoryRule::Skipped]);
+    assert_eq!(broken_rules(&[CONSUME, SEND], intact_cluster()), [HistoryViolationKind::Skipped]);
     assert_eq!(
         broken_rules(&[SEND, CONSUME], StubCluster { delivers: true, ..intact_cluster() }),
-        [HistoryRule::Repeated]
+        [HistoryViolationKind::Repeated]
     );
 }
 

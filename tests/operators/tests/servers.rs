@@ -30,23 +30,27 @@ pub(crate) type ReplicaKey = (HistoryBroker, u32);
 
 pub(crate) struct HistoryServers {
     pub(crate) setup: ClusterSetup,
-    pub(crate) address: SocketAddr,
+    pub(crate) namesrv_address: SocketAddr,
     pub(crate) stopped: BTreeSet<HistoryBroker>,
     /// The brokers that last started with the last release.
-    released: BTreeSet<HistoryBroker>,
+    brokers_on_last_release: BTreeSet<HistoryBroker>,
     running: BTreeMap<ReplicaKey, ServerProcess>,
     name_server: Option<ServerProcess>,
     root: tempfile::TempDir,
 }
 
 /// The directory with the programs of the last release, if the environment names one.
-pub(crate) fn released_programs() -> Option<PathBuf> {
+pub(crate) fn last_release_bin_dir() -> Option<PathBuf> {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     Some(workspace.join(std::env::var_os("TEST_RELEASED_PROGRAMS")?))
 }
 
-pub(crate) fn program_path(name: &str, released: bool) -> PathBuf {
-    if released { released_programs().expect("a mixed history").join(name) } else { binary(name) }
+pub(crate) fn program_path(name: &str, use_last_release: bool) -> PathBuf {
+    if use_last_release {
+        last_release_bin_dir().expect("a mixed history").join(name)
+    } else {
+        binary(name)
+    }
 }
 
 pub(crate) fn data_dir_name(replica: ReplicaKey) -> String {
@@ -61,9 +65,9 @@ impl HistoryServers {
         static HOSTS: AtomicU32 = AtomicU32::new(0);
         let mut servers = HistoryServers {
             setup: setup.clone(),
-            address: free_address((2 + HOSTS.fetch_add(1, Ordering::Relaxed) % 250) as u8),
+            namesrv_address: free_address((2 + HOSTS.fetch_add(1, Ordering::Relaxed) % 250) as u8),
             stopped: BTreeSet::new(),
-            released: BTreeSet::new(),
+            brokers_on_last_release: BTreeSet::new(),
             running: BTreeMap::new(),
             name_server: None,
             root: tempfile::tempdir().unwrap(),
@@ -86,10 +90,10 @@ impl HistoryServers {
 
     /// The command of a server that appends its log to a file: the logs of all histories together
     /// would be unreadable.
-    fn server_command(&self, name: &str, log: &str, released: bool) -> Command {
+    fn server_command(&self, name: &str, log: &str, use_last_release: bool) -> Command {
         let mut command = Command::new("sh");
         command.arg("-c").arg(format!("exec \"$0\" \"$@\" 2>>{log}.log"));
-        command.arg(program_path(name, released)).current_dir(&self.root);
+        command.arg(program_path(name, use_last_release)).current_dir(&self.root);
         command.env("RINGMQ_LOG", std::env::var_os("TEST_LOG").unwrap_or_else(|| "info".into()));
         if self.setup.access_control {
             command.args(["--access=on", "--cluster-key-file=key"]);
@@ -100,11 +104,11 @@ impl HistoryServers {
     /// Starts or restarts the name server, with or without the controller.
     pub(crate) fn start_name_server(&mut self, has_controller: bool) -> DriverResult {
         self.name_server = None;
-        let released = self.setup.released_name_server;
-        let mut command = self.server_command("ringmq-namesrv", "names", released);
-        command.arg(format!("--listen={}", self.address));
+        let use_last_release = self.setup.released_name_server;
+        let mut command = self.server_command("ringmq-namesrv", "names", use_last_release);
+        command.arg(format!("--listen={}", self.namesrv_address));
         if has_controller {
-            command.arg(format!("--peers=1={}", self.address));
+            command.arg(format!("--peers=1={}", self.namesrv_address));
             command.args(["--controller=1", "--data-dir=names", "--replica-silence=5s"]);
         }
         self.name_server = Some(ServerProcess::try_run("names", command)?);
@@ -116,10 +120,10 @@ impl HistoryServers {
         (0..count).map(|id| (broker, id)).collect()
     }
 
-    pub(crate) fn start(&mut self, broker: HistoryBroker, released: bool) -> DriverResult {
+    pub(crate) fn start(&mut self, broker: HistoryBroker, use_last_release: bool) -> DriverResult {
         self.stopped.remove(&broker);
-        self.released.remove(&broker);
-        self.released.extend(released.then_some(broker));
+        self.brokers_on_last_release.remove(&broker);
+        self.brokers_on_last_release.extend(use_last_release.then_some(broker));
         for replica in self.replicas(broker) {
             self.start_replica(replica)?;
         }
@@ -129,15 +133,18 @@ impl HistoryServers {
     pub(crate) fn start_replica(&mut self, replica: ReplicaKey) -> DriverResult {
         let (broker, id) = replica;
         let name = data_dir_name(replica);
-        let mut command =
-            self.server_command("ringmq-broker", &name, self.released.contains(&broker));
+        let mut command = self.server_command(
+            "ringmq-broker",
+            &name,
+            self.brokers_on_last_release.contains(&broker),
+        );
         command.args(BROKER_FLAGS.split_whitespace()).args([
             format!("--broker={broker}"),
             format!("--broker-id={id}"),
             format!("--data-dir={name}"),
             format!("--shards={}", self.setup.shards[usize::from(broker.0)]),
-            format!("--listen={}", self.address.ip()),
-            format!("--namesrv={}", self.address),
+            format!("--listen={}", self.namesrv_address.ip()),
+            format!("--namesrv={}", self.namesrv_address),
         ]);
         if self.setup.replica_set == Some(broker) {
             command.arg(if id == 0 { "--role=sync_master" } else { "--role=slave" });
@@ -204,7 +211,7 @@ impl HistoryServers {
             }
             Ok(is_ready)
         };
-        with_client(self.address, self.setup.access_control, async |client| {
+        with_client(self.namesrv_address, self.setup.access_control, async |client| {
             loop {
                 match is_ready(client).await {
                     Ok(true) => return Ok(()),
@@ -223,7 +230,7 @@ impl HistoryServers {
         &self,
         work: impl AsyncFnOnce(&Client) -> DriverResult<T>,
     ) -> DriverResult<T> {
-        with_client(self.address, self.setup.access_control, work)
+        with_client(self.namesrv_address, self.setup.access_control, work)
     }
 
     /// Kills the servers, and returns their logs.
@@ -260,7 +267,7 @@ fn with_client<T>(
     runtime.block_on(async {
         let mut builder = Client::builder(address.to_string()).connect_timeout(WAIT_TIMEOUT / 4);
         if authenticates {
-            builder = builder.credentials(ringmq_access::SERVER, CLUSTER_KEY);
+            builder = builder.credentials(ringmq_access::SERVER_USER, CLUSTER_KEY);
         }
         let client = builder.connect().await?;
         let result = Box::pin(work(&client)).await;

@@ -20,7 +20,7 @@ pub(crate) struct ApplicationRun {
     /// How long the application tries before it gives up.
     pub(crate) timeout: Duration,
     /// The messages that it has sent or received, even if it fails.
-    pub(crate) messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    pub(crate) sent_or_received: Vec<(MessageNumber, Option<HistoryBroker>)>,
 }
 
 pub(crate) fn message_number(body: &[u8]) -> MessageNumber {
@@ -88,7 +88,9 @@ impl ApplicationRun {
         let mut result = Ok(());
         for (number, sent) in sends.join_all().await {
             match sent {
-                Ok(Some(queue)) => self.messages.push((number, Some(parse_broker(queue.host())))),
+                Ok(Some(queue)) => {
+                    self.sent_or_received.push((number, Some(parse_broker(queue.host()))))
+                }
                 Ok(None) => result = Err("a message is under-replicated".into()),
                 Err(error) => result = Err(error.into()),
             }
@@ -112,10 +114,10 @@ impl ApplicationRun {
         let mut consumer = builder.subscribe(topic.to_string(), Filter::all()).build().await?;
         let is_done = loop {
             let records = consumer.poll(POLL_TIMEOUT).await?;
-            self.messages
+            self.sent_or_received
                 .extend(records.iter().map(|record| (message_number(record.body()), None)));
             let positions: BTreeMap<Queue, u64> = consumer.positions().into_iter().collect();
-            let has_enough = self.messages.len() >= max;
+            let has_enough = self.sent_or_received.len() >= max;
             let is_done = queues.iter().all(|stats| {
                 positions.get(&stats.queue).is_some_and(|at| has_enough || *at >= stats.max_offset)
             });
@@ -143,9 +145,9 @@ impl ApplicationRun {
         let group = HistoryGroup::Pop.to_string();
         let builder = client.simple_consumer(&group).invisible_for(Duration::from_secs(10));
         let consumer = builder.subscribe(topic.to_string(), Filter::all()).build().await?;
-        while self.messages.len() < max && started.elapsed() < self.timeout {
+        while self.sent_or_received.len() < max && started.elapsed() < self.timeout {
             let received = consumer.receive(max.min(32), POLL_TIMEOUT).await?;
-            self.messages
+            self.sent_or_received
                 .extend(received.iter().map(|it| (message_number(it.record().body()), None)));
             if received.is_empty()
                 && client

@@ -27,13 +27,13 @@ impl SimClock {
     }
 
     /// Advances to `mono_us`, which must not be in the past.
-    pub fn advance(&mut self, mono_us: u64) {
+    pub fn advance_to(&mut self, mono_us: u64) {
         assert!(mono_us >= self.mono_us, "events are taken in the order of their times");
         self.mono_us = mono_us;
     }
 
     /// Shifts the wall clock by `ms`.
-    pub fn jump(&mut self, ms: i64) {
+    pub fn jump_wall_clock(&mut self, ms: i64) {
         self.wall_offset_ms += ms;
     }
 }

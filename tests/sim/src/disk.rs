@@ -1,7 +1,7 @@
 //! One shard's disk: a medium, a volatile cache above it, and operations in flight.
 //!
 //! Invariants:
-//! - a read sees every completed write (`view`); a power loss leaves the `medium` and random
+//! - a read sees every completed write (`visible_bytes`); a power loss leaves the `durable_bytes` and random
 //!   sectors of the cache;
 //! - a completed plain write stays in the cache until a sync that started after it has completed;
 //! - a durable write is on the medium when it completes; without FUA it also flushes the writes
@@ -33,7 +33,7 @@ pub use units::StoredUnit;
 
 /// What a new segment holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SegmentFill {
+pub enum NewSegmentContent {
     /// As `fallocate` leaves it.
     Zeros,
     /// Whatever the disk held.
@@ -57,21 +57,21 @@ pub struct DeviceProfile {
     /// Force Unit Access: a durable write does not flush the rest of the cache.
     pub fua: bool,
     /// The atomic write size: 512 or 4096 bytes.
-    pub sector: usize,
+    pub sector_bytes: usize,
     /// The initial content of new segments.
-    pub fill: SegmentFill,
+    pub fill: NewSegmentContent,
     /// Capacity in bytes; `None`: unlimited.
     pub capacity: Option<u64>,
     /// With less free space, the broker is told that the disk is full.
-    pub watermark: u64,
+    pub min_free_bytes: u64,
 }
 
 /// A segment file as reads see it and as it is on the medium. Clones share the bytes until one
 /// writes.
 #[derive(Debug, Clone)]
 struct SimSegment {
-    view: Rc<Vec<u8>>,
-    medium: Rc<Vec<u8>>,
+    visible_bytes: Rc<Vec<u8>>,
+    durable_bytes: Rc<Vec<u8>>,
 }
 
 /// Part of a completed write that is not yet durable.
@@ -82,7 +82,7 @@ struct CachedWrite {
     from: usize,
     to: usize,
     /// The write's position in completion order.
-    order: u64,
+    completion_order: u64,
     /// A sync covering this write failed, so no later sync of this process makes it durable.
     sync_failed: bool,
 }
@@ -90,21 +90,27 @@ struct CachedWrite {
 /// A disk operation in flight.
 #[derive(Debug, Clone)]
 pub enum DiskOp {
-    /// See `Action::Write`. `covers`: the number of writes that had completed when it started.
+    /// See `Action::Write`. `writes_completed_before`: the number of writes that had completed when it started.
     #[allow(missing_docs)]
-    Write { write: u64, position: u64, block: Rc<SimBlock>, durable: bool, covers: u64 },
+    Write {
+        write: u64,
+        position: u64,
+        block: Rc<SimBlock>,
+        durable: bool,
+        writes_completed_before: u64,
+    },
     /// See `Action::Sync`.
     #[allow(missing_docs)]
-    Sync { sync: u64, from: u64, to: u64, covers: u64 },
+    Sync { sync: u64, from: u64, to: u64, writes_completed_before: u64 },
     /// Creates a segment file.
     #[allow(missing_docs)]
-    Make { base: u64, bytes: u64 },
-    /// See `Action::Read`. `early`: the result, if the device reads when the operation starts.
+    CreateSegment { base: u64, bytes: u64 },
+    /// See `Action::Read`. `data_read_at_start`: the result, if the device reads when the operation starts.
     #[allow(missing_docs)]
-    Read { read: u64, position: u64, bytes: u32, early: Option<Vec<u8>> },
+    Read { read: u64, position: u64, bytes: u32, data_read_at_start: Option<Vec<u8>> },
     /// Overwrites a corrupt range with repaired units.
     #[allow(missing_docs)]
-    Mend { position: u64, block: Rc<SimBlock> },
+    Repair { position: u64, block: Rc<SimBlock> },
     /// See `Action::WriteIndex`.
     #[allow(missing_docs)]
     WriteIndex { rows: Arc<SegmentIndexRows> },
@@ -113,16 +119,16 @@ pub enum DiskOp {
     ReadIndex { read: u64, base: u64, at: u64, bytes: u32 },
     /// See `Action::RetireSegment`.
     #[allow(missing_docs)]
-    Retire { base: u64 },
+    RetireSegment { base: u64 },
     /// See `Action::PunchHole`.
     #[allow(missing_docs)]
-    Punch { position: u64, bytes: u64 },
+    PunchHole { position: u64, bytes: u64 },
     /// See `Action::Transfer`. Its completion returns the records.
     #[allow(missing_docs)]
     Transfer { connection: u64, head: Vec<u8>, position: u64, bytes: u32 },
     /// See `Action::WritePage`.
     #[allow(missing_docs)]
-    WritePage { block: u64, bytes: Vec<u8> },
+    WriteReplicaPage { block: u64, bytes: Vec<u8> },
 }
 
 /// A simulated disk with a volatile write cache. It checks each operation, and tears writes in a
@@ -136,14 +142,14 @@ pub struct SimDisk {
     in_flight: BTreeMap<u64, DiskOp>,
     next_op: u64,
     /// Disjoint ranges that this incarnation wrote, from start to end.
-    written: BTreeMap<u64, u64>,
+    written_ranges: BTreeMap<u64, u64>,
     /// Position and length of the highest completed write, in any incarnation.
     last_written: Option<(u64, u64)>,
     maintenance: DiskMaintenanceState,
     /// Blocks of the replica page; empty: there is none.
-    page: Vec<u8>,
+    replica_page: Vec<u8>,
     ring: ring::SimStagingRing,
-    reuses_removed: bool,
+    recycles_removed_segments: bool,
     random: SeededRng,
 }
 
@@ -157,32 +163,32 @@ impl SimDisk {
             completed_writes: 0,
             in_flight: BTreeMap::new(),
             next_op: 0,
-            written: BTreeMap::new(),
+            written_ranges: BTreeMap::new(),
             last_written: None,
             maintenance: DiskMaintenanceState::default(),
-            page: Vec::new(),
+            replica_page: Vec::new(),
             ring: ring::SimStagingRing::default(),
-            reuses_removed: false,
+            recycles_removed_segments: false,
             random,
         }
     }
 
     /// Sets whether the files of removed segments are recycled (only planted bugs do that).
-    pub fn reuse_removed(&mut self, reuses: bool) {
-        self.reuses_removed = reuses;
+    pub fn set_recycle_removed_segments(&mut self, reuses: bool) {
+        self.recycles_removed_segments = reuses;
     }
 
     /// Segments by rising base.
     pub fn segments(&self) -> Vec<SegmentFile> {
         let file = |(base, segment): (&u64, &SimSegment)| SegmentFile {
             base: *base,
-            bytes: segment.view.len() as u64,
+            bytes: segment.visible_bytes.len() as u64,
         };
         self.segments.iter().map(file).collect()
     }
 
     /// Position and length of the highest completed write.
-    pub fn last_written(&self) -> Option<(u64, u64)> {
+    pub fn highest_write_extent(&self) -> Option<(u64, u64)> {
         self.last_written
     }
 
@@ -197,7 +203,7 @@ impl SimDisk {
         let Some((base, segment)) = self.segments.range(..=position).next_back() else {
             return false;
         };
-        let bytes = if durable { &segment.medium } else { &segment.view };
+        let bytes = if durable { &segment.durable_bytes } else { &segment.visible_bytes };
         let at = (position - base) as usize;
         // Where the record's header has its message id: see schema's record.rs.
         bytes.get(at + 64..at + 80).is_some_and(|found| found == id)
@@ -207,28 +213,28 @@ impl SimDisk {
     /// Checks and starts an operation. Returns the id to pass to [`SimDisk::finish`].
     pub fn start(&mut self, mut op: DiskOp) -> CheckResult<u64> {
         match &mut op {
-            DiskOp::Write { position, block, covers, .. } => {
+            DiskOp::Write { position, block, writes_completed_before: covers, .. } => {
                 *covers = self.completed_writes;
                 let from = *position;
                 let bytes = block.bytes().len() as u64;
                 self.check_range("write", from, bytes)?;
                 self.claim_write_range(from, from + bytes)?;
             }
-            DiskOp::Sync { from, to, covers, .. } => {
+            DiskOp::Sync { from, to, writes_completed_before: covers, .. } => {
                 *covers = self.completed_writes;
                 if from > to {
                     return violation(format!("sync from {from} to {to}"));
                 }
             }
-            DiskOp::Make { base, bytes } => self.check_new_segment(*base, *bytes)?,
-            DiskOp::Read { position, bytes, early, .. } => {
+            DiskOp::CreateSegment { base, bytes } => self.check_new_segment(*base, *bytes)?,
+            DiskOp::Read { position, bytes, data_read_at_start: early, .. } => {
                 self.check_range("read", *position, u64::from(*bytes))?;
                 // A device may read at any moment until the end of the operation.
                 if self.next_op.is_multiple_of(2) {
                     *early = self.bytes(*position, u64::from(*bytes)).map(<[u8]>::to_vec);
                 }
             }
-            DiskOp::Mend { position, block } => {
+            DiskOp::Repair { position, block } => {
                 self.check_range("repair", *position, block.bytes().len() as u64)?;
             }
             other => self.check_maintenance_op(other)?,
@@ -249,7 +255,7 @@ impl SimDisk {
         {
             return violation(format!("{operation} at {position} in a segment that was retired"));
         }
-        let end = segment.map_or(0, |(base, segment)| base + segment.view.len() as u64);
+        let end = segment.map_or(0, |(base, segment)| base + segment.visible_bytes.len() as u64);
         if position + bytes > end {
             return violation(format!(
                 "{operation} of {bytes} bytes at {position} is in no segment that is ready"
@@ -259,22 +265,23 @@ impl SimDisk {
     }
 
     fn claim_write_range(&mut self, from: u64, to: u64) -> CheckResult {
-        let before = self.written.range(..to).next_back();
+        let before = self.written_ranges.range(..to).next_back();
         if let Some((other, end)) = before.filter(|(_, end)| **end > from) {
             return violation(format!(
                 "a write of {from}..{to} goes over {other}..{end}, written in the same life"
             ));
         }
-        self.written.insert(from, to);
+        self.written_ranges.insert(from, to);
         Ok(())
     }
 
     fn check_new_segment(&self, base: u64, bytes: u64) -> CheckResult {
         let creating = self.in_flight.values().filter_map(|op| match op {
-            DiskOp::Make { base, bytes } => Some(base + bytes),
+            DiskOp::CreateSegment { base, bytes } => Some(base + bytes),
             _ => None,
         });
-        let last = self.segments.iter().next_back().map(|(base, s)| base + s.view.len() as u64);
+        let last =
+            self.segments.iter().next_back().map(|(base, s)| base + s.visible_bytes.len() as u64);
         let end = creating.chain(last).max();
         if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES as u64) {
             return violation(format!("a segment of {bytes} bytes"));
@@ -288,32 +295,36 @@ impl SimDisk {
     /// Completes an operation successfully. Returns it, with the bytes if it is a read.
     pub fn finish(&mut self, op_id: u64) -> (DiskOp, Option<Vec<u8>>) {
         let mut op = self.in_flight.remove(&op_id).expect("the world finishes what it started");
-        let mut read = if let DiskOp::Read { early, .. } = &mut op { early.take() } else { None };
+        let mut read = if let DiskOp::Read { data_read_at_start: early, .. } = &mut op {
+            early.take()
+        } else {
+            None
+        };
         match &op {
-            DiskOp::Write { position, block, durable, covers, .. } => {
+            DiskOp::Write { position, block, durable, writes_completed_before: covers, .. } => {
                 let bytes = block.bytes().len();
                 self.last_written = self.last_written.max(Some((*position, bytes as u64)));
-                self.write_view(*position, block.bytes());
+                self.write_visible_bytes(*position, block.bytes());
                 if *durable {
                     self.discard_cached(*position, *position + bytes as u64);
                     if !self.device.fua {
                         self.flush(0, u64::MAX, *covers);
                     }
-                    self.write_medium(*position, block.bytes());
+                    self.write_durable_bytes(*position, block.bytes());
                 } else {
-                    self.cache(*position, block, 0, bytes);
+                    self.add_to_write_cache(*position, block, 0, bytes);
                 }
             }
-            DiskOp::Sync { from, to, covers, .. } => {
+            DiskOp::Sync { from, to, writes_completed_before: covers, .. } => {
                 self.flush(*from, *to, *covers);
                 self.persist_holes(*from, *to);
             }
-            DiskOp::Make { base, bytes } => self.create_segment(*base, *bytes),
+            DiskOp::CreateSegment { base, bytes } => self.create_segment(*base, *bytes),
             DiskOp::Read { position, bytes, .. } => {
                 let read_now = || self.bytes(*position, u64::from(*bytes)).map(<[u8]>::to_vec);
                 read = read.or_else(read_now);
             }
-            DiskOp::Mend { position, block } => self.repair(*position, block.bytes()),
+            DiskOp::Repair { position, block } => self.repair(*position, block.bytes()),
             other => read = self.finish_maintenance_op(other),
         }
         (op, read)
@@ -327,7 +338,7 @@ impl SimDisk {
     }
 
     /// Completes an operation without executing it (only planted bugs do).
-    pub fn skip(&mut self, op_id: u64) -> DiskOp {
+    pub fn finish_without_executing(&mut self, op_id: u64) -> DiskOp {
         self.in_flight.remove(&op_id).expect("the world finishes what it started")
     }
 
@@ -341,16 +352,16 @@ impl SimDisk {
     pub fn fail(&mut self, op_id: u64) -> (DiskOp, DiskError) {
         let op = self.in_flight.remove(&op_id).expect("the world finishes what it started");
         let reason = match &op {
-            DiskOp::Make { .. } => "No space left on device (os error 28)",
+            DiskOp::CreateSegment { .. } => "No space left on device (os error 28)",
             _ => "Input/output error (os error 5)",
         };
         match &op {
             DiskOp::Write { position, block, .. } => self.apply_torn_write(*position, block),
-            DiskOp::Sync { from, to, covers, .. } => {
+            DiskOp::Sync { from, to, writes_completed_before: covers, .. } => {
                 for cached in &mut self.cached {
                     let end = cached.position + cached.to as u64;
                     let begin = cached.position + cached.from as u64;
-                    if cached.order <= *covers && begin < *to && end > *from {
+                    if cached.completion_order <= *covers && begin < *to && end > *from {
                         cached.sync_failed = true;
                     }
                 }
@@ -368,10 +379,10 @@ impl SimDisk {
         self.crash_maintenance_ops(kind, in_flight.values());
         for (_, op) in in_flight {
             match op {
-                DiskOp::Write { position, block, .. } | DiskOp::Mend { position, block } => {
+                DiskOp::Write { position, block, .. } | DiskOp::Repair { position, block } => {
                     self.apply_torn_write(position, &block);
                 }
-                DiskOp::Make { base, bytes } => {
+                DiskOp::CreateSegment { base, bytes } => {
                     // Segments are created in order: one that landed without the one before it
                     // would be a bug in the runtime.
                     let end = self.segments().last().map(|s| s.base + s.bytes);
@@ -380,12 +391,12 @@ impl SimDisk {
                         self.create_segment(base, bytes);
                     }
                 }
-                DiskOp::WritePage { block, bytes } => self.write_page_torn(block, &bytes),
+                DiskOp::WriteReplicaPage { block, bytes } => self.write_page_torn(block, &bytes),
                 _ => {}
             }
         }
         self.crash_ring(kind);
-        self.written.clear();
+        self.written_ranges.clear();
         for cached in &mut self.cached {
             cached.sync_failed = false;
         }
@@ -403,7 +414,7 @@ impl SimDisk {
     /// A range as reads see it, if it lies in one segment.
     pub fn bytes(&self, position: u64, bytes: u64) -> Option<&[u8]> {
         let (base, segment) = self.segments.range(..=position).next_back()?;
-        segment.view.get((position - base) as usize..)?.get(..bytes as usize)
+        segment.visible_bytes.get((position - base) as usize..)?.get(..bytes as usize)
     }
 
     /// Whether a range lies in one segment.
@@ -413,18 +424,18 @@ impl SimDisk {
 
     /// Zeroes a range durably, for recovery.
     pub fn wipe(&mut self, position: u64, bytes: u64) {
-        self.replace(position, &vec![0; bytes as usize]);
+        self.overwrite_durably(position, &vec![0; bytes as usize]);
     }
 
-    fn replace(&mut self, position: u64, bytes: &[u8]) {
+    fn overwrite_durably(&mut self, position: u64, bytes: &[u8]) {
         self.discard_cached(position, position + bytes.len() as u64);
-        self.write_view(position, bytes);
-        self.write_medium(position, bytes);
+        self.write_visible_bytes(position, bytes);
+        self.write_durable_bytes(position, bytes);
     }
 
     /// Zeroes random sectors of a range, as when the power fails during recovery's wipe.
     pub fn wipe_partially(&mut self, position: u64, bytes: u64) {
-        let sector = self.device.sector as u64;
+        let sector = self.device.sector_bytes as u64;
         for at in (position..position + bytes).step_by(sector as usize) {
             if self.random.percent(50) {
                 self.wipe(at, sector.min(position + bytes - at));
@@ -442,20 +453,21 @@ impl SimDisk {
         let mut content = vec![0; bytes as usize];
         let device = self.device;
         match device.fill {
-            SegmentFill::Zeros => {}
-            SegmentFill::Garbage => self.random.fill(&mut content),
-            SegmentFill::Recycled if self.take_spare(&mut content) => {}
-            SegmentFill::Recycled => {
+            NewSegmentContent::Zeros => {}
+            NewSegmentContent::Garbage => self.random.fill(&mut content),
+            NewSegmentContent::Recycled if self.take_spare(&mut content) => {}
+            NewSegmentContent::Recycled => {
                 let older: Vec<u64> = self.segments.keys().copied().collect();
                 if !older.is_empty() {
-                    let from = &self.segments[self.random.pick(&older)].view;
+                    let from = &self.segments[self.random.pick(&older)].visible_bytes;
                     let shared = from.len().min(content.len());
                     content[..shared].copy_from_slice(&from[..shared]);
                 }
             }
         }
         let view = Rc::new(content);
-        self.segments.insert(base, SimSegment { medium: Rc::clone(&view), view });
+        self.segments
+            .insert(base, SimSegment { durable_bytes: Rc::clone(&view), visible_bytes: view });
     }
 
     fn segment_at(&self, position: u64) -> (u64, &SimSegment) {
@@ -470,28 +482,35 @@ impl SimDisk {
         (*base, segment)
     }
 
-    fn write_view(&mut self, position: u64, bytes: &[u8]) {
+    fn write_visible_bytes(&mut self, position: u64, bytes: &[u8]) {
         let (base, segment) = self.segment_at_mut(position);
         let at = (position - base) as usize;
-        Rc::make_mut(&mut segment.view)[at..at + bytes.len()].copy_from_slice(bytes);
+        Rc::make_mut(&mut segment.visible_bytes)[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
-    fn write_medium(&mut self, position: u64, bytes: &[u8]) {
+    fn write_durable_bytes(&mut self, position: u64, bytes: &[u8]) {
         let (base, segment) = self.segment_at_mut(position);
         let at = (position - base) as usize;
-        Rc::make_mut(&mut segment.medium)[at..at + bytes.len()].copy_from_slice(bytes);
+        Rc::make_mut(&mut segment.durable_bytes)[at..at + bytes.len()].copy_from_slice(bytes);
     }
 
-    fn cache(&mut self, position: u64, block: &Rc<SimBlock>, from: usize, to: usize) {
+    fn add_to_write_cache(&mut self, position: u64, block: &Rc<SimBlock>, from: usize, to: usize) {
         self.completed_writes += 1;
         let order = self.completed_writes;
         let bytes = Rc::clone(block);
-        self.cached.push(CachedWrite { position, bytes, from, to, order, sync_failed: false });
+        self.cached.push(CachedWrite {
+            position,
+            bytes,
+            from,
+            to,
+            completion_order: order,
+            sync_failed: false,
+        });
     }
 
     /// Removes and returns the parts of matching cached writes within `from..to`. Parts outside it
     /// stay cached.
-    fn split_cached(
+    fn take_cached_in_range(
         &mut self,
         from: u64,
         to: u64,
@@ -520,20 +539,22 @@ impl SimDisk {
     }
 
     fn discard_cached(&mut self, from: u64, to: u64) {
-        self.split_cached(from, to, |_| true);
+        self.take_cached_in_range(from, to, |_| true);
     }
 
-    fn flush(&mut self, from: u64, to: u64, covers: u64) {
-        for part in self.split_cached(from, to, |c| c.order <= covers && !c.sync_failed) {
+    fn flush(&mut self, from: u64, to: u64, max_completion_order: u64) {
+        for part in self.take_cached_in_range(from, to, |c| {
+            c.completion_order <= max_completion_order && !c.sync_failed
+        }) {
             let bytes = &part.bytes.bytes()[part.from..part.to];
-            self.write_medium(part.position + part.from as u64, bytes);
+            self.write_durable_bytes(part.position + part.from as u64, bytes);
         }
     }
 
     /// Applies an unacknowledged write: completely, random sectors, a prefix, or not at all.
     fn apply_torn_write(&mut self, position: u64, block: &Rc<SimBlock>) {
         let bytes = block.bytes().len();
-        let sector = self.device.sector;
+        let sector = self.device.sector_bytes;
         let sectors = bytes / sector;
         let style = self.random.below(4);
         let cut = self.random.index(sectors + 1);
@@ -547,26 +568,26 @@ impl SimDisk {
             if lands {
                 let from = index * sector;
                 let to = (index + 1) * sector;
-                self.write_view(position + from as u64, &block.bytes()[from..to]);
-                self.cache(position, block, from, to);
+                self.write_visible_bytes(position + from as u64, &block.bytes()[from..to]);
+                self.add_to_write_cache(position, block, from, to);
             }
         }
     }
 
     fn lose_cache(&mut self) {
-        let sector = self.device.sector;
+        let sector = self.device.sector_bytes;
         let percent = *self.random.pick(&[0, 0, 10, 50, 90, 100]);
         for cached in std::mem::take(&mut self.cached) {
             for from in (cached.from..cached.to).step_by(sector) {
                 let to = (from + sector).min(cached.to);
                 if self.random.percent(percent) {
                     let bytes = &cached.bytes.bytes()[from..to];
-                    self.write_medium(cached.position + from as u64, bytes);
+                    self.write_durable_bytes(cached.position + from as u64, bytes);
                 }
             }
         }
         for segment in self.segments.values_mut() {
-            segment.view = Rc::clone(&segment.medium);
+            segment.visible_bytes = Rc::clone(&segment.durable_bytes);
         }
     }
 }

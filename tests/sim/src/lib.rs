@@ -153,7 +153,7 @@ impl std::ops::AddAssign for RunSummary {
 
 /// Runs the simulation for one seed. A panic also counts as a violation.
 pub fn run(seed: u64, bug: Option<RuntimeBug>, trace: bool) -> CheckResult<RunSummary> {
-    let run = || world::ShardSimulation::new(seed, bug, trace).run();
+    let run = || world::SingleBrokerSimulation::new(seed, bug, trace).run();
     catch_unwind(AssertUnwindSafe(run))
         .unwrap_or_else(|panic| violation(format!("panic: {}", panic_text(panic.as_ref()))))
 }

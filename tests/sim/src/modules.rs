@@ -3,7 +3,7 @@
 
 /// Last bytes on which the function traps, loops, runs out of memory, and returns an undefined
 /// result.
-pub const FAULT_BYTES: [u8; 4] = *b"!@#$";
+pub const FAULT_TRIGGER_BYTES: [u8; 4] = *b"!@#$";
 
 /// The function in WebAssembly text format. Its inverse version matches if the bytes differ. For
 /// `?`, both return unknown.

@@ -1,7 +1,7 @@
 //! What a seed decides before a run begins: the broker, its disks, its clients and its faults.
 
 use crate::client::producer::TAGS;
-use crate::disk::{CrashKind, DeviceProfile, SegmentFill};
+use crate::disk::{CrashKind, DeviceProfile, NewSegmentContent};
 use crate::protocol::{RetentionLimits, SimFilter};
 use crate::random::SeededRng;
 use ringmq_core::DataFormat;
@@ -17,15 +17,15 @@ const DAY_MS: u64 = 86_400_000;
 pub enum Scenario {
     /// Everything at once: many clients, many faults, frequent crashes. Some runs have transactions
     /// as well.
-    Storm,
+    MixedFaults,
     /// Far more messages than all caches hold, and consumers that come to them later.
     Backlog,
     /// A disk that fills up, and messages that are kept for a short time only.
-    NarrowDisk,
+    SmallDisk,
     /// Bursts of delayed messages that are due in the same millisecond.
-    Crowds,
+    TimerBursts,
     /// Little traffic, with idle periods in which only timers drive the broker.
-    Pauses,
+    IdlePeriods,
 }
 
 /// The plan for one incarnation of the broker, from its start to its crash.
@@ -33,21 +33,21 @@ pub enum Scenario {
 pub struct IncarnationPlan {
     /// Average time between two steps of a client, µs. A fast pace stresses the disk, a slow one
     /// the timers.
-    pub pace_us: u64,
+    pub client_step_us: u64,
     /// The incarnation lasts `pace_us * steps`.
     pub steps: u64,
     /// Crashes earlier, after this many actions, in the middle of executing an outbox.
     pub crash_at_action: Option<u64>,
     /// The kind of crash that ends the incarnation.
-    pub end: CrashKind,
+    pub crash_kind: CrashKind,
     /// Before the crash, clients stop sending until every request has its response.
-    pub rests: bool,
+    pub quiesces_before_crash: bool,
     /// The next recovery crashes after this many disk calls.
-    pub recovery_calls: Option<u64>,
+    pub recovery_crash_after_calls: Option<u64>,
     /// Corruption applied to the disks before this incarnation.
-    pub between: OfflineCorruption,
+    pub corruption_before_start: OfflineCorruption,
     /// Faults injected during this incarnation.
-    pub faults: FaultRates,
+    pub faults: FaultRatesOneIn,
 }
 
 /// Corruption applied to the disks while the broker is down.
@@ -56,41 +56,41 @@ pub struct OfflineCorruption {
     /// Chance that an index is deleted, is truncated or has a bit flipped.
     pub indexes_percent: u64,
     /// Chance that a bit flips in a shard's log.
-    pub rot_percent: u64,
+    pub log_bit_rot_percent: u64,
 }
 
 /// Fault probabilities, each as one in n operations; 0: never.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct FaultRates {
+pub struct FaultRatesOneIn {
     /// A write fails.
-    pub write: u64,
+    pub write_error: u64,
     /// A sync fails.
-    pub sync: u64,
+    pub sync_error: u64,
     /// A segment cannot be created.
-    pub make: u64,
+    pub create_segment_error: u64,
     /// A read or transfer fails.
-    pub read: u64,
+    pub read_error: u64,
     /// A bit flips in an index read.
     pub index_flip: u64,
     /// Writing an index or punching a hole fails.
-    pub beside: u64,
+    pub maintenance_error: u64,
     /// An operation takes a hundred times as long.
-    pub slow: u64,
+    pub slow_disk_op: u64,
     /// The wall clock jumps, at a client's step.
-    pub clock: u64,
+    pub clock_jump: u64,
     /// The disk is reported as full or as free again, at a client's step.
-    pub full: u64,
+    pub disk_full_toggle: u64,
     /// The wall clock jumps ahead by days, and comes back after some seconds: at a client's step.
-    pub leap: u64,
+    pub transient_clock_jump: u64,
 }
 
 /// All parameters of a single-broker run, drawn from its seed.
 #[derive(Debug, Clone)]
 pub struct SimulationPlan {
     /// The run's scenario.
-    pub scene: Scenario,
+    pub scenario: Scenario,
     /// Producers send only ASYNC messages. A SYNC one drains the staging ring.
-    pub is_async: bool,
+    pub sends_only_async: bool,
     /// Shards of the broker.
     pub shards: u16,
     /// The device properties of all disks.
@@ -98,7 +98,7 @@ pub struct SimulationPlan {
     /// Settings of every shard; number and log id are set for each.
     pub config: ShardConfig,
     /// The outbox is executed at the end of an event loop iteration, not after each input.
-    pub batched: bool,
+    pub executes_outbox_per_turn: bool,
     /// A congested shard gets no requests, as its interface asks; otherwise it must protect itself.
     pub heeds_congestion: bool,
     /// Base time of a device operation, µs.
@@ -106,7 +106,7 @@ pub struct SimulationPlan {
     /// Longest time on the network, µs.
     pub network_us: u64,
     /// Another broker of the cluster has the topics as well.
-    pub other_broker: bool,
+    pub has_peer_broker: bool,
     /// Number of producers.
     pub producers: usize,
     /// Number of readers without a group.
@@ -114,43 +114,43 @@ pub struct SimulationPlan {
     /// Number of consumer group members.
     pub members: usize,
     /// Number of pop consumers.
-    pub poppers: usize,
+    pub pop_consumers: usize,
     /// The filters of the two queue-based groups; `None`: no filter.
-    pub wishes: [Option<SimFilter>; 2],
+    pub group_filters: [Option<SimFilter>; 2],
     /// The filter of the second pop group.
-    pub pop_wish: Option<SimFilter>,
+    pub pop_filter: Option<SimFilter>,
     /// Maximum delivery attempts in pop groups.
     pub pop_attempts: u16,
     /// Number of transactional producers.
-    pub transactors: usize,
+    pub transactional_producers: usize,
     /// Number of idempotent producers.
-    pub repeaters: usize,
+    pub idempotent_producers: usize,
     /// Number of clients of compacted topics.
-    pub keepers: usize,
+    pub compacted_topic_clients: usize,
     /// Retention of the compacted topics.
-    pub table_keep: RetentionLimits,
+    pub compacted_retention: RetentionLimits,
     /// Number of clients that send invalid requests.
-    pub vandals: usize,
+    pub invalid_request_clients: usize,
     /// Number of topics created at the start.
     pub topics: usize,
     /// Maximum messages to send.
     pub messages: u32,
     /// Producers stop when a shard's log reaches this length.
     pub log_bytes: u64,
-    /// Maximum non-expiring messages in the `NarrowDisk` scenario.
-    pub kept: u32,
+    /// Maximum non-expiring messages in the `SmallDisk` scenario.
+    pub max_non_expiring_messages: u32,
     /// Session timeout of members, ms.
     pub session_ms: u32,
     /// The incarnations before the last one.
-    pub lives: Vec<IncarnationPlan>,
+    pub incarnations: Vec<IncarnationPlan>,
     /// The last incarnation ends by `Stop`, and after it nothing at all may be missing.
-    pub stops: bool,
+    pub ends_with_clean_stop: bool,
 }
 
 impl SimulationPlan {
     /// Generates a plan from `random`. The last digit of the seed selects the scenario.
     pub fn generate(seed: u64, random: &mut SeededRng) -> SimulationPlan {
-        let mut plan = SimulationPlan::storm(random);
+        let mut plan = SimulationPlan::generate_mixed_faults(random);
         match seed % 10 {
             0 | 1 if seed % 20 < 10 => plan.configure_staging(random),
             2 => plan.configure_compacted_topics(random),
@@ -170,58 +170,58 @@ impl SimulationPlan {
         self.pop_attempts > 3
     }
 
-    fn storm(random: &mut SeededRng) -> SimulationPlan {
+    fn generate_mixed_faults(random: &mut SeededRng) -> SimulationPlan {
         let shards = *random.pick(&[1, 1, 2, 2, 3, 4]);
         let device = DeviceProfile {
             fua: random.percent(60),
-            sector: *random.pick(&[512, 4096, 4096]),
+            sector_bytes: *random.pick(&[512, 4096, 4096]),
             fill: *random.pick(&[
-                SegmentFill::Zeros,
-                SegmentFill::Zeros,
-                SegmentFill::Garbage,
-                SegmentFill::Recycled,
+                NewSegmentContent::Zeros,
+                NewSegmentContent::Zeros,
+                NewSegmentContent::Garbage,
+                NewSegmentContent::Recycled,
             ]),
             capacity: None,
-            watermark: 0,
+            min_free_bytes: 0,
         };
         let count = random.between(1, 3);
         let hostile = random.percent(40);
         SimulationPlan {
-            scene: Scenario::Storm,
-            is_async: false,
+            scenario: Scenario::MixedFaults,
+            sends_only_async: false,
             messages: u32::MAX,
             log_bytes: u64::MAX,
-            kept: 0,
+            max_non_expiring_messages: 0,
             shards,
             device,
             config: random_shard_config(shards, random),
-            batched: random.percent(50),
+            executes_outbox_per_turn: random.percent(50),
             heeds_congestion: random.percent(70),
             device_us: *random.pick(&[10, 50, 100, 400]),
             network_us: *random.pick(&[5, 50, 500]),
-            other_broker: random.percent(30),
+            has_peer_broker: random.percent(30),
             producers: random.between(1, 4) as usize,
             readers: random.between(0, 2) as usize,
             members: random.between(0, 4) as usize,
-            poppers: random.between(0, 4) as usize,
-            wishes: [random_filter(random), random_filter(random)],
-            pop_wish: random_filter(random),
+            pop_consumers: random.between(0, 4) as usize,
+            group_filters: [random_filter(random), random_filter(random)],
+            pop_filter: random_filter(random),
             pop_attempts: *random.pick(&[3, 16]),
-            transactors: 0,
-            repeaters: 0,
-            keepers: 0,
-            table_keep: RetentionLimits::default(),
-            vandals: usize::from(random.percent(40)),
+            transactional_producers: 0,
+            idempotent_producers: 0,
+            compacted_topic_clients: 0,
+            compacted_retention: RetentionLimits::default(),
+            invalid_request_clients: usize::from(random.percent(40)),
             topics: random.between(1, 3) as usize,
             session_ms: *random.pick(&[1000, 1500, 3000]),
-            lives: (0..count).map(|_| random_incarnation(hostile, random)).collect(),
-            stops: random.percent(50),
+            incarnations: (0..count).map(|_| random_incarnation(hostile, random)).collect(),
+            ends_with_clean_stop: random.percent(50),
         }
     }
 
-    /// Makes the `Storm` scenario fill the staging ring, often faster than the disk drains it.
+    /// Makes the `MixedFaults` scenario fill the staging ring, often faster than the disk drains it.
     fn configure_staging(&mut self, random: &mut SeededRng) {
-        self.is_async = true;
+        self.sends_only_async = true;
         self.shards = 1;
         self.config.shards = 1;
         self.config.staging_bytes = *random.pick(&[32 << 10, 256 << 10, 256 << 10]);
@@ -232,20 +232,20 @@ impl SimulationPlan {
         }
         if random.percent(50) {
             self.members = 0;
-            self.poppers = 0;
+            self.pop_consumers = 0;
         }
-        for incarnation in &mut self.lives {
-            incarnation.pace_us = *random.pick(&[500, 2_000, 5_000]);
+        for incarnation in &mut self.incarnations {
+            incarnation.client_step_us = *random.pick(&[500, 2_000, 5_000]);
             incarnation.steps += 60;
             incarnation.crash_at_action = incarnation.crash_at_action.map(|action| action + 300);
-            incarnation.faults.slow = *random.pick(&[0, 50]);
+            incarnation.faults.slow_disk_op = *random.pick(&[0, 50]);
         }
     }
 
-    /// Adds transactions to the `Storm` scenario, with check-back delays that may span several
+    /// Adds transactions to the `MixedFaults` scenario, with check-back delays that may span several
     /// crashes.
     fn configure_transactions(&mut self, random: &mut SeededRng) {
-        self.transactors = random.between(1, 3) as usize;
+        self.transactional_producers = random.between(1, 3) as usize;
         let config = &mut self.config;
         config.transaction_check_ms = *random.pick(&[5, 100, 1000]);
         config.transaction_check_interval_ms = *random.pick(&[20, 500]);
@@ -254,50 +254,50 @@ impl SimulationPlan {
         config.transactions_resolved = *random.pick(&[4, 100_000, 100_000]);
         // Outcomes must be remembered across wall clock jumps of days.
         config.transaction_memory_ms = u64::from(u32::MAX) * 1000;
-        for incarnation in &mut self.lives {
+        for incarnation in &mut self.incarnations {
             // Long enough that transactions begin and are resolved in most incarnations.
-            incarnation.pace_us = *random.pick(&[500, 500, 5_000, 5_000, 50_000]);
+            incarnation.client_step_us = *random.pick(&[500, 500, 5_000, 5_000, 50_000]);
             incarnation.steps += 20;
             incarnation.crash_at_action = incarnation.crash_at_action.map(|action| action + 300);
             // No bit rot: it could destroy the record of a commit or rollback.
-            incarnation.between.rot_percent = 0;
+            incarnation.corruption_before_start.log_bit_rot_percent = 0;
         }
     }
 
-    /// Adds idempotent producers to the `Storm` scenario.
+    /// Adds idempotent producers to the `MixedFaults` scenario.
     fn configure_idempotence(&mut self, random: &mut SeededRng) {
-        self.repeaters = random.between(1, 3) as usize;
+        self.idempotent_producers = random.between(1, 3) as usize;
         // The wall clock may be set back by some hours, and then corrected.
         self.config.idempotence_memory_ms = DAY_MS;
-        for incarnation in &mut self.lives {
-            incarnation.pace_us = *random.pick(&[100, 500, 5_000]);
+        for incarnation in &mut self.incarnations {
+            incarnation.client_step_us = *random.pick(&[100, 500, 5_000]);
             incarnation.steps += 40;
             incarnation.crash_at_action = incarnation.crash_at_action.map(|action| action + 200);
             // No bit rot: a corrupted batch would be stored again at a later offset.
-            incarnation.between.rot_percent = 0;
+            incarnation.corruption_before_start.log_bit_rot_percent = 0;
         }
     }
 
-    /// Adds compacted topics to the `Storm` scenario, or runs them alone for long enough that
+    /// Adds compacted topics to the `MixedFaults` scenario, or runs them alone for long enough that
     /// segments are deleted.
     fn configure_compacted_topics(&mut self, random: &mut SeededRng) {
-        self.keepers = random.between(1, 2) as usize;
-        self.table_keep = RetentionLimits {
+        self.compacted_topic_clients = random.between(1, 2) as usize;
+        self.compacted_retention = RetentionLimits {
             ms: *random.pick(&[100, 1_000, 5_000]),
             bytes: *random.pick(&[0, 1, 100 << 10]),
         };
-        self.config.deleted_keys_ms = *random.pick(&[0, 1_000, DAY_MS]);
-        for incarnation in &mut self.lives {
-            incarnation.pace_us = *random.pick(&[100, 500, 5_000]);
+        self.config.tombstone_retention_ms = *random.pick(&[0, 1_000, DAY_MS]);
+        for incarnation in &mut self.incarnations {
+            incarnation.client_step_us = *random.pick(&[100, 500, 5_000]);
             incarnation.steps += 200;
             incarnation.crash_at_action = incarnation.crash_at_action.map(|action| action + 500);
             // No bit rot: it could destroy the latest value of a key.
-            incarnation.between.rot_percent = 0;
+            incarnation.corruption_before_start.log_bit_rot_percent = 0;
         }
         if random.percent(50) {
-            (self.producers, self.readers, self.members, self.poppers) = (0, 0, 0, 0);
+            (self.producers, self.readers, self.members, self.pop_consumers) = (0, 0, 0, 0);
             self.topics = 0;
-            self.lives.push(fault_free_incarnation(20_000, 5_000));
+            self.incarnations.push(fault_free_incarnation(20_000, 5_000));
         }
     }
 
@@ -311,16 +311,16 @@ impl SimulationPlan {
         self.config.unindexed_segments = 8;
         self.device_us = *random.pick(&[10, 50]);
         self.network_us = 50;
-        (self.producers, self.readers, self.members, self.poppers) = (1, 1, 0, 0);
-        self.vandals = 0;
+        (self.producers, self.readers, self.members, self.pop_consumers) = (1, 1, 0, 0);
+        self.invalid_request_clients = 0;
         self.topics = 1;
     }
 
     fn configure_backlog(&mut self, random: &mut SeededRng) {
-        self.scene = Scenario::Backlog;
+        self.scenario = Scenario::Backlog;
         self.configure_minimal(random);
         self.members = random.index(2);
-        self.wishes = [None; 2];
+        self.group_filters = [None; 2];
         let config = &mut self.config;
         config.segment_bytes = *random.pick(&[256 << 10, 1536 << 10, 1536 << 10]);
         config.tail_cache_bytes = *random.pick(&[64 << 10, 512 << 10]);
@@ -331,18 +331,18 @@ impl SimulationPlan {
         // The newest segment is in memory, and a part of the one before.
         let extra_bytes = random.below(config.tail_cache_bytes as u64);
         self.log_bytes = config.segment_bytes + extra_bytes;
-        self.lives = vec![fault_free_incarnation(1000, random.between(1500, 2500))];
+        self.incarnations = vec![fault_free_incarnation(1000, random.between(1500, 2500))];
     }
 
     /// Segments are large enough that an index and the units that stay beside holes are a small part of them, as on a
     /// real disk.
     fn configure_small_disk(&mut self, random: &mut SeededRng) {
-        self.scene = Scenario::NarrowDisk;
+        self.scenario = Scenario::SmallDisk;
         self.configure_minimal(random);
-        (self.members, self.poppers) = (random.index(2), random.index(2));
-        self.kept = *random.pick(&[0, 1, 4]);
+        (self.members, self.pop_consumers) = (random.index(2), random.index(2));
+        self.max_non_expiring_messages = *random.pick(&[0, 1, 4]);
         // Messages that consumers send back are kept as well.
-        let keeps = self.kept as usize + self.members + self.poppers > 0;
+        let keeps = self.max_non_expiring_messages as usize + self.members + self.pop_consumers > 0;
         let segment = if keeps { 512 << 10 } else { 256 << 10 };
         let capacity = segment * random.between(8, 12);
         if keeps {
@@ -355,32 +355,32 @@ impl SimulationPlan {
         self.config.hole_bytes_min = 4 << 10;
         self.config.snapshot_bytes = segment;
         self.device.capacity = Some(capacity);
-        self.device.watermark = segment;
+        self.device.min_free_bytes = segment;
         let lives = random.between(1, 2);
-        self.lives =
+        self.incarnations =
             (0..lives).map(|_| fault_free_incarnation(5_000, random.between(2000, 4000))).collect();
     }
 
     fn configure_timer_bursts(&mut self, random: &mut SeededRng) {
-        self.scene = Scenario::Crowds;
+        self.scenario = Scenario::TimerBursts;
         self.configure_minimal(random);
         self.config.segment_bytes = *random.pick(&[256 << 10, 512 << 10]);
         self.config.unit_bytes = 32 << 10;
         self.messages = random.between(1000, 4000) as u32;
         let lives = random.between(1, 3);
-        self.lives =
+        self.incarnations =
             (0..lives).map(|_| fault_free_incarnation(1_000, random.between(500, 3000))).collect();
     }
 
     fn configure_idle_periods(&mut self, random: &mut SeededRng) {
-        self.scene = Scenario::Pauses;
+        self.scenario = Scenario::IdlePeriods;
         self.configure_minimal(random);
-        (self.members, self.poppers) = (random.index(2), 2);
+        (self.members, self.pop_consumers) = (random.index(2), 2);
         self.pop_attempts = 3;
         self.config.pop_in_flight = 10_000;
         self.messages = random.between(20, 300) as u32;
         let lives = random.between(1, 2);
-        self.lives =
+        self.incarnations =
             (0..lives).map(|_| fault_free_incarnation(50_000, random.between(500, 2000))).collect();
     }
 }
@@ -388,14 +388,14 @@ impl SimulationPlan {
 /// An incarnation without injected faults, ended by a kill.
 fn fault_free_incarnation(pace_us: u64, steps: u64) -> IncarnationPlan {
     IncarnationPlan {
-        pace_us,
+        client_step_us: pace_us,
         steps,
         crash_at_action: None,
-        end: CrashKind::Kill,
-        rests: false,
-        recovery_calls: None,
-        between: OfflineCorruption::default(),
-        faults: FaultRates::default(),
+        crash_kind: CrashKind::Kill,
+        quiesces_before_crash: false,
+        recovery_crash_after_calls: None,
+        corruption_before_start: OfflineCorruption::default(),
+        faults: FaultRatesOneIn::default(),
     }
 }
 
@@ -446,29 +446,29 @@ pub(crate) fn random_shard_config(shards: u16, random: &mut SeededRng) -> ShardC
 fn random_incarnation(has_disk_faults: bool, random: &mut SeededRng) -> IncarnationPlan {
     let pace_us = *random.pick(&[20, 100, 500, 5_000, 50_000]);
     let one_in = |random: &mut SeededRng, percent, n| if random.percent(percent) { n } else { 0 };
-    let mut faults = FaultRates::default();
+    let mut faults = FaultRatesOneIn::default();
     if has_disk_faults {
-        faults.write = one_in(random, 15, 100);
-        faults.sync = one_in(random, 15, 20);
-        faults.make = one_in(random, 20, 4);
-        faults.read = one_in(random, 40, 10);
+        faults.write_error = one_in(random, 15, 100);
+        faults.sync_error = one_in(random, 15, 20);
+        faults.create_segment_error = one_in(random, 20, 4);
+        faults.read_error = one_in(random, 40, 10);
         faults.index_flip = one_in(random, 30, 10);
-        faults.beside = one_in(random, 30, 3);
-        faults.slow = one_in(random, 40, 20);
-        faults.full = one_in(random, 30, 100);
+        faults.maintenance_error = one_in(random, 30, 3);
+        faults.slow_disk_op = one_in(random, 40, 20);
+        faults.disk_full_toggle = one_in(random, 30, 100);
     }
-    faults.clock = one_in(random, 40, 50);
-    faults.leap = one_in(random, 10, 50);
+    faults.clock_jump = one_in(random, 40, 50);
+    faults.transient_clock_jump = one_in(random, 10, 50);
     IncarnationPlan {
-        pace_us,
+        client_step_us: pace_us,
         steps: random.between(5, 80),
         crash_at_action: random.percent(40).then(|| random.between(1, 400)),
-        end: if random.percent(50) { CrashKind::Kill } else { CrashKind::PowerLoss },
-        rests: random.percent(30),
-        recovery_calls: random.percent(15).then(|| random.between(1, 60)),
-        between: OfflineCorruption {
+        crash_kind: if random.percent(50) { CrashKind::Kill } else { CrashKind::PowerLoss },
+        quiesces_before_crash: random.percent(30),
+        recovery_crash_after_calls: random.percent(15).then(|| random.between(1, 60)),
+        corruption_before_start: OfflineCorruption {
             indexes_percent: *random.pick(&[0, 0, 10, 50, 100]),
-            rot_percent: *random.pick(&[0, 0, 0, 0, 0, 0, 20, 50]),
+            log_bit_rot_percent: *random.pick(&[0, 0, 0, 0, 0, 0, 20, 50]),
         },
         faults,
     }

@@ -231,18 +231,18 @@ fn is_compaction_read(read: u64) -> bool {
 pub struct RuntimeBugInjector {
     bug: Option<RuntimeBug>,
     random: SeededRng,
-    last_base: BTreeMap<QueueKey, u64>,
+    last_base_offsets: BTreeMap<QueueKey, u64>,
     last_popped: Vec<(PoppedEntry, ReceivedRecord)>,
     /// Records that consumers received without a filter.
     records: BTreeMap<(QueueKey, u64), ReceivedRecord>,
     /// By group and queue: the last commit, and the last before a reset.
     last_commit: BTreeMap<(u32, QueueKey), u64>,
-    before_reset: BTreeMap<(u32, QueueKey), u64>,
+    last_commit_before_reset: BTreeMap<(u32, QueueKey), u64>,
     /// The half message of the last check-back.
-    half: Option<ReceivedRecord>,
+    last_half_message: Option<ReceivedRecord>,
     /// Transactions that were committed in this incarnation, and before.
-    committed: BTreeSet<u64>,
-    committed_before: BTreeSet<u64>,
+    committed_transactions: BTreeSet<u64>,
+    committed_before_restart: BTreeSet<u64>,
     batches: SeenBatches,
 }
 
@@ -252,13 +252,13 @@ impl RuntimeBugInjector {
         RuntimeBugInjector {
             bug,
             random,
-            last_base: BTreeMap::new(),
+            last_base_offsets: BTreeMap::new(),
             last_commit: BTreeMap::new(),
-            before_reset: BTreeMap::new(),
+            last_commit_before_reset: BTreeMap::new(),
             last_popped: Vec::new(),
-            half: None,
-            committed: BTreeSet::new(),
-            committed_before: BTreeSet::new(),
+            last_half_message: None,
+            committed_transactions: BTreeSet::new(),
+            committed_before_restart: BTreeSet::new(),
             batches: SeenBatches::default(),
             records: BTreeMap::new(),
         }
@@ -269,7 +269,7 @@ impl RuntimeBugInjector {
     }
 
     /// Called before a disk operation starts. Returns whether to report its completion at once.
-    pub fn on_op_start(&mut self, op: &mut DiskOp) -> bool {
+    pub fn tamper_op_completes_early(&mut self, op: &mut DiskOp) -> bool {
         let DiskOp::Write { durable, block, .. } = op else { return false };
         self.record_locations(block.bytes());
         if *durable && self.triggers(RuntimeBug::DurableWriteIsPlain, 2) {
@@ -288,7 +288,7 @@ impl RuntimeBugInjector {
             DiskOp::Write { .. } => self.triggers(RuntimeBug::WriteLost, 5),
             DiskOp::Sync { .. } => self.triggers(RuntimeBug::SyncDropped, 2),
             DiskOp::WriteIndex { .. } => self.triggers(RuntimeBug::IndexPretended, 1),
-            DiskOp::Retire { .. } => self.triggers(RuntimeBug::RetirementForgotten, 1),
+            DiskOp::RetireSegment { .. } => self.triggers(RuntimeBug::RetirementForgotten, 1),
             _ => false,
         }
     }
@@ -363,7 +363,7 @@ impl RuntimeBugInjector {
     pub fn tamper_index_read(&mut self, disk: &SimDisk, base: u64, at: u64, page: &mut [u8]) {
         let triggers = self.triggers(RuntimeBug::IndexElsewhere, 1)
             || self.triggers(RuntimeBug::IndexSometimesElsewhere, 8);
-        let other = disk.indexes().into_iter().find(|other| *other != base);
+        let other = disk.indexed_segment_bases().into_iter().find(|other| *other != base);
         let from = at as usize;
         let to = at as usize + page.len();
         let bytes = other.and_then(|other| disk.index(other)?.get(from..to));
@@ -385,25 +385,25 @@ impl RuntimeBugInjector {
     }
 
     /// The length to punch for a hole of `bytes`.
-    pub fn hole_bytes(&mut self, bytes: u64) -> u64 {
+    pub fn tamper_hole_length(&mut self, bytes: u64) -> u64 {
         if self.triggers(RuntimeBug::PunchTooFar, 2) { bytes + 4096 } else { bytes }
     }
 
     /// May remove data from the disk before a restart.
     pub fn before_restart(&mut self, disk: &mut SimDisk) {
-        self.committed_before.append(&mut self.committed);
+        self.committed_before_restart.append(&mut self.committed_transactions);
         if self.triggers(RuntimeBug::RingIgnored, 1) {
             disk.remove_ring();
         }
         if self.triggers(RuntimeBug::IndexForgotten, 1) {
-            let last = disk.indexes().pop();
+            let last = disk.indexed_segment_bases().pop();
             last.into_iter().for_each(|base| disk.remove_index(base));
         }
         let segments = disk.segments();
         if segments.len() > 2 && self.triggers(RuntimeBug::RetiredUnasked, 2) {
             disk.retire(segments[0].base);
         }
-        let Some((position, bytes)) = disk.last_written() else { return };
+        let Some((position, bytes)) = disk.highest_write_extent() else { return };
         if self.triggers(RuntimeBug::TailBlockLost, 1) {
             disk.wipe(position + bytes - 4096, 4096);
         }
@@ -424,7 +424,7 @@ impl RuntimeBugInjector {
 
     /// Returns a faked response if the request is not to reach its shard.
     pub fn intercept_request(&mut self, request: &SimRequest) -> Option<ParsedResponse> {
-        let is_retry = matches!(request.intent, RequestIntent::Retry { .. });
+        let is_retry = matches!(request.intent, RequestIntent::SendBack { .. });
         if is_retry && self.triggers(RuntimeBug::LostRetry, 3) {
             return Some(ParsedResponse::Retried { dead_lettered: false, deliver_ms: 1 });
         }
@@ -452,26 +452,30 @@ impl RuntimeBugInjector {
     /// May alter a response before the client sees it.
     pub fn tamper_response(&mut self, intent: &RequestIntent, response: &mut ParsedResponse) {
         match (intent, response) {
-            (RequestIntent::Produce { queue, .. }, ParsedResponse::Produced { base, .. }) => {
-                let last = self.last_base.insert(*queue, *base);
+            (
+                RequestIntent::Produce { queue, .. },
+                ParsedResponse::Produced { base_offset: base, .. },
+            ) => {
+                let last = self.last_base_offsets.insert(*queue, *base);
                 if let Some(last) = last.filter(|_| self.triggers(RuntimeBug::OffsetTwice, 10)) {
                     *base = last;
                 }
             }
-            (RequestIntent::Produce { count, .. }, response @ ParsedResponse::Refused { .. })
+            (RequestIntent::Produce { count, .. }, response @ ParsedResponse::Rejected { .. })
                 if self.triggers(RuntimeBug::RefusalHidden, 1) =>
             {
-                *response = ParsedResponse::Produced { base: 0, records: *count, position: 0 };
+                *response =
+                    ParsedResponse::Produced { base_offset: 0, records: *count, position: 0 };
             }
-            (RequestIntent::Recall { .. }, response @ ParsedResponse::Refused { .. })
+            (RequestIntent::Recall { .. }, response @ ParsedResponse::Rejected { .. })
                 if self.triggers(RuntimeBug::RecallPretended, 1) =>
             {
                 *response = ParsedResponse::Done;
             }
-            (RequestIntent::Reset { group, entry }, ParsedResponse::Committed(_)) => {
+            (RequestIntent::ResetOffset { group, entry }, ParsedResponse::Committed(_)) => {
                 let key = (*group, entry.queue);
                 if let Some(offset) = self.last_commit.remove(&key) {
-                    self.before_reset.insert(key, offset);
+                    self.last_commit_before_reset.insert(key, offset);
                 }
             }
             (RequestIntent::Commit { group, entries, .. }, ParsedResponse::Committed(results)) => {
@@ -492,7 +496,7 @@ impl RuntimeBugInjector {
                 }
             }
             (
-                RequestIntent::Fetch { wanted: targets, max_bytes, max_records, .. },
+                RequestIntent::Fetch { targets, max_bytes, max_records, .. },
                 ParsedResponse::Fetched(queues),
             ) => {
                 if self.triggers(RuntimeBug::ReadyHidden, 20) {
@@ -515,18 +519,19 @@ impl RuntimeBugInjector {
                     }
                 }
             }
-            (RequestIntent::CheckBack, ParsedResponse::Checked(requested)) => {
-                self.half = requested.last().map(|(_, half)| *half).or(self.half);
+            (RequestIntent::CheckBack, ParsedResponse::CheckBacks(requested)) => {
+                self.last_half_message =
+                    requested.last().map(|(_, half)| *half).or(self.last_half_message);
                 if self.bug == Some(RuntimeBug::CheckBackLost) {
                     requested.retain(|(transaction, _)| transaction.count_ones().is_multiple_of(2));
                 }
             }
             (
-                RequestIntent::End { transaction, .. },
-                ParsedResponse::Ended { committed: reported @ true, offset, .. },
+                RequestIntent::EndTransaction { transaction, .. },
+                ParsedResponse::TransactionResolved { committed: reported @ true, offset, .. },
             ) => {
-                self.committed.insert(*transaction);
-                let is_old = self.committed_before.contains(transaction);
+                self.committed_transactions.insert(*transaction);
+                let is_old = self.committed_before_restart.contains(transaction);
                 if is_old && self.triggers(RuntimeBug::EndForgotten, 1) {
                     (*reported, *offset) = (false, NO_OFFSET);
                 }
@@ -540,14 +545,15 @@ impl RuntimeBugInjector {
                     popped.push(*again);
                 }
             }
-            (RequestIntent::List, ParsedResponse::Topics(topics))
+            (RequestIntent::ListTopics, ParsedResponse::Topics(topics))
                 if self.triggers(RuntimeBug::TopicHidden, 2) =>
             {
                 topics.pop();
             }
-            (RequestIntent::Offsets { group, .. }, ParsedResponse::Offsets(reported)) => {
+            (RequestIntent::QueryOffsets { group, .. }, ParsedResponse::Offsets(reported)) => {
                 for one in reported.iter_mut() {
-                    let overtaken = self.before_reset.get(&(*group, one.queue)).copied();
+                    let overtaken =
+                        self.last_commit_before_reset.get(&(*group, one.queue)).copied();
                     if let Some(offset) =
                         overtaken.filter(|_| self.triggers(RuntimeBug::ResetOvertaken, 1))
                     {
@@ -566,10 +572,10 @@ impl RuntimeBugInjector {
 
     /// May alter a request before its shard sees it.
     pub fn tamper_request(&mut self, intent: &RequestIntent, bytes: &mut [u8]) {
-        if let RequestIntent::Numbered { queue, again, .. } = intent {
+        if let RequestIntent::IdempotentProduce { queue, is_resend: again, .. } = intent {
             return self.tamper_sequence(*queue, *again, bytes);
         }
-        let RequestIntent::Pop(PopParams { wish: Some(_), .. }) = intent else { return };
+        let RequestIntent::Pop(PopParams { filter: Some(_), .. }) = intent else { return };
         for (original, replacement) in
             [(" = 'eu'", " = 'us'"), (" = 'us'", " = 'eu'"), (" > ", " < ")]
         {
@@ -588,14 +594,16 @@ impl RuntimeBugInjector {
         fetched: &mut QueueFetchResult,
         has_space: bool,
     ) {
-        let half = self.half.filter(|half| requested.wish.is_none() && half.queue == fetched.queue);
+        let half = self
+            .last_half_message
+            .filter(|half| requested.filter.is_none() && half.queue == fetched.queue);
         if let Some(half) = half.filter(|_| has_space && self.triggers(RuntimeBug::HalfShown, 2)) {
             fetched.records.push(ReceivedRecord { offset: fetched.next_offset, ..half });
             fetched.next_offset += 1;
             fetched.high_watermark = fetched.high_watermark.max(fetched.next_offset);
         }
-        if requested.wish.is_none() {
-            let records = fetched.records.iter().filter(|record| !record.is_broken);
+        if requested.filter.is_none() {
+            let records = fetched.records.iter().filter(|record| !record.is_corrupt);
             self.records.extend(records.map(|record| ((record.queue, record.offset), *record)));
             return;
         }
@@ -621,7 +629,9 @@ impl RuntimeBugInjector {
         let early = popped.iter().find_map(|(one, record)| {
             let later = self.records.range((one.queue, one.offset + 1)..);
             let mut later = later.take_while(|((queue, _), _)| *queue == one.queue);
-            let is_next = |next: &ReceivedRecord| record.lane != 0 && next.lane == record.lane;
+            let is_next = |next: &ReceivedRecord| {
+                record.message_group != 0 && next.message_group == record.message_group
+            };
             let (_, next) = later.find(|(_, next)| is_next(next))?;
             Some((PoppedEntry { offset: next.offset, attempt: 1, ..*one }, *next))
         });

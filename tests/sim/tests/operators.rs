@@ -3,22 +3,22 @@
 
 use crate::seeds::{env_number, seed_range};
 use ringmq_operators::{
-    ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup, HistoryRule, HistoryStep,
-    HistoryTopic, MAX_BROKERS, MetadataObject, ObjectField, OperatorHistory, SHORT_RETENTION_S,
-    StepStatus, shrink,
+    ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,
+    HistoryViolationKind, MAX_BROKERS, MetadataObject, ObjectField, OperatorHistory,
+    SHORT_RETENTION_S, StepStatus, shrink,
 };
 use ringmq_sim::cluster::operators::{MetadataBug, generate_history, run};
 use ringmq_sim::print_uncaptured;
 
 /// Each bug, the rule that it breaks, and the seed at which the search begins. Some take hundreds of
 /// seeds: after a change of the generator, enter those that the test prints.
-const PLANTED_BUGS: [(MetadataBug, HistoryRule, u64); 6] = [
-    (MetadataBug::WholeObjectMerge, HistoryRule::Reverted, 15),
-    (MetadataBug::PlainDiff, HistoryRule::Reverted, 79),
-    (MetadataBug::TombstoneTakesNewerMessages, HistoryRule::Lost, 98),
-    (MetadataBug::RestampedTombstone, HistoryRule::Lost, 10),
-    (MetadataBug::UngatedRetention, HistoryRule::Lost, 158),
-    (MetadataBug::PinNeverFreed, HistoryRule::Undeleted, 1),
+const PLANTED_BUGS: [(MetadataBug, HistoryViolationKind, u64); 6] = [
+    (MetadataBug::WholeObjectMerge, HistoryViolationKind::Reverted, 15),
+    (MetadataBug::PlainDiff, HistoryViolationKind::Reverted, 79),
+    (MetadataBug::TombstoneTakesNewerMessages, HistoryViolationKind::Lost, 98),
+    (MetadataBug::RestampedTombstone, HistoryViolationKind::Lost, 10),
+    (MetadataBug::UngatedRetention, HistoryViolationKind::Lost, 158),
+    (MetadataBug::PinNeverFreed, HistoryViolationKind::Undeleted, 1),
 ];
 const MAX_SEEDS_PER_BUG: u64 = 1_000;
 
@@ -44,7 +44,7 @@ fn simulated_histories_are_clean() {
                 all.iter().map(|it| run(it, seed, None).breaks(violation.rule)).collect()
             });
             let shrunk = run(&history.subsequence(&kept), seed, None);
-            print_uncaptured(format_args!("{}{:?}", shrunk.script(), shrunk.violations));
+            print_uncaptured(format_args!("{}{:?}", shrunk.to_shell_script(), shrunk.violations));
         }
     }
     let count = seeds.end - seeds.start;
@@ -57,7 +57,7 @@ fn simulated_histories_are_clean() {
 
 #[test]
 fn planted_bugs_of_metadata_are_caught() {
-    let is_missed = |(bug, rule, first): &(MetadataBug, HistoryRule, u64)| {
+    let is_missed = |(bug, rule, first): &(MetadataBug, HistoryViolationKind, u64)| {
         let found = (*first..first + MAX_SEEDS_PER_BUG).find(|seed| {
             let history = generate_history(*seed);
             run(&history, *seed, Some(*bug)).breaks(*rule)
@@ -109,7 +109,7 @@ fn planted_bugs_that_need_a_rare_history_are_caught() {
         // The crashes of a seed can fail the step that matters.
         let found = (1..=10).find_map(|seed| {
             let clean = run(&history, seed, None);
-            assert_eq!(clean.violations, [], "{}", clean.script());
+            assert_eq!(clean.violations, [], "{}", clean.to_shell_script());
             run(&history, seed, Some(*bug)).violations.pop()
         });
         found

@@ -97,8 +97,11 @@ fn sets_of_replicas_lose_nothing() {
         failures.len()
     ));
     assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
-    assert!(count < 80 || !total.overtaken.contains(&0), "no slave was ahead of its master");
-    assert!(count < 80 || total.staged > 0, "no master used its staging ring");
+    assert!(
+        count < 80 || !total.masters_behind_slave.contains(&0),
+        "no slave was ahead of its master"
+    );
+    assert!(count < 80 || total.staged_units > 0, "no master used its staging ring");
 }
 
 /// Proves that the oracle can detect each planted bug.

@@ -118,7 +118,7 @@ fn group_by_kind(failures: &[(u64, Violation)]) -> Vec<(usize, u64, &Violation)>
 /// Proves that the oracle can detect each planted bug.
 #[test]
 fn planted_bugs_are_caught() {
-    let clean = clean_seeds();
+    let clean = passing_seeds_cheapest_first();
     let exercised = clean.iter().fold(RunSummary::default(), |mut total, (_, summary)| {
         total += *summary;
         total
@@ -150,7 +150,7 @@ fn planted_bugs_are_caught() {
 /// Missing or wrong derived files must make no difference to clients.
 #[test]
 fn harmless_bugs_do_no_harm() {
-    let clean = clean_seeds();
+    let clean = passing_seeds_cheapest_first();
     for_each_parallel(RuntimeBug::HARMLESS, |bug| {
         for (seed, _) in clean.iter().take(SEEDS_PER_HARMLESS_BUG) {
             if let Err(violation) = run(*seed, Some(*bug), false) {
@@ -161,7 +161,7 @@ fn harmless_bugs_do_no_harm() {
 }
 
 /// The seeds that pass without a planted bug, cheapest first by number of events.
-fn clean_seeds() -> &'static [(u64, RunSummary)] {
+fn passing_seeds_cheapest_first() -> &'static [(u64, RunSummary)] {
     static CLEAN: OnceLock<Vec<(u64, RunSummary)>> = OnceLock::new();
     CLEAN.get_or_init(|| {
         let seeds: Vec<u64> = (1..=SEEDS_PER_BUG).collect();

@@ -46,7 +46,7 @@ pub struct ChaosRunResult {
     /// Rounds that were begun.
     pub rounds: u64,
     /// The last verdict, which covers the messages of all rounds.
-    pub verdict: ChaosFindings,
+    pub findings: ChaosFindings,
     /// The faults of the round that failed, and what was wrong. It was the last one.
     pub failure: Option<String>,
 }
@@ -82,7 +82,7 @@ pub fn run(
         let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
         let round = outcome.rounds.checked_sub(1).map(|last| (last + 1, &plan[last as usize]));
         let when = round.map_or("at the start".to_owned(), |(n, it)| format!("round {n} ({it})"));
-        let found = (!outcome.verdict.is_clean()).then(|| outcome.verdict.describe() + "; ");
+        let found = (!outcome.findings.is_clean()).then(|| outcome.findings.describe() + "; ");
         let found = found.unwrap_or_default();
         let text = text.replace('\n', " ");
         outcome.failure = Some(format!("{when}: {found}{text}"));
@@ -111,7 +111,8 @@ fn run_rounds(
             }
         }
         for (later, round) in plan.iter().enumerate() {
-            if let Some((replica, DirectoryCorruption::RollBack { copied_in })) = round.corruption()
+            if let Some((replica, DirectoryCorruption::RollBack { copied_in_round: copied_in })) =
+                round.corruption()
                 && copied_in == number
             {
                 set.back_up(replica, &backup(later));
@@ -130,14 +131,14 @@ fn run_rounds(
         if let Err(panic) = healed {
             // A replica that refuses to follow may be the last one with some messages.
             if set.master().is_ok() {
-                outcome.verdict =
+                outcome.findings =
                     verify_traffic(&mut set, &traffic, false, UNHEALED_DELIVERY_TIMEOUT);
             }
             resume_unwind(panic);
         }
-        outcome.verdict =
+        outcome.findings =
             verify_traffic(&mut set, &traffic, number + 1 == plan.len(), WAIT_TIMEOUT);
-        assert!(outcome.verdict.is_clean(), "the set has healed");
+        assert!(outcome.findings.is_clean(), "the set has healed");
         observer(&mut set, ChaosRoundStage::Healed);
         let log = set.log();
         assert_eq!(log.lines().find(|line| line.contains("panicked")), None, "a server panicked");
@@ -164,7 +165,7 @@ fn apply_faults(
     for fault in &round.faults {
         match *fault {
             ChaosFault::Pause(server) => set.process(server).freeze(),
-            ChaosFault::FailOver { to, lead_ms: Some(lead_ms) } => {
+            ChaosFault::FailOver { to, ms_before_other_fault: Some(lead_ms) } => {
                 fail_over(set, to);
                 sleep(Duration::from_millis(lead_ms));
             }
@@ -189,14 +190,14 @@ fn apply_faults(
     if let Some((replica, corruption)) = round.corruption() {
         corrupt_replica(set, replica, corruption, &backup);
     }
-    for (server, pause_ms) in &round.recoveries {
+    for (server, pause_ms) in &round.restart_delays_ms {
         sleep(Duration::from_millis(*pause_ms));
-        set.supervise();
+        set.restart_exited_servers();
         eprintln!("[test] {server} returns");
-        set.start(*server);
+        set.start_or_resume(*server);
     }
     for fault in &round.faults {
-        if let ChaosFault::FailOver { to, lead_ms: None } = *fault {
+        if let ChaosFault::FailOver { to, ms_before_other_fault: None } = *fault {
             set.wait_until_in_sync();
             fail_over(set, to);
         }
@@ -226,9 +227,9 @@ fn corrupt_replica(
         1 => "replica",
         _ => ".log",
     };
-    let mut files = corruption::shard_files(&directory, shard, suffix);
+    let mut files = corruption::shard_files_with_used_len(&directory, shard, suffix);
     if files.is_empty() {
-        files = corruption::shard_files(&directory, shard, ".log");
+        files = corruption::shard_files_with_used_len(&directory, shard, ".log");
     }
     // Recovery reads the newest file, and trusts the others.
     let at = if random.percent(60) { files.len() - 1 } else { random.index(files.len()) };
@@ -285,7 +286,7 @@ pub fn verify_traffic(
             }
             sleep(Duration::from_secs(2));
         }
-        set.supervise();
+        set.restart_exited_servers();
         sleep(Duration::from_millis(50));
     }
 }

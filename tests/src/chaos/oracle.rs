@@ -64,9 +64,9 @@ pub struct ChaosFindings {
     /// First seen after a later message of their message group.
     pub out_of_order: Vec<(TrafficKind, u64)>,
     /// Acknowledged and in the topic, and never delivered to the group.
-    pub skipped: Vec<(TrafficKind, u64)>,
+    pub never_delivered: Vec<(TrafficKind, u64)>,
     /// Visible, although their local transaction failed.
-    pub uncommitted: Vec<(TrafficKind, u64)>,
+    pub visible_uncommitted: Vec<(TrafficKind, u64)>,
 }
 
 impl ChaosFindings {
@@ -76,8 +76,8 @@ impl ChaosFindings {
             ("lost", &self.lost),
             ("early", &self.early),
             ("out of order", &self.out_of_order),
-            ("skipped", &self.skipped),
-            ("uncommitted", &self.uncommitted),
+            ("skipped", &self.never_delivered),
+            ("uncommitted", &self.visible_uncommitted),
         ]
     }
 
@@ -123,7 +123,7 @@ pub fn check_guarantees(
         let seen = || stored.iter().chain(delivered);
         verdict.acknowledged += expected.len();
         record(&mut verdict.lost, expected - &numbers(stored));
-        record(&mut verdict.skipped, &(expected & &numbers(stored)) - &numbers(delivered));
+        record(&mut verdict.never_delivered, &(expected & &numbers(stored)) - &numbers(delivered));
         record(&mut verdict.early, numbers(seen().filter(|it| it.is_early)));
         if kind == TrafficKind::Ordered {
             record(
@@ -133,7 +133,7 @@ pub fn check_guarantees(
         }
         if kind == TrafficKind::Transactional {
             let failed = seen().filter(|it| local_outcome(it.number) == LocalOutcome::Fails);
-            record(&mut verdict.uncommitted, numbers(failed));
+            record(&mut verdict.visible_uncommitted, numbers(failed));
         }
     }
     verdict

@@ -18,7 +18,7 @@ pub enum FaultMix {
     /// One replica is corrupted, and any servers crash.
     CorruptionAndCrash,
     /// Any two different kinds of [`ChaosFault`].
-    Pairs,
+    AnyTwoKinds,
 }
 
 /// What happens to the directory of a killed replica.
@@ -37,7 +37,7 @@ pub enum DirectoryCorruption {
     /// The directory is replaced with an older copy.
     RollBack {
         /// Index of the round at whose beginning the copy is made.
-        copied_in: usize,
+        copied_in_round: usize,
     },
     /// The directory is removed.
     Wipe,
@@ -62,7 +62,7 @@ pub enum ChaosFault {
         to: usize,
         /// How long before the other fault it happens. `None`: after the replica set has recovered
         /// from that fault.
-        lead_ms: Option<u64>,
+        ms_before_other_fault: Option<u64>,
     },
 }
 
@@ -72,7 +72,7 @@ pub struct ChaosRound {
     /// Two faults of different kinds.
     pub faults: [ChaosFault; 2],
     /// The order in which servers are restarted or resumed, each after a delay in milliseconds.
-    pub recoveries: Vec<(ServerId, u64)>,
+    pub restart_delays_ms: Vec<(ServerId, u64)>,
 }
 
 /// The first `count` rounds of a seed.
@@ -84,7 +84,7 @@ pub fn plan_rounds(mix: FaultMix, seed: u64, count: u64) -> Vec<ChaosRound> {
 impl ChaosRound {
     fn generate(mix: FaultMix, index: usize, random: &mut SeededRng) -> ChaosRound {
         let mut kinds = [0, 1, 2, 3, 4, 5];
-        if mix == FaultMix::Pairs {
+        if mix == FaultMix::AnyTwoKinds {
             shuffle(&mut kinds, random);
         }
         let victim = random.index(3);
@@ -104,10 +104,10 @@ impl ChaosRound {
             4 => ChaosFault::RollBackNameServer(ServerId::NAME_SERVERS[victim]),
             _ => {
                 let lead_ms = random.percent(50).then(|| random.below(300));
-                ChaosFault::FailOver { to: victim, lead_ms }
+                ChaosFault::FailOver { to: victim, ms_before_other_fault: lead_ms }
             }
         });
-        let mut round = ChaosRound { faults, recoveries: Vec::new() };
+        let mut round = ChaosRound { faults, restart_delays_ms: Vec::new() };
         let is_paused = |server: &ServerId| round.faults.contains(&ChaosFault::Pause(*server));
         let killed = round.killed_servers();
         let mut offline: Vec<ServerId> =
@@ -122,10 +122,10 @@ impl ChaosRound {
             Some(late) if late == at => LONG_DOWNTIME_MS,
             // A shorter pause would go unnoticed.
             _ if is_paused(server) => random.between(500, 3_000),
-            _ => random.skewed(0, 3_000),
+            _ => random.between_skewed_low(0, 3_000),
         };
         let delays: Vec<u64> = offline.iter().enumerate().map(delay_ms).collect();
-        round.recoveries = offline.into_iter().zip(delays).collect();
+        round.restart_delays_ms = offline.into_iter().zip(delays).collect();
         round
     }
 
@@ -156,7 +156,7 @@ impl DirectoryCorruption {
         match random.below(4) {
             0 => DirectoryCorruption::FlipBit { seed: random.next_u64() },
             1 => DirectoryCorruption::Truncate { seed: random.next_u64() },
-            2 => DirectoryCorruption::RollBack { copied_in: random.index(index + 1) },
+            2 => DirectoryCorruption::RollBack { copied_in_round: random.index(index + 1) },
             _ => DirectoryCorruption::Wipe,
         }
     }
@@ -177,7 +177,10 @@ impl fmt::Display for ChaosFault {
             ChaosFault::Corrupt(n, DirectoryCorruption::Truncate { .. }) => {
                 write!(f, "shorten replica-{n}")
             }
-            ChaosFault::Corrupt(n, DirectoryCorruption::RollBack { copied_in }) => {
+            ChaosFault::Corrupt(
+                n,
+                DirectoryCorruption::RollBack { copied_in_round: copied_in },
+            ) => {
                 write!(f, "roll replica-{n} back to round {}", copied_in + 1)
             }
             ChaosFault::Corrupt(n, DirectoryCorruption::Wipe) => write!(f, "wipe replica-{n}"),
@@ -188,10 +191,10 @@ impl fmt::Display for ChaosFault {
             ChaosFault::Pause(server) => write!(f, "pause {server}"),
             ChaosFault::WipeNameServers => write!(f, "wipe the name servers"),
             ChaosFault::RollBackNameServer(server) => write!(f, "roll {server} back"),
-            ChaosFault::FailOver { to, lead_ms: None } => {
+            ChaosFault::FailOver { to, ms_before_other_fault: None } => {
                 write!(f, "fail over to replica-{to} afterwards")
             }
-            ChaosFault::FailOver { to, lead_ms: Some(ms) } => {
+            ChaosFault::FailOver { to, ms_before_other_fault: Some(ms) } => {
                 write!(f, "fail over to replica-{to} {ms} ms before")
             }
         }
@@ -201,6 +204,6 @@ impl fmt::Display for ChaosFault {
 impl fmt::Display for ChaosRound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, {}; return:", self.faults[0], self.faults[1])?;
-        self.recoveries.iter().try_for_each(|(server, ms)| write!(f, " +{ms}ms {server}"))
+        self.restart_delays_ms.iter().try_for_each(|(server, ms)| write!(f, " +{ms}ms {server}"))
     }
 }

@@ -25,7 +25,7 @@ const DAY_MS: u64 = 86_400_000;
 struct TrafficLedger {
     /// By message number: the time from which the message must be visible, in milliseconds since
     /// 1970.
-    acknowledged: PerTrafficKind<BTreeMap<u64, u64>>,
+    acked_due_ms_by_number: PerTrafficKind<BTreeMap<u64, u64>>,
     delivered: PerTrafficKind<Vec<ObservedMessage>>,
 }
 
@@ -49,7 +49,7 @@ impl ChaosTraffic {
 
     /// Waits until some more messages of each kind are acknowledged.
     pub fn wait_for_more_acks(&self, set: &mut SupervisedCluster) {
-        let counts = || self.ledger().acknowledged.each_ref().map(BTreeMap::len);
+        let counts = || self.ledger().acked_due_ms_by_number.each_ref().map(BTreeMap::len);
         let before = counts();
         set.wait_until("messages of each kind are acknowledged", |_| {
             let now = counts();
@@ -58,10 +58,10 @@ impl ChaosTraffic {
         });
     }
 
-    /// The acknowledged messages that are due, and with `all` those that will be within seconds.
-    pub fn due_messages(&self, all: bool) -> PerTrafficKind<BTreeSet<u64>> {
-        let until_ms = now_ms() + if all { DAY_MS / 2 } else { 0 };
-        self.ledger().acknowledged.each_ref().map(|messages| {
+    /// The acknowledged messages that are due, and with `includes_due_soon` those that will be within seconds.
+    pub fn due_messages(&self, includes_due_soon: bool) -> PerTrafficKind<BTreeSet<u64>> {
+        let until_ms = now_ms() + if includes_due_soon { DAY_MS / 2 } else { 0 };
+        self.ledger().acked_due_ms_by_number.each_ref().map(|messages| {
             messages.iter().filter(|(_, due_ms)| **due_ms <= until_ms).map(|(n, _)| *n).collect()
         })
     }
@@ -126,11 +126,13 @@ impl ChaosTraffic {
         let burst = if kind == TrafficKind::Plain { BURST } else { 1 };
         for first in (0..).step_by(burst as usize) {
             let sends: Vec<_> = (first..first + burst)
-                .map(|number| (number, tokio::spawn(send(producer.clone(), kind, number))))
+                .map(|number| {
+                    (number, tokio::spawn(send_and_get_due_ms(producer.clone(), kind, number)))
+                })
                 .collect();
             for (number, send) in sends {
                 if let Ok(Some(due_ms)) = send.await {
-                    self.ledger().acknowledged[kind as usize].insert(number, due_ms);
+                    self.ledger().acked_due_ms_by_number[kind as usize].insert(number, due_ms);
                 }
             }
             sleep(REQUEST_INTERVAL).await;
@@ -158,7 +160,7 @@ impl ChaosTraffic {
 
 /// Sends one message. Returns the time from which it must be visible, or `None` if delivery is not
 /// guaranteed.
-async fn send(producer: Producer, kind: TrafficKind, number: u64) -> Option<u64> {
+async fn send_and_get_due_ms(producer: Producer, kind: TrafficKind, number: u64) -> Option<u64> {
     let due_ms = match kind {
         TrafficKind::Delayed if number % 8 == 7 => now_ms() + DAY_MS,
         TrafficKind::Delayed => now_ms() + 200 + number % 8 * 300,

@@ -30,7 +30,7 @@ struct OpenBackingFile {
 }
 
 #[derive(Default)]
-struct FileTables {
+struct InodeAndHandleTables {
     /// The path of each inode, relative to the root.
     paths: BTreeMap<INodeNo, PathBuf>,
     open: BTreeMap<FileHandle, Arc<OpenBackingFile>>,
@@ -42,7 +42,7 @@ pub(super) struct PassthroughFs {
     root: PathBuf,
     faults: Arc<ActiveFaults>,
     has_page_cache: bool,
-    tables: Mutex<FileTables>,
+    tables: Mutex<InodeAndHandleTables>,
 }
 
 impl PassthroughFs {
@@ -56,11 +56,11 @@ impl PassthroughFs {
             root,
             faults,
             has_page_cache,
-            tables: Mutex::new(FileTables { paths, ..FileTables::default() }),
+            tables: Mutex::new(InodeAndHandleTables { paths, ..InodeAndHandleTables::default() }),
         }
     }
 
-    fn tables(&self) -> MutexGuard<'_, FileTables> {
+    fn tables(&self) -> MutexGuard<'_, InodeAndHandleTables> {
         self.tables.lock().expect("not poisoned")
     }
 

@@ -8,16 +8,16 @@ use std::process::{Command, ExitCode};
 const TOLERANCE: f64 = 0.1;
 
 /// Counts the instructions of this program with these arguments, in a process of its own.
-pub fn count(args: &[&str]) -> u64 {
+pub fn count_instructions(args: &[&str]) -> u64 {
     let text = callgrind(&["--callgrind-out-file=/dev/null"], args);
     let counted = text.lines().find_map(|line| line.split_once("Collected :"));
     let (_, number) = counted.unwrap_or_else(|| panic!("valgrind printed no count: {text}"));
     number.trim().parse().expect("a number of instructions")
 }
 
-/// Like [`count`], for each call of a function that is not inlined. It saves a start of valgrind
+/// Like [`count_instructions`], for each call of a function that is not inlined. It saves a start of valgrind
 /// for each count.
-pub fn count_calls(function: &str, args: &[&str], folder: &Path) -> Vec<u64> {
+pub fn count_instructions_per_call(function: &str, args: &[&str], folder: &Path) -> Vec<u64> {
     let file = folder.join("callgrind").display().to_string();
     let options = [
         format!("--callgrind-out-file={file}"),
@@ -44,7 +44,10 @@ fn callgrind(options: &[&str], args: &[&str]) -> String {
 
 /// Prints the instructions that each named path takes for a message. Fails if one takes over a
 /// tenth more than `file` says. With the argument `--write`, writes a new file.
-pub fn compare(file: &str, paths: impl Iterator<Item = (&'static str, f64)>) -> ExitCode {
+pub fn compare_with_baseline(
+    file: &str,
+    instructions_by_name: impl Iterator<Item = (&'static str, f64)>,
+) -> ExitCode {
     let baseline = std::fs::read_to_string(file).unwrap_or_default();
     let baseline = |name: &str| {
         let mut lines = baseline.lines().filter_map(|line| line.split_once('\t'));
@@ -52,7 +55,7 @@ pub fn compare(file: &str, paths: impl Iterator<Item = (&'static str, f64)>) -> 
     };
     let mut written = String::new();
     let mut has_regressed = false;
-    for (name, per_message) in paths {
+    for (name, per_message) in instructions_by_name {
         written.push_str(&format!("{per_message:.0}\t{name}\n"));
         let ratio = baseline(name).map(|before| per_message / before);
         has_regressed |= ratio.is_none_or(|ratio| ratio > 1.0 + TOLERANCE);

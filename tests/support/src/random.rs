@@ -62,7 +62,7 @@ impl SeededRng {
     }
 
     /// A random number from `low` to `high`, usually near `low`.
-    pub fn skewed(&mut self, low: u64, high: u64) -> u64 {
+    pub fn between_skewed_low(&mut self, low: u64, high: u64) -> u64 {
         let top = match self.below(8) {
             0 => high,
             1..=3 => low + (high - low) / 8,

@@ -10,13 +10,18 @@ use std::time::Duration;
 
 /// Sends to a queue of `TEAM-orders`. `false`: a limit that this option sets has rejected the
 /// message.
-async fn is_accepted(client: &Client, message: Message, queue: u32, option: &str) -> bool {
+async fn is_send_within_limit(
+    client: &Client,
+    message: Message,
+    queue: u32,
+    limit_option: &str,
+) -> bool {
     let queue = Queue::new(message.topic(), "a", queue);
     let producer = client.producer("p").timeout(Duration::from_millis(500)).build().await.unwrap();
     until_ok("the broker responds in time", async || {
         match producer.send(message.clone().queue(queue.clone())).await {
             Ok(_) => Ok(true),
-            Err(error) if error.to_string().contains(option) => Ok(false),
+            Err(error) if error.to_string().contains(limit_option) => Ok(false),
             Err(error) => Err(error),
         }
     })
@@ -89,16 +94,26 @@ fn stored_bytes_are_limited_across_shards_and_restarts() {
         ringmq_tests::random::SeededRng::new(1).fill(&mut body);
         let message = Message::new(format!("{team}-orders"), body);
         runtime.block_on(async {
-            is_accepted(&connect_as(&cluster, team).await, message, queue, "--max-stored-bytes")
-                .await
+            is_send_within_limit(
+                &connect_as(&cluster, team).await,
+                message,
+                queue,
+                "--max-stored-bytes",
+            )
+            .await
         })
     };
     assert_eq!([0, 0, 0].map(|queue| sends("alpha", queue)), [true, true, false]);
     let is_small_accepted = || {
         let message = Message::new("alpha-orders", "x");
         runtime.block_on(async {
-            is_accepted(&connect_as(&cluster, "alpha").await, message, 1, "--max-stored-bytes")
-                .await
+            is_send_within_limit(
+                &connect_as(&cluster, "alpha").await,
+                message,
+                1,
+                "--max-stored-bytes",
+            )
+            .await
         })
     };
     eventually("the other shard refuses too", || !is_small_accepted());
@@ -120,7 +135,7 @@ fn pending_delayed_messages_are_limited_and_others_are_not() {
         let plain = Message::new("alpha-orders", "x");
         let delayed = plain.clone().deliver_after(Duration::from_secs(3600));
         let accepts = async |message: &Message| {
-            is_accepted(&alpha, message.clone(), 0, "--max-delayed").await
+            is_send_within_limit(&alpha, message.clone(), 0, "--max-delayed").await
         };
         let accepted = [
             accepts(&delayed).await,

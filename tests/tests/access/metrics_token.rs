@@ -15,7 +15,7 @@ const SERVERS: [&str; 3] = ["ringmq-broker", "ringmq-namesrv", "ringmq-gateway"]
 const TOKEN: &str = "0123456789abcdef";
 
 /// Writes the token file, and returns the flag that names it.
-fn token_flag(directory: &Path, content: &str) -> String {
+fn write_token_file_flag(directory: &Path, content: &str) -> String {
     let path = directory.join("token");
     std::fs::write(&path, content).unwrap();
     format!("--metrics-token-file={}", path.display())
@@ -24,7 +24,7 @@ fn token_flag(directory: &Path, content: &str) -> String {
 /// Requests `/metrics`, and returns the response with its status line and headers.
 fn scrape(server: &ServerProcess, token: Option<&str>) -> String {
     let header = token.map_or_else(String::new, |it| format!("Authorization: Bearer {it}\r\n"));
-    let mut stream = TcpStream::connect(server.ready_value("http")).unwrap();
+    let mut stream = TcpStream::connect(server.ready_line_value("http")).unwrap();
     let request = format!("GET /metrics HTTP/1.1\r\nHost: t\r\n{header}Connection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = String::new();
@@ -41,7 +41,7 @@ fn check_config(server: &str, flags: &[String]) -> (bool, String) {
 #[test]
 fn metrics_need_the_token_and_health_checks_do_not() {
     let directory = tempfile::tempdir().unwrap();
-    let flag = token_flag(directory.path(), &format!("\u{feff}{TOKEN}\r\n"));
+    let flag = write_token_file_flag(directory.path(), &format!("\u{feff}{TOKEN}\r\n"));
     let flags = ["--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0", &flag];
     let name_server = ServerProcess::start("names", "ringmq-namesrv", &flags.map(str::to_owned));
     let mut options = BrokerOptions::new("a", &directory.path().join("a"));
@@ -79,7 +79,7 @@ fn an_empty_or_missing_token_file_is_rejected() {
     let gateway = [&name_server[..], &[format!("--namesrv={}", cluster.address())]].concat();
     for (server, usual) in SERVERS.into_iter().zip([broker, name_server, gateway]) {
         for (flag, reason) in
-            [(token_flag(directory.path(), "\n"), "empty"), (missing.clone(), "missing")]
+            [(write_token_file_flag(directory.path(), "\n"), "empty"), (missing.clone(), "missing")]
         {
             let flags = [&usual[..], &[flag]].concat();
             let (is_valid, checked) = check_config(server, &flags);
@@ -95,7 +95,7 @@ fn an_empty_or_missing_token_file_is_rejected() {
 fn with_tls_and_the_token_metrics_beyond_loopback_need_no_insecure() {
     let directory = tempfile::tempdir().unwrap();
     let certificates = TestCertificates::new(&directory.path().join("tls"), &[]);
-    let token = [token_flag(directory.path(), TOKEN)];
+    let token = [write_token_file_flag(directory.path(), TOKEN)];
     for server in SERVERS {
         let mut tls = certificates.server_flags(false);
         tls.extend((server == "ringmq-gateway").then(|| "--tls-required".to_owned()));

@@ -3,7 +3,7 @@
 
 use super::users::{SecuredCluster, log_in_when_ready};
 use ringmq::access::UserSpec;
-use ringmq_access::SERVER;
+use ringmq_access::SERVER_USER;
 use ringmq_schema::error::Status;
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::{ServerProcess, binary};
@@ -87,7 +87,7 @@ fn a_cluster_key_is_the_one_that_earlier_releases_read() {
         let args = ["--listen=127.0.0.1:0", "--access=on", &key_file].map(str::to_owned);
         let name_server = ServerProcess::start("names", "ringmq-namesrv", &args);
         assert_eq!(
-            log_in_when_ready(name_server.address(), SERVER, expected).1,
+            log_in_when_ready(name_server.address(), SERVER_USER, expected).1,
             Status::Ok,
             "{expected:?}"
         );

@@ -225,7 +225,7 @@ fn a_broker_rejects_a_client_without_tls_with_a_clear_error() {
     let error =
         ringmq_tests::wire::WireClient::connect(broker.address(), 0).unwrap_err().to_string();
     assert!(error.contains("Denied") && error.contains("only TLS connections"), "{error}");
-    let http = broker.ready_value("http");
+    let http = broker.ready_line_value("http");
     let mut response = String::new();
     let mut stream = TcpStream::connect(http).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();
@@ -278,7 +278,7 @@ fn half_a_handshake_and_hostile_bytes_disturb_nobody() {
         .configure_broker(options.with_flag("--handshake-timeout", "1 s"), false)
         .start();
     let mut hello = Vec::new();
-    certificates.session(broker.address(), None).send(&mut hello).unwrap();
+    certificates.session(broker.address(), None).try_flush(&mut hello).unwrap();
     let half = |address: SocketAddr| {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.write_all(&hello[..hello.len() / 2]).unwrap();

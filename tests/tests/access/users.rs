@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, ClientBuilder, ConsumeFrom, ErrorKind, Message};
-use ringmq_access::SERVER;
+use ringmq_access::SERVER_USER;
 use ringmq_access::handshake::Credentials;
 use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::error::Status;
@@ -339,7 +339,7 @@ fn no_request_is_served_without_its_permission() {
             assert!(!is_rejected, "{} of a server: {}", opcode.name(), response.error_message());
         }
         let mut connection = WireClient::connect(server, 0).unwrap();
-        let (status, _) = connection.authenticate(SERVER, &password("root")).unwrap();
+        let (status, _) = connection.authenticate(SERVER_USER, &password("root")).unwrap();
         assert_eq!(status, Status::Unauthenticated, "only the cluster key makes a server");
     }
 }

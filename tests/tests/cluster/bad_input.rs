@@ -59,7 +59,11 @@ impl StandaloneBroker {
 }
 
 /// Sends raw bytes, and returns the broker's response. The broker must then close the connection.
-fn send_raw(broker: &StandaloneBroker, after_hello: bool, bytes: &[u8]) -> WireResponse {
+fn send_raw_expecting_close(
+    broker: &StandaloneBroker,
+    after_hello: bool,
+    bytes: &[u8],
+) -> WireResponse {
     let mut connection = if after_hello {
         broker.connect()
     } else {
@@ -90,24 +94,32 @@ fn assert_rejected(response: &WireResponse, status: Status, words: &[&str]) {
 fn malformed_frames_are_rejected() {
     let broker = start_broker(&[]);
     assert_rejected(
-        &send_raw(&broker, false, b"GET / HTTP/1.1\r\n\r\n"),
+        &send_raw_expecting_close(&broker, false, b"GET / HTTP/1.1\r\n\r\n"),
         Status::BadFrame,
         &["RMQ1"],
     );
     assert_rejected(
-        &send_raw(&broker, true, &[0xff; 64]),
+        &send_raw_expecting_close(&broker, true, &[0xff; 64]),
         Status::BadFrame,
         &["not a RingMQ frame"],
     );
     let good = FrameHeader::new(Opcode::Ping.code(), 0, ANY_SHARD, Status::Ok, 1, 0, 0);
     let mut corrupt = good;
     corrupt.correlation = 2.into();
-    assert_rejected(&send_raw(&broker, true, corrupt.as_bytes()), Status::BadFrame, &["checksum"]);
+    assert_rejected(
+        &send_raw_expecting_close(&broker, true, corrupt.as_bytes()),
+        Status::BadFrame,
+        &["checksum"],
+    );
     let mut other = good.as_bytes().to_vec();
     other[8] = 9;
     let checksum = crc32fast::hash(&other[..28]);
     other[28..32].copy_from_slice(&checksum.to_le_bytes());
-    assert_rejected(&send_raw(&broker, true, &other), Status::VersionMismatch, &["version 9"]);
+    assert_rejected(
+        &send_raw_expecting_close(&broker, true, &other),
+        Status::VersionMismatch,
+        &["version 9"],
+    );
     broker.assert_serving();
 }
 
@@ -116,7 +128,7 @@ fn an_oversized_frame_is_rejected_by_its_header() {
     let broker = start_broker(&[("--max-frame-bytes", "1 MiB")]);
     // The header alone: the broker must not wait for the rest.
     let header = FrameHeader::new(Opcode::Produce.code(), 0, ANY_SHARD, Status::Ok, 7, 8, 3 << 20);
-    let response = send_raw(&broker, true, header.as_bytes());
+    let response = send_raw_expecting_close(&broker, true, header.as_bytes());
     assert_rejected(&response, Status::FrameTooLarge, &["1048576"]);
     broker.assert_serving();
 }

@@ -99,9 +99,9 @@ struct SharedLoadState {
     /// All producers have ended.
     producers_done: AtomicBool,
     /// Bodies that were acknowledged; each names its topic.
-    acknowledged: Mutex<BTreeSet<String>>,
-    failed: AtomicU64,
-    longest_ms: AtomicU64,
+    acked_bodies: Mutex<BTreeSet<String>>,
+    failed_sends: AtomicU64,
+    longest_call_ms: AtomicU64,
 }
 
 impl SharedLoadState {
@@ -110,22 +110,22 @@ impl SharedLoadState {
     }
 
     /// Records the duration of a call, which must be within its timeout.
-    fn record_call(&self, what: &str, started: Instant) {
+    fn record_call_duration(&self, what: &str, started: Instant) {
         let took = started.elapsed();
         assert!(took < REQUEST_TIMEOUT + MARGIN, "{what} took {took:?}");
-        self.longest_ms.fetch_max(took.as_millis() as u64, Ordering::Relaxed);
+        self.longest_call_ms.fetch_max(took.as_millis() as u64, Ordering::Relaxed);
     }
 
     async fn send(&self, producer: &ringmq::Producer, message: Message) {
         let body = String::from_utf8(message.body().to_vec()).unwrap();
         let started = Instant::now();
         let sent = producer.send(message).await;
-        self.record_call("a send", started);
+        self.record_call_duration("a send", started);
         match sent {
-            Ok(_) => drop(self.acknowledged.lock().unwrap().insert(body)),
+            Ok(_) => drop(self.acked_bodies.lock().unwrap().insert(body)),
             Err(error) => {
                 assert!(error.is_retryable() || error.status().is_none(), "{error}");
-                self.failed.fetch_add(1, Ordering::Relaxed);
+                self.failed_sends.fetch_add(1, Ordering::Relaxed);
             }
         }
     }
@@ -173,7 +173,7 @@ async fn consume(client: Client, load: Arc<SharedLoadState>, received: Locations
             since = Instant::now();
             continue;
         }
-        let acknowledged = load.acknowledged.lock().unwrap();
+        let acknowledged = load.acked_bodies.lock().unwrap();
         let missing = acknowledged.iter().filter(|body| !received.contains_key(*body));
         let missing: Vec<_> = missing.take(5).collect();
         if missing.is_empty() {
@@ -199,11 +199,11 @@ async fn churn_topics(client: Client, load: Arc<SharedLoadState>) -> BTreeMap<St
         }
         let started = Instant::now();
         let altered = admin.alter_topic(spec(3)).await;
-        load.record_call("an alteration", started);
+        load.record_call_duration("an alteration", started);
         if number % 2 == 0 {
             let started = Instant::now();
             let deleted = admin.delete_topic(&topic).await;
-            load.record_call("a deletion", started);
+            load.record_call_duration("a deletion", started);
             if deleted.is_ok() {
                 remaining.insert(topic, 0);
             }
@@ -218,10 +218,10 @@ async fn churn_topics(client: Client, load: Arc<SharedLoadState>) -> BTreeMap<St
 
 /// Waits until all brokers have the remaining topics with the expected queues, and none of the
 /// deleted ones.
-async fn wait_for_agreement(client: &Client, remaining: &BTreeMap<String, u32>) {
+async fn wait_until_topics_converge(client: &Client, queue_count_by_topic: &BTreeMap<String, u32>) {
     let admin = client.admin();
     let deadline = WaitDeadline::after(WAIT_TIMEOUT, "the brokers agree");
-    for (topic, queues) in remaining {
+    for (topic, queues) in queue_count_by_topic {
         loop {
             let actual = match admin.describe_topic(topic).await {
                 Ok(actual) => actual.iter().map(|topic| topic.write_queues).collect(),
@@ -318,15 +318,15 @@ fn random_outages_lose_no_acknowledged_message() {
         load.producers_done.store(true, Ordering::Relaxed);
         consuming.await.unwrap();
         let remaining = administrating.await.unwrap();
-        wait_for_agreement(&client, &remaining).await;
+        wait_until_topics_converge(&client, &remaining).await;
         client.shutdown(REQUEST_TIMEOUT + MARGIN).await.unwrap();
-        let acknowledged = load.acknowledged.lock().unwrap();
+        let acknowledged = load.acked_bodies.lock().unwrap();
         check_order(&received.lock().unwrap(), &acknowledged);
         ringmq_tests::print_uncaptured(format_args!(
             "bad luck: {} messages acknowledged, {} sends failed, the longest call took {} ms, {} topics; {}",
             acknowledged.len(),
-            load.failed.load(Ordering::Relaxed),
-            load.longest_ms.load(Ordering::Relaxed),
+            load.failed_sends.load(Ordering::Relaxed),
+            load.longest_call_ms.load(Ordering::Relaxed),
             remaining.len(),
             outages.join(", "),
         ));

@@ -21,7 +21,7 @@ fn start_consumer(namesrv: &str, group: &str) -> ConsumerProcess {
 
 #[derive(Default)]
 struct AckedSends {
-    acknowledged: Mutex<BTreeMap<BrokerQueueOffset, String>>,
+    body_by_location: Mutex<BTreeMap<BrokerQueueOffset, String>>,
     count: AtomicU64,
     stop: AtomicBool,
 }
@@ -51,7 +51,8 @@ async fn produce(client: Client, name: u32, sent: Arc<AckedSends>) {
             // After an error the outcome is unknown: the message may or may not be stored.
             let Ok(receipt) = delivery.await else { continue };
             let location = (receipt.queue.broker.to_string(), receipt.queue.id, receipt.offset);
-            let before = sent.acknowledged.lock().unwrap().insert(location, hex(body.as_bytes()));
+            let before =
+                sent.body_by_location.lock().unwrap().insert(location, hex(body.as_bytes()));
             assert_eq!(before, None, "an offset was given twice");
             sent.count.fetch_add(1, Ordering::Relaxed);
         }
@@ -129,11 +130,11 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
     wait_for_more_acks(&sent, 2000);
     cluster.name_servers.remove(0).kill();
     wait_for_more_acks(&sent, 2000);
-    cluster.kill(1);
+    cluster.kill_broker(1);
     wait_for_more_acks(&sent, 1000);
     cluster.brokers[1] = Some(restart(&cluster.options[1]));
     let on_b = || {
-        let acknowledged = sent.acknowledged.lock().unwrap();
+        let acknowledged = sent.body_by_location.lock().unwrap();
         acknowledged.keys().filter(|(broker, ..)| broker == "broker-b").count()
     };
     let before = on_b();
@@ -145,7 +146,7 @@ fn a_cluster_survives_the_death_of_one_of_each_kind() {
         }
     });
 
-    let acknowledged = sent.acknowledged.lock().unwrap().clone();
+    let acknowledged = sent.body_by_location.lock().unwrap().clone();
     for group in [&billing, &audit] {
         let missing = || -> BTreeMap<(String, u32), (u64, u64, u64)> {
             let delivered = received_bodies(group);

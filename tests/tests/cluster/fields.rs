@@ -47,11 +47,11 @@ fn changes_merge_when_brokers_are_offline_in_turn() {
     let mut cluster = start_cluster();
     run_ok(&cluster, "topic create t --retention 10s");
     run_ok(&cluster, "group create g");
-    cluster.stop(1);
+    cluster.stop_broker(1);
     wait_for_brokers(&cluster, &["a"]);
     run_ok(&cluster, "topic alter t --retention 30d");
     run_ok(&cluster, "group alter g --consume off");
-    cluster.stop(0);
+    cluster.stop_broker(0);
     cluster.restart(1);
     wait_for_brokers(&cluster, &["b"]);
     run_ok(&cluster, "topic alter t --max-send-rate 5000");
@@ -73,7 +73,7 @@ fn a_change_reaches_all_brokers_although_one_has_its_own_setting() {
         ringmq(&cluster.namesrv(), "doctor -o json").stdout.contains("retention_differs")
     };
     eventually("doctor notes it", || is_reported(&cluster));
-    cluster.stop(2);
+    cluster.stop_broker(2);
     wait_for_brokers(&cluster, &["a", "b"]);
     run_ok(&cluster, "topic alter t --retention 30d");
     cluster.restart(2);
@@ -88,7 +88,7 @@ fn parallel_acl_changes_all_apply() {
     let mut cluster = start_cluster();
     run_ok(&cluster, "user create root --administrator yes --no-password");
     // The first user goes to one broker. The other reads it before it registers again.
-    cluster.stop(1);
+    cluster.stop_broker(1);
     cluster.restart(1);
     wait_for_brokers(&cluster, &["a", "b"]);
     run_ok(&cluster, "user create shop --no-password");
@@ -103,7 +103,7 @@ fn parallel_acl_changes_all_apply() {
     for broker in [0, 1] {
         let rules = json(namesrv, "user describe shop")["user"]["rules"].take();
         assert_eq!(rules.as_array().unwrap().len(), 10, "{rules}");
-        cluster.stop(broker);
+        cluster.stop_broker(broker);
     }
 }
 

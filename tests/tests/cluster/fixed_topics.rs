@@ -17,7 +17,7 @@ const MESSAGE_GROUPS: usize = 24;
 const FIXED_TOPICS: [&str; 2] = ["orders", "prices"];
 
 /// The queue of each message group or key; `None` if its send failed.
-type GroupPlacement = Vec<Option<Queue>>;
+type QueueByMessageGroup = Vec<Option<Queue>>;
 
 /// Brokers `a` and `b` with the topics [`FIXED_TOPICS`], and with `plain`, which is not fixed.
 fn start_cluster() -> TestCluster {
@@ -43,7 +43,11 @@ async fn producer(client: &Client, timeout: Duration) -> Producer {
 }
 
 /// Sends a message of each message group.
-async fn send_round(producer: &Producer, topic: &str, round: u8) -> GroupPlacement {
+async fn send_to_each_message_group(
+    producer: &Producer,
+    topic: &str,
+    round: u8,
+) -> QueueByMessageGroup {
     let mut deliveries = Vec::new();
     for group in 0..MESSAGE_GROUPS {
         deliveries.push(producer.enqueue(message(topic, group, round)).await.unwrap());
@@ -55,16 +59,18 @@ async fn send_round(producer: &Producer, topic: &str, round: u8) -> GroupPlaceme
     placement
 }
 
-async fn send_fixed(producer: &Producer, round: u8) -> [GroupPlacement; 2] {
+async fn send_round_to_fixed_topics(producer: &Producer, round: u8) -> [QueueByMessageGroup; 2] {
     [
-        send_round(producer, FIXED_TOPICS[0], round).await,
-        send_round(producer, FIXED_TOPICS[1], round).await,
+        send_to_each_message_group(producer, FIXED_TOPICS[0], round).await,
+        send_to_each_message_group(producer, FIXED_TOPICS[1], round).await,
     ]
 }
 
 /// The placement for a producer that starts now.
-fn current_placement(cluster: &TestCluster, topic: &str) -> GroupPlacement {
-    cluster.run(async |client| send_round(&producer(&client, WAIT_TIMEOUT).await, topic, 0).await)
+fn current_placement(cluster: &TestCluster, topic: &str) -> QueueByMessageGroup {
+    cluster.run(async |client| {
+        send_to_each_message_group(&producer(&client, WAIT_TIMEOUT).await, topic, 0).await
+    })
 }
 
 fn is_on(queue: Option<&Queue>, broker: &str) -> bool {
@@ -95,17 +101,17 @@ fn a_drain_and_a_restart_move_no_message_group() {
     let admin = client.admin();
     let running = cluster.runtime().block_on(producer(&client, WAIT_TIMEOUT));
     let before = cluster.runtime().block_on(async {
-        let before = send_fixed(&running, 0).await;
-        let plain = send_round(&running, "plain", 0).await;
+        let before = send_round_to_fixed_topics(&running, 0).await;
+        let plain = send_to_each_message_group(&running, "plain", 0).await;
         admin.drain("b").await.unwrap();
         until("groups of other topics move", async || {
-            send_round(&running, "plain", 1).await != plain
+            send_to_each_message_group(&running, "plain", 1).await != plain
         })
         .await;
-        assert_eq!(send_fixed(&running, 1).await, before);
+        assert_eq!(send_round_to_fixed_topics(&running, 1).await, before);
         before
     });
-    cluster.stop(1);
+    cluster.stop_broker(1);
     let on_b = before[0].iter().position(|queue| is_on(queue.as_ref(), "b")).unwrap();
     let is_offline = async || !admin.brokers_away().await.unwrap().is_empty();
     cluster.runtime().block_on(until("b is offline", is_offline));
@@ -113,9 +119,12 @@ fn a_drain_and_a_restart_move_no_message_group() {
     cluster.restart(1);
     cluster.run(async |fresh| {
         assert_eq!(Some(&*waiting.await.unwrap().queue), before[0][on_b].as_ref());
-        assert_eq!(send_fixed(&producer(&fresh, WAIT_TIMEOUT).await, 3).await, before);
+        assert_eq!(
+            send_round_to_fixed_topics(&producer(&fresh, WAIT_TIMEOUT).await, 3).await,
+            before
+        );
         until_ok("undrain", async || admin.undrain("b").await).await;
-        assert_eq!(send_fixed(&running, 4).await, before);
+        assert_eq!(send_round_to_fixed_topics(&running, 4).await, before);
         client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
     cluster.shut_down();
@@ -133,8 +142,8 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
             until("c has the topic", async || brokers().await == 3).await;
         }
         let producer = producer(&client, WAIT_TIMEOUT).await;
-        assert_ne!(send_round(&producer, "plain", 1).await, plain);
-        assert_eq!(send_fixed(&producer, 1).await, before);
+        assert_ne!(send_to_each_message_group(&producer, "plain", 1).await, plain);
+        assert_eq!(send_round_to_fixed_topics(&producer, 1).await, before);
         // Applications create their topics at every start.
         let spec = TopicSpec::new("orders").queues(4).message_type(MessageType::Fifo);
         client.admin().create_topic(spec.clone()).await.unwrap();
@@ -142,13 +151,14 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
         assert_eq!(error.kind(), ErrorKind::Exists, "{error}");
     });
     assert!(ringmq(&cluster, "topic alter orders --retention 7d").0);
-    cluster.kill(1);
+    cluster.kill_broker(1);
     cluster.restart_name_servers();
     let client = cluster.runtime().block_on(cluster.client());
     let (on_b, waiting) = cluster.runtime().block_on(async {
         let short_timeout = producer(&client, Duration::from_secs(1)).await;
         for (topic, before) in FIXED_TOPICS.into_iter().zip(&before) {
-            for (sent, before) in send_round(&short_timeout, topic, 2).await.into_iter().zip(before)
+            for (sent, before) in
+                send_to_each_message_group(&short_timeout, topic, 2).await.into_iter().zip(before)
             {
                 // On a loaded machine, sends to broker a may fail, too.
                 assert!(sent.is_none() || sent == *before && is_on(sent.as_ref(), "a"), "{sent:?}");
@@ -168,7 +178,7 @@ fn no_message_group_moves_to_a_new_broker_or_away_from_an_offline_one() {
     cluster.run(async |fresh| {
         let (long_timeout, waiting) = waiting;
         assert_eq!(Some(&*waiting.await.unwrap().queue), before[0][on_b].as_ref());
-        assert_eq!(send_fixed(&long_timeout, 4).await, before);
+        assert_eq!(send_round_to_fixed_topics(&long_timeout, 4).await, before);
         consume_in_order(&fresh, 4).await;
         client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
@@ -199,7 +209,7 @@ fn an_existing_topic_becomes_fixed_without_moving_a_message_group() {
     let before = current_placement(&cluster, "plain");
     assert_eq!(doctor_findings(&cluster, "is not fixed"), ["plain"]);
     let stop_b = |cluster: &mut TestCluster| {
-        cluster.stop(1);
+        cluster.stop_broker(1);
         cluster.run(async |client| {
             let offline = async || client.admin().brokers_away().await.unwrap().len();
             until("b is offline", async || offline().await == 1).await;

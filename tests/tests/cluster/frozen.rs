@@ -47,9 +47,9 @@ fn cli_command(cluster: &TestCluster, arguments: &[&str]) -> Command {
 }
 
 /// A `topic consume --follow` process, which is killed when it is dropped.
-struct FollowProcess(Child);
+struct ConsumeFollowProcess(Child);
 
-impl Drop for FollowProcess {
+impl Drop for ConsumeFollowProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -121,7 +121,7 @@ fn consume_with_follow_gets_the_messages_of_the_other_brokers() {
     for group in [&["--group", "new"][..], &[]] {
         let mut command = cli_command(&cluster, &["topic", "consume", "t", "--follow"]);
         let command = command.args(["--timeout", "5m"]).args(group).stdout(Stdio::piped());
-        let mut following = FollowProcess(command.spawn().unwrap());
+        let mut following = ConsumeFollowProcess(command.spawn().unwrap());
         let lines = BufReader::new(following.0.stdout.take().unwrap()).lines();
         let (line, printed) = mpsc::channel();
         std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|l| line.send(l)));
@@ -138,7 +138,7 @@ fn consume_with_follow_gets_the_messages_of_the_other_brokers() {
 
 /// Starts `group pop` for more than the 240 messages of `t`. It blocks on its output after one batch,
 /// and each queue has more than a batch, so every broker still has messages.
-fn start_blocked_pop(cluster: &TestCluster, options: &[&str]) -> Child {
+fn start_pop_blocked_on_stdout(cluster: &TestCluster, options: &[&str]) -> Child {
     cluster.runtime().block_on(async {
         let producer = connect_client(cluster)
             .await
@@ -160,7 +160,7 @@ fn start_blocked_pop(cluster: &TestCluster, options: &[&str]) -> Child {
 }
 
 fn take_offline(cluster: &mut TestCluster, brokers: &[usize]) {
-    brokers.iter().for_each(|broker| cluster.kill(*broker));
+    brokers.iter().for_each(|broker| cluster.kill_broker(*broker));
     cluster.runtime().block_on(async {
         let client = connect_client(cluster).await;
         let offline = async || client.admin().brokers_away().await.unwrap().len();
@@ -169,7 +169,7 @@ fn take_offline(cluster: &mut TestCluster, brokers: &[usize]) {
 }
 
 /// Returns the number of printed messages, and the warnings.
-fn finish_pop(child: Child) -> (usize, String) {
+fn await_pop_count_and_warnings(child: Child) -> (usize, String) {
     let output = child.wait_with_output().unwrap();
     let warnings = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{warnings}");
@@ -179,9 +179,9 @@ fn finish_pop(child: Child) -> (usize, String) {
 #[test]
 fn group_pop_does_not_take_a_slow_broker_for_an_empty_one() {
     let cluster = start_cluster();
-    let child = start_blocked_pop(&cluster, &["--timeout=1m", "--quiet"]);
+    let child = start_pop_blocked_on_stdout(&cluster, &["--timeout=1m", "--quiet"]);
     cluster.broker_at(1).freeze();
-    let popping = std::thread::spawn(|| finish_pop(child));
+    let popping = std::thread::spawn(|| await_pop_count_and_warnings(child));
     // The length of the outage: more than a `receive` waits for one shard.
     std::thread::sleep(Duration::from_secs(2));
     cluster.broker_at(1).thaw();
@@ -193,9 +193,9 @@ fn group_pop_waits_for_a_rate_limit_beside_an_offline_broker() {
     let mut cluster = start_cluster();
     let limited = ["group", "create", "g", "--max-consume-rate=20"];
     assert!(cli_command(&cluster, &limited).output().unwrap().status.success());
-    let child = start_blocked_pop(&cluster, &["--timeout=4s"]);
+    let child = start_pop_blocked_on_stdout(&cluster, &["--timeout=4s"]);
     take_offline(&mut cluster, &[1]);
-    let (printed, warnings) = finish_pop(child);
+    let (printed, warnings) = await_pop_count_and_warnings(child);
     assert!((160..240).contains(&printed), "{printed}: {warnings}");
 }
 
@@ -205,9 +205,9 @@ fn group_pop_warns_of_a_broker_that_does_not_respond() {
     let created =
         cli_command(&cluster, &["group", "create", "g", "--max-attempts=1"]).output().unwrap();
     assert!(created.status.success(), "{created:?}");
-    let child = start_blocked_pop(&cluster, &["--timeout=4s"]);
+    let child = start_pop_blocked_on_stdout(&cluster, &["--timeout=4s"]);
     cluster.broker_at(1).freeze();
-    let (printed, warnings) = finish_pop(child);
+    let (printed, warnings) = await_pop_count_and_warnings(child);
     assert!((160..240).contains(&printed), "{printed}");
     assert!(warnings.contains("messages there are not received"), "{warnings}");
     assert!(warnings.contains("dead-letter topic"), "{warnings}");
@@ -216,9 +216,9 @@ fn group_pop_warns_of_a_broker_that_does_not_respond() {
 #[test]
 fn group_pop_warns_of_a_broker_that_goes_offline_meanwhile() {
     let mut cluster = start_cluster();
-    let child = start_blocked_pop(&cluster, &["--timeout=1m", "--quiet"]);
+    let child = start_pop_blocked_on_stdout(&cluster, &["--timeout=1m", "--quiet"]);
     take_offline(&mut cluster, &[1]);
-    let (printed, warnings) = finish_pop(child);
+    let (printed, warnings) = await_pop_count_and_warnings(child);
     assert!((160..240).contains(&printed), "{printed}");
     assert!(warnings.contains("b is offline: messages there are not received"), "{warnings}");
 }
@@ -226,7 +226,7 @@ fn group_pop_warns_of_a_broker_that_goes_offline_meanwhile() {
 #[test]
 fn group_pop_fails_if_all_brokers_go_offline_meanwhile() {
     let mut cluster = start_cluster();
-    let child = start_blocked_pop(&cluster, &["--timeout=4s"]);
+    let child = start_pop_blocked_on_stdout(&cluster, &["--timeout=4s"]);
     take_offline(&mut cluster, &[0, 1, 2]);
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(5), "{}", String::from_utf8_lossy(&output.stderr));

@@ -74,8 +74,8 @@ fn stopped_groups_of_an_empty_topic_miss_nothing_after_a_retirement() {
     cluster.add_broker(cluster.broker_options("c", NO_BUSY_POLL));
     cluster.run(async |_| {});
     run_ok(&cluster, "cluster retire a --yes");
-    cluster.stop(0);
-    cluster.stop(1);
+    cluster.stop_broker(0);
+    cluster.stop_broker(1);
     cluster.restart(1);
     cluster.run(async |client| {
         send(&client, "t", 20).await;
@@ -92,7 +92,7 @@ fn stopped_groups_of_an_empty_topic_miss_nothing_after_a_retirement() {
 #[test]
 fn after_an_upgrade_a_retirement_needs_the_new_format_and_keeps_older_groups() {
     let mut cluster = start_cluster(&["a"], &[]);
-    cluster.stop(0);
+    cluster.stop_broker(0);
     std::fs::remove_file(cluster.options[0].data_dir.join("format-max")).unwrap();
     cluster.restart(0);
     cluster.run(async |client| {
@@ -106,7 +106,7 @@ fn after_an_upgrade_a_retirement_needs_the_new_format_and_keeps_older_groups() {
         let plan = client.admin().plan_retirement("a", &[]).await.unwrap();
         assert!(plan.obstacles.is_empty(), "these offsets move with their queues: {plan:?}");
     });
-    cluster.stop(1);
+    cluster.stop_broker(1);
     cluster.run(async |client| consume(&client, "g", "t", 0).await);
     cluster.restart(1);
     cluster.run(async |_| {});
@@ -117,7 +117,7 @@ fn after_an_upgrade_a_retirement_needs_the_new_format_and_keeps_older_groups() {
     );
     run_ok(&cluster, "cluster finalize --yes");
     run_ok(&cluster, "cluster retire a --yes");
-    cluster.stop(0);
+    cluster.stop_broker(0);
     cluster.run(async |client| {
         send(&client, "t", 20).await;
         consume(&client, "g", "t", 20).await;
@@ -149,7 +149,7 @@ fn dead_letters_moved_apart_from_their_topic_can_be_read_and_retried() {
         until("the moves end", async || admin.moves().await.is_ok_and(|all| all.is_empty())).await;
     });
     run_ok(&cluster, "cluster retire a --to c --yes");
-    cluster.stop(0);
+    cluster.stop_broker(0);
     cluster.run(async |client| consume(&client, "auditor", "%DLQ%g", 10).await);
     run_ok(&cluster, "dlq retry g --all --yes");
     cluster.run(async |client| assert_eq!(lag(&client, "g", "%RETRY%g").await, Some(10)));
@@ -197,7 +197,7 @@ fn deleting_the_offsets_of_a_dropped_topic_ends_its_lag_and_keeps_the_others() {
         member.close(WAIT_TIMEOUT).await.unwrap();
         send(&client, "kept", 3).await;
     });
-    cluster.kill(1);
+    cluster.kill_broker(1);
     assert_eq!(ringmq(&cluster.namesrv(), "group offset-delete g -t kept -y").code, Some(5));
     cluster.restart(1);
     cluster.run(async |client| {

@@ -12,10 +12,10 @@ use std::time::Duration;
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Sends one message to each queue, with the queue's name as its body.
-async fn send_to_each(client: &Client, topic: &str, count: usize) -> BTreeSet<Queue> {
+async fn send_to_each_queue(client: &Client, topic: &str, queue_count: usize) -> BTreeSet<Queue> {
     let producer = client.producer("shop").build().await.unwrap();
     until("the route has all queues", async || {
-        producer.queues(topic).await.is_ok_and(|all| all.len() == count)
+        producer.queues(topic).await.is_ok_and(|all| all.len() == queue_count)
     })
     .await;
     let queues = BTreeSet::from_iter(producer.queues(topic).await.unwrap());
@@ -41,12 +41,12 @@ fn a_topic_grows_after_a_retirement_and_its_groups_miss_nothing() {
         join("stopped").await.close(Duration::from_secs(60)).await.unwrap();
     });
     run_ok(&cluster, "cluster retire a --yes");
-    cluster.stop(0);
+    cluster.stop_broker(0);
     let running = cluster.runtime().block_on(join("running"));
     assert_rejected(&cluster, "topic alter t --queues 6", "topic grow");
     run_ok(&cluster, "topic grow t --factor 3 --yes");
     cluster.runtime().block_on(async {
-        let queues = send_to_each(&client, "t", 12).await;
+        let queues = send_to_each_queue(&client, "t", 12).await;
         for mut consumer in [running, join("stopped").await] {
             let mut seen = BTreeSet::new();
             until("each queue is consumed", async || {
@@ -63,7 +63,7 @@ fn a_topic_grows_after_a_retirement_and_its_groups_miss_nothing() {
     run_ok(&cluster, "cluster rebalance --yes");
     run_ok(&cluster, "topic grow t --yes");
     cluster.run(async |client| {
-        let queues = send_to_each(&client, "t", 24).await;
+        let queues = send_to_each_queue(&client, "t", 24).await;
         assert!(queues.iter().any(|it| &**it.host() == "c"));
         let records = stored_records(&client, "t").await;
         assert_eq!(records.len(), 12 + 24);
@@ -75,7 +75,7 @@ fn a_topic_grows_after_a_retirement_and_its_groups_miss_nothing() {
 fn a_topic_does_not_grow_while_one_of_its_brokers_is_offline() {
     let mut cluster = start_move_cluster(&[]);
     cluster.run(async |client| move_to(&client, "b").await);
-    cluster.stop(1);
+    cluster.stop_broker(1);
     let output = ringmq_tests::cli::ringmq(&cluster.namesrv(), "topic grow orders --yes");
     assert_eq!(output.code, Some(5), "{output:?}");
     cluster.start(1);

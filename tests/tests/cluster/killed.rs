@@ -28,15 +28,21 @@ struct AckedSend {
 
 /// Messages that are sent at a fixed rate, each with its number as body.
 #[derive(Clone, Default)]
-struct FixedRateStream {
-    stored: Arc<Mutex<Vec<AckedSend>>>,
+struct FixedRateSender {
+    acked_sends: Arc<Mutex<Vec<AckedSend>>>,
     should_stop: Arc<AtomicBool>,
 }
 
-impl FixedRateStream {
+impl FixedRateSender {
     /// Sends until `should_stop` is set, and waits until everything is stored. Returns how many
     /// were sent.
-    async fn send(self, producer: Producer, topic: &str, rate: u64, has_groups: bool) -> u64 {
+    async fn send_until_stopped(
+        self,
+        producer: Producer,
+        topic: &str,
+        rate: u64,
+        has_groups: bool,
+    ) -> u64 {
         let mut steps = interval(BURST_INTERVAL);
         steps.set_missed_tick_behavior(MissedTickBehavior::Burst);
         let topic: Arc<str> = topic.into();
@@ -52,7 +58,7 @@ impl FixedRateStream {
                 }
                 let sent_at = Instant::now();
                 let delivery = producer.enqueue(message).await.unwrap();
-                let stored = Arc::clone(&self.stored);
+                let stored = Arc::clone(&self.acked_sends);
                 sending.spawn(async move {
                     let receipt: SendReceipt = delivery.await.unwrap();
                     let latency = sent_at.elapsed();
@@ -69,13 +75,13 @@ impl FixedRateStream {
     }
 
     fn count(&self, predicate: impl Fn(&AckedSend) -> bool) -> usize {
-        self.stored.lock().unwrap().iter().filter(|stored| predicate(stored)).count()
+        self.acked_sends.lock().unwrap().iter().filter(|stored| predicate(stored)).count()
     }
 }
 
 /// Checks that all messages of a stream are stored, and those of a message group in order. Returns
 /// how many are stored more than once.
-async fn verify_stream(client: &Client, topic: &str, sent: u64) -> usize {
+async fn verify_and_count_duplicates(client: &Client, topic: &str, sent: u64) -> usize {
     let mut found: BTreeMap<u64, u32> = BTreeMap::new();
     for records in read_topic(client, topic).await.into_values() {
         let mut last: BTreeMap<(Arc<str>, String), u64> = BTreeMap::new();
@@ -124,11 +130,11 @@ fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
         }
         (client, plain, once, short_timeout)
     });
-    let streams = [FixedRateStream::default(), FixedRateStream::default()];
+    let streams = [FixedRateSender::default(), FixedRateSender::default()];
     let [to_plain, to_once] = &streams;
     let sending = [
-        runtime.spawn(to_plain.clone().send(plain, "plain", rate, false)),
-        runtime.spawn(to_once.clone().send(once, "once", rate, true)),
+        runtime.spawn(to_plain.clone().send_until_stopped(plain, "plain", rate, false)),
+        runtime.spawn(to_once.clone().send_until_stopped(once, "once", rate, true)),
     ];
     let on = |broker: &'static str| move |stored: &AckedSend| &*stored.broker == broker;
     for stream in &streams {
@@ -146,7 +152,7 @@ fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
         let idempotent = idempotent.enqueue(message()).await.unwrap();
         [idempotent, ordered.enqueue(message()).await.unwrap()]
     });
-    cluster.kill(0);
+    cluster.kill_broker(0);
     let killed_at = Instant::now();
     // Both streams go on before the broker is back.
     for stream in &streams {
@@ -161,7 +167,7 @@ fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
         assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
     }
     let slowest = {
-        let stored = to_plain.stored.lock().unwrap();
+        let stored = to_plain.acked_sends.lock().unwrap();
         stored
             .iter()
             .filter(|stored| stored.sent_at > killed_at)
@@ -176,8 +182,8 @@ fn a_killed_broker_loses_no_message_and_blocks_no_producer() {
         let sent_plain = sent_plain.await.unwrap();
         let sent_once = sent_once.await.unwrap();
         wait_for_brokers(&client, 2).await;
-        let duplicates = verify_stream(&client, "plain", sent_plain).await;
-        assert_eq!(verify_stream(&client, "once", sent_once).await, 0, "idempotence leaves no duplicates");
+        let duplicates = verify_and_count_duplicates(&client, "plain", sent_plain).await;
+        assert_eq!(verify_and_count_duplicates(&client, "once", sent_once).await, 0, "idempotence leaves no duplicates");
         client.shutdown(WAIT_TIMEOUT).await.unwrap();
         ringmq_tests::print_uncaptured(format_args!(
             "killed broker: {} messages at {} a second, none lost, {duplicates} of the plain ones twice; \
@@ -203,9 +209,9 @@ fn a_rolling_restart_loses_nothing_and_blocks_no_producer() {
         let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
         (client, producer)
     });
-    let stream = FixedRateStream::default();
+    let stream = FixedRateSender::default();
     let admin = client.admin();
-    let sending = runtime.spawn(stream.clone().send(producer, "orders", 1000, false));
+    let sending = runtime.spawn(stream.clone().send_until_stopped(producer, "orders", 1000, false));
     let wait_for_traffic = |broker: &str| {
         let since = Instant::now();
         eventually("the broker takes messages", || {
@@ -218,7 +224,7 @@ fn a_rolling_restart_loses_nothing_and_blocks_no_producer() {
         if is_drained {
             runtime.block_on(admin.drain(name)).unwrap();
         }
-        cluster.stop(number);
+        cluster.stop_broker(number);
         cluster.restart(number);
         if is_drained {
             runtime.block_on(until_ok("undrain", async || admin.undrain(name).await));
@@ -227,8 +233,9 @@ fn a_rolling_restart_loses_nothing_and_blocks_no_producer() {
     }
     stream.should_stop.store(true, Ordering::Relaxed);
     let sent = runtime.block_on(sending).unwrap();
-    let slowest = stream.stored.lock().unwrap().iter().map(|stored| stored.latency).max().unwrap();
-    let duplicates = runtime.block_on(verify_stream(&client, "orders", sent));
+    let slowest =
+        stream.acked_sends.lock().unwrap().iter().map(|stored| stored.latency).max().unwrap();
+    let duplicates = runtime.block_on(verify_and_count_duplicates(&client, "orders", sent));
     runtime.block_on(client.shutdown(WAIT_TIMEOUT)).unwrap();
     ringmq_tests::print_uncaptured(format_args!(
         "rolling restart: {sent} messages at 1000 a second, none lost, {duplicates} twice; the slowest took {slowest:?}"

@@ -103,9 +103,9 @@ fn a_switch_waits_for_the_replicas_of_its_target() {
         send_orders(&client, 0..70).await;
         begin_move(&client, "c").await;
     });
-    cluster.kill(3);
+    cluster.kill_broker(3);
     // The conditions of the move are in the source's log, so they survive its restart.
-    cluster.kill(0);
+    cluster.kill_broker(0);
     cluster.restart(0);
     eventually("the copy continues", || {
         ringmq(&cluster.namesrv(), "config set a move_rate=0").code == Some(0)
@@ -146,7 +146,7 @@ fn a_plan_names_a_weaker_flush_and_stays_in_its_cluster() {
 fn a_creation_can_be_repeated_after_its_broker_is_retired() {
     let mut cluster = start_move_cluster(&[]);
     run_ok(&cluster, "cluster retire a --yes");
-    cluster.stop(0);
+    cluster.stop_broker(0);
     cluster.run(async |client| {
         let spec = TopicSpec::new("orders").queues(2).message_type(MessageType::Unspecified);
         for spec in [spec.clone().on_broker("a"), spec] {
@@ -167,8 +167,9 @@ fn a_corrupt_message_is_left_behind_only_with_accept_loss() {
         send_all(&client.producer("shop").build().await.unwrap(), [Message::new("t", MARK)]).await;
         fill(&client, &queue, 590).await;
     });
-    cluster.stop(0);
-    let (segment, _) = &corruption::shard_files(&cluster.directory().join("a"), 0, ".log")[0];
+    cluster.stop_broker(0);
+    let (segment, _) =
+        &corruption::shard_files_with_used_len(&cluster.directory().join("a"), 0, ".log")[0];
     let at =
         std::fs::read(segment).unwrap().windows(MARK.len()).position(|it| it == MARK.as_bytes());
     corruption::flip_bit(segment, 8 * at.unwrap() as u64);
@@ -185,7 +186,7 @@ fn a_corrupt_message_is_left_behind_only_with_accept_loss() {
             .kill_and_read_log()
             .contains(&format!("{loss}; the move skips them"))
     );
-    cluster.kill(1);
+    cluster.kill_broker(1);
     cluster.restart(1);
     let read = cluster.run(async |client| read_topic(&client, "t").await);
     assert!(read[&0].iter().map(|it| it.offset()).eq((0..9).chain(10..600)));
@@ -216,7 +217,7 @@ fn deleted_keys_stay_deleted_when_retention_overtakes_a_copy() {
     });
     run_ok(&cluster, "config set a move_rate=0");
     cluster.run(async |client| wait_for_moves(&client).await);
-    cluster.kill(1);
+    cluster.kill_broker(1);
     cluster.restart(1);
     cluster.run(async |client| {
         fill(&client, &queue, 1).await;

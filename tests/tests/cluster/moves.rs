@@ -5,7 +5,7 @@
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MissedCause, Producer, PullConsumer, Queue, TopicSpec,
 };
-use ringmq_tests::durability::restart;
+use ringmq_tests::durability::restart_broker_when_unlocked;
 use ringmq_tests::server::{BrokerOptions, WAIT_TIMEOUT, binary, start_namesrv, start_namesrv_at};
 use ringmq_tests::test_cluster::{queue_bounds, send_all, wait_for_brokers, wait_for_topic};
 use ringmq_tests::wait::{eventually, until_ok};
@@ -99,11 +99,11 @@ async fn brokers_that_swap_addresses_get_none_of_each_others_requests() {
     name_server.kill();
     (a.port, b.port) = (running_b.address().port(), running_a.address().port());
     assert_eq!((running_a.terminate(), running_b.terminate()), (Some(0), Some(0)));
-    let _running = (restart(&a), restart(&b));
+    let _running = (restart_broker_when_unlocked(&a), restart_broker_when_unlocked(&b));
     let error = consumer.commit().await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     let mut sent = 55;
-    sent += try_to_send(&producer).await;
+    sent += count_acked_of_four_sends(&producer).await;
 
     let _names = start_namesrv_at("names", at);
     retry_transient("commit", async || consumer.commit().await).await;
@@ -124,7 +124,7 @@ async fn brokers_that_swap_addresses_get_none_of_each_others_requests() {
 }
 
 /// Tries four sends; returns how many messages were acknowledged.
-async fn try_to_send(producer: &Producer) -> u64 {
+async fn count_acked_of_four_sends(producer: &Producer) -> u64 {
     let mut acknowledged = 0;
     for _ in 0..4 {
         match producer.send(Message::new("orders", "lost")).await {
@@ -158,7 +158,7 @@ async fn a_restored_broker_delivers_every_new_message_and_reuses_no_topic_id() {
 
     assert_eq!(running.terminate(), Some(0));
     copy_directory(&a.data_dir, &backup);
-    let running = restart(&a);
+    let running = restart_broker_when_unlocked(&a);
     let started = SystemTime::now();
     wait_for_topic(&client, "orders").await;
     client.admin().create_topic(TopicSpec::new("invoices").queues(1)).await.unwrap();
@@ -173,7 +173,7 @@ async fn a_restored_broker_delivers_every_new_message_and_reuses_no_topic_id() {
     // Topic ids derive from the broker's start time in seconds, so let more seconds pass than
     // topics were created.
     tokio::time::sleep(Duration::from_secs(5).saturating_sub(started.elapsed().unwrap())).await;
-    let running = restart(&a);
+    let running = restart_broker_when_unlocked(&a);
     wait_for_topic(&client, "orders").await;
     let new = (0..25).map(|n| Message::new("orders", format!("new {n}")));
     send_all(&producer, new).await;
@@ -232,7 +232,7 @@ async fn every_queue_of_a_restored_backup_is_reported_at_its_first_start() {
     assert_eq!(running.terminate(), Some(0));
     copy_directory(&a.data_dir, &backup);
 
-    let running = restart(&a);
+    let running = restart_broker_when_unlocked(&a);
     wait_for_topic(&client, "orders").await;
     // The queues go to another member and come back: the backup knows nothing of that.
     let mut other = start_consumer(&client, "billing", "orders").await;
@@ -258,7 +258,7 @@ async fn every_queue_of_a_restored_backup_is_reported_at_its_first_start() {
     std::fs::remove_dir_all(&a.data_dir).unwrap();
     std::fs::rename(&backup, &a.data_dir).unwrap();
 
-    let running = restart(&a);
+    let running = restart_broker_when_unlocked(&a);
     let reported = || running.metric("ringmq_queues_set_back_total") >= 8.0;
     eventually("each queue is reported", reported);
     let mut status = Command::new(binary("ringmq"));

@@ -44,7 +44,7 @@ impl DiscoveryServer {
         web
     }
 
-    fn listing(servers: &[&ServerProcess]) -> DiscoveryServer {
+    fn start_with_name_servers(servers: &[&ServerProcess]) -> DiscoveryServer {
         DiscoveryServer::start(&http_response("200 OK", &address_list(servers)))
     }
 
@@ -101,9 +101,9 @@ fn namesrv_with_metrics(name: &str) -> ServerProcess {
 }
 
 /// A `topic consume --follow` process, which is killed when it is dropped.
-struct FollowCommand(Child);
+struct ConsumeFollowProcess(Child);
 
-impl Drop for FollowCommand {
+impl Drop for ConsumeFollowProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -115,7 +115,7 @@ impl Drop for FollowCommand {
 fn clients_and_brokers_follow_a_web_server_to_other_name_servers_and_lose_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = ["first", "second"].map(namesrv_with_metrics);
-    let web = DiscoveryServer::listing(&[&first]);
+    let web = DiscoveryServer::start_with_name_servers(&[&first]);
     let broker = web.broker_options(directory.path()).start();
     let runtime = TestRuntime::new();
     let client = runtime.block_on(async {
@@ -161,7 +161,7 @@ fn clients_and_brokers_follow_a_web_server_to_other_name_servers_and_lose_nothin
 fn a_web_server_without_a_usable_response_changes_nothing_and_is_logged_once() {
     let directory = tempfile::tempdir().unwrap();
     let name_server = start_namesrv("names");
-    let web = DiscoveryServer::listing(&[&name_server]);
+    let web = DiscoveryServer::start_with_name_servers(&[&name_server]);
     let broker = web.broker_options(directory.path()).start();
     let runtime = TestRuntime::new();
     let client = runtime.block_on(async {
@@ -182,7 +182,7 @@ fn a_web_server_without_a_usable_response_changes_nothing_and_is_logged_once() {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn();
-    let mut follower = FollowCommand(follower.unwrap());
+    let mut follower = ConsumeFollowProcess(follower.unwrap());
     let mut line = String::new();
     let mut messages = BufReader::new(follower.0.stdout.take().unwrap());
     assert!(messages.read_line(&mut line).unwrap() > 0, "it ended before it had a message");
@@ -250,7 +250,11 @@ fn a_web_server_that_is_not_ready_is_waited_for_within_the_timeout() {
 
 /// Runs a command with these optional sources of name servers: `NAMESRV_ADDR`, the client's file,
 /// and `RINGMQ_NAMESRV_URL`. The command may have the flag too.
-fn run_with_sources(mut command: Command, directory: &Path, sources: [Option<&str>; 3]) -> Output {
+fn run_with_namesrv_sources(
+    mut command: Command,
+    directory: &Path,
+    sources: [Option<&str>; 3],
+) -> Output {
     let [variable, file, url] = sources;
     command.env_remove("NAMESRV_ADDR").env_remove("RINGMQ_NAMESRV_URL");
     command.env("XDG_CONFIG_HOME", directory);
@@ -280,7 +284,7 @@ fn the_command_line_takes_the_flag_then_the_environment_then_the_file_then_the_u
         let mut command = Command::new(binary("ringmq"));
         command.args(flag.map(|flag| format!("--namesrv={flag}")));
         command.args(["--timeout=60s", "cluster", "brokers"]);
-        let output = run_with_sources(command, directory.path(), sources);
+        let output = run_with_namesrv_sources(command, directory.path(), sources);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let text = String::from_utf8(output.stdout).unwrap();
         let mut names = ["flag", "variable", "file", "url"].into_iter();
@@ -311,13 +315,14 @@ fn a_program_finds_its_name_servers_where_the_command_line_does() {
     let directory = tempfile::tempdir().unwrap();
     let name_server = start_namesrv("names");
     let here = address_list(&[&name_server]);
-    let web = DiscoveryServer::listing(&[&name_server]);
+    let web = DiscoveryServer::start_with_name_servers(&[&name_server]);
     let output_with = |sources| {
         let mut command = Command::new(std::env::current_exe().unwrap());
         let test =
             "cluster::name_servers::a_program_finds_its_name_servers_where_the_command_line_does";
         command.args([test, "--exact", "--nocapture"]).env(CHILD_ENV_VAR, "1");
-        String::from_utf8(run_with_sources(command, directory.path(), sources).stdout).unwrap()
+        String::from_utf8(run_with_namesrv_sources(command, directory.path(), sources).stdout)
+            .unwrap()
     };
     let wrong = Some("nowhere");
     for (sources, expected) in [

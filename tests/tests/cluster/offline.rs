@@ -178,7 +178,7 @@ fn a_drained_broker_accepts_no_new_messages_and_serves_stored_ones() {
     let (_, out, _) = operator.run(&["cluster", "status", "-o", "json"]);
     let status: Value = serde_json::from_str(&out).unwrap();
     assert!(status["brokers"][1]["messages_behind"].as_u64().unwrap() >= before + 7, "{out}");
-    cluster.stop(1);
+    cluster.stop_broker(1);
     cluster.start(1);
     operator.wait_for_brokers(2);
     operator.run_ok(&["topic", "create", "new"]);
@@ -199,7 +199,7 @@ fn a_drained_broker_accepts_no_new_messages_and_serves_stored_ones() {
     });
     operator.run_ok(&["cluster", "undrain", "b"]);
     operator.wait_for_topic("new", 2, None);
-    cluster.stop(1);
+    cluster.stop_broker(1);
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn messages_are_left_for_a_group_that_never_read_the_drained_broker() {
     for _ in 0..4 {
         operator.run_ok(&["topic", "produce", "t", "--count", "10"]);
     }
-    cluster.stop(1);
+    cluster.stop_broker(1);
     operator.run(&["topic", "consume", "t", "--group", "late", "--from", "first"]);
     cluster.start(1);
     operator.wait_for_brokers(2);
@@ -230,7 +230,7 @@ fn messages_are_left_for_a_group_that_never_read_the_drained_broker() {
     operator.wait_for_json(&["cluster", "status"], |value| {
         value["brokers"][1]["state"] == "drained, 0 messages left to consume"
     });
-    cluster.stop(1);
+    cluster.stop_broker(1);
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn a_broker_that_returns_with_an_empty_directory_is_reported() {
     let operator = OperatorCli(cluster.namesrv());
     operator.wait_for_brokers(1);
     operator.run_ok(&["topic", "create", "orders"]);
-    cluster.stop(0);
+    cluster.stop_broker(0);
     std::fs::remove_dir_all(&cluster.options[0].data_dir).unwrap();
     cluster.start(0);
     operator.wait_for_json(&["cluster", "status"], |value| {
@@ -289,5 +289,5 @@ fn commands_warn_of_partial_results_while_a_broker_is_offline() {
     let elsewhere = ["message", "get", "a/0000-0000000000000000"];
     assert_eq!(operator.run(&elsewhere).0, Some(3), "its broker is there");
     cluster.broker_at(1).thaw();
-    cluster.stop(1);
+    cluster.stop_broker(1);
 }

@@ -19,7 +19,7 @@ fn run_ok(cluster: &TestCluster, line: &str) {
 }
 
 /// Sends a message to each topic, and checks which broker stores it.
-async fn send(client: &Client, body: &'static str, broker: &str) {
+async fn send_expecting_broker(client: &Client, body: &'static str, broker: &str) {
     let producer =
         ordered_topics(client.producer("p"), 1).timeout(WAIT_TIMEOUT).build().await.unwrap();
     for topic in TOPICS {
@@ -35,7 +35,7 @@ fn start_cluster() -> TestCluster {
         TestCluster::from_brokers(directory.path(), &["a"], &[AUTO_CREATE]).with_fixed_ports();
     cluster.run(async |_| {});
     run_ok(&cluster, "topic create created --queues 1 --broker a --fixed");
-    cluster.run(async |client| send(&client, "1", "a").await);
+    cluster.run(async |client| send_expecting_broker(&client, "1", "a").await);
     cluster.with_temp_dir(directory)
 }
 
@@ -49,7 +49,7 @@ fn start_with_offline_broker() -> TestCluster {
         let brokers = async || client.admin().route("implicit").await.unwrap().brokers.len();
         until("b knows the last topic", async || brokers().await == 2).await;
     });
-    cluster.kill(0);
+    cluster.kill_broker(0);
     cluster.restart_name_servers();
     cluster.run(async |_| {});
     cluster
@@ -84,7 +84,7 @@ fn an_offline_topic_is_not_created_again() {
     assert_eq!(doctor_findings(&cluster, "fixed topics fail: created, implicit"), ["a"]);
     cluster.restart(0);
     cluster.run(async |client| {
-        send(&client, "2", "a").await;
+        send_expecting_broker(&client, "2", "a").await;
         for topic in TOPICS {
             let records = read_topic(&client, topic).await.into_values().flatten();
             assert_eq!(records.map(|record| record.body()[0]).collect::<Vec<_>>(), b"12");
@@ -103,14 +103,14 @@ fn an_offline_topic_that_is_given_up_can_be_created_again() {
     assert!(!ringmq(&cluster, "cluster forget a --delete-topics").0, "it needs a confirmation");
     run_ok(&cluster, "cluster forget a --delete-topics --yes");
     run_ok(&cluster, "topic stats other");
-    cluster.run(async |client| send(&client, "2", "b").await);
+    cluster.run(async |client| send_expecting_broker(&client, "2", "b").await);
     cluster.restart(0);
     cluster.run(async |client| {
         for topic in TOPICS {
             let queues = async || client.admin().topic_stats(topic).await.map(|all| all.len());
             until("a has deleted its queue", async || matches!(queues().await, Ok(1))).await;
         }
-        send(&client, "3", "b").await;
+        send_expecting_broker(&client, "3", "b").await;
     });
     cluster.shut_down();
 }
@@ -118,10 +118,10 @@ fn an_offline_topic_that_is_given_up_can_be_created_again() {
 #[test]
 fn doctor_reports_a_topic_that_was_created_twice() {
     let mut cluster = start_cluster();
-    cluster.kill(0);
+    cluster.kill_broker(0);
     cluster.restart_name_servers();
     cluster.add_broker(cluster.broker_options("b", &[AUTO_CREATE]));
-    cluster.run(async |client| send(&client, "2", "b").await);
+    cluster.run(async |client| send_expecting_broker(&client, "2", "b").await);
     cluster.restart(0);
     eventually("doctor reports both", || {
         doctor_findings(&cluster, "conflicting layouts") == TOPICS

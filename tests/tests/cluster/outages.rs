@@ -57,7 +57,7 @@ fn connect(
 fn begin_outage(cluster: &mut TestCluster, outage: OutageKind) {
     match outage {
         OutageKind::BrokerRestarts => drop(cluster.take_broker(0).terminate()),
-        OutageKind::BrokerKilled | OutageKind::BrokerMoves => cluster.kill(0),
+        OutageKind::BrokerKilled | OutageKind::BrokerMoves => cluster.kill_broker(0),
         OutageKind::BrokerFrozen => cluster.broker().freeze(),
         OutageKind::NameServerKilled => cluster.name_servers.remove(0).kill(),
         OutageKind::NameServerFrozen | OutageKind::FirstNameServerFrozen => {
@@ -89,8 +89,8 @@ struct OutageApplication {
     producer: Producer,
     poller: PullConsumer,
     committer: PullConsumer,
-    popper: SimpleConsumer,
-    popped: Received,
+    pop_consumer: SimpleConsumer,
+    message_to_ack: Received,
 }
 
 type TimedCallResult = (&'static str, Duration, Result<(), Error>);
@@ -115,7 +115,14 @@ impl OutageApplication {
                 break popped;
             }
         };
-        OutageApplication { client, producer, poller, committer, popper, popped }
+        OutageApplication {
+            client,
+            producer,
+            poller,
+            committer,
+            pop_consumer: popper,
+            message_to_ack: popped,
+        }
     }
 
     /// Makes one call of each kind, concurrently.
@@ -136,8 +143,8 @@ impl OutageApplication {
             }),
             timed("poll", async { self.poller.poll(timeout).await.map(drop) }),
             timed("commit", self.committer.commit()),
-            timed("receive", async { self.popper.receive(1, timeout).await.map(drop) }),
-            timed("ack", self.popped.ack()),
+            timed("receive", async { self.pop_consumer.receive(1, timeout).await.map(drop) }),
+            timed("ack", self.message_to_ack.ack()),
             timed("topic_stats", async { admin.topic_stats("t").await.map(drop) }),
         );
         let (a, b, c, d, e, f, g) = result;

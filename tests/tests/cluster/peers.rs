@@ -39,7 +39,7 @@ fn run_ok(cluster: &TestCluster, line: &str) -> String {
     output.stdout
 }
 
-fn wait_for_finding(cluster: &TestCluster, text: &str, is_expected: bool) {
+fn wait_for_doctor_finding(cluster: &TestCluster, text: &str, is_expected: bool) {
     eventually_ok(text, || {
         let found = ringmq(&cluster.namesrv(), "doctor -o json").stdout;
         if found.contains(text) == is_expected { Ok(()) } else { Err(found) }
@@ -50,11 +50,11 @@ fn read_broker_file(cluster: &TestCluster, broker: usize, name: &str) -> String 
     fs::read_to_string(cluster.options[broker].data_dir.join(name)).unwrap_or_default()
 }
 
-fn wait_for_function(cluster: &TestCluster, is_called: bool) {
+fn wait_for_function(cluster: &TestCluster, is_on_all_brokers: bool) {
     cluster.run(async |client| {
         until("the function", async || {
             let functions = client.admin().functions().await;
-            functions.is_ok_and(|all| all[0].missing_on.is_empty() == is_called)
+            functions.is_ok_and(|all| all[0].missing_on.is_empty() == is_on_all_brokers)
         })
         .await;
     });
@@ -65,10 +65,10 @@ fn a_broker_that_missed_a_longer_retention_expires_nothing() {
     let mut cluster = start_cluster(&["a", "b"]);
     run_ok(&cluster, "topic create long --queues 1 --retention 1s");
     run_ok(&cluster, "topic create short --queues 1 --retention 1s");
-    cluster.kill(0);
+    cluster.kill_broker(0);
     wait_for_brokers(&cluster);
     run_ok(&cluster, "topic alter long --retention 30d");
-    cluster.kill(1);
+    cluster.kill_broker(1);
     cluster.restart_name_servers();
     cluster.restart(0);
     cluster.run(async |client| {
@@ -99,15 +99,15 @@ fn doctor_names_a_peer_that_the_name_servers_do_not_know_and_forget_ends_the_wai
             client.admin().deploy_function("f", &filter_wasm(false, 0)).await.map(drop)
         })
         .unwrap();
-    cluster.stop(1);
+    cluster.stop_broker(1);
     cluster.restart_name_servers();
     wait_for_function(&cluster, false);
-    wait_for_finding(&cluster, "`ringmq cluster forget b`", true);
+    wait_for_doctor_finding(&cluster, "`ringmq cluster forget b`", true);
     assert_eq!(ringmq(&cluster.namesrv(), "doctor").code, Some(1));
     run_ok(&cluster, "cluster forget b");
     assert_eq!(read_broker_file(&cluster, 0, "peers"), "");
     wait_for_function(&cluster, true);
-    wait_for_finding(&cluster, "not_caught_up", false);
+    wait_for_doctor_finding(&cluster, "not_caught_up", false);
     assert_ne!(ringmq(&cluster.namesrv(), "cluster forget b").code, Some(0));
 }
 
@@ -123,8 +123,8 @@ fn nobody_waits_for_a_retired_broker() {
     run_ok(&cluster, "cluster undrain b");
     eventually("it is a peer again", || read_broker_file(&cluster, 0, "peers") == "b\n");
     run_ok(&cluster, "cluster retire b --yes");
-    cluster.kill(0);
-    cluster.kill(1);
+    cluster.kill_broker(0);
+    cluster.kill_broker(1);
     cluster.restart_name_servers();
     cluster.restart(0);
     wait_for_function(&cluster, true);
@@ -134,12 +134,12 @@ fn nobody_waits_for_a_retired_broker() {
 fn a_broker_that_was_offline_learns_of_a_retirement() {
     let mut cluster = start_cluster(&["a", "b", "c"]);
     eventually("it knows both", || read_broker_file(&cluster, 2, "peers") == "a\nb\n");
-    cluster.kill(2);
+    cluster.kill_broker(2);
     cluster.restart_name_servers();
     wait_for_brokers(&cluster);
     run_ok(&cluster, "cluster retire b --yes");
-    cluster.kill(1);
-    cluster.kill(0);
+    cluster.kill_broker(1);
+    cluster.kill_broker(0);
     cluster.restart_name_servers();
     cluster.restart(0);
     cluster.restart(2);
@@ -149,7 +149,7 @@ fn a_broker_that_was_offline_learns_of_a_retirement() {
 #[test]
 fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
     let mut cluster = start_cluster(&["a"]);
-    cluster.stop(0);
+    cluster.stop_broker(0);
     fs::remove_file(cluster.options[0].data_dir.join("format-max")).unwrap();
     cluster.restart(0);
     let mut slave =
@@ -162,9 +162,9 @@ fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
     {
         run_ok(&cluster, line);
     }
-    wait_for_finding(&cluster, "ringmq cluster finalize", true);
+    wait_for_doctor_finding(&cluster, "ringmq cluster finalize", true);
     assert_eq!(read_broker_file(&cluster, 1, "format-max"), "7\n", "a failover must not finalize");
-    cluster.kill(1);
+    cluster.kill_broker(1);
     wait_for_brokers(&cluster);
     let rejected = ringmq(&cluster.namesrv(), "cluster finalize --yes");
     assert!(rejected.code != Some(0) && rejected.stderr.contains("offline"), "{rejected:?}");
@@ -176,7 +176,7 @@ fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
         let identity = read_broker_file(&cluster, replica, "ringmq.toml");
         assert!(identity.starts_with("format = 9\noldest_release = \"0.4.0\""), "{identity}");
     }
-    wait_for_finding(&cluster, "not_finalized", false);
+    wait_for_doctor_finding(&cluster, "not_finalized", false);
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn nothing_is_created_or_deleted_in_another_cluster() {
         read_broker_file(&cluster, 0, "peers") + &read_broker_file(&cluster, 1, "peers"),
         ""
     );
-    wait_for_finding(&cluster, "several_clusters", true);
+    wait_for_doctor_finding(&cluster, "several_clusters", true);
 }
 
 #[test]

@@ -222,8 +222,8 @@ fn a_retirement_keeps_retries_dead_letters_and_the_start_offset_of_an_idle_group
     assert!(unconfirmed.stderr.contains("one-way sends can be lost"), "{unconfirmed:?}");
     let output = ringmq(&cluster.namesrv(), "cluster retire a --yes");
     assert!(output.code == Some(0) && output.stderr.contains("a holds nothing"), "{output:?}");
-    cluster.stop(0);
-    cluster.kill(1);
+    cluster.stop_broker(0);
+    cluster.kill_broker(1);
     cluster.restart(1);
     cluster.run(async |client| {
         let admin = client.admin();
@@ -312,7 +312,7 @@ fn a_move_is_cancelled_while_its_target_is_offline_and_can_begin_again() {
     });
     let board = start_dashboard(&cluster, &[]);
     eventually("the dashboard shows them", || fetch_page(&board, "/moves").contains("copying"));
-    cluster.kill(1);
+    cluster.kill_broker(1);
     assert_eq!(ringmq(&namesrv, "config set a move_rate=0").code, Some(0));
     eventually("doctor warns", || {
         ringmq(&namesrv, "doctor").stdout.contains("retries the moves of 2 queues")
@@ -337,7 +337,7 @@ fn a_move_is_cancelled_while_its_target_is_offline_and_can_begin_again() {
         assert!(before.len() == 895 && facts(stored_records(&client, "orders").await) == before);
     });
     assert_eq!(ringmq(&namesrv, "topic alter orders --retention 9d").code, Some(0));
-    cluster.stop(1);
+    cluster.stop_broker(1);
     let verified =
         ringmq(&namesrv, &format!("log verify {}", cluster.directory().join("b").display()));
     assert_eq!(verified.code, Some(0), "{verified:?}");
@@ -395,7 +395,7 @@ fn rocketmq_clients_commit_transactions_and_see_lag_after_a_retirement() {
     {
         assert_eq!(ringmq(&namesrv, &format!("{line} --yes")).code, Some(0), "{line}");
     }
-    cluster.stop(0);
+    cluster.stop_broker(0);
     let gateway = start_gateway(&namesrv, &[]);
     let mut routes = RemotingTestClient::connect(gateway.address());
     // The first producer never reads a check-back.
@@ -419,7 +419,7 @@ fn rocketmq_clients_commit_transactions_and_see_lag_after_a_retirement() {
     assert_eq!(producer.call(SEND, &fields, b"paid").code, 0);
     let (_, check) = producer.read().unwrap();
     assert_eq!(check.code, CHECK_TRANSACTION);
-    let number = check.number("commitLogOffset").to_string();
+    let number = check.numeric_field("commitLogOffset").to_string();
     assert_eq!(
         producer
             .call(END_TRANSACTION, &[("commitLogOffset", &number), ("commitOrRollback", "8")], b"")
@@ -461,7 +461,7 @@ fn a_move_that_exceeds_max_groups_names_that_limit() {
 fn a_retirement_without_a_target_names_the_offline_brokers() {
     let mut cluster = start_move_cluster(&[]);
     cluster.run(async |client| move_to(&client, "b").await);
-    cluster.stop(1);
+    cluster.stop_broker(1);
     ringmq_tests::wait::eventually_ok("the offline broker is named", || {
         let output = ringmq(&cluster.namesrv(), "cluster retire a --yes");
         assert_eq!(output.code, Some(1));
@@ -574,12 +574,12 @@ fn a_group_that_is_deleted_during_a_move_stays_deleted() {
     for kind in [Import::Probe, Import::State] {
         let mut cluster = start_move_cluster(&[]).with_fixed_ports();
         let proxy = BrokerProxy::new(cluster.runtime(), cluster.broker_at(1).address());
-        cluster.stop(1);
+        cluster.stop_broker(1);
         cluster.options[1].flags.push(format!("--advertise={}", proxy.address));
         cluster.restart(1);
         // The move must not depend on this timeout, because senders wait while the queue is frozen.
         assert_eq!(ringmq(&cluster.namesrv(), "config set a move_freeze=1h").code, Some(0));
-        proxy.partition_at(move |request| {
+        proxy.partition_before_request(move |request| {
             request.header.opcode() == Some(Opcode::ImportRun)
                 && read_table::<ImportRun<'_>>(request.table)
                     .is_ok_and(|it| it.kind() == kind && it.state().is_some_and(|s| !s.is_empty()))
@@ -590,7 +590,10 @@ fn a_group_that_is_deleted_during_a_move_stays_deleted() {
             admin.create_group(GroupSpec::new("billing")).await.unwrap();
             admin.reset_offsets("billing", "orders", ResetTo::Last).await.unwrap();
             begin_move(&client, "b").await;
-            until("the group's offsets are sent", async || proxy.partitioned_by().is_some()).await;
+            until("the group's offsets are sent", async || {
+                proxy.broker_that_fired_trigger().is_some()
+            })
+            .await;
             admin.delete_group("billing").await.unwrap();
             proxy.set_partitioned(false);
             wait_for_moves(&client).await;

@@ -39,7 +39,7 @@ fn wait_for_trash(cluster: &TestCluster, reason: &str, messages: u64) {
     });
 }
 
-fn wait_for_finding(cluster: &TestCluster, kind: &str, is_expected: bool) {
+fn wait_for_doctor_finding(cluster: &TestCluster, kind: &str, is_expected: bool) {
     eventually_ok(kind, || {
         let found = ringmq(&cluster.namesrv(), "doctor -o json").stdout;
         if found.contains(kind) == is_expected { Ok(()) } else { Err(found) }
@@ -70,7 +70,7 @@ fn back_up(cluster: &TestCluster, broker: usize) {
 }
 
 fn restore(cluster: &mut TestCluster, broker: usize) {
-    cluster.stop(broker);
+    cluster.stop_broker(broker);
     let dir = &cluster.options[broker].data_dir;
     fs::remove_dir_all(dir).unwrap();
     fs::rename(format!("{}.backup", dir.display()), dir).unwrap();
@@ -93,16 +93,16 @@ fn a_broker_that_missed_a_deletion_keeps_what_it_accepted_afterwards() {
     let mut cluster = start_cluster();
     run_ok(&cluster, "topic create t --queues 2");
     send(&cluster, "b", 30);
-    cluster.stop(1);
+    cluster.stop_broker(1);
     run_ok(&cluster, "topic rm t --yes");
     run_ok(&cluster, "topic create t --queues 2");
-    cluster.stop(0);
+    cluster.stop_broker(0);
     cluster.restart(1);
     run_ok(&cluster, "topic produce t --count 500");
     cluster.restart(0);
     wait_for_trash(&cluster, "deleted", 30);
-    wait_for_finding(&cluster, "messages_trashed", true);
-    wait_for_finding(&cluster, "topic_survived", false);
+    wait_for_doctor_finding(&cluster, "messages_trashed", true);
+    wait_for_doctor_finding(&cluster, "topic_survived", false);
     let queues = cluster.run(async |client| queue_bounds(&client, "t").await);
     assert_eq!(queues.values().map(|(min, max)| max - min).sum::<u64>(), 500);
     eventually("it is counted", || {
@@ -151,10 +151,10 @@ fn backups_from_before_a_move_keep_its_queues_as_a_conflict() {
     eventually("it has the queues", || ringmq(&cluster.namesrv(), "topic stats t").code == Some(0));
     restore(&mut cluster, 0);
     wait_for_trash(&cluster, "conflict", 100);
-    wait_for_finding(&cluster, "trash_conflict", true);
+    wait_for_doctor_finding(&cluster, "trash_conflict", true);
     assert_eq!(ringmq(&cluster.namesrv(), "doctor").code, Some(1));
     recover_from_trash(&cluster, 0);
     assert_eq!(stored_ids(&cluster), sent);
     assert_eq!(json(&cluster.namesrv(), "trash rm t --yes")["removed"]["messages"], 100);
-    wait_for_finding(&cluster, "trash_conflict", false);
+    wait_for_doctor_finding(&cluster, "trash_conflict", false);
 }

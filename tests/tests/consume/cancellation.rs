@@ -40,7 +40,7 @@ fn with_topic(test: impl AsyncFnOnce(&TestCluster, &Client, &Producer)) {
 
 /// Runs a call until it has to wait, and drops it.
 #[track_caller]
-fn cancel(call: impl Future) {
+fn poll_once_and_drop(call: impl Future) {
     // Otherwise tokio could make the call yield before it has done anything.
     assert!(tokio::task::unconstrained(call).now_or_never().is_none(), "the call completed");
 }
@@ -48,7 +48,7 @@ fn cancel(call: impl Future) {
 #[track_caller]
 fn cancel_before_response(cluster: &TestCluster, call: impl Future) {
     cluster.broker().freeze();
-    cancel(call);
+    poll_once_and_drop(call);
     cluster.broker().thaw();
 }
 
@@ -100,8 +100,8 @@ async fn wait_for_in_flight(client: &Client, count: u64) {
 fn a_dropped_send_is_stored_only_if_it_was_enqueued() {
     with_topic(async |cluster, client, producer| {
         cluster.broker().freeze();
-        cancel(producer.send(message("enqueued")));
-        cancel(producer.send(message("waits for space")));
+        poll_once_and_drop(producer.send(message("enqueued")));
+        poll_once_and_drop(producer.send(message("waits for space")));
         cluster.broker().thaw();
         producer.flush().await;
         assert_eq!(stored_bodies(client, TOPIC).await, ["enqueued"]);
@@ -115,13 +115,13 @@ fn a_dropped_send_is_stored_only_if_it_was_enqueued() {
 fn a_dropped_enqueue_sends_nothing_and_a_dropped_delivery_is_stored() {
     with_topic(async |cluster, client, producer| {
         cluster.name_servers[0].freeze();
-        cancel(producer.enqueue(Message::new("unknown", "waits for a route")));
+        poll_once_and_drop(producer.enqueue(Message::new("unknown", "waits for a route")));
         cluster.name_servers[0].thaw();
         assert_eq!(producer.in_flight(), (0, 0));
 
         cluster.broker().freeze();
         drop(producer.enqueue(message("enqueued")).await.unwrap());
-        cancel(producer.enqueue(message("waits for space")));
+        poll_once_and_drop(producer.enqueue(message("waits for space")));
         cluster.broker().thaw();
         send(producer, "later").await;
         assert_eq!(stored_bodies(client, TOPIC).await, ["enqueued", "later"]);
@@ -150,7 +150,7 @@ fn a_dropped_poll_lets_auto_commit_cover_the_poll_before() {
         send(producer, "first").await;
         let mut consumer = pull_consumer(client).auto_commit(SECOND / 50).build().await.unwrap();
         assert_eq!(poll_offset(&mut consumer).await, 0);
-        cancel(consumer.poll(HOUR));
+        poll_once_and_drop(consumer.poll(HOUR));
         until("it is committed", async || committed_offset(client).await == 1).await;
     });
 }

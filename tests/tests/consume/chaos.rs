@@ -33,28 +33,34 @@ struct ChurningGroup {
     order: &'static str,
     /// All members so far. Those that have left are kept for their deliveries.
     members: Vec<ConsumerProcess>,
-    present: Vec<usize>,
-    killed: BTreeSet<usize>,
+    live_member_indexes: Vec<usize>,
+    killed_member_indexes: BTreeSet<usize>,
 }
 
 impl ChurningGroup {
     fn new(name: &'static str, order: &'static str) -> ChurningGroup {
         let (members, present, killed) = Default::default();
-        ChurningGroup { name, order, members, present, killed }
+        ChurningGroup {
+            name,
+            order,
+            members,
+            live_member_indexes: present,
+            killed_member_indexes: killed,
+        }
     }
 
     fn join(&mut self, namesrv: &str) {
         let args = [namesrv, self.name, "orders", self.order, LISTENER_DELAY_US];
-        self.present.push(self.members.len());
+        self.live_member_indexes.push(self.members.len());
         self.members.push(ConsumerProcess::start(&args));
     }
 
     /// Removes the oldest member, which has had time to consume by then.
     fn remove_oldest(&mut self, by_kill: bool) {
-        let first = self.present.remove(0);
+        let first = self.live_member_indexes.remove(0);
         if by_kill {
             self.members[first].kill();
-            self.killed.insert(first);
+            self.killed_member_indexes.insert(first);
         } else {
             self.members[first].request_leave();
         }
@@ -154,7 +160,7 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
             .enumerate()
             .map(|(member, it)| MemberHistory {
                 deliveries: it.deliveries(),
-                was_killed: group.killed.contains(&member),
+                was_killed: group.killed_member_indexes.contains(&member),
             })
             .collect();
         let redeliveries = check_handovers(&histories, order, &outage).unwrap();
@@ -167,7 +173,7 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
             group.name,
             sent.len(),
             group.members.len(),
-            group.killed.len(),
+            group.killed_member_indexes.len(),
         ));
     }
     runtime.block_on(client.shutdown(Duration::from_secs(10))).unwrap();
@@ -203,7 +209,7 @@ fn churn_members(
             group.join(address);
         }
         if second == seconds / 2 {
-            outage.started_ns = ringmq_tests::member::now_ns();
+            outage.started_ns = ringmq_tests::member::monotonic_now_ns();
             on_broker(BrokerAction::Kill);
         }
         if second == seconds / 2 + 3 {
@@ -220,7 +226,7 @@ enum BrokerAction {
 
 fn apply_broker_action(action: BrokerAction, cluster: &mut TestCluster) {
     match action {
-        BrokerAction::Kill => cluster.kill(1),
+        BrokerAction::Kill => cluster.kill_broker(1),
         BrokerAction::Start => {
             let args = cluster.options[1].args();
             eventually("the broker starts again", || {

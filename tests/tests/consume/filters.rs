@@ -121,10 +121,10 @@ async fn check_pull(client: &Client, filter: Filter, matches: NumberPredicate) {
 }
 
 /// Checks the filters on a broker that has all messages in memory, and again after a restart, from
-/// disk. The first `push` filters are also checked with a push consumer.
+/// disk. The first `push_filter_count` filters are also checked with a push consumer.
 fn check_from_memory_and_disk(
     filters: &[(Filter, NumberPredicate)],
-    push: usize,
+    push_filter_count: usize,
     after: impl Fn(&ServerProcess),
 ) {
     let directory = tempfile::tempdir().unwrap();
@@ -149,7 +149,7 @@ fn check_from_memory_and_disk(
             for (filter, matches) in filters {
                 check_pull(&client, filter.clone(), *matches).await;
             }
-            for (at, (filter, matches)) in filters.iter().take(push).enumerate() {
+            for (at, (filter, matches)) in filters.iter().take(push_filter_count).enumerate() {
                 let group = format!("push-{from_disk}-{at}");
                 check_push(&client, &group, filter.clone(), *matches).await;
             }
@@ -162,7 +162,7 @@ fn check_from_memory_and_disk(
         } else {
             assert!(broker.metric("ringmq_read_bytes_total") == 0.0, "all was in memory");
         }
-        cluster.stop(0);
+        cluster.stop_broker(0);
     }
 }
 

@@ -59,7 +59,7 @@ async fn expect_pulled(first_bytes: &str, consumer: &mut PullConsumer) {
     .await;
 }
 
-fn wait_for_finding(namesrv: &str, kind: &str) {
+fn wait_for_doctor_finding(namesrv: &str, kind: &str) {
     eventually_ok(kind, || {
         let found = ringmq(namesrv, "doctor -o json").stdout;
         if found.contains(kind) { Ok(()) } else { Err(found) }
@@ -110,7 +110,7 @@ fn a_function_filters_by_body_for_every_kind_of_consumer_and_its_lag() {
         assert_eq!(error.kind(), ErrorKind::BadFilter);
         assert!(error.to_string().contains("no function g; deployed functions: f"), "{error}");
     });
-    wait_for_finding(&cluster.namesrv(), "function_faults");
+    wait_for_doctor_finding(&cluster.namesrv(), "function_faults");
     eventually("faults are counted and logged", || {
         let brokers = [0, 1].map(|at| cluster.broker_at(at));
         brokers.iter().map(|it| it.metric("ringmq_function_faults_total")).sum::<f64>() >= 12.0
@@ -137,7 +137,7 @@ fn consumers_wait_for_a_missing_function_and_skip_nothing() {
         assert!(rejected.stderr.contains("in use by group billing, group pop"), "{rejected:?}");
         admin.delete_function("f", true).await.unwrap();
         send(&client, "abab").await;
-        wait_for_finding(&namesrv, "function_missing");
+        wait_for_doctor_finding(&namesrv, "function_missing");
         until("they ask in vain", async || {
             assert!(pull.poll(POLL_TIMEOUT).await.unwrap().is_empty());
             assert!(pop.receive(32, POLL_TIMEOUT).await.unwrap_or_default().is_empty());
@@ -168,7 +168,7 @@ fn offline_and_new_brokers_get_the_newest_version_and_one_rejection_stops_a_depl
         client.admin().deploy_function("gone", &filter_wasm(false, 0)).await.unwrap();
         send(&client, "aaaabbbb").await;
     });
-    cluster.kill(1);
+    cluster.kill_broker(1);
     cluster.run(async |client| {
         until("it is offline", async || client.admin().brokers_away().await.unwrap().len() == 1)
             .await
@@ -203,7 +203,7 @@ async fn send_to_b(client: &Client, bodies: &str) {
 }
 
 /// Broker-b misses a deploy, and returns when the only broker that has it is gone.
-fn miss_a_deploy(
+fn make_broker_miss_deploy(
     cluster: &mut TestCluster,
     leave: fn(&mut TestCluster),
     come_back: fn(&mut TestCluster),
@@ -222,11 +222,11 @@ fn miss_a_deploy(
         .await;
         client.admin().deploy_function("f", &filter_wasm(true, 0)).await.unwrap();
     });
-    cluster.kill(0);
+    cluster.kill_broker(0);
     come_back(cluster);
 }
 
-async fn expect_waiting(cluster: &TestCluster, client: &Client) -> PullConsumer {
+async fn assert_stale_function_blocks(cluster: &TestCluster, client: &Client) -> PullConsumer {
     send_to_b(client, "abab").await;
     let mut pull = subscribe(client, "billing").await;
     until("it asks in vain", async || {
@@ -243,11 +243,11 @@ async fn expect_waiting(cluster: &TestCluster, client: &Client) -> PullConsumer 
 fn check_wait_for_missed_deploy(leave: fn(&mut TestCluster), come_back: fn(&mut TestCluster)) {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::from_brokers(directory.path(), &BROKERS, &[]);
-    miss_a_deploy(&mut cluster, leave, come_back);
+    make_broker_miss_deploy(&mut cluster, leave, come_back);
     let runtime = TestRuntime::new();
     let client = runtime.block_on(cluster.connect());
-    let mut pull = runtime.block_on(expect_waiting(&cluster, &client));
-    wait_for_finding(&cluster.namesrv(), "confirm_functions");
+    let mut pull = runtime.block_on(assert_stale_function_blocks(&cluster, &client));
+    wait_for_doctor_finding(&cluster.namesrv(), "confirm_functions");
     cluster.start(0);
     runtime.block_on(expect_pulled("bb", &mut pull));
 }
@@ -256,7 +256,7 @@ fn check_wait_for_missed_deploy(leave: fn(&mut TestCluster), come_back: fn(&mut 
 #[test]
 fn a_broker_that_missed_a_deploy_waits_although_the_name_servers_forgot_the_others() {
     check_wait_for_missed_deploy(
-        |cluster| cluster.kill(1),
+        |cluster| cluster.kill_broker(1),
         |cluster| {
             cluster.restart_name_servers();
             cluster.start(1);
@@ -287,15 +287,19 @@ fn a_broker_that_was_frozen_briefly_while_the_name_servers_restarted_waits() {
 fn an_operator_can_accept_the_version_that_a_broker_has() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::from_brokers(directory.path(), &BROKERS, &[]);
-    miss_a_deploy(&mut cluster, |cluster| cluster.kill(1), |cluster| cluster.start(1));
+    make_broker_miss_deploy(
+        &mut cluster,
+        |cluster| cluster.kill_broker(1),
+        |cluster| cluster.start(1),
+    );
     let runtime = TestRuntime::new();
     let client = runtime.block_on(cluster.connect());
-    let mut pull = runtime.block_on(expect_waiting(&cluster, &client));
+    let mut pull = runtime.block_on(assert_stale_function_blocks(&cluster, &client));
     let set = ringmq(&cluster.namesrv(), "config set broker-b confirm_functions=off");
     assert_eq!(set.code, Some(0), "{set:?}");
     runtime.block_on(expect_pulled("aa", &mut pull));
     ringmq(&cluster.namesrv(), "config set broker-b confirm_functions=on");
-    wait_for_finding(&cluster.namesrv(), "confirm_functions");
+    wait_for_doctor_finding(&cluster.namesrv(), "confirm_functions");
     runtime.block_on(send_to_b(&client, "a"));
     let forgotten = ringmq(&cluster.namesrv(), "cluster forget broker-a --yes --force");
     assert_eq!(forgotten.code, Some(0), "{forgotten:?}");

@@ -182,14 +182,14 @@ fn messages_are_found_by_key_id_and_time_also_after_a_kill() {
     let sealed = index_files(directory.path());
     runtime.block_on(fixture.check_lookups());
     // Index files are derived from the log, so a deleted one is rebuilt.
-    (0..2).for_each(|number| cluster.kill(number));
+    (0..2).for_each(|number| cluster.kill_broker(number));
     std::fs::remove_file(&sealed[0]).unwrap();
     (0..2).for_each(|number| cluster.restart(number));
     fixture.client = runtime.block_on(cluster.client());
     runtime.block_on(fixture.check_lookups());
     assert!(index_files(directory.path()).contains(&sealed[0]), "it was made again");
     // Lookups work after a clean stop too.
-    (0..2).for_each(|number| cluster.stop(number));
+    (0..2).for_each(|number| cluster.stop_broker(number));
     (0..2).for_each(|number| cluster.start(number));
     fixture.client = runtime.block_on(cluster.client());
     runtime.block_on(fixture.check_lookups());

@@ -60,7 +60,7 @@ fn the_highest_priority_comes_first_from_all_shards_and_brokers() {
         let rest = receive_queue_ids(&consumer, 13).await;
         assert!(rest[0] == 3 && rest.is_sorted_by(|a, b| a >= b), "{rest:?}");
     });
-    site.kill(0);
+    site.kill_broker(0);
     site.runtime().block_on(async {
         let client = site.connect().await;
         let producer = client.producer("p").build().await.unwrap();

@@ -24,7 +24,7 @@ impl RateLimitCheck {
 
     /// Counts messages and checks the rate. The limit allows a burst of one second, and concurrent
     /// requests that read from disk may each use it.
-    pub(crate) fn add(&mut self, messages: usize) {
+    pub(crate) fn add_and_assert_rate(&mut self, messages: usize) {
         self.count += messages;
         let allowed = f64::from(RATE) * (self.started.elapsed().as_secs_f64() + 2.0);
         assert!(self.count as f64 <= allowed, "{} messages, and {allowed} are allowed", self.count);
@@ -80,7 +80,7 @@ fn a_group_gets_its_rate_from_all_shards_and_misses_nothing() {
             records.len()
         };
         while rate_check.count < 70 || next.len() < 4 {
-            rate_check.add(poll(&mut next).await);
+            rate_check.add_and_assert_rate(poll(&mut next).await);
         }
         let throttled = admin.describe_group("pull").await.unwrap().throttled.unwrap();
         assert_eq!((throttled.rate, throttled.topic), (RATE, None));
@@ -102,7 +102,7 @@ fn a_group_gets_its_rate_from_all_shards_and_misses_nothing() {
         let pop = pop.build().await.unwrap();
         while rate_check.count < 70 {
             let received = pop.receive(32, WAIT_TIMEOUT).await.unwrap();
-            rate_check.add(received.len());
+            rate_check.add_and_assert_rate(received.len());
             assert!(pop.ack_batch(received).await.iter().all(Result::is_ok));
         }
         assert!(admin.describe_group("pop").await.unwrap().throttled.is_some());
@@ -130,7 +130,7 @@ fn the_limit_of_a_topic_is_shared_by_its_groups_and_delays_no_other_topic() {
                 let records = consumer.poll(Duration::from_millis(20)).await.unwrap();
                 let count = records.iter().filter(|record| record.topic() == "slow").count();
                 (fast, *slow) = (fast + records.len() - count, *slow + count);
-                rate_check.add(count);
+                rate_check.add_and_assert_rate(count);
             }
         }
         let queue = Queue::new("slow", "broker-a", 0);
@@ -155,7 +155,7 @@ fn sends_wait_for_the_limit_of_their_topic_also_at_a_broker_that_was_offline() {
     site.run(async |client| {
         client.admin().create_topic(TopicSpec::new("t").queues(2)).await.unwrap()
     });
-    site.stop(1);
+    site.stop_broker(1);
     let limit = format!("topic alter t --max-send-rate {RATE}");
     eventually("the limit is set", || ringmq(&site.namesrv(), &limit).code == Some(0));
     site.start(1);
@@ -171,7 +171,7 @@ fn sends_wait_for_the_limit_of_their_topic_also_at_a_broker_that_was_offline() {
             |at: u64| Message::new("t", at.to_string()).queue(Queue::new("t", "b", at as u32 % 2));
         for at in 0..70 {
             assert_eq!(producer.send(message(at)).await.unwrap().offset(), Some(at / 2));
-            rate_check.add(1);
+            rate_check.add_and_assert_rate(1);
         }
         assert!(producer.send_batch((0..1_000).map(|_| message(0))).await.is_ok());
         let short_timeout =

@@ -43,7 +43,7 @@ impl DeliveryLog {
     }
 
     /// The body and attempt number of each delivery.
-    fn bodies(&self) -> Vec<(String, u32)> {
+    fn bodies_and_attempts(&self) -> Vec<(String, u32)> {
         let body_text = |record: &Record| String::from_utf8(record.body().to_vec()).unwrap();
         self.all()
             .iter()
@@ -180,7 +180,7 @@ fn a_compressed_message_is_retried_and_dead_lettered_unchanged() {
         let consumer = consumer.await;
         let dead = dead_letters(&client, 1).await;
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
-        assert_eq!(seen.bodies(), [(text.clone(), 1), (text.clone(), 2)]);
+        assert_eq!(seen.bodies_and_attempts(), [(text.clone(), 1), (text.clone(), 2)]);
         assert!(dead[0].body() == text.as_bytes() && dead[0].stored_bytes() < text.len() / 10);
     });
     site.shut_down();
@@ -205,7 +205,7 @@ fn a_panic_is_a_failure_and_a_message_that_succeeds_at_last_is_no_dead_letter() 
         eventually("three times each", || seen.count() == 60);
         until_consumed(&client).await;
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
-        let each: BTreeSet<(String, u32)> = seen.bodies().into_iter().collect();
+        let each: BTreeSet<(String, u32)> = seen.bodies_and_attempts().into_iter().collect();
         assert_eq!((each.len(), seen.count()), (60, 60));
         assert!(client.admin().topic_stats(DLQ_TOPIC).await.is_err(), "there is no such topic");
     });
@@ -235,11 +235,14 @@ fn orderly_result_a_failing_message_blocks_its_queue_until_the_attempt_limit() {
                 std::future::ready(if failed { Err("not now") } else { Ok(()) })
             });
         let consumer = consumer.await.unwrap();
-        eventually("the last", || seen.bodies().iter().any(|(body, _)| body == "c"));
+        eventually("the last", || seen.bodies_and_attempts().iter().any(|(body, _)| body == "c"));
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
         let expected =
             [("a", 1), ("b", 1), ("b", 2), ("never", 1), ("never", 2), ("never", 3), ("c", 1)];
-        assert_eq!(seen.bodies(), expected.map(|(body, attempt)| (body.to_owned(), attempt)));
+        assert_eq!(
+            seen.bodies_and_attempts(),
+            expected.map(|(body, attempt)| (body.to_owned(), attempt))
+        );
         let times: Vec<Instant> = seen.all().iter().map(|(_, at)| *at).collect();
         assert!(times[2] - times[1] >= Duration::from_millis(30), "suspended a moment");
         let dead = dead_letters(&client, 1).await;
@@ -294,8 +297,13 @@ fn orderly_result_only_the_message_group_waits() {
             all.iter().filter(|(record, _)| record.group() != Some("red")).count()
         };
         eventually("all of the others", || good(&seen) == 20);
-        eventually("red is tried again", || seen.bodies().iter().any(|(b, n)| b == "0" && *n > 2));
-        assert!(!seen.bodies().iter().any(|(body, _)| body == "3"), "the next red one waits");
+        eventually("red is tried again", || {
+            seen.bodies_and_attempts().iter().any(|(b, n)| b == "0" && *n > 2)
+        });
+        assert!(
+            !seen.bodies_and_attempts().iter().any(|(body, _)| body == "3"),
+            "the next red one waits"
+        );
         assert_eq!(consumer.positions()[0].1, 0, "nothing is committed past the first");
         recovered.store(true, Ordering::SeqCst);
         until_consumed(&client).await;
@@ -486,7 +494,7 @@ fn an_undecodable_message_is_dead_lettered_and_the_next_one_is_delivered() {
         let dead = dead_letters(&client, 1).await;
         until_consumed(&client).await;
         consumer.close(CLOSE_TIMEOUT).await.unwrap();
-        assert_eq!(seen.bodies(), [("next".to_owned(), 1)]);
+        assert_eq!(seen.bodies_and_attempts(), [("next".to_owned(), 1)]);
         assert_eq!((dead[0].message_id().0, dead[0].body()), (id, &stored[..]));
         assert_eq!(dead[0].origin().map(|origin| origin.offset), Some(0));
         let reason = dead[0].last_error().unwrap();

@@ -9,17 +9,17 @@ use std::future::pending;
 use std::path::Path;
 use std::time::Duration;
 
-const TRACED: &str = "traced";
+const TRACED_MESSAGE_ID: &str = "traced";
 const NOT_UTF8: &[u8] = b"\xff";
 const SHORT_TIMEOUT: Duration = Duration::from_millis(50);
 
-pub(super) struct ScenarioClient {
+pub(super) struct ScenarioBackgroundClient {
     _handles: Box<dyn Any>,
     _runtime: TestRuntime,
 }
 
-impl ScenarioClient {
-    pub(super) fn start(namesrv: &str, dir: &Path) -> ScenarioClient {
+impl ScenarioBackgroundClient {
+    pub(super) fn start(namesrv: &str, dir: &Path) -> ScenarioBackgroundClient {
         let runtime = TestRuntime::new();
         let handles = runtime.block_on(async {
             let builder = Client::builder(namesrv).trace(1.0);
@@ -29,11 +29,11 @@ impl ScenarioClient {
             let device = client.register(device).unwrap();
             (produce(&client).await, consume(&client, dir).await, device, client)
         });
-        ScenarioClient { _handles: Box::new(handles), _runtime: runtime }
+        ScenarioBackgroundClient { _handles: Box::new(handles), _runtime: runtime }
     }
 
     pub(super) fn traced_id() -> MessageId {
-        MessageId::of(TRACED)
+        MessageId::of(TRACED_MESSAGE_ID)
     }
 }
 
@@ -49,10 +49,10 @@ async fn produce(client: &Client) -> Box<dyn Any> {
         open.push(producer.begin(message).await.unwrap());
     }
     let sender = client.producer("sender").timeout(WAIT_TIMEOUT).build().await.unwrap();
-    let _ = sender.send(message_with_all_fields("events").id(TRACED)).await.unwrap();
-    sender.send_oneway(Message::new("events", "one-way").id(TRACED)).unwrap();
+    let _ = sender.send(message_with_all_fields("events").id(TRACED_MESSAGE_ID)).await.unwrap();
+    sender.send_oneway(Message::new("events", "one-way").id(TRACED_MESSAGE_ID)).unwrap();
     // The topic accepts only messages with a message group.
-    sender.send(Message::new("ordered", "rejected").id(TRACED)).await.unwrap_err();
+    sender.send(Message::new("ordered", "rejected").id(TRACED_MESSAGE_ID)).await.unwrap_err();
     Box::new((open, producer, sender))
 }
 

@@ -2,9 +2,9 @@
 //!
 //! Commands run in a temporary directory, and see no variable or configuration of the user.
 
-use super::application::ScenarioClient;
+use super::application::ScenarioBackgroundClient;
 use super::{package_path, rocketmq, split_words};
-use ringmq_tests::durability::restart;
+use ringmq_tests::durability::restart_broker_when_unlocked;
 use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
@@ -17,7 +17,7 @@ const SMALL_BROKER: [&str; 4] =
     ["--segment-bytes=1 MiB", "--unit-bytes=256 KiB", "--busy-poll-us=0", "--ready-memory-bytes=0"];
 
 pub(super) struct ScenarioFixture {
-    application: Option<ScenarioClient>,
+    application: Option<ScenarioBackgroundClient>,
     mock_runtime: Option<TestRuntime>,
     processes: BTreeMap<String, ServerProcess>,
     replica_set: Option<SupervisedCluster>,
@@ -90,11 +90,11 @@ impl ScenarioFixture {
                 options.shards = 1;
                 options.namesrv = vec![self.variables["namesrv"].parse().unwrap()];
                 options.flags = SMALL_BROKER.iter().chain(flags).map(|&it| it.to_owned()).collect();
-                self.add_server(name, restart(&options));
+                self.add_server(name, restart_broker_when_unlocked(&options));
             }
             ["rocketmq", name] => {
                 let runtime = self.mock_runtime.get_or_insert_default();
-                let address = rocketmq::start(runtime, self.dir.path().to_owned());
+                let address = rocketmq::start_mock_rocketmq(runtime, self.dir.path().to_owned());
                 self.set_variable(name, address);
             }
             ["background", name, ..] => {
@@ -103,9 +103,11 @@ impl ScenarioFixture {
                     .insert(name.to_owned(), ServerProcess::spawn(name, command).unwrap());
             }
             ["application"] => {
-                self.application =
-                    Some(ScenarioClient::start(&self.variables["namesrv"], self.dir.path()));
-                self.set_variable("traced", ScenarioClient::traced_id());
+                self.application = Some(ScenarioBackgroundClient::start(
+                    &self.variables["namesrv"],
+                    self.dir.path(),
+                ));
+                self.set_variable("traced", ScenarioBackgroundClient::traced_id());
             }
             ["freeze", name] => self.processes[name].freeze(),
             ["stop", name] => assert_eq!(self.processes.remove(name).unwrap().terminate(), Some(0)),
@@ -127,7 +129,7 @@ impl ScenarioFixture {
             ["replica-set", "isolate-master"] => {
                 let set = self.replica_set.as_mut().unwrap();
                 let mut others = set.servers();
-                others.iter().for_each(|server| set.start(*server));
+                others.iter().for_each(|server| set.start_or_resume(*server));
                 let survivors =
                     [ServerId::NameServer(0), ServerId::Replica(set.wait_until_in_sync())];
                 others.retain(|server| !survivors.contains(server));

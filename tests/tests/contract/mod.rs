@@ -17,7 +17,7 @@ mod pinned;
 mod rocketmq;
 mod scenario;
 
-use pinned::CliContract;
+use pinned::CliJsonContract;
 use ringmq_tests::server::binary;
 use std::fs::{self, File};
 use std::io::Write;
@@ -28,7 +28,7 @@ use std::thread;
 
 /// The commands that print no JSON, grouped by reason. Scenarios may still run them for their exit
 /// codes.
-const WITHOUT_JSON: [(&str, &str); 5] = [
+const COMMANDS_WITHOUT_JSON: [(&str, &str); 5] = [
     ("prints prose in 0.3.0", "dev, quickstart"),
     ("is a server, and prints a ready line", "namesrv, broker, gateway, dashboard"),
     ("passes its arguments to `ringmq-bench`, which has no `-o`", "bench"),
@@ -49,7 +49,7 @@ const WITHOUT_JSON: [(&str, &str); 5] = [
 #[test]
 fn every_command_keeps_its_released_json_and_exit_codes() {
     let commands = runnable_commands("");
-    let mut observed = CliContract::with_commands(&commands);
+    let mut observed = CliJsonContract::with_commands(&commands);
     let scenarios = list_text_files("tests/contract/scenarios", "");
     thread::scope(|scope| {
         let running = scenarios.iter().map(|file| scope.spawn(|| scenario::run(file, &commands)));
@@ -67,13 +67,16 @@ fn every_command_keeps_its_released_json_and_exit_codes() {
     }
     for file in list_text_files("samples", "cli-") {
         let broken =
-            CliContract::parse(&fs::read_to_string(&file).unwrap()).breaking_changes(&observed);
+            CliJsonContract::parse(&fs::read_to_string(&file).unwrap()).breaking_changes(&observed);
         assert!(broken.is_empty(), "incompatible with {}:\n{}", file.display(), broken.join("\n"));
     }
 }
 
 fn is_without_json(command: &str) -> bool {
-    WITHOUT_JSON.iter().flat_map(|(_, names)| names.split(", ")).any(|name| name == command)
+    COMMANDS_WITHOUT_JSON
+        .iter()
+        .flat_map(|(_, names)| names.split(", "))
+        .any(|name| name == command)
 }
 
 /// The runnable commands at or below `command`, according to `--help`. `mirror` also has a
@@ -102,7 +105,7 @@ fn stdout_of(arguments: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn record_contract(observed: &CliContract) {
+fn record_contract(observed: &CliJsonContract) {
     assert!(std::env::var_os("TEST_PROGRAMS").is_some(), "set TEST_PROGRAMS to a release");
     let version = stdout_of("--version");
     let version = version.split_whitespace().nth(1).unwrap();

@@ -15,7 +15,7 @@ const COLUMNS_MAX: usize = 120;
 
 /// The types and values of each path of each command.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct CliContract(BTreeMap<String, BTreeMap<String, BTreeSet<String>>>);
+pub(super) struct CliJsonContract(BTreeMap<String, BTreeMap<String, BTreeSet<String>>>);
 
 /// Every value below the root of a document, with its path.
 pub(super) fn flatten(document: &Value) -> Vec<(String, &Value)> {
@@ -35,13 +35,13 @@ pub(super) fn flatten(document: &Value) -> Vec<(String, &Value)> {
     found.split_off(1)
 }
 
-impl CliContract {
-    pub(super) fn with_commands(commands: &[String]) -> CliContract {
-        CliContract(commands.iter().map(|command| (command.clone(), BTreeMap::new())).collect())
+impl CliJsonContract {
+    pub(super) fn with_commands(commands: &[String]) -> CliJsonContract {
+        CliJsonContract(commands.iter().map(|command| (command.clone(), BTreeMap::new())).collect())
     }
 
-    pub(super) fn parse(text: &str) -> CliContract {
-        let mut contract = CliContract::default();
+    pub(super) fn parse(text: &str) -> CliJsonContract {
+        let mut contract = CliJsonContract::default();
         let mut command = "";
         for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
             if let Some(name) = line.strip_prefix("ringmq ") {
@@ -59,9 +59,9 @@ impl CliContract {
     }
 
     /// Adds a type or a value.
-    pub(super) fn add(&mut self, command: &str, path: &str, fact: &str) {
+    pub(super) fn add(&mut self, command: &str, path: &str, type_or_value: &str) {
         let paths = self.0.entry(command.to_owned()).or_default();
-        paths.entry(path.to_owned()).or_default().insert(fact.to_owned());
+        paths.entry(path.to_owned()).or_default().insert(type_or_value.to_owned());
     }
 
     pub(super) fn add_types(&mut self, command: &str, document: &Value) {
@@ -82,7 +82,7 @@ impl CliContract {
         }
     }
 
-    pub(super) fn merge(&mut self, other: CliContract) {
+    pub(super) fn merge(&mut self, other: CliJsonContract) {
         for (command, paths) in other.0 {
             for (path, facts) in paths {
                 facts.iter().for_each(|fact| self.add(&command, &path, fact));
@@ -96,7 +96,7 @@ impl CliContract {
 
     /// A line for each path that has lost a type or value, or has gained a second type. An
     /// additional `null` passes, because it can depend on timing.
-    pub(super) fn breaking_changes(&self, observed: &CliContract) -> Vec<String> {
+    pub(super) fn breaking_changes(&self, observed: &CliJsonContract) -> Vec<String> {
         let is_type = |fact: &String| TYPES.contains(&fact.as_str());
         let mut broken = Vec::new();
         for (command, paths) in &self.0 {
@@ -108,8 +108,9 @@ impl CliContract {
                 let found = observed.get(path).cloned().unwrap_or_default();
                 let has_new_type = found.difference(released).any(is_type);
                 if !released.is_subset(&found) || has_new_type && released.iter().any(is_type) {
-                    let found = if found.is_empty() { "missing" } else { &join_facts(&found) };
-                    let released = join_facts(released);
+                    let found =
+                        if found.is_empty() { "missing" } else { &join_types_and_values(&found) };
+                    let released = join_types_and_values(released);
                     broken.push(format!("ringmq {command}: {path} was {released}, and is {found}"));
                 }
             }
@@ -118,14 +119,14 @@ impl CliContract {
     }
 }
 
-impl fmt::Display for CliContract {
+impl fmt::Display for CliJsonContract {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (command, paths) in &self.0 {
             writeln!(f, "\nringmq {command}")?;
             let mut objects: BTreeMap<&str, Vec<String>> = BTreeMap::new();
             for (path, facts) in paths {
                 let (object, key) = path.rsplit_once('.').expect("documents are objects");
-                let entry = format!(" {key}:{}", join_facts(facts));
+                let entry = format!(" {key}:{}", join_types_and_values(facts));
                 let lines = objects.entry(object).or_default();
                 match lines.last_mut() {
                     Some(line) if line.len() + entry.len() <= COLUMNS_MAX => line.push_str(&entry),
@@ -138,21 +139,22 @@ impl fmt::Display for CliContract {
     }
 }
 
-fn join_facts(facts: &BTreeSet<String>) -> String {
+fn join_types_and_values(facts: &BTreeSet<String>) -> String {
     Vec::from_iter(facts.iter().map(String::as_str)).join("|")
 }
 
 #[test]
 fn only_additions_keep_a_contract() {
-    let mut released = CliContract::default();
+    let mut released = CliJsonContract::default();
     released.add_types("ls", &json!({ "rows": [{ "bytes": 1, "state": "" }, { "bytes": null }] }));
     released.add("ls", "json.rows[].state", "\"in sync\"");
     released.add("ls", EXIT_CODE, "3");
     let text = released.to_string();
-    assert_eq!(CliContract::parse(&text), released);
+    assert_eq!(CliJsonContract::parse(&text), released);
 
-    let broken =
-        |from, to| released.breaking_changes(&CliContract::parse(&text.replace(from, to))).concat();
+    let broken = |from, to| {
+        released.breaking_changes(&CliJsonContract::parse(&text.replace(from, to))).concat()
+    };
     assert_eq!(broken("bytes:", "added:bool bytes:"), "");
     assert_eq!(broken("state:", "state:\"added\"|"), "");
     assert_eq!(broken("ringmq ls", "ringmq added\nringmq ls"), "");

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 const RESPONSE_FLAG: u32 = 1;
 
 /// Serves as name server and broker until the runtime ends.
-pub(super) fn start(runtime: &TestRuntime, bodies_dir: PathBuf) -> SocketAddr {
+pub(super) fn start_mock_rocketmq(runtime: &TestRuntime, bodies_dir: PathBuf) -> SocketAddr {
     let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     let address = listener.local_addr().unwrap();
     runtime.spawn(async move {

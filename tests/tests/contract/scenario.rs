@@ -17,7 +17,7 @@
 //! can appear late.
 
 use super::fixture::ScenarioFixture;
-use super::pinned::{CliContract, EXIT_CODE, flatten};
+use super::pinned::{CliJsonContract, EXIT_CODE, flatten};
 use super::{is_without_json, split_words};
 use ringmq_tests::wait::eventually_ok;
 use serde_json::{Deserializer, Value};
@@ -25,12 +25,12 @@ use std::path::Path;
 use std::process::Output;
 use std::time::Instant;
 
-pub(super) fn run(file: &Path, commands: &[String]) -> CliContract {
+pub(super) fn run(file: &Path, commands: &[String]) -> CliJsonContract {
     let name = file.file_name().unwrap().display();
     let text = std::fs::read_to_string(file).unwrap().replace("\n ", " ");
     let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     let mut fixture = ScenarioFixture::new();
-    let mut observed = CliContract::default();
+    let mut observed = CliJsonContract::default();
     for step in lines.flat_map(expand_alternatives) {
         let step = fixture.expand_variables(&step);
         if let Some(action) = step.strip_prefix('!') {
@@ -48,7 +48,7 @@ pub(super) fn run(file: &Path, commands: &[String]) -> CliContract {
             // Each attempt starts a process, so back off more than other waits do.
             std::thread::sleep(started.elapsed() / 8);
             let output = fixture.ringmq(line).output().unwrap();
-            observe(command, &output, conditions, &mut fixture).map_err(|reason| {
+            contract_from_output(command, &output, conditions, &mut fixture).map_err(|reason| {
                 let error = format!("{reason}\n{}", String::from_utf8_lossy(&output.stderr));
                 format!("\nfirst: {}last: {error}", first_error.get_or_insert(error.clone()))
             })
@@ -70,13 +70,13 @@ fn expand_alternatives(step: &str) -> Vec<String> {
 }
 
 /// What a run adds to the contract, or the first condition that it fails.
-fn observe(
+fn contract_from_output(
     command: &str,
     output: &Output,
     conditions: &str,
     fixture: &mut ScenarioFixture,
-) -> Result<CliContract, String> {
-    let mut observed = CliContract::default();
+) -> Result<CliJsonContract, String> {
+    let mut observed = CliJsonContract::default();
     let conditions = split_words(conditions);
     let (code, conditions) = match conditions.split_first() {
         Some((&code, rest)) if code == "any" || code.parse::<u8>().is_ok() => (code, rest),

@@ -41,7 +41,7 @@ const EDIT_PAGES: [&str; 10] = [
 ];
 
 /// Sends a delayed message, and a half message whose transaction stays open.
-async fn send_pending_messages(client: &Client) {
+async fn send_delayed_and_half_message(client: &Client) {
     let admin = client.admin();
     let later = TopicSpec::new("later").queues(1).message_type(MessageType::Delay);
     admin.create_topic(later).await.unwrap();
@@ -67,9 +67,9 @@ fn every_page_of_the_dashboard_opens_in_both_themes_and_on_a_phone() {
         let producer = client.producer("shop").build().await.unwrap();
         let message = || Message::new("orders", r#"{"order":"4711"}"#).key("4711");
         let _ = producer.send(message()).await.unwrap();
-        send_pending_messages(&client).await;
+        send_delayed_and_half_message(&client).await;
         let browser = HeadlessBrowser::start(dir.path());
-        let home = format!("http://{}/", dashboard.ready_value("http"));
+        let home = format!("http://{}/", dashboard.ready_line_value("http"));
         browser.open(&home);
         eventually("the topic is known", || {
             browser.open(&format!("{home}topics/orders"));
@@ -180,7 +180,7 @@ fn among_10_000_topics_one_is_found_and_used_with_the_keyboard_alone() {
         futures_util::stream::iter(creations).buffer_unordered(64).count().await;
         let browser = HeadlessBrowser::start(dir.path());
         browser.resize(390, 900);
-        let home = format!("http://{}/", dashboard.ready_value("http"));
+        let home = format!("http://{}/", dashboard.ready_line_value("http"));
         eventually("all topics are known", || {
             browser.open(&format!("{home}topics?sort=name"));
             browser.run_script(
@@ -251,7 +251,7 @@ fn the_message_browser_pages_follows_a_topic_and_uses_local_time() {
         let ms = first.duration_since(UNIX_EPOCH).unwrap().as_millis();
         let browser = HeadlessBrowser::start(dir.path());
         browser.emulate("setTimezoneOverride", &json!({ "timezoneId": "Asia/Kathmandu" }));
-        let home = format!("http://{}/", dashboard.ready_value("http"));
+        let home = format!("http://{}/", dashboard.ready_line_value("http"));
         browser.open(&format!("{home}messages?q=orders&from=first"));
         check_page(&browser, "light", "the first messages");
         let clock = |ms: u128| {
@@ -346,7 +346,7 @@ fn no_page_scrolls_sideways_with_the_longest_names() {
         let consumer = consumer.subscribe(&*topic, Filter::tags(&long[..100]));
         let consumer = consumer.listen(|_| async { Ok::<(), String>(()) }).await.unwrap();
         let browser = HeadlessBrowser::start(dir.path());
-        let home = format!("http://{}/", dashboard.ready_value("http"));
+        let home = format!("http://{}/", dashboard.ready_line_value("http"));
         eventually("a group is lagging, and both have dead letters", || {
             browser.open(&format!("{home}dead-letters"));
             browser.run_script("return document.querySelectorAll('main .tabs a[href*=\"group=\"]').length == 2 && document.querySelector('.side nav .late').textContent != ''") == json!(true)

@@ -9,7 +9,7 @@
 use ringmq_schema::error::{Retry, Status};
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
-use ringmq_tests::durability::{JournaledLoad, ProducerExit, restart};
+use ringmq_tests::durability::{JournaledLoad, ProducerExit, restart_broker_when_unlocked};
 use ringmq_tests::faulty::{DiskFaultGuard, DiskOperation, FaultyDisk, OperationFilter};
 use ringmq_tests::server::{BrokerOptions, ServerProcess, start_namesrv};
 use ringmq_tests::wait::eventually;
@@ -79,7 +79,7 @@ fn assert_fault_stops_shard(
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
     let producers = load.start(broker.address());
-    load.wait_for_queues(&[0, 1, 2, 3], 50);
+    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     assert_eq!(broker.http_get("/readyz"), (200, "ready\n".to_owned()));
     let fault = fault(&host.disk);
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
@@ -88,7 +88,7 @@ fn assert_fault_stops_shard(
         status == 503 && text.contains("shard 1 stopped writing") && text.contains(expected_error)
     };
     eventually("/readyz says why", || reports_failure(broker.http_get("/readyz")));
-    load.wait_for_queues(&good, 50);
+    load.wait_for_acks_in_queues(&good, 50);
     // Every acknowledged message is durable, and stays readable.
     load.verify(broker.address());
     fault.lift();
@@ -96,7 +96,7 @@ fn assert_fault_stops_shard(
     let response = send(&broker, &load, bad[0]);
     assert_eq!(response.status, Status::ShardFailed, "{}", response.error_message());
     assert_eq!(response.status.retry(), Retry::Elsewhere);
-    load.wait_for_queues(&good, 50);
+    load.wait_for_acks_in_queues(&good, 50);
     assert_eq!(broker.terminate(), Some(0));
     for (queue, end) in producers.join().into_iter().enumerate() {
         if bad.contains(&(queue as u32)) {
@@ -109,14 +109,14 @@ fn assert_fault_stops_shard(
 
 /// Asserts that after a restart all acknowledged messages are there, and every queue accepts more.
 fn assert_recovers(host: &FaultyDiskHost, load: &JournaledLoad) {
-    let broker = restart(&host.options);
+    let broker = restart_broker_when_unlocked(&host.options);
     load.verify(broker.address());
     let producers = load.start(broker.address());
-    load.wait_for_queues(&[0, 1, 2, 3], 50);
+    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     assert_eq!(broker.http_get("/readyz").0, 200);
     assert_eq!(broker.terminate(), Some(0));
     producers.join();
-    let broker = restart(&host.options);
+    let broker = restart_broker_when_unlocked(&host.options);
     load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
@@ -159,7 +159,7 @@ fn enospc_on_segment_creation_rejects_sends_and_is_retried() {
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
     let producers = load.start(broker.address());
-    load.wait_for_queues(&[0, 1, 2, 3], 50);
+    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     let fault = host
         .disk
         .fail(OperationFilter::new(DiskOperation::Allocate, NEW_SEGMENT_PREFIX), Errno::NOSPC);
@@ -169,11 +169,11 @@ fn enospc_on_segment_creation_rejects_sends_and_is_retried() {
     assert_eq!(response.status, Status::DiskFull, "{}", response.error_message());
     assert_eq!(response.status.retry(), Retry::Elsewhere);
     assert!(response.error_message().contains("No space left"), "{}", response.error_message());
-    load.wait_for_queues(&good, 50);
+    load.wait_for_acks_in_queues(&good, 50);
     load.verify(broker.address());
     assert!(!bad.iter().any(|queue| producers.has_ended(*queue)), "it may be tried again here");
     fault.lift();
-    load.wait_for_queues(&bad, 500);
+    load.wait_for_acks_in_queues(&bad, 500);
     eventually("it is ready", || broker.http_get("/readyz").0 == 200);
     assert_eq!(broker.terminate(), Some(0));
     producers.join();
@@ -186,11 +186,11 @@ fn start_with_cold_segments(host: &FaultyDiskHost) -> (ServerProcess, JournaledL
     let broker = host.options.start();
     let load = JournaledLoad::new(&broker, QUEUES, false);
     let producers = load.start(broker.address());
-    load.wait_for_queues(&[0, 1, 2, 3], 1200);
+    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 1200);
     eventually("indexes are there", || broker.metric("ringmq_segments_indexed_total") >= 6.0);
     assert_eq!(broker.terminate(), Some(0));
     producers.join();
-    (restart(&host.options), load)
+    (restart_broker_when_unlocked(&host.options), load)
 }
 
 /// The page cache accepts the write, and the writeback to disk fails later.
@@ -201,7 +201,7 @@ fn an_index_that_did_not_reach_the_disk_is_not_kept() {
     let load = JournaledLoad::new(&broker, QUEUES, false);
     let fault = host.disk.fail(OperationFilter::new(DiskOperation::Write, ".index"), Errno::IO);
     let producers = load.start(broker.address());
-    load.wait_for_queues(&[0, 1, 2, 3], 1200);
+    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 1200);
     fault.wait_for_hit();
     // At shutdown, the broker tries to write the pending indexes.
     assert_eq!(broker.terminate(), Some(0));
@@ -255,8 +255,10 @@ fn an_unreadable_range_affects_only_the_messages_in_it() {
     for queue in 0..QUEUES {
         let found = read(queue);
         match load.queues_on(BAD_SHARD).contains(&queue) {
-            true => missing.push((queue, found.missing)),
-            false => assert_eq!(found.missing.len(), 0, "queue {queue} of another shard"),
+            true => missing.push((queue, found.unreadable_offsets)),
+            false => {
+                assert_eq!(found.unreadable_offsets.len(), 0, "queue {queue} of another shard")
+            }
         }
     }
     assert!(read_fault.hits() > 0);
@@ -312,7 +314,7 @@ fn an_unreadable_range_affects_only_the_messages_in_it() {
     // Reads recover, and only records that overlap the range were missing.
     for (queue, offsets) in missing {
         let reread = read(queue);
-        assert_eq!(reread.missing.len(), 0, "queue {queue} is whole again");
+        assert_eq!(reread.unreadable_offsets.len(), 0, "queue {queue} is whole again");
         for offset in offsets {
             let range = &reread.log_ranges[&offset];
             let blocks = range.start / 4096 * 4096..range.end.next_multiple_of(4096);
@@ -334,7 +336,7 @@ fn an_unreadable_index_affects_only_its_segment() {
     let read = |queue| load.read_skipping_errors(address, queue, Status::ReadFailed);
     let mut hit = 0;
     for queue in load.queues_on(BAD_SHARD) {
-        let missing = read(queue).missing;
+        let missing = read(queue).unreadable_offsets;
         fault.wait_for_hit();
         hit += missing.len();
         // The missing offsets belong to one segment, so they are contiguous.
@@ -344,12 +346,12 @@ fn an_unreadable_index_affects_only_its_segment() {
     }
     assert!(hit > 0, "some records are found by that index only");
     for queue in load.queues_on(0) {
-        assert_eq!(read(queue).missing.len(), 0, "queue {queue} of another shard");
+        assert_eq!(read(queue).unreadable_offsets.len(), 0, "queue {queue} of another shard");
     }
     assert_eq!(broker.http_get("/readyz").0, 200);
     fault.lift();
     for queue in 0..QUEUES {
-        assert_eq!(read(queue).missing.len(), 0, "queue {queue} is whole again");
+        assert_eq!(read(queue).unreadable_offsets.len(), 0, "queue {queue} is whole again");
     }
     assert_eq!(broker.terminate(), Some(0));
 }
@@ -415,13 +417,13 @@ fn a_write_that_hangs_counts_as_failed_and_the_broker_can_be_stopped() {
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
     let producers = load.start(broker.address());
-    load.wait_for_queues(&[0, 1, 2, 3], 50);
+    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     let fault = host.disk.hang(OperationFilter::new(DiskOperation::Sync, "image"));
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
     fault.wait_for_hit();
     let readyz_contains = |text: &str| broker.http_get("/readyz").1.contains(text);
     eventually("/readyz says why", || readyz_contains("did not respond within 1000 ms"));
-    load.wait_for_queues(&good, 50);
+    load.wait_for_acks_in_queues(&good, 50);
     load.verify(broker.address());
     let started = Instant::now();
     broker.send_sigterm();
@@ -445,7 +447,7 @@ fn a_broker_that_is_paused_during_a_write_does_not_fail_its_disk() {
     let broker = host.options.start();
     let load = JournaledLoad::new(&broker, QUEUES, false);
     let producers = load.start(broker.address());
-    load.wait_for_queues(&[0, 1, 2, 3], 50);
+    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     let fault = host.disk.hang(OperationFilter::new(DiskOperation::Sync, "image"));
     fault.wait_for_hit();
     broker.freeze();
@@ -453,9 +455,9 @@ fn a_broker_that_is_paused_during_a_write_does_not_fail_its_disk() {
     std::thread::sleep(Duration::from_secs(7));
     broker.thaw();
     // The broker checks its deadlines while the write is still in flight.
-    load.wait_for_queues(&load.queues_on(0), 50);
+    load.wait_for_acks_in_queues(&load.queues_on(0), 50);
     fault.lift();
-    load.wait_for_queues(&load.queues_on(BAD_SHARD), 50);
+    load.wait_for_acks_in_queues(&load.queues_on(BAD_SHARD), 50);
     assert_eq!(broker.http_get("/readyz").0, 200);
     broker.kill();
     producers.join();
@@ -467,11 +469,11 @@ fn a_broker_that_is_paused_during_a_write_does_not_fail_its_disk() {
 const READ_VIA_CORE: &str = "0";
 const FILE_TO_SOCKET: &str = "4 KiB";
 
-/// The number of messages that [`fill_densely`] sends to each queue.
+/// The number of messages that [`fill_with_contiguous_records`] sends to each queue.
 const DENSE_MESSAGES: u64 = 2000;
 
 /// Fills segments with records that are contiguous enough to be sent from file to socket.
-fn fill_densely(broker: &ServerProcess, load: &JournaledLoad) {
+fn fill_with_contiguous_records(broker: &ServerProcess, load: &JournaledLoad) {
     for queue in 0..QUEUES {
         let target = load.target(queue);
         let mut wire = WireClient::connect(broker.address(), target.shard).unwrap();
@@ -513,9 +515,9 @@ fn assert_hung_read_is_isolated(transfer_bytes_min: &str) {
     assert_eq!(host.options.start().terminate(), Some(0));
     let device = ShardLoopDevice::new(&host, dir.path());
     let (broker, load) = start_with_cold_segments(&host);
-    fill_densely(&broker, &load);
+    fill_with_contiguous_records(&broker, &load);
     assert_eq!(broker.terminate(), Some(0));
-    let mut broker = restart(&host.options);
+    let mut broker = restart_broker_when_unlocked(&host.options);
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
     // Loads the indexes into memory, so that only reads of records hang.
@@ -541,7 +543,7 @@ fn assert_hung_read_is_isolated(transfer_bytes_min: &str) {
     // The other shard stays readable, both through the core and unfiltered.
     for queue in &good {
         let read = load.read_skipping_errors(broker.address(), *queue, Status::ReadFailed);
-        assert!(read.missing.is_empty(), "queue {queue} of another shard");
+        assert!(read.unreadable_offsets.is_empty(), "queue {queue} of another shard");
     }
     read_shard_unfiltered(&broker, &load, 0);
     for fetcher in waiting {
@@ -552,7 +554,9 @@ fn assert_hung_read_is_isolated(transfer_bytes_min: &str) {
     // This device queues writes behind reads, so the shard may have stopped writing.
     fault.lift();
     eventually("it is read again", || {
-        load.read_skipping_errors(broker.address(), bad[0], Status::ReadFailed).missing.is_empty()
+        load.read_skipping_errors(broker.address(), bad[0], Status::ReadFailed)
+            .unreadable_offsets
+            .is_empty()
     });
     broker.send_sigterm();
     eventually("the process ends", || broker.has_exited());
@@ -581,12 +585,12 @@ fn a_hung_segment_creation_stops_its_shard_only() {
     let bad = load.queues_on(BAD_SHARD);
     let good = load.queues_on(0);
     let producers = load.start(broker.address());
-    load.wait_for_queues(&[0, 1, 2, 3], 50);
+    load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
     let fault = host.disk.hang(OperationFilter::new(DiskOperation::Allocate, NEW_SEGMENT_PREFIX));
     eventually("producers are refused", || bad.iter().all(|queue| producers.has_ended(*queue)));
     let readyz_contains = |text: &str| broker.http_get("/readyz").1.contains(text);
     eventually("/readyz says why", || readyz_contains("did not respond within 1000 ms"));
-    load.wait_for_queues(&good, 50);
+    load.wait_for_acks_in_queues(&good, 50);
     load.verify(broker.address());
     broker.send_sigterm();
     eventually("the process ends", || broker.has_exited());
@@ -605,9 +609,9 @@ fn consumers_get_past_an_unreadable_range_in_a_file_to_socket_transfer() {
     host.options.namesrv = vec![namesrv.address()];
     let broker = host.options.start();
     let load = JournaledLoad::new(&broker, QUEUES, false);
-    fill_densely(&broker, &load);
+    fill_with_contiguous_records(&broker, &load);
     assert_eq!(broker.terminate(), Some(0));
-    let broker = restart(&host.options);
+    let broker = restart_broker_when_unlocked(&host.options);
     let in_file = 300 << 10..400 << 10;
     let matcher = OperationFilter::new(DiskOperation::Read, "shard-0001/00000000000001048576.log")
         .within(in_file);

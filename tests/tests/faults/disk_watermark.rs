@@ -7,7 +7,7 @@ use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
-use ringmq_tests::durability::{JournaledLoad, ProducerThreads, restart};
+use ringmq_tests::durability::{JournaledLoad, ProducerThreads, restart_broker_when_unlocked};
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::BrokerOptions;
 use ringmq_tests::test_cluster::TestCluster;
@@ -32,7 +32,7 @@ impl Drop for LoopMount {
 struct FullDiskFixture {
     load: JournaledLoad,
     producers: ProducerThreads,
-    site: TestCluster,
+    cluster: TestCluster,
     _mount: LoopMount,
     _dir: tempfile::TempDir,
 }
@@ -65,21 +65,21 @@ impl FullDiskFixture {
         let broker = site.broker();
         let load = JournaledLoad::new(broker, QUEUES, false);
         let producers = load.start(broker.address());
-        load.wait_for_queues(&[0, 1, 2, 3], 50);
+        load.wait_for_acks_in_queues(&[0, 1, 2, 3], 50);
         // Leaves the group's offsets near the start of the data that will be deleted.
         consume(site.namesrv_addresses[0], "readers", "orders", |got| got.len() >= 40);
         eventually("messages are refused", || load.disk_full_rejections() > 100);
-        FullDiskFixture { load, producers, site, _mount: mount, _dir: dir }
+        FullDiskFixture { load, producers, cluster: site, _mount: mount, _dir: dir }
     }
 
     /// Asserts that stored messages are readable, and that the broker is still ready.
     fn assert_readable(&self) {
-        self.load.verify(self.site.broker().address());
-        assert_eq!(self.site.broker().metric("ringmq_ready"), 1.0);
+        self.load.verify(self.cluster.broker().address());
+        assert_eq!(self.cluster.broker().metric("ringmq_ready"), 1.0);
     }
 
     fn shutdown(self) {
-        self.site.shut_down();
+        self.cluster.shut_down();
         self.producers.join();
     }
 }
@@ -88,14 +88,14 @@ impl FullDiskFixture {
 fn retention_frees_space_and_a_lagging_consumer_resumes_at_the_earliest_offset() {
     let full = FullDiskFixture::new();
     full.assert_readable();
-    full.site.run(async |client| {
+    full.cluster.run(async |client| {
         let spec = TopicSpec::new("orders").queues(QUEUES).retention(Duration::from_secs(1));
         client.admin().alter_topic(spec).await.unwrap();
     });
-    full.load.wait_for_queues(&[0, 1, 2, 3], 500);
+    full.load.wait_for_acks_in_queues(&[0, 1, 2, 3], 500);
     // Both a raw fetch and the client learn at which offset to resume.
     let QueueTarget { topic, queue, shard } = full.load.target(0);
-    let mut wire = WireClient::connect(full.site.broker().address(), shard).unwrap();
+    let mut wire = WireClient::connect(full.cluster.broker().address(), shard).unwrap();
     let mut earliest = 0;
     eventually("the earliest offset moves", || {
         let responses = wire.fetch_queues(topic, shard, &[(queue, 0)], 0).unwrap();
@@ -105,12 +105,12 @@ fn retention_frees_space_and_a_lagging_consumer_resumes_at_the_earliest_offset()
         earliest = out_of_range.map_or(0, |out_of_range| out_of_range.min_offset);
         earliest > 0
     });
-    let address = full.site.namesrv_addresses[0];
+    let address = full.cluster.namesrv_addresses[0];
     consume(address, "readers", "orders", move |got| {
         got.keys().any(|position| position.1 >= earliest)
     });
-    eventually("it is counted", || full.site.broker().metric("ringmq_out_of_range_total") > 0.0);
-    assert!(full.site.broker().metric("ringmq_segments_retired_total") > 0.0);
+    eventually("it is counted", || full.cluster.broker().metric("ringmq_out_of_range_total") > 0.0);
+    assert!(full.cluster.broker().metric("ringmq_segments_retired_total") > 0.0);
     full.shutdown();
 }
 
@@ -118,7 +118,7 @@ fn retention_frees_space_and_a_lagging_consumer_resumes_at_the_earliest_offset()
 fn deleting_a_topic_frees_space() {
     let full = FullDiskFixture::new();
     full.assert_readable();
-    full.site.run(async |client| {
+    full.cluster.run(async |client| {
         let admin = client.admin();
         admin.create_topic(TopicSpec::new("payments").queues(2)).await.unwrap();
         admin.delete_topic("orders").await.unwrap();
@@ -181,7 +181,7 @@ fn sends_are_rejected_until_there_is_space_for_a_new_segment() {
     broker.kill();
     producers.join();
     std::fs::remove_file(&second).unwrap();
-    let broker = restart(&options);
+    let broker = restart_broker_when_unlocked(&options);
     load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }

@@ -4,7 +4,7 @@
 use ringmq_schema::error::Status;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::produce::Flush;
-use ringmq_tests::durability::{JournaledLoad, restart};
+use ringmq_tests::durability::{JournaledLoad, restart_broker_when_unlocked};
 use ringmq_tests::server::{BrokerOptions, ServerProcess, binary, start_namesrv};
 use ringmq_tests::wait::eventually;
 use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
@@ -54,8 +54,8 @@ fn a_directory_without_direct_io_serves_on_both_runtimes() {
     let mut load = None;
     for runtime in ["io_uring", "portable", "io_uring"] {
         let options = BrokerOptions::new("broker-a", &mount.0.join("data"));
-        let broker = restart(&options.with_flag("--runtime", runtime));
-        assert_eq!(broker.ready_value("runtime"), runtime);
+        let broker = restart_broker_when_unlocked(&options.with_flag("--runtime", runtime));
+        assert_eq!(broker.ready_line_value("runtime"), runtime);
         let load = load.get_or_insert_with(|| JournaledLoad::new(&broker, 2, true));
         load.verify(broker.address());
         let producers = load.start(broker.address());

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use ringmq::{Queue, Resolution};
-use ringmq_tests::backup::{ACCESS_KEY, BackupHost};
+use ringmq_tests::backup::{ACCESS_KEY, BackupCommandRunner};
 use ringmq_tests::chaos::oracle::{TrafficKind, check_guarantees};
 use ringmq_tests::chaos::{ChaosTraffic, observe_delivery};
 use ringmq_tests::random::SeededRng;
@@ -55,7 +55,7 @@ fn a_cluster_is_restored_from_seaweedfs() {
     ringmq_until_ok(&mut set, "topic rm deleted --yes");
 
     let offsets = committed_offsets(&mut set);
-    let timers = distant_timers(&mut set);
+    let timers = far_future_timer_ids(&mut set);
     assert!(!timers.is_empty() && offsets.values().any(|offset| *offset > 0));
     let expected = traffic.due_messages(true);
     sleep(2 * BACKUP_INTERVAL);
@@ -90,7 +90,7 @@ fn a_cluster_is_restored_from_seaweedfs() {
     });
     let restored = committed_offsets(&mut set);
     assert!(offsets.iter().all(|(queue, at)| restored[queue] >= *at), "{offsets:?} {restored:?}");
-    assert!(timers.is_subset(&distant_timers(&mut set)));
+    assert!(timers.is_subset(&far_future_timer_ids(&mut set)));
     ringmq_until_ok(&mut set, "user describe root");
     ringmq_until_ok(&mut set, "topic produce second --count 1");
     assert!(set.read_topic("deleted").is_err());
@@ -114,7 +114,7 @@ fn back_up_under_faults(
     set: &mut SupervisedCluster,
     traffic: &ChaosTraffic,
     store: &ServerProcess,
-    host: &BackupHost,
+    host: &BackupCommandRunner,
 ) -> [ServerProcess; 2] {
     let start = |number: usize| {
         let line = format!(
@@ -144,7 +144,7 @@ fn back_up_under_faults(
                 set.kill(&[ServerId::Replica(0)]);
                 eventually("a slave takes over", || set.master().is_ok_and(|master| master != 0));
                 traffic.wait_for_more_acks(set);
-                set.start(ServerId::Replica(0));
+                set.start_or_resume(ServerId::Replica(0));
                 set.wait_until_in_sync();
             }
             4 => move_queue(set),
@@ -189,7 +189,7 @@ fn create_cluster(dir: &Path) -> SupervisedCluster {
     set
 }
 
-fn start_seaweedfs(dir: &Path) -> (ServerProcess, BackupHost) {
+fn start_seaweedfs(dir: &Path) -> (ServerProcess, BackupCommandRunner) {
     let credentials = json!([{ "accessKey": ACCESS_KEY, "secretKey": ACCESS_KEY }]);
     let identity = json!({ "name": "tests", "credentials": credentials, "actions": ["Admin"] });
     let keys = json!({ "identities": [identity] });
@@ -206,7 +206,7 @@ fn start_seaweedfs(dir: &Path) -> (ServerProcess, BackupHost) {
         curl.args([format!("-u{ACCESS_KEY}:{ACCESS_KEY}"), format!("http://{endpoint}/backups")]);
         curl.output().unwrap().status.success()
     });
-    (store, BackupHost { directory: dir.to_owned(), endpoint })
+    (store, BackupCommandRunner { directory: dir.to_owned(), endpoint })
 }
 
 /// Repeats a command until it succeeds. Returns its JSON, if it has any.
@@ -230,7 +230,7 @@ fn committed_offsets(set: &mut SupervisedCluster) -> BTreeMap<String, u64> {
 }
 
 /// The IDs of the delayed messages that are due after the test.
-fn distant_timers(set: &mut SupervisedCluster) -> BTreeSet<String> {
+fn far_future_timer_ids(set: &mut SupervisedCluster) -> BTreeSet<String> {
     let listed = ringmq_until_ok(set, "timer ls --max 10000");
     let delay_ms = |it: &Value| it["due_ms"].as_i64().unwrap() - it["stored_ms"].as_i64().unwrap();
     let distant = listed["timers"].as_array().unwrap().iter().filter(|it| delay_ms(it) > 3_600_000);

@@ -87,7 +87,7 @@ fn server_commands(text: &str) -> Vec<Vec<String>> {
 }
 
 /// Checks that each server accepts its flags. One that does not would restart forever.
-fn check_commands(text: &str, count: usize) {
+fn check_servers_accept_flags(text: &str, count: usize) {
     let commands = server_commands(text);
     assert_eq!(commands.len(), count, "{commands:?}");
     for words in commands {
@@ -103,7 +103,7 @@ fn check_commands(text: &str, count: usize) {
 
 #[test]
 fn the_servers_of_the_compose_file_accept_their_flags() {
-    check_commands(&std::fs::read_to_string(deploy_path("compose.yaml")).unwrap(), 3);
+    check_servers_accept_flags(&std::fs::read_to_string(deploy_path("compose.yaml")).unwrap(), 3);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn the_chart_renders_valid_kubernetes_manifests() {
         run_tool("helm", package, &["template", "mq", &chart, "-n", "shop", "--set", settings]);
     let name = |ordinal: u32| format!("mq-names-{ordinal}.mq-names.shop.svc.cluster.local:9876");
     assert!(manifests.contains(&format!("{};{}", name(0), name(1))), "{manifests}");
-    check_commands(&manifests, 2);
+    check_servers_accept_flags(&manifests, 2);
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), manifests).unwrap();
     let path = file.path().to_str().unwrap();

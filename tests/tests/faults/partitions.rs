@@ -27,11 +27,11 @@ impl VirtualNetwork {
         }
     }
 
-    /// Partitions a host or heals the partition. Depending on `round`, it affects both directions,
+    /// Partitions a host or heals the partition. Depending on `direction_selector`, it affects both directions,
     /// only outbound or only inbound traffic.
-    fn isolate(&self, round: u64, host: usize, is_blocked: bool) {
+    fn set_host_partitioned(&self, direction_selector: u64, host: usize, is_blocked: bool) {
         let others = || (0..3).filter(|other| *other != host);
-        match round % 3 {
+        match direction_selector % 3 {
             0 => {
                 let namespace = &self.hosts[host];
                 let state = if is_blocked { "down" } else { "up" };
@@ -63,12 +63,15 @@ fn a_partitioned_master_is_replaced_and_nothing_is_lost() {
     let network = VirtualNetwork::new("partitions");
     let names = (1..=3).map(|n| SocketAddr::new(HUB_IP.parse().unwrap(), 9875 + n)).collect();
     let brokers = network.hosts.iter().cloned().zip((0..).map(host_address)).collect();
-    let mut cluster =
-        FailoverCluster::new(dir.path(), &ClusterHosts { name_servers: names, brokers }, &[]);
+    let mut cluster = FailoverCluster::new(
+        dir.path(),
+        &ClusterHosts { name_servers: names, broker_netns_and_ips: brokers },
+        &[],
+    );
     let mut losses = cluster.run_failovers(
         rounds,
-        |_, round, master| network.isolate(round, master, true),
-        |_, round, master| network.isolate(round, master, false),
+        |_, round, master| network.set_host_partitioned(round, master, true),
+        |_, round, master| network.set_host_partitioned(round, master, false),
     );
     ringmq_tests::print_uncaptured(format_args!("partitions: {}", losses.describe()));
     drop(cluster);

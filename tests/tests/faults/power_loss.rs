@@ -5,7 +5,9 @@
 //! acknowledged SYNC before the power went must be there, and so must what was acknowledged ASYNC and flushed since.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
-use ringmq_tests::durability::{JournaledLoad, restart, wait_for_staging_ring};
+use ringmq_tests::durability::{
+    JournaledLoad, restart_broker_when_unlocked, wait_for_staging_ring,
+};
 use ringmq_tests::server::BrokerOptions;
 use ringmq_tests::wait::eventually;
 use std::path::{Path, PathBuf};
@@ -77,7 +79,7 @@ fn power_loss_loses_nothing_acknowledged() {
     let mut load = JournaledLoad::new(&broker, 4, false);
     for cycle in 0..cycles {
         let is_async = cycle % 4 >= 2;
-        load.async_thirds = if is_async { 3 } else { 0 };
+        load.async_batches_in_three = if is_async { 3 } else { 0 };
         let producers = load.start(broker.address());
         if is_async {
             wait_for_staging_ring(&options[0]);
@@ -98,10 +100,10 @@ fn power_loss_loses_nothing_acknowledged() {
         disk.lose_power();
         broker.kill();
         producers.join();
-        load.forget_beyond(&ends);
+        load.forget_acks_from_offsets(&ends);
         disk.unmount();
         disk.mount();
-        broker = restart(&options[(cycle as usize + 1) % 2]);
+        broker = restart_broker_when_unlocked(&options[(cycle as usize + 1) % 2]);
         load.verify(broker.address());
     }
     load.verify_all(broker.address());

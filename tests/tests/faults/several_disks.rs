@@ -31,7 +31,7 @@ fn a_full_disk_stops_only_its_shards_and_is_the_one_that_tools_report() {
     let load = JournaledLoad::new(site.broker(), 4, false);
     let producers = load.start(broker.address());
     eventually("messages are refused", || load.disk_full_rejections() > 100);
-    load.wait_for_queues(&load.queues_on(0), 500);
+    load.wait_for_acks_in_queues(&load.queues_on(0), 500);
     load.verify(broker.address());
     assert!(broker.metric("ringmq_disk_free_bytes") < f64::from(96 << 20));
     eventually("each shard reports its disk", || {
@@ -50,7 +50,7 @@ fn a_full_disk_stops_only_its_shards_and_is_the_one_that_tools_report() {
         let spec = TopicSpec::new("orders").queues(4).retention(Duration::from_secs(1));
         client.admin().alter_topic(spec).await.unwrap();
     });
-    load.wait_for_queues(&load.queues_on(1), 500);
+    load.wait_for_acks_in_queues(&load.queues_on(1), 500);
     site.shut_down();
     producers.join();
 }
@@ -72,8 +72,8 @@ fn a_move_that_is_killed_at_any_step_leaves_the_shard_intact_in_one_location() {
     let mut site = TestCluster::new(dir.path(), &[]);
     let load = JournaledLoad::new(site.broker(), 4, false);
     let producers = load.start(site.broker().address());
-    load.wait_for_queues(&QUEUES, 20);
-    site.stop(0);
+    load.wait_for_acks_in_queues(&QUEUES, 20);
+    site.stop_broker(0);
     producers.join();
     let data = site.options[0].data_dir.canonicalize().unwrap();
     assert!(Command::new("chown").args(["-R", "65534"]).arg(&data).status().unwrap().success());

@@ -22,7 +22,7 @@ const DELAY_MAX: Duration = Duration::from_secs(600);
 
 /// Sends until `end`; returns how many messages were accepted, and the longest time in which none
 /// was.
-async fn flood(producer: &Producer, end: Instant) -> (u64, Duration) {
+async fn flood_counting_acks_and_stall(producer: &Producer, end: Instant) -> (u64, Duration) {
     let mut accepted = 0;
     let mut last = Instant::now();
     let mut longest = Duration::ZERO;
@@ -86,7 +86,7 @@ fn a_small_disk_accepts_messages_indefinitely() {
             sent
         };
         let fast_producer = client.producer("hasty").build().await.unwrap();
-        let ((accepted, longest), retained) = tokio::join!(flood(&fast_producer, end), retained);
+        let ((accepted, longest), retained) = tokio::join!(flood_counting_acks_and_stall(&fast_producer, end), retained);
         let bodies = async |topic: &str| -> Vec<u64> {
             let found = read_topic(&client, topic).await;
             let bodies = found.values().flatten().map(|record| record.body().to_vec());

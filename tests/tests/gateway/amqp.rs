@@ -20,11 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) fn connect(site: &TestCluster, client: &str) -> RawAmqpClient {
-    RawAmqpClient::connect(site.gateway().ready_value("amqp").parse().unwrap(), client)
+    RawAmqpClient::connect(site.gateway().ready_line_value("amqp").parse().unwrap(), client)
 }
 
 pub(super) fn has_descriptor(state: &AmqpValue, descriptor: u64) -> bool {
-    matches!(state, AmqpValue::Of(found, _) if *found == descriptor)
+    matches!(state, AmqpValue::Described(found, _) if *found == descriptor)
 }
 
 #[test]
@@ -51,11 +51,14 @@ fn a_jms_queue_is_a_topic_for_native_clients() {
     for _ in 0..2 {
         let message = client.receive().unwrap();
         if message.body == text("from JMS") {
-            assert_eq!(message.properties.map_value("amount"), Some(&AmqpValue::Long(12)));
+            assert_eq!(
+                message.application_properties.map_value("amount"),
+                Some(&AmqpValue::Long(12))
+            );
         } else {
-            assert_eq!(message.properties.map_value("by"), Some(&text("ann")));
+            assert_eq!(message.application_properties.map_value("by"), Some(&text("ann")));
         }
-        client.settle(message.delivery, ACCEPTED, None);
+        client.settle(message.delivery_id, ACCEPTED, None);
         bodies.push(message.body);
     }
     assert!(bodies.contains(&text("from JMS")) && bodies.contains(&text("from Rust")));
@@ -89,7 +92,7 @@ fn a_message_group_stays_with_one_consumer_at_any_gateway_until_that_leaves() {
     let site = gateway_cluster(&[]).with_gateway(&[]);
     let mut listeners: Vec<_> = (0..4)
         .map(|number| {
-            let address = site.gateways[number % 2].ready_value("amqp").parse().unwrap();
+            let address = site.gateways[number % 2].ready_line_value("amqp").parse().unwrap();
             let mut listener = RawAmqpClient::connect(address, &format!("listener-{number}"));
             let link = listener.attach_receiver("work", u32::from(number == 0));
             (listener, link)
@@ -113,7 +116,7 @@ fn a_message_group_stays_with_one_consumer_at_any_gateway_until_that_leaves() {
     // The first consumer acknowledges none of the messages, as in a transaction.
     got.extend((1..20).map(|_| first.receive().unwrap()));
     (0..).zip(&got).for_each(|(number, one)| assert_eq!(one.body, text(&number.to_string())));
-    got[..10].iter().for_each(|one| first.settle(one.delivery, ACCEPTED, None));
+    got[..10].iter().for_each(|one| first.settle(one.delivery_id, ACCEPTED, None));
     let (mut next, _) = listeners.remove(0);
     listeners.into_iter().for_each(|(other, _)| other.close());
     (20..60).for_each(&mut send);
@@ -127,8 +130,10 @@ fn a_dynamic_receiver_gets_its_replies_through_any_gateway() {
     let site = gateway_cluster(&[]).with_gateway(&[]);
     let mut requester = connect(&site, "requester");
     let address = requester.attach_dynamic_receiver(1);
-    let mut replier =
-        RawAmqpClient::connect(site.gateways[1].ready_value("amqp").parse().unwrap(), "replier");
+    let mut replier = RawAmqpClient::connect(
+        site.gateways[1].ready_line_value("amqp").parse().unwrap(),
+        "replier",
+    );
     assert!(
         replier.attach_filtered_receiver(&address, 1, AmqpValue::Null).is_err(),
         "it is the requester's own"
@@ -153,7 +158,7 @@ fn messages_are_redelivered_until_a_client_accepts_or_rejects_them() {
         let message = client.receive().unwrap();
         delivered += 1;
         assert_eq!(message.body, text("x"));
-        client.settle(message.delivery, state, None);
+        client.settle(message.delivery_id, state, None);
         client.flow(consumer, delivered, 1, false);
     }
     client.flow(consumer, delivered, 1, true);
@@ -179,14 +184,14 @@ fn a_declined_message_goes_to_another_consumer_or_to_the_dead_letters() {
     decliner.send(queue, "for another", &[], None).unwrap();
     let declined = decliner.receive().unwrap();
     other.attach_receiver("work", 1);
-    decliner.decline(declined.delivery, false);
+    decliner.settle_undeliverable_here(declined.delivery_id, false);
     let taken = other.receive().unwrap();
     assert_eq!(taken.body, text("for another"));
-    other.settle(taken.delivery, ACCEPTED, None);
+    other.settle(taken.delivery_id, ACCEPTED, None);
     other.close();
     decliner.send(queue, "for nobody", &[], None).unwrap();
     let declined = decliner.receive().unwrap();
-    decliner.decline(declined.delivery, false);
+    decliner.settle_undeliverable_here(declined.delivery_id, false);
     assert_eq!(operator.receive().unwrap().body, text("for nobody"));
     decliner.send(queue, "next", &[], None).unwrap();
     assert_eq!(decliner.receive().unwrap().body, text("next"));
@@ -204,7 +209,7 @@ fn a_message_that_a_redelivery_policy_gives_up_goes_to_no_other_consumer() {
     decliner.send(queue, "given up", &[], None).unwrap();
     let declined = decliner.receive().unwrap();
     other.attach_receiver("work", 1);
-    decliner.decline(declined.delivery, true);
+    decliner.settle_undeliverable_here(declined.delivery_id, true);
     assert_eq!(operator.receive().unwrap().body, text("given up"));
     decliner.send(queue, "next", &[], None).unwrap();
     assert_eq!(other.receive().unwrap().body, text("next"));
@@ -219,7 +224,7 @@ fn a_drain_finds_a_stored_message_although_the_broker_is_slow() {
     client.send(queue, "first", &[], None).unwrap();
     let link = client.attach_receiver("work", 1);
     let first = client.receive().unwrap();
-    client.settle(first.delivery, ACCEPTED, None);
+    client.settle(first.delivery_id, ACCEPTED, None);
     client.send(queue, "stored", &[], None).unwrap();
     site.broker().freeze();
     client.flow(link, 1, 1, true);
@@ -257,11 +262,11 @@ fn a_message_that_kills_its_consumers_becomes_the_only_dead_letter() {
         while consumed.len() < 2 || attempts.len() < 6 {
             let message = client.receive().unwrap();
             if message.body == text("poison") {
-                assert_eq!(message.attempts as usize, attempts.len());
-                attempts.push(message.attempts);
+                assert_eq!(message.delivery_count as usize, attempts.len());
+                attempts.push(message.delivery_count);
                 break;
             }
-            client.settle(message.delivery, ACCEPTED, None);
+            client.settle(message.delivery_id, ACCEPTED, None);
             consumed.extend(Some(message.body).filter(|body| !consumed.contains(body)));
         }
     }
@@ -284,7 +289,7 @@ fn a_selector_applies_under_any_key_and_an_unknown_filter_is_rejected() {
         client.send(queue, colour, &[("colour", text(colour))], None).unwrap();
     }
     let filter = |descriptor| {
-        let selector = AmqpValue::Of(descriptor, Box::new(text("colour = 'blue'")));
+        let selector = AmqpValue::Described(descriptor, Box::new(text("colour = 'blue'")));
         AmqpValue::Map(vec![symbol("selector"), selector])
     };
     assert!(client.attach_filtered_receiver("work", 2, filter(0x468c_0000_0007)).is_err());
@@ -294,7 +299,10 @@ fn a_selector_applies_under_any_key_and_an_unknown_filter_is_rejected() {
 }
 
 pub(super) fn selector_filter(selector: AmqpValue) -> AmqpValue {
-    AmqpValue::Map(vec![symbol("selector"), AmqpValue::Of(0x468c_0000_0004, Box::new(selector))])
+    AmqpValue::Map(vec![
+        symbol("selector"),
+        AmqpValue::Described(0x468c_0000_0004, Box::new(selector)),
+    ])
 }
 
 /// Sends a durable message with these fields of the properties section, by their numbers.
@@ -317,7 +325,7 @@ const SUBJECT: usize = 3;
 const CORRELATION_ID: usize = 5;
 
 /// The bodies that a new consumer with this selector gets, separated by spaces.
-fn selected_bodies(client: &mut RawAmqpClient, queue: &str, expression: &str) -> String {
+fn bodies_matching_selector(client: &mut RawAmqpClient, queue: &str, expression: &str) -> String {
     let link =
         client.attach_filtered_receiver(queue, 0, selector_filter(text(expression))).unwrap();
     client.flow(link, 0, 100, true);
@@ -362,7 +370,8 @@ fn selectors_see_what_a_jms_consumer_sees() {
     ];
     let mut wrong = Vec::new();
     for (number, (expression, bodies)) in expected.into_iter().enumerate() {
-        let found = selected_bodies(&mut client, &format!("work::group-{number}"), expression);
+        let found =
+            bodies_matching_selector(&mut client, &format!("work::group-{number}"), expression);
         wrong.extend((found != bodies).then_some((expression, found)));
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
@@ -393,7 +402,7 @@ fn a_selector_on_a_temporary_queue_sees_the_type_and_no_other_queue() {
     let unbalanced =
         client.attach_filtered_receiver(&own, 1, selector_filter(text("FALSE) OR (TRUE")));
     assert!(unbalanced.is_err(), "it got {:?}", client.receive());
-    assert_eq!(selected_bodies(&mut client, &own, "JMSType = 'reply'"), "own");
+    assert_eq!(bodies_matching_selector(&mut client, &own, "JMSType = 'reply'"), "own");
     site.shut_down();
 }
 
@@ -410,7 +419,7 @@ fn null_properties_keep_their_positions() {
     });
     client.attach_receiver("work", 2);
     let expected = AmqpValue::Map(vec![text("a"), AmqpValue::Null, text("b"), text("")]);
-    (0..2).for_each(|_| assert_eq!(client.receive().unwrap().properties, expected));
+    (0..2).for_each(|_| assert_eq!(client.receive().unwrap().application_properties, expected));
     site.shut_down();
 }
 
@@ -428,10 +437,11 @@ fn a_binary_user_id_an_empty_subject_and_a_uuid_arrive_unchanged() {
     client.attach_receiver("work", 1);
     let received = client.receive().unwrap();
     assert_eq!(
-        [MESSAGE_ID, USER_ID, SUBJECT].map(|at| (at, received.fields.field(at).clone())),
+        [MESSAGE_ID, USER_ID, SUBJECT]
+            .map(|at| (at, received.standard_properties.field(at).clone())),
         sent
     );
-    assert_eq!(received.properties, AmqpValue::Map(Vec::new()));
+    assert_eq!(received.application_properties, AmqpValue::Map(Vec::new()));
     site.shut_down();
 }
 
@@ -475,7 +485,11 @@ fn a_password_that_cannot_be_checked_gives_a_transient_sasl_error() {
     let gateway =
         start_gateway(&cluster.servers.namesrv(), &["--access=on", &key, "--send-timeout=2s"]);
     let code = |password: &str| {
-        RawAmqpClient::sasl_outcome(gateway.ready_value("amqp").parse().unwrap(), "root", password)
+        RawAmqpClient::sasl_outcome(
+            gateway.ready_line_value("amqp").parse().unwrap(),
+            "root",
+            password,
+        )
     };
     let [ok, auth, sys_temp] = [0, 1, 4].map(AmqpValue::Uint);
     eventually("it is admitted", || code(&password("root")) == ok);
@@ -496,7 +510,7 @@ pub(super) fn drain_queue(site: &TestCluster, queue: &str) -> Vec<AmqpValue> {
     client.flow(consumer, 0, 1_000, true);
     let mut bodies = Vec::new();
     while let Some(message) = client.receive() {
-        client.settle(message.delivery, ACCEPTED, None);
+        client.settle(message.delivery_id, ACCEPTED, None);
         bodies.push(message.body);
     }
     client.close();
@@ -521,7 +535,7 @@ fn a_transaction_is_atomic_if_its_gateway_is_killed() {
         let mut taken = Vec::new();
         for _ in 0..2 {
             let message = client.receive().unwrap();
-            client.settle(message.delivery, ACCEPTED, Some(&id));
+            client.settle(message.delivery_id, ACCEPTED, Some(&id));
             let AmqpValue::Text(body) = message.body else { panic!("no text: {message:?}") };
             assert!(!consumed.contains(&body), "{body} came again after its commit");
             taken.push(body);
@@ -629,7 +643,7 @@ fn released_messages_are_redelivered_before_newer_ones() {
             let received: Vec<_> = (0..credit).map(|_| client.receive().unwrap()).collect();
             for (number, message) in received.iter().enumerate() {
                 assert_eq!(message.body, text(&number.to_string()), "{queue}, credit {credit}");
-                client.settle(message.delivery, RELEASED, None);
+                client.settle(message.delivery_id, RELEASED, None);
             }
         }
     }

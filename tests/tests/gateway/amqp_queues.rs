@@ -43,13 +43,13 @@ fn a_rolled_back_message_comes_before_those_that_were_prefetched() {
     let link = client.attach_receiver("work", 0);
     let prefetched = drain(&mut client, link, 0);
     let id = client.declare(coordinator);
-    client.settle(prefetched[0].delivery, ACCEPTED, Some(&id));
+    client.settle(prefetched[0].delivery_id, ACCEPTED, Some(&id));
     assert_eq!(client.discharge(coordinator, &id, true), Some(true));
-    prefetched[1..].iter().for_each(|one| client.settle(one.delivery, RELEASED, None));
+    prefetched[1..].iter().for_each(|one| client.settle(one.delivery_id, RELEASED, None));
     client.flow(link, 100, 2, false);
     let again = [(); 2].map(|()| client.receive().unwrap());
     assert_eq!(bodies(&again), text_values(0..2));
-    assert_eq!(again.map(|message| message.attempts), [1, 0]);
+    assert_eq!(again.map(|message| message.delivery_count), [1, 0]);
     site.shut_down();
 }
 
@@ -62,7 +62,7 @@ fn a_browser_leaves_out_acknowledged_messages() {
         .attach_filtered_receiver("work", 0, selector_filter(text("n NOT IN (0, 4, 5, 8)")))
         .unwrap();
     for message in drain(&mut client, link, 0) {
-        client.settle(message.delivery, ACCEPTED, None);
+        client.settle(message.delivery_id, ACCEPTED, None);
     }
     client.close();
     let mut client = connect(&site, "a");
@@ -138,14 +138,14 @@ fn a_transaction_sends_to_any_queue_with_priorities_and_delays() {
         }
         due_ms = now_ms() + 1_500;
         let due = AmqpValue::Map(vec![symbol("x-opt-delivery-time"), AmqpValue::Long(due_ms)]);
-        send(later, body, &[AmqpValue::Of(0x72, Box::new(due))]);
+        send(later, body, &[AmqpValue::Described(0x72, Box::new(due))]);
         assert_eq!(client.discharge(coordinator, &id, fails), Some(true));
     }
     client.attach_receiver("later", 1);
     let delayed = client.receive().unwrap();
     assert!(now_ms() >= due_ms, "it came early");
     assert_eq!(delayed.body, text("committed"));
-    assert_eq!(delayed.properties, AmqpValue::Map(Vec::new()));
+    assert_eq!(delayed.application_properties, AmqpValue::Map(Vec::new()));
     assert_eq!(drain_queue(&site, "plain"), text_values(0..20));
     assert_eq!(drain_queue(&site, "urgent"), text_values([9, 5, 1]));
     site.shut_down();

@@ -19,12 +19,12 @@ fn start_cluster() -> TestCluster {
 }
 
 fn connect(site: &TestCluster, gateway: usize) -> RawAmqpClient {
-    RawAmqpClient::connect(site.gateways[gateway].ready_value("amqp").parse().unwrap(), "shop")
+    RawAmqpClient::connect(site.gateways[gateway].ready_line_value("amqp").parse().unwrap(), "shop")
 }
 
 fn subscribe(site: &TestCluster, gateway: usize, selector: &str) -> RawAmqpClient {
     let mut client = connect(site, gateway);
-    client.subscribe("news", selector).unwrap();
+    client.attach_durable_subscription("news", selector).unwrap();
     client
 }
 
@@ -39,7 +39,7 @@ fn expect_and_close(mut client: RawAmqpClient, body: &str) {
     client.flow(0, 0, 1, false);
     let message = client.receive().unwrap();
     assert_eq!(message.body, text(body));
-    client.settle(message.delivery, ACCEPTED, None);
+    client.settle(message.delivery_id, ACCEPTED, None);
     client.close();
 }
 
@@ -49,7 +49,8 @@ fn a_subscription_is_not_deleted_under_a_consumer_at_another_gateway() {
     let first = subscribe(&site, 0, SELECTOR);
     publish(&site, "kept");
     publish(&site, "given up");
-    let changed = connect(&site, 1).subscribe("news", "region <> 'us'").unwrap_err();
+    let changed =
+        connect(&site, 1).attach_durable_subscription("news", "region <> 'us'").unwrap_err();
     assert!(format!("{changed:?}").contains("has consumers"), "{changed:?}");
     let deleted = connect(&site, 1).begin_unsubscribe().unwrap_err();
     assert!(format!("{deleted:?}").contains("has a consumer"), "{deleted:?}");

@@ -32,7 +32,7 @@ fn grant_recommended_acls(cluster: &SecuredCluster) {
 }
 
 fn login(gateway: &ServerProcess) -> RawAmqpClient {
-    let address = gateway.ready_value("amqp").parse().unwrap();
+    let address = gateway.ready_line_value("amqp").parse().unwrap();
     eventually_ok("a login", || {
         RawAmqpClient::login(address, "shop", &password("shop")).ok_or("denied".to_owned())
     })
@@ -106,11 +106,14 @@ fn subscriptions_count_as_groups_and_keep_the_restrictions_of_an_operator() {
     cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--topic", "shop-news"]);
     cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--group", "JMS-shop-*"]);
     let mut client = login(&gateway);
-    (0..2).for_each(|_| _ = client.subscribe("shop-news", "a = 1").unwrap());
-    assert_error_contains(&client.subscribe("shop-news", "a = 1").unwrap_err(), "--max-groups");
+    (0..2).for_each(|_| _ = client.attach_durable_subscription("shop-news", "a = 1").unwrap());
+    assert_error_contains(
+        &client.attach_durable_subscription("shop-news", "a = 1").unwrap_err(),
+        "--max-groups",
+    );
     client.close();
     cluster.run_ok(&["group", "alter", GROUP, "--consume", "off", "--max-consume-rate", "5"]);
-    login(&gateway).subscribe("shop-news", "a = 2").unwrap();
+    login(&gateway).attach_durable_subscription("shop-news", "a = 2").unwrap();
     let settings = cluster.servers.runtime().block_on(async {
         cluster.client("root").await.unwrap().admin().describe_group(GROUP).await.unwrap().settings
     });
@@ -125,7 +128,7 @@ fn a_team_has_its_subscriptions_and_dead_letters_and_learns_no_other_topic() {
     grant_recommended_acls(&cluster);
     cluster.run_ok(&["topic", "create", "bank-secret"]);
     let mut client = login(&gateway);
-    client.subscribe("shop-news", "a = 1").unwrap();
+    client.attach_durable_subscription("shop-news", "a = 1").unwrap();
     let anonymous = client.try_attach_sender(None).unwrap();
     let [exists, missing] = ["bank-secret", "bank-nosuch"].map(|topic| {
         let errors = [
@@ -146,14 +149,14 @@ fn a_team_has_its_subscriptions_and_dead_letters_and_learns_no_other_topic() {
     assert_eq!(client.discharge(coordinator, &id, false), Some(true));
     client.attach_receiver("shop-news::shop-g", 1);
     let poison = client.receive().unwrap();
-    client.decline(poison.delivery, true);
+    client.settle_undeliverable_here(poison.delivery_id, true);
     client.attach_receiver("%DLQ%shop-g", 1);
     assert_eq!(client.receive().unwrap().body, text("poison"));
 
     cluster.run_ok(&["topic", "create", "mqtt"]);
     cluster.run_ok(&["acl", "create", "shop", "--allow", "subscribe", "--mqtt-topic", "shop/#"]);
     let mut worker =
-        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
-    assert_eq!(worker.handshake("worker", Some(("shop", &password("shop")))), 0);
+        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    assert_eq!(worker.handshake_connack_code("worker", Some(("shop", &password("shop")))), 0);
     assert_eq!(worker.subscribe("$share/shop-w/shop/#", 1), 1);
 }

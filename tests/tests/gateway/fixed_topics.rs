@@ -41,10 +41,11 @@ fn route_queues(route: &Value) -> Vec<String> {
 }
 
 /// The queues of a gRPC route that accept messages.
-fn grpc_queues(site: &TestCluster, topic: &str) -> Vec<(String, u64)> {
-    let mut client = GrpcTestClient::connect(site.gateway().ready_value("grpc"), "producer");
-    let mut queues =
-        client.call_unary("QueryRoute", &ProtoMessage::new().resource(1, topic)).repeated_at(2);
+fn writable_grpc_queues(site: &TestCluster, topic: &str) -> Vec<(String, u64)> {
+    let mut client = GrpcTestClient::connect(site.gateway().ready_line_value("grpc"), "producer");
+    let mut queues = client
+        .call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, topic))
+        .repeated_at(2);
     queues.retain(|queue| [3, 4].contains(&queue.number_at(3)));
     queues.iter().map(|queue| (queue.nested_at(4).text_at(1), queue.number_at(2))).collect()
 }
@@ -64,7 +65,7 @@ fn routes_of_a_fixed_topic_keep_their_write_queues() {
         let spec = TopicSpec::new("t").queues(2).message_type(MessageType::Fifo);
         client.admin().create_topic(spec).await.unwrap();
     });
-    let before = grpc_queues(&site, "t");
+    let before = writable_grpc_queues(&site, "t");
     assert_eq!(before.len(), 4);
     site.add_broker(site.broker_options("c", &[AUTO_CREATE]));
     site.run(async |client| {
@@ -75,7 +76,7 @@ fn routes_of_a_fixed_topic_keep_their_write_queues() {
     assert_eq!(route_queues(&query_route(&site, "t")), ["a 2 6", "b 2 6"]);
 
     // After these restarts, neither the name server nor the gateway has ever seen broker b.
-    site.kill(1);
+    site.kill_broker(1);
     site.gateways.remove(0).kill();
     site.restart_name_servers();
     site.run(async |_| {});
@@ -88,7 +89,7 @@ fn routes_of_a_fixed_topic_keep_their_write_queues() {
     );
     let offline = query_route(&site, "t");
     assert_eq!(route_queues(&offline), ["a 2 6", "b 2 2"]);
-    assert_eq!(grpc_queues(&site, "t"), before);
+    assert_eq!(writable_grpc_queues(&site, "t"), before);
     for named in [&[("n", "b")][..], &[]] {
         assert_eq!(send(&offline, 1, "t", named).code, SERVICE_NOT_AVAILABLE);
     }
@@ -113,7 +114,7 @@ fn an_offline_topic_is_not_missing_for_rocketmq_clients() {
         let brokers = async || client.admin().route("t").await.unwrap().brokers.len();
         until("a knows the topic", async || brokers().await == 2).await;
     });
-    site.kill(1);
+    site.kill_broker(1);
     site.gateways.remove(0).kill();
     site.restart_name_servers();
     site.run(async |_| {});
@@ -124,7 +125,7 @@ fn an_offline_topic_is_not_missing_for_rocketmq_clients() {
     let offline = query_route(&site, "t");
     assert_eq!(route_queues(&offline), ["b 1 2"]);
     assert_eq!(send(&offline, 0, "t", &[]).code, SYSTEM_ERROR);
-    assert_eq!(grpc_queues(&site, "t"), [("b".to_owned(), 0)]);
+    assert_eq!(writable_grpc_queues(&site, "t"), [("b".to_owned(), 0)]);
     site.restart(1);
     eventually("b accepts messages", || send(&offline, 0, "t", &[]).code == 0);
     site.shut_down();
@@ -144,7 +145,7 @@ fn a_topic_that_a_send_creates_has_the_queues_that_its_producer_uses() {
     }
     // The topic is not created while a broker is offline: with fewer brokers than in the producer's
     // route, its keys would move to other queues.
-    site.kill(1);
+    site.kill_broker(1);
     site.run(async |client| {
         let offline_count = async || client.admin().brokers_away().await.unwrap().len();
         until("b is offline", async || offline_count().await == 1).await;

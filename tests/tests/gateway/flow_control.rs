@@ -19,7 +19,7 @@ const GRPC_OK: u64 = 20_000;
 const GRPC_PRIORITY: u64 = 6;
 
 fn connect_amqp(site: &TestCluster) -> RawAmqpClient {
-    RawAmqpClient::connect(site.gateway().ready_value("amqp").parse().unwrap(), "c")
+    RawAmqpClient::connect(site.gateway().ready_line_value("amqp").parse().unwrap(), "c")
 }
 
 /// The messages that a gRPC consumer gets with one request.
@@ -30,12 +30,12 @@ fn grpc_receive(
     max: u64,
 ) -> Vec<ProtoMessage> {
     let request = ProtoMessage::new()
-        .resource(1, group)
-        .nested(2, &ProtoMessage::new().resource(1, topic))
-        .number(4, max);
+        .with_resource(1, group)
+        .with_nested(2, &ProtoMessage::new().with_resource(1, topic))
+        .with_varint(4, max);
     let request = request
-        .nested(5, &ProtoMessage::new().number(1, 600))
-        .nested(7, &ProtoMessage::new().number(1, 5));
+        .with_nested(5, &ProtoMessage::new().with_varint(1, 600))
+        .with_nested(7, &ProtoMessage::new().with_varint(1, 5));
     grpc.call("ReceiveMessage", &request)
         .unwrap()
         .iter()
@@ -67,14 +67,15 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
             while rate_check.count < 70 {
                 let pulled = pull(&mut broker, "remoting", 0, rate_check.count as u64, 5_000);
                 assert!([0, 19].contains(&pulled.code), "{pulled:?}");
-                rate_check.add(decode_messages(&pulled.body).len());
+                rate_check.add_and_assert_rate(decode_messages(&pulled.body).len());
             }
         });
         scope.spawn(|| {
             let mut rate_check = RateLimitCheck::new();
-            let mut grpc = GrpcTestClient::connect(site.gateway().ready_value("grpc"), "c");
+            let mut grpc = GrpcTestClient::connect(site.gateway().ready_line_value("grpc"), "c");
             while rate_check.count < 70 {
-                rate_check.add(grpc_receive(&mut grpc, "of-grpc", "grpc", 32).len());
+                rate_check
+                    .add_and_assert_rate(grpc_receive(&mut grpc, "of-grpc", "grpc", 32).len());
             }
         });
         scope.spawn(|| {
@@ -82,19 +83,19 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
             let mut amqp = connect_amqp(&site);
             amqp.attach_receiver("amqp", 200);
             while rate_check.count < 70 {
-                rate_check.add(amqp.receive().into_iter().count());
+                rate_check.add_and_assert_rate(amqp.receive().into_iter().count());
             }
         });
         scope.spawn(|| {
             let mut rate_check = RateLimitCheck::new();
             let mut http = HttpTestClient::connect(site.gateway());
             while rate_check.count < 70 {
-                rate_check.add(
+                rate_check.add_and_assert_rate(
                     http.post("groups/of-http/receive?topic=http&max=32", "").messages().len(),
                 );
             }
         });
-        let address = site.gateway().ready_value("mqtt").parse().unwrap();
+        let address = site.gateway().ready_line_value("mqtt").parse().unwrap();
         let [mut from, mut to] =
             ["from", "to"].map(|id| MqttTestClient::connect(address, Version::V5_0, id));
         assert_eq!(to.subscribe("#", 1), 1);
@@ -102,7 +103,7 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
         (0..100).for_each(|number| from.publish("a", &[number]));
         for number in 0..70 {
             assert_eq!(to.next_message().unwrap().body, [number]);
-            rate_check.add(1);
+            rate_check.add_and_assert_rate(1);
         }
     });
 }
@@ -114,7 +115,7 @@ fn an_mqtt_session_catches_up_within_the_limit_and_misses_nothing() {
     let mut device = connect_persistent(site.gateway(), Version::V5_0, "device", false);
     assert_eq!(device.subscribe("a", 1), 1);
     device.disconnect();
-    let address = site.gateway().ready_value("mqtt").parse().unwrap();
+    let address = site.gateway().ready_line_value("mqtt").parse().unwrap();
     let mut from = MqttTestClient::connect(address, Version::V5_0, "from");
     (0..120).for_each(|number| from.publish("a", &[number]));
     // Resume at a new gateway, which has read nothing yet.
@@ -123,7 +124,7 @@ fn an_mqtt_session_catches_up_within_the_limit_and_misses_nothing() {
     let mut device = connect_persistent(&other, Version::V5_0, "device", true);
     for number in 0..120 {
         assert_eq!(device.next_message().unwrap().body, [number]);
-        rate_check.add(1);
+        rate_check.add_and_assert_rate(1);
     }
 }
 
@@ -154,7 +155,7 @@ fn a_priority_from_any_protocol_applies_to_consumers_of_any_other() {
     let spec = TopicSpec::new("jobs").queues(10).message_type(MessageType::Priority);
     site.run(async |client| client.admin().create_topic(spec).await.unwrap());
     let mut remoting = connect(&site).connect_to_broker("jobs");
-    let mut grpc = GrpcTestClient::connect(site.gateway().ready_value("grpc"), "c");
+    let mut grpc = GrpcTestClient::connect(site.gateway().ready_line_value("grpc"), "c");
     let mut jms = connect_amqp(&site);
     let producer = jms.attach_sender("jobs");
     for [first, second, third] in [[0, 4, 8], [12, 1, 5], [6, 7, 2]] {
@@ -171,17 +172,19 @@ fn a_priority_from_any_protocol_applies_to_consumers_of_any_other() {
             ("i", &properties),
         ];
         assert_eq!(
-            remoting.call(310, &fields, first.to_string().as_bytes()).number("queueId"),
+            remoting.call(310, &fields, first.to_string().as_bytes()).numeric_field("queueId"),
             first.min(9)
         );
         let system = ProtoMessage::new()
-            .text(3, format!("id-{second}"))
-            .number(6, GRPC_PRIORITY)
-            .number(22, second);
-        let message =
-            ProtoMessage::new().resource(1, "jobs").nested(3, &system).text(4, second.to_string());
+            .with_bytes(3, format!("id-{second}"))
+            .with_varint(6, GRPC_PRIORITY)
+            .with_varint(22, second);
+        let message = ProtoMessage::new()
+            .with_resource(1, "jobs")
+            .with_nested(3, &system)
+            .with_bytes(4, second.to_string());
         assert_eq!(
-            grpc.call_unary("SendMessage", &ProtoMessage::new().nested(1, &message))
+            grpc.call_unary("SendMessage", &ProtoMessage::new().with_nested(1, &message))
                 .nested_at(1)
                 .number_at(1),
             GRPC_OK

@@ -36,13 +36,13 @@ fn start_cluster(dir: &std::path::Path) -> TestCluster {
 
 /// A push consumer's request for one message.
 fn receive_request(group: &str) -> ProtoMessage {
-    let queue = ProtoMessage::new().resource(1, "t");
+    let queue = ProtoMessage::new().with_resource(1, "t");
     ProtoMessage::new()
-        .resource(1, group)
-        .nested(2, &queue)
-        .number(4, 1)
-        .number(6, 1)
-        .nested(7, &ProtoMessage::new())
+        .with_resource(1, group)
+        .with_nested(2, &queue)
+        .with_varint(4, 1)
+        .with_varint(6, 1)
+        .with_nested(7, &ProtoMessage::new())
 }
 
 /// Polls once. Returns the message's body and delivery attempt, or the error code.
@@ -69,7 +69,7 @@ fn wait_for_message(client: &mut GrpcTestClient, group: &str) -> Result<(String,
 }
 
 fn connect(gateway: &ServerProcess, id: &'static str) -> GrpcTestClient {
-    GrpcTestClient::connect(gateway.ready_value("grpc"), id)
+    GrpcTestClient::connect(gateway.ready_line_value("grpc"), id)
 }
 
 #[test]
@@ -153,10 +153,13 @@ fn a_gateway_releases_messages_that_no_client_requests() {
     let gateways = [(); 2].map(|()| start_gateway(&site.namesrv(), &["--client-expiry=1h"]));
     let mut first = connect(&gateways[0], "first");
     let polling = std::thread::spawn(move || {
-        let queue = ProtoMessage::new().resource(1, "t");
-        let hour = ProtoMessage::new().number(1, 3600);
-        let request =
-            ProtoMessage::new().resource(1, "g").nested(2, &queue).number(4, 1).nested(5, &hour);
+        let queue = ProtoMessage::new().with_resource(1, "t");
+        let hour = ProtoMessage::new().with_varint(1, 3600);
+        let request = ProtoMessage::new()
+            .with_resource(1, "g")
+            .with_nested(2, &queue)
+            .with_varint(4, 1)
+            .with_nested(5, &hour);
         first.call("ReceiveMessage", &request).unwrap()[1].nested_at(2).text_at(4)
     });
     eventually("a poll waits at each shard", || site.broker().metric("ringmq_waiting_pops") > 1.0);
@@ -210,10 +213,13 @@ fn a_group_continues_where_it_was_with_either_protocol() {
     assert_eq!(try_receive(&mut grpc, "from-remoting"), Ok(("1".to_owned(), 1)));
     let response = grpc.call("ReceiveMessage", &receive_request("from-grpc")).unwrap();
     let receipt = response[1].nested_at(2).nested_at(3).text_at(12);
-    let entry = ProtoMessage::new().text(2, receipt);
-    let ack = ProtoMessage::new().resource(1, "from-grpc").resource(2, "t").nested(3, &entry);
+    let entry = ProtoMessage::new().with_bytes(2, receipt);
+    let ack = ProtoMessage::new()
+        .with_resource(1, "from-grpc")
+        .with_resource(2, "t")
+        .with_nested(3, &entry);
     assert_eq!(grpc.call_unary("AckMessage", &ack).nested_at(1).number_at(1), OK);
-    assert_eq!(remoting.call(14, &queue_fields("from-grpc"), b"").number("offset"), 1);
+    assert_eq!(remoting.call(14, &queue_fields("from-grpc"), b"").numeric_field("offset"), 1);
     assert_eq!(
         grpc.call_unary("AckMessage", &ack).nested_at(1).number_at(1),
         40_013,
@@ -230,20 +236,21 @@ fn invalid_or_excess_grpc_requests_are_rejected_and_others_still_work() {
     let flags =
         ["--receivers-max=1", "--held-max=1", "--frame-bytes-max=64 KiB", "--idle-timeout=5 s"];
     let serving = start_gateway(&site.namesrv(), &flags);
-    let mut silent = TcpStream::connect(serving.ready_value("grpc")).unwrap();
+    let mut silent = TcpStream::connect(serving.ready_line_value("grpc")).unwrap();
     let mut good = connect(&serving, "good");
     // The settings that a producer reports.
-    let producer =
-        ProtoMessage::new().number(1, 1).nested(5, &ProtoMessage::new().resource(1, "t"));
+    let producer = ProtoMessage::new()
+        .with_varint(1, 1)
+        .with_nested(5, &ProtoMessage::new().with_resource(1, "t"));
     let settings =
-        good.call_unary("Telemetry", &ProtoMessage::new().nested(2, &producer)).nested_at(2);
+        good.call_unary("Telemetry", &ProtoMessage::new().with_nested(2, &producer)).nested_at(2);
     assert_eq!(settings.nested_at(5).number_at(2), 4 << 20, "the longest body");
     let full = start_gateway(&site.namesrv(), &["--clients-max=0"]);
     let rejected =
-        connect(&full, "one").call("Telemetry", &ProtoMessage::new().nested(2, &producer));
+        connect(&full, "one").call("Telemetry", &ProtoMessage::new().with_nested(2, &producer));
     assert_eq!(rejected, Err(RESOURCE_EXHAUSTED.to_owned()), "clients_max");
     assert_eq!(full.terminate(), Some(0));
-    let nothing = ProtoMessage::new().nested(2, &ProtoMessage::new());
+    let nothing = ProtoMessage::new().with_nested(2, &ProtoMessage::new());
     assert_eq!(good.call("Telemetry", &nothing), Err(INVALID_ARGUMENT.to_owned()));
 
     assert_eq!(wait_for_message(&mut good, "g"), Ok(("0".to_owned(), 1)));
@@ -256,27 +263,29 @@ fn invalid_or_excess_grpc_requests_are_rejected_and_others_still_work() {
         good.call_unary("NotifyClientTermination", &ProtoMessage::new());
         seen.contains(&("0".to_owned(), 2))
     });
-    let simple =
-        ProtoMessage::new().resource(1, "other").nested(2, &ProtoMessage::new().resource(1, "t"));
-    let simple = simple.nested(5, &ProtoMessage::new().number(1, 10));
+    let simple = ProtoMessage::new()
+        .with_resource(1, "other")
+        .with_nested(2, &ProtoMessage::new().with_resource(1, "t"));
+    let simple = simple.with_nested(5, &ProtoMessage::new().with_varint(1, 10));
     let rejected = good.call("ReceiveMessage", &simple).unwrap();
     assert_eq!(rejected[0].nested_at(1).number_at(1), TOO_MANY_REQUESTS, "receivers_max");
 
     // A malformed message, an oversized one, and an unknown method.
-    let malformed = ProtoMessage::new().text(1, [0xff; 9]);
+    let malformed = ProtoMessage::new().with_bytes(1, [0xff; 9]);
     assert_eq!(good.call("QueryRoute", &malformed), Err(INTERNAL.to_owned()));
-    let long = ProtoMessage::new().text(1, vec![b'x'; 70_000]);
+    let long = ProtoMessage::new().with_bytes(1, vec![b'x'; 70_000]);
     assert_eq!(good.call("SendMessage", &long), Err(OUT_OF_RANGE.to_owned()));
     assert_eq!(good.call("Unheard", &ProtoMessage::new()), Err("12".to_owned()));
     let empty = good.call_unary("SendMessage", &ProtoMessage::new()).nested_at(1);
     assert!(empty.number_at(1) == 40_016 && empty.text_at(2).contains("no message"), "{empty:?}");
-    let unknown =
-        good.call_unary("QueryRoute", &ProtoMessage::new().resource(1, "unknown")).nested_at(1);
+    let unknown = good
+        .call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, "unknown"))
+        .nested_at(1);
     assert_eq!(unknown.number_at(1), 40_402);
     let nobody = connect(&serving, "").call_unary("Heartbeat", &ProtoMessage::new()).nested_at(1);
     assert!(nobody.number_at(1) == 40_017 && nobody.text_at(2).contains("x-mq-client-id"));
     assert_eq!(
-        good.call_unary("QueryRoute", &ProtoMessage::new().resource(1, "t"))
+        good.call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, "t"))
             .nested_at(1)
             .number_at(1),
         OK

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::gateway_cluster;
-use super::remoting::{connect, open_topic};
+use super::remoting::{connect, create_topic_and_connect};
 use super::remoting_fields::{put_group, send};
 use ringmq::{MessageType, TopicSpec};
 use ringmq_tests::cli;
@@ -21,7 +21,7 @@ const PUSH_CONSUMER: u64 = 2;
 const LITE_PUSH_CONSUMER: u64 = 5;
 
 fn connect_grpc(site: &TestCluster) -> GrpcTestClient {
-    GrpcTestClient::connect(site.gateway().ready_value("grpc"), "client")
+    GrpcTestClient::connect(site.gateway().ready_line_value("grpc"), "client")
 }
 
 fn status_code(response: &ProtoMessage) -> u64 {
@@ -32,28 +32,33 @@ fn status_code(response: &ProtoMessage) -> u64 {
 fn send_batch(client: &mut GrpcTestClient, kind: u64, bodies: &[&str]) -> ProtoMessage {
     let add = |request: ProtoMessage, body: &&str| {
         let group = if kind == FIFO { &body[..1] } else { "" };
-        let system = ProtoMessage::new().text(3, body).number(6, kind).text(17, group);
-        request.nested(1, &ProtoMessage::new().resource(1, "t").nested(3, &system).text(4, body))
+        let system =
+            ProtoMessage::new().with_bytes(3, body).with_varint(6, kind).with_bytes(17, group);
+        request.with_nested(
+            1,
+            &ProtoMessage::new().with_resource(1, "t").with_nested(3, &system).with_bytes(4, body),
+        )
     };
     client.call_unary("SendMessage", &bodies.iter().fold(ProtoMessage::new(), add))
 }
 
 /// The settings that a consumer of group `g` gets.
 fn consumer_settings(client: &mut GrpcTestClient, kind: u64) -> Result<ProtoMessage, String> {
-    let subscription =
-        ProtoMessage::new().resource(1, "g").nested(2, &ProtoMessage::new().resource(1, "t"));
-    let settings = ProtoMessage::new().number(1, kind).nested(6, &subscription);
-    Ok(client.call("Telemetry", &ProtoMessage::new().nested(2, &settings))?[0].nested_at(2))
+    let subscription = ProtoMessage::new()
+        .with_resource(1, "g")
+        .with_nested(2, &ProtoMessage::new().with_resource(1, "t"));
+    let settings = ProtoMessage::new().with_varint(1, kind).with_nested(6, &subscription);
+    Ok(client.call("Telemetry", &ProtoMessage::new().with_nested(2, &settings))?[0].nested_at(2))
 }
 
 /// Checks the bodies of a push consumer's next response with messages. Returns their receipts.
 #[track_caller]
 fn expect_messages(client: &mut GrpcTestClient, bodies: &[&str]) -> Vec<String> {
     let request = ProtoMessage::new()
-        .resource(1, "g")
-        .nested(2, &ProtoMessage::new().resource(1, "t"))
-        .number(4, 32);
-    let request = request.number(6, 1).nested(7, &ProtoMessage::new().number(1, 1));
+        .with_resource(1, "g")
+        .with_nested(2, &ProtoMessage::new().with_resource(1, "t"))
+        .with_varint(4, 32);
+    let request = request.with_varint(6, 1).with_nested(7, &ProtoMessage::new().with_varint(1, 1));
     let mut messages = Vec::new();
     eventually("messages come", || {
         let parts = client.call("ReceiveMessage", &request).unwrap();
@@ -65,21 +70,22 @@ fn expect_messages(client: &mut GrpcTestClient, bodies: &[&str]) -> Vec<String> 
 }
 
 fn ack(client: &mut GrpcTestClient, receipt: &str) {
-    let request =
-        ProtoMessage::new().resource(1, "g").nested(3, &ProtoMessage::new().text(2, receipt));
+    let request = ProtoMessage::new()
+        .with_resource(1, "g")
+        .with_nested(3, &ProtoMessage::new().with_bytes(2, receipt));
     assert_eq!(status_code(&client.call_unary("AckMessage", &request)), OK);
 }
 
 fn nack(client: &mut GrpcTestClient, receipt: &str, seconds: u64) {
-    let request = ProtoMessage::new().resource(1, "g").text(3, receipt);
-    let request = request.nested(4, &ProtoMessage::new().number(1, seconds));
+    let request = ProtoMessage::new().with_resource(1, "g").with_bytes(3, receipt);
+    let request = request.with_nested(4, &ProtoMessage::new().with_varint(1, seconds));
     assert_eq!(status_code(&client.call_unary("ChangeInvisibleDuration", &request)), OK);
 }
 
 #[test]
 fn an_orderly_group_gets_each_queue_of_any_topic_in_order() {
     let site = gateway_cluster(&[]).with_fixed_ports();
-    let broker = &mut open_topic(&site, "t", 1);
+    let broker = &mut create_topic_and_connect(&site, "t", 1);
     let group = json!({ "groupName": "g", "consumeMessageOrderly": true });
     assert_eq!(put_group(broker, &group).code, 0);
     let bodies = ["a=1", "__SHARDINGKEY=a", "__SHARDINGKEY=b"];
@@ -131,12 +137,14 @@ fn the_first_grpc_send_creates_its_topic_and_a_route_request_does_not() {
     let client = &mut connect_grpc(&site);
     eventually("the topic has a route", || {
         !client
-            .call_unary("QueryRoute", &ProtoMessage::new().resource(1, "t"))
+            .call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, "t"))
             .repeated_at(2)
             .is_empty()
     });
     assert_eq!(
-        status_code(&client.call_unary("QueryRoute", &ProtoMessage::new().resource(1, "%DLQ%g"))),
+        status_code(
+            &client.call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, "%DLQ%g"))
+        ),
         40_402
     );
     assert!(site.run(async |client| client.admin().topics("t").await.unwrap().is_empty()));
@@ -147,14 +155,19 @@ fn the_first_grpc_send_creates_its_topic_and_a_route_request_does_not() {
 #[test]
 fn a_tag_or_key_of_16_kib_is_rejected_with_the_limit() {
     let site = gateway_cluster(&[]);
-    open_topic(&site, "t", 1);
+    create_topic_and_connect(&site, "t", 1);
     let client = &mut connect_grpc(&site);
     for tag_or_key in [1, 2] {
         let mut send = |bytes: usize| {
-            let system = ProtoMessage::new().text(tag_or_key, "x".repeat(bytes)).text(3, "id");
-            let message = ProtoMessage::new().resource(1, "t").nested(3, &system.number(6, NORMAL));
-            client
-                .call_unary("SendMessage", &ProtoMessage::new().nested(1, &message.text(4, "body")))
+            let system =
+                ProtoMessage::new().with_bytes(tag_or_key, "x".repeat(bytes)).with_bytes(3, "id");
+            let message = ProtoMessage::new()
+                .with_resource(1, "t")
+                .with_nested(3, &system.with_varint(6, NORMAL));
+            client.call_unary(
+                "SendMessage",
+                &ProtoMessage::new().with_nested(1, &message.with_bytes(4, "body")),
+            )
         };
         assert_eq!(status_code(&send(16_000)), OK);
         let error = send(16 << 10).nested_at(1).text_at(2);
@@ -170,7 +183,7 @@ fn clients_of_lite_topics_are_rejected() {
     assert!(error.contains("lite topics"), "{error}");
     assert_eq!(consumer_settings(client, LITE_PUSH_CONSUMER), Err("3".to_owned()));
     let error = client
-        .call_unary("QueryRoute", &ProtoMessage::new().resource(1, "t"))
+        .call_unary("QueryRoute", &ProtoMessage::new().with_resource(1, "t"))
         .nested_at(1)
         .text_at(2);
     assert!(error.contains("lite topics"), "{error}");

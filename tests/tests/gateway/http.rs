@@ -35,7 +35,7 @@ fn expect_ok(response: HttpResponse) -> Value {
 
 /// Checks a `problem+json` error response, and returns its `maybe_stored`.
 #[track_caller]
-fn expect_problem(response: &HttpResponse, status: u16, detail: &str) -> bool {
+fn expect_problem_maybe_stored(response: &HttpResponse, status: u16, detail: &str) -> bool {
     assert!(
         response.status == status && response.json["status"] == status,
         "{detail}: {response:?}"
@@ -126,7 +126,7 @@ fn a_message_is_extended_released_and_acknowledged_at_any_gateway() {
     }
     let response =
         http.post("groups/g/extend", receipt_handles_body(&[&last[..], &first[..]].concat()));
-    expect_problem(&response, 409, "outdated");
+    expect_problem_maybe_stored(&response, 409, "outdated");
     assert_eq!(response.json["failed"][0]["index"], 1);
 
     // The interim response shows that the gateway has begun the request.
@@ -137,11 +137,17 @@ fn a_message_is_extended_released_and_acknowledged_at_any_gateway() {
         .unwrap();
     assert_eq!(elsewhere.read_response().unwrap().status, 100);
     other.send_sigterm();
-    eventually("it stops", || std::net::TcpStream::connect(other.ready_value("http_api")).is_err());
+    eventually("it stops", || {
+        std::net::TcpStream::connect(other.ready_line_value("http_api")).is_err()
+    });
     elsewhere.write("y").unwrap();
     expect_ok(elsewhere.read_response().unwrap());
     expect_ok(http.post("groups/g/ack", receipt_handles_body(&last)));
-    expect_problem(&http.post("groups/g/release", receipt_handles_body(&last)), 409, "outdated");
+    expect_problem_maybe_stored(
+        &http.post("groups/g/release", receipt_handles_body(&last)),
+        409,
+        "outdated",
+    );
 }
 
 #[test]
@@ -177,7 +183,7 @@ fn bad_requests_and_browser_requests_are_rejected_and_store_nothing() {
         ("groups/g/ack", &*many, 413, "1024"),
         ("groups/g/ack", &*large, 413, "fewer"),
     ] {
-        assert!(!expect_problem(
+        assert!(!expect_problem_maybe_stored(
             &HttpTestClient::connect(site.gateway()).post(path, body),
             status,
             detail
@@ -193,16 +199,16 @@ fn bad_requests_and_browser_requests_are_rejected_and_store_nothing() {
         for path in [SEND_PATH, "groups/g/receive?topic=t"] {
             let mut page = HttpTestClient::connect(site.gateway());
             page.headers.insert(name, value.to_owned());
-            expect_problem(&page.post(path, ""), 403, name);
+            expect_problem_maybe_stored(&page.post(path, ""), 403, name);
             // An image or a link has no Origin.
             http.write(format!("GET /v1/{path} HTTP/1.1\r\n\r\n")).unwrap();
-            expect_problem(&http.read_response().unwrap(), 405, "POST");
+            expect_problem_maybe_stored(&http.read_response().unwrap(), 405, "POST");
         }
     }
-    expect_problem(&http.post("groups/g/ack", b"\xff\xfe{\0}\0"), 400, "UTF-16");
+    expect_problem_maybe_stored(&http.post("groups/g/ack", b"\xff\xfe{\0}\0"), 400, "UTF-16");
     assert!(stored_bodies(&site, "t").is_empty());
     expect_ok(http.post("groups/g/receive?topic=t&wait=0", ""));
-    expect_problem(&http.post("groups/h/receive?topic=t", ""), 429, "receivers_max");
+    expect_problem_maybe_stored(&http.post("groups/h/receive?topic=t", ""), 429, "receivers_max");
 }
 
 /// promise: bounded
@@ -226,20 +232,20 @@ fn oversized_requests_and_slow_clients_are_cut_off() {
     non_reader.write("GET /v1/openapi.json HTTP/1.1\r\n\r\n".repeat(2_000));
 
     let rejection = |rest: &str| begin(site.gateway(), rest).read_response().unwrap();
-    expect_problem(
+    expect_problem_maybe_stored(
         &rejection("Expect: 100-continue\r\nContent-Length: 99999999999\r\n\r\n"),
         413,
         "4194304",
     );
     let largest = "x".repeat(Message::BODY_BYTES_MAX);
-    expect_problem(
+    expect_problem_maybe_stored(
         &rejection(&format!("Transfer-Encoding: chunked\r\n\r\nffffff\r\n{largest}x")),
         413,
         "4194304",
     );
     assert_eq!(rejection(&format!("Cookie: {}\r\n\r\n", &largest[..64 << 10])).status, 431);
     drop(begin(site.gateway(), "Content-Length: 9\r\n\r\nhalf"));
-    expect_problem(
+    expect_problem_maybe_stored(
         &http.post("topics/t/batch", format!("{{\"body\":\"{largest}x\"}}")),
         413,
         "line 1",
@@ -256,7 +262,11 @@ fn oversized_requests_and_slow_clients_are_cut_off() {
         );
     }
 
-    assert!(!expect_problem(&slow_body.read_response().unwrap(), 408, "http_api_read_timeout"));
+    assert!(!expect_problem_maybe_stored(
+        &slow_body.read_response().unwrap(),
+        408,
+        "http_api_read_timeout"
+    ));
     for setting in ["exceeded http_api_read_timeout", "exceeded write_timeout"] {
         eventually(setting, || short_timeout.log().contains(setting));
     }
@@ -273,7 +283,7 @@ fn an_error_says_whether_the_message_may_be_stored() {
         json!({ "body": "c" }),
     ];
     let response = http.post("topics/t/batch", lines.map(|line| line.to_string()).join("\n"));
-    assert!(expect_problem(&response, 400, "propert"));
+    assert!(expect_problem_maybe_stored(&response, 400, "propert"));
     let failed = response.json["failed"].as_array().unwrap().iter();
     let failed: Value =
         failed.map(|it| json!([it["index"], it["status"], it["maybe_stored"]])).collect();
@@ -284,12 +294,13 @@ fn an_error_says_whether_the_message_may_be_stored() {
     let mut http = HttpTestClient::connect(&short_timeout);
     eventually("it is connected", || http.post(SEND_PATH, "x").status == 200);
     site.broker().freeze();
-    assert!(expect_problem(&http.post(SEND_PATH, "x"), 504, "stored"));
-    site.kill(0);
+    assert!(expect_problem_maybe_stored(&http.post(SEND_PATH, "x"), 504, "stored"));
+    site.kill_broker(0);
     eventually("the broker is known to be offline", || http.post(SEND_PATH, "x").status != 504);
     let response = http.post(SEND_PATH, "x");
     assert!(
-        !expect_problem(&response, 503, "cannot send") && response.head.contains("retry-after: ")
+        !expect_problem_maybe_stored(&response, 503, "cannot send")
+            && response.head.contains("retry-after: ")
     );
 }
 
@@ -300,7 +311,7 @@ fn a_message_that_is_not_replicated_gets_no_receipt() {
     let site = TestCluster::new(dir.path(), &["--role=sync_master", "--auto-create-topics=true"]);
     site.run(async |_| {});
     let site = site.with_gateway(&[API_FLAG, LONG_TIMEOUT]);
-    assert!(expect_problem(
+    assert!(expect_problem_maybe_stored(
         &HttpTestClient::connect(site.gateway()).post(SEND_PATH, "x"),
         504,
         "not replicated"
@@ -330,16 +341,20 @@ fn each_request_has_the_rights_and_quotas_of_its_own_user() {
     http.headers.remove("Authorization");
     let response = http.post(SEND_PATH, "");
     assert!(
-        !expect_problem(&response, 401, "password")
+        !expect_problem_maybe_stored(&response, 401, "password")
             && response.head.contains("authenticate: basic")
     );
     let mut http = http.with_credentials("root", "wrong");
-    expect_problem(&http.post(SEND_PATH, ""), 401, "wrong name or password");
+    expect_problem_maybe_stored(&http.post(SEND_PATH, ""), 401, "wrong name or password");
     let mut http = http.with_credentials("shop", &password("shop"));
     for path in ["topics/secret/messages", "groups/g/ack", "groups/g/release", "groups/g/extend"] {
-        expect_problem(&http.post(path, &secret), 403, "shop");
+        expect_problem_maybe_stored(&http.post(path, &secret), 403, "shop");
     }
-    expect_problem(&http.post("groups/g/receive?topic=secret&invisible=1h", ""), 403, "shop");
+    expect_problem_maybe_stored(
+        &http.post("groups/g/receive?topic=secret&invisible=1h", ""),
+        403,
+        "shop",
+    );
     expect_ok(http.post("groups/own/receive?topic=idle&wait=0", ""));
     http.send_post("groups/own/receive?topic=idle&wait=30s", "").unwrap();
 
@@ -367,7 +382,7 @@ fn no_line_of_a_batch_overtakes_a_rejected_one_of_its_message_group_or_key() {
     for order in [r#""group":"g""#, r#""keys":["k"]"#] {
         let lines = ["1", "2", &*large, "4"].map(|body| format!(r#"{{{order},"body":"{body}"}}"#));
         let response = http.post("topics/t/batch", lines.join("\n"));
-        assert!(expect_problem(&response, 413, "cannot send"));
+        assert!(expect_problem_maybe_stored(&response, 413, "cannot send"));
         assert_eq!(response.json["failed"][1]["status"], 424);
     }
     assert_eq!(stored_bodies(&site, "t"), [b"1", b"2", b"1", b"2"]);

@@ -11,10 +11,10 @@ use ringmq_tests::wait::eventually;
 const BAD_CREDENTIALS: u8 = 0x86;
 const THROTTLED: u8 = 0x89;
 
-fn login(gateway: &ServerProcess, user: &str, password: &str) -> u8 {
+fn mqtt_login_reason_code(gateway: &ServerProcess, user: &str, password: &str) -> u8 {
     let mut client =
-        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
-    client.handshake("id", Some((user, password)))
+        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    client.handshake_connack_code("id", Some((user, password)))
 }
 
 #[test]
@@ -31,15 +31,17 @@ fn the_limits_on_wrong_passwords_are_settings() {
         // gateway, so that the failures of several cannot add up to the default.
         eventually(flag, || {
             let gateway = secured_gateway(&cluster, &[flag]);
-            eventually("it knows the user", || login(&gateway, "root", &correct) == 0);
-            login(&gateway, guessed, "guess") == BAD_CREDENTIALS
-                && login(&gateway, "root", &correct) == THROTTLED
-                && login(&gateway, "other", "guess") == code_for_others
+            eventually("it knows the user", || {
+                mqtt_login_reason_code(&gateway, "root", &correct) == 0
+            });
+            mqtt_login_reason_code(&gateway, guessed, "guess") == BAD_CREDENTIALS
+                && mqtt_login_reason_code(&gateway, "root", &correct) == THROTTLED
+                && mqtt_login_reason_code(&gateway, "other", "guess") == code_for_others
         });
     }
     let lenient = secured_gateway(&cluster, &["--user-login-failures-max=100"]);
-    eventually("it knows the user", || login(&lenient, "root", &correct) == 0);
+    eventually("it knows the user", || mqtt_login_reason_code(&lenient, "root", &correct) == 0);
     for _ in 0..10 {
-        assert_eq!(login(&lenient, "root", "guess"), BAD_CREDENTIALS);
+        assert_eq!(mqtt_login_reason_code(&lenient, "root", "guess"), BAD_CREDENTIALS);
     }
 }

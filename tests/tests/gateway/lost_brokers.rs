@@ -75,7 +75,7 @@ fn gateways_recover_when_the_broker_with_their_state_is_forgotten_by_force() {
     let (gateways, device) = start_gateways_and_device(&site);
     let (succeeded, _, warning) = ringmq(&site, "cluster drain a");
     assert!(succeeded && warning.contains(MQTT_SESSION_TOPIC), "{warning}");
-    site.stop(0);
+    site.stop_broker(0);
     wait_for_masters(&site, 1);
     let (succeeded, _, error) = ringmq(&site, "cluster forget a");
     assert!(
@@ -92,7 +92,7 @@ fn gateways_recover_when_the_broker_with_their_state_returns_with_an_empty_disk(
     let dir = tempfile::tempdir().unwrap();
     let mut site = two_brokers(&dir);
     let (gateways, device) = start_gateways_and_device(&site);
-    site.kill(0);
+    site.kill_broker(0);
     std::fs::remove_dir_all(site.broker_options("a", &[]).data_dir).unwrap();
     site.restart(0);
     assert_recovered(&gateways, device);
@@ -103,12 +103,13 @@ fn state_on_an_unregistered_broker_is_not_replaced_by_empty_state() {
     let dir = tempfile::tempdir().unwrap();
     let mut site = two_brokers(&dir);
     let (gateways, _device) = start_gateways_and_device(&site);
-    site.kill(0);
+    site.kill_broker(0);
     site.restart_name_servers();
     wait_for_masters(&site, 1);
     let late = start_gateway(&site.namesrv(), &["--mqtt-send-timeout=2s"]);
     assert_eq!(
-        MqttTestClient::open(mqtt_address(&late), Version::V5_0).resume_session("absent", false),
+        MqttTestClient::open(mqtt_address(&late), Version::V5_0)
+            .connect_finds_session("absent", false),
         None
     );
     for gateway in &gateways {
@@ -135,7 +136,7 @@ fn a_session_keeps_its_offset_on_an_unregistered_broker() {
     let mut names: Vec<_> = (0..20).map(|number| format!("lamp/{number}")).collect();
     names.iter().for_each(|name| service.publish(name, b"on"));
     let published = std::time::Instant::now();
-    site.kill(1);
+    site.kill_broker(1);
     site.restart_name_servers();
     wait_for_masters(&site, 1);
     // On a broker that it reaches later, a gateway's reader begins one second before its own start

@@ -23,9 +23,9 @@ const CONSUMER_LIST: i64 = 38;
 
 /// The consumers that acknowledged each message, by queue and offset.
 #[derive(Default)]
-struct AckLog(Mutex<BTreeMap<(u32, u64), Vec<String>>>);
+struct AckingConsumersByOffset(Mutex<BTreeMap<(u32, u64), Vec<String>>>);
 
-impl AckLog {
+impl AckingConsumersByOffset {
     fn record(&self, consumer_id: &str, messages: impl IntoIterator<Item = (u32, u64)>) {
         let mut all = self.0.lock().unwrap();
         messages.into_iter().for_each(|at| all.entry(at).or_default().push(consumer_id.to_owned()));
@@ -35,7 +35,7 @@ impl AckLog {
         self.0.lock().unwrap().len()
     }
 
-    fn count_by(&self, consumer_id: &str) -> usize {
+    fn count_acked_by(&self, consumer_id: &str) -> usize {
         self.0
             .lock()
             .unwrap()
@@ -56,7 +56,12 @@ fn allocate_queues(ids: &[String], id: &str) -> BTreeSet<u32> {
 }
 
 /// Consumes as a push consumer of RocketMQ does, but sequentially, until it is stopped.
-fn run_remoting_consumer(gateway: SocketAddr, id: &str, acknowledged: &AckLog, stop: &AtomicBool) {
+fn run_remoting_consumer(
+    gateway: SocketAddr,
+    id: &str,
+    acknowledged: &AckingConsumersByOffset,
+    stop: &AtomicBool,
+) {
     let mut broker = RemotingTestClient::connect(gateway).connect_to_broker("t");
     let heartbeat = format!(
         r#"{{"clientID":"{id}","consumerDataSet":[{{"groupName":"g","consumeType":"CONSUME_PASSIVELY","messageModel":"CLUSTERING","consumeFromWhere":"CONSUME_FROM_LAST_OFFSET","subscriptionDataSet":[{{"topic":"t","subString":"*","subVersion":1,"expressionType":"TAG"}}]}}],"producerDataSet":[]}}"#
@@ -83,7 +88,7 @@ fn run_remoting_consumer(gateway: SocketAddr, id: &str, acknowledged: &AckLog, s
                 // later.
                 let found = broker.call(QUERY_OFFSET, &queue_fields, b"");
                 if found.code == 0 {
-                    positions.insert(queue, found.number("offset"));
+                    positions.insert(queue, found.numeric_field("offset"));
                 }
                 continue;
             };
@@ -98,7 +103,7 @@ fn run_remoting_consumer(gateway: SocketAddr, id: &str, acknowledged: &AckLog, s
                     continue;
                 }
             }
-            let next = pulled.number("nextBeginOffset");
+            let next = pulled.numeric_field("nextBeginOffset");
             let offset = next.to_string();
             let commit = [&queue_fields[..], &[("commitOffset", &*offset)]].concat();
             if broker.call(COMMIT, &commit, b"").code == 0 {
@@ -122,7 +127,7 @@ async fn native_consumer(client: &Client) -> PullConsumer {
 async fn drive_traffic(
     client: &Client,
     member: Option<(&str, &mut PullConsumer)>,
-    acknowledged: &AckLog,
+    acknowledged: &AckingConsumersByOffset,
     sent: &mut usize,
     until: impl Fn() -> bool,
 ) {
@@ -149,7 +154,7 @@ fn clients_of_both_kinds_share_a_group_and_each_message_goes_to_one() {
         client.admin().create_topic(TopicSpec::new("t").queues(QUEUES as u32)).await.unwrap();
     });
     let gateways = [start_gateway(&site.namesrv(), &[]), start_gateway(&site.namesrv(), &[])];
-    let acknowledged = Arc::new(AckLog::default());
+    let acknowledged = Arc::new(AckingConsumersByOffset::default());
     let start = |gateway: usize, id: &'static str| {
         let address = gateways[gateway].address();
         let stop = Arc::new(AtomicBool::new(false));
@@ -170,8 +175,8 @@ fn clients_of_both_kinds_share_a_group_and_each_message_goes_to_one() {
     site.run(async |client| {
         let acked_more = |consumer_id: &'static str, more: usize| {
             let acknowledged = Arc::clone(&acknowledged);
-            let before = acknowledged.count_by(consumer_id);
-            move || acknowledged.count_by(consumer_id) >= before + more
+            let before = acknowledged.count_acked_by(consumer_id);
+            move || acknowledged.count_acked_by(consumer_id) >= before + more
         };
         drive_traffic(&client, None, &acknowledged, &mut sent, acked_more("!first", 50)).await;
 

@@ -102,16 +102,16 @@ const RATE_STATS: [&str; 6] =
     ["getFoundTps", "getMissTps", "getTransferedTps", "getTransferredTps", "getTotalTps", "putTps"];
 
 /// A gateway on its documented ports, a topic with messages, and a group with a running consumer.
-struct MonitorFixture {
-    site: TestCluster,
+struct RocketMqMonitoringFixture {
+    cluster: TestCluster,
     /// Connections to the gateway's name server port and to its broker port.
     namesrv: RemotingTestClient,
     broker: RemotingTestClient,
     consumer: RemotingTestClient,
 }
 
-impl MonitorFixture {
-    fn new(host: u8) -> MonitorFixture {
+impl RocketMqMonitoringFixture {
+    fn new(host: u8) -> RocketMqMonitoringFixture {
         let dir = tempfile::tempdir().unwrap();
         let mut site = TestCluster::new(dir.path(), &["--shards=2"]).with_temp_dir(dir);
         site.run(async |client| {
@@ -155,7 +155,7 @@ impl MonitorFixture {
             call_ok(&mut consumer, UPDATE_CONSUMER_OFFSET, &commit, b"");
         }
         let broker = RemotingTestClient::connect(address);
-        let mut fixture = MonitorFixture { site, namesrv, broker, consumer };
+        let mut fixture = RocketMqMonitoringFixture { cluster: site, namesrv, broker, consumer };
         eventually("the brokers know the consumer", || {
             let fields = [("consumerGroup", "billing")];
             fixture.broker.call(GET_CONSUMER_CONNECTION_LIST, &fields, b"").code == 0
@@ -165,7 +165,7 @@ impl MonitorFixture {
 
     /// Sends the broker a request that is forwarded to the consumer, which responds with
     /// `response`.
-    fn call_via_consumer(
+    fn call_forwarded_to_consumer(
         &mut self,
         code: i64,
         fields: &[(&str, &str)],
@@ -281,7 +281,7 @@ fn pull_one(broker: &mut RemotingTestClient, queue: &Value, offset: u64) -> Remo
 
 #[test]
 fn the_exporter_gets_all_that_it_reads() {
-    let mut fixture = MonitorFixture::new(91);
+    let mut fixture = RocketMqMonitoringFixture::new(91);
     let cluster = call_ok(&mut fixture.namesrv, GET_BROKER_CLUSTER_INFO, &[], b"").json();
     let master = &cluster["brokerAddrTable"]["broker-a"];
     assert_eq!(
@@ -379,14 +379,19 @@ fn the_exporter_gets_all_that_it_reads() {
 
     let fields =
         [("consumerGroup", "billing"), ("clientId", "127.0.0.1@1"), ("jstackEnable", "false")];
-    let info = fixture.call_via_consumer(GET_CONSUMER_RUNNING_INFO, &fields, &running_info(), None);
+    let info = fixture.call_forwarded_to_consumer(
+        GET_CONSUMER_RUNNING_INFO,
+        &fields,
+        &running_info(),
+        None,
+    );
     assert_eq!(info["statusTable"]["orders"]["consumeOKTPS"], 1.5);
-    fixture.site.shut_down();
+    fixture.cluster.shut_down();
 }
 
 #[test]
 fn the_pages_of_the_dashboard_get_all_that_they_show() {
-    let mut fixture = MonitorFixture::new(92);
+    let mut fixture = RocketMqMonitoringFixture::new(92);
     // The dashboard sends most requests to the VIP port.
     let address = fixture.namesrv.broker_address("orders");
     let mut vip = RemotingTestClient::connect(SocketAddr::new(
@@ -441,7 +446,10 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         ("m", "false"),
     ];
     let sent = call_ok(&mut fixture.broker, SEND_MESSAGE_V2, &message, b"test");
-    assert_eq!((sent.number("queueId"), sent.fields["msgId"].as_str().unwrap().len()), (1, 32));
+    assert_eq!(
+        (sent.numeric_field("queueId"), sent.fields["msgId"].as_str().unwrap().len()),
+        (1, 32)
+    );
     let stats =
         offset_table(&call_ok(&mut vip, GET_TOPIC_STATS_INFO, &[("topic", "refunds")], b""));
     assert_eq!((stats.len(), sum_field(&stats, "maxOffset")), (4, 1));
@@ -480,7 +488,7 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         }
     }
     let client = [("consumerGroup", "billing"), ("clientId", "127.0.0.1@1")];
-    let info = fixture.call_via_consumer(
+    let info = fixture.call_forwarded_to_consumer(
         GET_CONSUMER_RUNNING_INFO,
         &client,
         &running_info(),
@@ -499,11 +507,13 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         let queue = json!({ "queueId": id });
         let id = id.to_string();
         let fields = [("topic", "orders"), ("queueId", &*id)];
-        let first = call_ok(&mut fixture.broker, GET_MIN_OFFSET, &fields, b"").number("offset");
-        let end = call_ok(&mut fixture.broker, GET_MAX_OFFSET, &fields, b"").number("offset");
+        let first =
+            call_ok(&mut fixture.broker, GET_MIN_OFFSET, &fields, b"").numeric_field("offset");
+        let end =
+            call_ok(&mut fixture.broker, GET_MAX_OFFSET, &fields, b"").numeric_field("offset");
         let at = [fields[0], fields[1], ("timestamp", "1")];
-        let begin =
-            call_ok(&mut fixture.broker, SEARCH_OFFSET_BY_TIMESTAMP, &at, b"").number("offset");
+        let begin = call_ok(&mut fixture.broker, SEARCH_OFFSET_BY_TIMESTAMP, &at, b"")
+            .numeric_field("offset");
         assert_eq!((first, begin), (0, 0));
         for offset in begin..end {
             seen +=
@@ -516,7 +526,7 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         let fields =
             [&[("topic", "orders"), ("key", key), ("maxNum", "64")], &times[..], more].concat();
         let found = call_ok(vip, QUERY_MESSAGE, &fields, b"");
-        assert!(found.number("indexLastUpdatePhyoffset") < u64::MAX);
+        assert!(found.numeric_field("indexLastUpdatePhyoffset") < u64::MAX);
         <[_; 1]>::try_from(decode_messages(&found.body)).unwrap()
     };
     let [message] = found(&mut vip, "key-7", &[]);
@@ -533,7 +543,12 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
     let fields = [client[0], client[1], ("msgId", &*id), ("topic", "orders")];
     let consumed = json!({ "autoCommit": true, "consumeResult": "CR_SUCCESS", "order": false, "spentTimeMills": 3 });
     assert_eq!(
-        fixture.call_via_consumer(CONSUME_MESSAGE_DIRECTLY, &fields, &consumed, Some(&mut vip)),
+        fixture.call_forwarded_to_consumer(
+            CONSUME_MESSAGE_DIRECTLY,
+            &fields,
+            &consumed,
+            Some(&mut vip)
+        ),
         consumed
     );
 
@@ -558,5 +573,5 @@ fn the_pages_of_the_dashboard_get_all_that_they_show() {
         !topics.iter().any(|topic| topic.contains("idle") || *topic == "refunds"),
         "{topics:?}"
     );
-    fixture.site.shut_down();
+    fixture.cluster.shut_down();
 }

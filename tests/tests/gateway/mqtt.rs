@@ -21,7 +21,7 @@ fn mqtt_cluster(flags: &[&str]) -> TestCluster {
 }
 
 fn address(site: &TestCluster) -> SocketAddr {
-    site.gateway().ready_value("mqtt").parse().unwrap()
+    site.gateway().ready_line_value("mqtt").parse().unwrap()
 }
 
 fn connect(site: &TestCluster, version: Version, client: &str) -> MqttTestClient {
@@ -84,7 +84,7 @@ fn input_that_would_stall_the_gateway_or_disconnect_a_subscriber_is_not_forwarde
         ("orders/a", vec![property("a\nb")]),
         ("orders/a", vec![property(""); 20_000]),
     ] {
-        device.begin_retained(name, b"refused", properties);
+        device.publish_retained_no_wait(name, b"refused", properties);
         assert!(device.wait_for_ack().unwrap() >= 0x80, "{name}");
     }
     site.run(async |client| {
@@ -110,7 +110,7 @@ fn order_wildcards_and_large_messages() {
     let mut device = connect(&site, Version::V3_1_1, "device");
     // Publish without waiting for each PUBACK.
     for number in 0..500_u32 {
-        device.begin_publish("a/b", 1, &number.to_le_bytes());
+        device.publish_without_waiting("a/b", 1, &number.to_le_bytes());
     }
     for _ in 0..500 {
         assert_eq!(device.wait_for_ack(), Some(0));
@@ -127,7 +127,7 @@ fn order_wildcards_and_large_messages() {
     assert_eq!(arrived.topic, "orders/large");
     assert!(arrived.body == large, "the body has changed");
     // A QoS 0 message is delivered too, and is not acknowledged.
-    device.begin_publish("a/c", 0, b"");
+    device.publish_without_waiting("a/c", 0, b"");
     assert_eq!(
         some.next_message().map(|arrived| (arrived.topic, arrived.qos)),
         Some(("a/c".to_owned(), 0))
@@ -138,14 +138,14 @@ fn order_wildcards_and_large_messages() {
 #[test]
 fn a_restart_of_the_broker_costs_no_acknowledged_message() {
     let mut site = mqtt_cluster(&[]);
-    let address = site.gateway().ready_value("mqtt").parse().unwrap();
+    let address = site.gateway().ready_line_value("mqtt").parse().unwrap();
     let mut subscriber = MqttTestClient::connect(address, Version::V5_0, "subscriber");
     assert_eq!(subscriber.subscribe("t", 1), 1);
     let mut device = MqttTestClient::connect(address, Version::V3_1_1, "device");
     let mut published = 0_u32;
     for _ in 0..3 {
         for _ in 0..20 {
-            device.begin_publish("t", 1, &published.to_le_bytes());
+            device.publish_without_waiting("t", 1, &published.to_le_bytes());
             published += 1;
         }
         // Some messages are in flight. The device only sees a longer wait.
@@ -253,11 +253,11 @@ fn a_topic_may_be_created_after_its_subscribers_came() {
     let site = TestCluster::new(dir.path(), &[]);
     site.run(async |_| {});
     let gateway = start_gateway(&site.namesrv(), &[]);
-    let address = gateway.ready_value("mqtt").parse().unwrap();
+    let address = gateway.ready_line_value("mqtt").parse().unwrap();
     let mut subscriber = MqttTestClient::connect(address, Version::V5_0, "subscriber");
     assert_eq!(subscriber.subscribe("a", 1), 1);
     let mut device = MqttTestClient::connect(address, Version::V5_0, "device");
-    device.begin_publish("a", 1, b"too early");
+    device.publish_without_waiting("a", 1, b"too early");
     assert_eq!(device.wait_for_ack(), Some(0x90), "no broker has the topic");
     site.run(async |client| client.admin().create_topic(TopicSpec::new("mqtt")).await.unwrap());
     device.publish("a", b"in time");
@@ -283,10 +283,10 @@ fn clients_have_the_rights_of_the_user_whose_password_they_send() {
     }
     let key = format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
     let gateway = start_gateway(&cluster.servers.namesrv(), &["--access=on", &key, TOPIC_MAPPING]);
-    let address = gateway.ready_value("mqtt").parse().unwrap();
+    let address = gateway.ready_line_value("mqtt").parse().unwrap();
     let login = |version, user| {
         let mut client = MqttTestClient::open(address, version);
-        (client.handshake("c", user), client)
+        (client.handshake_connack_code("c", user), client)
     };
     let correct = password("shop");
     let wrong = password("root");
@@ -307,12 +307,12 @@ fn clients_have_the_rights_of_the_user_whose_password_they_send() {
     assert_eq!((client.subscribe("orders/#", 1), client.subscribe("#", 1)), (1, 0x87));
     client.publish("orders/paid", b"x");
     assert_eq!(client.next_message().unwrap().topic, "orders/paid");
-    client.begin_publish("other", 1, b"x");
+    client.publish_without_waiting("other", 1, b"x");
     assert_eq!(client.wait_for_ack(), Some(0x87));
     client.publish_retained("orders/kept", b"x");
     assert_eq!(client.next_message().unwrap().topic, "orders/kept");
     // This must be checked too: the gateway would store the retained message with its own rights.
-    client.begin_retained("other", b"x", Vec::new());
+    client.publish_retained_no_wait("other", b"x", Vec::new());
     assert_eq!(client.wait_for_ack(), Some(0x87));
     // A user who loses a permission, or is deleted, is disconnected.
     cluster.run_ok(&["acl", "create", "shop", "--deny", "subscribe", "--topic", "orders"]);

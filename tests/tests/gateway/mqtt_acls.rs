@@ -15,8 +15,8 @@ const DENIED: u8 = 0x87;
 
 fn connect_device(gateway: &ServerProcess, user: &str, id: &str) -> MqttTestClient {
     let mut client =
-        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
-    assert_eq!(client.handshake(id, Some((user, &password(user)))), 0);
+        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    assert_eq!(client.handshake_connack_code(id, Some((user, &password(user)))), 0);
     client
 }
 
@@ -65,7 +65,7 @@ fn a_device_has_only_its_own_mqtt_topics_by_any_protocol() {
     for (qos, retain) in [(1, false), (2, false), (1, true)] {
         assert_eq!(publish_reason_code(&mut one, "cars/2/place", qos, retain), DENIED);
     }
-    one.begin_publish("cars/2/place", 0, b"forged");
+    one.publish_without_waiting("cars/2/place", 0, b"forged");
     assert_eq!(publish_reason_code(&mut one, "cars/1/place", 2, false), 0);
     assert_eq!(one.next_message().unwrap().topic, "cars/1/place");
     assert_eq!(
@@ -85,9 +85,12 @@ fn a_device_has_only_its_own_mqtt_topics_by_any_protocol() {
             async { client.producer("p").build().await?.send(Message::new("mqtt", "x")).await };
         assert_eq!(sent.await.unwrap_err().kind(), ErrorKind::Denied);
     });
-    let mut amqp =
-        RawAmqpClient::login(first.ready_value("amqp").parse().unwrap(), "cars", &password("cars"))
-            .unwrap();
+    let mut amqp = RawAmqpClient::login(
+        first.ready_line_value("amqp").parse().unwrap(),
+        "cars",
+        &password("cars"),
+    )
+    .unwrap();
     let link = amqp.try_attach_sender(Some("mqtt"));
     let outcome = link.map(|link| amqp.send_in_group(link, "x", "g"));
     assert!(format!("{outcome:?}").contains("may not publish"), "{outcome:?}");
@@ -156,7 +159,7 @@ fn a_resumed_session_keeps_its_subscription_but_creates_no_group_beyond_the_limi
     cluster.run_ok(&["acl", "create", "cars", "--allow=subscribe", "--group=MQTT-cars-*"]);
     cluster.run_ok(&["user", "alter", "cars", "--max-groups=1"]);
     let session = |gateway: &ServerProcess, is_present| {
-        let address = gateway.ready_value("mqtt").parse().unwrap();
+        let address = gateway.ready_line_value("mqtt").parse().unwrap();
         let mut socket =
             RawMqttClient::connect(address, Version::V5_0, "1", "cars", &password("cars")).unwrap();
         assert_eq!(

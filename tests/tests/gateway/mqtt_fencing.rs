@@ -24,9 +24,9 @@ fn a_thawed_gateway_neither_reverts_a_session_nor_stores_a_qos_2_message_again()
     let mut moved = connect_persistent(&other, Version::V5_0, "lamp", true);
     assert_eq!(moved.subscribe("lamps/new", 1), 1);
     moved.disconnect();
-    sensor.begin_publish("sensors/1", 2, b"once");
+    sensor.publish_without_waiting("sensors/1", 2, b"once");
     sensor.reconnect(mqtt_address(&other));
-    assert_eq!(sensor.resume_session("sensor", false), Some(true));
+    assert_eq!(sensor.connect_finds_session("sensor", false), Some(true));
     assert_eq!(sensor.wait_for_ack(), Some(0));
 
     frozen.thaw();
@@ -57,7 +57,7 @@ fn a_thawed_gateway_does_not_revert_a_retained_message() {
         .collect();
     frozen.freeze();
     for (name, sensor) in &mut sensors {
-        sensor.begin_retained(name, b"stale", Vec::new());
+        sensor.publish_retained_no_wait(name, b"stale", Vec::new());
         connect_persistent(&other, Version::V5_0, name, true).publish_retained(name, b"last");
     }
     frozen.thaw();

@@ -51,14 +51,14 @@ fn connect_with_will(gateway: &ServerProcess, client: &str, delay: u32) -> MqttT
     device
 }
 
-fn connect_watcher(gateway: &ServerProcess) -> MqttTestClient {
+fn connect_will_subscriber(gateway: &ServerProcess) -> MqttTestClient {
     let mut watcher = MqttTestClient::connect(mqtt_address(gateway), Version::V5_0, "watcher");
     assert_eq!(watcher.subscribe("state/+", 1), 1);
     watcher
 }
 
 /// The next message as client id and body, such as `a gone`.
-fn next_state(watcher: &mut MqttTestClient) -> String {
+fn next_client_id_and_body(watcher: &mut MqttTestClient) -> String {
     let one = watcher.next_message().unwrap();
     format!("{} {}", &one.topic["state/".len()..], String::from_utf8(one.body).unwrap())
 }
@@ -67,7 +67,7 @@ fn next_state(watcher: &mut MqttTestClient) -> String {
 /// MQTT topic.
 fn expect_no_will(watcher: &mut MqttTestClient, client: &str) {
     watcher.publish(&format!("state/{client}"), b"mark");
-    assert_eq!(next_state(watcher), format!("{client} mark"));
+    assert_eq!(next_client_id_and_body(watcher), format!("{client} mark"));
 }
 
 fn disconnect_reason(mut mqtt: MqttTestClient) -> u8 {
@@ -85,14 +85,17 @@ fn a_client_id_has_one_connection_among_all_gateways() {
     let dir = tempfile::tempdir().unwrap();
     let site = start_mqtt_cluster(&dir);
     let all: [_; 2] = start_gateways(&site, &[]);
-    let mut watcher = connect_watcher(&all[0]);
+    let mut watcher = connect_will_subscriber(&all[0]);
     let mut older = connect_with_will(&all[1], "a", 0);
     for round in 0..12 {
         let mut newer = connect_with_will(&all[usize::from(round % 3 == 0)], "a", 0);
         newer.publish("state/a", b"here");
         assert_eq!(disconnect_reason(older), 0x8e);
         // The will must come first, or a connected device would appear to be offline.
-        assert_eq!([next_state(&mut watcher), next_state(&mut watcher)], ["a gone", "a here"]);
+        assert_eq!(
+            [next_client_id_and_body(&mut watcher), next_client_id_and_body(&mut watcher)],
+            ["a gone", "a here"]
+        );
         older = newer;
     }
     // No will is published for a client that disconnects cleanly and reconnects at once.
@@ -111,30 +114,30 @@ fn no_will_follows_the_messages_of_a_client_that_returned_during_an_outage() {
     let dir = tempfile::tempdir().unwrap();
     let mut site = start_mqtt_cluster(&dir).with_fixed_ports();
     let all: [_; 2] = start_gateways(&site, &["--mqtt-checkpoint-interval=2s"]);
-    let mut watcher = connect_watcher(&all[0]);
+    let mut watcher = connect_will_subscriber(&all[0]);
     for one in &all {
         MqttTestClient::connect(mqtt_address(one), Version::V5_0, "warm")
             .publish_retained("warm", b"x");
     }
     let [same, other, _half_open, lost] =
         ["same", "other", "half-open", "lost"].map(|client| connect_with_will(&all[0], client, 0));
-    site.kill(0);
+    site.kill_broker(0);
     drop((same, other, lost));
     let returning = [("same", 0), ("other", 1), ("half-open", 1)];
     let mut returned = returning.map(|(client, at)| {
         let mut device = connect_with_will(&all[at], client, 0);
-        device.begin_retained(&format!("state/{client}"), b"here", Vec::new());
+        device.publish_retained_no_wait(&format!("state/{client}"), b"here", Vec::new());
         device
     });
     site.restart(0);
     returned.iter_mut().for_each(|device| assert_eq!(device.wait_for_ack(), Some(0)));
     // No will is delayed longer than that of the client that stays offline.
-    while next_state(&mut watcher) != "lost gone" {}
+    while next_client_id_and_body(&mut watcher) != "lost gone" {}
     for (client, _) in returning {
         let mut reader =
             MqttTestClient::connect(mqtt_address(&all[1]), Version::V5_0, &format!("of-{client}"));
         assert_eq!(reader.subscribe(&format!("state/{client}"), 1), 1);
-        assert_eq!(next_state(&mut reader), format!("{client} here"));
+        assert_eq!(next_client_id_and_body(&mut reader), format!("{client} here"));
         expect_no_will(&mut reader, client);
     }
     stop_all(all, site);
@@ -149,7 +152,7 @@ fn a_connect_does_not_wait_for_the_offline_broker_of_the_previous_will() {
     // The send timeout is longer than the test waits for a CONNACK.
     let all: [_; 2] = start_gateways(&site, &["--mqtt-topics=#=mqtt", "--mqtt-send-timeout=2m"]);
     let older = connect_with_will(&all[0], "a", 0);
-    site.kill(1);
+    site.kill_broker(1);
     let _newer = connect_with_will(&all[1], "a", 0);
     assert_eq!(disconnect_reason(older), 0x8e);
 }
@@ -204,7 +207,7 @@ fn a_delayed_will_is_cancelled_when_its_client_reconnects() {
     let dir = tempfile::tempdir().unwrap();
     let site = start_mqtt_cluster(&dir);
     let all: [_; 2] = start_gateways(&site, &[]);
-    let mut watcher = connect_watcher(&all[0]);
+    let mut watcher = connect_will_subscriber(&all[0]);
     for gateway in &all {
         drop(connect_with_will(&all[0], "back", 3_600));
         connect_persistent(gateway, Version::V5_0, "back", true).disconnect();
@@ -213,14 +216,14 @@ fn a_delayed_will_is_cancelled_when_its_client_reconnects() {
         expect_no_will(&mut watcher, "back");
         drop(connect_with_will(&all[0], "anew", 3_600));
         MqttTestClient::connect(mqtt_address(gateway), Version::V5_0, "anew").disconnect();
-        assert_eq!(next_state(&mut watcher), "anew gone");
+        assert_eq!(next_client_id_and_body(&mut watcher), "anew gone");
     }
     drop(connect_with_will(&all[1], "lost", 1));
-    assert_eq!(next_state(&mut watcher), "lost gone");
+    assert_eq!(next_client_id_and_body(&mut watcher), "lost gone");
     // The will is retained, as its client requested.
     let mut late = MqttTestClient::connect(mqtt_address(&all[1]), Version::V5_0, "late");
     assert_eq!(late.subscribe("state/lost", 1), 1);
-    assert_eq!(next_state(&mut late), "lost gone");
+    assert_eq!(next_client_id_and_body(&mut late), "lost gone");
     stop_all(all, site);
 }
 
@@ -229,18 +232,18 @@ fn other_gateways_publish_the_wills_of_one_that_was_killed() {
     let dir = tempfile::tempdir().unwrap();
     let site = start_mqtt_cluster(&dir);
     let [killed, stopped, survivor] = start_gateways(&site, &[FAST_CHECKPOINTS]);
-    let mut watcher = connect_watcher(&survivor);
+    let mut watcher = connect_will_subscriber(&survivor);
     connect_with_will(&killed, "polite", 0).disconnect();
     let notified = connect_with_will(&stopped, "told", 0);
     assert_eq!(stopped.terminate(), Some(0));
     assert_eq!(disconnect_reason(notified), 0x8b);
-    assert_eq!(next_state(&mut watcher), "told gone");
+    assert_eq!(next_client_id_and_body(&mut watcher), "told gone");
     let lost = [("back", 0), ("lost", 0), ("patient", 1)];
     let _lost = lost.map(|(client, delay)| connect_with_will(&killed, client, delay));
     killed.kill();
     let mut back = connect_with_will(&survivor, "back", 0);
     back.publish("state/back", b"here");
-    let received: Vec<_> = (0..4).map(|_| next_state(&mut watcher)).collect();
+    let received: Vec<_> = (0..4).map(|_| next_client_id_and_body(&mut watcher)).collect();
     let states_of =
         |client| received.iter().filter(|one| one.starts_with(client)).collect::<Vec<_>>();
     assert_eq!(states_of("back"), ["back gone", "back here"]);
@@ -268,11 +271,11 @@ fn after_a_restart_of_their_gateway_only_clients_that_stay_offline_leave_a_will(
     assert!(!stopped.log().contains("compacted topic"), "{}", stopped.log());
     // This gateway would wait an hour before it published the wills.
     let slow = start_gateway(&site.namesrv(), &["--mqtt-checkpoint-interval=15m"]);
-    let mut watcher = connect_watcher(&slow);
+    let mut watcher = connect_will_subscriber(&slow);
     connect_with_will(&slow, "back", 0).disconnect();
     expect_no_will(&mut watcher, "back");
     let quick = start_gateway(&site.namesrv(), &[FAST_CHECKPOINTS]);
-    assert_eq!(next_state(&mut watcher), "lost gone");
+    assert_eq!(next_client_id_and_body(&mut watcher), "lost gone");
     expect_no_will(&mut watcher, "back");
     stop_all([slow, quick], site);
 }
@@ -283,11 +286,11 @@ fn after_a_restart_of_its_gateway_a_client_that_returns_with_a_new_id_leaves_no_
     let site = start_mqtt_cluster(&dir);
     let [stopped, other] = start_gateways(&site, &["--mqtt-checkpoint-interval=1s"]);
     let _devices = ["", "lost"].map(|client| connect_with_will(&stopped, client, 0));
-    let mut watcher = connect_watcher(&other);
+    let mut watcher = connect_will_subscriber(&other);
     // Reconnect before the shutdown, so that the client is in time even on a slow host.
     let _returned = connect_with_will(&other, "", 0);
     assert_eq!(stopped.terminate(), Some(0));
-    assert_eq!(next_state(&mut watcher), "lost gone");
+    assert_eq!(next_client_id_and_body(&mut watcher), "lost gone");
     expect_no_will(&mut watcher, "");
     stop_all([other], site);
 }
@@ -298,10 +301,10 @@ fn after_a_crash_of_its_gateway_a_client_that_returns_with_a_new_id_leaves_no_wi
     let site = start_mqtt_cluster(&dir);
     let [killed, other] = start_gateways(&site, &["--mqtt-checkpoint-interval=1s"]);
     let _devices = ["", "lost"].map(|client| connect_with_will(&killed, client, 0));
-    let mut watcher = connect_watcher(&other);
+    let mut watcher = connect_will_subscriber(&other);
     killed.kill();
     let _returned = connect_with_will(&other, "", 0);
-    assert_eq!(next_state(&mut watcher), "lost gone");
+    assert_eq!(next_client_id_and_body(&mut watcher), "lost gone");
     expect_no_will(&mut watcher, "");
     stop_all([other], site);
 }
@@ -312,17 +315,18 @@ fn a_rejected_connect_cancels_no_will() {
     let mut site = start_mqtt_cluster(&dir).with_fixed_ports();
     let [first, second] =
         &start_gateways(&site, &["--mqtt-checkpoint-interval=1s", "--mqtt-send-timeout=2s"]);
-    let mut watcher = connect_watcher(first);
+    let mut watcher = connect_will_subscriber(first);
     let lost = [("same", first), ("other", second)]
         .map(|(client, next)| (connect_with_will(first, client, 1), client, next));
-    site.kill(0);
+    site.kill_broker(0);
     std::thread::scope(|scope| {
         for (device, client, gateway) in lost {
             drop(device);
             let address = mqtt_address(gateway);
             scope.spawn(move || {
                 assert_eq!(
-                    MqttTestClient::open(address, Version::V5_0).resume_session(client, false),
+                    MqttTestClient::open(address, Version::V5_0)
+                        .connect_finds_session(client, false),
                     None
                 )
             });
@@ -331,7 +335,7 @@ fn a_rejected_connect_cancels_no_will() {
     site.restart(0);
     let mut wills = BTreeSet::from(["same gone", "other gone"]);
     while !wills.is_empty() {
-        wills.remove(&*next_state(&mut watcher));
+        wills.remove(&*next_client_id_and_body(&mut watcher));
     }
 }
 
@@ -340,13 +344,16 @@ fn a_gateway_that_was_frozen_publishes_no_will_of_a_client_that_has_moved() {
     let dir = tempfile::tempdir().unwrap();
     let site = start_mqtt_cluster(&dir);
     let [frozen, other] = start_gateways(&site, &["--http-listen=127.0.0.1:0"]);
-    let mut watcher = connect_watcher(&other);
+    let mut watcher = connect_will_subscriber(&other);
     let older = connect_with_will(&frozen, "a", 0);
     frozen.freeze();
     drop(older);
     let mut newer = connect_with_will(&other, "a", 0);
     newer.publish("state/a", b"here");
-    assert_eq!([next_state(&mut watcher), next_state(&mut watcher)], ["a gone", "a here"]);
+    assert_eq!(
+        [next_client_id_and_body(&mut watcher), next_client_id_and_body(&mut watcher)],
+        ["a gone", "a here"]
+    );
     frozen.thaw();
     eventually("it notices", || frozen.metric("ringmq_gateway_connections") == 0.0);
     assert_eq!(frozen.terminate(), Some(0));
@@ -393,7 +400,7 @@ fn operators_see_clients_of_mqtt_and_jms() {
     };
     let mut lamp = MqttTestClient::connect(mqtt_address(&one), Version::V3_1_1, "lamp");
     assert_eq!(lamp.subscribe("lamps/#", 1), 1);
-    let mut shop = RawAmqpClient::connect(one.ready_value("amqp").parse().unwrap(), "shop");
+    let mut shop = RawAmqpClient::connect(one.ready_line_value("amqp").parse().unwrap(), "shop");
     shop.attach_receiver("orders", 1);
     // A client beyond `listed_max` is served, but not listed.
     MqttTestClient::connect(mqtt_address(&one), Version::V5_0, "third").publish("a", b"");
@@ -422,12 +429,12 @@ fn a_gateway_that_starts_while_a_broker_is_offline_loses_no_session_or_retained_
     MqttTestClient::connect(mqtt_address(&first), Version::V5_0, "service")
         .publish_retained("lamp", b"on");
     assert_eq!(first.terminate(), Some(0));
-    site.kill(0);
+    site.kill_broker(0);
     eventually("it is away", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
     let second = start_gateway(&site.namesrv(), &["--mqtt-send-timeout=1s"]);
     for _ in 0..2 {
         let mut device = MqttTestClient::open(mqtt_address(&second), Version::V5_0);
-        assert_eq!(device.resume_session("device", false), None, "it is refused");
+        assert_eq!(device.connect_finds_session("device", false), None, "it is refused");
     }
     let mut late = MqttTestClient::connect(mqtt_address(&second), Version::V5_0, "late");
     assert_eq!(late.subscribe("lamp", 1), 1);
@@ -436,7 +443,10 @@ fn a_gateway_that_starts_while_a_broker_is_offline_loses_no_session_or_retained_
     let mut device = MqttTestClient::open(mqtt_address(&second), Version::V5_0);
     eventually("the session goes on", || {
         device = MqttTestClient::open(mqtt_address(&second), Version::V5_0);
-        device.resume_session("device", false).inspect(|is_present| assert!(is_present)).is_some()
+        device
+            .connect_finds_session("device", false)
+            .inspect(|is_present| assert!(is_present))
+            .is_some()
     });
     assert_eq!(device.next_message().unwrap().body, b"on");
 }
@@ -456,11 +466,11 @@ fn a_session_that_resumes_while_a_broker_is_offline_gets_its_messages_later() {
     let mut names: BTreeSet<_> = (0..1600).map(|number| format!("lamp/{number}")).collect();
     let mut service = MqttTestClient::connect(mqtt_address(&gateway), Version::V5_0, "service");
     for some in Vec::from_iter(&names).chunks(50) {
-        some.iter().for_each(|name| service.begin_publish(name, 1, b"on"));
+        some.iter().for_each(|name| service.publish_without_waiting(name, 1, b"on"));
         some.iter().for_each(|_| assert_eq!(service.wait_for_ack(), Some(0)));
     }
     let published = std::time::Instant::now();
-    site.kill(1);
+    site.kill_broker(1);
     eventually("it is offline", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
     // On a broker that it reaches later, a gateway's reader begins one second before its own start
     // time. The messages must be older than that.
@@ -495,7 +505,7 @@ fn sessions_and_retained_messages_stay_in_place_while_brokers_are_drained() {
         for number in deleted {
             // The gateway may not know yet that the other broker accepts messages again.
             eventually("it is deleted", || {
-                device.begin_retained(&format!("lamp/{number}"), b"", Vec::new());
+                device.publish_retained_no_wait(&format!("lamp/{number}"), b"", Vec::new());
                 device.wait_for_ack() == Some(0)
             });
         }

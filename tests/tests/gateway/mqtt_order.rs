@@ -9,7 +9,11 @@ use ringmq_tests::test_cluster::TestCluster;
 use ringmq_tests::wait::{until, until_ok};
 
 fn connect(gateway: &ServerProcess, client: &str) -> MqttTestClient {
-    MqttTestClient::connect(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0, client)
+    MqttTestClient::connect(
+        gateway.ready_line_value("mqtt").parse().unwrap(),
+        Version::V5_0,
+        client,
+    )
 }
 
 #[test]
@@ -27,8 +31,8 @@ fn assert_publisher_order(flags: &[&str]) {
         let names: Vec<_> = (0..60).map(|number| format!("node/{}", number % 50)).collect();
         for (number, name) in names.iter().enumerate() {
             match number % 3 {
-                0 => node.begin_publish(name, 1, &[round, number as u8]),
-                _ => node.begin_retained(name, &[round, number as u8], Vec::new()),
+                0 => node.publish_without_waiting(name, 1, &[round, number as u8]),
+                _ => node.publish_retained_no_wait(name, &[round, number as u8], Vec::new()),
             }
         }
         for (number, name) in names.iter().enumerate() {
@@ -51,7 +55,7 @@ fn a_subscription_gets_nothing_older_from_a_gateway_that_lags() {
     assert_eq!(device.subscribe("other", 1), 1);
     slow.freeze();
     for _ in 0..100 {
-        (0..50).for_each(|_| service.begin_publish("command", 1, b"old"));
+        (0..50).for_each(|_| service.publish_without_waiting("command", 1, b"old"));
         (0..50).for_each(|_| assert_eq!(service.wait_for_ack(), Some(0)));
     }
     slow.thaw();
@@ -84,7 +88,7 @@ fn a_created_topic_keeps_its_one_queue_through_a_drain_and_an_outage() {
         brokers.iter().position(|name| **name == **owner).unwrap()
     });
     device.publish("b", b"while it is drained");
-    site.kill(owner);
+    site.kill_broker(owner);
     site.restart_name_servers();
     let namesrv = site.namesrv();
     site.runtime().block_on(until_ok("the other broker names the queue", async || {

@@ -37,16 +37,16 @@ fn stored_bodies(site: &TestCluster) -> Vec<String> {
 }
 
 /// A connection of a persistent session that sends no acknowledgements automatically.
-struct MqttDevice {
+struct ManualAckMqttClient {
     socket: RawMqttClient,
     packets: VecDeque<ControlPacket>,
 }
 
-impl MqttDevice {
-    fn connect(gateway: &ServerProcess, client: &str) -> MqttDevice {
+impl ManualAckMqttClient {
+    fn connect(gateway: &ServerProcess, client: &str) -> ManualAckMqttClient {
         let socket =
             RawMqttClient::connect(mqtt_address(gateway), Version::V5_0, client, "u", "p").unwrap();
-        let mut device = MqttDevice { socket, packets: VecDeque::new() };
+        let mut device = ManualAckMqttClient { socket, packets: VecDeque::new() };
         let connack = device.next_packet();
         assert!(matches!(connack, ControlPacket::Connack { code: 0, .. }), "{connack:?}");
         device
@@ -68,7 +68,7 @@ impl MqttDevice {
     }
 
     /// Returns when the gateway has given the message to its producer, or has tried for half a second.
-    fn send_and_sync(&mut self, packet: &ControlPacket) {
+    fn send_then_await_pingresp(&mut self, packet: &ControlPacket) {
         self.socket.send(packet);
         assert_eq!(self.request(&ControlPacket::Pingreq), ControlPacket::Pingresp);
     }
@@ -90,25 +90,25 @@ fn a_send_that_outlives_its_connection_is_not_stored_after_the_resent_message() 
     let mut site = start_cluster(&dir);
     let [late, other] = [(); 2].map(|()| new_gateway(&site, &["--mqtt-send-timeout=5m"]));
     let [mut sensor, mut neighbour] =
-        ["sensor", "neighbour"].map(|id| MqttDevice::connect(&late, id));
+        ["sensor", "neighbour"].map(|id| ManualAckMqttClient::connect(&late, id));
     assert_eq!(
         sensor.request(&publish_packet(9, 1, "first", false)),
         ControlPacket::Puback { id: 9, code: 0 }
     );
-    site.kill(1);
+    site.kill_broker(1);
     // The messages of both clients share producer batches.
     for id in 1..=3 {
-        sensor.send_and_sync(&publish_packet(id, 2, &format!("s{id}"), false));
-        neighbour.send_and_sync(&publish_packet(id, 2, &format!("n{id}"), false));
+        sensor.send_then_await_pingresp(&publish_packet(id, 2, &format!("s{id}"), false));
+        neighbour.send_then_await_pingresp(&publish_packet(id, 2, &format!("n{id}"), false));
     }
     late.freeze();
     site.restart(1);
-    let mut moved = MqttDevice::connect(&other, "sensor");
+    let mut moved = ManualAckMqttClient::connect(&other, "sensor");
     for id in 1..=3 {
         let resent = publish_packet(id, 2, &format!("s{id}"), true);
         assert_eq!(moved.request(&resent), ControlPacket::Pubrec { id, code: 0 });
     }
-    site.kill(1);
+    site.kill_broker(1);
     site.restart(1);
     late.thaw();
     (1..=3)
@@ -122,12 +122,12 @@ fn a_ping_overtakes_resent_messages_that_wait_for_their_broker() {
     let dir = tempfile::tempdir().unwrap();
     let mut site = start_cluster(&dir);
     let patient = new_gateway(&site, &["--mqtt-send-timeout=5m"]);
-    let mut sensor = MqttDevice::connect(&patient, "sensor");
+    let mut sensor = ManualAckMqttClient::connect(&patient, "sensor");
     assert_eq!(
         sensor.request(&publish_packet(9, 1, "first", false)),
         ControlPacket::Puback { id: 9, code: 0 }
     );
-    site.kill(1);
+    site.kill_broker(1);
     for id in 1..=2 {
         sensor.socket.send(&publish_packet(id, 2, &format!("s{id}"), true));
         assert_eq!(sensor.request(&ControlPacket::Pingreq), ControlPacket::Pingresp);
@@ -146,7 +146,7 @@ fn a_send_with_an_unknown_outcome_closes_the_connection_instead_of_being_rejecte
     let other = new_gateway(&site, &[]);
     let mut watcher = connect_persistent(&other, Version::V5_0, "watcher", false);
     assert_eq!(watcher.subscribe("sensor", 1), 1);
-    let mut sensor = MqttDevice::connect(&short_timeout, "sensor");
+    let mut sensor = ManualAckMqttClient::connect(&short_timeout, "sensor");
     assert_eq!(
         sensor.request(&publish_packet(9, 1, "first", false)),
         ControlPacket::Puback { id: 9, code: 0 }
@@ -157,7 +157,7 @@ fn a_send_with_an_unknown_outcome_closes_the_connection_instead_of_being_rejecte
         ControlPacket::Disconnect { code: 0x89 }
     );
     site.broker_at(1).thaw();
-    let mut sensor = MqttDevice::connect(&other, "sensor");
+    let mut sensor = ManualAckMqttClient::connect(&other, "sensor");
     assert_eq!(
         sensor.request(&publish_packet(1, 2, "on", true)),
         ControlPacket::Pubrec { id: 1, code: 0 }
@@ -179,7 +179,7 @@ fn sessions_resume_and_subscribe_while_their_topic_is_offline() {
     lamp.disconnect();
     ["lamp", "other/lamp"].iter().for_each(|name| service.publish(name, b"missed"));
     service.publish("door", b"old");
-    site.kill(1);
+    site.kill_broker(1);
     wait_for_masters(&site, 1);
 
     let mut lamp = connect_persistent(&second, Version::V5_0, "lamp", true);
@@ -197,7 +197,7 @@ fn sessions_resume_and_subscribe_while_their_topic_is_offline() {
 
     // The session `absent` has never had an offset in the queue, and its new gateway has never read
     // that queue.
-    site.kill(1);
+    site.kill_broker(1);
     wait_for_masters(&site, 1);
     let mut absent = connect_persistent(&third, Version::V5_0, "absent", true);
     site.restart(1);
@@ -216,7 +216,7 @@ fn a_subscription_during_an_outage_gets_nothing_that_its_gateway_had_not_read() 
     assert_eq!(door.subscribe("bell", 1), 1);
     lagging.freeze();
     (0..5).for_each(|_| service.publish("door", b"old"));
-    site.kill(1);
+    site.kill_broker(1);
     lagging.thaw();
     assert_eq!(door.subscribe("door", 1), 1);
     site.restart(1);
@@ -232,7 +232,7 @@ fn a_qos_2_delivery_is_completed_after_its_expiry_and_after_an_unsubscribe() {
     let site = start_cluster(&dir);
     let [first, second] = [(); 2].map(|()| new_gateway(&site, &[]));
     let mut service = MqttTestClient::connect(mqtt_address(&first), Version::V5_0, "service");
-    let mut lamp = MqttDevice::connect(&first, "lamp");
+    let mut lamp = ManualAckMqttClient::connect(&first, "lamp");
     let mut sent = Vec::new();
     // After the UNSUBSCRIBEs, no subscription is left for the RingMQ topic of `other/ended`.
     for name in ["other/ended", "ended", "expired"] {
@@ -255,7 +255,7 @@ fn a_qos_2_delivery_is_completed_after_its_expiry_and_after_an_unsubscribe() {
     }
     eventually("the last one has expired", || published.elapsed().as_secs() >= EXPIRY.into());
     for gateway in [&second, &first] {
-        let mut lamp = MqttDevice::connect(gateway, "lamp");
+        let mut lamp = ManualAckMqttClient::connect(gateway, "lamp");
         let again = [(); 3].map(|()| lamp.next_packet());
         assert!(sent.iter().all(|one| again.contains(one)), "{again:?}");
     }
@@ -267,14 +267,14 @@ fn a_resent_message_does_not_wait_for_a_broker_without_queues_of_its_topic() {
     let dir = tempfile::tempdir().unwrap();
     let mut site = start_cluster(&dir);
     site.run(async |client| client.admin().fix_topic("mqtt").await.unwrap());
-    site.stop(0);
+    site.stop_broker(0);
     site.start(0);
     site.run(async |client| {
         let is_on_both = async || client.admin().route("mqtt").await.unwrap().brokers.len() == 2;
         until("broker a has the topic too", is_on_both).await;
     });
     let gateway = new_gateway(&site, &[]);
-    let mut sensor = MqttDevice::connect(&gateway, "sensor");
+    let mut sensor = ManualAckMqttClient::connect(&gateway, "sensor");
     assert_eq!(
         sensor.request(&publish_packet(1, 2, "on", true)),
         ControlPacket::Pubrec { id: 1, code: 0 }
@@ -295,7 +295,7 @@ fn a_will_outlasts_an_outage_that_is_longer_than_the_send_timeout() {
     let connect = connect.will_message("state", b"offline".to_vec(), Qos::AtLeastOnce, false);
     lamp.send(connect.unwrap().build().unwrap());
     assert!(lamp.read().is_some());
-    site.kill(1);
+    site.kill_broker(1);
     drop(lamp);
     eventually("the first attempt fails", || gateway.log().contains("the will of an MQTT client"));
     site.restart(1);
@@ -318,7 +318,7 @@ fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
     let mut service = connect_persistent(&second, Version::V5_0, "service", false);
     assert_eq!(service.subscribe("other/replies", 1), 1);
     service.publish("other/lamp", b"missed");
-    site.kill(1);
+    site.kill_broker(1);
     wait_for_masters(&site, 1);
 
     let runtime = site.runtime();
@@ -343,7 +343,7 @@ fn a_connect_that_fails_at_its_last_write_costs_the_session_no_message() {
     eventually("the session is claimed", || records() > before);
     wait_for_checkpoints(1);
     site.broker_at(0).freeze();
-    MqttDevice { socket, packets: VecDeque::new() }.next_packet();
+    ManualAckMqttClient { socket, packets: VecDeque::new() }.next_packet();
     site.broker_at(0).thaw();
     wait_for_checkpoints(25);
 

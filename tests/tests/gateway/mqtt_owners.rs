@@ -36,7 +36,7 @@ fn create_user(cluster: &SecuredCluster) {
 
 fn login(gateway: &ServerProcess, version: Version, user: &str) -> MqttTestClient {
     let mut client = MqttTestClient::open(mqtt_address(gateway), version);
-    assert_eq!(client.handshake("", Some((user, &password(user)))), 0);
+    assert_eq!(client.handshake_connack_code("", Some((user, &password(user)))), 0);
     client
 }
 
@@ -62,13 +62,13 @@ fn open_session(
     }
 }
 
-fn try_retain(client: &mut MqttTestClient, topic: &str, body: &[u8]) -> u8 {
-    client.begin_retained(topic, body, Vec::new());
+fn publish_retained_reason_code(client: &mut MqttTestClient, topic: &str, body: &[u8]) -> u8 {
+    client.publish_retained_no_wait(topic, body, Vec::new());
     client.wait_for_ack().unwrap()
 }
 
 /// Makes the gateway reload its users, which it does before it denies a request.
-fn refresh_users(gateway: &ServerProcess) {
+fn force_gateway_user_reload(gateway: &ServerProcess) {
     assert_eq!(login(gateway, Version::V5_0, "dev").subscribe("denied", 0), 0x87);
 }
 
@@ -78,13 +78,16 @@ fn retained_messages_and_sessions_count_against_their_own_user() {
     let (gateway, _brokers, cluster) = start_cluster(&["--mqtt-retained-max=3"]);
     let [mut dev, mut root] = ["dev", "root"].map(|user| login(&gateway, Version::V5_0, user));
     let topics = ["dev/1", "dev/2", "dev/3", "dev/4"];
-    assert_eq!(topics.map(|topic| try_retain(&mut dev, topic, b"x")), [0, 0, 0, QUOTA_EXCEEDED]);
+    assert_eq!(
+        topics.map(|topic| publish_retained_reason_code(&mut dev, topic, b"x")),
+        [0, 0, 0, QUOTA_EXCEEDED]
+    );
     root.publish_retained("root/1", b"x");
 
     cluster.run_ok(&["user", "alter", "dev", "--max-stored-bytes=2KiB"]);
-    refresh_users(&gateway);
+    force_gateway_user_reload(&gateway);
     dev.publish_retained("dev/1", &[1; 3_000]);
-    assert_eq!(try_retain(&mut dev, "dev/2", &[2; 3_000]), QUOTA_EXCEEDED);
+    assert_eq!(publish_retained_reason_code(&mut dev, "dev/2", &[2; 3_000]), QUOTA_EXCEEDED);
     dev.publish_retained("dev/1", b"");
     dev.publish_retained("dev/2", &[2; 3_000]);
 
@@ -128,12 +131,14 @@ fn retained_messages_survive_a_purge_and_end_with_their_user() {
     create_user(&cluster);
     // Until the gateway ends this connection, a login would be one of the deleted user.
     while dev.read().is_some() {}
-    refresh_users(&gateway);
+    force_gateway_user_reload(&gateway);
     assert_eq!(root.subscribe("dev/#", 1), 1);
     assert_eq!(root.next_message().unwrap().body, b"root");
     let mut dev = login(&gateway, Version::V5_0, "dev");
     for topic in ["dev/4", "dev/5"] {
-        eventually("the old messages do not count", || try_retain(&mut dev, topic, b"new") == 0);
+        eventually("the old messages do not count", || {
+            publish_retained_reason_code(&mut dev, topic, b"new") == 0
+        });
     }
 }
 
@@ -151,7 +156,7 @@ fn a_denied_subscription_continues_when_it_is_allowed_again() {
         device.disconnect();
     }
     cluster.run_ok(&["acl", "rm", "dev", "2"]);
-    refresh_users(&gateway);
+    force_gateway_user_reload(&gateway);
     let [mut online, mut offline] = ids.map(|id| open_session(&gateway, id, false).unwrap().0);
     root.publish_retained("news", b"retained");
     root.publish("news", b"denied");
@@ -170,7 +175,7 @@ fn a_denied_message_of_mqtt_3_is_counted_and_does_not_block_later_ones() {
     let (gateway, _brokers, _cluster) = start_cluster(&[METRICS_FLAG]);
     let [mut dev, mut root] = ["dev", "root"].map(|user| login(&gateway, Version::V3_1_1, user));
     assert_eq!(root.subscribe("#", 1), 1);
-    dev.begin_publish("denied", 0, b"x");
+    dev.publish_without_waiting("denied", 0, b"x");
     ["denied", "$aws/x", "dev/1"].iter().for_each(|topic| dev.publish(topic, b"x"));
     assert_eq!(root.next_message().unwrap().topic, "dev/1");
     assert_eq!(dropped_count(&gateway, "rejected"), 3.0);
@@ -205,7 +210,7 @@ fn retained_messages_survive_a_rejected_publish_and_end_with_their_topic() {
     site.run(async |client| client.admin().update_topic(read_only).await.unwrap());
     let rejected = [("a", "22"), ("a", "333"), ("b", ""), ("c", "1")];
     for (topic, body) in rejected {
-        device.begin_retained(topic, body.as_bytes(), Vec::new());
+        device.publish_retained_no_wait(topic, body.as_bytes(), Vec::new());
     }
     rejected.iter().for_each(|_| assert!(device.wait_for_ack().unwrap() >= 0x80));
     assert_eq!(retained_messages(site.gateway()), [("a".to_owned(), 1), ("b".to_owned(), 100_000)]);
@@ -214,7 +219,9 @@ fn retained_messages_survive_a_rejected_publish_and_end_with_their_topic() {
         client.admin().delete_topic("mqtt").await.unwrap();
         client.admin().create_topic(TopicSpec::new("mqtt").queues(1)).await.unwrap();
     });
-    eventually("the new topic takes it", || try_retain(&mut device, "a", b"4444") == 0);
+    eventually("the new topic takes it", || {
+        publish_retained_reason_code(&mut device, "a", b"4444") == 0
+    });
     site.run(async |client| {
         until("the old message has a tombstone", async || {
             let records = read_topic(&client, MQTT_RETAINED_TOPIC).await;
@@ -244,7 +251,7 @@ fn publishes_that_two_gateways_reject_at_once_change_no_retained_message() {
         for body in bodies {
             rejected
                 .iter_mut()
-                .for_each(|it| it.begin_retained(&topic, body.as_bytes(), Vec::new()));
+                .for_each(|it| it.publish_retained_no_wait(&topic, body.as_bytes(), Vec::new()));
         }
         // Meanwhile, the value is deleted, left alone or replaced.
         let bytes = round % 3;

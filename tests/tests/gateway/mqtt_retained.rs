@@ -16,7 +16,7 @@ fn two_gateways(flags: &[&str]) -> TestCluster {
 
 fn connect(site: &TestCluster, gateway: usize, version: Version, client: &str) -> MqttTestClient {
     MqttTestClient::connect(
-        site.gateways[gateway].ready_value("mqtt").parse().unwrap(),
+        site.gateways[gateway].ready_line_value("mqtt").parse().unwrap(),
         version,
         client,
     )
@@ -90,7 +90,7 @@ fn mqtt_5_subscription_options_control_retained_messages() {
     let mut device = connect(&site, 0, Version::V5_0, "device");
     device.publish_retained("a", b"1");
     let brief = MessageExpiryInterval::new(1).unwrap().into();
-    device.begin_retained("b", b"brief", vec![brief]);
+    device.publish_retained_no_wait("b", b"brief", vec![brief]);
     assert_eq!(device.wait_for_ack(), Some(0));
     let options = |handling| SubOpts::new().set_qos(Qos::AtLeastOnce).set_rh(handling);
     let mut client = connect(&site, 1, Version::V5_0, "client");
@@ -127,13 +127,13 @@ fn retained_messages_have_limits_and_can_be_disabled() {
     device.publish_retained("a", b"1");
     device.publish_retained("b", b"1");
     for (name, body, code) in [("c", &b"1"[..], 0x97), ("a", &[0; 11], 0x97), ("a", b"2", 0)] {
-        device.begin_retained(name, body, Vec::new());
+        device.publish_retained_no_wait(name, body, Vec::new());
         assert_eq!(device.wait_for_ack(), Some(code), "{name}");
     }
     device.publish_retained("b", b"");
     device.publish_retained("c", b"1");
     let non_retaining = start_gateway(&site.namesrv(), &["--mqtt-forget-retained=true"]);
-    let address = non_retaining.ready_value("mqtt").parse().unwrap();
+    let address = non_retaining.ready_line_value("mqtt").parse().unwrap();
     let mut device = MqttTestClient::connect(address, Version::V3_1_1, "device");
     let mut client = connect(&site, 0, Version::V3_1_1, "client");
     assert_eq!(client.subscribe("d", 1), 1);

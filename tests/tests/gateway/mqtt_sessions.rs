@@ -19,19 +19,23 @@ pub(crate) fn start_mqtt_cluster(dir: &tempfile::TempDir) -> TestCluster {
 }
 
 pub(crate) fn mqtt_address(gateway: &ServerProcess) -> SocketAddr {
-    gateway.ready_value("mqtt").parse().unwrap()
+    gateway.ready_line_value("mqtt").parse().unwrap()
 }
 
 /// Connects with a persistent session, and asserts that the CONNACK's session-present flag equals
-/// `is_present`.
+/// `expects_session_present`.
 pub(crate) fn connect_persistent(
     gateway: &ServerProcess,
     version: Version,
     client: &str,
-    is_present: bool,
+    expects_session_present: bool,
 ) -> MqttTestClient {
     let mut mqtt = MqttTestClient::open(mqtt_address(gateway), version);
-    assert_eq!(mqtt.resume_session(client, false), Some(is_present), "{client}");
+    assert_eq!(
+        mqtt.connect_finds_session(client, false),
+        Some(expects_session_present),
+        "{client}"
+    );
     mqtt
 }
 
@@ -55,7 +59,7 @@ fn a_client_that_was_offline_gets_what_it_missed_also_from_another_gateway() {
             let mut service = MqttTestClient::connect(mqtt_address(&first), version, "service");
             for number in 0..20 {
                 // An offline session does not get QoS 0 messages.
-                service.begin_publish(&name("b"), 0, b"unimportant");
+                service.publish_without_waiting(&name("b"), 0, b"unimportant");
                 service.publish(&name("a"), format!("{round}.{number}").as_bytes());
             }
             service.disconnect();
@@ -67,13 +71,13 @@ fn a_client_that_was_offline_gets_what_it_missed_also_from_another_gateway() {
             let expected: Vec<_> = (0..20).map(|number| format!("{round}.{number}")).collect();
             assert_eq!(receive_bodies(&mut device, 20), expected);
             // Once the client is connected, it gets QoS 0 messages too.
-            device.begin_publish(&name("c"), 0, b"now");
+            device.publish_without_waiting(&name("c"), 0, b"now");
             assert_eq!(receive_bodies(&mut device, 1), ["now"]);
             device.disconnect();
         }
         // A clean start gives a new session without the earlier subscription.
         let mut device = MqttTestClient::open(mqtt_address(&first), version);
-        assert_eq!(device.resume_session(&client, true), Some(false));
+        assert_eq!(device.connect_finds_session(&client, true), Some(false));
         device.publish(&name("a"), b"for nobody");
         assert_eq!(device.subscribe(&name("a"), 1), 1);
         device.publish(&name("a"), b"mine");
@@ -97,7 +101,7 @@ fn a_clean_session_ends_the_persistent_one_that_was_left_a_moment_ago_at_any_gat
         drop(device);
         let mut device =
             MqttTestClient::open(mqtt_address(&gateways[1 - round / 2 % 2]), Version::V3_1_1);
-        assert_eq!(device.resume_session("device", true), Some(false));
+        assert_eq!(device.connect_finds_session("device", true), Some(false));
         device.disconnect();
     }
 }
@@ -151,8 +155,9 @@ fn a_fleet_that_reconnects_reads_the_log_once() {
         let expected: Vec<_> = (0..10).map(|round| format!("{at}.{round}")).collect();
         for body in &expected {
             let service = &mut services[at];
-            (0..DEVICES)
-                .for_each(|n| service.begin_publish(&format!("lamps/{n}/on"), 1, body.as_bytes()));
+            (0..DEVICES).for_each(|n| {
+                service.publish_without_waiting(&format!("lamps/{n}/on"), 1, body.as_bytes())
+            });
             (0..DEVICES).for_each(|_| assert_eq!(service.wait_for_ack(), Some(0)));
         }
         services[at].publish("replies", b"last");
@@ -260,7 +265,7 @@ fn a_session_is_handed_over_when_its_client_is_lost_while_a_record_is_written() 
     let one = start_gateway(&site.namesrv(), &["--http-listen=127.0.0.1:0"]);
     let mut device = connect_persistent(&one, Version::V5_0, "device", false);
     assert_eq!(device.subscribe("a", 2), 2);
-    device.begin_publish("a", 2, b"x");
+    device.publish_without_waiting("a", 2, b"x");
     assert_eq!(device.wait_for_ack(), Some(0));
     let Some(Packet::V5_0Publish(received)) = device.read() else { panic!("a message") };
     site.broker().freeze();
@@ -328,26 +333,26 @@ fn a_busy_worker_holds_no_more_shared_messages_than_its_receive_maximum() {
 /// An MQTT client that resumes its session when its connection is lost.
 struct ReconnectingClient {
     mqtt: MqttTestClient,
-    client: &'static str,
+    client_id: &'static str,
 }
 
 impl ReconnectingClient {
     fn new(address: SocketAddr, version: Version, client: &'static str) -> ReconnectingClient {
         let mut mqtt = MqttTestClient::open(address, version);
-        assert_eq!(mqtt.resume_session(client, false), Some(false));
-        ReconnectingClient { mqtt, client }
+        assert_eq!(mqtt.connect_finds_session(client, false), Some(false));
+        ReconnectingClient { mqtt, client_id: client }
     }
 
     fn reconnect(&mut self, address: SocketAddr) {
         eventually("a session goes on", || {
             self.mqtt.reconnect(address);
-            self.mqtt.resume_session(self.client, false) == Some(true)
+            self.mqtt.connect_finds_session(self.client_id, false) == Some(true)
         });
     }
 
     /// Sends a message, and returns when it is acknowledged.
     fn publish(&mut self, qos: u8, number: u32, address: SocketAddr) {
-        self.mqtt.begin_publish(&format!("numbers/{qos}"), qos, &number.to_le_bytes());
+        self.mqtt.publish_without_waiting(&format!("numbers/{qos}"), qos, &number.to_le_bytes());
         while self.mqtt.wait_for_ack().is_none() {
             self.reconnect(address);
         }

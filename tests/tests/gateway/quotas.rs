@@ -36,8 +36,8 @@ fn mqtt_login(
     password: &str,
 ) -> (u8, MqttTestClient) {
     let mut client =
-        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
-    (client.handshake(id, Some((user, password))), client)
+        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    (client.handshake_connack_code(id, Some((user, password))), client)
 }
 
 /// promise: bounded
@@ -53,8 +53,9 @@ fn connections_of_all_protocols_count_against_one_quota() {
         let mut client = RemotingTestClient::connect(gateway.address());
         (call_signed(&mut client, &key, 105, &[("topic", "mqtt")], b""), client)
     };
-    let amqp =
-        || RawAmqpClient::login(gateway.ready_value("amqp").parse().unwrap(), "shop", &correct);
+    let amqp = || {
+        RawAmqpClient::login(gateway.ready_line_value("amqp").parse().unwrap(), "shop", &correct)
+    };
     let first = mqtt_login(&gateway, "a", "shop", &correct);
     let second = amqp();
     let third = remoting();

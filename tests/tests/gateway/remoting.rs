@@ -39,7 +39,11 @@ pub(super) fn connect(site: &TestCluster) -> RemotingTestClient {
 }
 
 /// Creates a topic, and connects to its broker.
-pub(super) fn open_topic(site: &TestCluster, name: &str, queues: u32) -> RemotingTestClient {
+pub(super) fn create_topic_and_connect(
+    site: &TestCluster,
+    name: &str,
+    queues: u32,
+) -> RemotingTestClient {
     let spec = TopicSpec::new(name).queues(queues);
     site.run(async |client| client.admin().create_topic(spec).await.unwrap());
     connect(site).connect_to_broker(name)
@@ -119,7 +123,7 @@ fn messages_of_the_java_client_reach_rust_consumers_intact() {
 #[test]
 fn messages_of_rust_producers_have_the_layout_that_rocketmq_clients_read() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     let large = "a line that repeats itself\n".repeat(1_000);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
@@ -130,8 +134,8 @@ fn messages_of_rust_producers_have_the_layout_that_rocketmq_clients_read() {
     });
     broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
     let pulled = pull(&mut broker, "t", 0, 0, 0);
-    assert_eq!((pulled.code, pulled.number("nextBeginOffset")), (0, 2));
-    assert_eq!((pulled.number("minOffset"), pulled.number("maxOffset")), (0, 2));
+    assert_eq!((pulled.code, pulled.numeric_field("nextBeginOffset")), (0, 2));
+    assert_eq!((pulled.numeric_field("minOffset"), pulled.numeric_field("maxOffset")), (0, 2));
     let [first, second] = <[StoredMessageExt; 2]>::try_from(decode_messages(&pulled.body)).unwrap();
     assert_eq!((&*first.topic, first.queue_and_offset, &*first.body), ("t", (0, 0), &b"small"[..]));
     for (key, value) in
@@ -151,13 +155,13 @@ fn messages_of_rust_producers_have_the_layout_that_rocketmq_clients_read() {
 #[test]
 fn a_pull_waits_for_messages_and_offsets_outside_the_queue_are_corrected() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     let unknown = pull(&mut broker, "t", 0, 0, 0);
     assert_eq!(unknown.code, 24, "no heartbeat came yet: {unknown:?}");
     broker.call(HEART_BEAT, &[], &heartbeat_body("c", "g", "t"));
     assert_eq!(pull(&mut broker, "t", 0, 0, 0).code, 19);
     let beyond = pull(&mut broker, "t", 0, 5, 60_000);
-    assert_eq!((beyond.code, beyond.number("nextBeginOffset")), (21, 0));
+    assert_eq!((beyond.code, beyond.numeric_field("nextBeginOffset")), (21, 0));
     broker.send(PULL, &pull_fields(), b"");
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
@@ -187,7 +191,7 @@ fn pull_fields() -> [(&'static str, &'static str); 7] {
 #[test]
 fn remoting_and_native_clients_share_a_groups_offsets() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ =
@@ -197,13 +201,13 @@ fn remoting_and_native_clients_share_a_groups_offsets() {
     let strict = [&queue_fields[..], &[("setZeroIfNotFound", "false")]].concat();
     assert_eq!(broker.call(QUERY_OFFSET, &strict, b"").code, 22);
     assert_eq!(
-        broker.call(QUERY_OFFSET, &queue_fields, b"").number("offset"),
+        broker.call(QUERY_OFFSET, &queue_fields, b"").numeric_field("offset"),
         0,
         "the queue is young"
     );
     let commit = [&queue_fields[..], &[("commitOffset", "7")]].concat();
     assert_eq!(broker.call(COMMIT, &commit, b"").code, 0);
-    assert_eq!(broker.call(QUERY_OFFSET, &queue_fields, b"").number("offset"), 7);
+    assert_eq!(broker.call(QUERY_OFFSET, &queue_fields, b"").numeric_field("offset"), 7);
     site.run(async |client| {
         let consumer = client.pull_consumer("g").from(ConsumeFrom::First);
         let mut consumer = consumer.subscribe("t", Filter::all()).build().await.unwrap();
@@ -217,7 +221,7 @@ fn remoting_and_native_clients_share_a_groups_offsets() {
 #[test]
 fn a_consumer_follows_when_its_group_is_reset_without_the_gateway() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send_batch((0..10).map(|_| Message::new("t", "x"))).await.unwrap();
@@ -237,8 +241,8 @@ fn a_consumer_follows_when_its_group_is_reset_without_the_gateway() {
         // The consumer commits its old offset, as it does every few seconds.
         assert_eq!(broker.call(COMMIT, &commit, b"").code, 0);
         let corrected = pull(&mut broker, "t", 0, 7, 0);
-        assert_eq!((corrected.code, corrected.number("nextBeginOffset")), (21, moved));
-        assert_eq!(broker.call(QUERY_OFFSET, &queue_fields, b"").number("offset"), moved);
+        assert_eq!((corrected.code, corrected.numeric_field("nextBeginOffset")), (21, moved));
+        assert_eq!(broker.call(QUERY_OFFSET, &queue_fields, b"").numeric_field("offset"), moved);
     }
     site.shut_down();
 }
@@ -246,7 +250,7 @@ fn a_consumer_follows_when_its_group_is_reset_without_the_gateway() {
 #[test]
 fn expressions_select_by_the_keys_and_the_id_of_a_message() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let all = [Message::new("t", "plain"), Message::new("t", "keyed").key("a").key("b")];
@@ -266,7 +270,7 @@ fn expressions_select_by_the_keys_and_the_id_of_a_message() {
 #[test]
 fn a_message_that_is_sent_back_is_retried_and_finally_dead_lettered() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send(Message::new("t", "poison").key("k")).await.unwrap();
@@ -308,8 +312,8 @@ fn a_message_that_is_sent_back_is_retried_and_finally_dead_lettered() {
 #[test]
 fn members_of_a_group_are_notified_of_changes_and_lock_queues() {
     let site = gateway_cluster(&[]);
-    let mut a = open_topic(&site, "t", 1);
-    let mut b = open_topic(&site, "t", 1);
+    let mut a = create_topic_and_connect(&site, "t", 1);
+    let mut b = create_topic_and_connect(&site, "t", 1);
     a.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
     let ids = |from: &mut RemotingTestClient| {
         from.call(CONSUMER_LIST, &[("consumerGroup", "g")], b"").json()["consumerIdList"].clone()
@@ -339,7 +343,7 @@ fn members_of_a_group_are_notified_of_changes_and_lock_queues() {
 fn a_rocketmq_client_needs_only_the_name_server() {
     let site = gateway_cluster(&[]);
     let namesrv: SocketAddr = site.namesrv().parse().unwrap();
-    open_topic(&site, "t", 1);
+    create_topic_and_connect(&site, "t", 1);
     let mut code = None;
     eventually("the gateway has registered", || {
         let mut client = RemotingTestClient::connect(namesrv);
@@ -351,7 +355,10 @@ fn a_rocketmq_client_needs_only_the_name_server() {
     });
     assert_eq!(code, Some(0));
     let mut broker = RemotingTestClient::connect(namesrv).connect_to_broker("t");
-    assert_eq!(broker.call(30, &[("topic", "t"), ("queueId", "0")], b"").number("offset"), 0);
+    assert_eq!(
+        broker.call(30, &[("topic", "t"), ("queueId", "0")], b"").numeric_field("offset"),
+        0
+    );
     site.shut_down();
 }
 
@@ -376,7 +383,7 @@ fn invalid_or_excess_requests_are_rejected_and_others_still_work() {
         "--transaction-groups-max=0",
     ];
     let site = gateway_cluster(&flags);
-    let mut good = open_topic(&site, "t", 1);
+    let mut good = create_topic_and_connect(&site, "t", 1);
     let unknown = good.call(9_999, &[], b"");
     assert_eq!((unknown.code, &*unknown.remark), (3, " request type 9999 not supported"));
     let bad = good.call(PULL, &[("topic", "t")], b"");
@@ -427,7 +434,7 @@ fn clients_can_encrypt_all_connections() {
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
     let site = gateway_cluster(&files.each_ref().map(String::as_str));
     // Plaintext clients still work beside TLS clients.
-    let mut plain = open_topic(&site, "t", 1);
+    let mut plain = create_topic_and_connect(&site, "t", 1);
     let address = RemotingTestClient::connect_tls(site.gateway().address(), &certificates)
         .broker_address("t");
     let mut broker = RemotingTestClient::connect_tls(address, &certificates);
@@ -456,7 +463,7 @@ fn an_idle_connection_is_closed() {
 #[test]
 fn native_consumers_keep_their_queues() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     let queue_fields =
         [("consumerGroup", "g"), ("topic", "t"), ("queueId", "0"), ("commitOffset", "1")];
     // This client id sorts after those of native consumers, so they get the only queue.
@@ -482,8 +489,8 @@ fn native_consumers_keep_their_queues() {
         moved.is_some()
     });
     let moved = moved.unwrap();
-    assert_eq!((moved.code, moved.number("nextBeginOffset")), (21, 5));
-    assert_eq!(broker.call(QUERY_OFFSET, &queue_fields, b"").number("offset"), 5);
+    assert_eq!((moved.code, moved.numeric_field("nextBeginOffset")), (21, 5));
+    assert_eq!(broker.call(QUERY_OFFSET, &queue_fields, b"").numeric_field("offset"), 5);
     site.shut_down();
 }
 
@@ -491,7 +498,7 @@ fn native_consumers_keep_their_queues() {
 fn members_at_two_gateways_know_each_other() {
     let site = gateway_cluster(&[]);
     let other = start_gateway(&site.namesrv(), &[]);
-    let mut a = open_topic(&site, "t", 1);
+    let mut a = create_topic_and_connect(&site, "t", 1);
     let mut b = RemotingTestClient::connect(other.address()).connect_to_broker("t");
     a.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
     b.call(HEART_BEAT, &[], &heartbeat_body("b", "g", "t"));
@@ -508,8 +515,8 @@ fn members_at_two_gateways_know_each_other() {
 #[test]
 fn a_client_that_reads_nothing_is_closed_and_delays_nobody() {
     let site = gateway_cluster(&["--answer-bytes-max=1 KiB", "--write-timeout=200 ms"]);
-    let mut slow = open_topic(&site, "t", 1);
-    let mut good = open_topic(&site, "t", 1);
+    let mut slow = create_topic_and_connect(&site, "t", 1);
+    let mut good = create_topic_and_connect(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let noise: Vec<u8> =
@@ -541,7 +548,7 @@ fn a_message_for_an_offline_broker_can_go_to_another() {
     options.data_dir = site.directory().join("other");
     let other = options.start();
     site.run(async |client| wait_for_brokers(&client, 2).await);
-    let mut a = open_topic(&site, "t", 1);
+    let mut a = create_topic_and_connect(&site, "t", 1);
     let send = |to: &mut RemotingTestClient, broker: &str| {
         let fields = [("b", "t"), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0"), ("n", broker)];
         to.call(SEND_MESSAGE_V2, &fields, b"hello")

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::gateway_cluster;
-use super::remoting::{connect, heartbeat_body, open_topic, pull};
+use super::remoting::{connect, create_topic_and_connect, heartbeat_body, pull};
 use ringmq::{Message, TopicSpec};
 use ringmq_tests::elections::free_address;
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, decode_messages, start_gateway};
@@ -90,7 +90,7 @@ fn a_broker_keeps_its_port_when_everything_restarts_and_it_starts_last() {
         RemotingTestClient::connect(gateway.address()).call(PUT_KV_CONFIG, &kv_config, b"");
 
     gateway.kill();
-    site.kill(0);
+    site.kill_broker(0);
     site.restart_name_servers();
     let gateways = [gateway_at(ip, &site), gateway_at(other_ip, &site)];
     for gateway in &gateways {
@@ -114,7 +114,7 @@ fn a_broker_keeps_its_port_when_everything_restarts_and_it_starts_last() {
 #[test]
 fn an_orderly_consumer_dead_letters_the_right_message_despite_duplicate_ids() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "ns%t", 1);
+    let mut broker = create_topic_and_connect(&site, "ns%t", 1);
     let id = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
     for body in ["first", "second", "third"] {
         assert_eq!(
@@ -144,7 +144,7 @@ fn an_orderly_consumer_dead_letters_the_right_message_despite_duplicate_ids() {
 #[test]
 fn an_orderly_consumer_dead_letters_at_another_gateway_and_without_a_name_server() {
     let site = gateway_cluster(&[]).with_gateway(&[]);
-    let mut first = open_topic(&site, "t", 1);
+    let mut first = create_topic_and_connect(&site, "t", 1);
     let mut other = RemotingTestClient::connect(site.gateways[1].address()).connect_to_broker("t");
     let id = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
     assert_eq!(send(&mut first, "t", &[("i", &encode_properties(&[id]))], b"poison").code, 0);
@@ -171,7 +171,7 @@ fn an_orderly_consumer_dead_letters_at_another_gateway_and_without_a_name_server
 #[test]
 fn a_resent_message_within_its_retry_limit_is_retried_and_the_retry_topic_stays_writable() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     let id = ("UNIQ_KEY", "7F00000100002A9F0000000000000001");
     assert_eq!(send(&mut broker, "t", &[("i", &encode_properties(&[id]))], b"again").code, 0);
     let copy = encode_properties(&[id, ("RETRY_TOPIC", "t"), ("DELAY", "1")]);
@@ -196,8 +196,8 @@ fn a_resent_message_within_its_retry_limit_is_retried_and_the_retry_topic_stays_
 #[test]
 fn two_applications_with_one_client_id_stay_in_their_groups() {
     let site = gateway_cluster(&[]);
-    let mut one = open_topic(&site, "t", 1);
-    let mut other = open_topic(&site, "t", 1);
+    let mut one = create_topic_and_connect(&site, "t", 1);
+    let mut other = create_topic_and_connect(&site, "t", 1);
     for _ in 0..2 {
         one.call(HEART_BEAT, &[], &heartbeat_body("host@1", "billing", "t"));
         other.call(HEART_BEAT, &[], &heartbeat_body("host@1", "shipping", "t"));
@@ -214,7 +214,7 @@ fn two_applications_with_one_client_id_stay_in_their_groups() {
 fn highly_compressible_messages_come_in_frames_that_clients_accept() {
     const COUNT: u64 = 20;
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         for _ in 0..COUNT {
@@ -238,7 +238,7 @@ fn highly_compressible_messages_come_in_frames_that_clients_accept() {
     while next < COUNT {
         let response = pull(&mut broker, "t", 0, next, 0);
         pulled.extend(offsets(&response));
-        next = response.number("nextBeginOffset");
+        next = response.numeric_field("nextBeginOffset");
     }
     let mut popped = Vec::new();
     while popped.len() < COUNT as usize {
@@ -256,7 +256,7 @@ fn highly_compressible_messages_come_in_frames_that_clients_accept() {
 #[test]
 fn the_batch_flag_and_heartbeat_enums_may_be_numeric() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     let entry = |body: &str| {
         let numbers = [22 + body.len() as u32, 0, 0, 0, body.len() as u32].map(u32::to_be_bytes);
         [numbers.as_flattened(), body.as_bytes(), &[0, 0]].concat()
@@ -290,8 +290,8 @@ fn the_batch_flag_and_heartbeat_enums_may_be_numeric() {
 #[test]
 fn a_popped_message_that_is_forwarded_gets_a_receipt_of_its_own() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "in", 1);
-    open_topic(&site, "out", 1);
+    let mut broker = create_topic_and_connect(&site, "in", 1);
+    create_topic_and_connect(&site, "out", 1);
     assert_eq!(send(&mut broker, "in", &[], b"hello").code, 0);
     let first = decode_messages(&pop(&mut broker, "in").body).remove(0);
     let receipt = &first.properties["POP_CK"];
@@ -331,7 +331,8 @@ fn the_name_of_the_cluster_has_a_route_to_its_brokers() {
 fn a_reply_finds_its_request_at_another_gateway_whatever_the_client_id() {
     let site = gateway_cluster(&["--requests-max=3"]);
     let other = start_gateway(&site.namesrv(), &[]);
-    let mut requesters = [open_topic(&site, "t", 1), connect(&site).connect_to_broker("t")];
+    let mut requesters =
+        [create_topic_and_connect(&site, "t", 1), connect(&site).connect_to_broker("t")];
     let request = |from: &mut RemotingTestClient, number: &str| {
         let props = [("REPLY_TO_CLIENT", "host@1"), ("CORRELATION_ID", number), ("TTL", "600000")];
         send(from, "t", &[("i", &encode_properties(&props))], b"question").code
@@ -380,7 +381,8 @@ fn a_reply_finds_its_request_at_another_gateway_whatever_the_client_id() {
 #[test]
 fn a_pull_has_the_filter_of_its_own_client_and_never_an_older_one() {
     let site = gateway_cluster(&[]);
-    let mut consumers = [open_topic(&site, "t", 1), connect(&site).connect_to_broker("t")];
+    let mut consumers =
+        [create_topic_and_connect(&site, "t", 1), connect(&site).connect_to_broker("t")];
     for tag in ["a", "b"] {
         let sent = send(
             &mut consumers[0],
@@ -421,7 +423,7 @@ fn a_pull_has_the_filter_of_its_own_client_and_never_an_older_one() {
 #[test]
 fn pop_init_mode_and_timestamp_boundary_type_are_honoured() {
     let site = gateway_cluster(&["--young-queue-messages=0"]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     for body in [b"one", b"two"] {
         assert_eq!(send(&mut broker, "t", &[], body).code, 0);
     }
@@ -429,7 +431,7 @@ fn pop_init_mode_and_timestamp_boundary_type_are_honoured() {
         let queue_fields = [("topic", "t"), ("queueId", "0")];
         let fields =
             [queue_fields, [("timestamp", timestamp), ("boundaryType", boundary)]].concat();
-        broker.call(SEARCH_OFFSET, &fields, b"").number("offset")
+        broker.call(SEARCH_OFFSET, &fields, b"").numeric_field("offset")
     };
     eventually("both are visible", || at("9999999999999", "LOWER") == 2);
     assert_eq!([at("9999999999999", "UPPER"), at("1", "UPPER"), at("1", "LOWER")], [1, 0, 0]);
@@ -461,7 +463,7 @@ fn a_reply_needs_only_the_broker_of_its_request() {
     eventually("`group members` points to the replier", || {
         ringmq_tests::cli::ringmq(&site.namesrv(), "group members g").stderr.contains("1 consumer")
     });
-    site.kill(0);
+    site.kill_broker(0);
     let props =
         encode_properties(&[("REPLY_TO_CLIENT", &request_message.properties["REPLY_TO_CLIENT"])]);
     let replied =
@@ -473,7 +475,7 @@ fn a_reply_needs_only_the_broker_of_its_request() {
 #[test]
 fn one_way_sends_beyond_the_limit_of_requests_wait() {
     let site = gateway_cluster(&["--requests-max=3"]);
-    let mut producer = open_topic(&site, "t", 1);
+    let mut producer = create_topic_and_connect(&site, "t", 1);
     let mut consumer = connect(&site).connect_to_broker("t");
     let fields = [("a", "p"), ("b", "t"), ("e", "0"), ("f", "0"), ("g", "1"), ("h", "0")];
     let mut request = producer.encode_request(SEND, &fields, b"x");

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::gateway_cluster;
-use super::remoting::{heartbeat_body, open_topic};
+use super::remoting::{create_topic_and_connect, heartbeat_body};
 use ringmq::TopicSpec;
 use ringmq_tests::remoting::{RemotingFrame, RemotingTestClient, decode_messages};
 use ringmq_tests::wait::eventually;
@@ -78,7 +78,7 @@ fn query_offset(broker: &mut RemotingTestClient, group: &str, queue: u32) -> Rem
 fn delay_properties_have_a_fixed_precedence_and_levels_are_a_setting() {
     let levels = format!("{}1s", "1d ".repeat(19));
     let site = gateway_cluster(&[&format!("--delay-levels={levels}")]);
-    let broker = &mut open_topic(&site, "t", 1);
+    let broker = &mut create_topic_and_connect(&site, "t", 1);
     let config = String::from_utf8(call(broker, BROKER_CONFIG, "").body).unwrap();
     assert!(config.contains(&format!("messageDelayLevel={levels}\n")), "{config}");
     for (winner, loser) in [
@@ -99,7 +99,7 @@ fn delay_properties_have_a_fixed_precedence_and_levels_are_a_setting() {
 #[test]
 fn sql_filters_see_the_sharding_key_and_may_have_comments() {
     let site = gateway_cluster(&[]);
-    let broker = &mut open_topic(&site, "t", 1);
+    let broker = &mut create_topic_and_connect(&site, "t", 1);
     for properties in ["__SHARDINGKEY=k0", "__SHARDINGKEY=k1", "a=1"] {
         expect_ok(send(broker, "0", properties));
     }
@@ -110,7 +110,7 @@ fn sql_filters_see_the_sharding_key_and_may_have_comments() {
 #[test]
 fn a_pull_returns_as_many_messages_as_it_asks_for() {
     let site = gateway_cluster(&[]);
-    let broker = &mut open_topic(&site, "t", 1);
+    let broker = &mut create_topic_and_connect(&site, "t", 1);
     for _ in 0..51 {
         expect_ok(send(broker, "0", "a=1"));
     }
@@ -118,18 +118,18 @@ fn a_pull_returns_as_many_messages_as_it_asks_for() {
         "consumerGroup=g&topic=t&queueId=0&queueOffset=0&sysFlag=4&subscription=*&maxMsgNums=50";
     let pulled = expect_ok(call(broker, PULL, pull));
     assert_eq!(decode_messages(&pulled.body).len(), 50);
-    assert_eq!(pulled.number("nextBeginOffset"), 50);
+    assert_eq!(pulled.numeric_field("nextBeginOffset"), 50);
 }
 
 #[test]
 fn a_group_reads_an_added_queue_from_its_first_message() {
     let site = gateway_cluster(&["--young-queue-messages=1"]);
-    let broker = &mut open_topic(&site, "t", 2);
+    let broker = &mut create_topic_and_connect(&site, "t", 2);
     for queue in ["0", "1", "1"] {
         expect_ok(send(broker, queue, "a=1"));
     }
     expect_ok(broker.call(HEARTBEAT, &[], &heartbeat_body("c", "g", "t")));
-    assert_eq!(query_offset(broker, "g", 0).number("offset"), 0);
+    assert_eq!(query_offset(broker, "g", 0).numeric_field("offset"), 0);
     for group in ["g", "migrated"] {
         expect_ok(call(
             broker,
@@ -150,14 +150,14 @@ fn a_group_reads_an_added_queue_from_its_first_message() {
     });
     for group in ["g", "migrated"] {
         expect_ok(broker.call(HEARTBEAT, &[], &heartbeat_body("c", group, "t")));
-        assert_eq!(query_offset(broker, group, 2).number("offset"), 1, "{group}");
+        assert_eq!(query_offset(broker, group, 2).numeric_field("offset"), 1, "{group}");
     }
 }
 
 #[test]
 fn tools_read_clone_and_keep_the_offsets_of_new_and_deleted_groups() {
     let site = gateway_cluster(&[]);
-    let broker = &mut open_topic(&site, "t", 1);
+    let broker = &mut create_topic_and_connect(&site, "t", 1);
     expect_ok(send(broker, "0", "a=1"));
     for topics in ["topic=t", "topicList=t;absent;"] {
         let stats = expect_ok(call(broker, CONSUME_STATS, &format!("consumerGroup=g&{topics}")));
@@ -169,10 +169,10 @@ fn tools_read_clone_and_keep_the_offsets_of_new_and_deleted_groups() {
     assert_eq!(call(broker, GET_GROUP, "group=g").json()["consumeMessageOrderly"], true);
     expect_ok(call(broker, COMMIT, "consumerGroup=g&topic=t&queueId=0&commitOffset=1"));
     expect_ok(call(broker, CLONE_OFFSETS, "srcGroup=g&destGroup=clone&topic=t"));
-    assert_eq!(query_offset(broker, "clone", 0).number("offset"), 1);
+    assert_eq!(query_offset(broker, "clone", 0).numeric_field("offset"), 1);
     expect_ok(call(broker, DELETE_GROUP, "groupName=g&cleanOffset=false"));
     expect_ok(put_group(broker, &json!({ "groupName": "g" })));
-    assert_eq!(query_offset(broker, "g", 0).number("offset"), 1);
+    assert_eq!(query_offset(broker, "g", 0).numeric_field("offset"), 1);
     assert_eq!(call(broker, GET_GROUP, "group=g").json()["consumeMessageOrderly"], false);
     expect_ok(put_group(broker, &json!({ "groupName": "unused" })));
     for (group, cleans) in [("g", true), ("unused", false)] {
@@ -184,7 +184,7 @@ fn tools_read_clone_and_keep_the_offsets_of_new_and_deleted_groups() {
 #[test]
 fn fields_that_would_change_delivery_are_honoured_or_rejected_by_name() {
     let site = gateway_cluster(&[]);
-    let broker = &mut open_topic(&site, "t", 1);
+    let broker = &mut create_topic_and_connect(&site, "t", 1);
     let assert_rejected = |response: RemotingFrame, words: &str| {
         assert!(response.code != 0 && response.remark.contains(words), "{words}: {response:?}");
     };

@@ -4,7 +4,7 @@
 
 use super::gateway_cluster;
 use super::mqtt_sessions::{connect_persistent, mqtt_address, start_mqtt_cluster};
-use super::remoting::{heartbeat_body, open_topic, pull};
+use super::remoting::{create_topic_and_connect, heartbeat_body, pull};
 use super::remoting_faults::{encode_properties, send};
 use ringmq::{Message, TopicSpec};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
@@ -88,7 +88,7 @@ fn a_resumed_session_gets_everything_of_a_topic_that_is_created_again() {
 #[test]
 fn resolving_a_lost_transaction_resolves_no_other() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     let half = encode_properties(&[("UNIQ_KEY", "NEW"), ("TRAN_MSG", "true"), ("PGROUP", "p")]);
     let sent = send(&mut broker, "t", &[("f", "4"), ("i", &half)], b"new");
     let offset_id = sent.fields["msgId"].as_str().unwrap();
@@ -115,7 +115,7 @@ fn resolving_a_lost_transaction_resolves_no_other() {
 #[test]
 fn sending_back_a_lost_message_dead_letters_no_other() {
     let site = gateway_cluster(&[]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send(Message::new("t", "new").id("NEW")).await.unwrap();

@@ -97,7 +97,7 @@ impl RevocationCase {
     }
 
     /// Opens a connection with the case's protocol. Returns `None` if access is already denied.
-    fn open<'a>(
+    fn open_access_probe<'a>(
         &'a self,
         cluster: &'a SecuredCluster,
         gateway: &ServerProcess,
@@ -164,22 +164,28 @@ impl RevocationCase {
     }
 
     fn open_grpc(&self, gateway: &ServerProcess) -> AccessProbe<'_> {
-        let mut client = GrpcTestClient::connect(gateway.ready_value("grpc"), "c");
+        let mut client = GrpcTestClient::connect(gateway.ready_line_value("grpc"), "c");
         let name = &*self.name;
         client.headers = grpc_headers(&self.access_key());
         let (method, request) = if self.consumes {
             let request = ProtoMessage::new()
-                .resource(1, name)
-                .nested(2, &ProtoMessage::new().resource(1, name));
-            let invisible = ProtoMessage::new().number(1, 600);
+                .with_resource(1, name)
+                .with_nested(2, &ProtoMessage::new().with_resource(1, name));
+            let invisible = ProtoMessage::new().with_varint(1, 600);
             (
                 "ReceiveMessage",
-                request.number(4, 1).nested(5, &invisible).nested(7, &ProtoMessage::new()),
+                request
+                    .with_varint(4, 1)
+                    .with_nested(5, &invisible)
+                    .with_nested(7, &ProtoMessage::new()),
             )
         } else {
-            let system = ProtoMessage::new().text(3, "id").number(6, 1);
-            let message = ProtoMessage::new().resource(1, name).nested(3, &system).text(4, "x");
-            ("SendMessage", ProtoMessage::new().nested(1, &message))
+            let system = ProtoMessage::new().with_bytes(3, "id").with_varint(6, 1);
+            let message = ProtoMessage::new()
+                .with_resource(1, name)
+                .with_nested(3, &system)
+                .with_bytes(4, "x");
+            ("SendMessage", ProtoMessage::new().with_nested(1, &message))
         };
         Box::new(move || {
             let code = client.call(method, &request).unwrap()[0].nested_at(1).number_at(1);
@@ -204,8 +210,12 @@ impl RevocationCase {
 
     fn open_mqtt(&self, gateway: &ServerProcess) -> Option<AccessProbe<'_>> {
         let mut client =
-            MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
-        assert_eq!(client.handshake("c", Some((&self.name, &password(&self.name)))), 0, "{self:?}");
+            MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+        assert_eq!(
+            client.handshake_connack_code("c", Some((&self.name, &password(&self.name)))),
+            0,
+            "{self:?}"
+        );
         let name = &self.name;
         let share = if self.protocol == AccessProtocol::Mqtt { "" } else { "$share/s/" };
         if self.consumes && client.subscribe(&format!("{share}{name}/#"), 0) == 0x87 {
@@ -213,7 +223,7 @@ impl RevocationCase {
         }
         Some(Box::new(move || {
             if !self.consumes {
-                client.begin_publish(&format!("{name}/x"), 1, b"x");
+                client.publish_without_waiting(&format!("{name}/x"), 1, b"x");
             }
             Some(match client.read().expect("a response, or a reason") {
                 Packet::V5_0Puback(ack) => ack.reason_code().is_none_or(|code| code as u8 == 0),
@@ -223,7 +233,7 @@ impl RevocationCase {
     }
 
     fn open_amqp(&self, gateway: &ServerProcess) -> Option<AccessProbe<'_>> {
-        let address = gateway.ready_value("amqp").parse().unwrap();
+        let address = gateway.ready_line_value("amqp").parse().unwrap();
         let mut client = RawAmqpClient::login(address, &self.name, &password(&self.name)).unwrap();
         if self.consumes {
             client.attach_filtered_receiver(&self.name, 1_000_000, AmqpValue::Null).ok()?;
@@ -231,7 +241,10 @@ impl RevocationCase {
         }
         let link = client.try_attach_sender(Some(&self.name)).ok()?;
         Some(Box::new(move || {
-            Some(matches!(client.send(link, "x", &[], None), Some(AmqpValue::Of(ACCEPTED, _))))
+            Some(matches!(
+                client.send(link, "x", &[], None),
+                Some(AmqpValue::Described(ACCEPTED, _))
+            ))
         }))
     }
 }
@@ -277,7 +290,7 @@ fn access_ends_on_open_connections_of_every_protocol() {
     };
     let mut open = Vec::new();
     for case in &cases {
-        let mut attempt = case.open(&cluster, &gateway, &web);
+        let mut attempt = case.open_access_probe(&cluster, &gateway, &web);
         let served = attempt.as_mut().is_some_and(|attempt| is_served(case, attempt));
         assert_eq!(served, case.revocation != Revocation::NoRight, "{case:?}");
         open.extend(attempt.filter(|_| served).map(|attempt| (case, attempt)));
@@ -320,8 +333,8 @@ fn a_gateway_learns_of_a_deleted_user_while_the_broker_that_it_queried_is_frozen
     assert_eq!(cluster.create_user("root", "shop", &[]).0, Some(0));
     let gateway = secured_gateway(&cluster, &[]);
     let mut client =
-        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0);
-    assert_eq!(client.handshake("c", Some(("shop", &password("shop")))), 0);
+        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0);
+    assert_eq!(client.handshake_connack_code("c", Some(("shop", &password("shop")))), 0);
     let _second = cluster.broker_options("b").start();
     eventually("there are two", || {
         cluster.run_as("root", &["cluster", "brokers", "-o", "json"]).1.contains("\"b\"")
@@ -352,8 +365,8 @@ fn a_broker_that_missed_changes_of_users_does_not_undo_them_at_a_gateway() {
     assert_eq!(cluster.create_user("root", "new", &[]).0, Some(0));
     let gateway = secured_gateway(&cluster, &[]);
     let login = |user: &str| {
-        MqttTestClient::open(gateway.ready_value("mqtt").parse().unwrap(), Version::V5_0)
-            .handshake("c", Some((user, &password(user))))
+        MqttTestClient::open(gateway.ready_line_value("mqtt").parse().unwrap(), Version::V5_0)
+            .handshake_connack_code("c", Some((user, &password(user))))
     };
     eventually("the gateway has the changes", || login("old") == 0x86);
     other.kill();

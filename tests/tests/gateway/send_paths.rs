@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::gateway_cluster;
-use super::remoting::open_topic;
+use super::remoting::create_topic_and_connect;
 use super::signatures::{AccessKeyPair, call_signed, with_signature};
 use crate::access::users::{SecuredCluster, password};
 use ringmq::access::{AccessKey, Action, Rule, UserSpec};
@@ -28,14 +28,14 @@ const GENERAL_PATH: &str = "8";
 const PROPERTIES: &str = "UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000\u{2}WAIT\u{1}true\u{2}";
 
 /// The header fields of a plain send, as the Java client writes them.
-fn plain_fields(path: &str) -> [(&str, &str); 12] {
+fn plain_send_fields(path_sys_flag: &str) -> [(&str, &str); 12] {
     [
         ("a", "p"),
         ("b", "t"),
         ("c", "TBW102"),
         ("d", "4"),
         ("e", "0"),
-        ("f", path),
+        ("f", path_sys_flag),
         ("g", "1"),
         ("h", "0"),
         ("i", PROPERTIES),
@@ -57,7 +57,7 @@ fn numbered_body(number: usize, bytes: usize) -> Vec<u8> {
 }
 
 /// Asserts that the topic has the numbered bodies below `count`, once each and in order.
-fn assert_numbered(site: &TestCluster, count: usize) {
+fn assert_stored_once_in_order(site: &TestCluster, count: usize) {
     let queues = site.run(async |client| read_topic(&client, "t").await);
     for (index, record) in queues[&0].iter().enumerate() {
         assert_eq!(usize::from_be_bytes(*record.body().first_chunk().unwrap()), index);
@@ -162,7 +162,7 @@ fn record_content(record: &Record) -> String {
 }
 
 /// Starts a gateway that logs each request on the general path.
-fn tracing_gateway(site: &TestCluster, flags: &[&str]) -> ServerProcess {
+fn start_gateway_with_trace_log(site: &TestCluster, flags: &[&str]) -> ServerProcess {
     let mut command = Command::new(binary("ringmq-gateway"));
     command.args(gateway_arguments(&site.namesrv(), flags));
     command.env("RINGMQ_LOG", "warn,ringmq_gateway_rocketmq::remoting::handlers=trace");
@@ -196,7 +196,7 @@ fn set_up_user(
     let key_file =
         format!("--cluster-key-file={}", cluster.servers.directory().join("key").display());
     let flags = ["--access=on", &key_file, "--send-timeout", send_timeout];
-    (root, key, tracing_gateway(&cluster.servers, &flags))
+    (root, key, start_gateway_with_trace_log(&cluster.servers, &flags))
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn both_paths_give_equal_records_and_responses() {
     let (root, key, mut gateway) = set_up_user(&cluster, "30 s");
     let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
     eventually("the user may send", || {
-        call_signed(&mut broker, &key, SEND, &plain_fields(FAST_PATH), b"").code == 0
+        call_signed(&mut broker, &key, SEND, &plain_send_fields(FAST_PATH), b"").code == 0
     });
     let both = |seed| {
         [GENERAL_PATH, FAST_PATH].map(|path| random_send(&mut broker, Some(&key), seed, path))
@@ -215,12 +215,16 @@ fn both_paths_give_equal_records_and_responses() {
     let responses: Vec<[RemotingFrame; 2]> = (0..seeds).map(both).collect();
     for (code, body) in [(SEND, b"1".to_vec()), (SEND_BATCH, batch_entry(b"1", 0, PROPERTIES))] {
         let send = |fields: &[(&str, &str)]| broker.call(code, fields, &body);
-        let altered = with_signature(&key, &plain_fields(FAST_PATH), b"another body", send);
+        let altered = with_signature(&key, &plain_send_fields(FAST_PATH), b"another body", send);
         assert_eq!(altered.code, NO_PERMISSION);
-        assert_eq!(broker.call(code, &plain_fields(FAST_PATH), &body).code, NO_PERMISSION);
+        assert_eq!(broker.call(code, &plain_send_fields(FAST_PATH), &body).code, NO_PERMISSION);
     }
-    let fast_counts =
-        assert_equal_outcomes(&cluster.servers, &root, responses, &gateway.kill_and_read_log());
+    let fast_counts = compare_paths_and_count_fast(
+        &cluster.servers,
+        &root,
+        responses,
+        &gateway.kill_and_read_log(),
+    );
     let [rejected, singles, batches] = fast_counts;
     assert!(rejected > 0 && singles > seeds / 4 && batches > seeds / 40, "{fast_counts:?}");
 }
@@ -233,20 +237,20 @@ fn both_paths_agree_without_access_control() {
     let site = TestCluster::from_brokers(dir.path(), &["a"], &[]);
     let client = site.runtime().block_on(site.client());
     site.runtime().block_on(client.admin().create_topic(TopicSpec::new("t").queues(2))).unwrap();
-    let mut gateway = tracing_gateway(&site, &["--send-timeout=30 s"]);
+    let mut gateway = start_gateway_with_trace_log(&site, &["--send-timeout=30 s"]);
     let mut broker = RemotingTestClient::connect(gateway.address()).connect_to_broker("t");
-    assert_eq!(broker.call(SEND, &plain_fields(FAST_PATH), b"").code, 0);
+    assert_eq!(broker.call(SEND, &plain_send_fields(FAST_PATH), b"").code, 0);
     let both =
         |seed| [GENERAL_PATH, FAST_PATH].map(|path| random_send(&mut broker, None, seed, path));
     let responses = (0..seeds).map(both).collect();
     let [_, singles, _] =
-        assert_equal_outcomes(&site, &client, responses, &gateway.kill_and_read_log());
+        compare_paths_and_count_fast(&site, &client, responses, &gateway.kill_and_read_log());
     assert!(singles > seeds / 4, "{singles}");
 }
 
 /// Compares the two sends of each seed. Returns how many rejections by the broker, single messages
 /// and batches took the fast path.
-fn assert_equal_outcomes(
+fn compare_paths_and_count_fast(
     site: &TestCluster,
     root: &Client,
     responses: Vec<[RemotingFrame; 2]>,
@@ -258,8 +262,8 @@ fn assert_equal_outcomes(
     let mut stored = 1;
     let mut outcome = |mut response: RemotingFrame| {
         let Some(ids) = response.fields.remove("msgId") else { return (response, Vec::new()) };
-        let queue = &queues[&(response.number("queueId") as u32)];
-        let first = response.number("queueOffset") as usize;
+        let queue = &queues[&(response.numeric_field("queueId") as u32)];
+        let first = response.numeric_field("queueOffset") as usize;
         response.fields.remove("queueOffset");
         let mut records = Vec::new();
         for (index, id) in ids.as_str().unwrap().split(',').enumerate() {
@@ -297,7 +301,7 @@ fn a_users_quotas_apply_on_the_fast_path() {
     let mut send = |to: &mut RemotingTestClient| {
         sent += 1;
         let name = format!("send-{sent}.");
-        let mut fields = plain_fields(FAST_PATH);
+        let mut fields = plain_send_fields(FAST_PATH);
         fields[0] = ("a", name.as_str());
         let response = call_signed(to, &key, SEND, &fields, name.as_bytes());
         (name, response)
@@ -323,16 +327,17 @@ fn a_users_quotas_apply_on_the_fast_path() {
 #[test]
 fn the_sends_of_a_connection_to_a_queue_are_stored_in_order_on_any_path() {
     let site = gateway_cluster(&["--send-timeout=60 s"]);
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     let mut random = SeededRng::new(1);
     let mut count = 0;
     for _ in 0..40 {
         let mut frames = Vec::new();
-        broker.send_one_way(SEND, &plain_fields(FAST_PATH), &numbered_body(count, 8));
+        broker.send_one_way(SEND, &plain_send_fields(FAST_PATH), &numbered_body(count, 8));
         count += 1;
         for _ in 0..25 {
             let bytes = if random.once_in(10) { *random.pick(&[5_000, 100_000]) } else { 8 };
-            let fields = plain_fields(if random.once_in(10) { GENERAL_PATH } else { FAST_PATH });
+            let fields =
+                plain_send_fields(if random.once_in(10) { GENERAL_PATH } else { FAST_PATH });
             let body = numbered_body(count, bytes);
             frames.push(match random.once_in(4) {
                 true => {
@@ -348,14 +353,14 @@ fn the_sends_of_a_connection_to_a_queue_are_stored_in_order_on_any_path() {
             burst.iter().for_each(|_| assert_eq!(broker.read().unwrap().1.code, 0));
         }
     }
-    assert_numbered(&site, count);
+    assert_stored_once_in_order(&site, count);
 }
 
 #[test]
 fn fast_sends_count_as_requests_and_outlive_their_connection() {
     let site = gateway_cluster(&["--send-timeout=60 s", "--requests-max=3"]);
-    let mut broker = open_topic(&site, "t", 1);
-    let fields = plain_fields(FAST_PATH);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
+    let fields = plain_send_fields(FAST_PATH);
     assert_eq!(broker.call(SEND, &fields, &numbered_body(0, 8)).code, 0);
     site.broker().freeze();
     (1..=3).for_each(|number| broker.send(SEND, &fields, &numbered_body(number, 8)));
@@ -365,14 +370,14 @@ fn fast_sends_count_as_requests_and_outlive_their_connection() {
     site.broker().thaw();
     let mut broker = super::remoting::connect(&site).connect_to_broker("t");
     assert_eq!(broker.call(SEND, &fields, &numbered_body(4, 8)).code, 0);
-    assert_numbered(&site, 5);
+    assert_stored_once_in_order(&site, 5);
 }
 
 #[test]
 fn a_fast_send_that_timed_out_is_not_sent_again() {
     let site = gateway_cluster(&["--send-timeout=2 s"]);
-    let mut broker = open_topic(&site, "t", 1);
-    let fields = plain_fields(FAST_PATH);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
+    let fields = plain_send_fields(FAST_PATH);
     eventually("the route is known", || broker.call(SEND, &fields, b"first").code == 0);
     site.broker().freeze();
     let unknown = broker.call(SEND, &fields, b"late");
@@ -388,8 +393,8 @@ fn a_batch_within_the_clients_limit_is_stored_however_large_its_records_are() {
     let dir = tempfile::tempdir().unwrap();
     let site = TestCluster::from_brokers(dir.path(), &["broker-a"], &[]);
     let site = site.with_gateway(&["--send-timeout=60 s"]);
-    let mut broker = open_topic(&site, "t", 1);
-    let fields = plain_fields(FAST_PATH);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
+    let fields = plain_send_fields(FAST_PATH);
     let batch = |first: usize, messages: usize, bytes: usize| {
         let entry = |number| batch_entry(&numbered_body(number, bytes), 0, PROPERTIES);
         (first..first + messages).map(entry).collect::<Vec<_>>().concat()
@@ -399,7 +404,7 @@ fn a_batch_within_the_clients_limit_is_stored_however_large_its_records_are() {
     for (messages, bytes) in [(16_000, 20), (4_096, 950)] {
         let sent = broker.call(SEND_BATCH, &fields, &batch(count, messages, bytes));
         assert_eq!((sent.code, sent.remark.as_str()), (0, ""));
-        assert_eq!(sent.number("queueOffset"), count as u64);
+        assert_eq!(sent.numeric_field("queueOffset"), count as u64);
         assert_eq!(sent.fields["msgId"].as_str().unwrap().split(',').count(), messages);
         count += messages;
     }
@@ -407,5 +412,5 @@ fn a_batch_within_the_clients_limit_is_stored_however_large_its_records_are() {
     for rejected in [batch(0, 4_097, 950), [batch(0, 4_000, 950), invalid].concat()] {
         assert_eq!(broker.call(SEND_BATCH, &fields, &rejected).code, MESSAGE_ILLEGAL);
     }
-    assert_numbered(&site, count);
+    assert_stored_once_in_order(&site, count);
 }

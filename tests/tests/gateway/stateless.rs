@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
 use super::gateway_cluster;
-use super::remoting::{heartbeat_body, open_topic, pull};
+use super::remoting::{create_topic_and_connect, heartbeat_body, pull};
 use super::remoting_faults::{encode_properties, send};
 use ringmq::{KeyQuery, MessageType, ResetTo, TopicSpec};
 use ringmq_tests::remoting::{RemotingTestClient, decode_messages};
@@ -24,7 +24,7 @@ const OFFSET_MOVED: i64 = 21;
 /// Starts a cluster with two gateways, and topic t with three messages in its only queue.
 fn start_cluster() -> TestCluster {
     let site = gateway_cluster(&[]).with_gateway(&[]).with_fixed_ports();
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     (0..3).for_each(|_| assert_eq!(send(&mut broker, "t", &[], b"x").code, 0));
     site
 }
@@ -54,7 +54,7 @@ fn queue_fields(offset: &str) -> [(&str, &str); 4] {
 }
 
 fn committed_offset(broker: &mut RemotingTestClient) -> u64 {
-    broker.call(QUERY_OFFSET, &queue_fields(""), b"").number("offset")
+    broker.call(QUERY_OFFSET, &queue_fields(""), b"").numeric_field("offset")
 }
 
 /// promise: one-owner
@@ -70,7 +70,7 @@ fn a_lock_holds_at_every_gateway_and_after_restarts() {
     assert_ne!(second.call(COMMIT, &queue_fields("3"), b"").code, 0);
 
     site.gateways.remove(0).kill();
-    site.kill(0);
+    site.kill_broker(0);
     site.restart(0);
     eventually("the broker is back", || {
         try_lock(&mut second, "second").inspect(|has| assert!(!has)).is_some()
@@ -126,12 +126,12 @@ fn a_consumer_reads_a_topic_that_was_created_again_from_its_start() {
     let mut connection = consumer(&site, 0, "c");
     assert_eq!(decode_messages(&pull(&mut connection, "t", 0, 0, 0).body).len(), 3);
     site.run(async |client| client.admin().delete_topic("t").await.unwrap());
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     (0..5).for_each(|_| eventually("it is sent", || send(&mut broker, "t", &[], b"new").code == 0));
     assert_eq!(connection.call(COMMIT, &queue_fields("3"), b"").code, 0);
     assert_eq!(committed_offset(&mut consumer(&site, 1, "other")), 0);
     let moved = pull(&mut connection, "t", 0, 3, 0);
-    assert_eq!((moved.code, moved.number("nextBeginOffset")), (OFFSET_MOVED, 0));
+    assert_eq!((moved.code, moved.numeric_field("nextBeginOffset")), (OFFSET_MOVED, 0));
     assert_eq!(decode_messages(&pull(&mut connection, "t", 0, 0, 0).body).len(), 5);
     site.shut_down();
 }
@@ -139,7 +139,7 @@ fn a_consumer_reads_a_topic_that_was_created_again_from_its_start() {
 #[test]
 fn silent_consumers_expire_however_many_they_are() {
     let site = gateway_cluster(&["--client-expiry=3 s"]);
-    drop(open_topic(&site, "t", 1));
+    drop(create_topic_and_connect(&site, "t", 1));
     let mut connection = consumer(&site, 0, "z");
     (0..200).for_each(|id| {
         assert_eq!(
@@ -205,7 +205,7 @@ fn a_commit_can_go_back_but_does_not_undo_a_reset_at_any_gateway() {
     });
     for connection in [&mut first, &mut second] {
         let moved = pull(connection, "t", 0, 3, 0);
-        assert_eq!((moved.code, moved.number("nextBeginOffset")), (OFFSET_MOVED, 1));
+        assert_eq!((moved.code, moved.numeric_field("nextBeginOffset")), (OFFSET_MOVED, 1));
         assert_eq!(
             (connection.call(COMMIT, &queue_fields("3"), b"").code, committed_offset(connection)),
             (0, 1)
@@ -222,7 +222,7 @@ fn a_commit_can_go_back_but_does_not_undo_a_reset_at_any_gateway() {
 #[test]
 fn remoting_clients_have_rocketmqs_rules_for_types_keys_and_properties() {
     let mut site = gateway_cluster(&[]).with_fixed_ports();
-    let mut broker = open_topic(&site, "t", 1);
+    let mut broker = create_topic_and_connect(&site, "t", 1);
     let keys = |count| (0..count).map(|number| format!("k{number} ")).collect::<String>();
     let many = |count| (0..count).map(|number| format!("p{number}\u{1}v\u{2}")).collect::<String>();
     let mut send_code =

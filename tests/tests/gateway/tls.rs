@@ -25,7 +25,7 @@ const EMPTY_BATCH: &[u8] = b"POST /v1/topics/t/batch HTTP/1.1\r\n\r\n";
 const HTTP_2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 fn listener_address(gateway: &ServerProcess, name: &str) -> SocketAddr {
-    gateway.ready_value(name).parse().unwrap()
+    gateway.ready_line_value(name).parse().unwrap()
 }
 
 /// Sends `request`, and returns the first `N` bytes of the response, or `None` if the connection
@@ -72,7 +72,8 @@ fn with_tls_required_no_port_responds_to_plain_text() {
         // Skip the GET, which is not a valid WebSocket upgrade.
         if !request.starts_with(b"GET") {
             assert!(
-                response_prefix::<1>(&mut certs.stream(address, None).unwrap(), request).is_some()
+                response_prefix::<1>(&mut certs.connect_tls(address, None).unwrap(), request)
+                    .is_some()
             );
         }
     }
@@ -103,7 +104,9 @@ fn a_renewed_certificate_is_served_and_open_connections_stay() {
     eventually("half of it is refused", || gateway.log().contains("previous one stays in use"));
     assert_eq!(expiry(&old), first);
     std::fs::copy(new.path("server.key"), old.path("server.key")).unwrap();
-    eventually("it is served", || new.stream(listener_address(&gateway, "mqtt"), None).is_ok());
+    eventually("it is served", || {
+        new.connect_tls(listener_address(&gateway, "mqtt"), None).is_ok()
+    });
     assert!(expiry(&new) > first + 300.0 * 86_400.0);
     assert_eq!(open.call(106, &[], b"").code, 0);
 }
@@ -119,7 +122,7 @@ fn a_client_certificate_authenticates_its_user_until_the_user_is_deleted() {
     let more = ["--tls-required", "--certificate-users=on", "--http-api-port=any"];
     let gateway = secured_gateway(&cluster, &[&as_strs(&flags)[..], &more].concat());
     let mqtt = |client_cert: Option<&TestCertificates>| {
-        let mut stream = certs.stream(listener_address(&gateway, "mqtt"), client_cert).ok()?;
+        let mut stream = certs.connect_tls(listener_address(&gateway, "mqtt"), client_cert).ok()?;
         Some((response_prefix::<4>(&mut stream, CONNECT)?[3], stream))
     };
     let code = |client_cert| mqtt(client_cert).map(|(code, _)| code);
@@ -132,7 +135,7 @@ fn a_client_certificate_authenticates_its_user_until_the_user_is_deleted() {
     assert_eq!((admitted, remoting.call(106, &[], b"").code), (0, 0));
     let heartbeat = br#"{"clientID":"c","consumerDataSet":[{"groupName":"others"}]}"#;
     assert_eq!(remoting.call(34, &[], heartbeat).code, 16, "it has no rights");
-    let mut amqp = certs.stream(listener_address(&gateway, "amqp"), Some(&certs)).unwrap();
+    let mut amqp = certs.connect_tls(listener_address(&gateway, "amqp"), Some(&certs)).unwrap();
     assert_eq!(response_prefix::<8>(&mut amqp, SASL_HEADER).unwrap(), SASL_HEADER);
     let mut frame = |request| {
         let mut rest =
@@ -143,7 +146,7 @@ fn a_client_certificate_authenticates_its_user_until_the_user_is_deleted() {
     assert!(frame(SASL_EXTERNAL).ends_with(b"\x50\0"), "the outcome is ok");
     let http = || {
         response_prefix::<12>(
-            &mut certs.stream(listener_address(&gateway, "http_api"), Some(&certs)).unwrap(),
+            &mut certs.connect_tls(listener_address(&gateway, "http_api"), Some(&certs)).unwrap(),
             EMPTY_BATCH,
         )
     };
@@ -176,11 +179,12 @@ fn a_client_certificate_authenticates_its_user_over_grpc() {
     });
     // Returns the status code, or `None` if the connection has ended.
     let send = |client: &mut GrpcTestClient, topic: &str| {
-        let system = ProtoMessage::new().text(3, "id").number(6, 1);
-        let message = ProtoMessage::new().resource(1, topic).nested(3, &system).text(4, "x");
+        let system = ProtoMessage::new().with_bytes(3, "id").with_varint(6, 1);
+        let message =
+            ProtoMessage::new().with_resource(1, topic).with_nested(3, &system).with_bytes(4, "x");
         let response = client.try_call(
             "SendMessage",
-            &ProtoMessage::new().nested(1, &message),
+            &ProtoMessage::new().with_nested(1, &message),
             WAIT_TIMEOUT,
         )?;
         Some(response.unwrap()[0].nested_at(1).number_at(1))

@@ -41,7 +41,7 @@ fn set_request_mode(broker: &mut RemotingTestClient, mode: &str, share: i32) {
 }
 
 /// The request mode and queue id of each of a client's assignments for topic `t`.
-fn assignment(broker: &mut RemotingTestClient, client: &str) -> Vec<(String, i64)> {
+fn assigned_modes_and_queues(broker: &mut RemotingTestClient, client: &str) -> Vec<(String, i64)> {
     let request = json!({
         "topic": "t", "consumerGroup": "g", "clientId": client, "messageModel": "CLUSTERING",
         "strategyName": "AVG",
@@ -75,7 +75,7 @@ fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
     let mut broker = namesrv.connect_to_broker("t");
     broker.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
     broker.call(HEART_BEAT, &[], &heartbeat_body("b", "g", "t"));
-    assert_eq!(assignment(&mut broker, "a"), [("POP".to_owned(), -1)]);
+    assert_eq!(assigned_modes_and_queues(&mut broker, "a"), [("POP".to_owned(), -1)]);
     assert_eq!(kv_config(&mut namesrv, "n", "key"), Err(QUERY_NOT_FOUND));
 
     put_kv_config(&mut namesrv, "n", "key", "old");
@@ -85,8 +85,8 @@ fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
     assert_eq!(order_topic_conf(&mut namesrv), "broker-a:2");
     set_request_mode(&mut broker, "PULL", 0);
     let pull = |queues: [i64; 2]| queues.map(|id| ("PULL".to_owned(), id));
-    assert_eq!(assignment(&mut broker, "a"), pull([0, 1]));
-    assert_eq!(assignment(&mut broker, "b"), pull([2, 3]));
+    assert_eq!(assigned_modes_and_queues(&mut broker, "a"), pull([0, 1]));
+    assert_eq!(assigned_modes_and_queues(&mut broker, "b"), pull([2, 3]));
 
     // The other gateway polls for changes.
     let mut others = RemotingTestClient::connect(second.address());
@@ -112,13 +112,13 @@ fn what_tools_set_outlives_restarts_and_is_the_same_at_all_gateways() {
     let kv_list = namesrv.call(GET_KVLIST_BY_NAMESPACE, &[("namespace", "n")], b"").json();
     assert_eq!(kv_list["table"], json!({ "key": "new value", "other": "\u{e4}" }));
     broker.call(HEART_BEAT, &[], &heartbeat_body("a", "g", "t"));
-    assert_eq!(assignment(&mut broker, "a").len(), 4);
+    assert_eq!(assigned_modes_and_queues(&mut broker, "a").len(), 4);
     set_request_mode(&mut broker, "POP", 1);
     for client in ["b", "c", "d"] {
         broker.call(HEART_BEAT, &[], &heartbeat_body(client, "g", "t"));
     }
     let own_and_next = [0, 1].map(|id| ("POP".to_owned(), id));
-    assert_eq!(assignment(&mut broker, "a"), own_and_next);
+    assert_eq!(assigned_modes_and_queues(&mut broker, "a"), own_and_next);
 
     for _ in 0..2 {
         for (namespace, key) in [("n", "key"), ("ORDER_TOPIC_CONFIG", "t")] {

@@ -34,7 +34,7 @@ const MANUAL_SECTIONS: [(&[ReferenceServer], &str, &str, usize); 2] = [
 /// The number of client programs that run concurrently. They are idle most of the time.
 const PARALLEL_CLIENTS: usize = 2;
 /// The client kind whose program generates its scenarios from seeds.
-const GENERATED: &str = "generated";
+const GENERATED_CLIENT_KIND: &str = "generated";
 
 /// The topics of the scenarios, without their prefix. A topic that is named after a message type
 /// has that type.
@@ -85,7 +85,7 @@ fn seeds() -> Range<u32> {
 }
 
 /// Replaces a leading `*` in `listed`, a line of `differences.toml`, with the scenario of `line`.
-fn expand_wildcard(line: &str, listed: &str) -> String {
+fn expand_scenario_wildcard(line: &str, listed: &str) -> String {
     listed
         .strip_prefix('*')
         .map_or(listed.to_owned(), |fact| format!("{}{fact}", scenario_name(line)))
@@ -120,7 +120,7 @@ impl ClientProgram {
     }
 
     /// The prefix of this client's topic and group names.
-    fn prefix(&self) -> String {
+    fn topic_and_group_prefix(&self) -> String {
         self.name.replace('.', "_")
     }
 
@@ -137,12 +137,12 @@ impl ClientProgram {
         let scenarios = match self.kind() {
             "java" => JAVA_TOPICS,
             "go" => "batch attempts orderly",
-            GENERATED => "",
+            GENERATED_CLIENT_KIND => "",
             "cpp" => "batch",
             "spring" => "normal request",
             _ => GRPC_TOPICS,
         };
-        let named = |scenario| format!("{}-{scenario}", self.prefix());
+        let named = |scenario| format!("{}-{scenario}", self.topic_and_group_prefix());
         for scenario in scenarios.split_whitespace() {
             let name = named(scenario);
             let is_typed = ["fifo", "delay", "transaction"].contains(&scenario);
@@ -207,7 +207,7 @@ impl ClientProgram {
     }
 
     /// Runs the program. Returns its observation lines, stably sorted by scenario.
-    fn observe(&self, addresses: &ProtocolEndpoints) -> Vec<String> {
+    fn run_and_collect_observations(&self, addresses: &ProtocolEndpoints) -> Vec<String> {
         // Clients of MQTT and AMQP create what they use.
         if self.reference() == ReferenceServer::RocketMq {
             self.create_topics_and_groups(addresses);
@@ -215,9 +215,9 @@ impl ClientProgram {
         let home = tempfile::tempdir().unwrap();
         let started = std::time::Instant::now();
         let mut command = self.command(home.path());
-        command.arg(self.prefix());
+        command.arg(self.topic_and_group_prefix());
         match self.reference() {
-            ReferenceServer::RocketMq if self.kind() == GENERATED => {
+            ReferenceServer::RocketMq if self.kind() == GENERATED_CLIENT_KIND => {
                 command.args(&addresses.remoting).args(&addresses.grpc);
                 command.args([seeds().start, seeds().end].map(|seed| seed.to_string()))
             }
@@ -253,11 +253,13 @@ impl ClientProgram {
         let intended = || differences.iter().filter(applies).flat_map(|it| &it.lines);
         let ringmq_line = |line: &str| {
             let listed = intended()
-                .find(|[reference_line, _]| expand_wildcard(line, reference_line) == line);
-            listed.map_or(line.to_owned(), |[_, ringmq_line]| expand_wildcard(line, ringmq_line))
+                .find(|[reference_line, _]| expand_scenario_wildcard(line, reference_line) == line);
+            listed.map_or(line.to_owned(), |[_, ringmq_line]| {
+                expand_scenario_wildcard(line, ringmq_line)
+            })
         };
         let has_run = |line: &&str| {
-            self.kind() != GENERATED
+            self.kind() != GENERATED_CLIENT_KIND
                 || seeds().contains(&scenario_name(line).parse::<u32>().unwrap())
         };
         let expected: Vec<String> = reference.lines().filter(has_run).map(ringmq_line).collect();
@@ -288,10 +290,10 @@ fn for_each_client(
 
 /// Runs the clients against a reference server, unless `--committed` was given. Returns how its
 /// lines differ from the committed ones, or replaces those.
-fn run_reference(reference: ReferenceServer, clients: &[ClientProgram]) -> Vec<String> {
+fn diff_or_record_baselines(reference: ReferenceServer, clients: &[ClientProgram]) -> Vec<String> {
     let Some(server) = reference.start() else { return Vec::new() };
     for_each_client(clients, |client| {
-        let observed = client.observe(&server.addresses);
+        let observed = client.run_and_collect_observations(&server.addresses);
         if std::env::var_os("COMPARE_RECORD").is_some() {
             std::fs::write(client.baseline_path(), observed.join("\n") + "\n").unwrap();
         }
@@ -308,7 +310,7 @@ fn compare_with(reference: ReferenceServer) {
         return print_uncaptured(format_args!("no client of {reference:?} is selected"));
     }
     let _serial = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut changed = run_reference(reference, &clients);
+    let mut changed = diff_or_record_baselines(reference, &clients);
     if !changed.is_empty() {
         // RocketMQ loses a reply now and then. Its lines must be reproducible; RingMQ gets no second try.
         print_uncaptured(format_args!(
@@ -317,7 +319,7 @@ fn compare_with(reference: ReferenceServer) {
         ));
         let mut again = ClientProgram::for_reference(reference);
         again.retain(|client| changed.iter().any(|line| line.starts_with(&client.name)));
-        changed = run_reference(reference, &again);
+        changed = diff_or_record_baselines(reference, &again);
     }
     assert!(
         changed.is_empty(),
@@ -334,17 +336,17 @@ fn compare_with(reference: ReferenceServer) {
     site.run(async |_| {});
     // Use long send timeouts, because the machine may be busy.
     let site = site.with_gateway(&["--send-timeout=25 s"]).with_gateway(&["--send-timeout=25 s"]);
-    let both = |port| [0, 1].map(|at| site.gateways[at].ready_value(port).to_owned());
+    let both = |port| [0, 1].map(|at| site.gateways[at].ready_line_value(port).to_owned());
     let addresses = ProtocolEndpoints {
         remoting: [0, 1].map(|at| site.gateways[at].address().to_string()),
         grpc: both("grpc"),
         mqtt: both("mqtt"),
-        websocket: Some(site.gateway().ready_value("mqtt").to_owned()),
+        websocket: Some(site.gateway().ready_line_value("mqtt").to_owned()),
         amqp: both("amqp"),
     };
     let differences = load_differences();
     let unexpected = for_each_client(&clients, |client| {
-        client.diff_from_baseline(&client.observe(&addresses), &differences)
+        client.diff_from_baseline(&client.run_and_collect_observations(&addresses), &differences)
     });
     assert!(unexpected.is_empty(), "- expected, + observed:\n{}", unexpected.join("\n"));
     site.shut_down();
@@ -385,7 +387,9 @@ fn each_difference_is_used_and_has_its_reason_in_the_manual() {
             );
             for [reference_line, _] in lines {
                 assert!(
-                    observed.lines().any(|line| line == expand_wildcard(line, &reference_line)),
+                    observed
+                        .lines()
+                        .any(|line| line == expand_scenario_wildcard(line, &reference_line)),
                     "{reference:?} never gave {reference_line:?}"
                 );
             }

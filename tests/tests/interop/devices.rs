@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 
 /// The port of the listener `name`, from the gateway's ready line.
 fn listener_port<'a>(gateway: &'a ServerProcess, name: &str) -> &'a str {
-    gateway.ready_value(name).rsplit(':').next().unwrap()
+    gateway.ready_line_value(name).rsplit(':').next().unwrap()
 }
 
 /// Runs scenarios with Eclipse Paho.
@@ -30,21 +30,27 @@ fn spawn_paho(gateways: &[&ServerProcess], scenarios: &[&str]) -> Child {
 #[test]
 fn paho_receives_what_it_publishes() {
     let rig = InteropCluster::new();
-    let other = start_gateway(&rig.site.namesrv(), &[]);
-    wait_for_scenarios(Path::new("paho"), spawn_paho(&[rig.site.gateway(), &other], &[]), |_| {});
+    let other = start_gateway(&rig.cluster.namesrv(), &[]);
+    wait_for_scenarios(
+        Path::new("paho"),
+        spawn_paho(&[rig.cluster.gateway(), &other], &[]),
+        |_| {},
+    );
     assert_eq!(other.terminate(), Some(0));
     rig.shutdown();
 }
 
 #[test]
 fn paho_loses_nothing_in_a_broker_restart() {
-    run_restart_scenario(Path::new("paho"), |rig| spawn_paho(&[rig.site.gateway()], &["restart"]));
+    run_restart_scenario(Path::new("paho"), |rig| {
+        spawn_paho(&[rig.cluster.gateway()], &["restart"])
+    });
 }
 
 #[test]
 fn paho_sessions_resume_when_their_gateway_is_killed() {
     for scenario in ["take_over:3.1.1", "take_over:5"] {
-        let mut cluster = InteropCluster::new().site.with_gateway(&[]);
+        let mut cluster = InteropCluster::new().cluster.with_gateway(&[]);
         let first = cluster.gateways.remove(0);
         let second = cluster.gateway();
         let program = spawn_paho(&[&first, second], &[scenario]);
@@ -61,10 +67,10 @@ fn paho_sessions_resume_when_their_gateway_is_killed() {
 #[test]
 fn mosquittos_tools_use_tls_on_both_ports_and_the_tls_port_rejects_plaintext() {
     let rig = InteropCluster::new();
-    let certificates = TestCertificates::new(&rig.site.directory().join("tls"), &[]);
+    let certificates = TestCertificates::new(&rig.cluster.directory().join("tls"), &[]);
     let flag = |name: &str, file: &str| format!("--{name}={}", certificates.path(file).display());
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
-    let secured = start_gateway(&rig.site.namesrv(), &files.each_ref().map(String::as_str));
+    let secured = start_gateway(&rig.cluster.namesrv(), &files.each_ref().map(String::as_str));
     for (name, has_tls, works) in
         [("mqtt", true, true), ("mqtts", true, true), ("mqtts", false, false)]
     {
@@ -103,15 +109,15 @@ fn a_browser_uses_websocket_with_and_without_tls_from_allowed_origins() {
         return got;
     })().catch(() => 'refused')";
     let rig = InteropCluster::new();
-    let certificates = TestCertificates::new(&rig.site.directory().join("tls"), &[]);
+    let certificates = TestCertificates::new(&rig.cluster.directory().join("tls"), &[]);
     let flag = |name: &str, file: &str| format!("--{name}={}", certificates.path(file).display());
     let files = [flag("tls-certificate", "server.pem"), flag("tls-key", "server.key")];
     let flags = [&files[0], &files[1], "--http-listen=127.0.0.1:0", "--mqtt-origins=127.0.0.1"];
-    let gateway = start_gateway(&rig.site.namesrv(), &flags);
+    let gateway = start_gateway(&rig.cluster.namesrv(), &flags);
     let modules = std::env::var_os("INTEROP_BROWSER").expect("run this by cargo xtask interop");
     let library =
         std::fs::read_to_string(Path::new(&modules).join("mqtt/dist/mqtt.min.js")).unwrap();
-    let browser = HeadlessBrowser::start(rig.site.directory());
+    let browser = HeadlessBrowser::start(rig.cluster.directory());
     let all = serde_json::json!([[0, 1], [1, 500_001], [2, 1_000_001]]);
     for (host, expected) in [("127.0.0.1", all), ("localhost", "refused".into())] {
         browser.open(&format!("http://{host}:{}/healthz", listener_port(&gateway, "http")));
@@ -139,7 +145,7 @@ fn mosquitto_command(
     version: &str,
     arguments: &[&str],
 ) -> Command {
-    let port = listener_port(rig.site.gateway(), "mqtt");
+    let port = listener_port(rig.cluster.gateway(), "mqtt");
     // Without `stdbuf`, the tool buffers its output when it writes to a pipe.
     let mut command = Command::new("stdbuf");
     command
@@ -152,7 +158,7 @@ fn mosquitto_command(
 #[test]
 fn mosquittos_tools_and_services_exchange_messages() {
     let rig = InteropCluster::new();
-    let large = rig.site.directory().join("large");
+    let large = rig.cluster.directory().join("large");
     std::fs::write(&large, vec![7; 1 << 20]).unwrap();
     for version in ["mqttv311", "mqttv5"] {
         // -d prints when the subscription is active. Each MQTT topic ends in the protocol version.
@@ -177,7 +183,7 @@ fn mosquittos_tools_and_services_exchange_messages() {
         publish("large", &["-f", large.to_str().unwrap()], b"");
 
         // A native client consumes the messages, and sends one to the MQTT subscriber.
-        rig.site.run(async |client| {
+        rig.cluster.run(async |client| {
             let consumer =
                 client.pull_consumer(format!("service-{version}")).from(ConsumeFrom::First);
             let tags = format!("line/{version} || large/{version}");

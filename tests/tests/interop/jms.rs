@@ -2,7 +2,7 @@
 //! `tests/interop/jms` and `amqp`.
 
 use super::{
-    InteropCluster, SecuredInteropCluster, is_grpc, java_clients, run_restart_scenario,
+    InteropCluster, SecuredInteropCluster, is_grpc, java_client_dirs, run_restart_scenario,
     wait_for_scenarios,
 };
 use ringmq::{ConsumeFrom, Filter, Message, Record, TopicSpec};
@@ -17,7 +17,7 @@ const CLIENT_NAME: &str = "jms";
 
 /// The URL of the gateway's AMQP listener.
 fn amqp_url(gateway: &ServerProcess) -> String {
-    format!("amqp://{}", gateway.ready_value("amqp"))
+    format!("amqp://{}", gateway.ready_line_value("amqp"))
 }
 
 /// Builds the command that runs these JMS scenarios against `address`. An empty list runs all that
@@ -43,18 +43,18 @@ fn run_scenarios(address: &str, scenarios: &[&str]) {
 #[test]
 fn jms_applications_behave_as_with_other_brokers() {
     let rig = InteropCluster::new();
-    run_scenarios(&amqp_url(rig.site.gateway()), &[]);
+    run_scenarios(&amqp_url(rig.cluster.gateway()), &[]);
     rig.shutdown();
 }
 
 #[test]
 fn proton_gets_its_messages_unchanged_through_two_gateways() {
     let rig = InteropCluster::new();
-    let other = start_gateway(&rig.site.namesrv(), &[]);
+    let other = start_gateway(&rig.cluster.namesrv(), &[]);
     let python = std::env::var_os("INTEROP_PYTHON").expect("run this by cargo xtask interop");
     let mut command = Command::new(python);
     command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/amqp/proton_client.py"));
-    command.args([amqp_url(rig.site.gateway()), amqp_url(&other)]).stdout(Stdio::piped());
+    command.args([amqp_url(rig.cluster.gateway()), amqp_url(&other)]).stdout(Stdio::piped());
     wait_for_scenarios(Path::new("proton"), command.spawn().unwrap(), |_| {});
     assert_eq!(other.terminate(), Some(0));
     rig.shutdown();
@@ -63,7 +63,7 @@ fn proton_gets_its_messages_unchanged_through_two_gateways() {
 #[test]
 fn jms_poison_messages_become_dead_letters() {
     let rig = InteropCluster::new();
-    run_scenarios(&amqp_url(rig.site.gateway()), &["dead-letter"]);
+    run_scenarios(&amqp_url(rig.cluster.gateway()), &["dead-letter"]);
     rig.expect_dead_letters(&["dead-letter"]);
     rig.shutdown();
 }
@@ -72,12 +72,12 @@ fn jms_poison_messages_become_dead_letters() {
 fn jms_and_other_clients_exchange_messages() {
     let rig = InteropCluster::new();
     let mut sent = Vec::new();
-    let writer = jms_command(&amqp_url(rig.site.gateway()), &["to-others"]).spawn().unwrap();
+    let writer = jms_command(&amqp_url(rig.cluster.gateway()), &["to-others"]).spawn().unwrap();
     wait_for_scenarios(Path::new(CLIENT_NAME), writer, |line| {
         sent.extend(line.strip_prefix("sent ").map(str::to_owned));
     });
     assert_eq!(sent.len(), 3);
-    rig.site.run(async |client| {
+    rig.cluster.run(async |client| {
         let consumer = client.pull_consumer("rust").from(ConsumeFrom::First);
         let filter = Filter::sql("region = 'eu' AND (amount > 4 OR amount IS NULL)");
         let mut consumer = consumer.subscribe("from-rust", filter).build().await.unwrap();
@@ -94,10 +94,10 @@ fn jms_and_other_clients_exchange_messages() {
             let _ = producer.send(message).await.unwrap();
         }
     });
-    let official = java_clients().into_iter().rfind(|client| !is_grpc(client)).unwrap();
+    let official = java_client_dirs().into_iter().rfind(|client| !is_grpc(client)).unwrap();
     let mut received = BTreeMap::<String, u32>::new();
     wait_for_scenarios(&official, rig.spawn_java(&official, &["to-rust"]), |_| {});
-    let reader = jms_command(&amqp_url(rig.site.gateway()), &["from-others"]).spawn().unwrap();
+    let reader = jms_command(&amqp_url(rig.cluster.gateway()), &["from-others"]).spawn().unwrap();
     wait_for_scenarios(Path::new(CLIENT_NAME), reader, |line| {
         if let Some(line) = line.strip_prefix("received ") {
             *received.entry(line.to_owned()).or_default() += 1;
@@ -113,13 +113,13 @@ fn jms_and_other_clients_exchange_messages() {
 #[test]
 fn jms_loses_nothing_in_a_broker_restart() {
     run_restart_scenario(Path::new(CLIENT_NAME), |rig| {
-        jms_command(&amqp_url(rig.site.gateway()), &["restart"]).spawn().unwrap()
+        jms_command(&amqp_url(rig.cluster.gateway()), &["restart"]).spawn().unwrap()
     });
 }
 
 #[test]
 fn a_gateway_takes_over_from_one_that_was_killed() {
-    let mut cluster = InteropCluster::new().site.with_gateway(&["--send-timeout=30 s"]);
+    let mut cluster = InteropCluster::new().cluster.with_gateway(&["--send-timeout=30 s"]);
     let first = cluster.gateways.remove(0);
     let second = cluster.gateway();
     let failover_url =
@@ -140,28 +140,28 @@ fn a_gateway_takes_over_from_one_that_was_killed() {
 #[test]
 fn messages_of_a_killed_jms_consumer_are_redelivered_to_the_next() {
     let rig = InteropCluster::new();
-    let mut holder = jms_command(&amqp_url(rig.site.gateway()), &["holds"]).spawn().unwrap();
+    let mut holder = jms_command(&amqp_url(rig.cluster.gateway()), &["holds"]).spawn().unwrap();
     let output = holder.stdout.take().unwrap();
     let mut lines = std::io::BufRead::lines(std::io::BufReader::new(output));
     assert!(lines.any(|line| line.unwrap() == "it has them"));
     holder.kill().unwrap();
     let _ = holder.wait().unwrap();
-    run_scenarios(&amqp_url(rig.site.gateway()), &["inherits"]);
+    run_scenarios(&amqp_url(rig.cluster.gateway()), &["inherits"]);
     rig.shutdown();
 }
 
 #[test]
 fn acls_apply_to_jms_users() {
     let cluster = SecuredInteropCluster::new();
-    let mut program = jms_command(&amqp_url(cluster.site.gateway()), &["secured"]);
+    let mut program = jms_command(&amqp_url(cluster.cluster.gateway()), &["secured"]);
     program.env("INTEROP_USER", "programs").env("INTEROP_PASSWORD", "a good password");
     wait_for_scenarios(Path::new(CLIENT_NAME), program.spawn().unwrap(), |_| {});
-    cluster.site.shut_down();
+    cluster.cluster.shut_down();
 }
 
 #[test]
 fn jms_uses_tls() {
-    let mut cluster = InteropCluster::new().site;
+    let mut cluster = InteropCluster::new().cluster;
     assert_eq!(cluster.gateways.remove(0).terminate(), Some(0));
     let certificates = TestCertificates::new(&cluster.directory().join("tls"), &[]);
     let flag = |name: &str, file: &str| format!("--{name}={}", certificates.path(file).display());
@@ -173,7 +173,7 @@ fn jms_uses_tls() {
     keytool.args(["-importcert", "-noprompt", "-storepass", "changeit", "-file"]);
     keytool.arg(certificates.path("ca.pem")).arg("-keystore").arg(&store);
     assert!(keytool.status().unwrap().success());
-    let port = cluster.gateway().ready_value("amqps").rsplit(':').next().unwrap();
+    let port = cluster.gateway().ready_line_value("amqps").rsplit(':').next().unwrap();
     let trust = "transport.trustStorePassword=changeit&transport.trustStoreLocation";
     run_scenarios(&format!("amqps://localhost:{port}?{trust}={}", store.display()), &["tls"]);
     cluster.shut_down();

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 /// A cluster with a gateway, for one test. Clients know only the name server.
 struct InteropCluster {
-    site: TestCluster,
+    cluster: TestCluster,
 }
 
 impl InteropCluster {
@@ -47,19 +47,19 @@ impl InteropCluster {
             client.send(106, &[], b"");
             client.read_code() == Some(0)
         });
-        InteropCluster { site }
+        InteropCluster { cluster: site }
     }
 
     /// Replaces the gateway with a new one.
     fn replace_gateway(&mut self) {
-        let next = start_gateway(&self.site.namesrv(), &[]);
-        assert_eq!(std::mem::replace(&mut self.site.gateways[0], next).terminate(), Some(0));
+        let next = start_gateway(&self.cluster.namesrv(), &[]);
+        assert_eq!(std::mem::replace(&mut self.cluster.gateways[0], next).terminate(), Some(0));
     }
 
     /// Creates a topic with four queues and this message type.
     fn create_topic(&self, name: &str, kind: MessageType) {
         let spec = TopicSpec::new(name).queues(4).message_type(kind);
-        self.site.run(async |client| client.admin().create_topic(spec).await.unwrap());
+        self.cluster.run(async |client| client.admin().create_topic(spec).await.unwrap());
     }
 
     /// Creates the topics and groups of the gRPC scenarios.
@@ -77,7 +77,7 @@ impl InteropCluster {
         ] {
             self.create_topic(topic, kind);
         }
-        self.site.run(async |client| {
+        self.cluster.run(async |client| {
             let fast_retry = |name| GroupSpec::new(name).retry_pauses([Duration::from_millis(100)]);
             let admin = client.admin();
             admin.create_group(fast_retry("fifo")).await.unwrap();
@@ -90,7 +90,7 @@ impl InteropCluster {
 
     /// Waits until each of these groups has one dead letter, from the topic with its name.
     fn expect_dead_letters(&self, groups: &[&str]) {
-        self.site.run(async |client| {
+        self.cluster.run(async |client| {
             for group in groups {
                 let topic = format!("%DLQ%{group}");
                 wait_for_topic(&client, &topic).await;
@@ -110,20 +110,20 @@ impl InteropCluster {
 
     /// Starts scenarios with the Java client in this directory.
     fn spawn_java(&self, client: &Path, scenarios: &[&str]) -> Child {
-        let grpc = || self.site.gateway().ready_value("grpc").to_owned();
-        let address = if is_grpc(client) { grpc() } else { self.site.namesrv() };
-        let mut java = reference::java_command(client, self.site.directory());
+        let grpc = || self.cluster.gateway().ready_line_value("grpc").to_owned();
+        let address = if is_grpc(client) { grpc() } else { self.cluster.namesrv() };
+        let mut java = reference::java_command(client, self.cluster.directory());
         java.args(["Interop", &address]);
         java.args(scenarios).stdout(Stdio::piped()).spawn().unwrap()
     }
 
     fn shutdown(self) {
-        self.site.shut_down();
+        self.cluster.shut_down();
     }
 }
 
 /// The directories of the Java clients that `cargo xtask interop` built.
-fn java_clients() -> Vec<PathBuf> {
+fn java_client_dirs() -> Vec<PathBuf> {
     let dirs = std::env::var_os("INTEROP_JAVA").expect("run this by cargo xtask interop");
     std::env::split_paths(&dirs).collect()
 }
@@ -145,7 +145,7 @@ fn wait_for_scenarios(client: &Path, mut program: Child, mut on_line: impl FnMut
 
 #[test]
 fn official_clients_do_what_they_do_with_rocketmq() {
-    for client in java_clients().into_iter().filter(|client| !is_grpc(client)) {
+    for client in java_client_dirs().into_iter().filter(|client| !is_grpc(client)) {
         let env = InteropCluster::new();
         wait_for_scenarios(&client, env.spawn_java(&client, &[]), |_| {});
         env.shutdown();
@@ -154,7 +154,7 @@ fn official_clients_do_what_they_do_with_rocketmq() {
 
 #[test]
 fn official_grpc_clients_do_what_they_do_with_rocketmq() {
-    for client in java_clients().into_iter().filter(|client| is_grpc(client)) {
+    for client in java_client_dirs().into_iter().filter(|client| is_grpc(client)) {
         let env = InteropCluster::new();
         env.prepare_grpc_scenarios();
         wait_for_scenarios(&client, env.spawn_java(&client, &[]), |_| {});
@@ -167,7 +167,7 @@ fn official_grpc_clients_do_what_they_do_with_rocketmq() {
 fn spawn_go(env: &InteropCluster, scenarios: &[&str]) -> Child {
     let program = std::env::var_os("INTEROP_GO").expect("run this by cargo xtask interop");
     let mut command = Command::new(program);
-    command.env("HOME", env.site.directory()).arg(env.site.namesrv()).args(scenarios);
+    command.env("HOME", env.cluster.directory()).arg(env.cluster.namesrv()).args(scenarios);
     command.stdout(Stdio::piped()).spawn().unwrap()
 }
 
@@ -183,8 +183,8 @@ fn spawn_node(env: &InteropCluster, scenarios: &[&str]) -> Child {
     let modules = std::env::var_os("INTEROP_NODE").expect("run this by cargo xtask interop");
     let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("interop/node/interop.js");
     let mut command = Command::new("node");
-    command.env("NODE_PATH", modules).env("HOME", env.site.directory());
-    command.arg(program).arg(env.site.gateway().ready_value("grpc")).args(scenarios);
+    command.env("NODE_PATH", modules).env("HOME", env.cluster.directory());
+    command.arg(program).arg(env.cluster.gateway().ready_line_value("grpc")).args(scenarios);
     command.stdout(Stdio::piped()).spawn().unwrap()
 }
 
@@ -201,7 +201,10 @@ fn official_node_clients_do_what_they_do_with_rocketmq() {
 fn spawn_rust(env: &InteropCluster, scenarios: &[&str]) -> Child {
     let program = std::env::var_os("INTEROP_RUST").expect("run this by cargo xtask interop");
     let mut command = Command::new(program);
-    command.arg(env.site.gateway().ready_value("grpc")).args(scenarios).stdout(Stdio::piped());
+    command
+        .arg(env.cluster.gateway().ready_line_value("grpc"))
+        .args(scenarios)
+        .stdout(Stdio::piped());
     command.stderr(Stdio::null()).spawn().unwrap()
 }
 
@@ -221,9 +224,9 @@ fn spawn_python(env: &InteropCluster, scenarios: &[&str]) -> Child {
     let mut command = Command::new(python);
     // The client writes its log into the home directory.
     command
-        .env("HOME", env.site.directory())
+        .env("HOME", env.cluster.directory())
         .arg(program)
-        .arg(env.site.gateway().ready_value("grpc"));
+        .arg(env.cluster.gateway().ready_line_value("grpc"));
     command.args(scenarios).stdout(Stdio::piped()).spawn().unwrap()
 }
 
@@ -238,14 +241,14 @@ fn official_python_clients_do_what_they_do_with_rocketmq() {
 
 #[test]
 fn java_and_rust_programs_exchange_messages() {
-    for client in java_clients() {
+    for client in java_client_dirs() {
         let env = InteropCluster::new();
         env.create_topic("to-rust", MessageType::Normal);
         let mut sent = Vec::new();
         wait_for_scenarios(&client, env.spawn_java(&client, &["to-rust"]), |line| {
             sent.extend(line.strip_prefix("sent ").map(str::to_owned));
         });
-        env.site.run(async |client| {
+        env.cluster.run(async |client| {
             let consumer = client.pull_consumer("rust").from(ConsumeFrom::First);
             let consumer = consumer.subscribe("to-rust", Filter::sql("region = 'eu'"));
             let mut consumer = consumer.build().await.unwrap();
@@ -312,7 +315,7 @@ async fn drive_mixed_group(
 
 #[test]
 fn java_and_rust_consumers_are_in_one_group() {
-    for client in java_clients().into_iter().filter(|client| !is_grpc(client)) {
+    for client in java_client_dirs().into_iter().filter(|client| !is_grpc(client)) {
         let env = InteropCluster::new();
         env.create_topic("mixed", MessageType::Normal);
         let program = env.spawn_java(&client, &["mixed"]);
@@ -326,7 +329,7 @@ fn java_and_rust_consumers_are_in_one_group() {
                     by_java.lock().unwrap().extend(consumed);
                 });
             });
-            env.site.run(async |client| {
+            env.cluster.run(async |client| {
                 drive_mixed_group(&client, &mut None, &by_java, &mut sent, &mut by_rust).await;
                 let consumer = client.pull_consumer("mixed").from(ConsumeFrom::First);
                 let consumer = consumer.subscribe("mixed", Filter::all()).build().await.unwrap();
@@ -355,10 +358,10 @@ fn run_restart_scenario(client: &Path, start: impl FnOnce(&InteropCluster) -> Ch
     let env = InteropCluster::new();
     env.create_topic("restart", MessageType::Normal);
     let program = start(&env);
-    let mut site = env.site;
+    let mut site = env.cluster;
     wait_for_scenarios(client, program, |line| {
         if line == "half" {
-            site.kill(0);
+            site.kill_broker(0);
             site.restart(0);
         }
     });
@@ -367,7 +370,7 @@ fn run_restart_scenario(client: &Path, start: impl FnOnce(&InteropCluster) -> Ch
 
 #[test]
 fn a_restart_of_the_broker_costs_official_clients_nothing() {
-    for client in java_clients() {
+    for client in java_client_dirs() {
         run_restart_scenario(&client, |env| env.spawn_java(&client, &["restart"]));
     }
     run_restart_scenario(Path::new("go"), |env| spawn_go(env, &["restart"]));
@@ -393,12 +396,12 @@ impl MqadminProcess {
     fn start(env: &InteropCluster) -> MqadminProcess {
         let dir = std::env::var_os("INTEROP_TOOLS").expect("run this by cargo xtask interop");
         let dir = PathBuf::from(dir);
-        let namesrv = env.site.namesrv();
-        let mut java = reference::java_command(&dir, env.site.directory());
+        let namesrv = env.cluster.namesrv();
+        let mut java = reference::java_command(&dir, env.cluster.directory());
         java.arg(format!("-Drocketmq.namesrv.addr={namesrv}"));
         java.args(["Tools", &namesrv]);
         // Some commands write files to the working directory.
-        java.current_dir(env.site.directory());
+        java.current_dir(env.cluster.directory());
         let mut program = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let commands = program.stdin.take().unwrap();
         let output = BufReader::new(program.stdout.take().unwrap()).lines();
@@ -439,7 +442,7 @@ impl MqadminProcess {
 fn official_tools_show_and_change_the_cluster() {
     let env = InteropCluster::new();
     let mut tools = MqadminProcess::start(&env);
-    let broker = env.site.run(async |client| {
+    let broker = env.cluster.run(async |client| {
         let brokers = client.admin().brokers().await.unwrap();
         (brokers[0].cluster.clone(), brokers[0].broker.clone())
     });
@@ -512,7 +515,7 @@ fn official_tools_show_and_change_the_cluster() {
     tools.expect_output(&format!("wipeWritePerm -b {broker}"), &["OK"]);
     tools.expect_output(&format!("addWritePerm -b {broker}"), &["OK"]);
     for kind in ["Metadata", "Configs", "Metrics"] {
-        let dir = env.site.directory().display();
+        let dir = env.cluster.directory().display();
         tools.expect_output(&format!("export{kind} -c {cluster} -f {dir}"), &["success"]);
     }
     for clean in ["cleanUnusedTopic", "cleanExpiredCQ", "deleteExpiredCommitLog"] {
@@ -559,7 +562,7 @@ fn official_tools_show_and_change_the_cluster() {
 /// A cluster with access control and a gateway. The user "programs" may do everything but use the topic
 /// "secrets".
 struct SecuredInteropCluster {
-    site: TestCluster,
+    cluster: TestCluster,
     access_key: String,
     secret: String,
 }
@@ -612,18 +615,18 @@ impl SecuredInteropCluster {
         let text = |field: &str| key["access_keys"][0][field].as_str().unwrap().to_owned();
         let access_key = text("access_key");
         let secret = text("secret");
-        SecuredInteropCluster { site: site.with_temp_dir(dir), access_key, secret }
+        SecuredInteropCluster { cluster: site.with_temp_dir(dir), access_key, secret }
     }
 
     /// Runs scenarios of a program, which signs with the access key.
     fn run_scenarios(&self, name: &Path, command: &mut Command, scenarios: &[&str]) {
         command.env("INTEROP_ACCESS_KEY", &self.access_key).env("INTEROP_SECRET", &self.secret);
-        command.env("HOME", self.site.directory()).args(scenarios).stdout(Stdio::piped());
+        command.env("HOME", self.cluster.directory()).args(scenarios).stdout(Stdio::piped());
         wait_for_scenarios(name, command.spawn().unwrap(), |_| {});
     }
 
     fn java_command(&self, client: &Path, address: &str) -> Command {
-        let mut java = reference::java_command(client, self.site.directory());
+        let mut java = reference::java_command(client, self.cluster.directory());
         java.args(["Interop", address]);
         java
     }
@@ -632,17 +635,17 @@ impl SecuredInteropCluster {
 #[test]
 fn official_clients_sign_what_they_send() {
     let cluster = SecuredInteropCluster::new();
-    let namesrv = cluster.site.namesrv();
+    let namesrv = cluster.cluster.namesrv();
     eventually("the name server knows the gateway", || {
-        let mut client = RemotingTestClient::connect(cluster.site.namesrv_addresses[0]);
+        let mut client = RemotingTestClient::connect(cluster.cluster.namesrv_addresses[0]);
         client.send(106, &[], b"");
         client.read_code().is_some()
     });
-    let grpc = cluster.site.gateway().ready_value("grpc").to_owned();
+    let grpc = cluster.cluster.gateway().ready_line_value("grpc").to_owned();
     // The clients share the cluster, so each runs a scenario with its own topics.
     let mut scenario = ["tags", "orderly"].into_iter();
     std::thread::scope(|scope| {
-        for client in java_clients() {
+        for client in java_client_dirs() {
             let cluster = &cluster;
             let namesrv = &namesrv;
             let grpc = &grpc;
@@ -669,5 +672,5 @@ fn official_clients_sign_what_they_send() {
         let mut python = Command::new(std::env::var_os("INTEROP_PYTHON").unwrap());
         cluster.run_scenarios(Path::new("python"), python.arg(program).arg(&grpc), &["simple"]);
     });
-    cluster.site.shut_down();
+    cluster.cluster.shut_down();
 }

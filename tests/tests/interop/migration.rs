@@ -2,7 +2,7 @@
 //! The applications are in `tests/interop/tools/src/main/java/Traffic.java`.
 
 use super::mirrored::{assert_output, start_mirror};
-use super::rocketmq::{JavaDriver, RocketMqCluster, build_dir_from_env};
+use super::rocketmq::{RocketMqCluster, StdinDrivenJavaProcess, build_dir_from_env};
 use ringmq::MessageType;
 use ringmq_tests::certificates::TestCertificates;
 use ringmq_tests::cli::ringmq;
@@ -47,7 +47,7 @@ pub(super) fn migrate(release: &str, servers: PathBuf) {
     let tools = build_dir_from_env("INTEROP_TOOLS");
     let tls = TestCertificates::new(&dir.path().join("tls"), &[free_address(54)]);
     let mut old = RocketMqCluster::start(servers, &dir.path().join("old"), Some(&tls));
-    let mut traffic = JavaDriver::start(&tools, dir.path(), "Traffic");
+    let mut traffic = StdinDrivenJavaProcess::start(&tools, dir.path(), "Traffic");
     traffic.call(&format!("release {release}"));
     let cluster = TestCluster::from_brokers(&dir.path().join("new"), &["a", "b"], &["--shards=2"])
         .with_gateway(&["--send-timeout=30 s"]);

@@ -395,7 +395,7 @@ fn batches_hidden_queues_timers_with_equal_ids_and_recreated_topics_are_not_skip
         mirror("timers").code == Some(0) && check("timers").stdout.contains("2 of 2")
     });
     // The ledger is on the first broker.
-    cluster.stop(1);
+    cluster.stop_broker(1);
     let failed = mirror("timers");
     assert_output(&failed, 1, "asking broker b of RingMQ");
     assert_output(&failed, 1, "broker b is offline");

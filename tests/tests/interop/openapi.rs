@@ -23,7 +23,7 @@ fn the_http_api_does_what_its_openapi_document_says() {
     let status = Command::new(program)
         .args([
             "run",
-            &format!("http://{}/v1/openapi.json", cluster.gateway().ready_value("http_api")),
+            &format!("http://{}/v1/openapi.json", cluster.gateway().ready_line_value("http_api")),
         ])
         .arg(format!("--max-examples={}", rounds("RINGMQ_OPENAPI_EXAMPLES", 10, 150)))
         // No schema can say which SQL expressions and receipt handles are valid.

@@ -1,7 +1,7 @@
 //! RocketMQ's Java client observes the same priorities with RingMQ as with RocketMQ 5.4.0.
 
 use super::InteropCluster;
-use super::rocketmq::{JavaDriver, RocketMqCluster, build_dir_from_env};
+use super::rocketmq::{RocketMqCluster, StdinDrivenJavaProcess, build_dir_from_env};
 use ringmq_tests::rounds;
 
 /// What `tests/interop/priority` prints with RocketMQ.
@@ -12,11 +12,12 @@ const ROCKETMQ_OUTPUT: &str = "type PRIORITY; queues [0, 3, 4, 1, 4, 2, 0, 3, 1,
 fn priorities_choose_the_queue_and_the_order_of_pops_as_in_rocketmq() {
     let rig = InteropCluster::new();
     let build_dir = build_dir_from_env("INTEROP_PRIORITY");
-    let mut program = JavaDriver::start(&build_dir, rig.site.directory(), "Priority");
-    assert_eq!(program.call(&rig.site.namesrv()), ROCKETMQ_OUTPUT);
+    let mut program =
+        StdinDrivenJavaProcess::start(&build_dir, rig.cluster.directory(), "Priority");
+    assert_eq!(program.call(&rig.cluster.namesrv()), ROCKETMQ_OUTPUT);
     if rounds("PRIORITY_REFERENCE", 0, 1) > 0 {
         let mut reference =
-            RocketMqCluster::start(build_dir, &rig.site.directory().join("reference"), None);
+            RocketMqCluster::start(build_dir, &rig.cluster.directory().join("reference"), None);
         reference.start_broker("reference", "defaultMessageRequestMode=POP\n");
         assert_eq!(program.call(&reference.namesrv.to_string()), ROCKETMQ_OUTPUT, "with RocketMQ");
     }

@@ -70,13 +70,13 @@ pub(super) fn java_command(build_dir: &Path, home: &Path) -> Command {
     java
 }
 
-fn address_pair(address: SocketAddr) -> [String; 2] {
+fn same_address_twice(address: SocketAddr) -> [String; 2] {
     [(); 2].map(|()| address.to_string())
 }
 
 /// Free ports below the ephemeral range. Inside it, any outgoing connection can take a port from a server
 /// that will listen on all interfaces.
-fn ports_for_all_interfaces() -> [u16; 3] {
+fn free_non_ephemeral_ports() -> [u16; 3] {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
     let lowest: u16 = range.split_whitespace().next().unwrap().parse().unwrap();
     let mut free =
@@ -88,7 +88,7 @@ fn ports_for_all_interfaces() -> [u16; 3] {
 fn start_rocketmq(build_dir: &Path, home: &Path) -> (ProtocolEndpoints, Vec<ServerProcess>) {
     let [namesrv, broker] = [(); 2].map(|()| free_address(1));
     let [grpc, remoting, ha] =
-        ports_for_all_interfaces().map(|port| SocketAddr::new(namesrv.ip(), port));
+        free_non_ephemeral_ports().map(|port| SocketAddr::new(namesrv.ip(), port));
     let ip = namesrv.ip();
     let store = home.join("store");
     let write_file = |name: &str, text: String| {
@@ -133,8 +133,8 @@ fn start_rocketmq(build_dir: &Path, home: &Path) -> (ProtocolEndpoints, Vec<Serv
         connection.call(105, &[("topic", "default")], b"").code == 0
     });
     let addresses = ProtocolEndpoints {
-        remoting: address_pair(namesrv),
-        grpc: address_pair(grpc),
+        remoting: same_address_twice(namesrv),
+        grpc: same_address_twice(grpc),
         ..ProtocolEndpoints::default()
     };
     (addresses, vec![name_server, proxy])
@@ -154,7 +154,7 @@ fn start_mosquitto(program: &Path, home: &Path) -> (ProtocolEndpoints, Vec<Serve
     let server = ServerProcess::spawn("mosquitto", command).unwrap();
     eventually("mosquitto listens", || TcpStream::connect(address).is_ok());
     (
-        ProtocolEndpoints { mqtt: address_pair(address), ..ProtocolEndpoints::default() },
+        ProtocolEndpoints { mqtt: same_address_twice(address), ..ProtocolEndpoints::default() },
         vec![server],
     )
 }
@@ -167,9 +167,9 @@ fn start_artemis(build_dir: &Path, home: &Path) -> (ProtocolEndpoints, Vec<Serve
     command.arg(address.to_string()).current_dir(home);
     let server = ServerProcess::spawn("artemis", command).unwrap();
     // Artemis listens before its dead-letter queues are set up, so wait for its ready line.
-    assert_eq!(server.ready_value("amqp"), address.to_string());
+    assert_eq!(server.ready_line_value("amqp"), address.to_string());
     (
-        ProtocolEndpoints { amqp: address_pair(address), ..ProtocolEndpoints::default() },
+        ProtocolEndpoints { amqp: same_address_twice(address), ..ProtocolEndpoints::default() },
         vec![server],
     )
 }

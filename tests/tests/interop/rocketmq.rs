@@ -131,17 +131,20 @@ impl RocketMqCluster {
 }
 
 /// A Java program that responds to each line with one that begins with `=`.
-pub(super) struct JavaDriver {
+pub(super) struct StdinDrivenJavaProcess {
     child: Child,
     lines: std::io::Lines<BufReader<ChildStdout>>,
 }
 
-impl JavaDriver {
-    pub(super) fn start(build_dir: &Path, dir: &Path, class: &str) -> JavaDriver {
+impl StdinDrivenJavaProcess {
+    pub(super) fn start(build_dir: &Path, dir: &Path, class: &str) -> StdinDrivenJavaProcess {
         let mut java: Command = java_command(build_dir, dir);
         java.args(["-Drocketmq.client.rebalance.waitInterval=1000", class]).current_dir(dir);
         let mut child = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        JavaDriver { lines: BufReader::new(child.stdout.take().unwrap()).lines(), child }
+        StdinDrivenJavaProcess {
+            lines: BufReader::new(child.stdout.take().unwrap()).lines(),
+            child,
+        }
     }
 
     /// Sends one command line, and returns the response without its `=`.
@@ -156,7 +159,7 @@ impl JavaDriver {
     }
 }
 
-impl Drop for JavaDriver {
+impl Drop for StdinDrivenJavaProcess {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.child.kill();

@@ -49,16 +49,16 @@ fn servers(release: &str) -> PathBuf {
 
 /// Acts as the producers and consumers of the source cluster, and keeps a journal of their
 /// messages.
-struct SourceWorkload {
+struct MirrorSourceWorkload {
     broker: RemotingTestClient,
     /// The `mirror check` category of each acknowledged message, keyed by its body, which is also
     /// its ID.
-    sent: BTreeMap<String, &'static str>,
+    category_by_acked_body: BTreeMap<String, &'static str>,
     /// Bodies of the messages that the group `g` has consumed.
-    consumed: Vec<String>,
+    consumed_bodies: Vec<String>,
 }
 
-impl SourceWorkload {
+impl MirrorSourceWorkload {
     /// Sends a request whose fields are written as `a=1 b=2`.
     #[track_caller]
     fn call(&mut self, code: i64, fields: &str, body: &[u8]) -> RemotingFrame {
@@ -69,8 +69,8 @@ impl SourceWorkload {
     }
 
     fn next_body(&mut self, category: &'static str) -> String {
-        let body = format!("{:032X}", self.sent.len() + 1);
-        self.sent.insert(body.clone(), category);
+        let body = format!("{:032X}", self.category_by_acked_body.len() + 1);
+        self.category_by_acked_body.insert(body.clone(), category);
         body
     }
 
@@ -101,7 +101,7 @@ impl SourceWorkload {
     }
 
     fn max_offset(&mut self, topic: &str) -> u64 {
-        self.call(30, &format!("topic={topic} queueId=0"), b"").number("offset")
+        self.call(30, &format!("topic={topic} queueId=0"), b"").numeric_field("offset")
     }
 
     fn commit_offset(&mut self, group: &str, topic: &str, offset: u64) {
@@ -158,7 +158,7 @@ impl SourceWorkload {
                 ),
                 b"",
             );
-            self.consumed.push(String::from_utf8(message.body).unwrap());
+            self.consumed_bodies.push(String::from_utf8(message.body).unwrap());
         }
         self.commit_offset("g", "plain", 8);
         self.commit_offset("repair", "%DLQ%g", 5);
@@ -179,7 +179,7 @@ impl SourceWorkload {
             let fields = format!(
                 "producerGroup=p topic=plain tranStateTableOffset={} commitLogOffset={position} \
                  commitOrRollback=8 fromTransactionCheck=false msgId={id}",
-                half.number("queueOffset")
+                half.numeric_field("queueOffset")
             );
             self.call(37, &fields, b"");
         }
@@ -215,11 +215,11 @@ impl SourceWorkload {
 
     /// Counts by category the messages that the group `g` has not consumed and will not get from
     /// RingMQ.
-    fn count_missed(&self, cluster: &TestCluster) -> BTreeMap<&str, u64> {
-        let mut missed = self.sent.clone();
+    fn count_unmigrated_by_category(&self, cluster: &TestCluster) -> BTreeMap<&str, u64> {
+        let mut missed = self.category_by_acked_body.clone();
         let mut consume =
             |body: &str| assert!(missed.remove(body).is_some(), "{body} is repeated or unknown");
-        self.consumed.iter().for_each(|body| consume(body));
+        self.consumed_bodies.iter().for_each(|body| consume(body));
         let pending = cluster.run(async |client| {
             for topic in TOPICS {
                 for record in read_topic(&client, topic).await.into_values().flatten() {
@@ -252,7 +252,11 @@ fn compare_journals(release: &str, fails_over: bool) {
     let mut old = RocketMqCluster::start(servers(release), &dir.path().join("old"), None);
     old.start_broker("first", BROKER_SETTINGS);
     let broker = RemotingTestClient::connect(old.brokers["first"].0);
-    let mut workload = SourceWorkload { broker, sent: BTreeMap::new(), consumed: Vec::new() };
+    let mut workload = MirrorSourceWorkload {
+        broker,
+        category_by_acked_body: BTreeMap::new(),
+        consumed_bodies: Vec::new(),
+    };
     workload.populate(release);
     let cluster = TestCluster::new(&dir.path().join("new"), &["--shards=2"]);
     let source = old.namesrv;
@@ -304,11 +308,11 @@ fn compare_journals(release: &str, fails_over: bool) {
     assert_eq!(mirror.terminate(), Some(0));
     drop(old);
 
-    let missed = workload.count_missed(&cluster);
+    let missed = workload.count_unmigrated_by_category(&cluster);
     print_uncaptured(format_args!(
         "{release}: of {} messages, missed {missed:?}; copied: {}",
-        workload.sent.len(),
-        last.places("copied")
+        workload.category_by_acked_body.len(),
+        last.places_with_verdict("copied")
     ));
     expected.extend(missed);
     assert_eq!(reported.blocking_counts(), expected, "{}", reported.0);

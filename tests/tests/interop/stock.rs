@@ -34,8 +34,8 @@ fn spawn_java(dir: &Path, variable: &str, class: &str, arguments: &[&str]) -> Ch
 #[test]
 fn the_exporter_collects_everything_with_its_own_classes() {
     let rig = InteropCluster::new();
-    let namesrv = rig.site.namesrv();
-    let program = spawn_java(rig.site.directory(), "INTEROP_EXPORTER", "Exporter", &[&namesrv]);
+    let namesrv = rig.cluster.namesrv();
+    let program = spawn_java(rig.cluster.directory(), "INTEROP_EXPORTER", "Exporter", &[&namesrv]);
     wait_for_scenarios(Path::new("exporter"), program, |_| {});
     rig.shutdown();
 }
@@ -50,11 +50,11 @@ fn the_dashboard_shows_and_changes_everything_with_its_own_classes() {
         "--broker-port=10921".to_owned(),
         "--grpc-port=0".to_owned(),
         "--register=false".to_owned(),
-        format!("--namesrv={}", rig.site.namesrv()),
+        format!("--namesrv={}", rig.cluster.namesrv()),
     ];
     let gateway = ServerProcess::start("gateway", "ringmq-gateway", &arguments);
     let namesrv = gateway.address().to_string();
-    let program = spawn_java(rig.site.directory(), "INTEROP_TOOLS", "Dashboard", &[&namesrv]);
+    let program = spawn_java(rig.cluster.directory(), "INTEROP_TOOLS", "Dashboard", &[&namesrv]);
     wait_for_scenarios(Path::new("dashboard"), program, |_| {});
     assert_eq!(gateway.terminate(), Some(0));
     rig.shutdown();
@@ -76,10 +76,10 @@ impl Drop for RocketMqBenchmark {
 impl RocketMqBenchmark {
     fn start(rig: &InteropCluster, name: &'static str, topic: &str) -> RocketMqBenchmark {
         let class = format!("org.apache.rocketmq.example.benchmark.{name}");
-        let namesrv = rig.site.namesrv();
+        let namesrv = rig.cluster.namesrv();
         // More threads than CPUs would only delay the responses.
         let arguments = ["-n", &namesrv, "-t", topic, "-w", "2", "-ri", "1000"];
-        let program = spawn_java(rig.site.directory(), "INTEROP_BENCHMARK", &class, &arguments);
+        let program = spawn_java(rig.cluster.directory(), "INTEROP_BENCHMARK", &class, &arguments);
         RocketMqBenchmark { name, child: program }
     }
 

@@ -14,7 +14,7 @@ fn profile_path() -> String {
 }
 
 /// Starts a broker under a seccomp profile.
-fn start_confined_broker(
+fn start_broker_under_seccomp(
     profile: &Path,
     data: &Path,
     runtime: &str,
@@ -44,8 +44,9 @@ fn the_seccomp_profile_allows_io_uring_and_nothing_that_changes_the_host() {
         assert!(!is_allowed(name), "{name}");
     }
     let dir = tempfile::tempdir().unwrap();
-    let broker = start_confined_broker(Path::new(&profile_path()), dir.path(), "auto").unwrap();
-    assert_eq!(broker.ready_value("runtime"), "io_uring");
+    let broker =
+        start_broker_under_seccomp(Path::new(&profile_path()), dir.path(), "auto").unwrap();
+    assert_eq!(broker.ready_line_value("runtime"), "io_uring");
     assert_eq!(broker.terminate(), Some(0));
 }
 
@@ -60,10 +61,10 @@ fn where_io_uring_is_denied_the_broker_serves_without_it() {
         let profile = dir.path().join("profile.json");
         std::fs::write(&profile, text).unwrap();
         let data = dir.path().join("data");
-        let broker = start_confined_broker(&profile, &data, "auto").unwrap();
-        assert_eq!(broker.ready_value("runtime"), "portable");
+        let broker = start_broker_under_seccomp(&profile, &data, "auto").unwrap();
+        assert_eq!(broker.ready_line_value("runtime"), "portable");
         assert_eq!(broker.terminate(), Some(0));
-        let error = start_confined_broker(&profile, &data, "io_uring").err().unwrap();
+        let error = start_broker_under_seccomp(&profile, &data, "io_uring").err().unwrap();
         assert!(error.contains("seccomp") && error.contains("--runtime auto"), "{error}");
 
         let output = Command::new(example(SECCOMP_LAUNCHER))

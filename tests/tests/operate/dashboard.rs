@@ -26,7 +26,7 @@ pub(crate) fn start_dashboard(cluster: &TestCluster, extra_args: &[&str]) -> Ser
 
 /// Sends an HTTP request. Returns the response's status, lowercased headers and body.
 pub(crate) fn http_request(dashboard: &ServerProcess, request: &str) -> (u16, String, String) {
-    let mut stream = TcpStream::connect(dashboard.ready_value("http")).expect("it listens");
+    let mut stream = TcpStream::connect(dashboard.ready_line_value("http")).expect("it listens");
     write!(stream, "{request}\r\nConnection: close\r\n\r\n").expect("it reads");
     read_response(stream)
 }
@@ -63,7 +63,7 @@ pub(crate) fn post(
     let pairs: Vec<String> =
         values.iter().map(|(name, value)| format!("{name}={}", encoded(value))).collect();
     let body = pairs.join("&");
-    let address = dashboard.ready_value("http");
+    let address = dashboard.ready_line_value("http");
     let mut stream = TcpStream::connect(address).expect("it listens");
     write!(
         stream,

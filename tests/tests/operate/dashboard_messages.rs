@@ -7,7 +7,7 @@ use crate::operate::dashboard::{
 };
 use ringmq::{Client, Compression, Message, Queue, Record, TopicSpec};
 use ringmq_tests::cli::ringmq;
-use ringmq_tests::corruption::{flip_bit, shard_files};
+use ringmq_tests::corruption::{flip_bit, shard_files_with_used_len};
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::server::ServerProcess;
 use ringmq_tests::test_cluster::{TestCluster, send_all, wait_for_topic};
@@ -201,7 +201,7 @@ fn an_offline_broker_is_named_and_its_messages_follow_when_it_returns() {
     let frozen = fetch_page(&dashboard, "/messages?q=orders");
     assert!(frozen.contains(offline_notice) && message_bodies(&frozen).len() == 50, "{frozen}");
     cluster.broker_at(1).thaw();
-    cluster.stop(1);
+    cluster.stop_broker(1);
     let second = wait_for_text(&dashboard, &link_target(&first, "Newer").unwrap(), offline_notice);
     assert!(message_bodies(&second).len() == 50 && !second.contains("broker-b/"), "{second}");
     for path in ["/topics/orders", "/messages?q=unknown-key", "/find?q=unknown-key"] {
@@ -238,9 +238,9 @@ fn a_corrupt_message_is_named_and_those_around_it_are_shown() {
             let _ = producer.send(message).await.unwrap();
         }
     });
-    cluster.stop(0);
-    for (path, _) in
-        (0..2).flat_map(|shard| shard_files(&cluster.options[0].data_dir, shard, ".log"))
+    cluster.stop_broker(0);
+    for (path, _) in (0..2)
+        .flat_map(|shard| shard_files_with_used_len(&cluster.options[0].data_dir, shard, ".log"))
     {
         let bytes = std::fs::read(&path).unwrap();
         if let Some(at) = bytes.windows(6).position(|text| text == b"mark-2") {

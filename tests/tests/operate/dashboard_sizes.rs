@@ -116,7 +116,7 @@ const PAGES: [&str; 35] = [
 ];
 
 /// Returns each page's size and the fastest of three load times.
-fn measure_pages(
+fn measure_page_sizes_and_times(
     cluster: &TestCluster,
     dashboard: &ServerProcess,
     paths: &[String],
@@ -189,14 +189,16 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
         paths.extend([METRICS_PATH, "ringmq group ls -o wide", "ringmq doctor"].map(str::to_owned));
         paths.extend(send_large_messages(&client).await);
         add_topics_and_groups(&client, &failed, 0..few).await;
-        let small =
-            tokio::task::block_in_place(|| measure_pages(&cluster, &dashboard, &paths, few));
+        let small = tokio::task::block_in_place(|| {
+            measure_page_sizes_and_times(&cluster, &dashboard, &paths, few)
+        });
         // Paging leaves nothing out.
         assert_eq!(row_keys(&dashboard, "/topics/orders", "groups").len(), few);
         assert_eq!(row_keys(&dashboard, "/groups/wide", "queues").len(), few);
         add_topics_and_groups(&client, &failed, few..many).await;
-        let large =
-            tokio::task::block_in_place(|| measure_pages(&cluster, &dashboard, &paths, many));
+        let large = tokio::task::block_in_place(|| {
+            measure_page_sizes_and_times(&cluster, &dashboard, &paths, many)
+        });
         let mut report = format!("pages with {few} and with {many} topics and groups:\n");
         let measured = || paths.iter().zip(small.iter().zip(&large));
         for (path, ((small, short), (large, long))) in measured() {

@@ -30,7 +30,7 @@ async fn send_orders(client: &Client, count: usize) -> Vec<String> {
     send_all(&producer, messages).await.iter().map(|it| it.message_id.to_string()).collect()
 }
 
-async fn fail_as_push_consumer(client: &Client, count: u64) {
+async fn dead_letter_via_push_consumer(client: &Client, count: u64) {
     let consumer = client.push_consumer("shipping").from(ConsumeFrom::First);
     let consumer = consumer.subscribe("orders", Filter::all());
     let consumer = consumer.listen(|_| async { Err::<(), _>("no carrier") }).await.unwrap();
@@ -39,7 +39,7 @@ async fn fail_as_push_consumer(client: &Client, count: u64) {
     consumer.close(WAIT_TIMEOUT).await.unwrap();
 }
 
-async fn fail_as_simple_consumer(client: &Client, count: u64) {
+async fn dead_letter_via_simple_consumer(client: &Client, count: u64) {
     let consumer = client.simple_consumer("shipping").subscribe("orders", Filter::all());
     let consumer = consumer.from(ConsumeFrom::First).build().await.unwrap();
     until("all are dead", async || {
@@ -85,7 +85,7 @@ fn dead_letters_are_retried_once_for_their_group_only_with_a_broker_offline() {
     let mut cluster = TestCluster::from_brokers(dir.path(), &["broker-a", "broker-b"], &[]);
     let (ids, ends) = cluster.run(async |client| {
         let ids = send_orders(&client, 12).await;
-        fail_as_push_consumer(&client, 12).await;
+        dead_letter_via_push_consumer(&client, 12).await;
         (ids, queue_bounds(&client, "orders").await)
     });
     let at = cluster.namesrv();
@@ -117,10 +117,10 @@ fn dead_letters_are_retried_once_for_their_group_only_with_a_broker_offline() {
     assert_eq!(ringmq(&at, "dlq export shipping").stdout.lines().count(), 10);
     assert_eq!(ringmq(&at, "dlq export shipping --include-handled").stdout.lines().count(), 12);
 
-    cluster.kill(1);
+    cluster.kill_broker(1);
     let partial = ringmq(&at, "dlq retry shipping --all");
     assert!(partial.code == Some(5) && partial.stderr.contains("broker-b"), "{partial:?}");
-    cluster.kill(0);
+    cluster.kill_broker(0);
     (0..2).for_each(|number| cluster.restart(number));
     // Two operators retry concurrently.
     std::thread::scope(|scope| {
@@ -157,7 +157,7 @@ fn a_group_that_pops_gets_the_original_unless_it_is_gone() {
     let namesrv = cluster.namesrv();
     let ids = cluster.run(async |client| {
         let ids = send_orders(&client, 6).await;
-        fail_as_simple_consumer(&client, 6).await;
+        dead_letter_via_simple_consumer(&client, 6).await;
         ids
     });
     let retried = json(&namesrv, &format!("dlq retry shipping {}", ids[..4].join(" ")));
@@ -227,7 +227,7 @@ fn handled_dead_letters_stay_handled_after_a_failover() {
     let namesrv = set.namesrv();
     let ids = set.runtime.block_on(async {
         let ids = send_orders(&client, 6).await;
-        fail_as_push_consumer(&client, 6).await;
+        dead_letter_via_push_consumer(&client, 6).await;
         ids
     });
     assert_eq!(ringmq(&namesrv, &format!("dlq retry shipping {}", ids[1])).code, Some(0));
@@ -257,7 +257,7 @@ fn a_rocketmq_consumer_gets_a_retried_dead_letter_as_a_message_of_its_topic() {
     let cluster = TestCluster::new(dir.path(), &[]).with_gateway(&[]);
     cluster.run(async |client| {
         send_orders(&client, 1).await;
-        fail_as_push_consumer(&client, 1).await;
+        dead_letter_via_push_consumer(&client, 1).await;
     });
     assert_eq!(json(&cluster.namesrv(), "dlq retry shipping --all")["retried"]["messages"], 1);
     let mut broker = RemotingTestClient::connect(cluster.gateway().address())

@@ -38,7 +38,7 @@ fn forgetting_a_broker_that_had_topics_warns() {
             client.admin().create_topic(topic).await.unwrap();
         }
     });
-    cluster.stop(1);
+    cluster.stop_broker(1);
     operator.wait_for_output("cluster status", 5, "b is offline");
     let (succeeded, screen) = run_in_terminal(&operator, "cluster forget b", "n");
     assert!(!succeeded && screen.contains("Continue? [y/N]"), "{screen}");
@@ -53,7 +53,7 @@ fn forgetting_a_broker_that_had_topics_warns() {
     operator.wait_for_output("cluster status", 0, "");
 
     // A script needs no --yes, and is warned even with --quiet.
-    cluster.stop(0);
+    cluster.stop_broker(0);
     operator.wait_for_output("cluster status", 5, "a is offline");
     let (code, _, error) = operator.run("cluster forget a --quiet");
     assert!(code == Some(0) && error.contains("warning: a had 2 topics"), "{error}");
@@ -66,14 +66,14 @@ fn forgetting_a_replica_needs_confirmation_only_while_there_is_no_master() {
     let operator = OperatorCli(cluster.namesrv());
     cluster.run(async |client| wait_until_in_sync(&client).await);
     let forget = format!("cluster forget {SET} --number 1");
-    cluster.kill(1);
+    cluster.kill_broker(1);
     operator.wait_for_output("cluster status", 5, "(slave 1) is offline");
     let (succeeded, screen) = run_in_terminal(&operator, &forget, "n");
     assert!(succeeded && !screen.contains("warning"), "{screen}");
     cluster.restart(1);
     cluster.run(async |client| wait_until_in_sync(&client).await);
-    cluster.kill(0);
-    cluster.kill(1);
+    cluster.kill_broker(0);
+    cluster.kill_broker(1);
     operator.wait_for_output("cluster status", 5, "(slave 1) is offline");
     let (succeeded, screen) = run_in_terminal(&operator, &forget, "n");
     assert!(!succeeded && screen.contains("may have the only copy"), "{screen}");

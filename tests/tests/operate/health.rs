@@ -55,7 +55,7 @@ impl OperatorCli {
     }
 
     /// The findings of `doctor` that need attention, except those about the test's host.
-    fn findings(&self) -> Result<Vec<Value>, String> {
+    fn actionable_doctor_findings(&self) -> Result<Vec<Value>, String> {
         let (code, out, error) = self.run("doctor -o json");
         let document: Value = serde_json::from_str(&out).map_err(|_| error)?;
         let mut all = document["doctor"]["findings"].as_array().unwrap().clone();
@@ -69,7 +69,7 @@ impl OperatorCli {
     pub(super) fn wait_for_finding(&self, kind: &str, subject: &str) -> Value {
         let mut found = None;
         eventually_ok(&format!("doctor finds {kind} of {subject}"), || {
-            let all = self.findings()?;
+            let all = self.actionable_doctor_findings()?;
             found = all.iter().find(|it| it["kind"] == kind && it["subject"] == subject).cloned();
             if found.is_some() { Ok(()) } else { Err(format!("{all:?}")) }
         });
@@ -78,7 +78,7 @@ impl OperatorCli {
 
     fn wait_until_healthy(&self) {
         eventually_ok("doctor finds nothing", || {
-            let all = self.findings()?;
+            let all = self.actionable_doctor_findings()?;
             if all.is_empty() { Ok(()) } else { Err(format!("{all:?}")) }
         });
         self.wait_for_output("cluster status", 0, "master");
@@ -129,20 +129,22 @@ fn a_master_that_was_replaced_is_offline_and_a_set_without_one_is_critical() {
 
     // The former master is restored from an old backup, returns as a slave, and catches up.
     corruption::copy_directory(&backup, &set.directory(ServerId::Replica(old)));
-    set.start(ServerId::Replica(old));
+    set.start_or_resume(ServerId::Replica(old));
     set.wait_until_in_sync();
     operator.wait_until_healthy();
 
     // One replica that has restarted cannot be elected while the others are offline.
     set.kill(&[0, 1, 2].map(ServerId::Replica));
     corruption::copy_directory(&backup, &set.directory(ServerId::Replica(old)));
-    set.start(ServerId::Replica(old));
+    set.start_or_resume(ServerId::Replica(old));
     assert_eq!(operator.wait_for_finding("no_master", FIRST_SET)["urgency"], "critical");
     operator.wait_for_output("cluster status", 5, "it has no master");
     wait_for_text(&dashboard, "/", &format!("The lag on {FIRST_SET} is unknown"));
     let forget_set = format!("cluster forget {FIRST_SET}`");
     eventually("nobody is to forget a set that has a running replica", || {
-        operator.findings().is_ok_and(|all| !format!("{all:?}").contains(&forget_set))
+        operator
+            .actionable_doctor_findings()
+            .is_ok_and(|all| !format!("{all:?}").contains(&forget_set))
     });
 }
 
@@ -161,7 +163,7 @@ fn a_name_server_that_missed_a_failover_makes_no_broker_offline() {
         master if master == old => Err("not yet".to_owned()),
         _ => Ok(()),
     });
-    set.start(ServerId::Replica(old));
+    set.start_or_resume(ServerId::Replica(old));
     set.wait_until_in_sync();
     operator.wait_for_finding("name_server", &set.address(frozen).to_string());
     set.process(frozen).thaw();
@@ -181,11 +183,11 @@ fn a_slave_that_returned_as_the_master_is_not_to_be_forgotten() {
     let second = ringmq_tests::server::start_namesrv("second");
     let both = OperatorCli(format!("{};{}", cluster.namesrv(), second.address()));
     // The second name server sees the slave leave, and never learns of its promotion.
-    cluster.stop(1);
+    cluster.stop_broker(1);
     cluster.options[1].namesrv.push(second.address());
     cluster.restart(1);
     OperatorCli(second.address().to_string()).wait_for_output("cluster brokers", 0, "slave");
-    cluster.kill(1);
+    cluster.kill_broker(1);
     cluster.options[1].namesrv.pop();
     cluster.restart(1);
     cluster.run(async |client| wait_until_in_sync(&client).await);
@@ -229,7 +231,7 @@ fn one_of_two_replica_sets_has_no_master() {
     operator.wait_for_output("cluster promote broker-b --number 0", 0, "");
     operator.wait_until_healthy();
 
-    cluster.kill(2);
+    cluster.kill_broker(2);
     let advice = operator.wait_for_finding("broker_offline", "broker-b")["advice"].to_string();
     assert!(advice.contains("promote") && !advice.contains("forget"), "{advice}");
     let groups: Value = serde_json::from_str(&operator.run("group ls -o json").1).unwrap();
@@ -262,7 +264,7 @@ fn a_master_restored_from_an_old_backup_needs_attention() {
         );
         send_messages(&cluster, "orders", 16);
         operator.wait_until_healthy();
-        cluster.kill(0);
+        cluster.kill_broker(0);
         corruption::wait_until_unlocked(&data_dir);
         corruption::copy_directory(&backup, &data_dir);
         if is_slave_online {
@@ -272,7 +274,7 @@ fn a_master_restored_from_an_old_backup_needs_attention() {
             operator.wait_for_output("doctor", 1, "cluster promote");
             operator.wait_for_output("cluster status", 5, "cluster promote");
         } else {
-            cluster.kill(1);
+            cluster.kill_broker(1);
             cluster.restart(0);
             cluster.restart(1);
             eventually("it refuses", || cluster.broker_at(1).log().contains("their last copy"));
@@ -334,7 +336,7 @@ fn a_loss_is_reported_until_the_broker_restarts() {
     let operator = OperatorCli(cluster.namesrv());
     cluster
         .run(async |client| client.admin().create_topic(TopicSpec::new("orders")).await.unwrap());
-    cluster.stop(1);
+    cluster.stop_broker(1);
     std::fs::remove_dir_all(&cluster.options[1].data_dir).unwrap();
     cluster.start(1);
     operator.wait_for_output(
@@ -343,13 +345,13 @@ fn a_loss_is_reported_until_the_broker_restarts() {
         "b: it came back without the messages of 1 topic",
     );
     operator.wait_for_finding("messages_lost", "b");
-    cluster.stop(1);
+    cluster.stop_broker(1);
     cluster.restart(1);
     operator.wait_until_healthy();
 }
 
 /// Responds to `Hello`, and to any other request with the report of a broker whose disk is full.
-fn report_a_full_disk(mut stream: TcpStream) -> std::io::Result<()> {
+fn serve_as_full_disk_broker(mut stream: TcpStream) -> std::io::Result<()> {
     let mut received = Vec::new();
     let mut buffer = [0; 4096];
     loop {
@@ -403,7 +405,7 @@ fn a_slave_with_a_full_disk_fails_the_status() {
     let advertise = format!("--advertise={}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            std::thread::spawn(move || report_a_full_disk(stream));
+            std::thread::spawn(move || serve_as_full_disk_broker(stream));
         }
     });
     let dir = tempfile::tempdir().unwrap();
@@ -433,7 +435,7 @@ fn no_replica_is_in_sync_while_two_claim_to_be_the_master() {
         add_replica(&mut cluster, FIRST_SET, &[&id]);
         OperatorCli(cluster.namesrv()).wait_for_output(&format!("topic create {topic}"), 0, &topic);
         send_messages(&cluster, &topic, messages);
-        cluster.stop(number);
+        cluster.stop_broker(number);
         cluster.options[number].namesrv = vec![address];
     }
     let args = [
@@ -584,7 +586,7 @@ fn an_offline_slave_is_not_blamed_for_a_groups_lag() {
         client.admin().create_group("g").await.unwrap();
         client.admin().reset_offsets("g", "orders", ResetTo::First).await.unwrap();
     });
-    cluster.kill(1);
+    cluster.kill_broker(1);
     operator.wait_for_output("cluster status", 5, "(slave 1) is offline");
     cluster.run(async |client| {
         let idle = client.pull_consumer("g").subscribe("orders", Filter::all());

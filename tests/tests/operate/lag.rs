@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use ringmq::{
     Client, ConsumeFrom, Filter, Message, MessageType, Producer, RecallHandle, TopicSpec,
 };
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_tests::chaos::plan::{ChaosFault, ChaosRound, FaultMix};
 use ringmq_tests::chaos::{self, ChaosRoundStage, ROUNDS_PER_SEED};
 use ringmq_tests::cli::{json, ringmq};
@@ -28,35 +28,35 @@ const CLOCK_TOLERANCE: Duration = Duration::from_millis(20);
 
 /// Random activity on a topic and a consumer group of the same name, with the lag that it should
 /// leave.
-struct GroupHistory {
+struct GroupLagModel {
     name: String,
     rng_state: u64,
     queues: u32,
     uses_pop: bool,
     filter: Filter,
     /// Unconsumed messages by queue and offset, each with an upper bound of its store time.
-    unconsumed: BTreeMap<(u32, u64), SystemTime>,
+    unconsumed_store_times: BTreeMap<(u32, u64), SystemTime>,
 }
 
-impl GroupHistory {
-    fn new(number: u64) -> GroupHistory {
+impl GroupLagModel {
+    fn new(number: u64) -> GroupLagModel {
         let name = format!("h{number}");
-        let random = mix(number + 1);
+        let random = mix_bits(number + 1);
         let filter = if number % 3 == 1 { Filter::tag("even") } else { Filter::all() };
         let queues = 1 + (random % 6) as u32;
         let pops = number % 3 == 2;
-        GroupHistory {
+        GroupLagModel {
             name,
             rng_state: random,
             queues,
             uses_pop: pops,
             filter,
-            unconsumed: BTreeMap::new(),
+            unconsumed_store_times: BTreeMap::new(),
         }
     }
 
     fn random_below(&mut self, bound: u64) -> u64 {
-        self.rng_state = mix(self.rng_state);
+        self.rng_state = mix_bits(self.rng_state);
         self.rng_state % bound
     }
 
@@ -78,7 +78,7 @@ impl GroupHistory {
         for number in 0..=self.random_below(8) {
             let message = Message::new(&*self.name, "x").tag(["even", "odd"][number as usize % 2]);
             let receipt = producer.send(message).await.unwrap();
-            self.unconsumed
+            self.unconsumed_store_times
                 .insert((receipt.queue.id, receipt.offset().unwrap()), SystemTime::now());
         }
     }
@@ -93,7 +93,7 @@ impl GroupHistory {
             let consumer = consumer.subscribe(&self.name, Filter::all()).build().await.unwrap();
             for message in consumer.receive(max_messages, POLL_TIMEOUT).await.unwrap() {
                 if !crashes {
-                    self.unconsumed.remove(&(message.queue().id, message.offset()));
+                    self.unconsumed_store_times.remove(&(message.queue().id, message.offset()));
                     message.ack().await.unwrap();
                 }
             }
@@ -118,7 +118,8 @@ impl GroupHistory {
             })
             .await;
             for (queue, next) in consumer.positions() {
-                self.unconsumed.retain(|(id, offset), _| *id != queue.id || *offset >= next);
+                self.unconsumed_store_times
+                    .retain(|(id, offset), _| *id != queue.id || *offset >= next);
             }
         }
         consumer.close(WAIT_TIMEOUT).await.unwrap();
@@ -133,12 +134,15 @@ impl GroupHistory {
         age_s: f64,
     ) -> Result<(), String> {
         let name = &self.name;
-        let expected_lag = self.unconsumed.len();
+        let expected_lag = self.unconsumed_store_times.len();
         if lag as usize != expected_lag {
             return Err(format!("{tool} gives {name} a lag of {lag}, and it has {expected_lag}"));
         }
-        let oldest =
-            self.unconsumed.values().min().and_then(|at| queried_at.duration_since(*at).ok());
+        let oldest = self
+            .unconsumed_store_times
+            .values()
+            .min()
+            .and_then(|at| queried_at.duration_since(*at).ok());
         let min_age_s = oldest.unwrap_or_default().saturating_sub(CLOCK_TOLERANCE).as_secs_f64();
         if age_s < min_age_s {
             return Err(format!(
@@ -150,7 +154,7 @@ impl GroupHistory {
 }
 
 /// The samples of a metric for one consumer group.
-fn group_samples(metrics: &str, name: &str, group: &str) -> impl Iterator<Item = f64> {
+fn metric_values_for_group(metrics: &str, name: &str, group: &str) -> impl Iterator<Item = f64> {
     let name = format!("{name}{{");
     let label = format!("consumer_group=\"{group}\"");
     let lines = metrics.lines().filter(move |it| it.starts_with(&name) && it.contains(&label));
@@ -163,7 +167,7 @@ fn group_row<'a>(listing: &'a Value, name: &str) -> &'a Value {
 
 /// Records what the test did to the cluster, to check the tools' reports against it.
 struct ActivityJournal {
-    histories: Vec<GroupHistory>,
+    group_models: Vec<GroupLagModel>,
     timers: Vec<RecallHandle>,
     /// Other traffic has timers too, so only those of the topic `filler` are known exactly.
     has_other_timers: bool,
@@ -178,7 +182,7 @@ impl ActivityJournal {
         command.args(["--namesrv", &set.namesrv(), "dashboard", "--port=0"]);
         let dashboard = ServerProcess::try_run("dashboard", command).unwrap();
         let client = set.client();
-        let mut histories = Vec::from_iter(numbers.map(GroupHistory::new));
+        let mut histories = Vec::from_iter(numbers.map(GroupLagModel::new));
         let producer = set.runtime.block_on(async {
             let producer = client.producer("p").timeout(WAIT_TIMEOUT).build().await.unwrap();
             let filler = TopicSpec::new("filler").queues(2).message_type(MessageType::Unspecified);
@@ -190,7 +194,7 @@ impl ActivityJournal {
         });
         let timers = Vec::new();
         ActivityJournal {
-            histories,
+            group_models: histories,
             timers,
             has_other_timers: false,
             running_replicas: 3,
@@ -203,10 +207,10 @@ impl ActivityJournal {
         let client = set.client();
         let producer = self.producer.clone();
         set.runtime.block_on(async {
-            for chunk in self.histories.chunks_mut(10) {
+            for chunk in self.group_models.chunks_mut(10) {
                 join_all(chunk.iter_mut().map(|it| it.run_random_step(client, &producer))).await;
             }
-            self.set_timers(&producer).await;
+            self.send_delayed_and_recall_one(&producer).await;
             roll_segments(&producer).await;
         });
     }
@@ -219,10 +223,15 @@ impl ActivityJournal {
         eventually_ok("the metrics agree", || {
             let queried_at = SystemTime::now();
             let metrics = master.http_get("/metrics").1;
-            for history in &self.histories {
-                let lag =
-                    group_samples(&metrics, "rocketmq_consumer_lag_messages", &history.name).sum();
-                let ages = group_samples(&metrics, "ringmq_consumer_lag_seconds", &history.name);
+            for history in &self.group_models {
+                let lag = metric_values_for_group(
+                    &metrics,
+                    "rocketmq_consumer_lag_messages",
+                    &history.name,
+                )
+                .sum();
+                let ages =
+                    metric_values_for_group(&metrics, "ringmq_consumer_lag_seconds", &history.name);
                 history.check_reported_lag(
                     "/metrics",
                     queried_at,
@@ -239,18 +248,18 @@ impl ActivityJournal {
             let expected = [timers, self.running_replicas * shards];
             (counts == expected).then_some(()).ok_or(format!("{counts:?} is not {expected:?}"))
         });
-        for history in &self.histories {
+        for history in &self.group_models {
             eventually_ok("the dashboard agrees", || {
                 let queried_at = SystemTime::now() - Duration::from_secs(2);
                 let html = fetch_page(&self.dashboard, &format!("/groups/{}", history.name));
-                let (lag, age_s) = parse_page_lag(&html).ok_or_else(|| html.clone())?;
+                let (lag, age_s) = parse_page_lag_and_age_s(&html).ok_or_else(|| html.clone())?;
                 history.check_reported_lag("the dashboard", queried_at, lag, age_s)
             });
         }
         let queried_at = SystemTime::now();
         let listed = json(&namesrv, "group ls");
         let admin = set.client().admin();
-        for history in &self.histories {
+        for history in &self.group_models {
             let number = |key| group_row(&listed, &history.name)[key].as_f64().unwrap();
             let age_s = number("oldest_ms") / 1e3;
             history
@@ -279,7 +288,7 @@ impl ActivityJournal {
     }
 
     /// Sets two timers, and recalls one that is due before the next check.
-    async fn set_timers(&mut self, producer: &Producer) {
+    async fn send_delayed_and_recall_one(&mut self, producer: &Producer) {
         for delay in [Duration::from_secs(86_400), Duration::from_secs(1)] {
             let message = Message::new("filler", "x").deliver_at(SystemTime::now() + delay);
             self.timers.push(producer.send(message).await.unwrap().recall_handle().unwrap());
@@ -293,7 +302,7 @@ impl ActivityJournal {
 }
 
 /// The lag on a group's page, and its age in seconds.
-fn parse_page_lag(html: &str) -> Option<(f64, f64)> {
+fn parse_page_lag_and_age_s(html: &str) -> Option<(f64, f64)> {
     if html.contains("No message waits") {
         return Some((0.0, 0.0));
     }
@@ -311,7 +320,7 @@ fn parse_page_lag(html: &str) -> Option<(f64, f64)> {
 
 /// Writes enough to roll the segment of each shard.
 async fn roll_segments(producer: &Producer) {
-    let noise: String = (0..8000).map(|seed| format!("{:x}", mix(seed))).collect();
+    let noise: String = (0..8000).map(|seed| format!("{:x}", mix_bits(seed))).collect();
     send_all(producer, (0..20).map(|_| Message::new("filler", noise.clone()))).await;
 }
 
@@ -337,7 +346,7 @@ fn every_tool_reports_what_random_groups_did() {
             set.runtime.block_on(until_ok("it serves", async || admin.topic_stats("filler").await));
             journal.running_replicas = 2;
             journal.check_all_tools(&set, next);
-            set.start(ServerId::Replica(master));
+            set.start_or_resume(ServerId::Replica(master));
             journal.running_replicas = 3;
         }
     }
@@ -345,7 +354,7 @@ fn every_tool_reports_what_random_groups_did() {
 }
 
 /// `doctor` must warn of each kind of server that a round has killed or paused.
-fn check_outage(set: &SupervisedCluster, round: &ChaosRound) {
+fn assert_doctor_reports_outage(set: &SupervisedCluster, round: &ChaosRound) {
     let is_down = |server: &ServerId| {
         round.killed_servers().contains(server)
             || round.faults.contains(&ChaosFault::Pause(*server))
@@ -383,7 +392,7 @@ fn every_tool_reports_what_pairs_of_faults_did() {
             journal.has_other_timers = true;
             match stage {
                 ChaosRoundStage::Before => journal.run_step(set),
-                ChaosRoundStage::Faulted(round) => check_outage(set, round),
+                ChaosRoundStage::Faulted(round) => assert_doctor_reports_outage(set, round),
                 ChaosRoundStage::Healed => {
                     let master = set.wait_until_in_sync();
                     journal.check_all_tools(set, master);
@@ -391,7 +400,7 @@ fn every_tool_reports_what_pairs_of_faults_did() {
             }
         };
         let count = ROUNDS_PER_SEED.min(count - rounds_done);
-        let outcome = chaos::run(dir.path(), FaultMix::Pairs, seed, count, &mut observer);
+        let outcome = chaos::run(dir.path(), FaultMix::AnyTwoKinds, seed, count, &mut observer);
         assert_eq!(outcome.failure, None, "replay with LAG_SEED={seed} LAG_ROUNDS={count}");
     }
     print_uncaptured(format_args!(

@@ -90,7 +90,7 @@ fn an_old_broker_is_not_critical_and_blocks_compacted_topics_on_all_brokers() {
 }
 
 /// Reads the features of a `Hello` or of its response.
-type FeatureReader = fn(&[u8]) -> u64;
+type HelloFeatureBitsReader = fn(&[u8]) -> u64;
 
 fn server_features(table: &[u8]) -> u64 {
     frame::read_table::<HelloAnswer<'_>>(table).unwrap().features()
@@ -98,10 +98,10 @@ fn server_features(table: &[u8]) -> u64 {
 
 /// Forwards a stream. With `features`, clears the feature bits for moves and fixed topics in its
 /// first frame.
-fn forward_stream(
+fn forward_hiding_features(
     mut from: TcpStream,
     mut to: TcpStream,
-    features: Option<FeatureReader>,
+    features: Option<HelloFeatureBitsReader>,
 ) -> std::io::Result<()> {
     const HIDDEN_FEATURES: u64 = frame::FEATURE_MOVES | frame::FEATURE_FIXED_TOPICS;
     let mut first = Vec::new();
@@ -122,10 +122,10 @@ fn forward_stream(
 }
 
 /// Starts a proxy through which the caller or the server looks too old to move queues.
-fn start_downgrade_proxy(
+fn start_feature_hiding_proxy(
     target: SocketAddr,
-    caller: Option<FeatureReader>,
-    server: Option<FeatureReader>,
+    caller: Option<HelloFeatureBitsReader>,
+    server: Option<HelloFeatureBitsReader>,
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -137,7 +137,7 @@ fn start_downgrade_proxy(
             {
                 let from = from.try_clone().unwrap();
                 let to = to.try_clone().unwrap();
-                std::thread::spawn(move || forward_stream(from, to, features));
+                std::thread::spawn(move || forward_hiding_features(from, to, features));
             }
         }
     });
@@ -146,7 +146,7 @@ fn start_downgrade_proxy(
 
 /// Starts `a` with a topic, and `b` with these name servers. Returns the first name server of the
 /// cluster.
-fn add_source_and_target(
+fn add_move_source_and_target(
     cluster: &mut TestCluster,
     target_name_servers: Vec<SocketAddr>,
 ) -> String {
@@ -170,15 +170,17 @@ fn assert_rejected(namesrv_address: &str, line: &str, reason: &str) {
 fn no_queue_moves_while_a_broker_is_older() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::without_brokers(dir.path(), &["names"]);
-    let hello: FeatureReader = |table| frame::read_table::<Hello<'_>>(table).unwrap().features();
-    let proxy = start_downgrade_proxy(cluster.name_servers[0].address(), Some(hello), None);
-    let namesrv_address = add_source_and_target(&mut cluster, vec![proxy]);
+    let hello: HelloFeatureBitsReader =
+        |table| frame::read_table::<Hello<'_>>(table).unwrap().features();
+    let proxy = start_feature_hiding_proxy(cluster.name_servers[0].address(), Some(hello), None);
+    let namesrv_address = add_move_source_and_target(&mut cluster, vec![proxy]);
     assert_rejected(&namesrv_address, "cluster retire a --yes --force", "a replica of b is older");
-    cluster.kill(1);
+    cluster.kill_broker(1);
     assert_rejected(&namesrv_address, "cluster retire a --yes --force", "a replica of b is older");
     // Through an older name server, all brokers seem older, so the error names the name server.
-    let old = start_downgrade_proxy(cluster.name_servers[0].address(), None, Some(server_features))
-        .to_string();
+    let old =
+        start_feature_hiding_proxy(cluster.name_servers[0].address(), None, Some(server_features))
+            .to_string();
     assert_rejected(&old, "cluster retire a --yes", &format!("name server {old} is older"));
 }
 
@@ -191,10 +193,10 @@ fn no_queue_moves_while_a_name_server_is_older_or_unknown() {
     let old = start_namesrv("old");
     let both = vec![
         cluster.name_servers[0].address(),
-        start_downgrade_proxy(old.address(), None, Some(server_features)),
+        start_feature_hiding_proxy(old.address(), None, Some(server_features)),
     ];
     let older = format!("name server {} is older than 0.3.0", both[1]);
-    let namesrv_address = add_source_and_target(&mut cluster, both);
+    let namesrv_address = add_move_source_and_target(&mut cluster, both);
     eventually("b is registered twice", || {
         cluster.broker_at(1).metric("ringmq_namesrv_links") > 1.0
     });
@@ -202,7 +204,7 @@ fn no_queue_moves_while_a_name_server_is_older_or_unknown() {
     old.freeze();
     assert_rejected(&namesrv_address, "cluster rebalance --topic orders --yes --force", &older);
 
-    cluster.kill(1);
+    cluster.kill_broker(1);
     cluster.restart(1);
     eventually("its version is unknown", || {
         cli::ringmq(&namesrv_address, "cluster retire a --yes")

@@ -87,7 +87,7 @@ fn doctor_reports_offline_and_full_brokers_the_most_urgent_first() {
     eventually("both are known", || {
         ringmq(&namesrv, &["cluster", "brokers"]).1.lines().count() == 3
     });
-    cluster.kill(0);
+    cluster.kill_broker(0);
     // No disk has this much free space. The setting takes effect without a restart.
     let set = ["config", "set", "full", "disk_free_percent=99", "--timeout", "10s"];
     assert_eq!(ringmq(&namesrv, &set).0, Some(0));

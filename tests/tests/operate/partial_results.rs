@@ -34,7 +34,7 @@ fn every_page_and_listing_names_an_offline_broker() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = start_two_brokers(dir.path());
     let namesrv = cluster.namesrv();
-    cluster.kill(1);
+    cluster.kill_broker(1);
     let dashboard = start_dashboard(&cluster, &["--writable"]);
     let pages =
         "groups groups/g groups/g/reset?to=last topics topics/t dead-letters delayed clients";

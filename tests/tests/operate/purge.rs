@@ -43,7 +43,7 @@ fn purged_messages_are_gone_for_every_reader_and_after_restarts() {
     });
     assert_eq!(ringmq(&namesrv, "topic consume orders --group billing --count 1").code, Some(0));
     assert_eq!(ringmq(&namesrv, "topic purge orders").code, Some(2), "it asks");
-    cluster.kill(1);
+    cluster.kill_broker(1);
     let rejected = ringmq(&namesrv, "topic purge orders --yes");
     assert!(rejected.code == Some(5) && rejected.stderr.contains("broker-b"), "{rejected:?}");
     cluster.restart(1);
@@ -80,7 +80,7 @@ fn a_purge_frees_disk_space_and_survives_a_failover() {
     set.start_all();
     let client = set.client().clone();
     let namesrv = set.namesrv();
-    let noise = |seed: u64| format!("{:x}", ringmq_schema::placement::mix(seed));
+    let noise = |seed: u64| format!("{:x}", ringmq_schema::placement::mix_bits(seed));
     let large: String = (0..4000).map(noise).collect();
     set.runtime.block_on(async {
         client.admin().create_topic(TopicSpec::new("orders").queues(1)).await.unwrap();
@@ -151,13 +151,13 @@ fn no_broker_purges_if_one_would_reject_it_and_a_purge_is_audited() {
     let original_flags = cluster.options[1].flags.clone();
     let under_replicated_flags =
         ["--role=sync_master", "--min-in-sync=2", "--reject-under-replicated=true"];
-    cluster.stop(1);
+    cluster.stop_broker(1);
     cluster.options[1].flags.extend(under_replicated_flags.map(str::to_owned));
     cluster.start(1);
     eventually("it refuses", || {
         ringmq(&namesrv, "topic purge orders --yes --timeout 1s").stderr.contains("min_in_sync")
     });
-    cluster.stop(1);
+    cluster.stop_broker(1);
     cluster.options[1].flags = original_flags;
     cluster.start(1);
     eventually("it is back", || ringmq(&namesrv, "topic purge orders").code == Some(2));

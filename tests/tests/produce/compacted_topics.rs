@@ -46,7 +46,7 @@ async fn wait_for_values(client: &Client, written: &BTreeMap<String, String>) {
 }
 
 /// Sends about this many MiB that expire after a second.
-async fn send_filler(producer: &Producer, mib: usize) {
+async fn send_expiring_filler(producer: &Producer, mib: usize) {
     send_all(producer, (0..mib * 270).map(|n| Message::new("filler", vec![n as u8; 4000]))).await;
 }
 
@@ -83,13 +83,13 @@ fn every_key_survives_segment_deletion_and_a_broker_kill() {
             let message =
                 |key: usize| Message::new("prices", value(key)).key(format!("key-{key}")).key("x");
             send_all(&producer, keys.map(message)).await;
-            send_filler(&producer, 6).await;
+            send_expiring_filler(&producer, 6).await;
             wait_for_values(&client, &written).await;
         });
         // Segments are deleted only after a later snapshot, which needs the log to grow.
         let has_compacted = || {
             cluster.run(async |client| {
-                send_filler(&client.producer("more").build().await.unwrap(), 2).await;
+                send_expiring_filler(&client.producer("more").build().await.unwrap(), 2).await;
             });
             let retired = cluster.broker().metric("ringmq_segments_retired_total");
             retired > 0.0 && cluster.broker().metric("ringmq_latest_renewed_total") > renewed

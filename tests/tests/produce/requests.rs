@@ -4,7 +4,7 @@
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, PullConsumer, Record, TopicSpec,
 };
-use ringmq_tests::durability::restart;
+use ringmq_tests::durability::restart_broker_when_unlocked;
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::WAIT_TIMEOUT;
 use ringmq_tests::test_cluster::TestCluster;
@@ -115,7 +115,7 @@ fn a_reply_arrives_although_the_broker_crashes_after_the_request() {
         let options = cluster.options[0].clone();
         let broker = tokio::task::spawn_blocking(move || {
             broker.kill();
-            restart(&options)
+            restart_broker_when_unlocked(&options)
         });
         let broker = broker.await.unwrap();
         until_ok("the reply", async || {

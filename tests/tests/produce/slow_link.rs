@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{Client, Compression, Message, MessageType, TopicSpec};
-use ringmq_tests::proxy::{BrokerProxy, SimulatedLink, SimulatedLinkState};
+use ringmq_tests::proxy::{BrokerProxy, SimulatedLinkState, SimulatedNetworkLink};
 use ringmq_tests::server::{BrokerOptions, WAIT_TIMEOUT};
 use ringmq_tests::test_cluster::{TestCluster, queue_bounds, wait_for_topic};
 use ringmq_tests::wait::until;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Two brokers, which a client named `remote` reaches through this link.
-fn cluster_behind_link(link: &Arc<SimulatedLink>) -> TestCluster {
+fn cluster_behind_link(link: &Arc<SimulatedNetworkLink>) -> TestCluster {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::without_brokers(dir.path(), &["names"]).with_temp_dir(dir);
     for (index, name) in ["broker-a", "broker-b"].into_iter().enumerate() {
@@ -26,8 +26,10 @@ fn cluster_behind_link(link: &Arc<SimulatedLink>) -> TestCluster {
 
 /// Sends over 10 Mbit/s for three times the default timeout. Each message must be stored once.
 fn assert_stored_once_over_slow_link(body_bytes: usize) {
-    let cluster =
-        cluster_behind_link(&SimulatedLink::new(Duration::from_millis(100), Some(10_000_000)));
+    let cluster = cluster_behind_link(&SimulatedNetworkLink::new(
+        Duration::from_millis(100),
+        Some(10_000_000),
+    ));
     cluster.run(async |local| {
         local.admin().create_topic(TopicSpec::new("t").queues(8)).await.unwrap();
         wait_for_topic(&local, "t").await;
@@ -61,7 +63,7 @@ fn messages_that_take_longer_than_the_timeout_are_stored_once() {
 
 #[test]
 fn a_recall_leaves_no_copy_of_a_message_whose_acknowledgement_was_lost() {
-    let link = SimulatedLink::new(Duration::from_secs(1), None);
+    let link = SimulatedNetworkLink::new(Duration::from_secs(1), None);
     let cluster = cluster_behind_link(&link);
     cluster.run(async |local| {
         let admin = local.admin();

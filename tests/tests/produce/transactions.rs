@@ -206,7 +206,7 @@ fn killing_brokers_and_producers_changes_no_transaction_outcome() {
             found.entry(number).or_default().push(record.message_id());
         }
         let acknowledged = acknowledged.lock().unwrap().clone();
-        for number in &acknowledged.begun {
+        for number in &acknowledged.half_stored {
             let delivered = found.contains_key(number);
             assert_eq!(delivered, local_outcome(*number) == LocalOutcome::Succeeds, "{number}, once begun");
         }
@@ -217,7 +217,7 @@ fn killing_brokers_and_producers_changes_no_transaction_outcome() {
         }
         ringmq_tests::print_uncaptured(format_args!(
             "transactions: {kills} kills, {} begun, {} commits and {} rollbacks acknowledged, 0 lost, seen early or stuck",
-            acknowledged.begun.len(),
+            acknowledged.half_stored.len(),
             acknowledged.committed.len(),
             acknowledged.rolled_back.len()
         ));

@@ -24,7 +24,7 @@ pub(super) const TOPIC: &str = "orders";
 const CONTROLLER_STARTUP_WAIT: Duration = Duration::from_millis(4500);
 
 /// A temporary directory on the build's disk, which is more than 1 % full.
-pub(super) fn build_disk_tempdir() -> TempDir {
+pub(super) fn tempdir_on_build_disk() -> TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
@@ -99,10 +99,10 @@ fn wait_for_next_master(set: &mut SupervisedCluster) -> usize {
 
 /// Kills the master when no slave has a longer log than the other, so that replica 1 would win by
 /// its number. Returns the next master.
-fn kill_master(set: &mut SupervisedCluster) -> usize {
+fn kill_master_and_await_next(set: &mut SupervisedCluster) -> usize {
     set.wait_until_in_sync();
     set.wait_until("the logs are equally long", |set| {
-        let status = set.status()?;
+        let status = set.first_set_status()?;
         let ends: BTreeSet<u64> = status.replicas.iter().map(|replica| replica.log_end).collect();
         if ends.len() == 1 { Ok(()) } else { Err(format!("{status:?}")) }
     });
@@ -112,7 +112,7 @@ fn kill_master(set: &mut SupervisedCluster) -> usize {
 
 /// A replica set with long timeouts, so that its in-sync replicas and master stay the same on a
 /// busy machine.
-pub(super) fn stable_replica_set(dir: &Path) -> SupervisedCluster {
+pub(super) fn replica_set_with_long_timeouts(dir: &Path) -> SupervisedCluster {
     let mut set = SupervisedCluster::new(dir);
     for number in 0..3 {
         set.add_flags(ServerId::NameServer(number), &["--replica-silence=2s"]);
@@ -160,7 +160,7 @@ fn assert_unavailable(set: &mut SupervisedCluster) {
 /// Asserts that a new broker of another cluster is not mistaken for replica 2 with a lost disk,
 /// which would end the wait for that replica.
 fn assert_other_cluster_is_rejected(set: &mut SupervisedCluster) {
-    let dir = build_disk_tempdir();
+    let dir = tempdir_on_build_disk();
     let mut options = BrokerOptions::new(FIRST_SET, &dir.path().join("data"));
     options.namesrv = ServerId::NAME_SERVERS.map(|server| set.address(server)).to_vec();
     options.flags = ["--cluster=other", "--role=slave", "--broker-id=2"].map(Into::into).to_vec();
@@ -178,14 +178,17 @@ fn assert_other_cluster_is_rejected(set: &mut SupervisedCluster) {
 /// After a crash of all servers, starts the name servers and the replica `stale`, which has lost
 /// some of the 400 messages, and the other replicas only when every wait of the controller is over.
 /// `check` runs just before that.
-fn assert_stale_replica_waits(
+fn assert_stale_replica_not_elected(
     set: &mut SupervisedCluster,
     stale: usize,
     check: fn(&mut SupervisedCluster),
 ) {
-    ServerId::NAME_SERVERS.into_iter().chain([Replica(stale)]).for_each(|server| set.start(server));
+    ServerId::NAME_SERVERS
+        .into_iter()
+        .chain([Replica(stale)])
+        .for_each(|server| set.start_or_resume(server));
     set.wait_until("the controller hears of the stale replica", |set| {
-        let status = set.status()?;
+        let status = set.first_set_status()?;
         let replica = status.replicas.iter().find(|replica| replica.number as usize == stale);
         replica.and_then(|replica| replica.idle).map(drop).ok_or_else(|| format!("{status:?}"))
     });
@@ -195,7 +198,7 @@ fn assert_stale_replica_waits(
         std::thread::park_timeout(Duration::from_millis(200));
     }
     check(set);
-    ServerId::ALL.into_iter().for_each(|server| set.start(server));
+    ServerId::ALL.into_iter().for_each(|server| set.start_or_resume(server));
     set.wait_until_in_sync();
     assert_stored(set, 400);
     let log = set.log().to_lowercase();
@@ -209,8 +212,8 @@ fn assert_stale_replica_waits(
 /// promise: ack-is-durable
 #[test]
 fn a_slave_restored_from_an_old_backup_is_not_elected_after_a_full_outage() {
-    let dir = build_disk_tempdir();
-    let mut set = stable_replica_set(dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = replica_set_with_long_timeouts(dir.path());
     let backup = dir.path().join("backup");
     start_with_messages(&mut set);
     set.back_up(Replica(1), &backup);
@@ -218,44 +221,45 @@ fn a_slave_restored_from_an_old_backup_is_not_elected_after_a_full_outage() {
     set.wait_until_in_sync();
     set.kill(&ServerId::ALL);
     corruption::copy_directory(&backup, &set.directory(Replica(1)));
-    assert_stale_replica_waits(&mut set, 1, assert_unavailable);
+    assert_stale_replica_not_elected(&mut set, 1, assert_unavailable);
 }
 
 /// promise: ack-is-durable
 #[test]
 fn a_slave_with_a_shortened_segment_is_not_elected_after_a_full_outage() {
-    let dir = build_disk_tempdir();
-    let mut set = stable_replica_set(dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = replica_set_with_long_timeouts(dir.path());
     start_with_messages(&mut set);
     send_until_acked(&set, numbered_messages(200..400));
     set.wait_until_in_sync();
     set.kill(&ServerId::ALL);
     for shard in 0..2 {
         let (segment, bytes) =
-            corruption::shard_files(&set.directory(Replica(1)), shard, ".log").remove(0);
+            corruption::shard_files_with_used_len(&set.directory(Replica(1)), shard, ".log")
+                .remove(0);
         corruption::truncate(&segment, (bytes / 2).next_multiple_of(4096));
     }
-    assert_stale_replica_waits(&mut set, 1, assert_other_cluster_is_rejected);
+    assert_stale_replica_not_elected(&mut set, 1, assert_other_cluster_is_rejected);
 }
 
 /// promise: ack-is-durable
 #[test]
 fn a_former_master_is_not_elected_after_all_name_servers_lost_their_disks() {
-    let dir = build_disk_tempdir();
-    let mut set = stable_replica_set(dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = replica_set_with_long_timeouts(dir.path());
     start_with_messages(&mut set);
-    kill_master(&mut set);
+    kill_master_and_await_next(&mut set);
     send_until_acked(&set, numbered_messages(200..400));
     set.kill(&ServerId::ALL);
     ServerId::NAME_SERVERS.into_iter().for_each(|server| corruption::wipe(&set.directory(server)));
-    assert_stale_replica_waits(&mut set, 0, assert_unavailable);
+    assert_stale_replica_not_elected(&mut set, 0, assert_unavailable);
 }
 
 /// promise: ack-is-durable
 #[test]
 fn an_empty_master_waits_for_slaves_not_yet_registered_with_new_name_servers() {
-    let dir = build_disk_tempdir();
-    let mut set = stable_replica_set(dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = replica_set_with_long_timeouts(dir.path());
     start_with_messages(&mut set);
     // Frozen slaves simulate the backoff between two connection attempts.
     let slaves = [Replica(1), Replica(2)];
@@ -263,27 +267,28 @@ fn an_empty_master_waits_for_slaves_not_yet_registered_with_new_name_servers() {
     let wiped = &ServerId::ALL[..4];
     set.kill(wiped);
     wiped.iter().for_each(|server| corruption::wipe(&set.directory(*server)));
-    ServerId::NAME_SERVERS.into_iter().for_each(|server| set.start(server));
+    ServerId::NAME_SERVERS.into_iter().for_each(|server| set.start_or_resume(server));
     set.wait_until("the controller has a leader", |set| {
         let status = set.runtime.block_on(set.client().admin().controller());
         status.map_err(|error| error.to_string())?.leader.ok_or_else(String::new)
     });
     set.enable_info_log(Replica(0));
-    set.start(Replica(0));
+    set.start_or_resume(Replica(0));
     set.wait_until("it has asked the name servers", |set| {
         let log = set.process(Replica(0)).log();
-        let has_queried = log.contains("the data directory is empty") || set.status().is_ok();
+        let has_queried =
+            log.contains("the data directory is empty") || set.first_set_status().is_ok();
         has_queried.then_some(()).ok_or(log)
     });
-    slaves.into_iter().for_each(|slave| set.start(slave));
+    slaves.into_iter().for_each(|slave| set.start_or_resume(slave));
     set.wait_until_in_sync();
     assert_stored(&mut set, 200);
 }
 
 #[test]
 fn name_servers_that_lose_their_disks_during_an_election_elect_a_master() {
-    let dir = build_disk_tempdir();
-    let mut set = stable_replica_set(dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = replica_set_with_long_timeouts(dir.path());
     start_with_messages(&mut set);
     // The election waits for the frozen replica.
     set.process(Replica(1)).freeze();
@@ -299,7 +304,7 @@ fn name_servers_that_lose_their_disks_during_an_election_elect_a_master() {
     set.process(Replica(1)).thaw();
     for server in ServerId::NAME_SERVERS {
         corruption::wipe(&set.directory(server));
-        set.start(server);
+        set.start_or_resume(server);
     }
     set.wait_until_in_sync();
     assert_stored(&mut set, 200);
@@ -307,7 +312,7 @@ fn name_servers_that_lose_their_disks_during_an_election_elect_a_master() {
 
 #[test]
 fn a_master_that_is_cut_off_from_both_slaves_is_replaced() {
-    let dir = build_disk_tempdir();
+    let dir = tempdir_on_build_disk();
     let mut set = SupervisedCluster::new(dir.path());
     let proxies =
         [0, 1, 2].map(|number| BrokerProxy::new(&set.runtime, set.address(Replica(number))));
@@ -338,7 +343,7 @@ fn a_master_that_is_cut_off_from_both_slaves_is_replaced() {
 /// Starts a replica set, and then makes the disk of one replica full: of the two limits on free
 /// space the lower one applies, and only this replica has no low limit in bytes.
 fn start_with_full_disk(dir: &Path, full: ServerId) -> SupervisedCluster {
-    let mut set = stable_replica_set(dir);
+    let mut set = replica_set_with_long_timeouts(dir);
     let file = dir.join("broker.toml");
     std::fs::write(&file, "disk_free_percent = 0\n").unwrap();
     set.add_flags(full, &[&format!("--config={}", file.display()), "--disk-free-bytes=1000 TiB"]);
@@ -357,15 +362,15 @@ fn start_with_full_disk(dir: &Path, full: ServerId) -> SupervisedCluster {
 
 #[test]
 fn a_slave_with_a_full_disk_is_not_elected_while_another_has_space() {
-    let dir = build_disk_tempdir();
+    let dir = tempdir_on_build_disk();
     let mut set = start_with_full_disk(dir.path(), Replica(1));
-    assert_eq!(kill_master(&mut set), 2, "the replica with space is the master");
+    assert_eq!(kill_master_and_await_next(&mut set), 2, "the replica with space is the master");
     assert_stored(&mut set, 200);
 }
 
 #[test]
 fn a_master_with_a_full_disk_is_replaced() {
-    let dir = build_disk_tempdir();
+    let dir = tempdir_on_build_disk();
     let mut set = start_with_full_disk(dir.path(), Replica(0));
     wait_for_next_master(&mut set);
     send_until_acked(&set, numbered_messages(200..400));
@@ -374,8 +379,8 @@ fn a_master_with_a_full_disk_is_replaced() {
 
 #[test]
 fn a_master_that_loses_one_of_its_disks_is_replaced() {
-    let dir = build_disk_tempdir();
-    let mut set = stable_replica_set(dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = replica_set_with_long_timeouts(dir.path());
     let extra = dir.path().join("extra");
     set.add_flags(Replica(0), &[&format!("--extra-data-dirs={}", extra.display())]);
     start_with_messages(&mut set);
@@ -401,22 +406,26 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
 /// promise: never-early
 #[test]
 fn a_slave_whose_clock_is_days_ahead_is_not_elected_while_another_can_be() {
-    let dir = build_disk_tempdir();
+    let dir = tempdir_on_build_disk();
     let source = dir.path().join("ahead.c");
     let library = dir.path().join("ahead.so");
     std::fs::write(&source, CLOCK_AHEAD_SOURCE).unwrap();
     let built =
         Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
     assert!(built.unwrap().success());
-    let mut set = stable_replica_set(dir.path());
-    set.preload(Replica(1), &library);
+    let mut set = replica_set_with_long_timeouts(dir.path());
+    set.set_ld_preload(Replica(1), &library);
     (0..3).for_each(|number| set.add_flags(Replica(number), &["--delay-hold=0"]));
     start_with_messages(&mut set);
     let delayed = |range, delay| -> Vec<Message> {
         numbered_messages(range).into_iter().map(|message| message.deliver_after(delay)).collect()
     };
     send_until_acked(&set, delayed(1000..1020, Duration::from_secs(86_400)));
-    assert_eq!(kill_master(&mut set), 2, "the replica with the right time is the master");
+    assert_eq!(
+        kill_master_and_await_next(&mut set),
+        2,
+        "the replica with the right time is the master"
+    );
     // Timers fire in order of due time, so prematurely delivered messages would arrive before
     // these.
     send_until_acked(&set, delayed(200..220, Duration::from_millis(500)));
@@ -451,23 +460,26 @@ fn elect_last_complete_replica(set: &mut SupervisedCluster) {
 
 #[test]
 fn the_last_complete_replica_can_be_elected_without_its_page_as_the_error_advises() {
-    let dir = build_disk_tempdir();
-    let mut set = stable_replica_set(dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = replica_set_with_long_timeouts(dir.path());
     leave_last_complete_replica_without_page(&mut set, dir.path());
-    ServerId::NAME_SERVERS.into_iter().chain([Replica(1)]).for_each(|server| set.start(server));
+    ServerId::NAME_SERVERS
+        .into_iter()
+        .chain([Replica(1)])
+        .for_each(|server| set.start_or_resume(server));
     elect_last_complete_replica(&mut set);
-    ServerId::ALL.into_iter().for_each(|server| set.start(server));
+    ServerId::ALL.into_iter().for_each(|server| set.start_or_resume(server));
     set.wait_until_in_sync();
     assert_stored(&mut set, 400);
 }
 
 #[test]
 fn the_last_complete_replica_without_its_page_keeps_its_log_as_the_masters_grows() {
-    let dir = build_disk_tempdir();
-    let mut set = stable_replica_set(dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = replica_set_with_long_timeouts(dir.path());
     leave_last_complete_replica_without_page(&mut set, dir.path());
     let assert_not_truncated = |set: &mut SupervisedCluster| {
-        set.start(Replica(1));
+        set.start_or_resume(Replica(1));
         set.wait_until("it refuses to truncate", |set| {
             let log = set.process(Replica(1)).log();
             let has_refused = |shard| {
@@ -476,7 +488,7 @@ fn the_last_complete_replica_without_its_page_keeps_its_log_as_the_masters_grows
             if ["shard=0", "shard=1"].into_iter().all(has_refused) { Ok(()) } else { Err(log) }
         });
     };
-    ServerId::ALL.into_iter().for_each(|server| set.start(server));
+    ServerId::ALL.into_iter().for_each(|server| set.start_or_resume(server));
     assert_not_truncated(&mut set);
     set.kill(&[Replica(1)]);
     (0..3).for_each(|_| send_until_acked(&set, numbered_messages(0..200)));

@@ -33,8 +33,8 @@ fn run_seeds(test: &str, mix: FaultMix, count: u64) {
         let dir = tempfile::tempdir().unwrap();
         let outcome = run(dir.path(), mix, seed, count, &mut |_, _| {});
         rounds_run += outcome.rounds;
-        acknowledged += outcome.verdict.acknowledged;
-        for (sum, (_, messages)) in found.iter_mut().zip(outcome.verdict.findings()) {
+        acknowledged += outcome.findings.acknowledged;
+        for (sum, (_, messages)) in found.iter_mut().zip(outcome.findings.findings()) {
             *sum += messages.len();
         }
         if let Some(failure) = outcome.failure {
@@ -68,7 +68,7 @@ fn one_bad_replica_and_any_crash_lose_nothing() {
 fn pairs_of_faults_lose_nothing() {
     run_seeds(
         "pairs_of_faults_lose_nothing",
-        FaultMix::Pairs,
+        FaultMix::AnyTwoKinds,
         rounds("RINGMQ_CHAOS_ROUNDS", 1, 60),
     );
 }
@@ -77,14 +77,15 @@ fn pairs_of_faults_lose_nothing() {
 fn a_seed_determines_its_rounds_and_every_server_returns() {
     let mut pairs = std::collections::HashSet::new();
     for seed in 0..100 {
-        let all = plan::plan_rounds(FaultMix::Pairs, seed, ROUNDS_PER_SEED);
-        assert_eq!(all[..2], plan::plan_rounds(FaultMix::Pairs, seed, 2));
+        let all = plan::plan_rounds(FaultMix::AnyTwoKinds, seed, ROUNDS_PER_SEED);
+        assert_eq!(all[..2], plan::plan_rounds(FaultMix::AnyTwoKinds, seed, 2));
         for round in all {
             pairs.insert(round.faults.each_ref().map(discriminant));
             for server in ServerId::ALL {
                 let is_paused = round.faults.contains(&ChaosFault::Pause(server));
                 let is_offline = is_paused || round.killed_servers().contains(&server);
-                let returns = round.recoveries.iter().filter(|(it, _)| *it == server).count();
+                let returns =
+                    round.restart_delays_ms.iter().filter(|(it, _)| *it == server).count();
                 assert_eq!(returns, usize::from(is_offline), "{server} in {round}");
             }
         }
@@ -130,7 +131,10 @@ fn the_checker_finds_each_violated_guarantee_and_allows_duplicates() {
             ChaosFindings { lost: vec![(kind, 3)], ..clean() }
         );
         let skipped = vec![(kind, 6)];
-        assert_eq!(verdict(kind, &all, &[0, 3], None), ChaosFindings { skipped, ..clean() });
+        assert_eq!(
+            verdict(kind, &all, &[0, 3], None),
+            ChaosFindings { never_delivered: skipped, ..clean() }
+        );
     }
     let early = ChaosFindings { early: vec![(TrafficKind::Delayed, 9)], ..clean() };
     assert_eq!(verdict(TrafficKind::Delayed, &[0, 3, 6, 9], &all, Some(9)), early);

@@ -96,7 +96,7 @@ fn a_replica_that_lost_its_page_or_all_segments_does_not_start() {
             .await;
     });
     for replica in [1, 0] {
-        set.stop(replica);
+        set.stop_broker(replica);
         let options = &set.options[replica];
         let assert_start_fails = |reason: &str| {
             let started = ServerProcess::try_start(SET, "ringmq-broker", &options.args());
@@ -140,9 +140,10 @@ fn a_replica_that_lost_its_first_segment_gets_it_from_the_other() {
             )
             .await;
         });
-        set.stop(replica);
-        let segments = (0..2)
-            .map(|shard| corruption::shard_files(&set.options[replica].data_dir, shard, ".log"));
+        set.stop_broker(replica);
+        let segments = (0..2).map(|shard| {
+            corruption::shard_files_with_used_len(&set.options[replica].data_dir, shard, ".log")
+        });
         let (first, used) = segments.max_by_key(Vec::len).unwrap().remove(0);
         let content = || std::fs::read(&first).unwrap()[..used as usize].to_vec();
         let before = content();
@@ -154,7 +155,7 @@ fn a_replica_that_lost_its_first_segment_gets_it_from_the_other() {
         eventually("the segment is back", || content() == before);
         if replica == 1 {
             // A slave restarts itself after such a repair, at an unpredictable time.
-            set.stop(replica);
+            set.stop_broker(replica);
             set.start(replica);
             set.runtime().block_on(async {
                 wait_until_in_sync(&client).await;
@@ -186,8 +187,8 @@ fn a_corrupt_master_waits_for_an_offline_replica_unless_the_loss_is_accepted() {
                 .await;
             }
         });
-        set.kill(1);
-        set.kill(0);
+        set.kill_broker(1);
+        set.kill_broker(0);
         flip_bit_in_logs(&set.options[0].data_dir, &padded_body(7, 40));
         let options = set.options[0].clone().with_flag("--repair-wait", "1ms");
         let options = options.with_flag("--skip-unrepaired", &accepts_loss.to_string());
@@ -200,7 +201,7 @@ fn a_corrupt_master_waits_for_an_offline_replica_unless_the_loss_is_accepted() {
         let master = ServerProcess::spawn("master", command).unwrap();
         eventually("it waits", || master.log().contains("--skip-unrepaired=true"));
         set.start(1);
-        assert_eq!(master.ready_value("broker"), SET);
+        assert_eq!(master.ready_line_value("broker"), SET);
         consume(set.namesrv().parse().unwrap(), "g", TOPIC, |received| received.len() == 30);
     }
 }
@@ -214,8 +215,8 @@ fn a_master_whose_last_write_is_corrupt_waits_for_its_slave() {
         create_topic(&client).await;
         send_and_replicate(&client, (0..30).map(|n| Message::new(TOPIC, padded_body(n, 40)))).await;
     });
-    set.kill(1);
-    set.kill(0);
+    set.kill_broker(1);
+    set.kill_broker(0);
     flip_bit_in_logs(&set.options[0].data_dir, &padded_body(29, 40));
     let start = || {
         let mut command = std::process::Command::new(binary("ringmq-broker"));
@@ -229,7 +230,7 @@ fn a_master_whose_last_write_is_corrupt_waits_for_its_slave() {
     corruption::wait_until_unlocked(&set.options[0].data_dir);
     let master = start();
     set.start(1);
-    assert_eq!(master.ready_value("broker"), SET);
+    assert_eq!(master.ready_line_value("broker"), SET);
     consume(set.namesrv().parse().unwrap(), "g", TOPIC, |received| received.len() == 30);
 }
 
@@ -257,7 +258,7 @@ fn a_master_that_is_restored_from_a_backup_destroys_nothing() {
             send_and_replicate(&client, (30..40).map(|n| Message::new(TOPIC, padded_body(n, 40))))
                 .await;
         });
-        set.kill(0);
+        set.kill_broker(0);
         corruption::wait_until_unlocked(&data_dir);
         corruption::copy_directory(&backup, &data_dir);
         if is_slave_online {
@@ -267,11 +268,11 @@ fn a_master_that_is_restored_from_a_backup_destroys_nothing() {
                 "{started:?}"
             );
         } else {
-            set.kill(1);
+            set.kill_broker(1);
             set.start(0);
             set.start(1);
             eventually("it refuses", || set.broker_at(1).log().contains("their last copy"));
-            set.kill(0);
+            set.kill_broker(0);
         }
         set.runtime().block_on(until_ok("the slave is promoted", async || {
             client.admin().promote(SET, Some(1), true).await.map_err(|error| error.to_string())
@@ -299,7 +300,7 @@ fn consumers_get_the_messages_that_are_corrupt_on_the_master() {
         .await;
     });
     // The restart empties the master's caches.
-    set.stop(0);
+    set.stop_broker(0);
     set.start(0);
     set.runtime().block_on(wait_until_in_sync(&client));
     // A full segment is sent from its file, and the active one is read by the broker.
@@ -310,7 +311,7 @@ fn consumers_get_the_messages_that_are_corrupt_on_the_master() {
         received.len() as u64 == MESSAGES
     });
 
-    set.stop(0);
+    set.stop_broker(0);
     set.start(0);
     flip_bit_in_logs(&set.options[0].data_dir, &padded_body(303, BYTES));
     set.runtime().block_on(async {

@@ -60,7 +60,7 @@ fn pending_state_carries_over_to_the_next_master() {
         let _ = producer.send(delayed).await.unwrap();
         wait_until_in_sync(&client).await;
 
-        set.kill(0);
+        set.kill_broker(0);
         client.admin().promote(SET, Some(1), true).await.unwrap();
         for message in popped.drain(..) {
             message.ack().await.unwrap();

@@ -139,7 +139,7 @@ fn replicated_messages_survive_the_loss_of_each_master() {
             let metric = |name| set.broker_at(slave).metric(name);
             metric("ringmq_replica_follows") == 2.0 && metric("ringmq_replica_in_doubt") == 0.0
         });
-        set.kill(master);
+        set.kill_broker(master);
         set.runtime().block_on(async {
             client.admin().promote(SET, Some(slave as u32), false).await.unwrap();
         });
@@ -232,7 +232,7 @@ fn a_corrupt_log_is_repaired_from_the_other_broker() {
         send_large(&client).await;
         client.shutdown(WAIT_TIMEOUT).await.unwrap();
     });
-    set.stop(0);
+    set.stop_broker(0);
     corrupt_first_segment(&set.options[0].data_dir);
     let (code, text) = run_log_command(&set, &["verify", replica_dir(&set, 0)]);
     assert!(code == Some(1) && text.contains("corrupt range"), "{text}");
@@ -278,7 +278,7 @@ fn brokers_find_corruption_and_repair_it_while_they_run() {
         wait_for_repair(&set, number);
     }
     // Corruption that occurs while a broker is stopped is repaired too.
-    set.stop(0);
+    set.stop_broker(0);
     corrupt_first_segment(&set.options[0].data_dir);
     set.start(0);
     wait_for_repair(&set, 0);
@@ -303,7 +303,7 @@ fn doctor_names_a_slave_that_runs_and_does_not_replicate() {
     let mut findings = || String::from_utf8(doctor.output().unwrap().stdout).unwrap();
     const FINDING: &str = "broker-a (slave 1): it does not replicate";
     assert!(!findings().contains(FINDING));
-    set.stop(1);
+    set.stop_broker(1);
     // Points the slave at a name server, which rejects it just as a newer master would.
     set.options[1].flags.push(format!("--master={}", set.namesrv_addresses[0]));
     set.restart(1);

@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::candidates::{
-    assert_stored, build_disk_tempdir, numbered_messages, send_until_acked, start_with_messages,
+    assert_stored, numbered_messages, send_until_acked, start_with_messages, tempdir_on_build_disk,
 };
 use ringmq_tests::cli::ringmq;
 use ringmq_tests::corruption;
@@ -33,17 +33,17 @@ fn restored_replica_set(dir: &Path) -> SupervisedCluster {
 /// promise: ack-is-durable
 #[test]
 fn a_restored_master_serves_nobody_before_the_controller_has_decided() {
-    let dir = build_disk_tempdir();
+    let dir = tempdir_on_build_disk();
     let mut set = restored_replica_set(dir.path());
     set.enable_info_log(Replica(0));
-    set.start(Replica(0));
+    set.start_or_resume(Replica(0));
     set.wait_until("it waits for a name server", |set| {
         let connected = WireClient::connect(set.address(Replica(0)), 0);
         assert!(connected.is_err(), "a producer with a cached route could send");
         let log = set.process(Replica(0)).log();
         if log.contains("no name server can tell") { Ok(()) } else { Err(log) }
     });
-    ServerId::ALL.into_iter().for_each(|server| set.start(server));
+    ServerId::ALL.into_iter().for_each(|server| set.start_or_resume(server));
     assert_ne!(set.wait_until_in_sync(), 0);
     assert!(set.process(Replica(0)).log().contains("starts as a slave"));
     assert_stored(&mut set, 400);
@@ -54,10 +54,10 @@ fn a_restored_async_master_that_started_without_name_servers_steps_down() {
     if rounds("RINGMQ_RESTORE_CASES", 0, 2) == 0 {
         return;
     }
-    let dir = build_disk_tempdir();
+    let dir = tempdir_on_build_disk();
     let mut set = restored_replica_set(dir.path());
     set.add_flags(Replica(0), &["--role=async_master"]);
-    set.start(Replica(0));
+    set.start_or_resume(Replica(0));
     set.wait_until("it runs", |set| {
         WireClient::connect(set.address(Replica(0)), 0).map_err(|error| error.to_string())
     });
@@ -65,7 +65,7 @@ fn a_restored_async_master_that_started_without_name_servers_steps_down() {
     ServerId::NAME_SERVERS
         .into_iter()
         .chain([Replica(1), Replica(2)])
-        .for_each(|server| set.start(server));
+        .for_each(|server| set.start_or_resume(server));
     set.wait_until("a slave is elected", |set| {
         let output = ringmq(
             &set.namesrv(),
@@ -74,7 +74,7 @@ fn a_restored_async_master_that_started_without_name_servers_steps_down() {
         if set.master()? == 1 { Ok(()) } else { Err(output.stderr) }
     });
     assert_stored(&mut set, 400);
-    set.start(Replica(0));
+    set.start_or_resume(Replica(0));
     assert_ne!(set.wait_until_in_sync(), 0);
     assert_stored(&mut set, 400);
 }
@@ -83,16 +83,16 @@ fn a_restored_async_master_that_started_without_name_servers_steps_down() {
 fn a_replica_set_that_has_lost_all_disks_continues_from_one_backup() {
     let cases = rounds("RINGMQ_RESTORE_CASES", 0, 2) as usize;
     for has_lost_controller in [false, true].into_iter().take(cases) {
-        let dir = build_disk_tempdir();
+        let dir = tempdir_on_build_disk();
         let mut set = restored_replica_set(dir.path());
         let name_servers = ServerId::NAME_SERVERS.into_iter().filter(|_| has_lost_controller);
         for server in name_servers.chain([Replica(1), Replica(2)]) {
             corruption::wipe(&set.directory(server));
         }
-        ServerId::ALL.into_iter().for_each(|server| set.start(server));
+        ServerId::ALL.into_iter().for_each(|server| set.start_or_resume(server));
         if !has_lost_controller {
             set.wait_until("the controller knows the new disk", |set| {
-                let status = set.status()?;
+                let status = set.first_set_status()?;
                 if status.replicas[0].in_sync { Err(format!("{status:?}")) } else { Ok(()) }
             });
             let line = format!("cluster failover {FIRST_SET} --to 0 --accept-loss --yes");

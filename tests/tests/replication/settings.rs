@@ -52,7 +52,7 @@ async fn setting_value(client: &Client, id: u32, key: &str) -> String {
     report.await.settings.into_iter().find(|setting| setting.key == key).unwrap().value
 }
 
-fn requires_release_0_3(set: &TestCluster, number: usize) -> bool {
+fn data_dir_requires_release_0_3(set: &TestCluster, number: usize) -> bool {
     let identity = fs::read_to_string(set.options[number].data_dir.join("ringmq.toml")).unwrap();
     let is_raised = identity.starts_with("format = 2\noldest_release = \"0.3.0\"\n");
     assert!(is_raised || identity.starts_with("format = 1\ncluster"), "{identity}");
@@ -78,7 +78,7 @@ fn assert_failover_deletes_nothing(set: &mut TestCluster) {
         create_and_fill_topic(&client, TopicSpec::new(TOPIC), TOPIC).await;
         wait_until_in_sync(&client).await;
     });
-    set.kill(0);
+    set.kill_broker(0);
     set.run(async |client| {
         client.admin().promote(SET, Some(1), true).await.unwrap();
         wait_for_topic(&client, TOPIC).await;
@@ -105,21 +105,21 @@ fn a_change_reaches_a_replica_that_was_offline_and_got_a_new_disk() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = start_with_config_files(dir.path(), ["retention = \"1s\""; 2], None);
     assert!(
-        !requires_release_0_3(&set, 0) && !requires_release_0_3(&set, 1),
+        !data_dir_requires_release_0_3(&set, 0) && !data_dir_requires_release_0_3(&set, 1),
         "an upgrade can be rolled back"
     );
     assert!(config_set(&set, "max_topics=77").status.success());
     assert_eq!(set.run(async |client| setting_value(&client, 2, "max_topics").await), "77");
-    assert!(requires_release_0_3(&set, 0) && requires_release_0_3(&set, 1));
+    assert!(data_dir_requires_release_0_3(&set, 0) && data_dir_requires_release_0_3(&set, 1));
 
-    set.stop(1);
+    set.stop_broker(1);
     assert!(config_set(&set, "retention=30d").status.success());
     replace_disk_of_slave(&mut set);
-    assert!(requires_release_0_3(&set, 1));
+    assert!(data_dir_requires_release_0_3(&set, 1));
     assert_failover_deletes_nothing(&mut set);
 
     // The settings are in the log, so they survive the loss of their file.
-    set.stop(1);
+    set.stop_broker(1);
     fs::remove_file(set.options[1].data_dir.join("config-set.toml")).unwrap();
     set.start(1);
     set.run(async |client| {
@@ -156,10 +156,10 @@ fn overrides_from_0_2_0_reach_a_new_disk() {
     let overrides = Some("retention = \"30d\"\n");
     let mut set = start_with_config_files(dir.path(), ["retention = \"1s\""; 2], overrides);
     assert!(
-        !requires_release_0_3(&set, 0) && !requires_release_0_3(&set, 1),
+        !data_dir_requires_release_0_3(&set, 0) && !data_dir_requires_release_0_3(&set, 1),
         "an upgrade can be rolled back"
     );
-    set.stop(1);
+    set.stop_broker(1);
     replace_disk_of_slave(&mut set);
     assert_failover_deletes_nothing(&mut set);
 }
@@ -168,7 +168,7 @@ fn overrides_from_0_2_0_reach_a_new_disk() {
 fn without_a_master_nothing_is_changed() {
     let dir = tempfile::tempdir().unwrap();
     let mut set = start_with_config_files(dir.path(), [""; 2], None);
-    set.stop(0);
+    set.stop_broker(0);
     assert_eq!(config_set(&set, "retention=30d").status.code(), Some(1));
     assert!(!set.options[1].data_dir.join("config-set.toml").exists());
 }

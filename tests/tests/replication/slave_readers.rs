@@ -66,7 +66,7 @@ fn a_consumer_reads_the_rest_from_a_slave_when_its_master_is_gone() {
         send_numbered(&client, 1000..1004).await;
         wait_until_in_sync(&client).await;
 
-        set.kill(0);
+        set.kill_broker(0);
         poll_until_count(&mut consumer, &mut found, 1000).await;
         let error = consumer.commit().await.unwrap_err();
         assert!(error.is_retryable(), "there is no master to commit at: {error}");
@@ -107,7 +107,7 @@ fn a_slave_runs_the_functions_of_its_master() {
         poll_until_count(&mut consumer, &mut found, 10).await;
         send_numbered(&client, 1000..1004).await;
         wait_until_in_sync(&client).await;
-        set.kill(0);
+        set.kill_broker(0);
         poll_until_count(&mut consumer, &mut found, 100).await;
         assert_eq!(found, (7..1000).step_by(10).collect());
     });
@@ -126,7 +126,7 @@ fn the_slave_of_a_master_that_may_have_missed_a_deploy_calls_no_function() {
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await.unwrap();
         wait_until_in_sync(&client).await;
         client.admin().deploy_function("ends_in", &filter_wasm(false, 0)).await.unwrap();
-        set.stop(0);
+        set.stop_broker(0);
         std::fs::write(set.options[0].data_dir.join("peers"), "offline\n").unwrap();
         set.start(0);
         wait_until_in_sync(&client).await;
@@ -140,7 +140,7 @@ fn the_slave_of_a_master_that_may_have_missed_a_deploy_calls_no_function() {
             })
             .await;
             assert_eq!(set.broker_at(broker).metric("ringmq_function_calls_total"), 0.0);
-            set.kill(broker);
+            set.kill_broker(broker);
         }
     });
 }
@@ -195,7 +195,7 @@ fn a_slave_renews_the_lease_while_its_master_is_offline() {
         poll_until_count(&mut consumer, &mut found, 1).await;
         send_numbered(&client, 100..101).await;
         wait_until_in_sync(&client).await;
-        set.kill(0);
+        set.kill_broker(0);
         // Longer than the master's lease lasts without a connection.
         tokio::time::sleep(Duration::from_secs(2)).await;
         poll_until_count(&mut consumer, &mut found, 100).await;

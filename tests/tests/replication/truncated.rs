@@ -4,8 +4,8 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use super::candidates::{
-    TOPIC, assert_stored, build_disk_tempdir, create_topic, numbered_messages, send_until_acked,
-    stable_replica_set, start_with_messages,
+    TOPIC, assert_stored, create_topic, numbered_messages, replica_set_with_long_timeouts,
+    send_until_acked, start_with_messages, tempdir_on_build_disk,
 };
 use ringmq::Message;
 use ringmq_tests::corruption;
@@ -19,17 +19,20 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Returns a healed replica set whose log is missing the numbers 200 to 400, one delayed message,
-/// and the topic `recent` with its message. Only the replica `holder` had them, and the other two
+/// and the topic `recent` with its message. Only the replica `only_complete_replica` had them, and the other two
 /// elected a master without it.
-fn elect_stale_majority(dir: &Path, holder: usize) -> SupervisedCluster {
-    let mut set = stable_replica_set(dir);
+fn elect_master_missing_messages(dir: &Path, only_complete_replica: usize) -> SupervisedCluster {
+    let mut set = replica_set_with_long_timeouts(dir);
     ServerId::NAME_SERVERS
         .into_iter()
         .for_each(|name_server| set.add_flags(name_server, &["--elect-by-majority=on"]));
     start_with_messages(&mut set);
     let backup = |number: usize| dir.join(format!("backup-{number}"));
-    let others = [(holder + 1) % 3, (holder + 2) % 3];
-    [holder].into_iter().chain(others).for_each(|it| set.back_up(Replica(it), &backup(it)));
+    let others = [(only_complete_replica + 1) % 3, (only_complete_replica + 2) % 3];
+    [only_complete_replica]
+        .into_iter()
+        .chain(others)
+        .for_each(|it| set.back_up(Replica(it), &backup(it)));
     send_until_acked(&set, numbered_messages(200..399));
     // The producer compresses a body of this size.
     send_until_acked(&set, vec![Message::new(TOPIC, format!("{:60000}", 399)).tag("large")]);
@@ -45,14 +48,18 @@ fn elect_stale_majority(dir: &Path, holder: usize) -> SupervisedCluster {
         .for_each(|it| corruption::copy_directory(&backup(it), &set.directory(Replica(it))));
     // As if the crash had come before the next write of the replica pages.
     for page in ["shard-0000/replica", "shard-0001/replica"] {
-        fs::copy(backup(holder).join(page), set.directory(Replica(holder)).join(page)).unwrap();
+        fs::copy(
+            backup(only_complete_replica).join(page),
+            set.directory(Replica(only_complete_replica)).join(page),
+        )
+        .unwrap();
     }
     ServerId::NAME_SERVERS
         .into_iter()
         .chain(others.map(Replica))
-        .for_each(|server| set.start(server));
+        .for_each(|server| set.start_or_resume(server));
     assert_stored(&mut set, 200);
-    set.start(Replica(holder));
+    set.start_or_resume(Replica(only_complete_replica));
     set.wait_until_in_sync();
     set
 }
@@ -83,7 +90,7 @@ fn list_truncated(set: &SupervisedCluster, replica: usize, flags: &[&str]) -> Ve
     serde_json::from_str::<Value>(&listed).unwrap()["truncated"].as_array().unwrap().clone()
 }
 
-fn export_and_resend(set: &mut SupervisedCluster, holder: usize, dir: &Path) {
+fn export_and_resend_truncated(set: &mut SupervisedCluster, holder: usize, dir: &Path) {
     let (code, lines, errors) =
         run_log_truncated(set, holder, &["--export", TOPIC, "--timeout=30s"]);
     assert!(code == 0 && errors.contains("--kind delayed"), "{errors}");
@@ -99,9 +106,9 @@ fn export_and_resend(set: &mut SupervisedCluster, holder: usize, dir: &Path) {
 /// promise: ack-is-durable
 #[test]
 fn a_former_master_saves_the_messages_that_a_restored_majority_is_missing() {
-    let dir = build_disk_tempdir();
-    let mut set = elect_stale_majority(dir.path(), 0);
-    export_and_resend(&mut set, 0, dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = elect_master_missing_messages(dir.path(), 0);
+    export_and_resend_truncated(&mut set, 0, dir.path());
     assert!(set.log().contains("`ringmq log truncated`"), "the replica warns");
     let listed = list_truncated(&set, 0, &[]);
     let listed: Vec<_> = listed.iter().map(|row| [&row["topic"], &row["kind"]]).collect();
@@ -133,9 +140,9 @@ fn a_former_master_saves_the_messages_that_a_restored_majority_is_missing() {
 /// promise: ack-is-durable
 #[test]
 fn a_slave_saves_truncated_messages_and_its_files_are_read_without_a_cluster() {
-    let dir = build_disk_tempdir();
-    let mut set = elect_stale_majority(dir.path(), 2);
-    export_and_resend(&mut set, 2, dir.path());
+    let dir = tempdir_on_build_disk();
+    let mut set = elect_master_missing_messages(dir.path(), 2);
+    export_and_resend_truncated(&mut set, 2, dir.path());
     set.kill(&ServerId::ALL);
     let row = list_truncated(&set, 2, &["--timeout=200ms"]).remove(0);
     let topic = row["topic"].as_str().unwrap();

@@ -2,7 +2,7 @@
 //! shards stay the same.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::durability::{JournaledLoad, restart};
+use ringmq_tests::durability::{JournaledLoad, restart_broker_when_unlocked};
 use ringmq_tests::server::BrokerOptions;
 
 const SHARDS: u16 = 4;
@@ -28,7 +28,7 @@ fn four_shards_move_between_cores_and_nothing_is_lost() {
             producers.join();
         }
         options.cores = cores;
-        broker = restart(&options);
+        broker = restart_broker_when_unlocked(&options);
         load.verify(broker.address());
     }
     load.verify_all(broker.address());

@@ -10,7 +10,7 @@ use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::consume::consume;
-use ringmq_tests::durability::{JournaledLoad, restart};
+use ringmq_tests::durability::{JournaledLoad, restart_broker_when_unlocked};
 use ringmq_tests::remoting::{RemotingTestClient, decode_messages, start_gateway};
 use ringmq_tests::server::{BrokerOptions, ServerProcess, binary};
 use ringmq_tests::test_cluster::{
@@ -43,9 +43,9 @@ impl StoppedBroker {
         let broker = cluster.broker();
         let load = JournaledLoad::new(broker, QUEUES, false);
         let producers = load.start(broker.address());
-        load.wait_for_queues(&[0, 1, 2, 3], 1200);
+        load.wait_for_acks_in_queues(&[0, 1, 2, 3], 1200);
         eventually("indexes are there", || broker.metric("ringmq_segments_indexed_total") >= 6.0);
-        cluster.stop(0);
+        cluster.stop_broker(0);
         producers.join();
         StoppedBroker { options: cluster.options[0].clone(), load, cluster }
     }
@@ -66,7 +66,7 @@ impl StoppedBroker {
 
     /// Runs `ringmq log verify`. Returns its exit code, and the queue and offset of each message
     /// reported as corrupt.
-    fn verify(&self) -> (Option<i32>, BTreeSet<(u32, u64)>) {
+    fn log_verify_corrupt_offsets(&self) -> (Option<i32>, BTreeSet<(u32, u64)>) {
         let output = Command::new(binary("ringmq"))
             .args(["log", "verify", "-o", "json"])
             .arg(&self.options.data_dir)
@@ -96,7 +96,7 @@ fn flip_bit(path: &Path, byte_offset: u64) {
 #[test]
 fn corruption_in_a_segment_loses_only_the_affected_messages_and_is_reported() {
     let fixture = StoppedBroker::new();
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     let queue = fixture.load.queues_on(1)[0];
     let intact = fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt);
     assert_eq!(broker.terminate(), Some(0));
@@ -107,18 +107,18 @@ fn corruption_in_a_segment_loses_only_the_affected_messages_and_is_reported() {
     for (segment, at) in [(0, header), (0, 700_001), (1, 500_002)] {
         flip_bit(&fixture.files(1, ".log")[segment], at);
     }
-    let (code, reported) = fixture.verify();
+    let (code, reported) = fixture.log_verify_corrupt_offsets();
     assert_eq!(code, Some(1));
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     let mut missing = BTreeSet::new();
     let mut readable = 0;
     for queue in 0..QUEUES {
         let read = fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt);
         if fixture.load.queues_on(0).contains(&queue) {
-            assert_eq!(read.missing.len(), 0, "queue {queue} of another shard");
+            assert_eq!(read.unreadable_offsets.len(), 0, "queue {queue} of another shard");
         }
         readable += read.log_ranges.len();
-        missing.extend(read.missing.into_iter().map(|offset| (queue, offset)));
+        missing.extend(read.unreadable_offsets.into_iter().map(|offset| (queue, offset)));
     }
     assert!((1..=6).contains(&missing.len()), "three flipped bits: {missing:?}");
     // `verify` reports entire write units, but their intact records are still served through the
@@ -175,8 +175,11 @@ fn pull_through_gateway(fixture: &StoppedBroker) -> Vec<(u32, u64)> {
             offsets.extend(
                 decode_messages(&pulled.body).iter().map(|message| message.queue_and_offset),
             );
-            let next = pulled.number("nextBeginOffset");
-            assert!(next > offset && next <= pulled.number("maxOffset"), "{offset}: {pulled:?}");
+            let next = pulled.numeric_field("nextBeginOffset");
+            assert!(
+                next > offset && next <= pulled.numeric_field("maxOffset"),
+                "{offset}: {pulled:?}"
+            );
             offset = next;
         }
     }
@@ -220,7 +223,7 @@ fn capture_client_log(fixture: &StoppedBroker, queue: u32, end: u64) -> String {
 fn a_truncated_segment_loses_only_its_tail() {
     let fixture = StoppedBroker::new();
     let queues = fixture.load.queues_on(1);
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     let read_queue = |broker: &ServerProcess, queue| {
         fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt)
     };
@@ -244,7 +247,7 @@ fn a_truncated_segment_loses_only_its_tail() {
         })
     };
     for round in 0..2 {
-        let broker = restart(&fixture.options);
+        let broker = restart_broker_when_unlocked(&fixture.options);
         for (queue, before) in &intact {
             let read = read_queue(&broker, *queue);
             for (offset, position) in &before.log_ranges {
@@ -276,7 +279,7 @@ fn a_truncated_segment_loses_only_its_tail() {
         }
         for queue in fixture.load.queues_on(0) {
             assert_eq!(
-                read_queue(&broker, queue).missing.len(),
+                read_queue(&broker, queue).unreadable_offsets.len(),
                 0,
                 "queue {queue} of another shard"
             );
@@ -303,7 +306,7 @@ fn a_missing_segment_fails_the_start_and_nothing_is_written() {
         assert!(error.contains(&missing), "{error}");
         fs::rename(&backup, path).unwrap();
     }
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
@@ -322,7 +325,7 @@ fn missing_first_segments_and_indexes_are_not_mistaken_for_expired() {
         assert!(error.as_ref().is_err_and(|error| error.contains(&missing)), "{error:?}");
         lost().for_each(|path| fs::rename(backup(path), path).unwrap());
     }
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
@@ -345,7 +348,7 @@ fn a_segment_of_a_newer_format_is_rejected_untouched() {
         assert_start_fails(&fixture.options, &["format is version 2", "newer version", &name]);
         file.write_all_at(&header, 0).unwrap();
     }
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
@@ -359,17 +362,17 @@ fn corrupt_truncated_or_missing_indexes_are_rebuilt() {
     OpenOptions::new().write(true).open(&indexes[1]).unwrap().set_len(4096).unwrap();
     // Corruption in the header page is detected at startup.
     flip_bit(&indexes[2], 100);
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
     // Removes all indexes of both shards.
     for shard in 0..2 {
         fixture.files(shard, ".index").iter().for_each(|index| fs::remove_file(index).unwrap());
     }
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
-    assert_eq!(fixture.verify(), (Some(0), BTreeSet::new()));
+    assert_eq!(fixture.log_verify_corrupt_offsets(), (Some(0), BTreeSet::new()));
 }
 
 /// Every file with its content.
@@ -413,7 +416,7 @@ fn a_directory_of_a_newer_version_is_rejected_untouched() {
     fs::write(&identity, text.replace("format = 1", "format = 99")).unwrap();
     assert_start_fails(&fixture.options, &["format 99", "newer version"]);
     fs::write(&identity, &text).unwrap();
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
@@ -428,7 +431,7 @@ fn a_segment_of_another_log_is_rejected_untouched() {
     fs::copy(&foreign_segments[1], &segments[1]).unwrap();
     assert_start_fails(&fixture.options, &["another log", "00000000000001048576.log"]);
     fs::copy(&backup, &segments[1]).unwrap();
-    let broker = restart(&fixture.options);
+    let broker = restart_broker_when_unlocked(&fixture.options);
     fixture.load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }

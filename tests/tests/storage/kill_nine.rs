@@ -4,7 +4,9 @@
 //! between the two runtimes, which read and write the same files.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::durability::{JournaledLoad, restart, wait_for_staging_ring};
+use ringmq_tests::durability::{
+    JournaledLoad, restart_broker_when_unlocked, wait_for_staging_ring,
+};
 use ringmq_tests::server::BrokerOptions;
 
 #[test]
@@ -17,9 +19,9 @@ fn kill_nine_loses_nothing_acknowledged() {
     let mut with_ring = 0;
     for cycle in 0..cycles {
         // When mixed with SYNC messages, few ASYNC ones are only in the staging ring.
-        load.async_thirds = if cycle % 4 < 2 { 3 } else { 1 };
+        load.async_batches_in_three = if cycle % 4 < 2 { 3 } else { 1 };
         let producers = load.start(broker.address());
-        if load.async_thirds == 3 {
+        if load.async_batches_in_three == 3 {
             wait_for_staging_ring(&options[0]);
         }
         load.wait_for_acks(20 + cycle * 37 % 400);
@@ -27,7 +29,7 @@ fn kill_nine_loses_nothing_acknowledged() {
         producers.join();
         let ring = std::fs::read(dir.path().join("shard-0000/staging.ring")).unwrap_or_default();
         with_ring += u64::from(ring.chunks(4096).skip(1).any(|block| block[0] != 0));
-        broker = restart(&options[(cycle as usize + 1) % 2]);
+        broker = restart_broker_when_unlocked(&options[(cycle as usize + 1) % 2]);
         load.verify(broker.address());
     }
     load.verify_all(broker.address());

@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq_schema::error::Status;
-use ringmq_tests::durability::{JournaledLoad, ProducerExit, restart};
+use ringmq_tests::durability::{JournaledLoad, ProducerExit, restart_broker_when_unlocked};
 use ringmq_tests::server::BrokerOptions;
 use ringmq_tests::wait::eventually;
 use std::fs;
@@ -15,7 +15,7 @@ const QUEUES: [u32; 4] = [0, 1, 2, 3];
 /// Runs a two-shard broker under load, and calls `remove_files` on its data directory. Asserts that
 /// `shards` then reject sends, and that `/readyz` names `missing`. Returns the options for a
 /// restart, and the load.
-fn run_and_lose_files(
+fn assert_file_loss_stops_sends(
     dir: &Path,
     shards: &[u16],
     missing: &str,
@@ -31,7 +31,7 @@ fn run_and_lose_files(
     let broker = options.start();
     let load = JournaledLoad::new(&broker, QUEUES.len() as u32, true);
     let producers = load.start(broker.address());
-    load.wait_for_queues(&QUEUES, 1000);
+    load.wait_for_acks_in_queues(&QUEUES, 1000);
     remove_files(&data);
     eventually("/readyz names what is missing", || {
         let (status, text) = broker.http_get("/readyz");
@@ -55,7 +55,7 @@ fn run_and_lose_files(
 #[test]
 fn nothing_is_acknowledged_in_a_directory_that_was_removed() {
     let dir = tempfile::tempdir().unwrap();
-    run_and_lose_files(dir.path(), &[0, 1], "data/", |data| {
+    assert_file_loss_stops_sends(dir.path(), &[0, 1], "data/", |data| {
         // A segment may be created meanwhile.
         while data.exists() {
             let _ = fs::remove_dir_all(data);
@@ -68,13 +68,13 @@ fn nothing_is_acknowledged_in_a_directory_that_was_removed() {
 fn what_was_acknowledged_is_in_the_directory_that_was_moved() {
     let dir = tempfile::tempdir().unwrap();
     let moved = dir.path().join("moved");
-    let (options, load) = run_and_lose_files(dir.path(), &[0, 1], "data/", |data| {
+    let (options, load) = assert_file_loss_stops_sends(dir.path(), &[0, 1], "data/", |data| {
         fs::rename(data, &moved).unwrap();
         fs::create_dir_all(data.join("shard-0000")).unwrap();
     });
     fs::remove_dir_all(&options.data_dir).unwrap();
     fs::rename(&moved, &options.data_dir).unwrap();
-    let broker = restart(&options);
+    let broker = restart_broker_when_unlocked(&options);
     load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }
@@ -84,11 +84,11 @@ fn a_shard_that_lost_a_sealed_segment_rejects_writes() {
     let dir = tempfile::tempdir().unwrap();
     let segment = "shard-0001/00000000000001048576.log";
     let moved = dir.path().join("moved");
-    let (options, load) = run_and_lose_files(dir.path(), &[1], segment, |data| {
+    let (options, load) = assert_file_loss_stops_sends(dir.path(), &[1], segment, |data| {
         fs::rename(data.join(segment), &moved).unwrap()
     });
     fs::rename(&moved, options.data_dir.join(segment)).unwrap();
-    let broker = restart(&options);
+    let broker = restart_broker_when_unlocked(&options);
     load.verify_all(broker.address());
     assert_eq!(broker.terminate(), Some(0));
 }

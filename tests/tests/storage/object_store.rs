@@ -3,7 +3,7 @@
 
 use super::fake_s3::FakeS3;
 use ringmq::{Message, TopicSpec};
-use ringmq_tests::backup::BackupHost;
+use ringmq_tests::backup::BackupCommandRunner;
 use ringmq_tests::cli::{CommandOutput, ringmq};
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::server::ServerProcess;
@@ -29,9 +29,9 @@ const BACKUP_COMMAND: &str = "copy data s3://b/a";
 struct BackupFixture {
     cluster: TestCluster,
     store: FakeS3,
-    host: BackupHost,
+    host: BackupCommandRunner,
     /// The bodies sent to the topic `kept`.
-    sent: Vec<String>,
+    kept_topic_bodies: Vec<String>,
     random: SeededRng,
 }
 
@@ -39,7 +39,8 @@ impl BackupFixture {
     fn new(seed: u64) -> BackupFixture {
         let dir = tempfile::tempdir().unwrap();
         let store = FakeS3::start(seed);
-        let host = BackupHost { directory: dir.path().to_owned(), endpoint: store.address };
+        let host =
+            BackupCommandRunner { directory: dir.path().to_owned(), endpoint: store.address };
         let disk = host.directory.join("disk");
         std::fs::create_dir(&disk).unwrap();
         let disk = format!("--extra-data-dirs={}", disk.display());
@@ -50,25 +51,34 @@ impl BackupFixture {
             client.admin().create_topic(topic).await.unwrap();
             client.admin().create_topic(TopicSpec::new("kept").queues(1)).await.unwrap();
         });
-        BackupFixture { cluster, store, host, sent: Vec::new(), random: SeededRng::new(seed) }
+        BackupFixture {
+            cluster,
+            store,
+            host,
+            kept_topic_bodies: Vec::new(),
+            random: SeededRng::new(seed),
+        }
     }
 
-    /// Sends this many messages of 4 KB to `expiring`, and one to `kept`.
-    fn send(&mut self, expiring: u64) {
+    /// Sends this many messages of 4 KB to `expiring_count`, and one to `kept`.
+    fn send(&mut self, expiring_count: u64) {
         let body = format!("body-{}", self.random.next_u64());
         self.cluster.run(async |client| {
             wait_for_topic(&client, "kept").await;
             let producer = client.producer("p").build().await.unwrap();
-            send_all(&producer, (0..expiring).map(|_| Message::new("expiring", vec![7; 4000])))
-                .await;
+            send_all(
+                &producer,
+                (0..expiring_count).map(|_| Message::new("expiring", vec![7; 4000])),
+            )
+            .await;
             send_all(&producer, [Message::new("kept", body.clone())]).await;
         });
-        self.sent.push(body);
+        self.kept_topic_bodies.push(body);
     }
 
-    /// Runs a backup, and returns the field `key` of its restore point.
-    fn back_up(&self, key: &str) -> u64 {
-        self.host.json(BACKUP_COMMAND)["restore_point"][key].as_u64().unwrap()
+    /// Runs a backup, and returns the field `restore_point_field` of its restore point.
+    fn back_up_and_read_field(&self, restore_point_field: &str) -> u64 {
+        self.host.json(BACKUP_COMMAND)["restore_point"][restore_point_field].as_u64().unwrap()
     }
 
     /// The bodies in `kept` of a broker that starts from a restore point.
@@ -104,10 +114,12 @@ fn every_listed_restore_point_is_complete_however_the_store_fails() {
                 fixture.host.json("copy data older");
                 fixture.send(200);
                 fixture.host.json(BACKUP_COMMAND);
-                expected
-                    .insert(fixture.host.restore_points(URL).pop().unwrap(), fixture.sent.clone());
-                fixture.sent.pop();
-                fixture.cluster.kill(0);
+                expected.insert(
+                    fixture.host.restore_points(URL).pop().unwrap(),
+                    fixture.kept_topic_bodies.clone(),
+                );
+                fixture.kept_topic_bodies.pop();
+                fixture.cluster.kill_broker(0);
                 std::fs::remove_dir_all(&data).unwrap();
                 std::fs::rename(&older, &data).unwrap();
                 fixture.cluster.restart(0);
@@ -116,7 +128,7 @@ fn every_listed_restore_point_is_complete_however_the_store_fails() {
             fixture.send(count);
             let is_killed = fixture.random.once_in(4);
             if is_killed {
-                fixture.cluster.kill(0);
+                fixture.cluster.kill_broker(0);
             }
             let failing_percent = if step == 7 { 0 } else { *fixture.random.pick(&[0, 5, 20]) };
             fixture.store.bucket().failing_percent = failing_percent;
@@ -131,7 +143,7 @@ fn every_listed_restore_point_is_complete_however_the_store_fails() {
                 _ => assert!(failing_percent > 0 && output.stderr.contains(URL), "{output:?}"),
             }
             for time in &points {
-                expected.entry(time.clone()).or_insert_with(|| fixture.sent.clone());
+                expected.entry(time.clone()).or_insert_with(|| fixture.kept_topic_bodies.clone());
             }
             // Deletions endanger the oldest restore point, and failed uploads the newest.
             let checked = if step % 2 == 0 { points.first() } else { points.last() };
@@ -170,7 +182,7 @@ fn units_that_an_older_log_has_in_place_of_holes_are_uploaded() {
     });
     it.host.json(BACKUP_COMMAND);
     it.host.json("copy older s3://b/a --take-over");
-    assert_eq!(it.restore_and_read("-0s"), it.sent[..1]);
+    assert_eq!(it.restore_and_read("-0s"), it.kept_topic_bodies[..1]);
 }
 
 #[test]
@@ -182,17 +194,19 @@ fn a_round_uploads_what_is_new_and_expired_data_leaves_the_store() {
         send_all(&producer, [Message::new("kept", "first")]).await;
         for _ in 0..4 {
             send_all(&producer, (0..1000).map(|_| Message::new("bulk", vec![7; 4000]))).await;
-            assert!((4_000_000..4_800_000).contains(&fixture.back_up("uploaded_bytes")));
+            assert!(
+                (4_000_000..4_800_000).contains(&fixture.back_up_and_read_field("uploaded_bytes"))
+            );
         }
         client.admin().delete_topic("bulk").await.unwrap();
     });
-    fixture.sent.push("first".to_owned());
+    fixture.kept_topic_bodies.push("first".to_owned());
     eventually("the store shrinks", || {
         fixture.send(100);
         fixture.host.json(&format!("{BACKUP_COMMAND} --keep 0s"));
         fixture.store.bucket().objects.values().map(Vec::len).sum::<usize>() < 8_000_000
     });
-    assert_eq!(fixture.restore_and_read("-0s"), fixture.sent);
+    assert_eq!(fixture.restore_and_read("-0s"), fixture.kept_topic_bodies);
 }
 
 #[test]
@@ -211,30 +225,31 @@ fn a_bad_object_is_reported_with_the_newest_intact_point_and_uploaded_again() {
         assert!(!fixture.host.directory.join("new").exists());
         fixture.store.bucket().objects.clone_from(&intact);
     }
-    let has_second = |content: &[u8]| String::from_utf8_lossy(content).contains(&fixture.sent[1]);
+    let has_second =
+        |content: &[u8]| String::from_utf8_lossy(content).contains(&fixture.kept_topic_bodies[1]);
     let (name, _) = intact.iter().find(|(_, content)| has_second(content)).unwrap();
     fixture.store.bucket().objects.remove(name);
     std::fs::create_dir_all(fixture.host.directory.join("new/lost+found")).unwrap();
     fixture.assert_fails("copy s3://b/a new", 1, &format!("{name} is missing"));
     assert_eq!(std::fs::read_dir(fixture.host.directory.join("new")).unwrap().count(), 1);
     fixture.assert_fails("copy s3://b/a new", 1, &format!("--at {}", points[0]));
-    assert_eq!(fixture.restore_and_read(&points[0]), fixture.sent[..1]);
+    assert_eq!(fixture.restore_and_read(&points[0]), fixture.kept_topic_bodies[..1]);
     fixture.host.json(BACKUP_COMMAND);
-    assert_eq!(fixture.restore_and_read("-0s"), fixture.sent);
+    assert_eq!(fixture.restore_and_read("-0s"), fixture.kept_topic_bodies);
 }
 
 #[test]
 fn corruption_is_reported_and_a_repair_is_uploaded() {
     let mut fixture = BackupFixture::new(0);
     fixture.send(0);
-    fixture.cluster.stop(0);
+    fixture.cluster.stop_broker(0);
     let segment = fixture.host.directory.join("data/shard-0000/00000000000000000000.log");
     corruption::flip_bit(&segment, 8 * (4096 + 20));
     fixture.assert_fails(BACKUP_COMMAND, 1, "1 corrupt range");
     fixture.assert_fails("copy s3://b/a new", 1, "1 corrupt range");
     corruption::flip_bit(&segment, 8 * (4096 + 20));
-    assert_eq!(fixture.back_up("corrupt_ranges"), 0);
-    assert_eq!(fixture.restore_and_read("-0s"), fixture.sent);
+    assert_eq!(fixture.back_up_and_read_field("corrupt_ranges"), 0);
+    assert_eq!(fixture.restore_and_read("-0s"), fixture.kept_topic_bodies);
 }
 
 #[test]
@@ -277,7 +292,7 @@ fn a_frozen_or_full_store_shows_in_the_metrics_and_loses_no_restore_point() {
         fixture.host.run("verify s3://b/a").code == Some(0)
     });
     assert_eq!(backup.terminate(), Some(0));
-    assert_eq!(fixture.restore_and_read("-0s"), fixture.sent);
+    assert_eq!(fixture.restore_and_read("-0s"), fixture.kept_topic_bodies);
 }
 
 #[test]
@@ -344,7 +359,10 @@ fn a_backup_of_format_1_is_restored() {
         CommandOutput::capture(Command::new("tar").current_dir(&dir).args(["xzf", sample])).code,
         Some(0)
     );
-    let host = BackupHost { directory: dir.path().to_owned(), endpoint: FakeS3::start(0).address };
+    let host = BackupCommandRunner {
+        directory: dir.path().to_owned(),
+        endpoint: FakeS3::start(0).address,
+    };
     assert_eq!(host.restore_points("file://./store").len(), 2);
     assert!(host.run("verify store").stderr.contains("file:///"));
     host.json("copy file://./store data");

@@ -23,8 +23,9 @@ fn a_pull_of_a_corrupt_message_names_the_readable_offsets() {
     let mut cluster = TestCluster::new(dir.path(), &["--shards=1"]);
     let queue = cluster.run(async |client| fill_queue(&client).await);
     eventually("it is indexed", || cluster.broker().metric("ringmq_segments_indexed_total") >= 2.0);
-    cluster.stop(0);
-    let (segment, _) = corruption::shard_files(&cluster.options[0].data_dir, 0, ".log").remove(0);
+    cluster.stop_broker(0);
+    let (segment, _) =
+        corruption::shard_files_with_used_len(&cluster.options[0].data_dir, 0, ".log").remove(0);
     let body = std::fs::read(&segment).unwrap().windows(64).position(|bytes| bytes == [5; 64]);
     corruption::flip_bit(&segment, (body.unwrap() as u64 + 32) * 8);
     cluster.start(0);

@@ -41,7 +41,7 @@ async fn wait_for_expiry(client: &Client, topic: &str, more_than: u64) -> u64 {
 
 /// Asserts that every message from the earliest offset on is readable, in order and complete.
 /// Returns their number.
-async fn verify_retained(client: &Client, topic: &str) -> u64 {
+async fn verify_and_count_retained(client: &Client, topic: &str) -> u64 {
     let before = queue_bounds(client, topic).await;
     let ends = before.iter().map(|(queue, (_, end))| (queue.clone(), *end));
     let mut read = read_queues(client, ends).await;
@@ -79,8 +79,8 @@ fn each_topic_has_its_own_retention_time() {
         let expired_messages = wait_for_expiry(&client, "short", 0).await;
         assert_eq!(expired_count(&client, "long").await, 0, "each topic for itself");
         // What was stored stays readable.
-        assert_eq!(verify_retained(&client, "long").await, sent);
-        verify_retained(&client, "short").await;
+        assert_eq!(verify_and_count_retained(&client, "long").await, sent);
+        verify_and_count_retained(&client, "short").await;
         expired_messages
     });
     eventually("it is counted", || cluster.broker().metric("ringmq_expired_messages_total") > 0.0);
@@ -88,8 +88,8 @@ fn each_topic_has_its_own_retention_time() {
     let cluster = cluster.kill_and_restart();
     cluster.run(async |client| {
         wait_for_expiry(&client, "short", expired_messages - 1).await;
-        assert_eq!(verify_retained(&client, "long").await, sent);
-        verify_retained(&client, "short").await;
+        assert_eq!(verify_and_count_retained(&client, "long").await, sent);
+        verify_and_count_retained(&client, "short").await;
     });
     cluster.shut_down();
 }
@@ -114,12 +114,12 @@ fn size_retention_expires_only_what_exceeds_the_topics_limit() {
         for _ in 0..3 {
             fill_topic(&producer, "much", 4).await;
             expired_messages = wait_for_expiry(&client, "much", expired_messages).await;
-            verify_retained(&client, "much").await;
+            verify_and_count_retained(&client, "much").await;
             let queues = admin.topic_stats("much").await.unwrap();
             let remaining: u64 = queues.iter().map(|queue| queue.bytes).sum();
             assert!(remaining >= retention_bytes, "{remaining} bytes are left");
         }
-        assert_eq!(verify_retained(&client, "other").await, MESSAGES_PER_MIB as u64);
+        assert_eq!(verify_and_count_retained(&client, "other").await, MESSAGES_PER_MIB as u64);
     });
     cluster.shut_down();
 }
@@ -143,7 +143,7 @@ fn time_and_bytes_together_expire_by_what_comes_first() {
         }
         for topic in ["by-bytes", "by-time"] {
             wait_for_expiry(&client, topic, 0).await;
-            verify_retained(&client, topic).await;
+            verify_and_count_retained(&client, topic).await;
         }
         assert_eq!(expired_count(&client, "neither").await, 0);
         // A longer retention applies from now on, and does not restore expired messages.
@@ -169,7 +169,7 @@ fn a_topic_without_its_own_retention_uses_the_brokers_defaults() {
         fill_topic(&producer, "own", 1).await;
         fill_topic(&producer, "default", 4).await;
         wait_for_expiry(&client, "default", 0).await;
-        assert_eq!(verify_retained(&client, "own").await, MESSAGES_PER_MIB as u64);
+        assert_eq!(verify_and_count_retained(&client, "own").await, MESSAGES_PER_MIB as u64);
     });
     cluster.shut_down();
 }
@@ -241,7 +241,7 @@ fn what_is_stored_stays_readable_with_the_default_of_72_hours() {
     cluster.run(async |client| {
         let read = read_topic(&client, "orders").await;
         assert_eq!(read.values().map(Vec::len).sum::<usize>() as u64, sent);
-        assert_eq!(verify_retained(&client, "orders").await, sent);
+        assert_eq!(verify_and_count_retained(&client, "orders").await, sent);
     });
     cluster.shut_down();
 }

@@ -36,7 +36,7 @@ fn lose_disk_and_salvage(lost_disk: &str, lost_shards: &str) {
     }
     let mut salvage = format!("log salvage {}", first.display());
     assert!(ringmq(&namesrv, &salvage).stderr.contains("in use"));
-    cluster.kill(0);
+    cluster.kill_broker(0);
     fs::remove_dir_all(dir.path().join(lost_disk)).unwrap();
     if lost_disk == "first" {
         salvage += &format!(" {}", second.display());
@@ -53,13 +53,13 @@ fn lose_disk_and_salvage(lost_disk: &str, lost_shards: &str) {
     }
     cluster.restart(0);
     send_to_each_queue(&cluster);
-    cluster.kill(0);
+    cluster.kill_broker(0);
     cluster.restart(0);
     cluster.add_broker(cluster.broker_options("b", &[]));
     cluster.run(async |_| ());
     let output = ringmq(&namesrv, "cluster retire a --yes");
     assert_eq!(output.code, Some(0), "{output:?}");
-    cluster.stop(0);
+    cluster.stop_broker(0);
     let queues = cluster.run(async |client| read_topic(&client, "t").await);
     assert_eq!(queues.values().flatten().count(), 2 * 20 + 2 * 10);
     assert_eq!(json(&namesrv, "group describe g")["total"]["lag_messages"], 2 * 17 + 2 * 10);

@@ -24,8 +24,8 @@ fn start_with_two_disks(dir: &Path) -> (TestCluster, JournaledLoad, PathBuf) {
 /// Sends to every queue, and stops the broker with `kill -9`.
 fn send_and_kill(cluster: &mut TestCluster, load: &JournaledLoad) {
     let producers = load.start(cluster.broker().address());
-    load.wait_for_queues(&QUEUES, 500);
-    cluster.kill(0);
+    load.wait_for_acks_in_queues(&QUEUES, 500);
+    cluster.kill_broker(0);
     producers.join();
 }
 
@@ -45,21 +45,21 @@ fn a_lost_disk_stops_only_its_shards_and_is_not_mistaken_for_an_empty_one() {
     let payments = TopicSpec::new("payments").queues(4);
     cluster.run(async |client| client.admin().create_topic(payments).await.unwrap());
     let producers = load.start(cluster.broker().address());
-    load.wait_for_queues(&QUEUES, 200);
+    load.wait_for_acks_in_queues(&QUEUES, 200);
     let unmounted = dir.path().join("unmounted");
     fs::rename(&extra, &unmounted).unwrap();
     fs::create_dir(&extra).unwrap();
     for queue in load.queues_on(1) {
         eventually("its producer is refused", || producers.has_ended(queue));
     }
-    load.wait_for_queues(&load.queues_on(0), 200);
+    load.wait_for_acks_in_queues(&load.queues_on(0), 200);
     cluster.run(async |client| {
         let producer = client.producer("payers").build().await.unwrap();
         for _ in 0..20 {
             let _ = producer.send(Message::new("payments", "one")).await.unwrap();
         }
     });
-    cluster.stop(0);
+    cluster.stop_broker(0);
     producers.join();
     let text = startup_error(&cluster.options[0]);
     assert!(text.contains("shard 1 is in") && text.contains("Mount its disk"), "{text}");
@@ -113,7 +113,7 @@ fn a_send_in_flight_when_its_disk_fails_has_an_unknown_outcome() {
         }
         outcomes
     });
-    cluster.stop(0);
+    cluster.stop_broker(0);
     fs::rename(&unmounted, &extra).unwrap();
     cluster.restart(0);
     let stored = cluster.run(async |client| read_topic(&client, "payments").await);
@@ -154,7 +154,7 @@ fn shards_move_between_all_directories_with_everything_acknowledged() {
 fn an_invalid_shard_move_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (mut cluster, load, extra) = start_with_two_disks(dir.path());
-    cluster.stop(0);
+    cluster.stop_broker(0);
     let data = extra.with_file_name("data");
     let other = extra.with_file_name("other");
     fs::create_dir_all(other.join("shard-0001")).unwrap();
@@ -188,7 +188,7 @@ fn a_backup_has_all_shards_and_a_copy_with_links_does_not_start_beside_the_origi
     assert!(copied.unwrap().success());
     let text = startup_error(&BrokerOptions { data_dir: copy, ..cluster.options[0].clone() });
     assert!(text.contains("shard-0001 is in use by another broker"), "{text}");
-    cluster.stop(0);
+    cluster.stop_broker(0);
     cluster.options[0].data_dir = backup;
     cluster.start(0);
     load.verify_all(cluster.broker().address());

@@ -5,7 +5,7 @@
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
 use ringmq_tests::cli::ringmq;
-use ringmq_tests::durability::restart;
+use ringmq_tests::durability::restart_broker_when_unlocked;
 use ringmq_tests::server::{BrokerOptions, ServerProcess, binary, start_namesrv};
 use ringmq_tests::wait::eventually;
 use ringmq_tests::wire::{QueueTarget, WireClient, encode_records};
@@ -58,7 +58,7 @@ impl AsyncFlushSender {
     }
 
     /// Sends until the last message is only in the ring.
-    fn send_until_staged(&mut self, data: &Path) {
+    fn send_until_only_in_ring(&mut self, data: &Path) {
         eventually("a message is staged", || {
             let body = numbered_body(self.acknowledged);
             assert_eq!(self.send(), Status::Ok);
@@ -70,8 +70,8 @@ impl AsyncFlushSender {
     }
 
     /// Starts a broker, verifies the fetched bodies, and returns the queue's end offset.
-    fn count_after_restart(&self, options: &BrokerOptions) -> u64 {
-        let broker = restart(options);
+    fn restart_and_count_messages(&self, options: &BrokerOptions) -> u64 {
+        let broker = restart_broker_when_unlocked(options);
         let mut wire = WireClient::connect(broker.address(), 0).unwrap();
         let fetched =
             wire.fetch(QueueTarget { topic: self.topic, queue: 0, shard: 0 }, 0, 0).unwrap();
@@ -100,7 +100,7 @@ fn tools_and_the_broker_ignore_a_ring_that_does_not_continue_the_log() {
     run_log_command("copy", &[&data, &older]).unwrap();
     sender.wire.create_topic("durable", 1).unwrap();
     run_log_command("copy", &[&data, &continued]).unwrap();
-    (0..5).for_each(|_| sender.send_until_staged(&data));
+    (0..5).for_each(|_| sender.send_until_only_in_ring(&data));
     broker.kill();
     staging_options(&continued).start().kill();
     for backup in [older, continued] {
@@ -108,7 +108,7 @@ fn tools_and_the_broker_ignore_a_ring_that_does_not_continue_the_log() {
         fs::copy(ring_path(&data), ring_path(&backup)).unwrap();
         assert_eq!(run_log_command("dump", &[&first_segment(&backup)]), Some(dump));
         run_log_command("verify", &[&backup]).unwrap();
-        assert_eq!(sender.count_after_restart(&staging_options(&backup)), 0);
+        assert_eq!(sender.restart_and_count_messages(&staging_options(&backup)), 0);
         run_log_command("verify", &[&backup]).unwrap();
     }
 }
@@ -119,7 +119,7 @@ fn tools_backups_moves_and_salvage_include_the_ring() {
     let [data, copy, disk] = ["data", "copy", "disk"].map(|name| dir.path().join(name));
     let broker = staging_options(&data).start();
     let mut sender = AsyncFlushSender::new(&broker);
-    sender.send_until_staged(&data);
+    sender.send_until_only_in_ring(&data);
     run_log_command("copy", &[&data, &copy]).unwrap();
     broker.kill();
 
@@ -127,7 +127,7 @@ fn tools_backups_moves_and_salvage_include_the_ring() {
     assert!(run_log_command("diff", &[&data, &copy]).unwrap().trim_end().ends_with("equal"));
     let dump = run_log_command("dump", &[&first_segment(&data)]).unwrap();
     assert_eq!(dump.matches(" message ").count() as u64, sender.acknowledged);
-    assert_eq!(sender.count_after_restart(&staging_options(&copy)), sender.acknowledged);
+    assert_eq!(sender.restart_and_count_messages(&staging_options(&copy)), sender.acknowledged);
 
     eventually("the lock is free", || {
         run_log_command("move --shard 0 --to", &[&disk, &data]).is_some()
@@ -137,7 +137,7 @@ fn tools_backups_moves_and_salvage_include_the_ring() {
     fs::copy(data.join("ringmq.toml"), disk.join("shard-0000/identity.toml")).unwrap();
     fs::remove_dir_all(&data).unwrap();
     run_log_command("salvage --accept-loss", &[&data, &disk]).unwrap();
-    assert_eq!(sender.count_after_restart(&staging_options(&data)), sender.acknowledged);
+    assert_eq!(sender.restart_and_count_messages(&staging_options(&data)), sender.acknowledged);
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn no_acknowledgement_relies_on_a_ring_or_segment_that_was_moved_away() {
         let data = dir.path().join(name);
         let broker = staging_options(&data).start();
         let mut sender = AsyncFlushSender::new(&broker);
-        sender.send_until_staged(&data);
+        sender.send_until_only_in_ring(&data);
         let file = if name == "ring" { ring_path(&data) } else { first_segment(&data) };
         let moved = dir.path().join("away");
         fs::rename(&file, &moved).unwrap();
@@ -159,7 +159,7 @@ fn no_acknowledgement_relies_on_a_ring_or_segment_that_was_moved_away() {
             fs::rename(&moved, &file).unwrap();
         }
         assert!(
-            sender.count_after_restart(&staging_options(&data)) >= sender.acknowledged,
+            sender.restart_and_count_messages(&staging_options(&data)) >= sender.acknowledged,
             "{name}"
         );
     }
@@ -188,9 +188,9 @@ fn an_upgraded_directory_gets_a_ring_when_it_is_finalized() {
             ringmq(&name_server.address().to_string(), "cluster finalize --yes").code == Some(0)
                 && identity().starts_with("format = 9")
         });
-        sender.send_until_staged(data);
+        sender.send_until_only_in_ring(data);
         assert_eq!(broker.terminate(), Some(0));
         assert!(!ring_path(data).exists(), "a clean stop needs none");
-        assert_eq!(sender.count_after_restart(&options), sender.acknowledged);
+        assert_eq!(sender.restart_and_count_messages(&options), sender.acknowledged);
     }
 }

@@ -29,7 +29,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The first segment of each path that begins with `crate::`, in `use` or elsewhere.
-fn first_segments(code: &str) -> Vec<&str> {
+fn imported_top_level_modules(code: &str) -> Vec<&str> {
     let mut names = Vec::new();
     for rest in code.split("crate::").skip(1) {
         match rest.strip_prefix('{') {
@@ -65,7 +65,7 @@ fn import_graph(crate_dir: &str) -> ImportGraph {
     for (module, sources) in &files {
         let imported = imports.entry(module.clone()).or_default();
         for (file, code) in sources {
-            let others = first_segments(code).into_iter().filter_map(module_of);
+            let others = imported_top_level_modules(code).into_iter().filter_map(module_of);
             imported.extend(others.filter(|m| m != module).map(|other| (other, file.clone())));
         }
     }

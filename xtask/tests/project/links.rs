@@ -16,7 +16,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
     let mut broken = Vec::new();
     for page in pages {
         for (line, target) in links(&read(&page)) {
-            broken.extend(check_link(&page, line, page.parent().unwrap(), &target));
+            broken.extend(broken_link_error(&page, line, page.parent().unwrap(), &target));
         }
     }
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
@@ -31,9 +31,9 @@ fn every_page_that_sources_and_alerts_name_exists() {
     let mut count = 0;
     for source in sources {
         for (line, text) in (1..).zip(read(&source).lines()) {
-            for target in named_pages(text) {
+            for target in manual_paths_in_line(text) {
                 count += 1;
-                broken.extend(check_link(&source, line, &root, target));
+                broken.extend(broken_link_error(&source, line, &root, target));
             }
         }
     }
@@ -64,7 +64,10 @@ fn links_and_headings_are_read_as_github_reads_them() {
     assert_eq!(links(page), expected.map(|(line, target)| (line, target.to_owned())));
 
     let source = format!("see `{MANUAL}a/b.md#c`, {MANUAL}d.md. Not other{MANUAL}e.md or {MANUAL}");
-    assert_eq!(named_pages(&source), [format!("{MANUAL}a/b.md#c"), format!("{MANUAL}d.md")]);
+    assert_eq!(
+        manual_paths_in_line(&source),
+        [format!("{MANUAL}a/b.md#c"), format!("{MANUAL}d.md")]
+    );
 }
 
 fn root() -> PathBuf {
@@ -77,7 +80,7 @@ fn read(file: &Path) -> String {
 
 /// Describes what is wrong with a link `target` in a line of `file`, relative to `base`. `None` if
 /// it is valid.
-fn check_link(file: &Path, line: usize, base: &Path, target: &str) -> Option<String> {
+fn broken_link_error(file: &Path, line: usize, base: &Path, target: &str) -> Option<String> {
     let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
     let path = if path.is_empty() { file.to_owned() } else { base.join(path) };
     let names_heading = !anchor.is_empty() && path.extension().is_some_and(|own| own == "md");
@@ -148,7 +151,7 @@ fn anchors(page: &str) -> Vec<String> {
 }
 
 /// The paths of manual pages in a line of source text, with their anchors.
-fn named_pages(line: &str) -> Vec<&str> {
+fn manual_paths_in_line(line: &str) -> Vec<&str> {
     line.split(|character: char| !character.is_alphanumeric() && !"/._-#".contains(character))
         .map(|word| word.trim_start_matches(['.', '/']).trim_end_matches('.'))
         .filter(|word| word.starts_with(MANUAL) && (word.ends_with(".md") || word.contains(".md#")))

@@ -1,6 +1,6 @@
 //! A server that sends back what it gets: one glommio executor on the broker's CPU.
 
-use crate::rig::cpus::{BUSY_POLL, executor};
+use crate::rig::cpus::{BUSY_POLL, executor_on_broker_cpu};
 use anyhow::{Context as _, anyhow};
 use futures_util::{AsyncReadExt as _, AsyncWriteExt as _};
 use glommio::net::TcpListener;
@@ -23,12 +23,12 @@ impl EchoServer {
         let (listening, address) = mpsc::channel();
         let thread = std::thread::Builder::new()
             .name("echo".to_owned())
-            .spawn(move || executor(BUSY_POLL)?.run(serve(connections, listening)))?;
+            .spawn(move || executor_on_broker_cpu(BUSY_POLL)?.run(serve(connections, listening)))?;
         Ok(EchoServer { address: address.recv().context("the echo did not start")?, thread })
     }
 
     /// Waits until all its connections are closed.
-    pub fn finish(self) -> anyhow::Result<()> {
+    pub fn join(self) -> anyhow::Result<()> {
         self.thread.join().ok().context("the echo panicked")?
     }
 }

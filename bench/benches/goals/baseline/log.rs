@@ -42,16 +42,16 @@ const RECORD_HEADER_BYTES: usize = 128;
 pub struct BaselineLog {
     /// Offset, length and hashed id of each record.
     index: Vec<(u64, u32, u32)>,
-    offset: u64,
+    next_offset: u64,
     block: Option<DmaBuffer>,
-    pub filled: usize,
+    pub block_filled_bytes: usize,
     pub pending_acks: PendingAcks,
-    spare: Vec<Rc<DmaBuffer>>,
-    in_flight: usize,
+    spare_buffers: Vec<Rc<DmaBuffer>>,
+    writes_in_flight: usize,
     /// Connections that wait for space in the block.
-    pub blocked: Vec<Waker>,
-    position: u64,
-    end: u64,
+    pub space_waiters: Vec<Waker>,
+    file_position: u64,
+    wrap_position: u64,
 }
 
 impl BaselineLog {
@@ -63,21 +63,21 @@ impl BaselineLog {
         let index = Vec::with_capacity(INDEX_CAPACITY);
         BaselineLog {
             index,
-            offset: 0,
+            next_offset: 0,
             block: None,
-            filled: 0,
+            block_filled_bytes: 0,
             pending_acks,
-            spare,
-            in_flight: 0,
-            blocked,
-            position: 0,
-            end,
+            spare_buffers: spare,
+            writes_in_flight: 0,
+            space_waiters: blocked,
+            file_position: 0,
+            wrap_position: end,
         }
     }
 
     /// Verifies each record's checksum, assigns its offset and indexes it. The fields are those of
     /// `ringmq_schema::record`.
-    pub fn assign_offsets(&mut self, batch: &mut [u8]) -> anyhow::Result<()> {
+    pub fn verify_and_index_records(&mut self, batch: &mut [u8]) -> anyhow::Result<()> {
         let mut rest = batch;
         while !rest.is_empty() {
             let field = |at: usize| rest.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
@@ -90,8 +90,8 @@ impl BaselineLog {
             let (record, next) = rest.split_at_mut_checked(length as usize).context("a record")?;
             let payload = record.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + payload as usize);
             anyhow::ensure!(crc32fast::hash(payload.context("a payload")?) == checksum, "damaged");
-            record[32..40].copy_from_slice(&self.offset.to_le_bytes());
-            record[40..48].copy_from_slice(&self.position.to_le_bytes());
+            record[32..40].copy_from_slice(&self.next_offset.to_le_bytes());
+            record[40..48].copy_from_slice(&self.file_position.to_le_bytes());
             let mut header = crc32fast::Hasher::new();
             header.update(&record[..8]);
             header.update(&record[12..RECORD_HEADER_BYTES]);
@@ -99,58 +99,64 @@ impl BaselineLog {
             if self.index.len() == INDEX_CAPACITY {
                 self.index.clear();
             }
-            self.index.push((self.offset, length, crc32fast::hash(&record[64..80])));
-            self.offset += 1;
+            self.index.push((self.next_offset, length, crc32fast::hash(&record[64..80])));
+            self.next_offset += 1;
             rest = next;
         }
         Ok(())
     }
 
     /// Copies into the block as much as fits. Returns the number of bytes.
-    pub fn append(&mut self, bytes: &[u8]) -> usize {
-        let spare = &mut self.spare;
+    pub fn copy_bytes_that_fit(&mut self, bytes: &[u8]) -> usize {
+        let spare = &mut self.spare_buffers;
         let block = self.block.get_or_insert_with(|| {
             let used = spare.pop().and_then(|block| Rc::try_unwrap(block).ok());
             used.unwrap_or_else(|| glommio::allocate_dma_buffer_global(BLOCK_BYTES))
         });
-        let count = bytes.len().min(BLOCK_BYTES - self.filled);
-        block.as_bytes_mut()[self.filled..self.filled + count].copy_from_slice(&bytes[..count]);
-        self.filled += count;
+        let count = bytes.len().min(BLOCK_BYTES - self.block_filled_bytes);
+        block.as_bytes_mut()[self.block_filled_bytes..self.block_filled_bytes + count]
+            .copy_from_slice(&bytes[..count]);
+        self.block_filled_bytes += count;
         count
     }
 
     /// Whether the block may be written now.
     pub fn may_write(&self) -> bool {
-        let max = if self.filled < SMALL_BYTES { SMALL_WRITES_IN_FLIGHT } else { WRITES_IN_FLIGHT };
-        self.filled > 0 && self.in_flight < max
+        let max = if self.block_filled_bytes < SMALL_BYTES {
+            SMALL_WRITES_IN_FLIGHT
+        } else {
+            WRITES_IN_FLIGHT
+        };
+        self.block_filled_bytes > 0 && self.writes_in_flight < max
     }
 
     /// Takes the block to write, its position, and the acknowledgements that wait for it.
     pub fn begin_write(&mut self) -> (Rc<DmaBuffer>, u64, PendingAcks) {
         let mut block = self.block.take().unwrap_or_else(|| unreachable!("something is in it"));
-        let bytes = self.filled.next_multiple_of(PAGE_BYTES);
+        let bytes = self.block_filled_bytes.next_multiple_of(PAGE_BYTES);
         if bytes < BLOCK_BYTES {
             // A write takes a whole buffer, and a buffer that was trimmed cannot grow again.
             let mut short = glommio::allocate_dma_buffer_global(bytes);
-            short.as_bytes_mut()[..self.filled].copy_from_slice(&block.as_bytes()[..self.filled]);
+            short.as_bytes_mut()[..self.block_filled_bytes]
+                .copy_from_slice(&block.as_bytes()[..self.block_filled_bytes]);
             std::mem::swap(&mut short, &mut block);
-            self.spare.push(Rc::new(short));
+            self.spare_buffers.push(Rc::new(short));
         }
-        if self.position + bytes as u64 > self.end {
-            self.position = 0;
+        if self.file_position + bytes as u64 > self.wrap_position {
+            self.file_position = 0;
         }
-        let at = self.position;
-        self.position += bytes as u64;
-        self.filled = 0;
-        self.in_flight += 1;
+        let at = self.file_position;
+        self.file_position += bytes as u64;
+        self.block_filled_bytes = 0;
+        self.writes_in_flight += 1;
         (Rc::new(block), at, std::mem::take(&mut self.pending_acks))
     }
 
     /// Completes a write, and recycles its buffer if it has full size.
     pub fn complete_write(&mut self, block: Rc<DmaBuffer>) {
-        self.in_flight -= 1;
+        self.writes_in_flight -= 1;
         if block.len() == BLOCK_BYTES {
-            self.spare.push(block);
+            self.spare_buffers.push(block);
         }
     }
 }

@@ -7,7 +7,7 @@
 //! any log can be sent.
 
 use crate::rig::cpus::{CpuRole, pin_to};
-use crate::rig::process::cpu_of_thread;
+use crate::rig::process::thread_cpu_seconds;
 use crate::rig::requests::PrebuiltBatch;
 use anyhow::{Context as _, ensure};
 use ringmq_schema::build::FrameBuilder;
@@ -62,11 +62,11 @@ impl BaselineFetchServer {
 
     /// CPU seconds that the server's thread has used.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        cpu_of_thread(self.thread_id)
+        thread_cpu_seconds(self.thread_id)
     }
 
     /// Waits until its connection is closed.
-    pub fn finish(self) -> anyhow::Result<()> {
+    pub fn join(self) -> anyhow::Result<()> {
         self.thread.join().ok().context("the sender panicked")?
     }
 }
@@ -79,7 +79,10 @@ struct BusyPollStream {
 
 impl BusyPollStream {
     /// Retries a non-blocking call until it completes, for at most `busy_poll`.
-    fn poll<T>(&self, mut attempt: impl FnMut() -> rustix::io::Result<T>) -> Option<Result<T>> {
+    fn spin_until_ready<T>(
+        &self,
+        mut attempt: impl FnMut() -> rustix::io::Result<T>,
+    ) -> Option<Result<T>> {
         let begun = Instant::now();
         while begun.elapsed() < self.busy_poll {
             match attempt() {
@@ -93,14 +96,15 @@ impl BusyPollStream {
 
 impl Read for &BusyPollStream {
     fn read(&mut self, into: &mut [u8]) -> Result<usize> {
-        let received = self.poll(|| Ok(recv(&self.stream, &mut *into, RecvFlags::DONTWAIT)?.0));
+        let received =
+            self.spin_until_ready(|| Ok(recv(&self.stream, &mut *into, RecvFlags::DONTWAIT)?.0));
         received.unwrap_or_else(|| (&self.stream).read(into))
     }
 }
 
 impl Write for &BusyPollStream {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
-        let sent = self.poll(|| send(&self.stream, bytes, SendFlags::DONTWAIT));
+        let sent = self.spin_until_ready(|| send(&self.stream, bytes, SendFlags::DONTWAIT));
         sent.unwrap_or_else(|| (&self.stream).write(bytes))
     }
 

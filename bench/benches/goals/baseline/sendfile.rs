@@ -48,7 +48,7 @@ pub struct SegmentFiles {
 }
 
 /// A file's index, and a byte range in it.
-type SegmentPiece = (usize, Range<u64>);
+type FileIndexAndRange = (usize, Range<u64>);
 
 impl SegmentFiles {
     pub fn open(directory: &Path) -> anyhow::Result<SegmentFiles> {
@@ -63,7 +63,7 @@ impl SegmentFiles {
     }
 
     /// Splits a range of the log into pieces of at most `max_bytes`, each within one file.
-    fn split_range(&self, range: Range<u64>, max_bytes: u64) -> Vec<SegmentPiece> {
+    fn split_range(&self, range: Range<u64>, max_bytes: u64) -> Vec<FileIndexAndRange> {
         let mut pieces = Vec::new();
         let mut begin = 0;
         for (at, &(_, end)) in self.files.iter().enumerate() {
@@ -77,7 +77,7 @@ impl SegmentFiles {
         pieces
     }
 
-    fn send(&self, socket: &TcpStream, (file, range): SegmentPiece) -> std::io::Result<()> {
+    fn send(&self, socket: &TcpStream, (file, range): FileIndexAndRange) -> std::io::Result<()> {
         send_range(socket, &self.files[file].0, range)
     }
 }
@@ -85,30 +85,35 @@ impl SegmentFiles {
 /// A baseline that streams the log from one thread without waiting for requests: the kernel's upper
 /// bound.
 #[derive(Debug)]
-pub struct SendfileStream {
+pub struct SendfileStreamBaseline {
     log: Arc<SegmentFiles>,
-    jobs: Sender<Vec<SegmentPiece>>,
+    jobs: Sender<Vec<FileIndexAndRange>>,
     receiving: TcpStream,
-    chunk: Vec<u8>,
+    discard_buffer: Vec<u8>,
 }
 
-impl SendfileStream {
-    pub fn start(log: &Arc<SegmentFiles>) -> anyhow::Result<SendfileStream> {
+impl SendfileStreamBaseline {
+    pub fn start(log: &Arc<SegmentFiles>) -> anyhow::Result<SendfileStreamBaseline> {
         let (sending, receiving) = socket_pair()?;
-        let (jobs, queued) = channel::<Vec<SegmentPiece>>();
+        let (jobs, queued) = channel::<Vec<FileIndexAndRange>>();
         let sent = Arc::clone(log);
         // The thread ends when the reader does.
         std::thread::spawn(move || -> std::io::Result<()> {
             queued.into_iter().flatten().try_for_each(|piece| sent.send(&sending, piece))
         });
-        Ok(SendfileStream { log: Arc::clone(log), jobs, receiving, chunk: vec![0; CHUNK_BYTES] })
+        Ok(SendfileStreamBaseline {
+            log: Arc::clone(log),
+            jobs,
+            receiving,
+            discard_buffer: vec![0; CHUNK_BYTES],
+        })
     }
 
     /// Reads a range of the log.
     pub fn read(&mut self, range: Range<u64>) -> anyhow::Result<()> {
         let bytes = range.end - range.start;
         self.jobs.send(self.log.split_range(range, u64::MAX)).context("the sender ended")?;
-        discard_bytes(&mut self.receiving, &mut self.chunk, bytes)
+        discard_bytes(&mut self.receiving, &mut self.discard_buffer, bytes)
     }
 }
 
@@ -121,7 +126,7 @@ pub struct SendfileFetchBaseline {
     log: Arc<SegmentFiles>,
     response_bytes: u64,
     receiving: TcpStream,
-    chunk: Vec<u8>,
+    discard_buffer: Vec<u8>,
 }
 
 impl SendfileFetchBaseline {
@@ -137,7 +142,7 @@ impl SendfileFetchBaseline {
             log: Arc::clone(log),
             response_bytes,
             receiving,
-            chunk: vec![0; CHUNK_BYTES],
+            discard_buffer: vec![0; CHUNK_BYTES],
         })
     }
 
@@ -149,12 +154,12 @@ impl SendfileFetchBaseline {
         for (_, range) in &pieces {
             self.receiving.read_exact(&mut [0; RESPONSE_HEADER_BYTES])?;
             self.send_request(next.next())?;
-            discard_bytes(&mut self.receiving, &mut self.chunk, range.end - range.start)?;
+            discard_bytes(&mut self.receiving, &mut self.discard_buffer, range.end - range.start)?;
         }
         Ok(())
     }
 
-    fn send_request(&mut self, piece: Option<&SegmentPiece>) -> std::io::Result<()> {
+    fn send_request(&mut self, piece: Option<&FileIndexAndRange>) -> std::io::Result<()> {
         let Some((file, range)) = piece else { return Ok(()) };
         let mut request = [0; REQUEST_BYTES];
         let words = [*file as u64, range.start, range.end];
@@ -167,7 +172,7 @@ impl SendfileFetchBaseline {
 
 /// Serves requests until the reader closes the connection.
 fn serve(mut socket: TcpStream, log: Arc<SegmentFiles>) -> anyhow::Result<()> {
-    let (jobs, queued) = channel::<SegmentPiece>();
+    let (jobs, queued) = channel::<FileIndexAndRange>();
     let (done, completions) = channel();
     let sending = socket.try_clone()?;
     std::thread::spawn(move || -> anyhow::Result<()> {

@@ -10,8 +10,8 @@
 //! which is the usual way. The broker has its own ring, so it can be faster.
 
 use super::log::{BLOCK_BYTES, BaselineLog, ResponseWriter, send_acks};
-use crate::rig::cpus::{BUSY_POLL, executor};
-use crate::rig::process::cpu_of_thread;
+use crate::rig::cpus::{BUSY_POLL, executor_on_broker_cpu};
+use crate::rig::process::thread_cpu_seconds;
 use crate::rig::raw_disk::{self, FileBlockState, SYNC_INTERVAL};
 use anyhow::{Context as _, anyhow};
 use futures_util::io::AsyncReadExt as _;
@@ -32,7 +32,7 @@ use std::time::Duration;
 const READ_BYTES: usize = 256 << 10;
 
 /// A running baseline server that appends produced batches to one file.
-pub struct BareServer {
+pub struct BaselineProduceServer {
     pub address: SocketAddr,
     thread_id: rustix::thread::Pid,
     thread: JoinHandle<anyhow::Result<()>>,
@@ -43,19 +43,19 @@ pub struct BareServer {
 #[derive(Debug, Clone, Copy)]
 pub struct BareLogConfig {
     /// Length of the file. At its end the server wraps around.
-    pub bytes: u64,
-    pub blocks: FileBlockState,
+    pub file_bytes: u64,
+    pub block_state: FileBlockState,
     pub durable: bool,
 }
 
-impl BareServer {
+impl BaselineProduceServer {
     /// Starts the server with its file in `dir`. It accepts this many connections.
     pub fn start(
         dir: tempfile::TempDir,
         connections: usize,
         store: BareLogConfig,
-    ) -> anyhow::Result<BareServer> {
-        BareServer::with_busy_poll(dir, connections, store, BUSY_POLL)
+    ) -> anyhow::Result<BaselineProduceServer> {
+        BaselineProduceServer::with_busy_poll(dir, connections, store, BUSY_POLL)
     }
 
     /// Starts a server that polls for `busy_poll` before it sleeps.
@@ -64,16 +64,16 @@ impl BareServer {
         connections: usize,
         store: BareLogConfig,
         busy_poll: Duration,
-    ) -> anyhow::Result<BareServer> {
+    ) -> anyhow::Result<BaselineProduceServer> {
         let path = dir.path().join("bare");
-        raw_disk::create_file(&path, store.bytes, store.blocks)?;
+        raw_disk::create_file(&path, store.file_bytes, store.block_state)?;
         let (listening, address) = mpsc::channel();
         let (started, id) = mpsc::channel();
         let thread = std::thread::Builder::new().name("bare".to_owned()).spawn(move || {
             started.send(rustix::thread::gettid())?;
-            executor(busy_poll)?.run(async move {
+            executor_on_broker_cpu(busy_poll)?.run(async move {
                 let file = Rc::new(raw_disk::open(&path, store.durable).await?);
-                let log = Rc::new(RefCell::new(BaselineLog::new(store.bytes)));
+                let log = Rc::new(RefCell::new(BaselineLog::new(store.file_bytes)));
                 let syncing = (!store.durable)
                     .then(|| glommio::spawn_local(sync_periodically(Rc::clone(&file))));
                 let ended = serve(connections, &listening, &file, &log).await;
@@ -85,16 +85,16 @@ impl BareServer {
             })
         })?;
         let address = address.recv().context("the bare server did not start")?;
-        Ok(BareServer { address, thread_id: id.recv()?, thread, _dir: dir })
+        Ok(BaselineProduceServer { address, thread_id: id.recv()?, thread, _dir: dir })
     }
 
     /// CPU seconds that the server's thread has used.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        cpu_of_thread(self.thread_id)
+        thread_cpu_seconds(self.thread_id)
     }
 
     /// Waits until all its connections are closed.
-    pub fn finish(self) -> anyhow::Result<()> {
+    pub fn join(self) -> anyhow::Result<()> {
         self.thread.join().ok().context("the bare server panicked")?
     }
 }
@@ -121,7 +121,7 @@ fn submit_writes(file: &Rc<DmaFile>, log: &Rc<RefCell<BaselineLog>>) {
             send_acks(&acks).await.expect("the bare server can answer");
             log.borrow_mut().complete_write(block);
             submit_writes(&file, &log);
-            log.borrow_mut().blocked.drain(..).for_each(Waker::wake);
+            log.borrow_mut().space_waiters.drain(..).for_each(Waker::wake);
         })
         .detach();
     }
@@ -175,7 +175,7 @@ async fn serve_connection(
             }
             let table = at + HEADER_BYTES;
             let records = table + padded_len(header.table_bytes.get() as usize);
-            log.borrow_mut().assign_offsets(&mut buffer[records..end])?;
+            log.borrow_mut().verify_and_index_records(&mut buffer[records..end])?;
             append_bytes(&file, &log, &buffer[table..end]).await;
             log.borrow_mut().pending_acks.push((Rc::clone(&responses), header.correlation.get()));
             at = end;
@@ -189,17 +189,17 @@ async fn serve_connection(
 /// Copies bytes into blocks, and waits while none is free.
 async fn append_bytes(file: &Rc<DmaFile>, log: &Rc<RefCell<BaselineLog>>, mut bytes: &[u8]) {
     while !bytes.is_empty() {
-        let copied = log.borrow_mut().append(bytes);
+        let copied = log.borrow_mut().copy_bytes_that_fit(bytes);
         bytes = &bytes[copied..];
-        while log.borrow().filled == BLOCK_BYTES {
+        while log.borrow().block_filled_bytes == BLOCK_BYTES {
             submit_writes(file, log);
             // At the in-flight limit, wait for a write to complete.
             poll_fn(|context| {
                 let mut log = log.borrow_mut();
-                if log.filled < BLOCK_BYTES {
+                if log.block_filled_bytes < BLOCK_BYTES {
                     return Poll::Ready(());
                 }
-                log.blocked.push(context.waker().clone());
+                log.space_waiters.push(context.waker().clone());
                 Poll::Pending
             })
             .await;

@@ -7,14 +7,14 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 
 /// Sends for `duration`. Returns bytes per second.
-pub fn loopback_throughput(from: CpuRole, duration: Duration) -> anyhow::Result<f64> {
+pub fn loopback_bytes_per_second(sender_cpu: CpuRole, duration: Duration) -> anyhow::Result<f64> {
     let (mut sending, receiving) = socket_pair()?;
     let sink = std::thread::spawn(move || -> anyhow::Result<u64> {
-        pin_to(from.other())?;
+        pin_to(sender_cpu.other())?;
         Ok(read_to_end(receiving)?)
     });
     let sender = std::thread::spawn(move || -> anyhow::Result<()> {
-        pin_to(from)?;
+        pin_to(sender_cpu)?;
         let chunk = vec![7; CHUNK_BYTES];
         let begun = Instant::now();
         while begun.elapsed() < duration {

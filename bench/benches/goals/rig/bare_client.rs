@@ -91,7 +91,7 @@ impl BareClient {
 
     /// Sends a batch, and does not wait for its response.
     pub fn produce(&mut self, batch: &PrebuiltBatch, flush: Flush) -> anyhow::Result<()> {
-        self.send(Opcode::Produce, &batch.bytes, |fbb| batch.table(fbb, flush))
+        self.send(Opcode::Produce, &batch.bytes, |fbb| batch.produce_table(fbb, flush))
     }
 
     /// Requests the records at these offsets, and does not wait for the response.

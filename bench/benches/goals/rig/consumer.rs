@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, ensure};
 use ringmq::{Client, ConsumeFrom, Filter, PushConsumer, Received, SimpleConsumer};
-use ringmq_load::receive::{PushSettings, drain, start_push_consumer};
+use ringmq_load::receive::{PushSettings, start_push_consumer, wait_for_acked_messages};
 use ringmq_load::run::LoadRun;
 use ringmq_load::session::BenchSession;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ pub enum ConsumeMode {
     Push,
     /// Pop, with this many concurrent receive loops.
     Pop {
-        loops: usize,
+        receive_loops: usize,
     },
 }
 
 /// A running push or pop consumer.
 pub enum BenchConsumer {
     Push(PushConsumer),
-    Pop { stop: Arc<AtomicBool>, loops: JoinHandle<anyhow::Result<()>> },
+    Pop { stop: Arc<AtomicBool>, receive_loops: JoinHandle<anyhow::Result<()>> },
 }
 
 impl BenchConsumer {
@@ -45,12 +45,17 @@ impl BenchConsumer {
             ConsumeMode::Push => {
                 let concurrency = 64;
                 let waiting = 10_000;
-                let settings =
-                    PushSettings { group, topic, from, concurrency, max_waiting: waiting };
+                let settings = PushSettings {
+                    group,
+                    topic,
+                    from,
+                    concurrency,
+                    max_buffered_per_queue: waiting,
+                };
                 let consumer = start_push_consumer(session.client(0), run, &settings, 0).await?;
                 return Ok(BenchConsumer::Push(consumer));
             }
-            ConsumeMode::Pop { loops } => loops,
+            ConsumeMode::Pop { receive_loops: loops } => loops,
         };
         let builder = session.client(0).simple_consumer(group).subscribe(topic, Filter::all());
         let consumer = builder.from(from).build().await.context("starting the simple consumer")?;
@@ -67,14 +72,14 @@ impl BenchConsumer {
             }
             Ok(consumer.close(CLOSE_TIMEOUT).await?)
         });
-        Ok(BenchConsumer::Pop { stop, loops })
+        Ok(BenchConsumer::Pop { stop, receive_loops: loops })
     }
 
     /// Closes the consumer. A pop consumer acknowledges first what it has received.
     pub async fn close(self) -> anyhow::Result<()> {
         match self {
             BenchConsumer::Push(consumer) => Ok(consumer.close(CLOSE_TIMEOUT).await?),
-            BenchConsumer::Pop { stop, loops } => {
+            BenchConsumer::Pop { stop, receive_loops: loops } => {
                 stop.store(true, Ordering::Relaxed);
                 loops.await.context("the simple consumer panicked")?
             }
@@ -100,7 +105,11 @@ async fn pop_loop(
 }
 
 /// Leaves a consumer group in an empty topic. The broker then keeps the backlog in memory.
-pub async fn subscribe(client: &Client, group: &str, topic: &str) -> anyhow::Result<()> {
+pub async fn create_idle_group_at_start(
+    client: &Client,
+    group: &str,
+    topic: &str,
+) -> anyhow::Result<()> {
     let builder = client.pull_consumer(group).subscribe(topic, Filter::all());
     // With `First`, the broker records nothing until the group commits.
     let mut consumer = builder.from(ConsumeFrom::Last).build().await?;
@@ -109,9 +118,9 @@ pub async fn subscribe(client: &Client, group: &str, topic: &str) -> anyhow::Res
 }
 
 /// Waits until every acknowledged message of the run has been received.
-pub async fn receive_all(run: &LoadRun) -> anyhow::Result<()> {
-    drain(run).await;
-    let lost = run.outstanding();
+pub async fn wait_until_all_received(run: &LoadRun) -> anyhow::Result<()> {
+    wait_for_acked_messages(run).await;
+    let lost = run.acked_but_not_received();
     ensure!(lost == 0, "{lost} messages did not come");
     Ok(())
 }

@@ -48,7 +48,7 @@ pub fn unpin() -> anyhow::Result<()> {
 }
 
 /// An executor for this thread on the broker's CPU. It polls for this long before it sleeps.
-pub fn executor(busy_poll: Duration) -> anyhow::Result<LocalExecutor> {
+pub fn executor_on_broker_cpu(busy_poll: Duration) -> anyhow::Result<LocalExecutor> {
     let placement = Placement::Fixed(CpuRole::Broker.cpu()?);
     let built = LocalExecutorBuilder::new(placement).spin_before_park(busy_poll).make();
     built.map_err(|error| anyhow!("cannot make an executor: {error}"))

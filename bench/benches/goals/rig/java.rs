@@ -6,7 +6,11 @@ use std::process::{Command, Stdio};
 
 /// Builds a project below `bench`, with its dependencies, into the subdirectory `name` of the
 /// target directory. Returns the class path.
-pub fn maven_build(project: &str, name: &str, flags: &[String]) -> anyhow::Result<String> {
+pub fn maven_build_class_path(
+    project: &str,
+    name: &str,
+    flags: &[String],
+) -> anyhow::Result<String> {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let mut maven = Command::new("mvn");
     maven.args(["-q", "-B", "compile", "dependency:copy-dependencies"]).args(flags);
@@ -19,7 +23,7 @@ pub fn maven_build(project: &str, name: &str, flags: &[String]) -> anyhow::Resul
 /// Builds the server and the load generator of a peer in `bench/peers/java`.
 pub fn build_java_peer(profile: &str, version: &str) -> anyhow::Result<String> {
     let flags = [format!("-P{profile}"), format!("-D{profile}.version={version}")];
-    maven_build("peers/java", &format!("peers-{profile}-{version}"), &flags)
+    maven_build_class_path("peers/java", &format!("peers-{profile}-{version}"), &flags)
 }
 
 /// A JVM that leaves files only in `home`, even if it is killed.

@@ -2,7 +2,7 @@
 
 use super::bench_env::BenchEnv;
 use super::cpus::unpin;
-use super::process::{ChildGuard, cpu_of_process, free_address};
+use super::process::{ChildGuard, free_address, process_cpu_seconds};
 use super::server::{self, ServerProcess};
 use super::testbed::BrokerTestbed;
 use anyhow::Context as _;
@@ -75,7 +75,7 @@ impl MqttServerUnderTest {
                     .map(ServerProcess::cpu_seconds)
                     .sum()
             }
-            MqttServerProcesses::Mosquitto { program, .. } => cpu_of_process(program.0.id()),
+            MqttServerProcesses::Mosquitto { program, .. } => process_cpu_seconds(program.0.id()),
         }
     }
 }

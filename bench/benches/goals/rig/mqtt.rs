@@ -23,8 +23,11 @@ const QOS_1: u8 = 0x02;
 const FIRST_FAILURE_CODE: u8 = 0x80;
 
 /// Opens the TCP connection of the device with this number.
-pub async fn open(address: SocketAddr, number: usize) -> std::io::Result<TcpStream> {
-    let host = 2 + number / CONNECTIONS_PER_ADDRESS;
+pub async fn open_device_socket(
+    address: SocketAddr,
+    device_number: usize,
+) -> std::io::Result<TcpStream> {
+    let host = 2 + device_number / CONNECTIONS_PER_ADDRESS;
     let socket = TcpSocket::new_v4()?;
     socket.bind((Ipv4Addr::new(127, 0, 0, host as u8), 0).into())?;
     let stream = socket.connect(address).await?;
@@ -37,15 +40,15 @@ pub async fn open(address: SocketAddr, number: usize) -> std::io::Result<TcpStre
 #[derive(Debug, Default)]
 pub struct PrebuiltPublishes {
     bytes: Vec<u8>,
-    ends: Vec<usize>,
+    packet_end_offsets: Vec<usize>,
 }
 
 impl PrebuiltPublishes {
     pub fn push(&mut self, topic: &str, payload: &[u8], retain: bool) {
-        let id = (self.ends.len() % usize::from(u16::MAX)) as u16 + 1;
+        let id = (self.packet_end_offsets.len() % usize::from(u16::MAX)) as u16 + 1;
         let parts: [&[u8]; 4] = [&encode_string(topic), &id.to_be_bytes(), &[0], payload];
         self.bytes.extend(encode_packet(PUBLISH | QOS_1 | u8::from(retain), &parts));
-        self.ends.push(self.bytes.len());
+        self.packet_end_offsets.push(self.bytes.len());
     }
 }
 
@@ -74,7 +77,11 @@ impl BareMqttClient {
     ) -> anyhow::Result<BareMqttClient> {
         let parts: [&[u8]; 3] =
             [&encode_string("MQTT"), &[5, 0x02, 0, 0, 0], &encode_string(client_id)];
-        BareMqttClient::connect(open(address, 0).await?, &encode_packet(CONNECT, &parts)).await
+        BareMqttClient::connect(
+            open_device_socket(address, 0).await?,
+            &encode_packet(CONNECT, &parts),
+        )
+        .await
     }
 
     /// Connects a device with a persistent session, and a will of QoS 1.
@@ -91,7 +98,11 @@ impl BareMqttClient {
             &encode_string(&format!("devices/{number}/state")),
             &encode_string("offline"),
         ];
-        BareMqttClient::connect(open(address, number).await?, &encode_packet(CONNECT, &parts)).await
+        BareMqttClient::connect(
+            open_device_socket(address, number).await?,
+            &encode_packet(CONNECT, &parts),
+        )
+        .await
     }
 
     async fn connect(mut stream: TcpStream, connect: &[u8]) -> anyhow::Result<BareMqttClient> {
@@ -128,9 +139,10 @@ impl BareMqttClient {
         ensure!(in_flight <= max, "{in_flight} in flight exceed the Receive Maximum of {max}");
         let mut acknowledged = 0;
         let mut written = 0;
-        while acknowledged < packets.ends.len() {
-            let allowed = packets.ends.len().min(acknowledged + usize::from(in_flight));
-            let end = packets.ends[allowed - 1];
+        while acknowledged < packets.packet_end_offsets.len() {
+            let allowed =
+                packets.packet_end_offsets.len().min(acknowledged + usize::from(in_flight));
+            let end = packets.packet_end_offsets[allowed - 1];
             self.stream.write_all(&packets.bytes[written..end]).await?;
             written = end;
             self.fill().await?;

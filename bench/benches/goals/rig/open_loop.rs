@@ -116,7 +116,7 @@ impl OpenLoopConnection<'_> {
     /// Reads what has arrived, and returns the number of responses.
     fn read(&mut self, each: impl FnMut(u64)) -> anyhow::Result<u64> {
         match self.stream.read(self.responses.unfilled()) {
-            Ok(bytes) => self.responses.parse_received(bytes, each),
+            Ok(bytes) => self.responses.parse_and_count_responses(bytes, each),
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
             Err(error) => Err(error.into()),
         }

@@ -36,13 +36,13 @@ pub fn evict_and_settle(dir: &Path) -> anyhow::Result<()> {
     for path in list_files(dir, "")? {
         bytes += path.metadata().map_or(0, |found| found.len());
     }
-    let bytes = bytes.min(free_bytes()? / 2);
+    let bytes = bytes.min(available_memory_bytes()? / 2);
     std::hint::black_box(vec![1u8; bytes as usize]);
     Ok(())
 }
 
 /// Memory that a program can get without swapping.
-fn free_bytes() -> anyhow::Result<u64> {
+fn available_memory_bytes() -> anyhow::Result<u64> {
     let found = std::fs::read_to_string("/proc/meminfo")?;
     let line = found.lines().find_map(|line| line.strip_prefix("MemAvailable:"));
     let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());

@@ -27,12 +27,12 @@ impl ResponseParser {
         &mut self.buffer[self.filled..]
     }
 
-    /// Accounts for `bytes` read into [`ResponseParser::unfilled`]. Calls `each` with the
+    /// Accounts for `bytes` read into [`ResponseParser::unfilled`]. Calls `on_correlation_id` with the
     /// correlation id of every complete response, and returns their number.
-    pub fn parse_received(
+    pub fn parse_and_count_responses(
         &mut self,
         bytes: usize,
-        mut each: impl FnMut(u64),
+        mut on_correlation_id: impl FnMut(u64),
     ) -> anyhow::Result<u64> {
         if bytes == 0 {
             bail!("the server closed the connection");
@@ -49,7 +49,7 @@ impl ResponseParser {
             if header.status.get() != 0 {
                 bail!("refused: {}", header.status());
             }
-            each(header.correlation.get());
+            on_correlation_id(header.correlation.get());
             at += length;
             count += 1;
         }
@@ -115,7 +115,7 @@ impl PipelinedConnection {
             self.stream.ready(Interest::READABLE.add(writable)).await?;
             match self.stream.try_read(self.responses.unfilled()) {
                 Ok(bytes) => {
-                    let received = self.responses.parse_received(bytes, |_| ())?;
+                    let received = self.responses.parse_and_count_responses(bytes, |_| ())?;
                     completed += received;
                     if Instant::now() < until {
                         started += received;

@@ -52,17 +52,17 @@ pub fn set_open_files_limit(requested: usize) -> anyhow::Result<usize> {
 }
 
 /// CPU seconds that a process has used, all threads.
-pub fn cpu_of_process(pid: u32) -> anyhow::Result<f64> {
-    read_cpu(&format!("/proc/{pid}/stat"))
+pub fn process_cpu_seconds(pid: u32) -> anyhow::Result<f64> {
+    read_cpu_seconds(&format!("/proc/{pid}/stat"))
 }
 
 /// CPU seconds that a thread of this process has used.
-pub fn cpu_of_thread(id: rustix::thread::Pid) -> anyhow::Result<f64> {
-    read_cpu(&format!("/proc/self/task/{id}/stat"))
+pub fn thread_cpu_seconds(id: rustix::thread::Pid) -> anyhow::Result<f64> {
+    read_cpu_seconds(&format!("/proc/self/task/{id}/stat"))
 }
 
-fn read_cpu(stat: &str) -> anyhow::Result<f64> {
-    cpu_seconds(Path::new(stat)).with_context(|| format!("no CPU time in {stat}"))
+fn read_cpu_seconds(stat_path: &str) -> anyhow::Result<f64> {
+    cpu_seconds(Path::new(stat_path)).with_context(|| format!("no CPU time in {stat_path}"))
 }
 
 /// The resident set size of a process, in MiB.

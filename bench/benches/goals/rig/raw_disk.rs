@@ -17,7 +17,7 @@ const SYNC_BYTES: usize = 256 << 20;
 
 /// Size of the buffers that writes rotate through, besides those in flight: as much as the broker's
 /// tail cache.
-const MEMORY_BYTES: usize = 64 << 20;
+const BUFFER_POOL_BYTES: usize = 64 << 20;
 
 /// The state of a file's disk blocks before the measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub enum FileBlockState {
 #[derive(Debug, Clone, Copy)]
 pub struct WritePattern {
     pub write_bytes: usize,
-    pub depth: usize,
+    pub queue_depth: usize,
     pub durable: bool,
 }
 
@@ -54,7 +54,7 @@ pub fn create_file(path: &Path, bytes: u64, blocks: FileBlockState) -> anyhow::R
 
 /// Opens a file that [`create_file`] created.
 pub async fn open(path: &Path, durable: bool) -> anyhow::Result<DmaFile> {
-    probe_device(path).await?;
+    prime_glommio_device_probe(path).await?;
     let mut options = OpenOptions::new();
     options.read(true).write(true);
     if durable {
@@ -65,7 +65,7 @@ pub async fn open(path: &Path, durable: bool) -> anyhow::Result<DmaFile> {
 
 /// Opens a written file first: glommio detects the capabilities of a device by the first file
 /// opened on it, and misjudges a file without written blocks.
-async fn probe_device(beside: &Path) -> anyhow::Result<()> {
+async fn prime_glommio_device_probe(beside: &Path) -> anyhow::Result<()> {
     let path = beside.with_extension("probe");
     std::fs::write(&path, [1; 4096])?;
     let opened = OpenOptions::new().read(true).write(true).dma_open(&path).await;
@@ -77,10 +77,10 @@ async fn probe_device(beside: &Path) -> anyhow::Result<()> {
 /// Writes a file sequentially, wrapping around at its end.
 pub struct RawDiskWriter {
     file: Rc<DmaFile>,
-    bytes: u64,
+    file_bytes: u64,
     position: u64,
     pattern: WritePattern,
-    spare: VecDeque<Rc<DmaBuffer>>,
+    spare_buffers: VecDeque<Rc<DmaBuffer>>,
 }
 
 impl RawDiskWriter {
@@ -89,7 +89,7 @@ impl RawDiskWriter {
         let file = Rc::new(open(path, pattern.durable).await?);
         // Rotate through more buffers than fit into the CPU caches: a broker does not write the
         // same bytes twice, and a disk emulated in software reads them.
-        let buffers = pattern.depth + MEMORY_BYTES / pattern.write_bytes;
+        let buffers = pattern.queue_depth + BUFFER_POOL_BYTES / pattern.write_bytes;
         let buffer = |number| {
             let mut buffer = glommio::allocate_dma_buffer_global(pattern.write_bytes);
             buffer.as_bytes_mut().fill(number as u8);
@@ -98,15 +98,15 @@ impl RawDiskWriter {
         let bytes = std::fs::metadata(path)?.len();
         Ok(RawDiskWriter {
             file,
-            bytes,
+            file_bytes: bytes,
             position: 0,
             pattern,
-            spare: (0..buffers).map(buffer).collect(),
+            spare_buffers: (0..buffers).map(buffer).collect(),
         })
     }
 
     /// Writes the next `bytes`. Returns bytes per second until all of them were durable.
-    pub async fn write(&mut self, bytes: u64) -> anyhow::Result<f64> {
+    pub async fn measure_write_bytes_per_second(&mut self, bytes: u64) -> anyhow::Result<f64> {
         let mut in_flight = FuturesUnordered::new();
         let mut left = bytes / self.pattern.write_bytes as u64;
         let begun = Instant::now();
@@ -115,12 +115,12 @@ impl RawDiskWriter {
         let mut synced = begun;
         while left > 0 || !in_flight.is_empty() {
             while left > 0
-                && in_flight.len() < self.pattern.depth + usize::from(is_syncing)
-                && let Some(buffer) = self.spare.pop_front()
+                && in_flight.len() < self.pattern.queue_depth + usize::from(is_syncing)
+                && let Some(buffer) = self.spare_buffers.pop_front()
             {
                 left -= 1;
                 in_flight.push(write_or_sync(&self.file, Some(buffer), self.position));
-                self.position = (self.position + self.pattern.write_bytes as u64) % self.bytes;
+                self.position = (self.position + self.pattern.write_bytes as u64) % self.file_bytes;
             }
             let is_due =
                 unsynced >= SYNC_BYTES || unsynced > 0 && synced.elapsed() >= SYNC_INTERVAL;
@@ -130,7 +130,7 @@ impl RawDiskWriter {
             }
             match in_flight.next().await.transpose()?.flatten() {
                 Some(buffer) => {
-                    self.spare.push_back(buffer);
+                    self.spare_buffers.push_back(buffer);
                     unsynced += if self.pattern.durable { 0 } else { self.pattern.write_bytes };
                 }
                 None => (is_syncing, synced) = (false, Instant::now()),

@@ -1,7 +1,7 @@
 //! Batches and requests that are built before a measurement.
 
 use ringmq_schema::admin::{CreateTopic, CreateTopicArgs, Topic, TopicArgs};
-use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder, readdress};
+use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder, set_topic_and_queue};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::{Flush, Produce, ProduceArgs};
@@ -76,12 +76,12 @@ impl PrebuiltBatch {
 
     /// Rewrites the batch for another queue.
     pub fn readdress(&mut self, topic: u32, queue: u32) {
-        readdress(&mut self.bytes, topic, queue);
+        set_topic_and_queue(&mut self.bytes, topic, queue);
         (self.topic, self.queue) = (topic, queue);
     }
 
     /// The FlatBuffers table of this batch's produce request.
-    pub fn table(
+    pub fn produce_table(
         &self,
         fbb: &mut FlatBufferBuilder<'static>,
         flush: Flush,
@@ -94,7 +94,7 @@ impl PrebuiltBatch {
     }
 
     /// The complete frame of this batch's produce request.
-    pub fn frame(&self, flush: Flush, correlation: u64) -> Vec<u8> {
+    pub fn produce_frame(&self, flush: Flush, correlation: u64) -> Vec<u8> {
         let mut frame = Vec::new();
         FrameBuilder::new().request(
             &mut frame,
@@ -102,7 +102,7 @@ impl PrebuiltBatch {
             0,
             correlation,
             &self.bytes,
-            |fbb| self.table(fbb, flush),
+            |fbb| self.produce_table(fbb, flush),
         );
         frame
     }

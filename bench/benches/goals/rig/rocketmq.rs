@@ -1,8 +1,8 @@
 //! RocketMQ's Java client, and a cluster for it: RocketMQ, or RingMQ with a gateway.
 
 use super::bench_env::BenchEnv;
-use super::java::{build_java_peer, java_command, maven_build};
-use super::process::{ChildGuard, cpu_of_process, free_address};
+use super::java::{build_java_peer, java_command, maven_build_class_path};
+use super::process::{ChildGuard, free_address, process_cpu_seconds};
 use super::server::{self, ServerProcess};
 use anyhow::Context as _;
 use std::fs;
@@ -15,13 +15,13 @@ pub const ROCKETMQ_VERSION: &str = "5.3.3";
 
 /// Builds the client in `bench/rocketmq`. Returns the class path.
 pub fn build_java_client() -> anyhow::Result<String> {
-    maven_build("rocketmq", "rocketmq", &[])
+    maven_build_class_path("rocketmq", "rocketmq", &[])
 }
 
 /// A RocketMQ or RingMQ cluster, and the Java client that loads it.
 pub struct JavaClientTestbed {
-    servers: Vec<ServerProcess>,
-    java: Vec<ChildGuard>,
+    ringmq_servers: Vec<ServerProcess>,
+    rocketmq_servers: Vec<ChildGuard>,
     route_address: SocketAddr,
     client: (ChildGuard, ChildStdin, BufReader<ChildStdout>),
     _dir: tempfile::TempDir,
@@ -102,7 +102,13 @@ impl JavaClientTestbed {
         let commands = client.stdin.take().context("piped")?;
         let responses = BufReader::new(client.stdout.take().context("piped")?);
         let client = (ChildGuard(client), commands, responses);
-        Ok(JavaClientTestbed { servers, java: programs, route_address, client, _dir: dir })
+        Ok(JavaClientTestbed {
+            ringmq_servers: servers,
+            rocketmq_servers: programs,
+            route_address,
+            client,
+            _dir: dir,
+        })
     }
 
     /// The address at which RocketMQ's clients query routes.
@@ -112,18 +118,18 @@ impl JavaClientTestbed {
 
     /// The name server of RingMQ.
     pub fn namesrv(&self) -> anyhow::Result<String> {
-        let namesrv = self.servers.first().context("this is no RingMQ")?;
+        let namesrv = self.ringmq_servers.first().context("this is no RingMQ")?;
         Ok(namesrv.address("listen")?.to_string())
     }
 
     /// CPU seconds of each server. The gateway is the last.
     pub fn cpu_seconds(&self) -> anyhow::Result<Vec<f64>> {
-        let java = self.java.iter().map(|java| cpu_of_process(java.0.id()));
-        self.servers.iter().map(ServerProcess::cpu_seconds).chain(java).collect()
+        let java = self.rocketmq_servers.iter().map(|java| process_cpu_seconds(java.0.id()));
+        self.ringmq_servers.iter().map(ServerProcess::cpu_seconds).chain(java).collect()
     }
 
     /// Sends a command to the Java client. Returns its rate in messages per second.
-    pub fn run_command(&mut self, command: &str) -> anyhow::Result<f64> {
+    pub fn measure_message_rate(&mut self, command: &str) -> anyhow::Result<f64> {
         let (_, commands, responses) = &mut self.client;
         writeln!(commands, "{command}")?;
         for line in responses.lines() {

@@ -1,6 +1,6 @@
 //! A server as a process of its own, on free ports. It is killed when it is dropped.
 
-use super::process::{cpu_of_process, resident_mib};
+use super::process::{process_cpu_seconds, resident_mib};
 use anyhow::{Context as _, bail};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -55,7 +55,7 @@ const GATEWAY: &str = "ringmq-gateway";
 pub const CLI: &str = "ringmq";
 
 /// Path of a server's binary, which is first built with the `dist` profile.
-pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
+pub fn build_and_locate_binary(name: &str) -> anyhow::Result<PathBuf> {
     if let Some(dir) = std::env::var_os(SERVERS_ENV) {
         return Ok(Path::new(&dir).join(name));
     }
@@ -111,12 +111,12 @@ pub fn start_gateway_with(namesrv: SocketAddr, flags: &[String]) -> anyhow::Resu
 pub struct ServerProcess {
     child: Child,
     ready_line: String,
-    pub started_in: Duration,
+    pub time_to_ready: Duration,
 }
 
 impl ServerProcess {
     fn start(name: &str, args: &[String]) -> anyhow::Result<ServerProcess> {
-        let mut command = Command::new(binary(name)?);
+        let mut command = Command::new(build_and_locate_binary(name)?);
         for (key, _) in std::env::vars().filter(|(key, _)| key.starts_with("RINGMQ_")) {
             if key != "RINGMQ_LOG" && key != "RINGMQ_RUNTIME" {
                 command.env_remove(key);
@@ -141,7 +141,7 @@ impl ServerProcess {
             }
         }
         let started_in = begun.elapsed();
-        Ok(ServerProcess { child, ready_line: ready, started_in })
+        Ok(ServerProcess { child, ready_line: ready, time_to_ready: started_in })
     }
 
     /// The value of `key=value` in the ready line.
@@ -169,14 +169,14 @@ impl ServerProcess {
     }
 
     /// Reads a metric after the broker has published its metrics again, which it does each second.
-    pub fn settled_metric(&self, name: &str) -> anyhow::Result<f64> {
+    pub fn metric_after_refresh(&self, name: &str) -> anyhow::Result<f64> {
         std::thread::sleep(Duration::from_millis(1500));
         self.metric(name)
     }
 
     /// CPU seconds that the server has used, all threads.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        cpu_of_process(self.child.id())
+        process_cpu_seconds(self.child.id())
     }
 
     /// The server's resident set size, in MiB.

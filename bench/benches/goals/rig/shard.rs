@@ -69,7 +69,7 @@ impl LogFiles for EmptyDisk {
     fn read(&mut self, _: u64, _: &mut [u8]) -> Result<(), DiskError> {
         no_data_error()
     }
-    fn wipe(&mut self, _: u64, _: u64) -> Result<(), DiskError> {
+    fn write_zeros(&mut self, _: u64, _: u64) -> Result<(), DiskError> {
         no_data_error()
     }
     fn write_repair(&mut self, _: u64, _: &[u8]) -> Result<(), DiskError> {
@@ -117,7 +117,7 @@ pub struct InProcessShard {
     shard: Shard<HeapMemory>,
     out: Outbox<HeapBlock>,
     begun: Instant,
-    pub indexes: IndexEncodingStats,
+    pub index_stats: IndexEncodingStats,
     /// Header and table of the response that [`InProcessShard::call`] waits for.
     response: Option<Vec<u8>>,
     awaits_response: bool,
@@ -130,15 +130,21 @@ impl InProcessShard {
         let shard = Shard::open(config, HeapMemory, &mut EmptyDisk, now, &mut out)?;
         let begun = Instant::now();
         let indexes = IndexEncodingStats::default();
-        let mut this =
-            InProcessShard { shard, out, begun, indexes, response: None, awaits_response: false };
+        let mut this = InProcessShard {
+            shard,
+            out,
+            begun,
+            index_stats: indexes,
+            response: None,
+            awaits_response: false,
+        };
         this.execute_actions();
         ensure!(this.shard.is_ready(), "the shard is not ready");
         Ok(this)
     }
 
     /// Handles a request and drops its response.
-    pub fn request(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+    pub fn submit_ignoring_response(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
         let frame = frame::parse(bytes, u32::MAX)?.context("a whole frame")?;
         self.handle(Input::Request { connection: CONNECTION, frame });
         Ok(())
@@ -147,7 +153,7 @@ impl InProcessShard {
     /// Handles a request that gets an immediate response, and returns that response's table.
     pub fn call(&mut self, bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
         self.awaits_response = true;
-        self.request(bytes)?;
+        self.submit_ignoring_response(bytes)?;
         self.awaits_response = false;
         let response = self.response.take().context("the shard did not answer at once")?;
         let (header, rest) = FrameHeader::read_from_prefix(&response).ok().context("a header")?;
@@ -192,7 +198,7 @@ impl InProcessShard {
                         Some(Input::SegmentReady { base, result: Ok(()) })
                     }
                     Action::WriteIndex { rows } => {
-                        self.indexes.record(|piece| rows.encode_to(piece));
+                        self.index_stats.record(|piece| rows.encode_to(piece));
                         let result = Ok(rows.summary());
                         Some(Input::IndexWritten { base: rows.base, result })
                     }
@@ -207,7 +213,7 @@ impl InProcessShard {
                     }
                     Action::Respond { head, .. } => {
                         if self.awaits_response {
-                            self.response = Some(out.heads[head].to_vec());
+                            self.response = Some(out.response_heads[head].to_vec());
                         }
                         None
                     }

@@ -68,7 +68,7 @@ impl BrokerTestbed {
     }
 
     /// The target of a session of the client crate.
-    pub fn target(&self, queues: u32) -> anyhow::Result<TargetArgs> {
+    pub fn session_target_args(&self, queues: u32) -> anyhow::Result<TargetArgs> {
         let namesrv = self.namesrv.address("listen")?.to_string();
         Ok(TargetArgs {
             namesrv,
@@ -83,7 +83,7 @@ impl BrokerTestbed {
 }
 
 /// A closed loop of `in_flight` requests of `batch` messages.
-pub fn closed_loop(in_flight: u32, batch: u32, size: usize, flush: FlushMode) -> LoadArgs {
+pub fn closed_loop_args(in_flight: u32, batch: u32, size: usize, flush: FlushMode) -> LoadArgs {
     let rate = SendRate::Max;
     let count = None;
     let duration = None;
@@ -93,6 +93,6 @@ pub fn closed_loop(in_flight: u32, batch: u32, size: usize, flush: FlushMode) ->
 }
 
 /// A runtime whose tasks stay on this thread: that saves the wake-ups between threads.
-pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+pub fn current_thread_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
 }

@@ -2,9 +2,9 @@
 //! It uses the client crate, because the bare client supports neither.
 
 use crate::rig::bench_env::BenchEnv;
-use crate::rig::consumer::subscribe;
+use crate::rig::consumer::create_idle_group_at_start;
 use crate::rig::requests::body;
-use crate::rig::testbed::{BrokerTestbed, runtime};
+use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use anyhow::Context as _;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -13,7 +13,7 @@ use rcgen::{
 };
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, Producer, Tls, TopicSpec};
-use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults, median};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds, median};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -66,21 +66,21 @@ const METRICS: [(&str, &str); 6] = [
     ("CPU, one message in flight", "us/message"),
 ];
 
-struct AccessTestbed {
+struct AccessControlTestbed {
     testbed: BrokerTestbed,
     client: Client,
     producer: Producer,
 }
 
-pub fn run(env: &BenchEnv, options: &AccessBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("access");
-    let runtime = runtime()?;
+pub fn run(env: &BenchEnv, options: &AccessBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("access");
+    let runtime = current_thread_runtime()?;
     let dir = env.temp_dir()?;
-    write_secrets(dir.path())?;
+    write_certs_and_cluster_key(dir.path())?;
     let start = |(_, access, tls)| {
         let flags = server_flags(dir.path(), access, tls);
         let testbed = BrokerTestbed::start_with_shared_flags(env, &flags)?;
-        runtime.block_on(AccessTestbed::new(testbed, dir.path(), access, tls, options))
+        runtime.block_on(AccessControlTestbed::new(testbed, dir.path(), access, tls, options))
     };
     let sides = CONFIGURATIONS.into_iter().map(start).collect::<anyhow::Result<Vec<_>>>()?;
     let mut all = [const { [const { Vec::new() }; METRICS.len()] }; CONFIGURATIONS.len()];
@@ -103,7 +103,7 @@ pub fn run(env: &BenchEnv, options: &AccessBenchArgs) -> anyhow::Result<SubjectR
                 (true, "us/message") => GoalBound::AtMost(1.1),
                 _ => GoalBound::Shown,
             };
-            let both = PairedRounds { ours: &values[at][..], theirs: &all[0][at][..] };
+            let both = PairedRounds { measured: &values[at][..], baseline: &all[0][at][..] };
             results.add_paired(
                 format!("{what}, with {side}"),
                 unit,
@@ -117,7 +117,7 @@ pub fn run(env: &BenchEnv, options: &AccessBenchArgs) -> anyhow::Result<SubjectR
 }
 
 /// Writes a CA, a certificate for servers on this host, and a cluster key.
-fn write_secrets(dir: &Path) -> anyhow::Result<()> {
+fn write_certs_and_cluster_key(dir: &Path) -> anyhow::Result<()> {
     let mut ca = CertificateParams::new([])?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
@@ -150,14 +150,14 @@ fn server_flags(dir: &Path, access: bool, tls: bool) -> Vec<String> {
     flags
 }
 
-impl AccessTestbed {
+impl AccessControlTestbed {
     async fn new(
         testbed: BrokerTestbed,
         dir: &Path,
         access: bool,
         tls: bool,
         options: &AccessBenchArgs,
-    ) -> anyhow::Result<AccessTestbed> {
+    ) -> anyhow::Result<AccessControlTestbed> {
         let namesrv = testbed.namesrv.address("listen")?.to_string();
         let connect = async |user: Option<&str>| {
             let mut builder =
@@ -187,7 +187,7 @@ impl AccessTestbed {
         client.admin().create_topic(TopicSpec::new(TOPIC).queues(1)).await?;
         let producer = client.producer("p").compression(Compression::None).timeout(TIMEOUT);
         let producer = producer.build().await?;
-        Ok(AccessTestbed { testbed, client, producer })
+        Ok(AccessControlTestbed { testbed, client, producer })
     }
 
     /// Measures one round, and returns a value for each of [`METRICS`].
@@ -195,7 +195,7 @@ impl AccessTestbed {
         let topic = format!("{TOPIC}-{round}");
         self.client.admin().create_topic(TopicSpec::new(&*topic).queues(1)).await?;
         let group = format!("g-{round}");
-        subscribe(&self.client, &group, &topic).await?;
+        create_idle_group_at_start(&self.client, &group, &topic).await?;
         let body = body(options.body);
         let cpu = || self.testbed.broker.cpu_seconds();
         let messages = (options.batches * options.batch) as f64;

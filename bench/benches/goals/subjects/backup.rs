@@ -8,7 +8,7 @@ use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::fill_queues;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use rustix::process::{Pid, Signal, kill_process};
@@ -36,8 +36,8 @@ pub struct BackupBenchArgs {
     store: Option<PathBuf>,
 }
 
-pub fn run(env: &BenchEnv, options: &BackupBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("backup");
+pub fn run(env: &BenchEnv, options: &BackupBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("backup");
     let dir = env.temp_dir()?;
     let store = tempfile::tempdir_in(options.store.as_deref().unwrap_or(dir.path()))?;
     let data = dir.path().join("data");
@@ -54,7 +54,7 @@ pub fn run(env: &BenchEnv, options: &BackupBenchArgs) -> anyhow::Result<SubjectR
     for added_mib in [options.mib / 10, options.mib - options.mib / 10] {
         let count = (added_mib << 20) / batches[0].bytes.len() as u64;
         fill_queues(&mut connect()?, &batches, count, 16, Flush::Sync)?;
-        let mut command = Command::new(server::binary(server::CLI)?);
+        let mut command = Command::new(server::build_and_locate_binary(server::CLI)?);
         command.args(["-q", "-o", "json", "log", "copy"]).arg(&data);
         command.arg(format!("file://{}", store.path().display()));
         ensure!(command.output()?.status.success(), "the first backup has failed");

@@ -8,7 +8,7 @@
 //! record, reads everything in one piece, because it reads ahead. That separates the costs of
 //! requests, broker and client.
 
-use crate::baseline::sendfile::{SegmentFiles, SendfileFetchBaseline, SendfileStream};
+use crate::baseline::sendfile::{SegmentFiles, SendfileFetchBaseline, SendfileStreamBaseline};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::page_cache;
@@ -17,7 +17,7 @@ use crate::rig::server::{self, ServerProcess};
 use crate::rig::traffic::{BareTopicReader, FetchTotals, fill_queues};
 use anyhow::{Context as _, bail};
 use ringmq::{Client, ConsumeFrom, Filter};
-use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -58,8 +58,8 @@ pub struct CatchUpBenchArgs {
     broker: Vec<String>,
 }
 
-pub fn run(env: &BenchEnv, options: &CatchUpBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("catch-up");
+pub fn run(env: &BenchEnv, options: &CatchUpBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("catch-up");
     for queues in &options.queues {
         measure_with_queues(env, options, *queues, &mut results)?;
     }
@@ -70,7 +70,7 @@ fn measure_with_queues(
     env: &BenchEnv,
     options: &CatchUpBenchArgs,
     queues: u32,
-    results: &mut SubjectResults,
+    results: &mut GoalBenchmarkResults,
 ) -> anyhow::Result<()> {
     let dir = env.temp_dir()?;
     let data = dir.path().join("data");
@@ -82,7 +82,7 @@ fn measure_with_queues(
     let mut wire = BareClient::connect(broker.address("listen")?)?;
     let topic = wire.create_topic(TOPIC, queues)?;
     let records = fill_topic(&mut wire, options, topic, queues)?;
-    let log_bytes = broker.settled_metric("ringmq_log_flushed_position")? as u64;
+    let log_bytes = broker.metric_after_refresh("ringmq_log_flushed_position")? as u64;
     broker.stop()?;
 
     let mut streamed = Vec::new();
@@ -94,19 +94,21 @@ fn measure_with_queues(
     for _ in 0..options.rounds {
         let broker = start_cold_broker(&launch, &data)?;
         let round = measure_interleaved(&broker, &data, options, topic, queues, records)?;
-        let [stream, baseline, reader] = round.rates;
+        let [stream, baseline, reader] = round.bytes_per_second_by_reader;
         streamed.push(stream / 1e9);
         served.push(baseline / 1e9);
         counted.push(reader / 1e9);
-        cpu.push(round.cpu_seconds / (round.read_bytes / 1e9));
-        let sent = broker.settled_metric("ringmq_transferred_records_bytes_total")?;
+        cpu.push(round.broker_cpu_seconds / (round.read_bytes / 1e9));
+        let sent = broker.metric_after_refresh("ringmq_transferred_records_bytes_total")?;
         transferred.push(sent / round.read_bytes);
         broker.stop()?;
 
         if !options.no_client {
             let broker = start_cold_broker(&launch, &data)?;
-            client
-                .push(measure_client_crate(namesrv.address("listen")?, records, log_bytes)? / 1e9);
+            client.push(
+                client_crate_bytes_per_second(namesrv.address("listen")?, records, log_bytes)?
+                    / 1e9,
+            );
             broker.stop()?;
         }
     }
@@ -116,7 +118,7 @@ fn measure_with_queues(
         results.add_paired(
             name(side),
             "GB/s",
-            PairedRounds { ours: rates, theirs: &streamed },
+            PairedRounds { measured: rates, baseline: &streamed },
             "sendfile",
             goal,
         );
@@ -169,9 +171,9 @@ fn start_cold_broker(
 /// Results of one round, in which each reader reads the log.
 struct CatchUpRound {
     /// Bytes per second of the `sendfile` stream, the `sendfile` server and the broker.
-    rates: [f64; 3],
+    bytes_per_second_by_reader: [f64; 3],
     /// CPU time of the broker.
-    cpu_seconds: f64,
+    broker_cpu_seconds: f64,
     read_bytes: f64,
 }
 
@@ -187,7 +189,7 @@ fn measure_interleaved(
     let log = Arc::new(SegmentFiles::open(data)?);
     let files = page_cache::list_files(data, ".log")?;
     let max_bytes = options.fetch_kib << 10;
-    let mut stream = SendfileStream::start(&log)?;
+    let mut stream = SendfileStreamBaseline::start(&log)?;
     let mut baseline = SendfileFetchBaseline::start(&log, u64::from(max_bytes))?;
     let mut wire = BareClient::connect(broker.address("listen")?)?;
     let mut reader = BareTopicReader::new(topic, queues);
@@ -218,11 +220,19 @@ fn measure_interleaved(
         }
     }
     let rates = [0, 1, 2].map(|side| bytes[side] as f64 / took[side].as_secs_f64());
-    Ok(CatchUpRound { rates, cpu_seconds, read_bytes: reader.totals.bytes as f64 })
+    Ok(CatchUpRound {
+        bytes_per_second_by_reader: rates,
+        broker_cpu_seconds: cpu_seconds,
+        read_bytes: reader.totals.bytes as f64,
+    })
 }
 
 /// Bytes of the log per second that the client crate reads.
-fn measure_client_crate(namesrv: SocketAddr, records: u64, log_bytes: u64) -> anyhow::Result<f64> {
+fn client_crate_bytes_per_second(
+    namesrv: SocketAddr,
+    records: u64,
+    log_bytes: u64,
+) -> anyhow::Result<f64> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let client = Client::builder(namesrv.to_string()).name("bench").connect().await?;

@@ -1,17 +1,17 @@
 //! A thousand connections of producers against one connection, with the same total load; and the
 //! same with a bare server.
 
-use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::open_loop::{IdleStrategy, open_loop};
 use crate::rig::pipelined::PipelinedConnection;
 use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES, runtime};
+use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES, current_thread_runtime};
 use futures_util::future::try_join_all;
 use ringmq_bench::goals::{
-    GoalBound, PairedRounds, RatioTerms, SubjectResults, median, rounds_note,
+    GoalBenchmarkResults, GoalBound, PairedRounds, RatioTerms, median, rounds_note,
 };
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
@@ -49,16 +49,19 @@ pub struct ConnectionsBenchArgs {
 /// Label of the baseline that many connections are compared with.
 const BASELINE: &str = "one connection";
 
-pub fn run(env: &BenchEnv, options: &ConnectionsBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("connections");
+pub fn run(env: &BenchEnv, options: &ConnectionsBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("connections");
     let testbed = BrokerTestbed::start(env, &options.broker)?;
     let topic = testbed.connect()?.create_topic("bare", 1)?;
     let address = testbed.broker.address("listen")?;
-    let store =
-        BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable: true };
+    let store = BareLogConfig {
+        file_bytes: RETENTION_BYTES,
+        block_state: FileBlockState::Fresh,
+        durable: true,
+    };
     let served = options.rounds * (1 + options.connections);
-    let server = BareServer::start(env.temp_dir()?, served, store)?;
-    let runtime = runtime()?;
+    let server = BaselineProduceServer::start(env.temp_dir()?, served, store)?;
+    let runtime = current_thread_runtime()?;
     let mut latencies: [Vec<LatencyHistogram>; 2] = Default::default();
     let mut achieved = [const { Vec::new() }; 2];
     let mut full = [const { Vec::new() }; 2];
@@ -73,12 +76,13 @@ pub fn run(env: &BenchEnv, options: &ConnectionsBenchArgs) -> anyhow::Result<Sub
             servers.rotate_left(round % 2);
             for (to, rates) in servers {
                 env.sync_disk()?;
-                let rate = runtime.block_on(measure_max_rate(to, topic, connections, options))?;
+                let rate =
+                    runtime.block_on(max_messages_per_second(to, topic, connections, options))?;
                 rates[side].push(rate);
             }
         }
     }
-    server.finish()?;
+    server.join()?;
     let many = options.connections;
     for (name, percent) in [("p50", 50.0), ("p99", 99.0), ("p99.9", 99.9)] {
         let us = |side: usize| {
@@ -90,7 +94,7 @@ pub fn run(env: &BenchEnv, options: &ConnectionsBenchArgs) -> anyhow::Result<Sub
         results.add_paired(
             what,
             "us",
-            PairedRounds { ours: &us(1), theirs: &us(0) },
+            PairedRounds { measured: &us(1), baseline: &us(0) },
             BASELINE,
             GoalBound::Shown,
         );
@@ -126,7 +130,7 @@ fn measure_fixed_rate(
     let streams = (0..connections).map(|_| Ok(BareClient::connect(address)?.stream));
     let streams = streams.collect::<anyhow::Result<Vec<_>>>()?;
     let message = PrebuiltBatch::new(topic, 0, 1, options.body);
-    let frame = move |number| message.frame(Flush::Sync, number);
+    let frame = move |number| message.produce_frame(Flush::Sync, number);
     open_loop(
         &streams,
         options.rate,
@@ -138,14 +142,14 @@ fn measure_fixed_rate(
 
 /// Batches at full speed, `in_flight` of them on all connections together. Returns messages per
 /// second.
-async fn measure_max_rate(
+async fn max_messages_per_second(
     address: SocketAddr,
     topic: u32,
     connections: usize,
     options: &ConnectionsBenchArgs,
 ) -> anyhow::Result<f64> {
     let batch = PrebuiltBatch::new(topic, 0, options.batch, options.body);
-    let frame = batch.frame(Flush::Sync, 1);
+    let frame = batch.produce_frame(Flush::Sync, 1);
     let workers = options.in_flight.min(connections);
     // A worker keeps its share in flight, round-robin over its connections.
     let window = frame.repeat(options.in_flight / workers);

@@ -5,7 +5,7 @@
 //! busy polling are each compared with a bare server and a bare sender that poll as long.
 
 use crate::baseline::sender::BaselineFetchServer;
-use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::BUSY_POLL;
@@ -13,7 +13,7 @@ use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES};
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds};
 use ringmq_schema::produce::Flush;
 use std::time::Duration;
 
@@ -52,8 +52,8 @@ impl CpuSeconds {
     }
 }
 
-pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("cpu");
+pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("cpu");
     let batch = |topic| PrebuiltBatch::new(topic, 0, options.batch, options.body);
     let count = (options.mib << 20) / batch(0).bytes.len() as u64;
     let records = count * u64::from(options.batch);
@@ -71,13 +71,17 @@ pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<SubjectResu
         [BareClient::connect(senders[0].address)?, BareClient::connect(senders[1].address)?];
     for (name, flush) in [("SYNC", Flush::Sync), ("ASYNC", Flush::Async)] {
         let durable = flush == Flush::Sync;
-        let store =
-            BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable };
-        let server = |busy_poll| BareServer::with_busy_poll(env.temp_dir()?, 1, store, busy_poll);
+        let store = BareLogConfig {
+            file_bytes: RETENTION_BYTES,
+            block_state: FileBlockState::Fresh,
+            durable,
+        };
+        let server =
+            |busy_poll| BaselineProduceServer::with_busy_poll(env.temp_dir()?, 1, store, busy_poll);
         let [polling, sleeping] = [BUSY_POLL, Duration::ZERO].map(server);
         let polling = polling?;
         let sleeping = sleeping?;
-        let connect = |server: &BareServer| BareClient::connect(server.address);
+        let connect = |server: &BaselineProduceServer| BareClient::connect(server.address);
         let mut servers = [(&polling, connect(&polling)?), (&sleeping, connect(&sleeping)?)];
         let mut used = [CpuSeconds::default(); 2];
         let mut baseline = [CpuSeconds::default(); 2];
@@ -114,8 +118,8 @@ pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<SubjectResu
             }
         }
         drop(servers);
-        polling.finish()?;
-        sleeping.finish()?;
+        polling.join()?;
+        sleeping.join()?;
         let us = |seconds: f64| seconds * 1e6 / (u64::from(options.times) * records) as f64;
         for (kind, how) in ["", ", without busy polling"].into_iter().enumerate() {
             for (part, what) in ["in and out once", "in", "out"].into_iter().enumerate() {
@@ -129,7 +133,7 @@ pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<SubjectResu
                 results.add_paired(
                     what,
                     "us/message",
-                    PairedRounds { ours: &samples(0), theirs: &samples(1) },
+                    PairedRounds { measured: &samples(0), baseline: &samples(1) },
                     with,
                     GoalBound::Shown,
                 );
@@ -137,6 +141,6 @@ pub fn run(env: &BenchEnv, options: &CpuBenchArgs) -> anyhow::Result<SubjectResu
         }
     }
     drop(sender_clients);
-    senders.into_iter().try_for_each(BaselineFetchServer::finish)?;
+    senders.into_iter().try_for_each(BaselineFetchServer::join)?;
     Ok(results)
 }

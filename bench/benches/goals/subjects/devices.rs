@@ -8,10 +8,10 @@ use crate::rig::cpus::{CpuRole, pin_to};
 use crate::rig::mqtt;
 use crate::rig::process::set_open_files_limit;
 use crate::rig::server::{self, ServerProcess};
-use crate::rig::testbed::{BrokerTestbed, runtime};
+use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use anyhow::ensure;
 use futures_util::future::try_join_all;
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -48,8 +48,8 @@ pub struct DevicesBenchArgs {
     broker: Vec<String>,
 }
 
-pub fn run(env: &BenchEnv, options: &DevicesBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("devices");
+pub fn run(env: &BenchEnv, options: &DevicesBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("devices");
     let files = set_open_files_limit(options.silent + SPARE_FILES)?;
     let silent_count = options.silent.min(files.saturating_sub(SPARE_FILES));
     let flags = [&["--auto-create-topics=true".to_owned()], &options.broker[..]].concat();
@@ -60,7 +60,7 @@ pub fn run(env: &BenchEnv, options: &DevicesBenchArgs) -> anyhow::Result<Subject
     let gateway = server::start_gateway_with(namesrv, &flags)?;
     pin_to(CpuRole::Broker)?;
     let address = gateway.address("mqtt")?;
-    let runtime = runtime()?;
+    let runtime = current_thread_runtime()?;
     let mut rates = Vec::new();
     let mut costs = Vec::new();
     runtime.block_on(async {
@@ -73,7 +73,9 @@ pub fn run(env: &BenchEnv, options: &DevicesBenchArgs) -> anyhow::Result<Subject
             let begun = Instant::now();
             let cpu = gateway.cpu_seconds()?;
             let until = begun + Duration::from_millis(options.slice_ms);
-            let sent = try_join_all(devices.iter_mut().map(|device| device.publish(until))).await?;
+            let sent =
+                try_join_all(devices.iter_mut().map(|device| device.publish_and_count_acks(until)))
+                    .await?;
             let sent = sent.into_iter().sum::<usize>() as f64;
             if round > 0 {
                 rates.push(sent / begun.elapsed().as_secs_f64());
@@ -92,7 +94,7 @@ pub fn run(env: &BenchEnv, options: &DevicesBenchArgs) -> anyhow::Result<Subject
     results.add_value("CPU of the gateway", "us/message", median(&costs), GoalBound::Shown);
     drop(gateway);
     let gateway = server::start_gateway_with(namesrv, &flags)?;
-    let kib = runtime.block_on(measure_idle_memory(&gateway, silent_count))?;
+    let kib = runtime.block_on(measure_kib_per_idle_device(&gateway, silent_count))?;
     let what = format!("memory for each of {silent_count} silent devices");
     results.add_value(what, "KiB", kib, GoalBound::Shown);
     results.add_note(rounds_note("messages/s", &rates));
@@ -101,7 +103,7 @@ pub fn run(env: &BenchEnv, options: &DevicesBenchArgs) -> anyhow::Result<Subject
 
 /// Connects a device with MQTT 3.1.1.
 async fn connect(address: SocketAddr, number: usize) -> anyhow::Result<TcpStream> {
-    let mut stream = mqtt::open(address, number).await?;
+    let mut stream = mqtt::open_device_socket(address, number).await?;
     let name = format!("device-{number}");
     let length = name.len() as u8;
     let head = [0x10, 12 + length, 0, 4, b'M', b'Q', b'T', b'T', 4, 2, 0, 0, 0, length];
@@ -144,7 +146,7 @@ impl PublishingDevice {
 
     /// Sends until the deadline, and waits for the outstanding PUBACKs. Returns how many messages
     /// were acknowledged.
-    async fn publish(&mut self, until: Instant) -> anyhow::Result<usize> {
+    async fn publish_and_count_acks(&mut self, until: Instant) -> anyhow::Result<usize> {
         let PublishingDevice { stream, packets, packet_bytes } = self;
         stream.write_all(packets).await?;
         let mut sent = packets.len() / *packet_bytes;
@@ -172,7 +174,7 @@ impl PublishingDevice {
 }
 
 /// Connects idle devices. Returns the gateway's memory per device, in KiB.
-async fn measure_idle_memory(gateway: &ServerProcess, count: usize) -> anyhow::Result<f64> {
+async fn measure_kib_per_idle_device(gateway: &ServerProcess, count: usize) -> anyhow::Result<f64> {
     let address = gateway.address("mqtt")?;
     // Connect one device first, so that shared allocations are not counted.
     let mut devices = vec![connect(address, 0).await?];

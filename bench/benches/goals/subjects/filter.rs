@@ -8,7 +8,7 @@ use crate::rig::allocator;
 use crate::rig::requests::{PrebuiltBatch, body, create_topic_frame};
 use crate::rig::shard::InProcessShard;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
 use ringmq_core::ShardConfig;
 use ringmq_filter::{FilterExpression, MessageProperties, evaluate};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
@@ -46,16 +46,16 @@ enum BenchFilter<'a> {
 }
 
 /// Reads the queue from its beginning to `end`. Returns the number of records received.
-fn fetch_all(
+fn fetch_and_count_matches(
     shard: &mut InProcessShard,
-    end: u64,
+    end_offset: u64,
     selector: BenchFilter<'_>,
 ) -> anyhow::Result<u64> {
     let mut frames = FrameBuilder::new();
     let mut request = Vec::new();
     let mut at = 0;
     let mut records = 0;
-    while at < end {
+    while at < end_offset {
         request.clear();
         frames.request(&mut request, Opcode::Fetch, 0, at, &[], |fbb| {
             let (hashes, sql) = match selector {
@@ -102,20 +102,20 @@ fn batch(first: u32, body_bytes: usize) -> PrebuiltBatch {
     batch
 }
 
-struct SampleProperties<'a>(Message<'a>);
+struct MessagePropertiesAdapter<'a>(Message<'a>);
 
-impl MessageProperties for SampleProperties<'_> {
+impl MessageProperties for MessagePropertiesAdapter<'_> {
     fn get(&self, name: &str) -> Option<&str> {
         let mut properties = self.0.properties().into_iter().flatten();
         properties.find(|property| property.key() == name).map(|property| property.value())
     }
 }
 
-pub fn run(options: &FilterBenchArgs) -> anyhow::Result<SubjectResults> {
+pub fn run(options: &FilterBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
     allocator::use_broker_allocator();
-    let mut results = SubjectResults::new("filter");
-    let expression =
-        FilterExpression::parse(&options.sql).map_err(|e| anyhow::anyhow!("{e}\n{}", e.caret()))?;
+    let mut results = GoalBenchmarkResults::new("filter");
+    let expression = FilterExpression::parse(&options.sql)
+        .map_err(|e| anyhow::anyhow!("{e}\n{}", e.excerpt_with_caret()))?;
     let count = u64::from(options.thousands * BATCH_MESSAGES);
     let config = ShardConfig {
         tail_cache_bytes: usize::MAX >> 1,
@@ -125,10 +125,12 @@ pub fn run(options: &FilterBenchArgs) -> anyhow::Result<SubjectResults> {
         ..ShardConfig::new(0, 1, 77)
     };
     let mut shard = InProcessShard::open(config)?;
-    shard.request(&create_topic_frame("bench", 1))?;
+    shard.submit_ignoring_response(&create_topic_frame("bench", 1))?;
     shard.end_turn();
     for thousand in 0..options.thousands {
-        shard.request(&batch(thousand * BATCH_MESSAGES, options.body).frame(Flush::Sync, 1))?;
+        shard.submit_ignoring_response(
+            &batch(thousand * BATCH_MESSAGES, options.body).produce_frame(Flush::Sync, 1),
+        )?;
         shard.end_turn();
     }
     ensure!(shard.metrics().messages_in == count, "messages are missing");
@@ -143,14 +145,16 @@ pub fn run(options: &FilterBenchArgs) -> anyhow::Result<SubjectResults> {
     for _ in 0..options.rounds {
         for ((_, selector), rates) in sides.iter().zip(&mut rates) {
             let begun = Instant::now();
-            let received = fetch_all(&mut shard, count, *selector)?;
+            let received = fetch_and_count_matches(&mut shard, count, *selector)?;
             rates.push(count as f64 / begun.elapsed().as_secs_f64());
             let expected = if matches!(selector, BenchFilter::All) { count } else { count / 10 };
             ensure!(received == expected, "{received} records came instead of {expected}");
         }
         let found: Vec<_> = record::records(&sample.bytes).collect::<Result<_, _>>()?;
-        let messages: Vec<_> =
-            found.iter().map(|r| r.message().map(SampleProperties)).collect::<Result<_, _>>()?;
+        let messages: Vec<_> = found
+            .iter()
+            .map(|r| r.message().map(MessagePropertiesAdapter))
+            .collect::<Result<_, _>>()?;
         let begun = Instant::now();
         for _ in 0..options.thousands {
             for message in &messages {

@@ -8,11 +8,11 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::mosquitto::{self, MqttServerUnderTest};
 use crate::rig::mqtt::{BareMqttClient, PrebuiltPublishes};
 use crate::rig::process::set_open_files_limit;
-use crate::rig::testbed::runtime;
+use crate::rig::testbed::current_thread_runtime;
 use anyhow::{Context as _, ensure};
 use futures_util::stream::{self, FuturesUnordered};
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -54,8 +54,8 @@ pub struct FleetBenchArgs {
     rounds: usize,
 }
 
-pub fn run(env: &BenchEnv, options: &FleetBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("fleet");
+pub fn run(env: &BenchEnv, options: &FleetBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("fleet");
     results.add_note(mosquitto::version()?);
     let connections = options.few * LARGE_FLEET_FACTOR + SPARE_FILES;
     let files = connections + SPARE_FILES;
@@ -64,7 +64,7 @@ pub fn run(env: &BenchEnv, options: &FleetBenchArgs) -> anyhow::Result<SubjectRe
         "it needs {files} open files: raise `ulimit -Hn`, or lower --few"
     );
     let flags = [&[format!("--connections-max={connections}")], &options.gateway[..]].concat();
-    runtime()?.block_on(async {
+    current_thread_runtime()?.block_on(async {
         if options.few > 0 {
             measure_reconnects(env, options, &flags, &mut results).await?;
         }
@@ -80,9 +80,9 @@ pub fn run(env: &BenchEnv, options: &FleetBenchArgs) -> anyhow::Result<SubjectRe
 struct ReconnectResults {
     cpu_us_per_device: Vec<f64>,
     /// For each round, the time until the last device has received its messages.
-    seconds: Vec<f64>,
+    seconds_by_round: Vec<f64>,
     /// Connections that failed before their CONNACK, and were tried again.
-    retries: usize,
+    connect_retries: usize,
 }
 
 impl ReconnectResults {
@@ -96,7 +96,7 @@ async fn measure_reconnects(
     env: &BenchEnv,
     options: &FleetBenchArgs,
     gateway_flags: &[String],
-    results: &mut SubjectResults,
+    results: &mut GoalBenchmarkResults,
 ) -> anyhow::Result<()> {
     let sizes @ [few, many] = [options.few, options.few * LARGE_FLEET_FACTOR];
     let mut measured: [[ReconnectResults; 2]; 2] = Default::default();
@@ -128,7 +128,10 @@ async fn measure_reconnects(
         let pair = RatioTerms { value: ours.cpu_us_mean(), baseline: theirs.cpu_us_mean() };
         results.add_ratio(cpu(devices), "us", pair, "mosquitto", GoalBound::Shown);
         let what = format!("until {devices} devices have their messages");
-        let pair = RatioTerms { value: median(&ours.seconds), baseline: median(&theirs.seconds) };
+        let pair = RatioTerms {
+            value: median(&ours.seconds_by_round),
+            baseline: median(&theirs.seconds_by_round),
+        };
         results.add_ratio(what, "s", pair, "mosquitto", GoalBound::Shown);
         for (name, result) in SERVERS.into_iter().zip(both) {
             let label = format!("{name}, {devices} devices");
@@ -136,10 +139,12 @@ async fn measure_reconnects(
                 &format!("{label}, us of CPU each"),
                 &result.cpu_us_per_device,
             ));
-            results.add_note(rounds_note(&format!("{label}, seconds"), &result.seconds));
-            if result.retries > 0 {
-                results
-                    .add_note(format!("{label}: {} connections were tried again", result.retries));
+            results.add_note(rounds_note(&format!("{label}, seconds"), &result.seconds_by_round));
+            if result.connect_retries > 0 {
+                results.add_note(format!(
+                    "{label}: {} connections were tried again",
+                    result.connect_retries
+                ));
             }
         }
     }
@@ -158,7 +163,7 @@ fn payload(number: usize) -> String {
 async fn prepare_sessions(
     address: SocketAddr,
     devices: usize,
-    waiting: usize,
+    queued_per_device: usize,
 ) -> anyhow::Result<()> {
     let create = async |device| {
         let mut connection = BareMqttClient::connect_persistent(address, device).await?;
@@ -167,7 +172,7 @@ async fn prepare_sessions(
     };
     stream::iter(0..devices).map(Ok).try_for_each_concurrent(SETUP_CONCURRENCY, create).await?;
     let mut commands = PrebuiltPublishes::default();
-    for number in 0..waiting {
+    for number in 0..queued_per_device {
         for device in 0..devices {
             commands.push(&command_topic(device), payload(number).as_bytes(), false);
         }
@@ -182,22 +187,24 @@ async fn prepare_sessions(
 async fn reconnect_fleet(
     server: &MqttServerUnderTest,
     devices: usize,
-    waiting: usize,
+    queued_per_device: usize,
     measured: &mut ReconnectResults,
 ) -> anyhow::Result<()> {
-    let cpu = cpu_when_idle(server).await?;
+    let cpu = cpu_seconds_once_idle(server).await?;
     let begun = Instant::now();
     let resumed = (0..devices).map(|device| async move {
-        resume_session(server.address, device, waiting)
+        resume_session(server.address, device, queued_per_device)
             .await
             .with_context(|| format!("device {device}"))
     });
     let resumed: Vec<_> = resumed.collect::<FuturesUnordered<_>>().try_collect().await?;
-    measured.seconds.push(begun.elapsed().as_secs_f64());
-    measured.retries += resumed.iter().map(|(_, retries)| retries).sum::<usize>();
+    measured.seconds_by_round.push(begun.elapsed().as_secs_f64());
+    measured.connect_retries += resumed.iter().map(|(_, retries)| retries).sum::<usize>();
     let connections = stream::iter(resumed).map(|(connection, _)| Ok(connection));
     connections.try_for_each_concurrent(None, BareMqttClient::disconnect).await?;
-    measured.cpu_us_per_device.push((cpu_when_idle(server).await? - cpu) * 1e6 / devices as f64);
+    measured
+        .cpu_us_per_device
+        .push((cpu_seconds_once_idle(server).await? - cpu) * 1e6 / devices as f64);
     Ok(())
 }
 
@@ -205,7 +212,7 @@ async fn reconnect_fleet(
 async fn resume_session(
     address: SocketAddr,
     device: usize,
-    waiting: usize,
+    queued_messages: usize,
 ) -> anyhow::Result<(BareMqttClient, usize)> {
     let mut retries = 0;
     let mut connection = loop {
@@ -216,7 +223,7 @@ async fn resume_session(
         }
     };
     ensure!(connection.is_session_present, "its session is lost");
-    for number in 0..waiting {
+    for number in 0..queued_messages {
         let got = connection.receive().await?;
         let is_next = got.topic == command_topic(device) && got.payload == payload(number);
         ensure!(is_next, "expected its message {number}: {got:?}");
@@ -224,7 +231,7 @@ async fn resume_session(
     Ok((connection, retries))
 }
 
-async fn cpu_when_idle(server: &MqttServerUnderTest) -> anyhow::Result<f64> {
+async fn cpu_seconds_once_idle(server: &MqttServerUnderTest) -> anyhow::Result<f64> {
     loop {
         let before = server.cpu_seconds()?;
         tokio::time::sleep(IDLE_THRESHOLD.0).await;
@@ -239,7 +246,7 @@ async fn measure_retained(
     env: &BenchEnv,
     options: &FleetBenchArgs,
     gateway_flags: &[String],
-    results: &mut SubjectResults,
+    results: &mut GoalBenchmarkResults,
 ) -> anyhow::Result<()> {
     let count = options.retained;
     let ringmq = MqttServerUnderTest::ringmq(env, gateway_flags)?;

@@ -7,10 +7,10 @@
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, runtime};
+use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use anyhow::{Context as _, anyhow, ensure};
 use ringmq::{Admin, Client, ConsumeFrom, Filter, Message, TopicSpec};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::convert::Infallible;
@@ -42,22 +42,22 @@ pub struct FunctionsBenchArgs {
     broker: Vec<String>,
 }
 
-pub fn run(env: &BenchEnv, options: &FunctionsBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("functions");
+pub fn run(env: &BenchEnv, options: &FunctionsBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("functions");
     let modules = [
         ("region", compile_function(env, "functions/region.rs")?),
         ("big_order", compile_function(env, "../client/commands/assets/functions/rust/lib.rs")?),
         ("endless", wat::parse_str(ENDLESS_LOOP_WAT)?),
     ];
     let testbed = BrokerTestbed::start(env, &options.broker)?;
-    runtime()?.block_on(async {
+    current_thread_runtime()?.block_on(async {
         let client = Client::connect(testbed.namesrv.address("listen")?.to_string()).await?;
         for (name, module) in &modules {
             client.admin().deploy_function(name, module).await?;
         }
         produce_orders(&client, options.thousands).await?;
         measure_filter_rates(&client, options, &mut results).await?;
-        measure_sends_beside_loops(&client, testbed.connect()?, options, &mut results).await
+        time_sends_beside_endless_loops(&client, testbed.connect()?, options, &mut results).await
     })?;
     Ok(results)
 }
@@ -99,14 +99,14 @@ async fn produce_orders(client: &Client, thousands: u64) -> anyhow::Result<()> {
 async fn measure_filter_rates(
     client: &Client,
     options: &FunctionsBenchArgs,
-    results: &mut SubjectResults,
+    results: &mut GoalBenchmarkResults,
 ) -> anyhow::Result<()> {
     let sides =
         [("a property", "region('eu')", 1e6), ("a field of 1 KiB of JSON", "big_order(500)", 1e5)];
     let admin = client.admin();
     let count = options.thousands * 1000;
     let mut samples: [[Vec<f64>; 2]; 2] = Default::default();
-    let mut busy = busy_seconds(&admin).await?;
+    let mut busy = function_busy_seconds(&admin).await?;
     for round in 0..options.rounds {
         for (side, ((_, sql, _), [per_core, real])) in sides.iter().zip(&mut samples).enumerate() {
             let builder =
@@ -120,7 +120,7 @@ async fn measure_filter_rates(
             }
             real.push(count as f64 / begun.elapsed().as_secs_f64());
             consumer.close(TIMEOUT).await?;
-            let before = std::mem::replace(&mut busy, busy_seconds(&admin).await?);
+            let before = std::mem::replace(&mut busy, function_busy_seconds(&admin).await?);
             per_core.push(count as f64 / (busy - before));
         }
     }
@@ -151,7 +151,7 @@ async fn measure_filter_rates(
 }
 
 /// The total time that shards have spent on filter functions.
-async fn busy_seconds(admin: &Admin) -> anyhow::Result<f64> {
+async fn function_busy_seconds(admin: &Admin) -> anyhow::Result<f64> {
     // Shards publish their metrics once a second.
     tokio::time::sleep(Duration::from_millis(1200)).await;
     let report = admin.broker_report(admin.brokers().await?.first().context("a broker")?).await?;
@@ -159,11 +159,11 @@ async fn busy_seconds(admin: &Admin) -> anyhow::Result<f64> {
     Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() / 1e6)
 }
 
-async fn measure_sends_beside_loops(
+async fn time_sends_beside_endless_loops(
     client: &Client,
     mut bare_client: BareClient,
     options: &FunctionsBenchArgs,
-    results: &mut SubjectResults,
+    results: &mut GoalBenchmarkResults,
 ) -> anyhow::Result<()> {
     let topic = bare_client.create_topic("quiet", 1)?;
     let slice = Duration::from_millis(options.slice_ms);

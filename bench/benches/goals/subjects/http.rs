@@ -9,7 +9,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::Request;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds, rounds_note};
 use std::net::SocketAddr;
 use std::time::Instant;
 use tokio::net::TcpStream;
@@ -30,7 +30,7 @@ pub struct HttpBenchArgs {
     messages: usize,
 }
 
-pub fn run(env: &BenchEnv, options: &HttpBenchArgs) -> anyhow::Result<SubjectResults> {
+pub fn run(env: &BenchEnv, options: &HttpBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
     let dir = env.temp_dir()?;
     let namesrv = server::start_namesrv()?;
     let mut broker = server::BrokerLaunchOptions::new(&dir.path().join("data"));
@@ -42,7 +42,7 @@ pub fn run(env: &BenchEnv, options: &HttpBenchArgs) -> anyhow::Result<SubjectRes
         &["--http-api-port=any".to_owned()],
     )?;
     let addresses = [gateway.address("http_api")?, gateway.address("grpc")?];
-    let runtime = testbed::runtime()?;
+    let runtime = testbed::current_thread_runtime()?;
     // The first send waits for the broker, and creates the topic.
     runtime.block_on(send_by_http(addresses[0], 1))?;
     let total = (options.connections * options.messages) as f64;
@@ -66,19 +66,19 @@ pub fn run(env: &BenchEnv, options: &HttpBenchArgs) -> anyhow::Result<SubjectRes
             }
         }
     }
-    let mut results = SubjectResults::new("http");
+    let mut results = GoalBenchmarkResults::new("http");
     let what = format!("durable sends, {} connections", options.connections);
     results.add_paired(
         what,
         "messages/s",
-        PairedRounds { ours: &rates[0], theirs: &rates[1] },
+        PairedRounds { measured: &rates[0], baseline: &rates[1] },
         "gRPC",
         GoalBound::AtLeast(1.0),
     );
     results.add_paired(
         "CPU of the gateway",
         "us/message",
-        PairedRounds { ours: &cpu_us[0], theirs: &cpu_us[1] },
+        PairedRounds { measured: &cpu_us[0], baseline: &cpu_us[1] },
         "gRPC",
         GoalBound::Shown,
     );

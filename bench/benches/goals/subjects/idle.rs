@@ -3,7 +3,7 @@
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::server;
 use anyhow::Context as _;
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
 use std::time::Duration;
 
 /// Time for the broker to finish its startup work.
@@ -22,8 +22,8 @@ pub struct IdleBenchArgs {
     broker: Vec<String>,
 }
 
-pub fn run(env: &BenchEnv, options: &IdleBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("idle");
+pub fn run(env: &BenchEnv, options: &IdleBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("idle");
     let dir = env.temp_dir()?;
     let namesrv = server::start_namesrv()?;
     let mut fresh = Vec::new();
@@ -35,10 +35,10 @@ pub fn run(env: &BenchEnv, options: &IdleBenchArgs) -> anyhow::Result<SubjectRes
         launch.flags.clone_from(&options.broker);
         launch.flags.push(format!("--broker=idle-{number}"));
         let broker = launch.start()?;
-        fresh.push(broker.started_in.as_secs_f64() * 1e3);
+        fresh.push(broker.time_to_ready.as_secs_f64() * 1e3);
         broker.stop()?;
         let broker = launch.start()?;
-        restarted.push(broker.started_in.as_secs_f64() * 1e3);
+        restarted.push(broker.time_to_ready.as_secs_f64() * 1e3);
         last = Some(broker);
     }
     let broker = last.context("a start")?;

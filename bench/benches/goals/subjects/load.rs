@@ -5,7 +5,7 @@
 //! that is written each second.
 
 use crate::baseline::sendfile::send_files;
-use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::unpin;
@@ -14,10 +14,10 @@ use crate::rig::page_cache;
 use crate::rig::pipelined::PipelinedConnection;
 use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES, runtime};
+use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES, current_thread_runtime};
 use crate::rig::traffic::{BareTopicReader, FetchTotals, fill_queues};
 use anyhow::Context as _;
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, rounds_note};
 use ringmq_load::limits::connect_sink;
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
@@ -77,14 +77,14 @@ const SCENARIOS: [&str; 4] =
 #[derive(Default)]
 struct ScenarioResults {
     latencies: LatencyHistogram,
-    longest_ms: Vec<f64>,
+    max_latency_ms_by_round: Vec<f64>,
     /// GB/s that the consumer got.
-    read_rates: Vec<f64>,
+    consumer_gb_per_second: Vec<f64>,
 }
 
-pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("load");
-    let runtime = runtime()?;
+pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("load");
+    let runtime = current_thread_runtime()?;
     let batch_bytes = PrebuiltBatch::new(1, 0, options.batch, options.body).bytes.len() as u64;
     // Full speed is measured beside a consumer too.
     let rate = if let Some(rate) = options.rate {
@@ -93,8 +93,11 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<SubjectRes
         let host = BacklogTestbed::start(env, options, &options.broker)?;
         let stop = Arc::new(AtomicBool::new(false));
         let background = host.reader.start(host.files.clone(), &stop);
-        let max_rate =
-            runtime.block_on(measure_max_rate(host.reader.address, host.load_topic, options));
+        let max_rate = runtime.block_on(sustained_batches_per_second(
+            host.reader.address,
+            host.load_topic,
+            options,
+        ));
         stop.store(true, Ordering::Relaxed);
         join_thread(background)?;
         (max_rate? * options.percent as f64 / 100.0) as u64
@@ -105,9 +108,12 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<SubjectRes
     let BacklogTestbed { testbed: _testbed, load_topic, reader, files } =
         BacklogTestbed::start(env, options, &flags)?;
     let address = reader.address;
-    let store =
-        BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable: true };
-    let server = BareServer::start(env.temp_dir()?, 2 * (options.rounds + 1), store)?;
+    let store = BareLogConfig {
+        file_bytes: RETENTION_BYTES,
+        block_state: FileBlockState::Fresh,
+        durable: true,
+    };
+    let server = BaselineProduceServer::start(env.temp_dir()?, 2 * (options.rounds + 1), store)?;
     let indexes = env.temp_dir()?;
     let index_bytes = rate * u64::from(options.batch) * INDEX_BYTES_PER_RECORD;
 
@@ -129,20 +135,20 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<SubjectRes
             let to = if is_bare { server.address } else { address };
             let stream = BareClient::connect(to)?.stream;
             let message = PrebuiltBatch::new(load_topic, 0, options.batch, options.body);
-            let frame = move |number| message.frame(Flush::Sync, number);
+            let frame = move |number| message.produce_frame(Flush::Sync, number);
             let duration = Duration::from_millis(options.slice_ms);
             let (latencies, _) = open_loop(&[stream], rate, duration, IdleStrategy::Sleep, frame)?;
             stop.store(true, Ordering::Relaxed);
             let read = reading.map(join_thread).transpose()?;
             indexing.map(join_thread).transpose()?;
             if round > 0 {
-                measured.read_rates.extend(read);
-                measured.longest_ms.push(latencies.percentile_ns(100.0) as f64 / 1e6);
+                measured.consumer_gb_per_second.extend(read);
+                measured.max_latency_ms_by_round.push(latencies.percentile_ns(100.0) as f64 / 1e6);
                 measured.latencies.merge(&latencies);
             }
         }
     }
-    server.finish()?;
+    server.join()?;
     let at =
         |scenario: usize, percent| measured[scenario].latencies.percentile_ns(percent) as f64 / 1e3;
     // If a server never catches up, latencies only say how long the load lasted.
@@ -170,25 +176,33 @@ pub fn run(env: &BenchEnv, options: &LoadBenchArgs) -> anyhow::Result<SubjectRes
     );
     results.add_value("segments", "MiB", (segment / MIB) as f64, GoalBound::Shown);
     for (name, measured) in SCENARIOS.into_iter().zip(&measured) {
-        results.add_note(rounds_note(&format!("longest, {name}, ms"), &measured.longest_ms));
+        results.add_note(rounds_note(
+            &format!("longest, {name}, ms"),
+            &measured.max_latency_ms_by_round,
+        ));
     }
-    for (name, measured) in
-        SCENARIOS.into_iter().zip(&measured).filter(|(_, measured)| !measured.read_rates.is_empty())
+    for (name, measured) in SCENARIOS
+        .into_iter()
+        .zip(&measured)
+        .filter(|(_, measured)| !measured.consumer_gb_per_second.is_empty())
     {
-        results
-            .add_note(rounds_note(&format!("read meanwhile, {name}, GB/s"), &measured.read_rates));
+        results.add_note(rounds_note(
+            &format!("read meanwhile, {name}, GB/s"),
+            &measured.consumer_gb_per_second,
+        ));
     }
     Ok(results)
 }
 
 /// Batches per second that the broker sustains: the worst of ten seconds, because a disk may accept
 /// bursts above its sustained rate.
-async fn measure_max_rate(
+async fn sustained_batches_per_second(
     address: SocketAddr,
     topic: u32,
     options: &LoadBenchArgs,
 ) -> anyhow::Result<f64> {
-    let frame = PrebuiltBatch::new(topic, 0, options.batch, options.body).frame(Flush::Sync, 1);
+    let frame =
+        PrebuiltBatch::new(topic, 0, options.batch, options.body).produce_frame(Flush::Sync, 1);
     let window = frame.repeat(options.in_flight);
     let mut connection = PipelinedConnection::connect(address)?;
     let mut worst = f64::INFINITY;
@@ -258,7 +272,7 @@ impl BacklogReader {
     fn start(self, files: Vec<PathBuf>, stop: &Arc<AtomicBool>) -> BackgroundThread<f64> {
         let stop = Arc::clone(stop);
         std::thread::spawn(move || {
-            yield_to_generator()?;
+            lower_thread_priority()?;
             let begun = Instant::now();
             let mut bytes = 0;
             while !stop.load(Ordering::Relaxed) {
@@ -277,7 +291,7 @@ impl BacklogReader {
 
 /// Lowers this thread's priority below that of the load generator, which measures on the same CPU.
 /// In production consumers have machines of their own.
-fn yield_to_generator() -> anyhow::Result<()> {
+fn lower_thread_priority() -> anyhow::Result<()> {
     set_nice(10)
 }
 
@@ -291,7 +305,7 @@ fn spawn_sendfile_loop(files: Vec<PathBuf>, stop: &Arc<AtomicBool>) -> Backgroun
     let stop = Arc::clone(stop);
     std::thread::spawn(move || {
         let consumer =
-            std::thread::spawn(|| yield_to_generator().and_then(|()| Ok(connect_sink()?)));
+            std::thread::spawn(|| lower_thread_priority().and_then(|()| Ok(connect_sink()?)));
         let (socket, sink) = consumer.join().ok().context("the consumer panicked")??;
         unpin()?;
         set_nice(TRANSFER_NICE)?;

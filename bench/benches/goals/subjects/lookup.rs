@@ -8,10 +8,10 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
-use crate::rig::testbed::runtime;
+use crate::rig::testbed::current_thread_runtime;
 use anyhow::{Context as _, ensure};
 use ringmq::Client;
-use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::net::SocketAddr;
@@ -39,9 +39,9 @@ pub struct LookupArgs {
     body: usize,
 }
 
-pub fn run(place: &BenchEnv, options: &LookupArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("lookup");
-    let folder = place.temp_dir()?;
+pub fn run(env: &BenchEnv, options: &LookupArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("lookup");
+    let folder = env.temp_dir()?;
     let data = folder.path().join("data");
     let namesrv = server::start_namesrv()?;
     let mut start = server::BrokerLaunchOptions::new(&data);
@@ -56,7 +56,8 @@ pub fn run(place: &BenchEnv, options: &LookupArgs) -> anyhow::Result<SubjectResu
         start.flags.push(format!("--index-cache-bytes={cache}"));
         let broker = start.start()?;
         let namesrv = namesrv.address("listen")?;
-        let (present, absent) = measure_lookups(namesrv, &data, messages, options.lookups)?;
+        let (present, absent) =
+            measure_hit_and_miss_latency(namesrv, &data, messages, options.lookups)?;
         for (what, latencies) in [("found", present), ("not found", absent)] {
             let goal = |percent| match (percent, cache) {
                 (99.0, "512 KiB") => GoalBound::AtMost(5.0),
@@ -94,13 +95,13 @@ fn fill_keyed(wire: &mut BareClient, options: &LookupArgs) -> anyhow::Result<u64
 }
 
 /// Latencies of keys that exist, and of keys that do not.
-fn measure_lookups(
+fn measure_hit_and_miss_latency(
     namesrv: SocketAddr,
     data: &Path,
     messages: u64,
     lookups: u64,
 ) -> anyhow::Result<(LatencyHistogram, LatencyHistogram)> {
-    let runtime = runtime()?;
+    let runtime = current_thread_runtime()?;
     let files = page_cache::list_files(data, "")?;
     runtime.block_on(async {
         let client = Client::builder(namesrv.to_string()).name("bench").connect().await?;

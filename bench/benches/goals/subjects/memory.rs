@@ -5,7 +5,7 @@ use crate::rig::process::memory_mib;
 use crate::rig::requests::{PrebuiltBatch, create_topic_frame};
 use crate::rig::shard::InProcessShard;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_core::ShardConfig;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::opcode::Opcode;
@@ -36,11 +36,11 @@ pub struct MemoryArgs {
     keys: bool,
 }
 
-pub fn run(options: &MemoryArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("memory");
+pub fn run(options: &MemoryArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("memory");
     allocator::use_broker_allocator();
     let mut shard = InProcessShard::open(ShardConfig::new(0, 1, 77))?;
-    shard.request(&create_topic_frame("bench", options.queues))?;
+    shard.submit_ignoring_response(&create_topic_frame("bench", options.queues))?;
     shard.end_turn();
     let key = |number| options.keys.then(|| format!("key-{number}"));
     let mut batch = PrebuiltBatch::keyed(TOPIC, 0, options.batch, options.body, key);
@@ -56,9 +56,9 @@ pub fn run(options: &MemoryArgs) -> anyhow::Result<SubjectResults> {
         batch.readdress(TOPIC, (number % u64::from(options.queues)) as u32);
         request.clear();
         frames.request(&mut request, Opcode::Produce, 0, number, &batch.bytes, |fbb| {
-            batch.table(fbb, Flush::Async)
+            batch.produce_table(fbb, Flush::Async)
         });
-        shard.request(&request)?;
+        shard.submit_ignoring_response(&request)?;
         if number % BATCHES_PER_ITERATION == BATCHES_PER_ITERATION - 1 {
             shard.end_turn();
         }
@@ -75,7 +75,7 @@ pub fn run(options: &MemoryArgs) -> anyhow::Result<SubjectResults> {
     let peak = memory_mib("self", "VmHWM")? - empty;
     let resident = memory_mib("self", "VmRSS")? - empty;
     let tail = metrics.tail_bytes as f64 / MIB;
-    let allocated_max = allocated_max.max(shard.indexes.allocated_mib_max) - allocated_empty;
+    let allocated_max = allocated_max.max(shard.index_stats.allocated_mib_max) - allocated_empty;
     let allocated = allocated_mib() - allocated_empty;
     results.add_value(
         "peak without the tail cache, resident",
@@ -103,12 +103,12 @@ pub fn run(options: &MemoryArgs) -> anyhow::Result<SubjectResults> {
     results.add_value(
         "indexes",
         "bytes/message",
-        shard.indexes.bytes as f64 / messages,
+        shard.index_stats.bytes as f64 / messages,
         GoalBound::Shown,
     );
-    let largest = shard.indexes.largest_bytes as f64 / MIB;
+    let largest = shard.index_stats.largest_bytes as f64 / MIB;
     results.add_value("largest index", "MiB", largest, GoalBound::Shown);
-    let share = shard.indexes.encode_time.as_secs_f64() / elapsed.as_secs_f64();
+    let share = shard.index_stats.encode_time.as_secs_f64() / elapsed.as_secs_f64();
     results.add_note(format!(
         "{} messages in {} queues, {} segments indexed, {} snapshots; encoding indexes took {:.0} % of the time",
         metrics.messages_in,

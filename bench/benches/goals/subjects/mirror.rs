@@ -6,7 +6,7 @@ use crate::rig::process::{ChildGuard, memory_mib};
 use crate::rig::rocketmq::{JavaClientTestbed, build_java_client};
 use crate::rig::server;
 use anyhow::ensure;
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use std::io::Read as _;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -27,10 +27,10 @@ pub struct MirrorArgs {
     many: u64,
 }
 
-pub fn run(place: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("mirror");
-    let folder = place.temp_dir()?;
-    let mut source = JavaClientTestbed::rocketmq(place, &build_java_client()?)?;
+pub fn run(env: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("mirror");
+    let folder = env.temp_dir()?;
+    let mut source = JavaClientTestbed::rocketmq(env, &build_java_client()?)?;
     let namesrv = server::start_namesrv()?;
     let mut settings = server::BrokerLaunchOptions::new(&folder.path().join("data"));
     settings.namesrv = Some(namesrv.address("listen")?);
@@ -42,12 +42,12 @@ pub fn run(place: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<SubjectResu
     for round in 0..=options.rounds {
         let topic = format!("backlog-{round}");
         let count = options.messages;
-        source.run_command(&format!("batch {topic} {count} 8 written"))?;
+        source.measure_message_rate(&format!("batch {topic} {count} 8 written"))?;
         for side in [round % 2, 1 - round % 2] {
-            place.sync_disk()?;
+            env.sync_disk()?;
             let rate = match side {
-                0 => mirror_topic(&clusters, &topic, count)?.0,
-                _ => source.run_command(&format!("push {topic} {count} 1 written"))?,
+                0 => measure_mirror_rate_and_memory(&clusters, &topic, count)?.0,
+                _ => source.measure_message_rate(&format!("push {topic} {count} 1 written"))?,
             };
             rates[side].extend((round > 0).then_some(rate));
         }
@@ -65,8 +65,8 @@ pub fn run(place: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<SubjectResu
     let mut peaks = Vec::new();
     for count in [options.many, options.many / 10] {
         let topic = format!("small-{count}");
-        source.run_command(&format!("batch {topic} {count} 8 written 64"))?;
-        peaks.push(mirror_topic(&clusters, &topic, count)?.1);
+        source.measure_message_rate(&format!("batch {topic} {count} 8 written 64"))?;
+        peaks.push(measure_mirror_rate_and_memory(&clusters, &topic, count)?.1);
     }
     let what = format!("peak memory with {} messages", options.many);
     results.add_ratio(
@@ -81,12 +81,12 @@ pub fn run(place: &BenchEnv, options: &MirrorArgs) -> anyhow::Result<SubjectResu
 
 /// Mirrors a topic. Returns messages per second over the whole life of the process, and its peak
 /// memory in MiB.
-fn mirror_topic(
+fn measure_mirror_rate_and_memory(
     [target, source]: &[String; 2],
     topic: &str,
     count: u64,
 ) -> anyhow::Result<(f64, f64)> {
-    let mut command = Command::new(server::binary(server::CLI)?);
+    let mut command = Command::new(server::build_and_locate_binary(server::CLI)?);
     command.args([
         "--namesrv",
         target,

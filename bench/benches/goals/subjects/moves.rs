@@ -6,11 +6,11 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::unpin;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
-use crate::rig::testbed::{BrokerTestbed, runtime};
+use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use crate::rig::traffic::fill_queues;
 use anyhow::{anyhow, ensure};
 use ringmq::{Client, Message, Producer, Queue};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,7 +38,7 @@ pub struct MovesArgs {
     broker: Vec<String>,
 }
 
-pub fn run(place: &BenchEnv, options: &MovesArgs) -> anyhow::Result<SubjectResults> {
+pub fn run(env: &BenchEnv, options: &MovesArgs) -> anyhow::Result<GoalBenchmarkResults> {
     ensure!(options.rounds >= 2, "--rounds must be at least 2: one move in each direction");
     let flags = |name: &str| {
         // Three processes share two CPUs, so none has its own.
@@ -49,8 +49,8 @@ pub fn run(place: &BenchEnv, options: &MovesArgs) -> anyhow::Result<SubjectResul
         ];
         [&own[..], &options.broker].concat()
     };
-    let bed = BrokerTestbed::start(place, &flags("a"))?;
-    let folder = place.temp_dir()?;
+    let bed = BrokerTestbed::start(env, &flags("a"))?;
+    let folder = env.temp_dir()?;
     unpin()?;
     let namesrv = bed.namesrv.address("listen")?;
     let second = server::BrokerLaunchOptions {
@@ -64,7 +64,7 @@ pub fn run(place: &BenchEnv, options: &MovesArgs) -> anyhow::Result<SubjectResul
     let batches = (options.mib << 20) / batch.bytes.len() as u64;
     fill_queues(&mut wire, &[batch], batches, 16, Flush::Sync)?;
     let message = PrebuiltBatch::new(wire.create_topic("other", 1)?, 0, 1, BODY);
-    let runtime = runtime()?;
+    let runtime = current_thread_runtime()?;
     let client = runtime.block_on(Client::connect(namesrv.to_string()))?;
     let producer = runtime.block_on(client.producer("bench").build())?;
     let mut rates = Vec::new();
@@ -74,21 +74,21 @@ pub fn run(place: &BenchEnv, options: &MovesArgs) -> anyhow::Result<SubjectResul
     for round in 0..options.rounds {
         let to = ["b", "a"][round % 2];
         let [with, without] = &mut latencies[round % 2];
-        place.sync_disk()?;
+        env.sync_disk()?;
         let (took, pause) = measure_latency_during(&mut wire, &message, with, || {
-            runtime.block_on(move_to(&client, &producer, to))
+            runtime.block_on(time_move_and_longest_send(&client, &producer, to))
         })?;
         rates.push(options.mib as f64 / took.as_secs_f64());
         pauses.push(pause.as_secs_f64() * 1e3);
         while !runtime.block_on(client.admin().moves())?.is_empty() {
             std::thread::sleep(10 * SEND_INTERVAL);
         }
-        place.sync_disk()?;
+        env.sync_disk()?;
         measure_latency_during(&mut wire, &message, without, || {
-            runtime.block_on(send_until(&producer, |_, elapsed| elapsed >= took))
+            runtime.block_on(max_send_latency_until(&producer, |_, elapsed| elapsed >= took))
         })?;
     }
-    let mut results = SubjectResults::new("moves");
+    let mut results = GoalBenchmarkResults::new("moves");
     let rate = RatioTerms { value: median(&rates), baseline: options.rate as f64 };
     results.add_ratio(
         "from the plan to the switch",
@@ -123,7 +123,7 @@ pub fn run(place: &BenchEnv, options: &MovesArgs) -> anyhow::Result<SubjectResul
 }
 
 /// Returns the time until the target has stored a new message, and that of the longest send.
-async fn move_to(
+async fn time_move_and_longest_send(
     client: &Client,
     producer: &Producer,
     to: &str,
@@ -134,13 +134,13 @@ async fn move_to(
     // The bare client names no features, so it counts as an old one.
     plan.obstacles.retain(|it| !it.can_be_forced);
     admin.begin_moves(&plan).await?;
-    let longest = send_until(producer, |host, _| host == to).await?;
+    let longest = max_send_latency_until(producer, |host, _| host == to).await?;
     Ok((started.elapsed(), longest))
 }
 
 /// Sends until `is_done` is true for the queue's broker and the elapsed time. Returns the highest
 /// send latency.
-async fn send_until(
+async fn max_send_latency_until(
     producer: &Producer,
     is_done: impl Fn(&str, Duration) -> bool,
 ) -> anyhow::Result<Duration> {

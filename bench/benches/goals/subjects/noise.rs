@@ -6,14 +6,14 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use anyhow::anyhow;
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
-pub struct NoiseArgs {
+pub struct NoisyNeighborArgs {
     /// Measurements of each side
     #[arg(long, default_value_t = 10)]
     rounds: usize,
@@ -34,12 +34,10 @@ pub struct NoiseArgs {
     broker: Vec<String>,
 }
 
-pub fn run(place: &BenchEnv, options: &NoiseArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("noise");
-    let beds = [
-        BrokerTestbed::start(place, &options.broker)?,
-        BrokerTestbed::start(place, &options.broker)?,
-    ];
+pub fn run(env: &BenchEnv, options: &NoisyNeighborArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("noise");
+    let beds =
+        [BrokerTestbed::start(env, &options.broker)?, BrokerTestbed::start(env, &options.broker)?];
     let mut quiet = beds[0].connect()?;
     let message = PrebuiltBatch::new(quiet.create_topic("quiet", 1)?, 0, 1, options.body);
     let mut noisy = Vec::new();
@@ -53,7 +51,7 @@ pub fn run(place: &BenchEnv, options: &NoiseArgs) -> anyhow::Result<SubjectResul
     for round in 0..=options.rounds {
         // Alternate the order of the sides, to avoid bias.
         for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-            place.sync_disk()?;
+            env.sync_disk()?;
             let (wire, batch) = &mut noisy[side];
             let measured = measure_with_noise(wire, batch, &mut quiet, &message, options)?;
             if round > 0 {
@@ -85,7 +83,7 @@ fn measure_with_noise(
     batch: &PrebuiltBatch,
     quiet: &mut BareClient,
     message: &PrebuiltBatch,
-    options: &NoiseArgs,
+    options: &NoisyNeighborArgs,
 ) -> anyhow::Result<LatencyHistogram> {
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {

@@ -1,15 +1,15 @@
 //! One durable message in flight, against a raw durable write and a round trip.
 
-use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::{CpuRole, pin_to};
 use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, closed_loop, runtime};
+use crate::rig::testbed::{BrokerTestbed, closed_loop_args, current_thread_runtime};
 use anyhow::ensure;
 use ringmq_bench::args::FlushMode;
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, rounds_note};
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::limits::{CpuPlacement, DurableWriteProbe, RoundTripProbe};
@@ -39,20 +39,24 @@ pub struct OneInFlightArgs {
     broker: Vec<String>,
 }
 
-pub fn run(place: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("one");
+pub fn run(env: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("one");
     let slice = Duration::from_millis(options.slice_ms);
     let mut trips = RoundTripProbe::start(CpuPlacement::OnTwoCpus)?;
     // On the broker's CPU: a write takes longer on a CPU that the disk does not interrupt.
     pin_to(CpuRole::Broker)?;
-    let mut writes = DurableWriteProbe::start(&place.dir)?;
-    let bed = BrokerTestbed::start(place, &options.broker)?;
-    let runtime = runtime()?;
+    let mut writes = DurableWriteProbe::start(&env.dir)?;
+    let bed = BrokerTestbed::start(env, &options.broker)?;
+    let runtime = current_thread_runtime()?;
     let mut wire = bed.connect()?;
     let topic = wire.create_topic("bare", 1)?;
     let message = PrebuiltBatch::new(topic, 0, 1, options.body);
-    let store = BareLogConfig { bytes: 256 << 20, blocks: FileBlockState::Recycled, durable: true };
-    let server = BareServer::start(place.temp_dir()?, 1, store)?;
+    let store = BareLogConfig {
+        file_bytes: 256 << 20,
+        block_state: FileBlockState::Recycled,
+        durable: true,
+    };
+    let server = BaselineProduceServer::start(env.temp_dir()?, 1, store)?;
     let mut floor_wire = BareClient::connect(server.address)?;
     let mut bare = LatencyHistogram::default();
     let mut floor = LatencyHistogram::default();
@@ -61,9 +65,9 @@ pub fn run(place: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<Subjec
         into.merge(&latencies);
         anyhow::Ok(latencies.percentile_ns(50.0) as f64 / 1e3)
     };
-    let load = closed_loop(1, 1, options.body, FlushMode::Sync);
+    let load = closed_loop_args(1, 1, options.body, FlushMode::Sync);
     let (session, producers) = runtime.block_on(async {
-        let session = BenchSession::open(&bed.target(1)?, true).await?;
+        let session = BenchSession::open(&bed.session_target_args(1)?, true).await?;
         let producers = session.producers(&load).await?;
         anyhow::Ok((session, producers))
     })?;
@@ -88,11 +92,11 @@ pub fn run(place: &BenchEnv, options: &OneInFlightArgs) -> anyhow::Result<Subjec
         session.close().await
     })?;
     drop(floor_wire);
-    server.finish()?;
+    server.join()?;
     let raw = writes.finish()?;
     let trip = trips.finish()?;
-    let produced = run.produced();
-    let client = &produced.response;
+    let produced = run.send_recorder();
+    let client = &produced.response_times;
     let us =
         |latencies: &LatencyHistogram, percentile| latencies.percentile_ns(percentile) as f64 / 1e3;
     let sum = us(&raw, 50.0) + us(&trip, 50.0);

@@ -5,12 +5,12 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::fill_queues;
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
 #[derive(Debug, clap::Args)]
-pub struct PaddingArgs {
+pub struct LogPaddingBenchArgs {
     /// Messages of each round
     #[arg(long, default_value_t = 50_000)]
     messages: u64,
@@ -24,9 +24,9 @@ pub struct PaddingArgs {
     in_flight: u64,
 }
 
-pub fn run(place: &BenchEnv, options: &PaddingArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("padding");
-    let folder = place.temp_dir()?;
+pub fn run(env: &BenchEnv, options: &LogPaddingBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("padding");
+    let folder = env.temp_dir()?;
     let broker = server::BrokerLaunchOptions::new(&folder.path().join("data")).start()?;
     let mut wire = BareClient::connect(broker.address("listen")?)?;
     let topic = wire.create_topic("bench", 1)?;
@@ -36,11 +36,11 @@ pub fn run(place: &BenchEnv, options: &PaddingArgs) -> anyhow::Result<SubjectRes
     let mut rates = Vec::new();
     fill_queues(&mut wire, &message, 1000, options.in_flight, Flush::Sync)?;
     for _ in 0..options.rounds {
-        let before = [broker.settled_metric(names[0])?, broker.metric(names[1])?];
+        let before = [broker.metric_after_refresh(names[0])?, broker.metric(names[1])?];
         let started = Instant::now();
         fill_queues(&mut wire, &message, options.messages, options.in_flight, Flush::Sync)?;
         rates.push(options.messages as f64 / started.elapsed().as_secs_f64());
-        let after = [broker.settled_metric(names[0])?, broker.metric(names[1])?];
+        let after = [broker.metric_after_refresh(names[0])?, broker.metric(names[1])?];
         shares.push((after[0] - before[0]) / (after[1] - before[1]));
     }
     let what = format!("{} single messages in flight", options.in_flight);

@@ -4,19 +4,21 @@
 //! interleaved within each workload, and another one begins in each round.
 
 use crate::rig::bench_env::BenchEnv;
-use crate::rig::cpus::executor;
-use crate::rig::peers::{BrokerUnderTest, ComparedBroker, DurabilitySetup, InstalledPeer};
+use crate::rig::cpus::executor_on_broker_cpu;
+use crate::rig::peers::{
+    BrokerUnderTest, ComparedBroker, DurabilitySetup, InstalledComparedBroker,
+};
 use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
 use crate::rig::requests::PrebuiltBatch;
 use anyhow::{Context as _, anyhow};
 use clap::value_parser;
-use ringmq_bench::goals::peers::durability::{self, FlushCounter};
+use ringmq_bench::goals::peers::durability::{self, DiskFlushCounter};
 use ringmq_bench::goals::peers::protocol::{
     BODY_BYTES, CALLERS, GeneratorRequest, GeneratorResponse,
 };
 use ringmq_bench::goals::peers::{LATENCY, SUBJECT, THROUGHPUT};
 use ringmq_bench::goals::scoreboard::ENTRIES;
-use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds, rounds_note};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -33,7 +35,7 @@ const RAW_BYTES: u64 = 2 << 30;
 const WARMUP_DIVISOR: u64 = 4;
 
 #[derive(Debug, clap::Args)]
-pub struct PeersArgs {
+pub struct BrokerComparisonArgs {
     /// Brokers to compare with
     #[arg(long, value_delimiter = ',', default_value = "kafka,nats,rocketmq")]
     peers: Vec<ComparedBroker>,
@@ -67,7 +69,7 @@ pub struct PeersArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PeerWorkload {
+enum ComparisonWorkload {
     OneInFlight,
     ConcurrentCallers,
     Batches,
@@ -84,30 +86,33 @@ enum ScoreboardMetric {
     P999,
     Rate,
     /// MB/s of RingMQ's records, against the raw disk.
-    Bytes,
+    MegabytesPerSecond,
 }
 
 /// Batches come last, because a disk can stall for seconds after them.
-const ROWS: [(&str, PeerWorkload, ScoreboardMetric); 9] = [
-    ("one in flight, p50", PeerWorkload::OneInFlight, ScoreboardMetric::P50),
-    ("one in flight, p99.9", PeerWorkload::OneInFlight, ScoreboardMetric::P999),
-    ("end to end, p50", PeerWorkload::EndToEnd, ScoreboardMetric::P50),
-    ("end to end, p99", PeerWorkload::EndToEnd, ScoreboardMetric::P99),
-    ("64 callers", PeerWorkload::ConcurrentCallers, ScoreboardMetric::Rate),
-    ("backlog of an existing group", PeerWorkload::GroupBacklog, ScoreboardMetric::Rate),
-    ("backlog of a new group", PeerWorkload::Backlog, ScoreboardMetric::Rate),
-    ("8 × batches of 100", PeerWorkload::Batches, ScoreboardMetric::Rate),
-    ("bytes of records written", PeerWorkload::Batches, ScoreboardMetric::Bytes),
+const ROWS: [(&str, ComparisonWorkload, ScoreboardMetric); 9] = [
+    ("one in flight, p50", ComparisonWorkload::OneInFlight, ScoreboardMetric::P50),
+    ("one in flight, p99.9", ComparisonWorkload::OneInFlight, ScoreboardMetric::P999),
+    ("end to end, p50", ComparisonWorkload::EndToEnd, ScoreboardMetric::P50),
+    ("end to end, p99", ComparisonWorkload::EndToEnd, ScoreboardMetric::P99),
+    ("64 callers", ComparisonWorkload::ConcurrentCallers, ScoreboardMetric::Rate),
+    ("backlog of an existing group", ComparisonWorkload::GroupBacklog, ScoreboardMetric::Rate),
+    ("backlog of a new group", ComparisonWorkload::Backlog, ScoreboardMetric::Rate),
+    ("8 × batches of 100", ComparisonWorkload::Batches, ScoreboardMetric::Rate),
+    ("bytes of records written", ComparisonWorkload::Batches, ScoreboardMetric::MegabytesPerSecond),
 ];
 
-impl PeerWorkload {
+impl ComparisonWorkload {
     /// The equivalent workload that the other brokers run.
-    fn for_peers(self) -> PeerWorkload {
-        if self == PeerWorkload::GroupBacklog { PeerWorkload::Backlog } else { self }
+    fn equivalent_for_other_brokers(self) -> ComparisonWorkload {
+        if self == ComparisonWorkload::GroupBacklog { ComparisonWorkload::Backlog } else { self }
     }
 
     fn is_bulk(self) -> bool {
-        matches!(self.for_peers(), PeerWorkload::Batches | PeerWorkload::Backlog)
+        matches!(
+            self.equivalent_for_other_brokers(),
+            ComparisonWorkload::Batches | ComparisonWorkload::Backlog
+        )
     }
 }
 
@@ -119,16 +124,16 @@ impl ScoreboardMetric {
             ScoreboardMetric::P99 => p99,
             ScoreboardMetric::P999 => p999,
             ScoreboardMetric::Rate => response.rate(),
-            ScoreboardMetric::Bytes => {
+            ScoreboardMetric::MegabytesPerSecond => {
                 response.rate() * PrebuiltBatch::new(0, 0, 1, BODY_BYTES).bytes.len() as f64 / 1e6
             }
         }
     }
 }
 
-pub fn run(place: &BenchEnv, options: &PeersArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new(SUBJECT);
-    let PeersArgs { seconds, bulk_seconds, warmup, backlog, rate, .. } = options;
+pub fn run(env: &BenchEnv, options: &BrokerComparisonArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new(SUBJECT);
+    let BrokerComparisonArgs { seconds, bulk_seconds, warmup, backlog, rate, .. } = options;
     results.add_note(format!(
         "turns of {seconds} s, ASYNC batches for {bulk_seconds} s, JVMs warmed up for {warmup} s, \
          a backlog of {backlog} messages, end to end at {rate} messages/s"
@@ -139,19 +144,24 @@ pub fn run(place: &BenchEnv, options: &PeersArgs) -> anyhow::Result<SubjectResul
         peers.insert(0, ComparedBroker::Iggy);
     }
     for setup in options.setups.iter().copied() {
-        let mut phase = SetupPhase { place, options, setup, peers: Vec::new() };
-        if phase.rows().is_empty() {
+        let mut phase = DurabilitySetupRun { env, options, setup, compared_brokers: Vec::new() };
+        if phase.selected_scoreboard_rows().is_empty() {
             continue;
         }
-        if phase.rows().iter().any(|(.., metric)| *metric != ScoreboardMetric::Bytes) {
+        if phase
+            .selected_scoreboard_rows()
+            .iter()
+            .any(|(.., metric)| *metric != ScoreboardMetric::MegabytesPerSecond)
+        {
             let peers = peers.iter().filter(|peer| peer.supports(setup));
-            phase.peers = peers.map(|peer| peer.install(iggy)).collect::<Result<_, _>>()?;
+            phase.compared_brokers =
+                peers.map(|peer| peer.install(iggy)).collect::<Result<_, _>>()?;
         }
         let mut sides = Vec::new();
-        for at in 0..=phase.peers.len() {
-            let mut side = phase.start_side(at, &phase.workloads())?;
+        for at in 0..=phase.compared_brokers.len() {
+            let mut side = phase.start_and_warm_up_broker(at, &phase.workloads())?;
             if setup != DurabilitySetup::Replicated {
-                let checked = phase.check_durability(&mut side)?;
+                let checked = phase.verify_disk_flush_count(&mut side)?;
                 eprintln!("{checked}");
                 results.add_note(checked);
             }
@@ -164,29 +174,34 @@ pub fn run(place: &BenchEnv, options: &PeersArgs) -> anyhow::Result<SubjectResul
 }
 
 /// The part of a run that uses one server configuration: durable, async or replicated.
-struct SetupPhase<'a> {
-    place: &'a BenchEnv,
-    options: &'a PeersArgs,
+struct DurabilitySetupRun<'a> {
+    env: &'a BenchEnv,
+    options: &'a BrokerComparisonArgs,
     setup: DurabilitySetup,
-    peers: Vec<InstalledPeer>,
+    compared_brokers: Vec<InstalledComparedBroker>,
 }
 
 /// The results of all rounds of a phase.
-struct PhaseSamples {
+struct ComparisonSamples {
     /// The results of each broker. RingMQ is the first.
-    by_side: Vec<Vec<(PeerWorkload, GeneratorResponse)>>,
+    results_by_broker: Vec<Vec<(ComparisonWorkload, GeneratorResponse)>>,
     /// Throughput of the raw disk in each round, in MB/s.
-    raw_disk: Vec<f64>,
+    raw_disk_mb_per_second: Vec<f64>,
 }
 
-impl PhaseSamples {
-    fn values(&self, side: usize, workload: PeerWorkload, metric: ScoreboardMetric) -> Vec<f64> {
-        let turns = self.by_side[side].iter().filter(|(of, _)| *of == workload);
+impl ComparisonSamples {
+    fn values(
+        &self,
+        side: usize,
+        workload: ComparisonWorkload,
+        metric: ScoreboardMetric,
+    ) -> Vec<f64> {
+        let turns = self.results_by_broker[side].iter().filter(|(of, _)| *of == workload);
         turns.map(|(_, response)| metric.extract(response)).collect()
     }
 }
 
-impl SetupPhase<'_> {
+impl DurabilitySetupRun<'_> {
     fn name(&self) -> &'static str {
         match self.setup {
             DurabilitySetup::Durable => "durable",
@@ -196,7 +211,9 @@ impl SetupPhase<'_> {
     }
 
     /// The selected rows of the scoreboard that have this setup.
-    fn rows(&self) -> Vec<(&'static str, PeerWorkload, ScoreboardMetric)> {
+    fn selected_scoreboard_rows(
+        &self,
+    ) -> Vec<(&'static str, ComparisonWorkload, ScoreboardMetric)> {
         let numbers = &self.options.rows;
         let selected = ROWS.into_iter().filter_map(|(what, workload, metric)| {
             let what = format!("{}, {what}", self.name());
@@ -207,16 +224,24 @@ impl SetupPhase<'_> {
         selected.collect()
     }
 
-    fn workloads(&self) -> Vec<PeerWorkload> {
-        let mut all = Vec::from_iter(self.rows().into_iter().map(|(_, it, _)| it.for_peers()));
+    fn workloads(&self) -> Vec<ComparisonWorkload> {
+        let mut all = Vec::from_iter(
+            self.selected_scoreboard_rows()
+                .into_iter()
+                .map(|(_, it, _)| it.equivalent_for_other_brokers()),
+        );
         all.dedup();
         all
     }
 
     /// Starts a side, and warms it up with each of these workloads at least once.
-    fn start_side(&self, at: usize, workloads: &[PeerWorkload]) -> anyhow::Result<BrokerUnderTest> {
-        let peer = at.checked_sub(1).map(|at| &self.peers[at]);
-        let mut side = BrokerUnderTest::start(self.place, peer, self.setup)?;
+    fn start_and_warm_up_broker(
+        &self,
+        at: usize,
+        workloads: &[ComparisonWorkload],
+    ) -> anyhow::Result<BrokerUnderTest> {
+        let peer = at.checked_sub(1).map(|at| &self.compared_brokers[at]);
+        let mut side = BrokerUnderTest::start(self.env, peer, self.setup)?;
         side.execute(TOPIC, GeneratorRequest::Create)?;
         let seconds =
             if side.peer.is_some_and(ComparedBroker::is_java) { self.options.warmup } else { 0 };
@@ -232,27 +257,37 @@ impl SetupPhase<'_> {
     }
 
     /// Checks that the number of disk flushes matches the setup. Returns a line for the notes.
-    fn check_durability(&self, side: &mut BrokerUnderTest) -> anyhow::Result<String> {
+    fn verify_disk_flush_count(&self, side: &mut BrokerUnderTest) -> anyhow::Result<String> {
         let who = format!("{}, {}", self.name(), side.name);
-        let counter = match FlushCounter::for_directory(&self.place.dir) {
+        let counter = match DiskFlushCounter::for_directory(&self.env.dir) {
             Ok(counter) => counter,
             Err(reason) => return Ok(format!("{who}: durability NOT CHECKED: {reason}")),
         };
-        self.place.sync_disk()?;
+        self.env.sync_disk()?;
         let before = counter.read()?;
-        let messages =
-            side.execute(TOPIC, send_request(1, 1, UNLIMITED, CHECKED_MESSAGES))?.messages;
+        let messages = side
+            .execute(TOPIC, generator_send_command(1, 1, UNLIMITED, CHECKED_MESSAGES))?
+            .messages;
         let flushes = counter.read()? - before;
-        durability::check(self.setup == DurabilitySetup::Durable, messages, flushes)
-            .with_context(|| who.clone())?;
+        durability::check_flushes_match_durability(
+            self.setup == DurabilitySetup::Durable,
+            messages,
+            flushes,
+        )
+        .with_context(|| who.clone())?;
         Ok(format!("{who}: {flushes} flushes of the disk for {messages} lone messages"))
     }
 
-    fn measure(&self, sides: &mut [BrokerUnderTest]) -> anyhow::Result<PhaseSamples> {
+    fn measure(&self, sides: &mut [BrokerUnderTest]) -> anyhow::Result<ComparisonSamples> {
         let count = sides.len();
-        let mut samples = PhaseSamples { by_side: vec![Vec::new(); count], raw_disk: Vec::new() };
-        let has_raw_disk =
-            self.rows().iter().any(|(.., metric)| *metric == ScoreboardMetric::Bytes);
+        let mut samples = ComparisonSamples {
+            results_by_broker: vec![Vec::new(); count],
+            raw_disk_mb_per_second: Vec::new(),
+        };
+        let has_raw_disk = self
+            .selected_scoreboard_rows()
+            .iter()
+            .any(|(.., metric)| *metric == ScoreboardMetric::MegabytesPerSecond);
         for workload in self.workloads() {
             for round in 0..usize::from(self.options.rounds) {
                 eprintln!(
@@ -262,22 +297,24 @@ impl SetupPhase<'_> {
                     self.options.rounds
                 );
                 for at in (0..count).map(|turn| (turn + round) % count) {
-                    let has_group = at == 0 && workload == PeerWorkload::Backlog;
+                    let has_group = at == 0 && workload == ComparisonWorkload::Backlog;
                     for workload in [workload]
                         .into_iter()
-                        .chain(has_group.then_some(PeerWorkload::GroupBacklog))
+                        .chain(has_group.then_some(ComparisonWorkload::GroupBacklog))
                     {
                         let response =
                             self.run_workload(&mut sides[at], workload, &round.to_string(), 1)?;
-                        samples.by_side[at].push((workload, response));
+                        samples.results_by_broker[at].push((workload, response));
                     }
                     // Restart the broker, or all rounds together would fill the disk. Not a JVM,
                     // which would need another warm-up.
                     if workload.is_bulk() && !sides[at].peer.is_some_and(ComparedBroker::is_java) {
-                        sides[at] = self.start_side(at, &[workload])?;
+                        sides[at] = self.start_and_warm_up_broker(at, &[workload])?;
                     }
-                    if at == 0 && workload == PeerWorkload::Batches && has_raw_disk {
-                        samples.raw_disk.push(measure_raw_disk(self.place)? / 1e6);
+                    if at == 0 && workload == ComparisonWorkload::Batches && has_raw_disk {
+                        samples
+                            .raw_disk_mb_per_second
+                            .push(raw_disk_bytes_per_second(self.env)? / 1e6);
                     }
                 }
             }
@@ -289,38 +326,43 @@ impl SetupPhase<'_> {
     fn run_workload(
         &self,
         side: &mut BrokerUnderTest,
-        workload: PeerWorkload,
+        workload: ComparisonWorkload,
         round: &str,
         divisor: u64,
     ) -> anyhow::Result<GeneratorResponse> {
-        let PeersArgs { seconds, bulk_seconds, backlog, rate, .. } = *self.options;
+        let BrokerComparisonArgs { seconds, bulk_seconds, backlog, rate, .. } = *self.options;
         let millis = seconds * 1000 / divisor;
         let new_topic = format!("{workload:?}-{round}");
         let (topic, request) = match workload {
             // p99.9 needs thousands of messages.
-            PeerWorkload::OneInFlight => (TOPIC, send_request(1, 1, 2 * millis, UNLIMITED)),
-            PeerWorkload::ConcurrentCallers => (TOPIC, send_request(CALLERS, 1, millis, UNLIMITED)),
-            PeerWorkload::Batches => {
+            ComparisonWorkload::OneInFlight => {
+                (TOPIC, generator_send_command(1, 1, 2 * millis, UNLIMITED))
+            }
+            ComparisonWorkload::ConcurrentCallers => {
+                (TOPIC, generator_send_command(CALLERS, 1, millis, UNLIMITED))
+            }
+            ComparisonWorkload::Batches => {
                 side.execute(&new_topic, GeneratorRequest::Create)?;
                 let full_millis =
                     bulk_seconds * if self.setup == DurabilitySetup::Durable { 500 } else { 1000 };
                 let millis = if divisor == 1 { full_millis } else { millis };
-                (&*new_topic, send_request(BATCHES_IN_FLIGHT, BATCH, millis, UNLIMITED))
+                (&*new_topic, generator_send_command(BATCHES_IN_FLIGHT, BATCH, millis, UNLIMITED))
             }
-            PeerWorkload::EndToEnd => {
+            ComparisonWorkload::EndToEnd => {
                 side.execute(&new_topic, GeneratorRequest::Create)?;
                 (&*new_topic, GeneratorRequest::EndToEnd { rate, messages: rate * millis / 1000 })
             }
-            PeerWorkload::Backlog | PeerWorkload::GroupBacklog => {
+            ComparisonWorkload::Backlog | ComparisonWorkload::GroupBacklog => {
                 side.execute(&new_topic, GeneratorRequest::Create)?;
-                if workload == PeerWorkload::GroupBacklog {
+                if workload == ComparisonWorkload::GroupBacklog {
                     side.execute(&new_topic, GeneratorRequest::Subscribe)?;
                 }
-                let fill = send_request(BATCHES_IN_FLIGHT, BATCH, UNLIMITED, backlog / divisor);
+                let fill =
+                    generator_send_command(BATCHES_IN_FLIGHT, BATCH, UNLIMITED, backlog / divisor);
                 (&*new_topic, GeneratorRequest::Read(side.execute(&new_topic, fill)?.messages))
             }
         };
-        self.place.sync_disk()?;
+        self.env.sync_disk()?;
         let response = side.execute(topic, request)?;
         if workload.is_bulk() && side.peer == Some(ComparedBroker::Kafka) {
             side.delete_topic(topic)?;
@@ -331,17 +373,17 @@ impl SetupPhase<'_> {
     fn report(
         &self,
         sides: &[BrokerUnderTest],
-        samples: &PhaseSamples,
-        results: &mut SubjectResults,
+        samples: &ComparisonSamples,
+        results: &mut GoalBenchmarkResults,
     ) {
-        for (what, workload, metric) in self.rows() {
+        for (what, workload, metric) in self.selected_scoreboard_rows() {
             let ours = samples.values(0, workload, metric);
             results.add_note(rounds_note(what, &ours));
-            if metric == ScoreboardMetric::Bytes {
+            if metric == ScoreboardMetric::MegabytesPerSecond {
                 results.add_paired(
                     what,
                     "MB/s",
-                    PairedRounds { ours: &ours, theirs: &samples.raw_disk },
+                    PairedRounds { measured: &ours, baseline: &samples.raw_disk_mb_per_second },
                     "the raw disk",
                     GoalBound::Shown,
                 );
@@ -349,11 +391,11 @@ impl SetupPhase<'_> {
             }
             let unit = if metric == ScoreboardMetric::Rate { THROUGHPUT } else { LATENCY };
             for (at, side) in sides.iter().enumerate().skip(1) {
-                let theirs = samples.values(at, workload.for_peers(), metric);
+                let theirs = samples.values(at, workload.equivalent_for_other_brokers(), metric);
                 results.add_paired(
                     what,
                     unit,
-                    PairedRounds { ours: &ours, theirs: &theirs },
+                    PairedRounds { measured: &ours, baseline: &theirs },
                     &side.name,
                     GoalBound::Shown,
                 );
@@ -362,22 +404,27 @@ impl SetupPhase<'_> {
     }
 }
 
-fn send_request(callers: u64, batch: u64, millis: u64, messages_max: u64) -> GeneratorRequest {
+fn generator_send_command(
+    callers: u64,
+    batch: u64,
+    millis: u64,
+    messages_max: u64,
+) -> GeneratorRequest {
     GeneratorRequest::Send { callers, batch, millis, messages_max }
 }
 
 /// Bytes a second of sequential writes to fresh blocks, as in the subject `write`.
-fn measure_raw_disk(place: &BenchEnv) -> anyhow::Result<f64> {
-    let folder = place.temp_dir()?;
+fn raw_disk_bytes_per_second(env: &BenchEnv) -> anyhow::Result<f64> {
+    let folder = env.temp_dir()?;
     let path = folder.path().join("raw");
     raw_disk::create_file(&path, RAW_BYTES, FileBlockState::Fresh)?;
-    place.sync_disk()?;
+    env.sync_disk()?;
     // An executor pins its thread.
     let writing = std::thread::spawn(move || {
-        executor(Duration::ZERO)?.run(async {
-            let plan = WritePattern { write_bytes: 1 << 20, depth: 8, durable: false };
+        executor_on_broker_cpu(Duration::ZERO)?.run(async {
+            let plan = WritePattern { write_bytes: 1 << 20, queue_depth: 8, durable: false };
             let mut writer = RawDiskWriter::open(&path, plan).await?;
-            let rate = writer.write(RAW_BYTES).await?;
+            let rate = writer.measure_write_bytes_per_second(RAW_BYTES).await?;
             writer.close().await.map(|()| rate)
         })
     });

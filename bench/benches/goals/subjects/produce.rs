@@ -4,19 +4,19 @@
 //! Before anything is measured, both logs are filled once. From then on they overwrite recycled
 //! blocks, like a broker that has run for longer than its retention.
 
-use crate::baseline::server::{BareLogConfig, BareServer};
-use crate::baseline::stream::loopback_throughput;
+use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
+use crate::baseline::stream::loopback_bytes_per_second;
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::CpuRole;
 use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{
-    BrokerTestbed, RECYCLE_AFTER_BYTES, RETENTION_BYTES, closed_loop, runtime,
+    BrokerTestbed, RECYCLE_AFTER_BYTES, RETENTION_BYTES, closed_loop_args, current_thread_runtime,
 };
 use anyhow::ensure;
 use ringmq_bench::args::{FlushMode, TargetArgs};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::run::LoadRun;
@@ -60,19 +60,22 @@ pub struct ProduceArgs {
 const MODES: [(&str, Flush, FlushMode); 2] =
     [("ASYNC", Flush::Async, FlushMode::Async), ("SYNC", Flush::Sync, FlushMode::Sync)];
 
-pub fn run(place: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("produce");
-    let bed = BrokerTestbed::start(place, &options.broker)?;
-    let runtime = runtime()?;
+pub fn run(env: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("produce");
+    let bed = BrokerTestbed::start(env, &options.broker)?;
+    let runtime = current_thread_runtime()?;
     let slice = Duration::from_millis(options.slice_ms);
     let mut wire = bed.connect()?;
     let topic = wire.create_topic("bare", options.queues)?;
     let batches = PrebuiltBatch::for_queues(topic, options.queues, options.batch, options.body);
     // Fresh blocks, as the broker's log has at first.
     let servers = [false, true].map(|durable| {
-        let store =
-            BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable };
-        BareServer::start(place.temp_dir()?, 1, store)
+        let store = BareLogConfig {
+            file_bytes: RETENTION_BYTES,
+            block_state: FileBlockState::Fresh,
+            durable,
+        };
+        BaselineProduceServer::start(env.temp_dir()?, 1, store)
     });
     let [one, other] = servers;
     let servers = [one?, other?];
@@ -87,7 +90,8 @@ pub fn run(place: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<SubjectRes
     }
     // Into the same topic: with two, whose messages expire at different times, no segment would be
     // recycled.
-    let target = TargetArgs { topic: Some("bare".to_owned()), ..bed.target(options.queues)? };
+    let target =
+        TargetArgs { topic: Some("bare".to_owned()), ..bed.session_target_args(options.queues)? };
     let session = runtime.block_on(BenchSession::open(&target, true))?;
     let mut streams = Vec::new();
     let mut bare = [const { Vec::new() }; 2];
@@ -97,23 +101,24 @@ pub fn run(place: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<SubjectRes
     let mut sides = ["floor", "bare", "client"];
     for _ in 0..options.rounds {
         sides.rotate_left(1);
-        streams.push(loopback_throughput(CpuRole::Client, slice)? / 1e9);
+        streams.push(loopback_bytes_per_second(CpuRole::Client, slice)? / 1e9);
         for (mode, (name, flush, mode_of_client)) in MODES.into_iter().enumerate() {
             if options.flush.as_ref().is_some_and(|only| !only.eq_ignore_ascii_case(name)) {
                 continue;
             }
             for side in sides.into_iter().filter(|side| is_selected(side)) {
-                place.sync_disk()?;
+                env.sync_disk()?;
                 let (into, sent) = match side {
                     "floor" => (
                         &mut floor,
-                        measure_bare_client(&mut wires[mode], &batches, options, flush)?,
+                        bare_client_bytes_per_second(&mut wires[mode], &batches, options, flush)?,
                     ),
-                    "bare" => {
-                        (&mut bare, measure_bare_client(&mut wire, &batches, options, flush)?)
-                    }
+                    "bare" => (
+                        &mut bare,
+                        bare_client_bytes_per_second(&mut wire, &batches, options, flush)?,
+                    ),
                     _ => {
-                        let sent = measure_client_crate(&session, options, mode_of_client);
+                        let sent = client_crate_bytes_per_second(&session, options, mode_of_client);
                         (&mut client, runtime.block_on(sent)?)
                     }
                 };
@@ -124,7 +129,7 @@ pub fn run(place: &BenchEnv, options: &ProduceArgs) -> anyhow::Result<SubjectRes
     runtime.block_on(session.close())?;
     drop(wires);
     for server in servers {
-        server.finish()?;
+        server.join()?;
     }
     for (mode, (name, ..)) in MODES.into_iter().enumerate() {
         let values = RatioTerms { value: median(&bare[mode]), baseline: median(&floor[mode]) };
@@ -153,20 +158,20 @@ fn prefill_log(
     let mut filled = 0.0;
     let slice = options.slice_ms as f64 / 1e3;
     while filled < RECYCLE_AFTER_BYTES as f64 {
-        filled += measure_bare_client(wire, batches, options, Flush::Async)? * slice;
+        filled += bare_client_bytes_per_second(wire, batches, options, Flush::Async)? * slice;
     }
     Ok(())
 }
 
 /// Bytes of bodies per second that the bare client sends.
-fn measure_bare_client(
+fn bare_client_bytes_per_second(
     wire: &mut BareClient,
     batches: &[PrebuiltBatch],
     options: &ProduceArgs,
     flush: Flush,
 ) -> anyhow::Result<f64> {
     // Frames are built in advance, like the bytes of the baseline TCP stream.
-    let frames: Vec<Vec<u8>> = batches.iter().map(|batch| batch.frame(flush, 1)).collect();
+    let frames: Vec<Vec<u8>> = batches.iter().map(|batch| batch.produce_frame(flush, 1)).collect();
     let mut sent = 0u64;
     let mut acked = 0u64;
     let started = Instant::now();
@@ -184,12 +189,12 @@ fn measure_bare_client(
 }
 
 /// Bytes of bodies per second that the client crate sends.
-async fn measure_client_crate(
+async fn client_crate_bytes_per_second(
     session: &BenchSession,
     options: &ProduceArgs,
     flush: FlushMode,
 ) -> anyhow::Result<f64> {
-    let load = closed_loop(options.in_flight, options.batch, options.body, flush);
+    let load = closed_loop_args(options.in_flight, options.batch, options.body, flush);
     let producers = session.producers(&load).await?;
     let run = Arc::new(LoadRun::start(0, |id| DeliveryChecker::new(id, None)));
     let mut sending =

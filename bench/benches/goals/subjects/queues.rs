@@ -6,7 +6,7 @@ use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server;
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 const BURSTS_PER_ROUND: u64 = 16;
 
 #[derive(Debug, clap::Args)]
-pub struct QueuesArgs {
+pub struct ManyQueuesBenchArgs {
     /// Queues on the one side; the other has one
     #[arg(long, default_value_t = 10_000)]
     queues: u32,
@@ -37,12 +37,12 @@ pub struct QueuesArgs {
     fetch_kib: u32,
 }
 
-pub fn run(place: &BenchEnv, options: &QueuesArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("queues");
+pub fn run(env: &BenchEnv, options: &ManyQueuesBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("queues");
     let sides = [1, options.queues];
     let mut append = [const { Vec::new() }; 2];
     let mut fetch = [const { Vec::new() }; 2];
-    let folder = place.temp_dir()?;
+    let folder = env.temp_dir()?;
     let broker = server::BrokerLaunchOptions::new(&folder.path().join("data")).start()?;
     let mut wire = BareClient::connect(broker.address("listen")?)?;
     for round in 0..options.rounds {
@@ -87,14 +87,14 @@ pub fn run(place: &BenchEnv, options: &QueuesArgs) -> anyhow::Result<SubjectResu
     Ok(results)
 }
 
-fn batches_in_round(options: &QueuesArgs) -> u64 {
+fn batches_in_round(options: &ManyQueuesBenchArgs) -> u64 {
     let batch = PrebuiltBatch::new(1, 0, options.batch, options.body);
     ((options.mib << 20) / batch.bytes.len() as u64).max(1)
 }
 
 /// Batches for the queues in round-robin order. Both sides have the same number of buffers, so that
 /// the CPU's caches help them alike.
-fn batches_for(options: &QueuesArgs, topic: u32, queues: u32) -> Vec<PrebuiltBatch> {
+fn batches_for(options: &ManyQueuesBenchArgs, topic: u32, queues: u32) -> Vec<PrebuiltBatch> {
     let batch = PrebuiltBatch::new(topic, 0, options.batch, options.body);
     let buffers = u64::from(options.queues).min(batches_in_round(options)) as u32;
     let readdressed = |number| {

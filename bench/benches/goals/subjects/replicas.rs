@@ -5,7 +5,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::fill_queues;
-use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds};
 use ringmq_schema::produce::Flush;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -42,17 +42,17 @@ const METRICS: [(&str, &str); 4] = [
     ("CPU of all brokers, batches", "us/message"),
 ];
 
-pub fn run(place: &BenchEnv, options: &ReplicasArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("replicas");
+pub fn run(env: &BenchEnv, options: &ReplicasArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("replicas");
     let flags = |flags: &[&str]| flags.iter().map(|flag| (*flag).to_owned()).collect::<Vec<_>>();
     // Three processes share two CPUs, so none has its own.
-    let single = BrokerTestbed::start(place, &flags(&["--pin=false"]))?;
-    let master = BrokerTestbed::start(place, &flags(&["--pin=false", "--role=sync_master"]))?;
+    let single = BrokerTestbed::start(env, &flags(&["--pin=false"]))?;
+    let master = BrokerTestbed::start(env, &flags(&["--pin=false", "--role=sync_master"]))?;
     let master_flag = format!("--master={}", master.broker.address("listen")?);
     let slave = ["--pin=false", "--role=slave", "--broker-id=1", &master_flag];
     let other = options.slave_dir.clone().map(|dir| BenchEnv { dir });
-    let slave = BrokerTestbed::start(other.as_ref().unwrap_or(place), &flags(&slave))?;
-    while master.broker.settled_metric("ringmq_in_sync_replicas")? < 2.0 {}
+    let slave = BrokerTestbed::start(other.as_ref().unwrap_or(env), &flags(&slave))?;
+    while master.broker.metric_after_refresh("ringmq_in_sync_replicas")? < 2.0 {}
     let sides = [vec![&master, &slave], vec![&single]];
     let mut all = [const { [const { Vec::new() }; METRICS.len()] }; 2];
     // The first round warms up.
@@ -60,7 +60,7 @@ pub fn run(place: &BenchEnv, options: &ReplicasArgs) -> anyhow::Result<SubjectRe
         let mut order = [0, 1];
         order.rotate_left(round % 2);
         for at in order {
-            place.sync_disk()?;
+            env.sync_disk()?;
             let values = measure(&sides[at], round, options)?;
             if round > 0 {
                 all[at].iter_mut().zip(values).for_each(|(all, value)| all.push(value));
@@ -72,7 +72,7 @@ pub fn run(place: &BenchEnv, options: &ReplicasArgs) -> anyhow::Result<SubjectRe
         results.add_paired(
             what,
             unit,
-            PairedRounds { ours: set, theirs: single },
+            PairedRounds { measured: set, baseline: single },
             "a single broker",
             GoalBound::Shown,
         );

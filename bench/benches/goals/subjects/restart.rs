@@ -7,7 +7,7 @@ use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::server::{self, ServerProcess};
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBound, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
@@ -31,9 +31,9 @@ pub struct RestartArgs {
     body: usize,
 }
 
-pub fn run(place: &BenchEnv, options: &RestartArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("restart");
-    let folder = place.temp_dir()?;
+pub fn run(env: &BenchEnv, options: &RestartArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("restart");
+    let folder = env.temp_dir()?;
     let data = folder.path().join("data");
     let start = || server::BrokerLaunchOptions::new(&data).start();
     let mut broker = start()?;
@@ -60,13 +60,13 @@ pub fn run(place: &BenchEnv, options: &RestartArgs) -> anyhow::Result<SubjectRes
         broker.kill()?;
         page_cache::evict_and_settle(&data)?;
         broker = start()?;
-        killed.push(broker.started_in.as_secs_f64() * 1e3);
-        replayed.push(broker.settled_metric("ringmq_replayed_records_total")?);
+        killed.push(broker.time_to_ready.as_secs_f64() * 1e3);
+        replayed.push(broker.metric_after_refresh("ringmq_replayed_records_total")?);
         check_readable(&broker, topic, options)?;
         stopping.push(broker.stop()?.as_secs_f64() * 1e3);
         page_cache::evict_and_settle(&data)?;
         broker = start()?;
-        stopped.push(broker.started_in.as_secs_f64() * 1e3);
+        stopped.push(broker.time_to_ready.as_secs_f64() * 1e3);
         check_readable(&broker, topic, options)?;
     }
     broker.stop()?;

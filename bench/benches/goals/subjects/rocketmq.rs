@@ -7,7 +7,7 @@ use crate::rig::rocketmq::{JavaClientTestbed, build_java_client};
 use anyhow::Context as _;
 use ringmq::{Client, Compression, Flush, Message};
 use ringmq_bench::goals::{
-    GoalBound, PairedRounds, RatioTerms, SubjectResults, median, rounds_note,
+    GoalBenchmarkResults, GoalBound, PairedRounds, RatioTerms, median, rounds_note,
 };
 use ringmq_load::limits::{CpuPlacement, RoundTripProbe};
 use std::io::{Read as _, Write as _};
@@ -41,14 +41,14 @@ struct JavaWorkload {
     name: &'static str,
     /// Arguments of `Load.java`: operation, message count, concurrent threads or requests, and
     /// durability.
-    command: (&'static str, u64, u32, &'static str),
+    load_java_args: (&'static str, u64, u32, &'static str),
 }
 
 const fn java_workload(
     name: &'static str,
     command: (&'static str, u64, u32, &'static str),
 ) -> JavaWorkload {
-    JavaWorkload { name, command }
+    JavaWorkload { name, load_java_args: command }
 }
 
 const WORKLOADS: [JavaWorkload; 8] = [
@@ -62,20 +62,18 @@ const WORKLOADS: [JavaWorkload; 8] = [
     java_workload("push consumer", ("push", 200_000, 1, "written")),
 ];
 
-pub fn run(place: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("rocketmq");
+pub fn run(env: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("rocketmq");
     let program = build_java_client()?;
-    let mut sides = [
-        JavaClientTestbed::ringmq(place, &program)?,
-        JavaClientTestbed::rocketmq(place, &program)?,
-    ];
+    let mut sides =
+        [JavaClientTestbed::ringmq(env, &program)?, JavaClientTestbed::rocketmq(env, &program)?];
     // Messages per second and server CPU per message, by workload and side.
     let mut all: Vec<[[Vec<f64>; 2]; 2]> = WORKLOADS.iter().map(|_| Default::default()).collect();
     let mut gateway_cpu_us = Vec::new();
     // The first round warms up.
     for round in 0..=options.rounds {
         for (workload, samples) in WORKLOADS.iter().zip(&mut all) {
-            let (command, count, parallel, mode) = workload.command;
+            let (command, count, parallel, mode) = workload.load_java_args;
             let count = (count * options.share / 100).max(BATCH) / BATCH * BATCH;
             // A consumer reads what was just sent in batches.
             let sent =
@@ -84,9 +82,9 @@ pub fn run(place: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<SubjectRe
             let mut side_order = [0, 1];
             side_order.rotate_left(round % 2);
             for at in side_order {
-                place.sync_disk()?;
+                env.sync_disk()?;
                 let before = sides[at].cpu_seconds()?;
-                let rate = sides[at].run_command(&command)?;
+                let rate = sides[at].measure_message_rate(&command)?;
                 let used: Vec<f64> =
                     sides[at].cpu_seconds()?.iter().zip(before).map(|(a, b)| a - b).collect();
                 if round == 0 {
@@ -102,7 +100,7 @@ pub fn run(place: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<SubjectRe
         }
     }
     for (workload, [ours, theirs]) in WORKLOADS.iter().zip(&all) {
-        let cpu_goal = match workload.command {
+        let cpu_goal = match workload.load_java_args {
             ("push", ..) => GoalBound::AtMost(0.5),
             // The scoreboard has their targets.
             ("sync", _, _, "written") => GoalBound::Shown,
@@ -117,7 +115,7 @@ pub fn run(place: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<SubjectRe
             results.add_paired(
                 what,
                 unit,
-                PairedRounds { ours: &ours[at], theirs: &theirs[at] },
+                PairedRounds { measured: &ours[at], baseline: &theirs[at] },
                 "RocketMQ",
                 goal,
             );
@@ -138,7 +136,7 @@ pub fn run(place: &BenchEnv, options: &RocketMqArgs) -> anyhow::Result<SubjectRe
 fn measure_gateway_overhead(
     side: &JavaClientTestbed,
     options: &RocketMqArgs,
-    results: &mut SubjectResults,
+    results: &mut GoalBenchmarkResults,
 ) -> anyhow::Result<()> {
     let mut trips = RoundTripProbe::start(CpuPlacement::OnTwoCpus)?;
     trips.measure(Duration::from_secs(1))?;
@@ -147,7 +145,7 @@ fn measure_gateway_overhead(
     let (direct, through) = runtime.block_on(async {
         let client = Client::connect(&side.namesrv()?).await?;
         let producer = client.producer("added").compression(Compression::None).build().await?;
-        let mut gateway = BareRemotingClient::connect(side.route_address())?;
+        let mut gateway = RepeatingRemotingSender::connect(side.route_address())?;
         let mut direct = Vec::new();
         let mut through = Vec::new();
         for _ in 0..options.singles {
@@ -175,14 +173,14 @@ fn measure_gateway_overhead(
 }
 
 /// A minimal client of RocketMQ's remoting protocol, which repeats one send frame.
-struct BareRemotingClient {
+struct RepeatingRemotingSender {
     stream: TcpStream,
     frame: Vec<u8>,
     response: Vec<u8>,
 }
 
-impl BareRemotingClient {
-    fn connect(address: std::net::SocketAddr) -> anyhow::Result<BareRemotingClient> {
+impl RepeatingRemotingSender {
+    fn connect(address: std::net::SocketAddr) -> anyhow::Result<RepeatingRemotingSender> {
         let fields = serde_json::json!({
             "a": "added", "b": "ready", "c": "TBW102", "d": "8", "e": "0", "f": "0", "g": "1", "h": "0",
             "i": "UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000\u{2}WAIT\u{1}false\u{2}",
@@ -200,7 +198,7 @@ impl BareRemotingClient {
         frame.resize(frame.len() + BODY, b'x');
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        Ok(BareRemotingClient { stream, frame, response: Vec::new() })
+        Ok(RepeatingRemotingSender { stream, frame, response: Vec::new() })
     }
 
     fn send(&mut self) -> anyhow::Result<()> {

@@ -7,7 +7,7 @@ use crate::rig::cpus::{CpuRole, pin_to};
 use crate::rig::open_loop::{IdleStrategy, open_loop};
 use crate::rig::server;
 use anyhow::{Context as _, ensure};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
@@ -52,8 +52,8 @@ pub struct RoutesArgs {
 type Fbb = FlatBufferBuilder<'static>;
 type Registrations = WIPOffset<Vector<'static, ForwardsUOffset<TopicRegistration<'static>>>>;
 
-pub fn run(options: &RoutesArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("routes");
+pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("routes");
     // A process inherits the CPU of the thread that starts it.
     pin_to(CpuRole::Broker)?;
     let namesrv = server::start_namesrv()?;
@@ -158,7 +158,7 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<SubjectResults> {
         latencies.merge(&measured);
     }
     drop(echo_streams);
-    echo.finish()?;
+    echo.join()?;
     drop(stop);
     heartbeats.join().ok().context("a broker panicked")??;
     let us =

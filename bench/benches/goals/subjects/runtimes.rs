@@ -5,7 +5,7 @@ use crate::rig::page_cache;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ const BATCH: u32 = 100;
 const IN_FLIGHT: u64 = 8;
 
 #[derive(Debug, clap::Args)]
-pub struct RuntimesArgs {
+pub struct PortableVsIoUringArgs {
     /// Turns of each side
     #[arg(long, default_value_t = 6)]
     rounds: usize,
@@ -46,9 +46,12 @@ const METRICS: [(&str, &str, GoalBound); 6] = [
     ("catching up from disk", "MB/s", GoalBound::Shown),
 ];
 
-pub fn run(place: &BenchEnv, options: &RuntimesArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("runtimes");
-    let start = |runtime: &str| BrokerTestbed::start(place, &[format!("--runtime={runtime}")]);
+pub fn run(
+    env: &BenchEnv,
+    options: &PortableVsIoUringArgs,
+) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("runtimes");
+    let start = |runtime: &str| BrokerTestbed::start(env, &[format!("--runtime={runtime}")]);
     let beds = [start("portable")?, start("io_uring")?];
     // The value of each round, by side and metric.
     let mut sides = [const { [const { Vec::new() }; METRICS.len()] }; 2];
@@ -57,14 +60,14 @@ pub fn run(place: &BenchEnv, options: &RuntimesArgs) -> anyhow::Result<SubjectRe
         let mut order = [0, 1];
         order.rotate_left(round % 2);
         for at in order {
-            place.sync_disk()?;
+            env.sync_disk()?;
             let values = measure(&beds[at], round, options)?;
             if round > 0 {
                 sides[at].iter_mut().zip(values).for_each(|(all, value)| all.push(value));
             }
         }
     }
-    let idle = idle_cpu(&beds, options.idle_seconds)?;
+    let idle = idle_cpu_percent(&beds, options.idle_seconds)?;
     let [portable, ring] = &sides;
     for ((what, unit, goal), (portable_values, ring_values)) in
         METRICS.into_iter().zip(portable.iter().zip(ring))
@@ -89,7 +92,7 @@ pub fn run(place: &BenchEnv, options: &RuntimesArgs) -> anyhow::Result<SubjectRe
 fn measure(
     bed: &BrokerTestbed,
     round: usize,
-    options: &RuntimesArgs,
+    options: &PortableVsIoUringArgs,
 ) -> anyhow::Result<[f64; METRICS.len()]> {
     let mut wire = bed.connect()?;
     let single = wire.create_topic(&format!("single-{round}"), 1)?;
@@ -128,7 +131,7 @@ fn measure(
 }
 
 /// CPU use of the idle brokers, in % of a core.
-fn idle_cpu(beds: &[BrokerTestbed; 2], seconds: u64) -> anyhow::Result<[f64; 2]> {
+fn idle_cpu_percent(beds: &[BrokerTestbed; 2], seconds: u64) -> anyhow::Result<[f64; 2]> {
     std::thread::sleep(Duration::from_secs(3));
     let used = || anyhow::Ok([beds[0].broker.cpu_seconds()?, beds[1].broker.cpu_seconds()?]);
     let before = used()?;

@@ -6,11 +6,11 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::process::set_open_files_limit;
 use crate::rig::remoting::BareRemotingClient;
 use crate::rig::server::{self, ServerProcess};
-use crate::rig::testbed::{BrokerTestbed, runtime};
+use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use anyhow::ensure;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use ringmq::{Client, TopicSpec};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms};
 use serde_json::json;
 use std::net::SocketAddr;
 
@@ -26,7 +26,7 @@ const SPARE_FILES: usize = 1_000;
 const CPU_GROWTH_GOAL: GoalBound = GoalBound::AtMost(1.25);
 
 #[derive(Debug, clap::Args)]
-pub struct GatewayScaleArgs {
+pub struct TopicAndClientScalingArgs {
     /// Topics, and clients, of the smaller gateway
     #[arg(long, default_value_t = 1_000)]
     few: usize,
@@ -87,15 +87,22 @@ impl GatewayUnderLoad {
     }
 
     /// Runs `step` `count` times, and returns the CPU seconds that the gateway used.
-    fn repeat(&mut self, step: GatewayOperation, count: usize) -> anyhow::Result<f64> {
+    fn gateway_cpu_seconds_for(
+        &mut self,
+        step: GatewayOperation,
+        count: usize,
+    ) -> anyhow::Result<f64> {
         let before = self.gateway.cpu_seconds()?;
         (0..count).try_for_each(|_| step(self))?;
         Ok(self.gateway.cpu_seconds()? - before)
     }
 }
 
-pub fn run(place: &BenchEnv, options: &GatewayScaleArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("scale");
+pub fn run(
+    env: &BenchEnv,
+    options: &TopicAndClientScalingArgs,
+) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("scale");
     let few = options.few;
     let many = options.few * FACTOR;
     let files = few + many + 2 * ADDED_PER_ROUND * options.rounds + SPARE_FILES;
@@ -103,9 +110,10 @@ pub fn run(place: &BenchEnv, options: &GatewayScaleArgs) -> anyhow::Result<Subje
         set_open_files_limit(files)? == files,
         "it needs {files} open files: raise `ulimit -Hn`, or lower --few"
     );
-    let bed = BrokerTestbed::start(place, &[])?;
+    let bed = BrokerTestbed::start(env, &[])?;
     let namesrv = bed.namesrv.address("listen")?;
-    runtime()?.block_on(create_topics(namesrv, many + ADDED_PER_ROUND * options.rounds))?;
+    current_thread_runtime()?
+        .block_on(create_topics(namesrv, many + ADDED_PER_ROUND * options.rounds))?;
     let kinds: [(&str, &str, GatewayOperation); 2] = [
         ("topics", "the first send to a topic", GatewayUnderLoad::add_topic),
         ("clients", "the first heartbeat of a client", GatewayUnderLoad::add_consumer),
@@ -113,8 +121,8 @@ pub fn run(place: &BenchEnv, options: &GatewayScaleArgs) -> anyhow::Result<Subje
     for (kind, first, add) in kinds {
         let mut sides =
             [GatewayUnderLoad::start(namesrv, files)?, GatewayUnderLoad::start(namesrv, files)?];
-        sides[0].repeat(add, many)?;
-        sides[1].repeat(add, few)?;
+        sides[0].gateway_cpu_seconds_for(add, many)?;
+        sides[1].gateway_cpu_seconds_for(add, few)?;
         for (what, step, count) in [
             ("a send", (|side| side.send_to(0)) as GatewayOperation, options.sends),
             (first, add, ADDED_PER_ROUND),
@@ -123,7 +131,8 @@ pub fn run(place: &BenchEnv, options: &GatewayScaleArgs) -> anyhow::Result<Subje
             let mut us = [0.0; 2];
             for _ in 0..options.rounds {
                 for (us, side) in us.iter_mut().zip(&mut sides) {
-                    *us += side.repeat(step, count)? * 1e6 / (count * options.rounds) as f64;
+                    *us += side.gateway_cpu_seconds_for(step, count)? * 1e6
+                        / (count * options.rounds) as f64;
                 }
             }
             let what = format!("CPU of {what}, with {many} {kind}");

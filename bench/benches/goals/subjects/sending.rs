@@ -3,13 +3,13 @@
 
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::requests::body;
-use crate::rig::testbed::{BrokerTestbed, runtime};
+use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ringmq::{
     Client, Compression, Delivery, Message, MessageType, Producer, Resolution, TopicSpec,
 };
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 const TOPIC: &str = "bench";
 
 #[derive(Debug, clap::Args)]
-pub struct SendingArgs {
+pub struct SendModesBenchArgs {
     /// Measurements of each way
     #[arg(long, default_value_t = 7)]
     rounds: usize,
@@ -65,13 +65,13 @@ struct BenchProducers<'a> {
     transactional: Producer,
     topic: Arc<str>,
     body: Vec<u8>,
-    options: &'a SendingArgs,
+    options: &'a SendModesBenchArgs,
 }
 
-pub fn run(place: &BenchEnv, options: &SendingArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("sending");
-    let bed = BrokerTestbed::start(place, &options.broker)?;
-    let runtime = runtime()?;
+pub fn run(env: &BenchEnv, options: &SendModesBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("sending");
+    let bed = BrokerTestbed::start(env, &options.broker)?;
+    let runtime = current_thread_runtime()?;
     let client = runtime.block_on(Client::connect(bed.namesrv.address("listen")?.to_string()))?;
     let senders = runtime.block_on(BenchProducers::new(&client, options))?;
     let mut rates = [const { Vec::new() }; SEND_MODES.len()];
@@ -81,8 +81,8 @@ pub fn run(place: &BenchEnv, options: &SendingArgs) -> anyhow::Result<SubjectRes
         // Rotate the order of the modes, to avoid bias.
         modes.rotate_left(1);
         for mode in modes {
-            place.sync_disk()?;
-            let rate = runtime.block_on(senders.send(mode))?;
+            env.sync_disk()?;
+            let rate = runtime.block_on(senders.measure_messages_per_second(mode))?;
             if round > 0 {
                 rates[mode as usize].push(rate);
             }
@@ -115,7 +115,7 @@ pub fn run(place: &BenchEnv, options: &SendingArgs) -> anyhow::Result<SubjectRes
 impl BenchProducers<'_> {
     async fn new<'a>(
         client: &Client,
-        options: &'a SendingArgs,
+        options: &'a SendModesBenchArgs,
     ) -> anyhow::Result<BenchProducers<'a>> {
         client
             .admin()
@@ -138,8 +138,8 @@ impl BenchProducers<'_> {
     }
 
     /// Sends for `slice_ms`. Returns messages per second.
-    async fn send(&self, mode: SendMode) -> anyhow::Result<f64> {
-        let SendingArgs { batch, in_flight, singles, .. } = *self.options;
+    async fn measure_messages_per_second(&self, mode: SendMode) -> anyhow::Result<f64> {
+        let SendModesBenchArgs { batch, in_flight, singles, .. } = *self.options;
         let started = Instant::now();
         let sent = match mode {
             SendMode::Batches => {

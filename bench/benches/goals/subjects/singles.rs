@@ -8,22 +8,24 @@
 
 use crate::baseline::echo::EchoServer;
 use crate::baseline::log::{BLOCK_BYTES, WRITES_IN_FLIGHT};
-use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
 use crate::rig::bench_env::BenchEnv;
-use crate::rig::cpus::{BUSY_POLL, executor};
+use crate::rig::cpus::{BUSY_POLL, executor_on_broker_cpu};
 use crate::rig::pipelined::PipelinedConnection;
 use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, RECYCLE_AFTER_BYTES, RETENTION_BYTES, runtime};
+use crate::rig::testbed::{
+    BrokerTestbed, RECYCLE_AFTER_BYTES, RETENTION_BYTES, current_thread_runtime,
+};
 use anyhow::Context as _;
 use futures_util::future::try_join_all;
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 #[derive(Debug, clap::Args)]
-pub struct SinglesArgs {
+pub struct SingleSendsBenchArgs {
     /// Measurements of each side
     #[arg(long, default_value_t = 7)]
     rounds: usize,
@@ -47,17 +49,20 @@ pub struct SinglesArgs {
 /// Each measurement of the disk writes this much, over the same blocks.
 const DISK_BYTES: u64 = 512 << 20;
 
-pub fn run(place: &BenchEnv, options: &SinglesArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("singles");
-    let bed = BrokerTestbed::start(place, &options.broker)?;
+pub fn run(env: &BenchEnv, options: &SingleSendsBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("singles");
+    let bed = BrokerTestbed::start(env, &options.broker)?;
     let topic = bed.connect()?.create_topic("bare", options.connections as u32)?;
     let echo = EchoServer::start(options.connections)?;
-    let runtime = runtime()?;
+    let runtime = current_thread_runtime()?;
     let _guard = runtime.enter();
-    let store =
-        BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable: true };
-    let server = BareServer::start(place.temp_dir()?, options.connections, store)?;
-    let folder = place.temp_dir()?;
+    let store = BareLogConfig {
+        file_bytes: RETENTION_BYTES,
+        block_state: FileBlockState::Fresh,
+        durable: true,
+    };
+    let server = BaselineProduceServer::start(env.temp_dir()?, options.connections, store)?;
+    let folder = env.temp_dir()?;
     let disk = folder.path().join("raw");
     raw_disk::create_file(&disk, DISK_BYTES, FileBlockState::Recycled)?;
     let mut record_bytes = 0;
@@ -67,7 +72,7 @@ pub fn run(place: &BenchEnv, options: &SinglesArgs) -> anyhow::Result<SubjectRes
     for queue in 0..options.connections {
         let message = PrebuiltBatch::new(topic, queue as u32, 1, options.body);
         record_bytes = message.bytes.len();
-        let frame = |number| message.frame(Flush::Sync, number);
+        let frame = |number| message.produce_frame(Flush::Sync, number);
         let frame_bytes = frame(0).len();
         let frames: Vec<u8> = (0..options.in_flight as u64).flat_map(frame).collect();
         lanes.push((
@@ -87,24 +92,26 @@ pub fn run(place: &BenchEnv, options: &SinglesArgs) -> anyhow::Result<SubjectRes
         let mut filled = 0.0;
         while filled < RECYCLE_AFTER_BYTES as f64 {
             let slice = options.slice_ms as f64 / 1e3;
-            filled += runtime.block_on(measure_rate(lanes, options))? * slice * frame_bytes as f64;
+            filled += runtime.block_on(measure_responses_per_second(lanes, options))?
+                * slice
+                * frame_bytes as f64;
         }
     }
     for round in 0..options.rounds {
-        echoed.push(runtime.block_on(measure_rate(&mut echoes, options))?);
+        echoed.push(runtime.block_on(measure_responses_per_second(&mut echoes, options))?);
         let mut servers = [(&mut floors, &mut floor), (&mut lanes, &mut stored)];
         // Alternate the order of the servers, to avoid bias.
         servers.rotate_left(round % 2);
         for (lanes, rates) in servers {
-            place.sync_disk()?;
-            rates.push(runtime.block_on(measure_rate(lanes, options))?);
+            env.sync_disk()?;
+            rates.push(runtime.block_on(measure_responses_per_second(lanes, options))?);
         }
-        place.sync_disk()?;
-        disk_rates.push(disk_rate(&disk)? / record_bytes as f64);
+        env.sync_disk()?;
+        disk_rates.push(raw_disk_bytes_per_second(&disk)? / record_bytes as f64);
     }
     drop((echoes, floors));
-    echo.finish()?;
-    server.finish()?;
+    echo.join()?;
+    server.join()?;
     let what = format!("{} connections x {} in flight", options.connections, options.in_flight);
     for (rates, with, goal) in [
         (&echoed, "an echo", GoalBound::Shown),
@@ -122,9 +129,9 @@ pub fn run(place: &BenchEnv, options: &SinglesArgs) -> anyhow::Result<SubjectRes
 }
 
 /// Returns responses per second over all connections.
-async fn measure_rate(
+async fn measure_responses_per_second(
     lanes: &mut [(PipelinedConnection, Vec<u8>, usize)],
-    options: &SinglesArgs,
+    options: &SingleSendsBenchArgs,
 ) -> anyhow::Result<f64> {
     let started = Instant::now();
     let until = started + Duration::from_millis(options.slice_ms);
@@ -136,14 +143,17 @@ async fn measure_rate(
 
 /// Bytes per second of durable writes to the raw disk, with the log's max write size and queue
 /// depth.
-fn disk_rate(path: &Path) -> anyhow::Result<f64> {
+fn raw_disk_bytes_per_second(path: &Path) -> anyhow::Result<f64> {
     let path = path.to_owned();
     let writes = std::thread::spawn(move || {
-        executor(BUSY_POLL)?.run(async move {
-            let plan =
-                WritePattern { write_bytes: BLOCK_BYTES, depth: WRITES_IN_FLIGHT, durable: true };
+        executor_on_broker_cpu(BUSY_POLL)?.run(async move {
+            let plan = WritePattern {
+                write_bytes: BLOCK_BYTES,
+                queue_depth: WRITES_IN_FLIGHT,
+                durable: true,
+            };
             let mut writer = RawDiskWriter::open(&path, plan).await?;
-            let rate = writer.write(DISK_BYTES).await;
+            let rate = writer.measure_write_bytes_per_second(DISK_BYTES).await;
             writer.close().await?;
             rate
         })

@@ -1,7 +1,7 @@
 //! Messages of 64 bytes in batches of 1000: producing them, and consuming them from memory.
 
 use crate::baseline::sender::BaselineFetchServer;
-use crate::baseline::server::{BareLogConfig, BareServer};
+use crate::baseline::server::{BareLogConfig, BaselineProduceServer};
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::BUSY_POLL;
@@ -9,7 +9,7 @@ use crate::rig::raw_disk::FileBlockState;
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::{BrokerTestbed, RETENTION_BYTES};
 use crate::rig::traffic::{fill_queues, read_all};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::Instant;
 
@@ -35,13 +35,16 @@ pub struct SmallMessagesArgs {
     broker: Vec<String>,
 }
 
-pub fn run(place: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("small");
-    let bed = BrokerTestbed::start(place, &options.broker)?;
+pub fn run(env: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("small");
+    let bed = BrokerTestbed::start(env, &options.broker)?;
     let mut wire = bed.connect()?;
-    let store =
-        BareLogConfig { bytes: RETENTION_BYTES, blocks: FileBlockState::Fresh, durable: false };
-    let server = BareServer::start(place.temp_dir()?, 1, store)?;
+    let store = BareLogConfig {
+        file_bytes: RETENTION_BYTES,
+        block_state: FileBlockState::Fresh,
+        durable: false,
+    };
+    let server = BaselineProduceServer::start(env.temp_dir()?, 1, store)?;
     let mut floor_wire = BareClient::connect(server.address)?;
     let batch = |topic| PrebuiltBatch::new(topic, 0, options.batch, options.body);
     let durable = wire.create_topic("durable", 1)?;
@@ -60,7 +63,7 @@ pub fn run(place: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<Subj
             let topic = wire.create_topic(&format!("small-{round}-{time}"), 1)?;
             let batches = [batch(topic)];
             let fill = |wire: &mut BareClient| {
-                place.sync_disk()?;
+                env.sync_disk()?;
                 let started = Instant::now();
                 fill_queues(wire, &batches, count, 64, Flush::Async)?;
                 anyhow::Ok(started.elapsed().as_secs_f64())
@@ -101,8 +104,8 @@ pub fn run(place: &BenchEnv, options: &SmallMessagesArgs) -> anyhow::Result<Subj
     let medians = RatioTerms { value: median(&consume_rates), baseline: median(&bare_out) };
     results.add_ratio("out", "M messages/s", medians, "a bare sender", GoalBound::Shown);
     drop((floor_wire, sender_wire));
-    server.finish()?;
-    sender.finish()?;
+    server.join()?;
+    sender.join()?;
     results.add_note(rounds_note("in, bare server", &bare_in));
     results.add_note(rounds_note("out, bare sender", &bare_out));
     results.add_note(rounds_note("in", &produce_rates));

@@ -13,7 +13,7 @@ use crate::rig::raw_disk::{self, FileBlockState};
 use crate::rig::requests::PrebuiltBatch;
 use crate::rig::testbed::BrokerTestbed;
 use anyhow::anyhow;
-use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_load::record::LatencyHistogram;
 use ringmq_schema::produce::Flush;
 use std::fs::File;
@@ -25,7 +25,7 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(2);
 const QUOTA_PERIOD_MS: u128 = 100;
 /// Stalls that end within a window of this length in each quota period count as periodic. By
 /// chance, a tenth would.
-const GRID_MS: u128 = 10;
+const PERIODIC_STALL_WINDOW_MS: u128 = 10;
 /// Sleep that makes the bare loop write about as often as RingMQ.
 const SHORT_SLEEP: Duration = Duration::from_micros(40);
 const FILE_BYTES: u64 = 64 << 20;
@@ -47,12 +47,12 @@ struct AlignedPage([u8; 4096]);
 #[derive(Default)]
 struct StallRecorder {
     latencies: LatencyHistogram,
-    stalls_ended: Vec<Instant>,
+    stall_end_times: Vec<Instant>,
     elapsed: Duration,
 }
 
 impl StallRecorder {
-    fn repeat(
+    fn time_iterations(
         &mut self,
         duration: Duration,
         mut step: impl FnMut() -> anyhow::Result<()>,
@@ -63,7 +63,7 @@ impl StallRecorder {
             step()?;
             let now = Instant::now();
             self.latencies.add((now - last).as_nanos() as u64, 1);
-            self.stalls_ended.extend((now - last > STALL_THRESHOLD).then_some(now));
+            self.stall_end_times.extend((now - last > STALL_THRESHOLD).then_some(now));
             last = now;
         }
         self.elapsed += last - started;
@@ -79,16 +79,19 @@ impl StallRecorder {
     ) -> anyhow::Result<()> {
         std::thread::scope(|scope| {
             let napping = scope.spawn(|| {
-                pin_to(CpuRole::Client).and_then(|()| self.repeat(duration, sleep_briefly))
+                pin_to(CpuRole::Client).and_then(|()| self.time_iterations(duration, sleep_briefly))
             });
             work()?;
             napping.join().map_err(|_| anyhow!("the napping thread panicked"))?
         })
     }
 
-    fn report(&self, what: &str, results: &mut SubjectResults) {
-        let ends = self.stalls_ended.iter().map(|end| (*end - self.stalls_ended[0]).as_millis());
-        let shifted = |by| ends.clone().filter(|ms| (ms + by) % QUOTA_PERIOD_MS < GRID_MS).count();
+    fn report(&self, what: &str, results: &mut GoalBenchmarkResults) {
+        let ends =
+            self.stall_end_times.iter().map(|end| (*end - self.stall_end_times[0]).as_millis());
+        let shifted = |by| {
+            ends.clone().filter(|ms| (ms + by) % QUOTA_PERIOD_MS < PERIODIC_STALL_WINDOW_MS).count()
+        };
         let on_grid = (0..QUOTA_PERIOD_MS).map(shifted).max().unwrap_or(0);
         let mut show = |name, unit, value| {
             results.add_value(format!("{what}, {name}"), unit, value, GoalBound::Shown)
@@ -104,9 +107,9 @@ fn sleep_briefly() -> anyhow::Result<()> {
     Ok(())
 }
 
-pub fn run(place: &BenchEnv, options: &StallsArgs) -> anyhow::Result<SubjectResults> {
+pub fn run(env: &BenchEnv, options: &StallsArgs) -> anyhow::Result<GoalBenchmarkResults> {
     // The broker polls as briefly as an unpinned broker, because the client joins it on its CPU.
-    let bed = BrokerTestbed::start(place, &["--busy-poll-us=25".to_owned()])?;
+    let bed = BrokerTestbed::start(env, &["--busy-poll-us=25".to_owned()])?;
     let duration = Duration::from_secs(options.seconds);
     let mut wire = bed.connect()?;
     let message = PrebuiltBatch::new(wire.create_topic("lone", 1)?, 0, 1, 1024);
@@ -128,17 +131,17 @@ pub fn run(place: &BenchEnv, options: &StallsArgs) -> anyhow::Result<SubjectResu
         <[StallRecorder; 5]>::default();
     for _ in 0..options.rounds {
         pin_to(CpuRole::Client)?;
-        place.sync_disk()?;
-        napping.measure_sleeper_during(duration, || ours.repeat(duration, &mut send))?;
+        env.sync_disk()?;
+        napping.measure_sleeper_during(duration, || ours.time_iterations(duration, &mut send))?;
         pin_to(CpuRole::Broker)?;
-        ours_alone.repeat(duration, &mut send)?;
-        place.sync_disk()?;
-        bare_first.repeat(duration, &mut write)?;
+        ours_alone.time_iterations(duration, &mut send)?;
+        env.sync_disk()?;
+        bare_first.time_iterations(duration, &mut write)?;
         pin_to(CpuRole::Client)?;
-        place.sync_disk()?;
-        bare_second.repeat(duration, &mut write)?;
+        env.sync_disk()?;
+        bare_second.time_iterations(duration, &mut write)?;
     }
-    let mut results = SubjectResults::new("stalls");
+    let mut results = GoalBenchmarkResults::new("stalls");
     ours.report("ASYNC messages, two CPUs", &mut results);
     napping.report("a napping thread beside them", &mut results);
     ours_alone.report("ASYNC messages, first CPU", &mut results);

@@ -2,16 +2,16 @@
 //! server that sends the same messages.
 
 use crate::baseline::sender::BaselineFetchServer;
-use crate::baseline::stream::loopback_throughput;
+use crate::baseline::stream::loopback_bytes_per_second;
 use crate::rig::bare_client::BareClient;
 use crate::rig::bench_env::BenchEnv;
 use crate::rig::cpus::{BUSY_POLL, CpuRole};
 use crate::rig::requests::PrebuiltBatch;
-use crate::rig::testbed::{BrokerTestbed, runtime};
+use crate::rig::testbed::{BrokerTestbed, current_thread_runtime};
 use crate::rig::traffic::{fill_queues, read_all};
 use anyhow::{Context as _, bail};
 use ringmq::{Client, ConsumeFrom, Filter, SeekTo};
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_schema::produce::Flush;
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const PREFETCH_MESSAGES: usize = 8192;
 
 #[derive(Debug, clap::Args)]
-pub struct TailArgs {
+pub struct TailReadBenchArgs {
     /// Measurements of each side
     #[arg(long, default_value_t = 15)]
     rounds: usize,
@@ -44,16 +44,16 @@ pub struct TailArgs {
     broker: Vec<String>,
 }
 
-pub fn run(place: &BenchEnv, options: &TailArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("tail");
-    let bed = BrokerTestbed::start(place, &options.broker)?;
+pub fn run(env: &BenchEnv, options: &TailReadBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("tail");
+    let bed = BrokerTestbed::start(env, &options.broker)?;
     let mut wire = bed.connect()?;
     let topic = wire.create_topic("tail", options.queues)?;
     let batches = PrebuiltBatch::for_queues(topic, options.queues, 100, options.body);
     let count = (options.mib << 20) / batches[0].bytes.len() as u64;
     let records = count * 100;
     fill_queues(&mut wire, &batches, count, 64, Flush::Sync)?;
-    let runtime = runtime()?;
+    let runtime = current_thread_runtime()?;
     let sender = BaselineFetchServer::start(&batches[0], count, BUSY_POLL)?;
     let floor_wire = BareClient::connect(sender.address)?;
     let bytes = (u64::from(options.times) * records) as f64 * options.body as f64;
@@ -63,7 +63,8 @@ pub fn run(place: &BenchEnv, options: &TailArgs) -> anyhow::Result<SubjectResult
     let mut bare = Vec::new();
     let mut client = Vec::new();
     for _ in 0..options.rounds {
-        streams.push(loopback_throughput(CpuRole::Broker, Duration::from_millis(1000))? / 1e9);
+        streams
+            .push(loopback_bytes_per_second(CpuRole::Broker, Duration::from_millis(1000))? / 1e9);
         // The speed of a host changes from second to second: interleave the sides, and alternate
         // their order.
         let mut seconds = [0.0; 2];
@@ -77,7 +78,7 @@ pub fn run(place: &BenchEnv, options: &TailArgs) -> anyhow::Result<SubjectResult
         }
         bare.push(bytes / seconds[0] / 1e9);
         floor.push(bytes / seconds[1] / 1e9);
-        client.push(runtime.block_on(measure_client_crate(&bed, records, options))? / 1e9);
+        client.push(runtime.block_on(client_crate_bytes_per_second(&bed, records, options))? / 1e9);
     }
     for (side, rates) in [("bare client", &bare), ("client crate", &client)] {
         let medians = RatioTerms { value: median(rates), baseline: median(&streams) };
@@ -87,7 +88,7 @@ pub fn run(place: &BenchEnv, options: &TailArgs) -> anyhow::Result<SubjectResult
     let rates = RatioTerms { value: median(&bare), baseline: median(&floor) };
     results.add_ratio("bare client", "GB/s", rates, "a bare sender", GoalBound::AtLeast(0.8));
     drop(sides);
-    sender.finish()?;
+    sender.join()?;
     results.add_note(rounds_note("bare sender, GB/s", &floor));
     results.add_note(rounds_note("one stream, GB/s", &streams));
     Ok(results)
@@ -95,10 +96,10 @@ pub fn run(place: &BenchEnv, options: &TailArgs) -> anyhow::Result<SubjectResult
 
 /// Bytes of bodies per second that the client crate reads. No pass goes to the very end: a fetch
 /// would wait there for more, and end after the next seek.
-async fn measure_client_crate(
+async fn client_crate_bytes_per_second(
     bed: &BrokerTestbed,
     records: u64,
-    options: &TailArgs,
+    options: &TailReadBenchArgs,
 ) -> anyhow::Result<f64> {
     let namesrv = bed.namesrv.address("listen")?.to_string();
     let client = Client::builder(&namesrv).name("ringmq-bench").connect().await?;

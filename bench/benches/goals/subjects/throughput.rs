@@ -1,10 +1,12 @@
 //! How fast one client consumes stored messages: pop against push, with the same messages.
 
 use crate::rig::bench_env::BenchEnv;
-use crate::rig::consumer::{BenchConsumer, ConsumeMode, receive_all, subscribe};
-use crate::rig::testbed::{BrokerTestbed, closed_loop, runtime};
+use crate::rig::consumer::{
+    BenchConsumer, ConsumeMode, create_idle_group_at_start, wait_until_all_received,
+};
+use crate::rig::testbed::{BrokerTestbed, closed_loop_args, current_thread_runtime};
 use ringmq_bench::args::FlushMode;
-use ringmq_bench::goals::{GoalBound, PairedRounds, SubjectResults};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, PairedRounds};
 use ringmq_load::check::DeliveryChecker;
 use ringmq_load::generator::LoadGenerator;
 use ringmq_load::run::LoadRun;
@@ -13,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 #[derive(Debug, clap::Args)]
-pub struct ThroughputArgs {
+pub struct PopVsPushBenchArgs {
     /// Thousands of messages
     #[arg(long, default_value_t = 1000)]
     thousands: u64,
@@ -31,21 +33,24 @@ pub struct ThroughputArgs {
     body: usize,
 }
 
-pub fn run(place: &BenchEnv, options: &ThroughputArgs) -> anyhow::Result<SubjectResults> {
-    runtime()?.block_on(measure(place, options))
+pub fn run(env: &BenchEnv, options: &PopVsPushBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    current_thread_runtime()?.block_on(measure(env, options))
 }
 
-async fn measure(place: &BenchEnv, options: &ThroughputArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("throughput");
-    let bed = BrokerTestbed::start(place, &[])?;
-    let load = closed_loop(16, 100, options.body, FlushMode::Async);
+async fn measure(
+    env: &BenchEnv,
+    options: &PopVsPushBenchArgs,
+) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("throughput");
+    let bed = BrokerTestbed::start(env, &[])?;
+    let load = closed_loop_args(16, 100, options.body, FlushMode::Async);
     let mut pushed = Vec::new();
     let mut popped = Vec::new();
     for _ in 0..options.rounds {
-        let session = BenchSession::open(&bed.target(options.queues)?, true).await?;
+        let session = BenchSession::open(&bed.session_target_args(options.queues)?, true).await?;
         let producers = session.producers(&load).await?;
         let before = session.queue_stats().await?;
-        subscribe(session.client(0), session.topic(), session.topic()).await?;
+        create_idle_group_at_start(session.client(0), session.topic(), session.topic()).await?;
         let count = options.thousands * 1000;
         let run = Arc::new(LoadRun::start(0, |id| DeliveryChecker::new(id, None)));
         let mut sending =
@@ -54,7 +59,7 @@ async fn measure(place: &BenchEnv, options: &ThroughputArgs) -> anyhow::Result<S
         session.wait_for_messages(&before, count).await?;
         let both = [
             (ConsumeMode::Push, &mut pushed),
-            (ConsumeMode::Pop { loops: options.loops }, &mut popped),
+            (ConsumeMode::Pop { receive_loops: options.loops }, &mut popped),
         ];
         for (mode, rates) in both {
             // The same messages again, for another group.
@@ -65,7 +70,7 @@ async fn measure(place: &BenchEnv, options: &ThroughputArgs) -> anyhow::Result<S
             }));
             let started = Instant::now();
             let consumer = BenchConsumer::start(mode, &session, &replay).await?;
-            receive_all(&replay).await?;
+            wait_until_all_received(&replay).await?;
             rates.push(count as f64 / started.elapsed().as_secs_f64());
             consumer.close().await?;
         }
@@ -75,7 +80,7 @@ async fn measure(place: &BenchEnv, options: &ThroughputArgs) -> anyhow::Result<S
     results.add_paired(
         "pop",
         "messages/s",
-        PairedRounds { ours: &popped, theirs: &pushed },
+        PairedRounds { measured: &popped, baseline: &pushed },
         "push",
         GoalBound::Shown,
     );

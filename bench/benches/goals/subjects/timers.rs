@@ -8,12 +8,12 @@ use crate::rig::requests::{PrebuiltBatch, body};
 use crate::rig::server;
 use anyhow::{Context as _, bail, ensure};
 use hdrhistogram::Histogram;
-use ringmq_bench::goals::{GoalBound, SubjectResults};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound};
 use ringmq_load::environment::since_epoch_ms;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchQueue};
 use ringmq_schema::frame;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record;
 use std::time::{Duration, Instant};
@@ -42,9 +42,9 @@ fn now_ms() -> i64 {
     since_epoch_ms() as i64
 }
 
-pub fn run(place: &BenchEnv, options: &TimersArgs) -> anyhow::Result<SubjectResults> {
-    let mut results = SubjectResults::new("timers");
-    let folder = place.temp_dir()?;
+pub fn run(env: &BenchEnv, options: &TimersArgs) -> anyhow::Result<GoalBenchmarkResults> {
+    let mut results = GoalBenchmarkResults::new("timers");
+    let folder = env.temp_dir()?;
     let broker = server::BrokerLaunchOptions::new(&folder.path().join("data")).start()?;
     let mut wire = BareClient::connect(broker.address("listen")?)?;
     let topic = wire.create_topic("bench", 1)?;
@@ -53,7 +53,7 @@ pub fn run(place: &BenchEnv, options: &TimersArgs) -> anyhow::Result<SubjectResu
     let first_ms = now_ms() + options.lead as i64 * 1000;
 
     let started = Instant::now();
-    let due = |number: u64| first_ms + (mix(number + 1) % (options.spread * 1000)) as i64;
+    let due = |number: u64| first_ms + (mix_bits(number + 1) % (options.spread * 1000)) as i64;
     wire.send_pipelined(count / u64::from(BATCH), IN_FLIGHT, |wire, number| {
         let batch = delayed_batch(topic, 0, number * u64::from(BATCH), options.body, due);
         wire.produce(&batch, Flush::Default)
@@ -68,7 +68,7 @@ pub fn run(place: &BenchEnv, options: &TimersArgs) -> anyhow::Result<SubjectResu
     if filled > Duration::from_secs(options.lead) {
         bail!("storing took {filled:?}, longer than --lead: the first messages were due before");
     }
-    let pending = broker.settled_metric("ringmq_timers_pending")?;
+    let pending = broker.metric_after_refresh("ringmq_timers_pending")?;
     results.add_value("pending", "k", pending / 1e3, GoalBound::Shown);
     let full = broker.resident_mib()?;
     let what = "memory with all pending, over an empty broker";
@@ -79,7 +79,7 @@ pub fn run(place: &BenchEnv, options: &TimersArgs) -> anyhow::Result<SubjectResu
     std::thread::sleep(Duration::from_millis((end_ms - now_ms()).max(0) as u64));
     let cpu = (broker.cpu_seconds()? - cpu) / options.spread as f64;
     results.add_value("CPU while they are delivered", "% of a core", cpu * 100.0, GoalBound::Shown);
-    let lateness = read_lateness(&mut wire, topic, count)?;
+    let lateness = measure_delivery_lateness_ms(&mut wire, topic, count)?;
     let at = |quantile: f64| lateness.value_at_quantile(quantile) as f64;
     results.add_value("lateness, p50", "ms", at(0.5), GoalBound::Shown);
     results.add_value("lateness, p99", "ms", at(0.99), GoalBound::AtMost(100.0));
@@ -112,7 +112,11 @@ fn delayed_batch(
 }
 
 /// Reads the delivered messages. Returns a histogram of their lateness in ms.
-fn read_lateness(wire: &mut BareClient, topic: u32, count: u64) -> anyhow::Result<Histogram<u64>> {
+fn measure_delivery_lateness_ms(
+    wire: &mut BareClient,
+    topic: u32,
+    count: u64,
+) -> anyhow::Result<Histogram<u64>> {
     let mut lateness = Histogram::new(3)?;
     let mut next = 0;
     let deadline = Instant::now() + Duration::from_secs(60);

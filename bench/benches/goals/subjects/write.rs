@@ -11,7 +11,7 @@ use crate::rig::bench_env::BenchEnv;
 use crate::rig::raw_disk::{self, FileBlockState, RawDiskWriter, WritePattern};
 use crate::rig::requests::{PrebuiltBatch, create_topic_frame};
 use anyhow::ensure;
-use ringmq_bench::goals::{GoalBound, RatioTerms, SubjectResults, median, rounds_note};
+use ringmq_bench::goals::{GoalBenchmarkResults, GoalBound, RatioTerms, median, rounds_note};
 use ringmq_broker::config::ByteSize;
 use ringmq_broker::log_bench::{self, BenchShard};
 use ringmq_broker::{BrokerConfig, FlushMode};
@@ -24,7 +24,7 @@ const UNIT_EXTRA_BYTES: usize = 8 << 10;
 const INDEX_TIME: Duration = Duration::from_millis(100);
 
 #[derive(Debug, clap::Args)]
-pub struct WriteArgs {
+pub struct LogWriteBenchArgs {
     /// MiB written in each turn
     #[arg(long, default_value_t = 1024)]
     mib: u64,
@@ -48,9 +48,9 @@ pub struct WriteArgs {
     flush: Option<String>,
 }
 
-pub fn run(place: &BenchEnv, options: &WriteArgs) -> anyhow::Result<SubjectResults> {
+pub fn run(env: &BenchEnv, options: &LogWriteBenchArgs) -> anyhow::Result<GoalBenchmarkResults> {
     allocator::use_broker_allocator();
-    let mut results = SubjectResults::new("write");
+    let mut results = GoalBenchmarkResults::new("write");
     for (blocks, blocks_name) in
         [(FileBlockState::Fresh, "fresh"), (FileBlockState::Recycled, "recycled")]
     {
@@ -62,7 +62,7 @@ pub fn run(place: &BenchEnv, options: &WriteArgs) -> anyhow::Result<SubjectResul
             {
                 continue;
             }
-            let (log, disk) = measure_interleaved(place, options, blocks, flush)?;
+            let (log, disk) = log_and_raw_disk_gb_per_second(env, options, blocks, flush)?;
             let what = format!("{flush_name}, {blocks_name} blocks");
             results.add_ratio(
                 &what,
@@ -79,13 +79,13 @@ pub fn run(place: &BenchEnv, options: &WriteArgs) -> anyhow::Result<SubjectResul
 }
 
 /// GB/s of the log and of the raw disk, for each round.
-fn measure_interleaved(
-    place: &BenchEnv,
-    options: &WriteArgs,
+fn log_and_raw_disk_gb_per_second(
+    env: &BenchEnv,
+    options: &LogWriteBenchArgs,
     blocks: FileBlockState,
     flush: FlushMode,
 ) -> anyhow::Result<(Vec<f64>, Vec<f64>)> {
-    let folder = place.temp_dir()?;
+    let folder = env.temp_dir()?;
     let config = BrokerConfig {
         data_dir: folder.path().join("log"),
         shards: Some(1),
@@ -108,16 +108,16 @@ fn measure_interleaved(
     raw_disk::create_file(&path, bytes * turns, blocks)?;
     let write_bytes = options.unit_kib << 10;
     let durable = flush == FlushMode::Sync;
-    let plan = WritePattern { write_bytes, depth: options.depth, durable };
+    let plan = WritePattern { write_bytes, queue_depth: options.depth, durable };
     let mut batch =
         PrebuiltBatch::with_max_bytes(0, 0, write_bytes - UNIT_EXTRA_BYTES, options.body);
     log_bench::run(config, async move |shard: &BenchShard| {
         batch.readdress(shard.create_topic(&create_topic_frame("bench", 1)).await, 0);
         // Warm-up: what the first requests create is not measured.
-        append_batches(shard, &batch, 64 << 20).await;
+        measure_append_bytes_per_second(shard, &batch, 64 << 20).await;
         let mut fed = 0;
         while blocks == FileBlockState::Recycled && shard.recycled_segments() < 3 && fed < 40 {
-            append_batches(shard, &batch, 256 << 20).await;
+            measure_append_bytes_per_second(shard, &batch, 256 << 20).await;
             fed += 1;
         }
         let mut raw = RawDiskWriter::open(&path, plan).await?;
@@ -125,8 +125,8 @@ fn measure_interleaved(
         let mut disk = Vec::new();
         for _ in 0..options.rounds {
             wait_until_idle(shard).await;
-            disk.push(raw.write(bytes).await? / 1e9);
-            log.push(append_batches(shard, &batch, bytes).await / 1e9);
+            disk.push(raw.measure_write_bytes_per_second(bytes).await? / 1e9);
+            log.push(measure_append_bytes_per_second(shard, &batch, bytes).await / 1e9);
         }
         raw.close().await?;
         let refused = shard.stats().rejected;
@@ -143,11 +143,15 @@ async fn wait_until_idle(shard: &BenchShard) {
 
 /// Appends copies of a batch, `bytes` in total, and waits until all are durable. Returns bytes per
 /// second.
-async fn append_batches(shard: &BenchShard, batch: &PrebuiltBatch, bytes: u64) -> f64 {
+async fn measure_append_bytes_per_second(
+    shard: &BenchShard,
+    batch: &PrebuiltBatch,
+    bytes: u64,
+) -> f64 {
     let started = Instant::now();
     let before = shard.stats().unit_bytes;
-    let usual = batch.frame(Flush::Default, 2);
-    let last = batch.frame(Flush::Sync, 2);
+    let usual = batch.produce_frame(Flush::Default, 2);
+    let last = batch.produce_frame(Flush::Sync, 2);
     for left in (0..bytes / batch.bytes.len() as u64).rev() {
         shard.wait_for_capacity().await;
         // Everything before a durable batch becomes durable with it, at once.

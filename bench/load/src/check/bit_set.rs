@@ -9,7 +9,7 @@ pub(super) struct BitSet {
 
 impl BitSet {
     /// Sets a bit; false when it was set already.
-    pub(super) fn set(&mut self, index: u64) -> bool {
+    pub(super) fn insert(&mut self, index: u64) -> bool {
         let word = usize::try_from(index / 64).expect("a sequence fits memory");
         if word >= self.words.len() {
             self.words.resize(word + 1, 0);
@@ -22,7 +22,7 @@ impl BitSet {
     }
 
     /// Bits set here and not in `other`: their number, and the first.
-    pub(super) fn difference(&self, other: &BitSet) -> (u64, Option<u64>) {
+    pub(super) fn difference_count_and_first(&self, other: &BitSet) -> (u64, Option<u64>) {
         let mut count = 0;
         let mut first = None;
         for (at, word) in self.words.iter().enumerate() {

@@ -32,15 +32,15 @@ use crate::payload::{self, MessageStamp, StampError};
 #[derive(Debug)]
 pub struct DeliveryChecker {
     /// The run whose messages count; `None`: all runs.
-    run: Option<u64>,
+    run_id: Option<u64>,
     /// The first offset of every queue, if it is known: of a new topic, or of one that is read from
     /// its beginning.
     start_offset: Option<u64>,
     acknowledged: HashMap<StreamId, BitSet>,
     received: HashMap<StreamId, BitSet>,
-    queues: HashMap<String, Vec<QueueOrderChecker>>,
+    order_checkers_by_broker: HashMap<String, Vec<QueueOrderChecker>>,
     faults: DeliveryFaults,
-    foreign: u64,
+    foreign_messages: u64,
 }
 
 /// The result of [`DeliveryChecker::receive`].
@@ -59,38 +59,43 @@ pub enum ArrivalKind {
 impl DeliveryChecker {
     /// A checker for one run. `start_offset` is the first offset of every queue, if it is known.
     pub fn new(run: u64, start_offset: Option<u64>) -> DeliveryChecker {
-        DeliveryChecker { run: Some(run), ..DeliveryChecker::for_any_run(start_offset) }
+        DeliveryChecker { run_id: Some(run), ..DeliveryChecker::for_any_run(start_offset) }
     }
 
     /// A checker for the measured messages of all runs.
     pub fn for_any_run(start_offset: Option<u64>) -> DeliveryChecker {
         DeliveryChecker {
-            run: None,
+            run_id: None,
             start_offset,
             acknowledged: HashMap::new(),
             received: HashMap::new(),
-            queues: HashMap::new(),
+            order_checkers_by_broker: HashMap::new(),
             faults: DeliveryFaults::default(),
-            foreign: 0,
+            foreign_messages: 0,
         }
     }
 
     /// Records that `sequence` of `stream` was acknowledged.
     pub fn acknowledge(&mut self, stream: u32, sequence: u64) {
-        let run = self.run.expect("a checker with acknowledgements is for one run");
-        self.acknowledged.entry((run, stream)).or_default().set(sequence);
+        let run = self.run_id.expect("a checker with acknowledgements is for one run");
+        self.acknowledged.entry((run, stream)).or_default().insert(sequence);
     }
 
     /// Sets the first offset of a queue, before its first message arrives.
     pub fn set_start_offset(&mut self, broker: &str, queue: u32, offset: u64) {
-        self.queue_order(broker, queue).0.next = Some(offset);
+        self.queue_order(broker, queue).0.next_offset = Some(offset);
     }
 
     /// Checks a received message.
     pub fn receive(&mut self, broker: &str, queue: u32, offset: u64, body: &[u8]) -> ArrivalKind {
         let arrival = match payload::read_stamp(body) {
-            Ok(stamp) if self.run.is_none_or(|run| run == stamp.run) => {
-                if self.received.entry((stamp.run, stamp.stream)).or_default().set(stamp.sequence) {
+            Ok(stamp) if self.run_id.is_none_or(|run| run == stamp.run_id) => {
+                if self
+                    .received
+                    .entry((stamp.run_id, stamp.stream))
+                    .or_default()
+                    .insert(stamp.sequence)
+                {
                     ArrivalKind::First(stamp)
                 } else {
                     self.faults.record(
@@ -107,7 +112,7 @@ impl DeliveryChecker {
                 }
             }
             Ok(_) | Err(StampError::Foreign) => {
-                self.foreign += 1;
+                self.foreign_messages += 1;
                 ArrivalKind::Foreign
             }
             Err(StampError::Corrupt) => {
@@ -120,7 +125,7 @@ impl DeliveryChecker {
             }
         };
         let mark = match arrival {
-            ArrivalKind::First(stamp) => Some(((stamp.run, stamp.stream), stamp.sequence)),
+            ArrivalKind::First(stamp) => Some(((stamp.run_id, stamp.stream), stamp.sequence)),
             _ => None,
         };
         let (order, faults) = self.queue_order(broker, queue);
@@ -129,7 +134,7 @@ impl DeliveryChecker {
     }
 
     /// Number of distinct messages of the run that were received.
-    pub fn received(&self) -> u64 {
+    pub fn distinct_received_count(&self) -> u64 {
         self.received.values().map(|bits| bits.count).sum()
     }
 
@@ -139,17 +144,17 @@ impl DeliveryChecker {
     }
 
     /// Acknowledged messages that have not been received yet.
-    pub fn outstanding(&self) -> u64 {
+    pub fn acked_but_not_received(&self) -> u64 {
         let empty = BitSet::default();
         let missing = |(stream, bits): (&StreamId, &BitSet)| {
-            bits.difference(self.received.get(stream).unwrap_or(&empty)).0
+            bits.difference_count_and_first(self.received.get(stream).unwrap_or(&empty)).0
         };
         self.acknowledged.iter().map(missing).sum()
     }
 
     /// Messages that are not of this run.
-    pub fn foreign(&self) -> u64 {
-        self.foreign
+    pub fn foreign_message_count(&self) -> u64 {
+        self.foreign_messages
     }
 
     /// The faults so far, without those that only show at the end.
@@ -162,7 +167,8 @@ impl DeliveryChecker {
         let acknowledged = std::mem::take(&mut self.acknowledged);
         let empty = BitSet::default();
         for (stream, bits) in &acknowledged {
-            let (count, first) = bits.difference(self.received.get(stream).unwrap_or(&empty));
+            let (count, first) =
+                bits.difference_count_and_first(self.received.get(stream).unwrap_or(&empty));
             let stream = stream.1;
             if let Some(sequence) = first {
                 self.faults.record(
@@ -183,7 +189,7 @@ impl DeliveryChecker {
 
     /// Checks the messages that are still buffered behind a missing offset.
     fn finish_queues(&mut self) {
-        for (broker, orders) in &mut self.queues {
+        for (broker, orders) in &mut self.order_checkers_by_broker {
             for (queue, order) in orders.iter_mut().enumerate() {
                 while !order.buffered.is_empty() {
                     order.skip_gap(broker, queue, &mut self.faults);
@@ -197,10 +203,10 @@ impl DeliveryChecker {
         broker: &str,
         queue: u32,
     ) -> (&mut QueueOrderChecker, &mut DeliveryFaults) {
-        if !self.queues.contains_key(broker) {
-            self.queues.insert(broker.to_owned(), Vec::new());
+        if !self.order_checkers_by_broker.contains_key(broker) {
+            self.order_checkers_by_broker.insert(broker.to_owned(), Vec::new());
         }
-        let orders = self.queues.get_mut(broker).expect("inserted above");
+        let orders = self.order_checkers_by_broker.get_mut(broker).expect("inserted above");
         let at = queue as usize;
         if at >= orders.len() {
             let start_offset = self.start_offset;
@@ -240,8 +246,8 @@ mod tests {
         for (offset, body) in bodies.iter().enumerate() {
             assert!(matches!(checker.receive("b", 0, offset as u64, body), ArrivalKind::First(_)));
         }
-        assert_eq!((checker.received(), checker.acknowledged()), (10, 10));
-        assert_eq!(checker.outstanding(), 0);
+        assert_eq!((checker.distinct_received_count(), checker.acknowledged()), (10, 10));
+        assert_eq!(checker.acked_but_not_received(), 0);
         let faults = checker.finish();
         assert!(faults.is_clean(), "{faults}");
     }
@@ -264,7 +270,7 @@ mod tests {
             let offset = if offset > 4 { offset - 1 } else { offset };
             checker.receive("b", 0, offset as u64, body);
         }
-        assert_eq!(checker.outstanding(), 1);
+        assert_eq!(checker.acked_but_not_received(), 1);
         let faults = checker.finish();
         assert_eq!((faults.lost, faults.total()), (1, 1), "{faults}");
         assert!(faults.examples[0].contains("message 4 of stream 1"), "{:?}", faults.examples);
@@ -335,7 +341,10 @@ mod tests {
         for offset in 0..=REORDER_BUFFER_MAX as u64 {
             checker.receive("b", 3, 1_000 + offset, &template.next(0).1);
         }
-        assert!(checker.queues["b"][3].buffered.is_empty(), "the window moved on");
+        assert!(
+            checker.order_checkers_by_broker["b"][3].buffered.is_empty(),
+            "the window moved on"
+        );
         assert!(checker.finish().is_clean());
     }
 
@@ -352,7 +361,7 @@ mod tests {
             let (broker, base) = if at % 2 == 0 { ("b", 2) } else { ("c", 0) };
             checker.receive(broker, 0, base + at as u64 / 2, body);
         }
-        assert_eq!(checker.foreign(), 2);
+        assert_eq!(checker.foreign_message_count(), 2);
         assert!(checker.finish().is_clean());
     }
 }

@@ -18,7 +18,7 @@ pub(super) type OrderKey = Option<(StreamId, u64)>;
 #[derive(Debug, Default)]
 pub(super) struct QueueOrderChecker {
     /// The next expected offset. All lower ones have been checked.
-    pub(super) next: Option<u64>,
+    pub(super) next_offset: Option<u64>,
     /// Messages that wait for a lower offset, by offset.
     pub(super) buffered: BTreeMap<u64, OrderKey>,
     /// Highest sequence of each stream so far.
@@ -28,7 +28,7 @@ pub(super) struct QueueOrderChecker {
 impl QueueOrderChecker {
     /// Creates a checker for a queue that starts at `offset`, if that is known.
     pub(super) fn starting_at(offset: Option<u64>) -> QueueOrderChecker {
-        QueueOrderChecker { next: offset, ..QueueOrderChecker::default() }
+        QueueOrderChecker { next_offset: offset, ..QueueOrderChecker::default() }
     }
 
     /// Adds a message, and continues as far as offsets are contiguous.
@@ -40,7 +40,7 @@ impl QueueOrderChecker {
         order_key: OrderKey,
         faults: &mut DeliveryFaults,
     ) {
-        match self.next {
+        match self.next_offset {
             Some(next) if offset < next => return,
             Some(next) if offset == next => {
                 self.check_next(broker, queue as usize, offset, order_key, faults);
@@ -57,7 +57,7 @@ impl QueueOrderChecker {
 
     /// Checks buffered messages until an offset is missing.
     fn drain_contiguous(&mut self, broker: &str, queue: usize, faults: &mut DeliveryFaults) {
-        while let Some(next) = self.next {
+        while let Some(next) = self.next_offset {
             let Some(order_key) = self.buffered.remove(&next) else { break };
             self.check_next(broker, queue, next, order_key, faults);
         }
@@ -66,7 +66,7 @@ impl QueueOrderChecker {
     /// Counts the offsets before the first buffered message as a gap, and continues after it.
     pub(super) fn skip_gap(&mut self, broker: &str, queue: usize, faults: &mut DeliveryFaults) {
         let Some((&first, _)) = self.buffered.first_key_value() else { return };
-        let next = self.next.unwrap_or(first);
+        let next = self.next_offset.unwrap_or(first);
         if first > next {
             faults.record(
                 |f| &mut f.offset_gaps,
@@ -74,7 +74,7 @@ impl QueueOrderChecker {
                 || format!("{broker}/{queue} has nothing at offset {next}"),
             );
         }
-        self.next = Some(first);
+        self.next_offset = Some(first);
         self.drain_contiguous(broker, queue, faults);
     }
 
@@ -86,7 +86,7 @@ impl QueueOrderChecker {
         order_key: OrderKey,
         faults: &mut DeliveryFaults,
     ) {
-        self.next = Some(offset + 1);
+        self.next_offset = Some(offset + 1);
         let Some((stream, sequence)) = order_key else { return };
         let last = self.highest_sequence.entry(stream).or_insert(sequence);
         let stream = stream.1;

@@ -16,7 +16,7 @@ use glommio::io::{DmaFile, OpenOptions};
 use glommio::{LocalExecutorBuilder, Placement};
 
 use super::loopback::{connect_sink, nanoseconds};
-use super::probe_thread::{ProbeThread, SliceRequests};
+use super::probe_thread::{ProbeThread, ProbeThreadChannels};
 use super::results::Throughput;
 use crate::record::LatencyHistogram;
 
@@ -90,12 +90,12 @@ const DISK_UNUSABLE: &str = "the raw disk cannot be measured: io_uring or O_DIRE
 
 async fn durable_writes(
     file: &DmaFile,
-    requests: &SliceRequests,
+    requests: &ProbeThreadChannels,
 ) -> anyhow::Result<LatencyHistogram> {
     let mut latencies = LatencyHistogram::default();
     let mut position = 0;
     // The executor has nothing else to do, so it may block here between slices.
-    while let Some(duration) = requests.next() {
+    while let Some(duration) = requests.next_slice_duration() {
         let mut sent = Instant::now();
         let end = sent + duration;
         while sent < end {
@@ -109,7 +109,7 @@ async fn durable_writes(
             sent = done;
             position = (position + DURABLE_WRITE_BYTES as u64) % DURABLE_FILE_BYTES;
         }
-        requests.done();
+        requests.report_slice_done();
     }
     Ok(latencies)
 }
@@ -125,9 +125,9 @@ impl SequentialWriteProbe {
         let writes = measure_file(probe, 0, async |file, requests| {
             let mut throughput = Throughput::default();
             // The executor has nothing else to do, so it may block here between slices.
-            while let Some(duration) = requests.next() {
+            while let Some(duration) = requests.next_slice_duration() {
                 sequential_writes(file, duration, &mut throughput).await?;
-                requests.done();
+                requests.report_slice_done();
             }
             Ok(throughput)
         })?;
@@ -235,7 +235,7 @@ async fn open(path: &Path, flags: i32) -> anyhow::Result<DmaFile> {
 fn measure_file<T: Send + 'static>(
     probe: ProbeFile,
     flags: i32,
-    work: impl AsyncFnOnce(&DmaFile, &SliceRequests) -> anyhow::Result<T> + Send + 'static,
+    work: impl AsyncFnOnce(&DmaFile, &ProbeThreadChannels) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<ProbeThread<T>> {
     let slices = ProbeThread::start("raw-disk", DISK_UNUSABLE, move |requests| {
         let executor = LocalExecutorBuilder::new(Placement::Unbound)

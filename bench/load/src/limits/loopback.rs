@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 
-use super::probe_thread::{ProbeThread, SliceRequests};
+use super::probe_thread::{ProbeThread, ProbeThreadChannels};
 use super::results::Throughput;
 use crate::record::LatencyHistogram;
 
@@ -81,11 +81,11 @@ fn echo(mut stream: TcpStream) -> io::Result<()> {
 
 fn measure_round_trips(
     mut stream: TcpStream,
-    requests: &SliceRequests,
+    requests: &ProbeThreadChannels,
 ) -> io::Result<LatencyHistogram> {
     let mut latencies = LatencyHistogram::default();
     let mut bytes = [7; ECHO_BYTES];
-    while let Some(duration) = requests.next() {
+    while let Some(duration) = requests.next_slice_duration() {
         let mut sent = Instant::now();
         let end = sent + duration;
         while sent < end {
@@ -95,7 +95,7 @@ fn measure_round_trips(
             latencies.add(nanoseconds(done - sent), 1);
             sent = done;
         }
-        requests.done();
+        requests.report_slice_done();
     }
     Ok(latencies)
 }

@@ -22,4 +22,4 @@ pub use loopback::{
 #[cfg(target_os = "linux")]
 pub use probes::{HardwareProbes, measure};
 pub use results::{HardwareLimits, Throughput};
-pub use samples::RawSamples;
+pub use samples::HardwareProbeSamples;

@@ -9,7 +9,7 @@ use anyhow::anyhow;
 /// Handle to a measuring thread, which returns its samples when it stops.
 #[derive(Debug)]
 pub(super) struct ProbeThread<T> {
-    commands: mpsc::Sender<Duration>,
+    slice_durations: mpsc::Sender<Duration>,
     done: mpsc::Receiver<()>,
     /// `None` after the thread has failed.
     thread: Option<JoinHandle<anyhow::Result<T>>>,
@@ -18,8 +18,8 @@ pub(super) struct ProbeThread<T> {
 }
 
 /// The probe thread's ends of the channels.
-pub(super) struct SliceRequests {
-    commands: mpsc::Receiver<Duration>,
+pub(super) struct ProbeThreadChannels {
+    slice_durations: mpsc::Receiver<Duration>,
     done: mpsc::Sender<()>,
 }
 
@@ -28,18 +28,18 @@ impl<T: Send + 'static> ProbeThread<T> {
     pub(super) fn start(
         name: &str,
         panic_hint: &'static str,
-        work: impl FnOnce(SliceRequests) -> anyhow::Result<T> + Send + 'static,
+        work: impl FnOnce(ProbeThreadChannels) -> anyhow::Result<T> + Send + 'static,
     ) -> std::io::Result<ProbeThread<T>> {
         let (commands, todo) = mpsc::channel();
         let (finished, done) = mpsc::channel();
-        let requests = SliceRequests { commands: todo, done: finished };
+        let requests = ProbeThreadChannels { slice_durations: todo, done: finished };
         let thread = std::thread::Builder::new().name(name.into()).spawn(|| work(requests))?;
-        Ok(ProbeThread { commands, done, thread: Some(thread), panic_hint })
+        Ok(ProbeThread { slice_durations: commands, done, thread: Some(thread), panic_hint })
     }
 
     /// Measures for `duration`.
     pub(super) fn measure(&mut self, duration: Duration) -> anyhow::Result<()> {
-        if self.commands.send(duration).is_ok() && self.done.recv().is_ok() {
+        if self.slice_durations.send(duration).is_ok() && self.done.recv().is_ok() {
             return Ok(());
         }
         // The thread has exited: return its error.
@@ -48,7 +48,7 @@ impl<T: Send + 'static> ProbeThread<T> {
 
     /// Stops the thread and returns all samples.
     pub(super) fn finish(mut self) -> anyhow::Result<T> {
-        drop(std::mem::replace(&mut self.commands, mpsc::channel().0));
+        drop(std::mem::replace(&mut self.slice_durations, mpsc::channel().0));
         self.join()
     }
 
@@ -58,14 +58,14 @@ impl<T: Send + 'static> ProbeThread<T> {
     }
 }
 
-impl SliceRequests {
+impl ProbeThreadChannels {
     /// Waits until the next slice is to be measured; `None` at the end.
-    pub(super) fn next(&self) -> Option<Duration> {
-        self.commands.recv().ok()
+    pub(super) fn next_slice_duration(&self) -> Option<Duration> {
+        self.slice_durations.recv().ok()
     }
 
     /// Reports the end of a slice.
-    pub(super) fn done(&self) {
+    pub(super) fn report_slice_done(&self) {
         // If the owner is gone, there is no next request either.
         let _ = self.done.send(());
     }

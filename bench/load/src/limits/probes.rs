@@ -8,7 +8,7 @@ use anyhow::Context as _;
 use super::disk::{DurableWriteProbe, SendfileProbe, SequentialWriteProbe};
 use super::loopback::{CpuPlacement, RoundTripProbe, measure_stream};
 use super::results::{HardwareLimits, Throughput};
-use super::samples::RawSamples;
+use super::samples::HardwareProbeSamples;
 
 /// Runs every probe for the duration `each`, on the disk that holds `directory`.
 pub fn measure(directory: &Path, each: Duration) -> anyhow::Result<HardwareLimits> {
@@ -31,12 +31,12 @@ const SLICE_PERCENT: [u32; PROBE_COUNT] = [40, 15, 15, 10, 10, 10];
 #[derive(Debug)]
 pub struct HardwareProbes {
     durable_write: DurableWriteProbe,
-    on_two_cpus: RoundTripProbe,
-    on_one_cpu: RoundTripProbe,
+    round_trip_two_cpus: RoundTripProbe,
+    round_trip_one_cpu: RoundTripProbe,
     sequential_write: SequentialWriteProbe,
-    stream: Throughput,
+    loopback_stream: Throughput,
     /// `None` after `sendfile` has failed.
-    transfers: Option<SendfileProbe>,
+    sendfile: Option<SendfileProbe>,
 }
 
 impl HardwareProbes {
@@ -45,11 +45,11 @@ impl HardwareProbes {
         let loopback = |ends| RoundTripProbe::start(ends).context("starting the loopback probe");
         Ok(HardwareProbes {
             durable_write: DurableWriteProbe::start(directory)?,
-            on_two_cpus: loopback(CpuPlacement::OnTwoCpus)?,
-            on_one_cpu: loopback(CpuPlacement::OnOneCpu)?,
+            round_trip_two_cpus: loopback(CpuPlacement::OnTwoCpus)?,
+            round_trip_one_cpu: loopback(CpuPlacement::OnOneCpu)?,
             sequential_write: SequentialWriteProbe::start(directory)?,
-            stream: Throughput::default(),
-            transfers: Some(SendfileProbe::start(directory)?),
+            loopback_stream: Throughput::default(),
+            sendfile: Some(SendfileProbe::start(directory)?),
         })
     }
 
@@ -61,28 +61,28 @@ impl HardwareProbes {
     fn run_round(&mut self, each: [Duration; PROBE_COUNT]) -> anyhow::Result<()> {
         let [durable, two_cpus, one_cpu, sequential, stream, transfer] = each;
         self.durable_write.measure(durable)?;
-        self.on_two_cpus.measure(two_cpus)?;
-        self.on_one_cpu.measure(one_cpu)?;
+        self.round_trip_two_cpus.measure(two_cpus)?;
+        self.round_trip_one_cpu.measure(one_cpu)?;
         self.sequential_write.measure(sequential)?;
-        self.stream
+        self.loopback_stream
             .merge(measure_stream(stream).context("measuring one stream over the loopback")?);
-        if let Some(transfers) = &mut self.transfers
+        if let Some(transfers) = &mut self.sendfile
             && transfers.measure(transfer).is_err()
         {
-            self.transfers = None;
+            self.sendfile = None;
         }
         Ok(())
     }
 
     /// The samples of all slices.
-    pub fn finish(self) -> anyhow::Result<RawSamples> {
-        Ok(RawSamples {
+    pub fn finish(self) -> anyhow::Result<HardwareProbeSamples> {
+        Ok(HardwareProbeSamples {
             durable_write: self.durable_write.finish()?,
-            on_two_cpus: self.on_two_cpus.finish()?,
-            on_one_cpu: self.on_one_cpu.finish()?,
+            round_trip_two_cpus: self.round_trip_two_cpus.finish()?,
+            round_trip_one_cpu: self.round_trip_one_cpu.finish()?,
             sequential_write: self.sequential_write.finish()?,
-            stream: self.stream,
-            transfers: self.transfers.map(SendfileProbe::finish),
+            loopback_stream: self.loopback_stream,
+            sendfile: self.sendfile.map(SendfileProbe::finish),
         })
     }
 }

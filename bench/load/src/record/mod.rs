@@ -55,9 +55,9 @@ pub struct RequestSample {
 pub struct SampleRecorder {
     warm_until_ns: u64,
     /// Response times: measured from when a request was due.
-    pub response: LatencyHistogram,
+    pub response_times: LatencyHistogram,
     /// Service times: measured from when a request was sent.
-    pub service: LatencyHistogram,
+    pub service_times: LatencyHistogram,
     seconds: Vec<SecondStats>,
     intervals: Vec<IntervalHistogram>,
     current: LatencyHistogram,
@@ -75,8 +75,8 @@ impl SampleRecorder {
     pub fn new(warm_until_ns: u64) -> SampleRecorder {
         SampleRecorder {
             warm_until_ns,
-            response: LatencyHistogram::default(),
-            service: LatencyHistogram::default(),
+            response_times: LatencyHistogram::default(),
+            service_times: LatencyHistogram::default(),
             seconds: Vec::new(),
             intervals: Vec::new(),
             current: LatencyHistogram::default(),
@@ -106,8 +106,8 @@ impl SampleRecorder {
             return;
         }
         self.current.add(response_ns, sample.messages);
-        self.response.add(response_ns, sample.messages);
-        self.service.add(sample.done_ns.saturating_sub(sample.sent_ns), sample.messages);
+        self.response_times.add(response_ns, sample.messages);
+        self.service_times.add(sample.done_ns.saturating_sub(sample.sent_ns), sample.messages);
         self.messages += sample.messages;
         self.bytes += sample.bytes;
         self.last_done_ns = self.last_done_ns.max(sample.done_ns);
@@ -135,13 +135,13 @@ impl SampleRecorder {
     }
 
     /// The series of seconds so far, the last one included.
-    pub fn seconds(&mut self) -> &[SecondStats] {
+    pub fn per_second_stats(&mut self) -> &[SecondStats] {
         self.close_second();
         &self.seconds
     }
 
-    /// The measured samples of each second. Merged, they equal [`SampleRecorder::response`].
-    pub fn intervals(&mut self) -> &[IntervalHistogram] {
+    /// The measured samples of each second. Merged, they equal [`SampleRecorder::response_times`].
+    pub fn per_second_histograms(&mut self) -> &[IntervalHistogram] {
         self.close_second();
         &self.intervals
     }
@@ -208,8 +208,8 @@ mod tests {
     fn response_counts_from_due_and_service_from_sent() {
         let mut recorder = SampleRecorder::new(0);
         recorder.record(sample(MS, 3 * MS, 4 * MS));
-        assert!(near(recorder.response.summary().max_us, 3_000.0));
-        assert!(near(recorder.service.summary().max_us, 1_000.0));
+        assert!(near(recorder.response_times.summary().max_us, 3_000.0));
+        assert!(near(recorder.service_times.summary().max_us, 1_000.0));
     }
 
     #[test]
@@ -221,11 +221,14 @@ mod tests {
         assert_eq!((recorder.messages(), recorder.bytes()), (2, 20));
         assert_eq!(recorder.measured_ns(), S + MS);
         let series: Vec<_> =
-            recorder.seconds().iter().map(|s| (s.second, s.messages, s.bytes)).collect();
+            recorder.per_second_stats().iter().map(|s| (s.second, s.messages, s.bytes)).collect();
         assert_eq!(series, [(1, 2, 20), (2, 1, 10)]);
-        assert_eq!(recorder.response.count(), 2);
-        let measured: Vec<_> =
-            recorder.intervals().iter().map(|i| (i.second, i.response.count())).collect();
+        assert_eq!(recorder.response_times.count(), 2);
+        let measured: Vec<_> = recorder
+            .per_second_histograms()
+            .iter()
+            .map(|i| (i.second, i.response.count()))
+            .collect();
         assert_eq!(measured, [(1, 1), (2, 1)]);
     }
 
@@ -237,9 +240,9 @@ mod tests {
         }
         recorder.record_failed(7 * S, 3);
         let merged: LatencyHistogram =
-            recorder.intervals().iter().map(|i| i.response.clone()).collect();
-        assert_eq!(merged.to_sparse(), recorder.response.to_sparse());
-        let last = recorder.seconds().last().expect("a second with failures only").clone();
+            recorder.per_second_histograms().iter().map(|i| i.response.clone()).collect();
+        assert_eq!(merged.to_sparse(), recorder.response_times.to_sparse());
+        let last = recorder.per_second_stats().last().expect("a second with failures only").clone();
         assert_eq!((last.second, last.messages, last.failed), (7, 0, 3));
     }
 
@@ -248,7 +251,7 @@ mod tests {
         let mut recorder = SampleRecorder::new(0);
         recorder.record(RequestSample { messages: 99, ..sample(0, 0, MS) });
         recorder.record(sample(0, 0, 100 * MS));
-        let summary = recorder.response.summary();
+        let summary = recorder.response_times.summary();
         assert_eq!(summary.samples, 100);
         assert!(near(summary.p99_us, 1_000.0), "{summary:?}");
         assert!(near(summary.max_us, 100_000.0), "{summary:?}");

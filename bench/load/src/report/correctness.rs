@@ -35,8 +35,8 @@ impl CorrectnessReport {
             let checker = std::mem::replace(&mut *shared, empty);
             // Each subscription of a topic counts the same acknowledged messages.
             acknowledged += if at % per_topic == 0 { checker.acknowledged() } else { 0 };
-            received += checker.received();
-            foreign += checker.foreign();
+            received += checker.distinct_received_count();
+            foreign += checker.foreign_message_count();
             if checked {
                 faults.merge(checker.finish());
             }

@@ -11,7 +11,7 @@ mod traffic;
 use serde::{Deserialize, Serialize};
 
 pub use correctness::CorrectnessReport;
-pub use shares::{LimitShare, ShareUnit, shares};
+pub use shares::{HardwareLimitComparison, ShareUnit, compare_with_hardware_limits};
 pub use sweep::{SweepReport, SweepStep};
 pub use tables::{latency_summary_table, latency_table, rate_table, shares_table};
 pub use traffic::TrafficStats;
@@ -39,7 +39,7 @@ pub struct RunReport {
     /// When the warm-up ended, on the run's clock.
     pub measured_from_ms: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub generator: Option<GeneratorReport>,
+    pub generator: Option<ScheduleAdherenceReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub raw: Option<RawLatencyComparison>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,7 +47,7 @@ pub struct RunReport {
     /// Limits of the raw disk and loopback; `null` if they were not measured.
     pub limits: Option<cache::BaselineLimits>,
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
-    pub shares: Vec<LimitShare>,
+    pub shares: Vec<HardwareLimitComparison>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sweep: Option<SweepReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,7 +81,7 @@ impl BacklogReport {
 /// How well the open loop kept its schedule.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names are the keys of run.json and say it")]
-pub struct GeneratorReport {
+pub struct ScheduleAdherenceReport {
     pub requests: u64,
     pub late_requests: u64,
     /// Late requests that waited because the client's window was full.
@@ -90,14 +90,14 @@ pub struct GeneratorReport {
     pub saturated: bool,
 }
 
-impl From<ScheduleAdherence> for GeneratorReport {
-    fn from(punctuality: ScheduleAdherence) -> GeneratorReport {
-        GeneratorReport {
-            requests: punctuality.started,
-            late_requests: punctuality.late,
-            held_back_requests: punctuality.held_back,
+impl From<ScheduleAdherence> for ScheduleAdherenceReport {
+    fn from(punctuality: ScheduleAdherence) -> ScheduleAdherenceReport {
+        ScheduleAdherenceReport {
+            requests: punctuality.due_requests,
+            late_requests: punctuality.late_requests,
+            held_back_requests: punctuality.late_by_backpressure,
             late_us_max: punctuality.late_ns_max as f64 / 1e3,
-            saturated: punctuality.is_saturated(),
+            saturated: punctuality.is_generator_saturated(),
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::text::format_us;
 
 /// A metric compared with its hardware limit.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct LimitShare {
+pub struct HardwareLimitComparison {
     /// Name of the metric.
     pub figure: String,
     /// Name of the limit.
@@ -34,17 +34,23 @@ pub enum ShareUnit {
     Microseconds,
 }
 
-impl LimitShare {
-    fn rate(metric: &str, limit: &str, ours: f64, bare: f64) -> LimitShare {
-        LimitShare::new(ShareUnit::BytesPerSecond, metric, limit, ours, bare)
+impl HardwareLimitComparison {
+    fn rate(metric: &str, limit: &str, ours: f64, bare: f64) -> HardwareLimitComparison {
+        HardwareLimitComparison::new(ShareUnit::BytesPerSecond, metric, limit, ours, bare)
     }
 
-    fn latency(metric: &str, limit: &str, ours: f64, bare: f64) -> LimitShare {
-        LimitShare::new(ShareUnit::Microseconds, metric, limit, ours, bare)
+    fn latency(metric: &str, limit: &str, ours: f64, bare: f64) -> HardwareLimitComparison {
+        HardwareLimitComparison::new(ShareUnit::Microseconds, metric, limit, ours, bare)
     }
 
-    fn new(unit: ShareUnit, metric: &str, limit: &str, ours: f64, bare: f64) -> LimitShare {
-        LimitShare {
+    fn new(
+        unit: ShareUnit,
+        metric: &str,
+        limit: &str,
+        ours: f64,
+        bare: f64,
+    ) -> HardwareLimitComparison {
+        HardwareLimitComparison {
             figure: metric.to_owned(),
             limit: limit.to_owned(),
             unit,
@@ -68,13 +74,13 @@ impl LimitShare {
 
 /// Compares a run's throughput and latency with the limits. Latency is left out if requests were
 /// `queued` (a closed loop with many in flight), because it then only reflects the queue depth.
-pub fn shares(
+pub fn compare_with_hardware_limits(
     limits: &HardwareLimits,
     produce: Option<&TrafficStats>,
     receive: Option<&TrafficStats>,
     flush: Option<FlushMode>,
     queued: bool,
-) -> Vec<LimitShare> {
+) -> Vec<HardwareLimitComparison> {
     const STREAM: &str = "one bare loopback stream";
     let mut shares = Vec::new();
     let stream = limits.loopback_one_stream_bytes_per_second;
@@ -83,20 +89,25 @@ pub fn shares(
     if let Some(produce) = produce {
         let name = "produce, bytes of bodies";
         let rate = produce.bytes_per_second;
-        shares.push(LimitShare::rate(name, STREAM, rate, stream));
+        shares.push(HardwareLimitComparison::rate(name, STREAM, rate, stream));
         let disk = limits.sequential_write_1mib_qd4_bytes_per_second;
-        shares.push(LimitShare::rate(name, "sequential write, 1 MiB x 4", rate, disk));
+        shares.push(HardwareLimitComparison::rate(name, "sequential write, 1 MiB x 4", rate, disk));
         if let Some(service) = produce.service.as_ref().filter(|_| !queued) {
             let (limit, bare) = match flush {
                 Some(FlushMode::Async) => ("raw round trip p50", round_trip),
                 _ => ("raw durable 4 KiB write + round trip, p50", write + round_trip),
             };
-            shares.push(LimitShare::latency("produce service p50", limit, service.p50_us, bare));
+            shares.push(HardwareLimitComparison::latency(
+                "produce service p50",
+                limit,
+                service.p50_us,
+                bare,
+            ));
         }
         if let (Some(service), Some(FlushMode::Sync), false) = (&produce.service, flush, queued) {
             let bare = limits.durable_write_4kib.p99_9_us;
             let limit = "raw durable 4 KiB write p99.9";
-            shares.push(LimitShare::latency(
+            shares.push(HardwareLimitComparison::latency(
                 "produce service p99.9",
                 limit,
                 service.p99_9_us,
@@ -107,14 +118,24 @@ pub fn shares(
     if let Some(receive) = receive {
         let name = "receive, bytes of bodies";
         let rate = receive.bytes_per_second;
-        shares.push(LimitShare::rate(name, STREAM, rate, stream));
+        shares.push(HardwareLimitComparison::rate(name, STREAM, rate, stream));
         if let Some(sendfile) = limits.sendfile_cold_bytes_per_second {
-            shares.push(LimitShare::rate(name, "bare sendfile of a cold file", rate, sendfile));
+            shares.push(HardwareLimitComparison::rate(
+                name,
+                "bare sendfile of a cold file",
+                rate,
+                sendfile,
+            ));
         }
         if let Some(response) = receive.response.as_ref().filter(|_| !queued) {
             let limit = "raw durable 4 KiB write + 2 round trips, p50";
             let bare = write + 2.0 * round_trip;
-            shares.push(LimitShare::latency("end to end p50", limit, response.p50_us, bare));
+            shares.push(HardwareLimitComparison::latency(
+                "end to end p50",
+                limit,
+                response.p50_us,
+                bare,
+            ));
         }
     }
     shares
@@ -138,11 +159,17 @@ mod tests {
         };
         recorder.record(sample);
         let produce = TrafficStats::from_recorder(&mut recorder, 1_000_000);
-        let shares =
-            shares(&sample_limits(), Some(&produce), Some(&produce), Some(FlushMode::Sync), false);
+        let shares = compare_with_hardware_limits(
+            &sample_limits(),
+            Some(&produce),
+            Some(&produce),
+            Some(FlushMode::Sync),
+            false,
+        );
         let ratio = |metric: &str, limit: &str| {
-            let is_match =
-                |share: &&LimitShare| share.figure.starts_with(metric) && share.limit == limit;
+            let is_match = |share: &&HardwareLimitComparison| {
+                share.figure.starts_with(metric) && share.limit == limit
+            };
             shares.iter().find(is_match).unwrap_or_else(|| panic!("{metric} / {limit}")).ratio
         };
         // 1 GB/s of 4; 340 µs of 120 + 50.

@@ -39,7 +39,7 @@ impl SweepReport {
     /// Builds the report from a search's outcome and steps.
     pub fn new(slo: String, outcome: SearchOutcome, steps: Vec<SweepStep>) -> SweepReport {
         let (rate, limited_by) = match outcome {
-            SearchOutcome::Rate(rate, above) => (Some(rate), Some(above)),
+            SearchOutcome::HighestRate(rate, above) => (Some(rate), Some(above)),
             _ => (None, None),
         };
         SweepReport {
@@ -93,7 +93,7 @@ impl SweepStep {
 
 fn describe_outcome(outcome: SearchOutcome) -> String {
     match outcome {
-        SearchOutcome::Rate(rate, above) => {
+        SearchOutcome::HighestRate(rate, above) => {
             let reason = match above {
                 LimitingFactor::Slo => "above it the bounds do not hold",
                 LimitingFactor::Generator => {
@@ -103,16 +103,20 @@ fn describe_outcome(outcome: SearchOutcome) -> String {
             };
             format!("{} messages/s hold: {reason}", group_digits(rate))
         }
-        SearchOutcome::NoRate => "no rate holds, not even the lowest (--min-rate)".to_owned(),
-        SearchOutcome::Unsteady => "rates hold for a step and none for longer; use longer steps \
+        SearchOutcome::NoRateMeetsSlo => {
+            "no rate holds, not even the lowest (--min-rate)".to_owned()
+        }
+        SearchOutcome::NeverConfirmed => {
+            "rates hold for a step and none for longer; use longer steps \
             (--step-duration)"
-            .to_owned(),
-        SearchOutcome::Saturated => {
+                .to_owned()
+        }
+        SearchOutcome::GeneratorSaturated => {
             "the generator cannot keep its schedule even at the lowest rate \
             (--min-rate); use more --producers, a larger --batch, or another host"
                 .to_owned()
         }
-        SearchOutcome::Faulty => {
+        SearchOutcome::DeliveryFaults => {
             "messages were lost, duplicated, out of order or corrupt: no rate is valid".to_owned()
         }
     }
@@ -139,7 +143,7 @@ mod tests {
         ];
         let sweep = SweepReport::new(
             "p99<10ms".into(),
-            SearchOutcome::Rate(10_000, LimitingFactor::Slo),
+            SearchOutcome::HighestRate(10_000, LimitingFactor::Slo),
             steps,
         );
         let table = sweep.table();

@@ -1,6 +1,6 @@
 //! Results as tables for a terminal.
 
-use super::shares::LimitShare;
+use super::shares::HardwareLimitComparison;
 use super::traffic::TrafficStats;
 use crate::limits::cache;
 use crate::record::{LatencyHistogram, LatencySummary, PERCENTILES};
@@ -41,7 +41,10 @@ pub fn rate_table(rows: &[(&str, &TrafficStats)]) -> String {
 }
 
 /// RingMQ's results as shares of the limits.
-pub fn shares_table(limits: Option<&cache::BaselineLimits>, shares: &[LimitShare]) -> String {
+pub fn shares_table(
+    limits: Option<&cache::BaselineLimits>,
+    shares: &[HardwareLimitComparison],
+) -> String {
     let Some(limits) = limits else {
         return "shares of the limits: not measured (`ringmq-bench limits`, or --with-limits)\n"
             .to_owned();
@@ -72,7 +75,7 @@ mod tests {
             };
             recorder.record(sample);
         }
-        let table = latency_table(&[("produce", &recorder.response)]);
+        let table = latency_table(&[("produce", &recorder.response_times)]);
         assert!(table.contains("p99.99") && table.contains("500 µs"), "{table}");
         let stats = TrafficStats::from_recorder(&mut recorder, 2_000_000_000);
         assert_eq!(stats.messages_per_second, 500.0);

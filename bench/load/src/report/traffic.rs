@@ -30,9 +30,9 @@ impl TrafficStats {
             measured_ms: measured_ns as f64 / 1e6,
             messages_per_second: recorder.messages() as f64 / seconds,
             bytes_per_second: recorder.bytes() as f64 / seconds,
-            response: Some(recorder.response.summary()),
-            service: Some(recorder.service.summary()),
-            seconds: recorder.seconds().to_vec(),
+            response: Some(recorder.response_times.summary()),
+            service: Some(recorder.service_times.summary()),
+            seconds: recorder.per_second_stats().to_vec(),
         }
     }
 

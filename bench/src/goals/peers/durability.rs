@@ -16,24 +16,24 @@ const FLUSHES_FIELD: usize = 15;
 
 /// The flush counter of a disk on which only flushes make writes durable.
 #[derive(Debug)]
-pub struct FlushCounter(PathBuf);
+pub struct DiskFlushCounter(PathBuf);
 
-impl FlushCounter {
+impl DiskFlushCounter {
     /// The counter of the disk that holds a directory. The error says why there is none.
-    pub fn for_directory(directory: &Path) -> anyhow::Result<FlushCounter> {
+    pub fn for_directory(directory: &Path) -> anyhow::Result<DiskFlushCounter> {
         let device = fs::metadata(directory)?.dev();
         let device = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
-        FlushCounter::for_device(Path::new(&device))
+        DiskFlushCounter::for_device(Path::new(&device))
     }
 
-    fn for_device(device: &Path) -> anyhow::Result<FlushCounter> {
+    fn for_device(device: &Path) -> anyhow::Result<DiskFlushCounter> {
         // The kernel counts flushes only for whole disks with a request queue.
         let disk = device.join(if device.join("partition").exists() { ".." } else { "." });
         ensure!(disk.join("mq").exists(), "the file system is not directly on a disk");
         let setting = |name| fs::read_to_string(disk.join("queue").join(name));
         ensure!(setting("write_cache")?.trim() == "write back", "the disk has no volatile cache");
         ensure!(setting("fua")?.trim() == "0", "the disk has durable writes without a flush (FUA)");
-        Ok(FlushCounter(disk.join("stat")))
+        Ok(DiskFlushCounter(disk.join("stat")))
     }
 
     /// Flushes since boot.
@@ -46,7 +46,11 @@ impl FlushCounter {
 
 /// Fails if the flushes during a series of single messages contradict the durability that is
 /// claimed.
-pub fn check(is_durable: bool, messages: u64, flushes: u64) -> anyhow::Result<()> {
+pub fn check_flushes_match_durability(
+    is_durable: bool,
+    messages: u64,
+    flushes: u64,
+) -> anyhow::Result<()> {
     let seen = format!("{flushes} flushes for {messages} messages");
     if is_durable {
         ensure!(flushes >= messages, "{seen}: a durable broker needs one for each");
@@ -65,7 +69,9 @@ mod tests {
 
     #[test]
     fn no_count_passes_as_both_durable_and_not() {
-        let passes = |flushes| [true, false].map(|claim| check(claim, 500, flushes).is_ok());
+        let passes = |flushes| {
+            [true, false].map(|claim| check_flushes_match_durability(claim, 500, flushes).is_ok())
+        };
         assert_eq!([500, 1000].map(passes), [[true, false]; 2]);
         assert_eq!([250, 499].map(passes), [[false, false]; 2]);
         assert_eq!([0, 249].map(passes), [[false, true]; 2]);
@@ -75,7 +81,7 @@ mod tests {
     fn flushes_are_those_of_the_whole_disk_if_it_needs_them() {
         let disk = tempfile::tempdir().unwrap();
         let write = |name, text| fs::write(disk.path().join(name), text).unwrap();
-        let read = || FlushCounter::for_device(&disk.path().join("vda1"))?.read();
+        let read = || DiskFlushCounter::for_device(&disk.path().join("vda1"))?.read();
         let error = || read().unwrap_err().to_string();
         assert!(error().contains("not directly on a disk"));
         for folder in ["mq", "queue", "vda1"] {

@@ -11,7 +11,7 @@ pub struct ScoreboardEntry {
     /// The row's name on the page and in the chart.
     pub title: &'static str,
     /// The subject of the benchmark, and its options.
-    pub run: &'static [&'static str],
+    pub benchmark_args: &'static [&'static str],
     /// The row's name in the results of that subject.
     pub result_name: &'static str,
     /// A lower bound is for speed, an upper one for cost.
@@ -35,7 +35,7 @@ const fn entry(
     title: &'static str,
     target: GoalBound,
 ) -> ScoreboardEntry {
-    ScoreboardEntry { number, title, run, result_name: title, target }
+    ScoreboardEntry { number, title, benchmark_args: run, result_name: title, target }
 }
 
 /// All rows, in the order of the page. The rows of a run are adjacent.
@@ -94,12 +94,12 @@ impl ScoreboardEntry {
     /// Whether an argument of `reproduce` selects this row.
     pub fn is_selected_by(&self, name: &str) -> bool {
         name == super::NAME
-            || name == PEERS && self.is_peer_comparison()
+            || name == PEERS && self.compares_with_other_brokers()
             || name.parse() == Ok(self.number)
     }
 
     /// Whether the subject `peers` measures this row.
-    pub fn is_peer_comparison(&self) -> bool {
-        self.run[0] == PEERS
+    pub fn compares_with_other_brokers(&self) -> bool {
+        self.benchmark_args[0] == PEERS
     }
 }

@@ -36,16 +36,16 @@ pub struct Scoreboard {
 struct RowScore<'a> {
     commit: &'a str,
     /// One comparison for each peer.
-    all: Vec<&'a Measurement>,
+    comparisons: Vec<&'a Measurement>,
     /// The comparison with the best peer.
-    best: &'a Measurement,
+    against_best_competitor: &'a Measurement,
     /// The ratio to the best peer, oriented like the target.
     ratio: f64,
 }
 
 impl ScoreboardEntry {
     /// Turns a ratio of latencies into one of speeds, if the target is a speed.
-    fn orient_ratio(&self, row: &Measurement, ratio: f64) -> f64 {
+    fn invert_if_speed_target(&self, row: &Measurement, ratio: f64) -> f64 {
         let is_speed = matches!(self.target, GoalBound::AtLeast(_));
         if is_speed && row.unit == LATENCY { ratio.recip() } else { ratio }
     }
@@ -80,12 +80,17 @@ impl Scoreboard {
     }
 
     fn score(&self, entry: &ScoreboardEntry) -> Option<RowScore<'_>> {
-        let ratio = |row: &Measurement| entry.orient_ratio(row, row.ratio_or_value());
+        let ratio = |row: &Measurement| entry.invert_if_speed_target(row, row.ratio_or_value());
         self.runs.iter().find_map(|run| {
             let all =
                 Vec::from_iter(run.results.rows.iter().filter(|row| row.what == entry.result_name));
             let best = *all.iter().min_by(|a, b| ratio(a).total_cmp(&ratio(b)))?;
-            Some(RowScore { commit: &run.commit, all, best, ratio: ratio(best) })
+            Some(RowScore {
+                commit: &run.commit,
+                comparisons: all,
+                against_best_competitor: best,
+                ratio: ratio(best),
+            })
         })
     }
 
@@ -93,7 +98,9 @@ impl Scoreboard {
     pub fn chart(&self) -> askama::Result<String> {
         let bars = ENTRIES.iter().map(|entry| {
             let name = format!("{}. {}", entry.number, entry.title);
-            let Some(RowScore { all, best, ratio, .. }) = self.score(entry) else {
+            let Some(RowScore { comparisons: all, against_best_competitor: best, ratio, .. }) =
+                self.score(entry)
+            else {
                 return ChartRatio { name, title: String::new(), value: None };
             };
             let others: Vec<String> = all.into_iter().map(Measurement::baseline_text).collect();
@@ -119,11 +126,14 @@ impl Scoreboard {
                 GoalBound::Shown => String::new(),
             };
             text += &format!("| {} | {} | ", entry.number, entry.title);
-            let Some(RowScore { commit, best, ratio, .. }) = self.score(entry) else {
+            let Some(RowScore { commit, against_best_competitor: best, ratio, .. }) =
+                self.score(entry)
+            else {
                 text += &format!("not measured | | | | {target} | |\n");
                 continue;
             };
-            let rounds = || best.ratios.iter().map(|ratio| entry.orient_ratio(best, *ratio));
+            let rounds =
+                || best.ratios.iter().map(|ratio| entry.invert_if_speed_target(best, *ratio));
             let range = rounds().reduce(f64::min).zip(rounds().reduce(f64::max));
             let range =
                 range.map_or_else(String::new, |(low, high)| format!("{low:.2} to {high:.2}"));
@@ -135,16 +145,17 @@ impl Scoreboard {
     }
 
     /// A Markdown table of the rows beside other brokers, with a column for each.
-    pub(super) fn peers_table(&self) -> String {
-        let entries = ENTRIES.iter().filter(|entry| entry.is_peer_comparison());
+    pub(super) fn competitors_table(&self) -> String {
+        let entries = ENTRIES.iter().filter(|entry| entry.compares_with_other_brokers());
         let scores = entries.filter_map(|entry| self.score(entry));
-        let scores =
-            Vec::from_iter(scores.filter(|it| [LATENCY, THROUGHPUT].contains(&&*it.best.unit)));
-        let rows = scores.iter().flat_map(|score| &score.all);
+        let scores = Vec::from_iter(
+            scores.filter(|it| [LATENCY, THROUGHPUT].contains(&&*it.against_best_competitor.unit)),
+        );
+        let rows = scores.iter().flat_map(|score| &score.comparisons);
         let names = Vec::from_iter(BTreeSet::from_iter(rows.map(|row| row.compared_with.as_str())));
         let mut text = format!("| | RingMQ | {} |\n", names.join(" | "));
         text += &format!("|---|{}\n", "---:|".repeat(names.len() + 1));
-        for RowScore { all, best, .. } in &scores {
+        for RowScore { comparisons: all, against_best_competitor: best, .. } in &scores {
             let cells = names.iter().map(|name| {
                 let row = all.iter().find(|row| row.compared_with == *name)?;
                 Some(format_with_unit(row.against?, &row.unit))
@@ -159,18 +170,18 @@ impl Scoreboard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goals::{PairedRounds, SubjectResults};
+    use crate::goals::{GoalBenchmarkResults, PairedRounds};
     use ringmq_load::environment::HostEnvironment;
 
     /// Results for the first and the third row.
     fn run(commit: &str) -> SavedRun {
-        let mut results = SubjectResults::new("peers");
+        let mut results = GoalBenchmarkResults::new("peers");
         let ours = [100.0, 200.0, 400.0];
         for (peer, theirs) in [("Kafka", [400.0, 400.0, 400.0]), ("NATS", [50.0, 150.0, 40.0])] {
             results.add_paired(
                 ENTRIES[0].result_name,
                 LATENCY,
-                PairedRounds { ours: &ours, theirs: &theirs },
+                PairedRounds { measured: &ours, baseline: &theirs },
                 peer,
                 GoalBound::Shown,
             );
@@ -178,7 +189,7 @@ mod tests {
         results.add_paired(
             ENTRIES[2].result_name,
             THROUGHPUT,
-            PairedRounds { ours: &[900.0], theirs: &[100.0] },
+            PairedRounds { measured: &[900.0], baseline: &[100.0] },
             "NATS",
             GoalBound::Shown,
         );
@@ -198,7 +209,7 @@ mod tests {
         let table = board.table();
         assert!(table.contains("NATS | **0.50** | 0.10 to 0.75 | ≥ 1.8 | a |"), "{table}");
         assert!(table.contains("NATS | 9.00 |"), "{table}");
-        let peers = board.peers_table();
+        let peers = board.competitors_table();
         assert!(peers.starts_with("| | RingMQ | Kafka | NATS |"), "{peers}");
         assert!(peers.ends_with("| 900 messages/s |  | 100 messages/s |\n"), "{peers}");
         let chart = board.chart().unwrap();

@@ -16,16 +16,19 @@ pub(crate) struct SvgCurve<'a> {
     /// Drawn with dashes.
     pub(crate) dashed: bool,
     /// The samples to plot.
-    pub(crate) cells: SparseHistogram,
+    pub(crate) latencies: SparseHistogram,
 }
 
 /// Latency over percentile. Each step to the right is ten times rarer.
 pub(crate) fn percentile_curves(curves: &[SvgCurve<'_>]) -> Option<String> {
-    let max_count =
-        curves.iter().map(|curve| curve.cells.count()).max().filter(|max_count| *max_count > 0)?;
+    let max_count = curves
+        .iter()
+        .map(|curve| curve.latencies.count())
+        .max()
+        .filter(|max_count| *max_count > 0)?;
     let decades = (max_count as f64).log10().clamp(1.0, DECADES_MAX);
     let points: Vec<Vec<(f64, f64)>> =
-        curves.iter().map(|curve| curve_points(&curve.cells, decades)).collect();
+        curves.iter().map(|curve| curve_points(&curve.latencies, decades)).collect();
     let latencies = || points.iter().flatten().map(|(_, ns)| *ns);
     let lowest = latencies().fold(f64::MAX, f64::min);
     let highest = latencies().fold(0.0, f64::max);

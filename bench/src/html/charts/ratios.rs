@@ -1,14 +1,14 @@
 //! Ratios: shares of the limits, and of one result to another.
 
-use ringmq_load::report::{LimitShare, ShareUnit};
+use ringmq_load::report::{HardwareLimitComparison, ShareUnit};
 
 use super::super::svg::{AxisScale, AxisTick, SvgPlot, WIDTH, escape};
 use crate::compare::{ChangeVerdict, MetricComparison};
 
 /// A bar for each share of a rate.
-pub(crate) fn share_bars(shares: &[LimitShare]) -> Option<String> {
+pub(crate) fn hardware_limit_bars(shares: &[HardwareLimitComparison]) -> Option<String> {
     const ROW_HEIGHT: f64 = 44.0;
-    let rates: Vec<&LimitShare> =
+    let rates: Vec<&HardwareLimitComparison> =
         shares.iter().filter(|share| share.unit == ShareUnit::BytesPerSecond).collect();
     if rates.is_empty() {
         return None;

@@ -1,6 +1,6 @@
 //! A master, and a slave that replicates its log. The work of both is measured.
 
-use super::bare::{BlockPool, PooledBlock, produce_frame, topic_frame};
+use super::bare::{BlockPool, PooledBlock, create_topic_frame, produce_frame};
 use ringmq_core::{
     Action, Input, LogFiles, Now, Outbox, ReplicationConfig, Shard, ShardConfig, SlaveShard,
 };
@@ -22,8 +22,12 @@ impl ReplicaPair {
         let mut outs = [Outbox::default(), Outbox::default()];
         let config = |replica| {
             let replica_id = u64::from(replica) + 1;
-            let replication =
-                ReplicationConfig { replica, replica_id, epoch_id: 5, ..Default::default() };
+            let replication = ReplicationConfig {
+                replica_number: replica,
+                replica_id,
+                epoch_id: 5,
+                ..Default::default()
+            };
             let tail_cache_bytes = 8 << 20;
             ShardConfig { replication, tail_cache_bytes, ..ShardConfig::new(0, 1, 1) }
         };
@@ -32,7 +36,7 @@ impl ReplicaPair {
         let slave = SlaveShard::open(config(1), BlockPool::default(), files, now).unwrap();
         let mut set = ReplicaPair { master, slave, outboxes: outs, now };
         set.run_actions();
-        set.request(&topic_frame());
+        set.request(&create_topic_frame());
         set.slave.handle(now, Input::MasterConnected, &mut set.outboxes[1]);
         set.run_actions();
         set
@@ -65,8 +69,8 @@ impl ReplicaPair {
                     }
                     Action::WritePage { .. } => (from, Input::PageWritten { result: Ok(()) }),
                     Action::Respond { connection: SLAVE_CONNECTION, head, slices } => {
-                        let mut bytes = out.heads[head].to_vec();
-                        for slice in &out.slices[slices] {
+                        let mut bytes = out.response_heads[head].to_vec();
+                        for slice in &out.record_slices[slices] {
                             bytes.extend_from_slice(slice.bytes());
                         }
                         frame = bytes;
@@ -74,7 +78,7 @@ impl ReplicaPair {
                         (1, Input::FromMaster { frame })
                     }
                     Action::ToMaster { head } => {
-                        frame = out.heads[head].to_vec();
+                        frame = out.response_heads[head].to_vec();
                         let frame = frame::parse(&frame, u32::MAX).unwrap().expect("whole");
                         (0, Input::Request { connection: SLAVE_CONNECTION, frame })
                     }

@@ -5,7 +5,7 @@
 mod bare;
 mod copy;
 
-use bare::{BareShard, fetch_frame, open_shard, produce_frame, small_frame};
+use bare::{NoIoShard, fetch_frame, open_shard, produce_frame, small_messages_produce_frame};
 use ringmq_core::Input;
 use ringmq_schema::admin::{CreateGroup, CreateGroupArgs};
 use ringmq_schema::build::FrameBuilder;
@@ -17,40 +17,44 @@ use ringmq_schema::pop::{Ack, AckArgs, Pop, PopAnswer, PopArgs, Receipt};
 /// closure for one round.
 pub struct HotPath {
     pub name: &'static str,
-    pub messages: u64,
+    pub messages_per_round: u64,
     pub setup: fn() -> Box<dyn FnMut()>,
 }
 
 pub const PATHS: [HotPath; 7] = [
-    HotPath { name: "append, single messages, 64 in a turn", messages: 64, setup: append_singles },
+    HotPath {
+        name: "append, single messages, 64 in a turn",
+        messages_per_round: 64,
+        setup: append_singles,
+    },
     HotPath {
         name: "append, batches of 100",
-        messages: 100,
+        messages_per_round: 100,
         setup: || append_batches(produce_frame(100)),
     },
     HotPath {
         name: "append 64 bytes, batches of 1000",
-        messages: 1000,
-        setup: || append_batches(small_frame(1000)),
+        messages_per_round: 1000,
+        setup: || append_batches(small_messages_produce_frame(1000)),
     },
     HotPath {
         name: "append and fetch, batches of 100",
-        messages: 100,
+        messages_per_round: 100,
         setup: || append_and_fetch(None),
     },
     HotPath {
         name: "append and fetch by an expression, batches of 100",
-        messages: 100,
+        messages_per_round: 100,
         setup: || append_and_fetch(Some("region = 'eu' AND n < 10 AND missing IS NULL")),
     },
     HotPath {
         name: "append, pop and acknowledge, 32 at a time",
-        messages: 32,
+        messages_per_round: 32,
         setup: append_pop_and_ack,
     },
     HotPath {
         name: "append, and copy to a slave, batches of 100",
-        messages: 100,
+        messages_per_round: 100,
         setup: copy::append_and_replicate,
     },
 ];
@@ -130,10 +134,10 @@ fn append_pop_and_ack() -> Box<dyn FnMut()> {
 }
 
 /// Reads the receipts from the last response that had messages.
-fn read_receipts(world: &BareShard, receipts: &mut Vec<Receipt>) {
+fn read_receipts(world: &NoIoShard, receipts: &mut Vec<Receipt>) {
     receipts.clear();
     // Only the part of a response before its records is kept. That is enough to read the table.
-    let table = &world.head[size_of::<frame::FrameHeader>()..];
+    let table = &world.last_response_head[size_of::<frame::FrameHeader>()..];
     let response = read_table::<PopAnswer<'_>>(table).expect("an answer to a pop");
     let popped = response.records().into_iter().flatten();
     receipts.extend(popped.map(|p| Receipt::new(1, p.queue(), p.offset(), p.nonce())));

@@ -1,6 +1,6 @@
 //! The functions that a shard has loaded, their instances and their counters.
 
-use crate::config::FunctionConfig;
+use crate::config::FilterFunctionConfig;
 use crate::peer::{FunctionModule, QueueId};
 use ringmq_filter::FunctionCall;
 use ringmq_function::{
@@ -19,7 +19,7 @@ const COPIED_BYTES_PER_FUEL: u64 = 8;
 
 /// Statistics of a filter function on one shard, since its deploy or the start of the broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FunctionUsage {
+pub struct FilterFunctionStats {
     /// Name of the function.
     pub name: String,
     /// Total number of calls.
@@ -51,13 +51,13 @@ pub struct LastFunctionFault {
 
 /// The running turn: a period in which one request may call filter functions.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FunctionTurn {
+pub(crate) struct FilterFunctionTurn {
     /// Digest of the shard's functions. An expression that was bound with another digest may not
     /// call them.
-    pub(crate) digest: u64,
+    pub(crate) functions_digest: u64,
     pub(crate) now_us: u64,
     /// Work units that filters have used in this turn.
-    pub(crate) work: u32,
+    pub(crate) work_units_used: u32,
 }
 
 #[derive(Debug)]
@@ -66,22 +66,22 @@ struct LoadedFunction {
     /// Another broker, or another release, may have accepted a module that this one rejects.
     function: Result<WasmFunction, InvalidModule>,
     /// Sequence number of its last call, for LRU eviction.
-    last_used: u64,
-    usage: FunctionUsage,
+    last_call_sequence: u64,
+    usage: FilterFunctionStats,
 }
 
 /// Loads a function on its first call, and keeps it until it is replaced or deleted.
 #[derive(Debug, Default)]
 pub(crate) struct FunctionRunner {
-    pub(crate) turn: Option<FunctionTurn>,
-    config: FunctionConfig,
+    pub(crate) turn: Option<FilterFunctionTurn>,
+    config: FilterFunctionConfig,
     loaded: BTreeMap<String, LoadedFunction>,
     input: FunctionInput,
     calls: u64,
 }
 
 impl FunctionRunner {
-    pub(crate) fn new(config: FunctionConfig) -> FunctionRunner {
+    pub(crate) fn new(config: FilterFunctionConfig) -> FunctionRunner {
         FunctionRunner { config, ..FunctionRunner::default() }
     }
 
@@ -95,10 +95,10 @@ impl FunctionRunner {
     }
 
     /// The counters of this version of a function.
-    pub(crate) fn usage(&self, name: &str, module: &FunctionModule) -> FunctionUsage {
+    pub(crate) fn usage(&self, name: &str, module: &FunctionModule) -> FilterFunctionStats {
         let loaded = self.loaded.get(name).filter(|it| it.module.sha256 == module.sha256);
         let usage = loaded.map(|it| it.usage.clone()).unwrap_or_default();
-        FunctionUsage { name: name.to_owned(), ..usage }
+        FilterFunctionStats { name: name.to_owned(), ..usage }
     }
 
     /// Calls a function for a message. Returns the result, and the cost in fuel with all preparation.
@@ -114,13 +114,13 @@ impl FunctionRunner {
             Some(loaded) => loaded,
             None => {
                 cost += module.wasm.len() as u64 * FUEL_PER_MODULE_BYTE;
-                let function = WasmFunction::new(&module.wasm, self.config.call);
+                let function = WasmFunction::new(&module.wasm, self.config.call_limits);
                 let module = Arc::clone(module);
-                let usage = FunctionUsage::default();
+                let usage = FilterFunctionStats::default();
                 self.loaded.entry(call.name.clone()).or_insert(LoadedFunction {
                     module,
                     function,
-                    last_used: 0,
+                    last_call_sequence: 0,
                     usage,
                 })
             }
@@ -131,17 +131,17 @@ impl FunctionRunner {
         let function = function
             .map_err(|reason| FunctionFault::new(FunctionFaultKind::Engine, reason.to_string()));
         let result = function.and_then(|function| {
-            let body_bytes = function.reads_body().then_some(self.config.call.body_bytes);
+            let body_bytes = function.reads_body().then_some(self.config.call_limits.body_bytes);
             write_input(&mut self.input, call, header, message, body_bytes, &mut cost)?;
             has_new_instance = !function.has_instance();
             let outcome = function.call(&self.input);
-            let copied = self.input.bytes().len() + outcome.new_memory_bytes;
-            cost += outcome.fuel + copied as u64 / COPIED_BYTES_PER_FUEL;
-            usage.fuel += outcome.fuel;
+            let copied = self.input.bytes().len() + outcome.new_instance_memory_bytes;
+            cost += outcome.fuel_used + copied as u64 / COPIED_BYTES_PER_FUEL;
+            usage.fuel += outcome.fuel_used;
             outcome.result
         });
         self.calls += 1;
-        loaded.last_used = self.calls;
+        loaded.last_call_sequence = self.calls;
         usage.calls += 1;
         usage.matches += u64::from(result == Ok(Some(true)));
         let result = result.map_err(|FunctionFault { kind, reason }| {
@@ -154,19 +154,19 @@ impl FunctionRunner {
             kind
         });
         if has_new_instance {
-            self.evict_instance();
+            self.evict_lru_instance();
         }
         (result, cost)
     }
 
     /// Drops the least recently used instance if there are too many.
-    fn evict_instance(&mut self) {
+    fn evict_lru_instance(&mut self) {
         let all = self
             .loaded
             .values_mut()
-            .filter_map(|it| Some((it.last_used, it.function.as_mut().ok()?)));
+            .filter_map(|it| Some((it.last_call_sequence, it.function.as_mut().ok()?)));
         let instances: Vec<_> = all.filter(|(_, function)| function.has_instance()).collect();
-        if instances.len() > self.config.instances
+        if instances.len() > self.config.instances_max
             && let Some((_, oldest)) = instances.into_iter().min_by_key(|(used, _)| *used)
         {
             oldest.drop_instance();
@@ -187,7 +187,7 @@ fn write_input(
     let unpacked = body_bytes
         .map(|max| (ringmq_compression::decompress(header.flags.get(), stored, max), max));
     let body = match &unpacked {
-        None => InputBody::Unread,
+        None => InputBody::NotRequested,
         Some((Ok(None), max)) => InputBody::with_limit(stored, *max),
         Some((Ok(Some(body)), _)) => {
             *cost += body.len() as u64;
@@ -199,7 +199,7 @@ fn write_input(
         Some((Err(error), max)) => {
             *cost += *max as u64;
             return Err(FunctionFault::new(
-                FunctionFaultKind::Message,
+                FunctionFaultKind::UnusableMessage,
                 format!("the message is unreadable: {error}"),
             ));
         }
@@ -210,7 +210,7 @@ fn write_input(
         attempts: header.attempts.get().into(),
         tag: message.tag(),
         keys: message.keys().into_iter().flatten(),
-        group: message.group(),
+        message_group: message.group(),
         properties: message.properties().into_iter().flatten().map(|it| (it.key(), it.value())),
         body,
     };

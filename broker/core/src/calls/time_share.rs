@@ -15,41 +15,45 @@ const SECOND_US: u64 = 1_000_000;
 #[derive(Debug, Default)]
 pub(crate) struct FunctionTimeShare {
     /// Start time and work of the turn whose duration is not measured yet.
-    unmeasured: Option<(u64, u64)>,
-    next_us: u64,
+    unmeasured_turn: Option<(u64, u64)>,
+    next_turn_at_us: u64,
     /// The current second, and how many µs of it turns and the gaps after them have used.
-    usage: (u64, u64),
+    second_and_used_us: (u64, u64),
     saturated_until_us: u64,
 }
 
 impl FunctionTimeShare {
     /// When the shard needs a tick, with or without requests in the wait queue.
     pub(crate) fn next_wake(&self, has_requests: bool) -> Option<u64> {
-        (has_requests || self.unmeasured.is_some()).then_some(self.next_us)
+        (has_requests || self.unmeasured_turn.is_some()).then_some(self.next_turn_at_us)
     }
 
     /// Accounts for the last turn, and returns its duration.
-    pub(crate) fn measure(&mut self, now_us: u64, percent: u32) -> u64 {
-        let Some((began_us, work)) = self.unmeasured.take() else { return 0 };
+    pub(crate) fn charge_last_turn(&mut self, now_us: u64, share_percent: u32) -> u64 {
+        let Some((began_us, work)) = self.unmeasured_turn.take() else { return 0 };
         let busy_us = now_us
             .saturating_sub(began_us)
             .clamp(work.div_ceil(WORK_PER_US), work * US_PER_WORK_MAX);
-        let period_us = busy_us * 100 / u64::from(percent.max(1));
-        self.next_us = began_us + period_us;
+        let period_us = busy_us * 100 / u64::from(share_percent.max(1));
+        self.next_turn_at_us = began_us + period_us;
         let second = now_us / SECOND_US;
-        self.usage = (second, period_us + if self.usage.0 == second { self.usage.1 } else { 0 });
-        if self.usage.1 > SECOND_US / 2 {
-            self.saturated_until_us = self.next_us + 2 * SECOND_US;
+        self.second_and_used_us = (
+            second,
+            period_us
+                + if self.second_and_used_us.0 == second { self.second_and_used_us.1 } else { 0 },
+        );
+        if self.second_and_used_us.1 > SECOND_US / 2 {
+            self.saturated_until_us = self.next_turn_at_us + 2 * SECOND_US;
         }
         busy_us
     }
 
     pub(crate) fn allows_turn(&self, now_us: u64) -> bool {
-        self.next_us <= now_us
+        self.next_turn_at_us <= now_us
     }
 
     pub(crate) fn record_turn(&mut self, began_us: u64, work: u32) {
-        self.unmeasured = (work > 0).then_some((began_us, work.into()));
+        self.unmeasured_turn = (work > 0).then_some((began_us, work.into()));
     }
 
     /// Whether functions have used more than half of their share lately.

@@ -19,7 +19,7 @@ const PINNED_BLOCKS_MAX: usize = 64;
 
 /// The id of a request that calls filter functions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FunctionCaller {
+pub(crate) enum FilteringRequestId {
     Fetch(u64),
     Pop(u64),
     Count(u64),
@@ -35,11 +35,11 @@ pub(crate) enum FairnessKey {
 
 /// A request in the wait queue. Its connection may have closed since.
 #[derive(Debug)]
-pub(crate) struct QueuedCaller<B> {
-    pub(crate) caller: FunctionCaller,
+pub(crate) struct QueuedFilteringRequest<B> {
+    pub(crate) caller: FilteringRequestId,
     pub(crate) since_us: u64,
     /// The log position and buffer of the data that was read for the request.
-    pub(crate) block: Option<LogBlock<B>>,
+    pub(crate) pinned_read_block: Option<LogBlock<B>>,
     key: FairnessKey,
 }
 
@@ -47,69 +47,74 @@ pub(crate) struct QueuedCaller<B> {
 #[derive(Debug)]
 pub(crate) struct FunctionWaitQueue<B> {
     /// The requests by ticket number, oldest first.
-    queued: BTreeMap<u64, QueuedCaller<B>>,
-    /// The tickets of each key in `order`.
-    tickets: BTreeMap<FairnessKey, BTreeSet<u64>>,
-    order: VecDeque<FairnessKey>,
+    requests_by_ticket: BTreeMap<u64, QueuedFilteringRequest<B>>,
+    /// The tickets of each key in `round_robin_order`.
+    tickets_by_key: BTreeMap<FairnessKey, BTreeSet<u64>>,
+    round_robin_order: VecDeque<FairnessKey>,
 }
 
 impl<B> Default for FunctionWaitQueue<B> {
     fn default() -> FunctionWaitQueue<B> {
         FunctionWaitQueue {
-            queued: BTreeMap::new(),
-            tickets: BTreeMap::new(),
-            order: VecDeque::new(),
+            requests_by_ticket: BTreeMap::new(),
+            tickets_by_key: BTreeMap::new(),
+            round_robin_order: VecDeque::new(),
         }
     }
 }
 
 impl<B> FunctionWaitQueue<B> {
     pub(crate) fn is_empty(&self) -> bool {
-        self.queued.is_empty()
+        self.requests_by_ticket.is_empty()
     }
 
-    pub(crate) fn contains(&self, caller: FunctionCaller) -> bool {
-        self.queued.values().any(|queued| queued.caller == caller)
+    pub(crate) fn contains(&self, caller: FilteringRequestId) -> bool {
+        self.requests_by_ticket.values().any(|queued| queued.caller == caller)
     }
 
     pub(crate) fn enqueue(
         &mut self,
         key: FairnessKey,
-        caller: FunctionCaller,
+        caller: FilteringRequestId,
         block: Option<LogBlock<B>>,
         since_us: u64,
     ) {
-        let ticket = self.queued.last_key_value().map_or(0, |(last, _)| last + 1);
-        let block = block.filter(|_| self.queued.len() < PINNED_BLOCKS_MAX);
-        self.queued.insert(ticket, QueuedCaller { caller, since_us, block, key });
-        if !self.tickets.contains_key(&key) {
-            self.order.push_back(key);
+        let ticket = self.requests_by_ticket.last_key_value().map_or(0, |(last, _)| last + 1);
+        let block = block.filter(|_| self.requests_by_ticket.len() < PINNED_BLOCKS_MAX);
+        self.requests_by_ticket.insert(
+            ticket,
+            QueuedFilteringRequest { caller, since_us, pinned_read_block: block, key },
+        );
+        if !self.tickets_by_key.contains_key(&key) {
+            self.round_robin_order.push_back(key);
         }
-        self.tickets.entry(key).or_default().insert(ticket);
+        self.tickets_by_key.entry(key).or_default().insert(ticket);
     }
 
     /// Removes the request whose turn it is.
-    pub(crate) fn dequeue(&mut self) -> Option<QueuedCaller<B>> {
+    pub(crate) fn dequeue(&mut self) -> Option<QueuedFilteringRequest<B>> {
         loop {
-            let key = self.order.pop_front()?;
-            if let Some(ticket) = self.tickets.get_mut(&key).and_then(BTreeSet::pop_first) {
-                self.order.push_back(key);
-                return self.queued.remove(&ticket);
+            let key = self.round_robin_order.pop_front()?;
+            if let Some(ticket) = self.tickets_by_key.get_mut(&key).and_then(BTreeSet::pop_first) {
+                self.round_robin_order.push_back(key);
+                return self.requests_by_ticket.remove(&ticket);
             }
-            self.tickets.remove(&key);
+            self.tickets_by_key.remove(&key);
         }
     }
 
     /// When the wait of the oldest request times out.
     pub(crate) fn next_overdue_us(&self) -> Option<u64> {
-        self.queued.first_key_value().map(|(_, oldest)| oldest.since_us + WAIT_TIMEOUT_US)
+        self.requests_by_ticket
+            .first_key_value()
+            .map(|(_, oldest)| oldest.since_us + WAIT_TIMEOUT_US)
     }
 
     /// Removes the oldest request if its wait has timed out.
-    pub(crate) fn pop_overdue(&mut self, now_us: u64) -> Option<QueuedCaller<B>> {
+    pub(crate) fn pop_overdue(&mut self, now_us: u64) -> Option<QueuedFilteringRequest<B>> {
         self.next_overdue_us().filter(|due_us| *due_us <= now_us)?;
-        let (ticket, oldest) = self.queued.pop_first()?;
-        self.tickets.get_mut(&oldest.key)?.remove(&ticket);
+        let (ticket, oldest) = self.requests_by_ticket.pop_first()?;
+        self.tickets_by_key.get_mut(&oldest.key)?.remove(&ticket);
         Some(oldest)
     }
 }

@@ -16,17 +16,17 @@ type TableVector<T> = WIPOffset<Vector<'static, ForwardsUOffset<T>>>;
 /// Which clients and resources the caller of a list request may see.
 pub(crate) struct ClientVisibility<'a> {
     /// The caller's user, or `None` if it may see all clients.
-    pub(crate) user: Option<&'a str>,
+    pub(crate) restricted_to_user: Option<&'a str>,
     pub(crate) is_allowed: &'a dyn Fn(AclResource<'_>) -> bool,
 }
 
 impl ClientVisibility<'_> {
     fn allows_user(&self, user: &str) -> bool {
-        self.user.is_none_or(|own| own == user)
+        self.restricted_to_user.is_none_or(|own| own == user)
     }
 
     pub(crate) fn allows(&self, resource: AclResource<'_>) -> bool {
-        self.user.is_none() || (self.is_allowed)(resource)
+        self.restricted_to_user.is_none() || (self.is_allowed)(resource)
     }
 
     fn allows_subscription(&self, subscribed: &RegisteredSubscription) -> bool {
@@ -38,7 +38,7 @@ impl ClientVisibility<'_> {
 }
 
 /// A connection, or a client that registered on it.
-pub(crate) struct ClientListEntry<'a> {
+pub(crate) struct ConnectionOrClientEntry<'a> {
     pub(crate) connection: ConnectionId,
     kind: ClientEntryKind<'a>,
 }
@@ -53,7 +53,7 @@ impl ClientRegistry {
         &'a self,
         connection: ConnectionId,
         client: &'a str,
-    ) -> impl Iterator<Item = ClientListEntry<'a>> {
+    ) -> impl Iterator<Item = ConnectionOrClientEntry<'a>> {
         self.connections.range(connection..).flat_map(move |(&number, found)| {
             // For the connection at which the previous page ended, list only the remaining clients.
             let is_resumed = number == connection;
@@ -65,14 +65,14 @@ impl ClientRegistry {
             hello
                 .into_iter()
                 .chain(clients)
-                .map(move |kind| ClientListEntry { connection: number, kind })
+                .map(move |kind| ConnectionOrClientEntry { connection: number, kind })
         })
     }
 }
 
-impl<'a> ClientListEntry<'a> {
+impl<'a> ConnectionOrClientEntry<'a> {
     /// Id of the registered client; empty: it is the connection itself.
-    pub(crate) fn client(&self) -> &'a str {
+    pub(crate) fn client_id(&self) -> &'a str {
         match self.kind {
             ClientEntryKind::Connection(_) => "",
             ClientEntryKind::Client(id, _) => id,

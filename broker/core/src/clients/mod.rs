@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - a client is registered until it leaves or its connection closes;
-//! - `count` and `bytes` are the sums over all registered clients;
+//! - `client_count` and `memory_bytes` are the sums over all registered clients;
 //! - a request registers all clients that it names, or changes nothing.
 
 pub(crate) mod list;
@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub(crate) struct ClientRegistry {
     connections: BTreeMap<ConnectionId, ClientConnection>,
-    count: usize,
-    bytes: usize,
+    client_count: usize,
+    memory_bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ struct ClientConnection {
     hello: Option<ConnectionHello>,
     clients: BTreeMap<Box<str>, RegisteredClient>,
     /// Client ids by producer group, for transaction check-backs.
-    producers: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
+    client_ids_by_producer_group: BTreeMap<Box<str>, BTreeSet<Box<str>>>,
 }
 
 impl ClientConnection {
@@ -42,7 +42,7 @@ impl ClientConnection {
             client.since_us = earlier.since_us;
         }
         for group in &client.producer_groups {
-            self.producers.entry(group.clone()).or_default().insert(id.clone());
+            self.client_ids_by_producer_group.entry(group.clone()).or_default().insert(id.clone());
         }
         self.clients.insert(id, client);
     }
@@ -50,10 +50,10 @@ impl ClientConnection {
     fn remove(&mut self, id: &str) -> Option<RegisteredClient> {
         let client = self.clients.remove(id)?;
         for group in &client.producer_groups {
-            if let Some(clients) = self.producers.get_mut(group) {
+            if let Some(clients) = self.client_ids_by_producer_group.get_mut(group) {
                 clients.remove(id);
                 if clients.is_empty() {
-                    self.producers.remove(group);
+                    self.client_ids_by_producer_group.remove(group);
                 }
             }
         }
@@ -95,7 +95,7 @@ struct RegisteredSubscription {
 impl RegisteredClient {
     /// Memory that the registration uses, including its id.
     fn memory_bytes(&self, id: &str) -> usize {
-        // Each group is stored here and in `ClientConnection::producers`.
+        // Each group is stored here and in `ClientConnection::client_ids_by_producer_group`.
         let group_bytes = |group: &str| 4 * size_of::<Box<str>>() + 2 * group.len() + id.len();
         let groups = self.producer_groups.iter().map(|group| group_bytes(group));
         let subscriptions = self.subscriptions.iter().map(|subscribed| {
@@ -110,7 +110,7 @@ impl RegisteredClient {
 impl ClientRegistry {
     /// Number of registered clients.
     pub(crate) fn len(&self) -> usize {
-        self.count
+        self.client_count
     }
 
     /// Records a new connection to this shard.
@@ -142,14 +142,14 @@ impl ClientRegistry {
     /// Removes a closed connection and its clients.
     pub(crate) fn remove_connection(&mut self, connection: ConnectionId) {
         let Some(closed) = self.connections.remove(&connection) else { return };
-        self.count -= closed.clients.len();
-        self.bytes -=
+        self.client_count -= closed.clients.len();
+        self.memory_bytes -=
             closed.clients.iter().map(|(id, client)| client.memory_bytes(id)).sum::<usize>();
     }
 
     /// Returns a client of this connection that has producers of the group.
-    pub(crate) fn producer_of(&self, connection: ConnectionId, group: &str) -> Option<&str> {
-        let clients = self.connections.get(&connection)?.producers.get(group)?;
+    pub(crate) fn producer_client_id(&self, connection: ConnectionId, group: &str) -> Option<&str> {
+        let clients = self.connections.get(&connection)?.client_ids_by_producer_group.get(group)?;
         clients.first().map(|id| &**id)
     }
 
@@ -172,8 +172,9 @@ impl ClientRegistry {
             new.insert(id, client);
         }
         let gone: BTreeSet<&str> = request.gone().into_iter().flatten().collect();
-        let (count, bytes) = self.totals_after(cx, reply_to.connection, &new, &gone)?;
-        (self.count, self.bytes) = (count, bytes);
+        let (count, bytes) =
+            self.checked_count_and_bytes_after(cx, reply_to.connection, &new, &gone)?;
+        (self.client_count, self.memory_bytes) = (count, bytes);
         let connection = self.connections.entry(reply_to.connection).or_default();
         for id in gone {
             connection.remove(id);
@@ -190,7 +191,7 @@ impl ClientRegistry {
 
     /// Returns the values of `count` and `bytes` after a request, or rejects it if it exceeds a
     /// limit.
-    fn totals_after<M: Memory>(
+    fn checked_count_and_bytes_after<M: Memory>(
         &self,
         cx: &ShardContext<M>,
         connection: ConnectionId,
@@ -208,9 +209,9 @@ impl ClientRegistry {
             }
         }
         let connection_count = known.map_or(0, BTreeMap::len) - removed + new.len();
-        let count = self.count - removed + new.len();
+        let count = self.client_count - removed + new.len();
         let new_bytes = new.iter().map(|(id, client)| client.memory_bytes(id)).sum::<usize>();
-        let bytes = self.bytes - removed_bytes + new_bytes;
+        let bytes = self.memory_bytes - removed_bytes + new_bytes;
         let config = &cx.config;
         let limits = [
             (

@@ -7,7 +7,7 @@ use crate::context::ShardContext;
 use crate::interface::Memory;
 use crate::peer::{QueueId, TopicSettings};
 use crate::request::{RequestError, RequestResult, request_error};
-use crate::state::compacted::{CompactionKey, LatestRecord, compaction_key};
+use crate::state::compacted::{CompactionKey, LatestRecordOfKey, compaction_key};
 use ringmq_schema::error::Status;
 use ringmq_schema::record;
 
@@ -31,13 +31,13 @@ impl<M: Memory> ShardContext<M> {
             })?;
             keys.push(key);
         }
-        self.check_keys_fit(id, &keys)?;
+        self.check_compacted_key_limit(id, &keys)?;
         Ok(keys)
     }
 
-    fn check_keys_fit(&self, id: QueueId, keys: &[CompactionKey]) -> RequestResult {
+    fn check_compacted_key_limit(&self, id: QueueId, keys: &[CompactionKey]) -> RequestResult {
         let latest = &self.state.compacted;
-        let max = self.config.latest_keys;
+        let max = self.config.compacted_keys_max;
         let is_new = |key: &&CompactionKey| !latest.contains_key(id.topic, key);
         if latest.len() + keys.len() <= max || keys.iter().find(is_new).is_none() {
             return Ok(());
@@ -61,8 +61,8 @@ impl<M: Memory> ShardContext<M> {
         keys: Vec<CompactionKey>,
     ) {
         for (found, key) in record::records(run).flatten().zip(keys) {
-            let newest = LatestRecord { key, bytes: found.header.prefix.length.get() };
-            self.state.compacted.put(topic, position + found.at as u64, newest);
+            let newest = LatestRecordOfKey { key, bytes: found.header.prefix.length.get() };
+            self.state.compacted.put(topic, position + found.byte_offset as u64, newest);
         }
     }
 }

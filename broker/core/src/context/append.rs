@@ -24,12 +24,12 @@ impl<M: Memory> ShardContext<M> {
 
     /// Opens the staging ring once an ASYNC message or a pop waits for the device. A `sync_master`
     /// gains nothing from it, because it waits for the disks of its slaves.
-    pub(crate) fn open_ring_if_needed(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn open_staging_ring_if_needed(&mut self, out: &mut Outbox<M::Block>) {
         if (self.deferred.gains_from_staging() || self.log.has_stale_ring())
             && self.log.may_open_ring(self.now)
             && !self.config.replication.is_sync_master
             && !self.stopping
-            && self.may_write(DataFormat::STAGING)
+            && self.may_write_format(DataFormat::STAGING)
         {
             self.raise_format(DataFormat::STAGING, out);
             self.log.open_ring(out);
@@ -68,13 +68,13 @@ impl<M: Memory> ShardContext<M> {
         let queue = self.state.queues.at_mut(slot);
         let touched = Some((slot, queue.next + u64::from(records)));
         let mut new_segment = None;
-        let enter = assign_offsets(queue, &mut new_segment, now);
+        let enter = offset_assigner(queue, &mut new_segment, now);
         let (position, end) = self.log.append(run, durable, touched, now, out, enter);
         self.finish_append(slot, new_segment, end, durable);
         (position, end)
     }
 
-    /// Does the bookkeeping after records were appended with [`assign_offsets`].
+    /// Does the bookkeeping after records were appended with [`offset_assigner`].
     pub(crate) fn finish_append(
         &mut self,
         slot: u32,
@@ -83,7 +83,7 @@ impl<M: Memory> ShardContext<M> {
         durable: bool,
     ) {
         if let Some(segment) = new_segment {
-            self.sealing.touch(segment, slot);
+            self.sealing.note_queue_in_segment(segment, slot);
         }
         self.notify_queue_waiters(slot, end, durable);
     }
@@ -99,14 +99,14 @@ impl<M: Memory> ShardContext<M> {
     /// Records of a queue were appended up to `end`. If a request waits for them, the log is synced
     /// up to there, and waiting pops are served at the end of the turn.
     fn notify_queue_waiters(&mut self, slot: u32, end: u64, durable: bool) {
-        let waiting = &self.state.queues.at(slot).waiting;
+        let waiting = &self.state.queues.at(slot).waiters;
         if waiting.is_empty() {
             return;
         }
         if !durable {
             self.sync_target = end;
         }
-        let appended = &mut self.appended;
+        let appended = &mut self.appended_pop_slots;
         if waiting.iter().any(|waiter| matches!(waiter, ConsumerWaiter::Pop(_)))
             && appended.last() != Some(&slot)
         {
@@ -126,17 +126,26 @@ impl<M: Memory> ShardContext<M> {
 
 /// Returns a callback that assigns offsets to records and adds them to their queue. It sets
 /// `new_segment` if they are the queue's first records in a segment.
-pub(crate) fn assign_offsets<'a>(
+pub(crate) fn offset_assigner<'a>(
     queue: &'a mut Queue,
     new_segment: &'a mut Option<u32>,
     now: Now,
 ) -> impl FnMut(&mut RecordHeader, u32, RecordPlacement) + use<'a> {
-    move |header, segment, RecordPlacement { place, row }| {
+    move |header, segment, RecordPlacement { place_in_segment: place, log_order_row: row }| {
         header.offset = queue.next.into();
         header.store_ms = now.wall_ms.into();
         let bytes = header.prefix.length.get();
         let tag_hash = header.tag_hash.get();
-        if queue.push(segment, IndexEntry { place, row, bytes, tag_hash, latest_ms: now.wall_ms }) {
+        if queue.push(
+            segment,
+            IndexEntry {
+                place_in_segment: place,
+                log_order_row: row,
+                bytes,
+                tag_hash,
+                max_store_ms: now.wall_ms,
+            },
+        ) {
             *new_segment = Some(segment);
         }
     }

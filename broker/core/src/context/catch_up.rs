@@ -13,7 +13,7 @@ const WAIT_US_MIN: u64 = 3_000_000;
 
 /// A shard's view of the metadata sync with other brokers.
 #[derive(Debug, Default)]
-pub(crate) struct CatchUpState {
+pub(crate) struct MetadataCatchUpState {
     pub(crate) is_starting: bool,
     /// Startup is complete, and the epoch is durable. Requests check only this.
     pub(crate) is_serving: bool,
@@ -21,39 +21,45 @@ pub(crate) struct CatchUpState {
     pub(crate) is_retired: bool,
     /// Until then, shards may report start offsets of groups that are missing from the registry;
     /// `Now::mono_us`.
-    pub(crate) starts_due_us: u64,
+    pub(crate) start_offsets_due_us: u64,
     /// When the lease ends or has ended, in `Now::mono_us`. `None`: it needs none.
-    until_us: Option<u64>,
-    version: u64,
+    lease_until_us: Option<u64>,
+    required_registry_version: u64,
 }
 
 impl<M: Memory> ShardContext<M> {
-    pub(crate) fn update_catch_up(&mut self, update: MetadataSyncStatus) {
+    pub(crate) fn apply_metadata_sync_status(&mut self, update: MetadataSyncStatus) {
         let now_us = self.now.mono_us;
         let state = &mut self.catch_up;
-        state.until_us = Some(match update.lease_us {
-            0 => state.until_us.map_or(now_us, |until_us| until_us.min(now_us)),
+        state.lease_until_us = Some(match update.caught_up_for_us {
+            0 => state.lease_until_us.map_or(now_us, |until_us| until_us.min(now_us)),
             lease_us => now_us.saturating_add(lease_us),
         });
-        state.version = update.version;
+        state.required_registry_version = update.registry_version;
         state.is_starting = update.is_starting;
         state.is_serving &= !update.is_starting;
     }
 
     /// Whether retention may delete messages of this topic, or close its queues.
-    pub(crate) fn may_expire(&self, topic: u32) -> bool {
-        let CatchUpState { until_us, version, .. } = self.catch_up;
+    pub(crate) fn may_apply_retention(&self, topic: u32) -> bool {
+        let MetadataCatchUpState {
+            lease_until_us: until_us,
+            required_registry_version: version,
+            ..
+        } = self.catch_up;
         let has_lease = until_us.is_none_or(|until_us| self.now.mono_us < until_us);
-        has_lease && self.state.registry.version() >= version || self.ignores_peers(Some(topic))
+        has_lease && self.state.registry.version() >= version
+            || self.has_given_up_on_metadata_sync(Some(topic))
     }
 
     /// Whether the shard is not caught up and has ceased to wait, for this topic or for any.
-    pub(crate) fn ignores_peers(&self, topic: Option<u32>) -> bool {
-        let waited_us = self.now.mono_us.saturating_sub(self.catch_up.until_us.unwrap_or(u64::MAX));
+    pub(crate) fn has_given_up_on_metadata_sync(&self, topic: Option<u32>) -> bool {
+        let waited_us =
+            self.now.mono_us.saturating_sub(self.catch_up.lease_until_us.unwrap_or(u64::MAX));
         waited_us >= WAIT_US_MIN
             && !self.catch_up.is_starting
             && (waited_us / 1000 >= self.config.deletion_grace_ms
-                || self.is_under_pressure()
+                || self.is_any_replica_low_on_disk()
                 || self.is_near_stored_limit(topic))
     }
 }

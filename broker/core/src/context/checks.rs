@@ -3,7 +3,7 @@
 use crate::context::ShardContext;
 use crate::format::DataFormat;
 use crate::interface::Memory;
-use crate::log::preallocate::ReservePriority;
+use crate::log::preallocate::DiskFullWritePriority;
 use crate::peer::{QueueId, TopicSettings};
 use crate::request::{RequestError, RequestResult, request_error};
 use crate::state::registry::RegisteredTopic;
@@ -18,15 +18,15 @@ pub(crate) const PERM_WRITE: u8 = 2;
 impl<M: Memory> ShardContext<M> {
     /// Checks that the shard can append records of its own state.
     pub(crate) fn check_can_write(&self) -> RequestResult {
-        self.check_can_write_for(ReservePriority::Normal)
+        self.check_can_write_for(DiskFullWritePriority::Normal)
     }
 
     /// Like [`Self::check_can_write`], for records that may free space on a full disk.
     pub(crate) fn check_can_write_cleanup(&self) -> RequestResult {
-        self.check_can_write_for(ReservePriority::FreesSpace)
+        self.check_can_write_for(DiskFullWritePriority::FreesSpace)
     }
 
-    fn check_can_write_for(&self, need: ReservePriority) -> RequestResult {
+    fn check_can_write_for(&self, need: DiskFullWritePriority) -> RequestResult {
         if let Some(reason) = self.log.failure() {
             let text = format!(
                 "shard {} of broker {} stopped writing: {reason}. Flushed messages remain \
@@ -43,7 +43,7 @@ impl<M: Memory> ShardContext<M> {
             );
             return Err(RequestError { retry_after_ms: 20, ..request_error(Status::Busy, text) });
         }
-        if let Some(reason) = self.log.no_reserve_reason(need) {
+        if let Some(reason) = self.log.reserve_exhausted_reason(need) {
             let text = format!(
                 "the disk of broker {} is full, and its log has little space left: {reason}. \
                  Delete a topic, reduce retention, or free disk space",
@@ -58,14 +58,14 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Whether records of this format may be written.
-    pub(crate) fn may_write(&self, needed: DataFormat) -> bool {
+    pub(crate) fn may_write_format(&self, needed: DataFormat) -> bool {
         needed <= self.config.format_max.max(self.format)
-            && self.oldest_slave.is_none_or(|(reads, _)| reads >= needed)
+            && self.lowest_slave_format.is_none_or(|(reads, _)| reads >= needed)
     }
 
-    /// Rejects a change that needs this format, unless [`ShardContext::may_write`].
-    pub(crate) fn check_format(&self, needed: DataFormat) -> RequestResult {
-        if self.may_write(needed) {
+    /// Rejects a change that needs this format, unless [`ShardContext::may_write_format`].
+    pub(crate) fn check_format_writable(&self, needed: DataFormat) -> RequestResult {
+        if self.may_write_format(needed) {
             return Ok(());
         }
         self.check_slaves_support(needed)?;
@@ -78,8 +78,8 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Whether the disk of a replica is so full that nothing is kept as a precaution any more.
-    pub(crate) fn is_under_pressure(&self) -> bool {
-        self.metrics.host.is_under_pressure()
+    pub(crate) fn is_any_replica_low_on_disk(&self) -> bool {
+        self.metrics.host.is_low_on_disk()
             || self.has_slave_under_pressure
             || !self.disk_has_space
             || self.log.segment_failure().is_some()
@@ -87,7 +87,8 @@ impl<M: Memory> ShardContext<M> {
 
     /// Rejects a format that a connected slave cannot read.
     pub(crate) fn check_slaves_support(&self, needed: DataFormat) -> RequestResult {
-        let Some((_, replica)) = self.oldest_slave.filter(|(reads, _)| *reads < needed) else {
+        let Some((_, replica)) = self.lowest_slave_format.filter(|(reads, _)| *reads < needed)
+        else {
             return Ok(());
         };
         let broker = &self.config.broker;
@@ -108,7 +109,7 @@ impl<M: Memory> ShardContext<M> {
                 ..request_error(Status::DiskFull, text)
             });
         }
-        let unindexed = self.log.unindexed_segments();
+        let unindexed = self.log.unindexed_segment_count();
         if unindexed >= self.config.unindexed_segments {
             let text = format!("{unindexed} full segments wait for their indexes to be written");
             return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
@@ -120,7 +121,7 @@ impl<M: Memory> ShardContext<M> {
         Ok(())
     }
 
-    pub(crate) fn check_group(&self, group: u32) -> RequestResult {
+    pub(crate) fn check_group_exists(&self, group: u32) -> RequestResult {
         if self.state.registry.group(group).is_some() {
             return Ok(());
         }
@@ -129,10 +130,13 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// The topic of a queue of this shard, whatever its permission.
-    pub(crate) fn topic_of(&self, queue: QueueId) -> Result<&RegisteredTopic, RequestError> {
+    pub(crate) fn topic_of_served_queue(
+        &self,
+        queue: QueueId,
+    ) -> Result<&RegisteredTopic, RequestError> {
         let topic =
             self.state.registry.topic(queue.topic).ok_or_else(|| unknown_topic(queue.topic))?;
-        self.check_shard(queue)?;
+        self.check_queue_shard(queue)?;
         check_queue_open(&topic.settings, queue.queue)?;
         Ok(topic)
     }
@@ -145,7 +149,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// Returns a number below which all queues of a topic can be read, and whether a rate limit applies
     /// to that.
-    pub(crate) fn readable_queues(&self, topic: u32) -> (u32, bool) {
+    pub(crate) fn readable_count_and_is_limited(&self, topic: u32) -> (u32, bool) {
         let settings = self.state.registry.topic(topic).map(|topic| &topic.settings);
         let readable = settings.filter(|settings| settings.permission & PERM_READ != 0);
         readable.map_or((0, false), |settings| {
@@ -172,11 +176,11 @@ impl<M: Memory> ShardContext<M> {
             );
             return Err(request_error(Status::UnknownQueue, text));
         }
-        self.check_shard(queue)
+        self.check_queue_shard(queue)
     }
 
     /// Checks that a queue belongs to this shard.
-    pub(crate) fn check_shard(&self, id: QueueId) -> RequestResult {
+    pub(crate) fn check_queue_shard(&self, id: QueueId) -> RequestResult {
         let shard = shard_of_queue(id.topic, id.queue, self.config.shards);
         if shard == self.config.shard {
             return Ok(());
@@ -224,7 +228,11 @@ pub(crate) fn unknown_topic(id: u32) -> RequestError {
 /// retry, and get the new route meanwhile.
 #[inline(always)]
 pub(crate) fn check_queue_open(settings: &TopicSettings, number: u32) -> RequestResult {
-    if settings.is_closed(number) { Err(queue_moved_error(settings, number)) } else { Ok(()) }
+    if settings.is_queue_closed_by_move(number) {
+        Err(queue_moved_error(settings, number))
+    } else {
+        Ok(())
+    }
 }
 
 #[cold]

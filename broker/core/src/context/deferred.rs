@@ -21,12 +21,12 @@ pub(crate) struct PendingProduceAck {
 /// Batches that one connection sent together. They are in one unit, so they become durable
 /// together.
 #[derive(Debug, Clone, Copy)]
-struct ProduceAckGroup {
+struct ConnectionAckBatch {
     connection: ConnectionId,
     store_ms: i64,
     received_us: u64,
-    /// How many entries of [`DeferredQueue::produced`] belong to this group.
-    count: usize,
+    /// How many entries of [`StepsByLogPosition::pending_acks`] belong to this group.
+    ack_count: usize,
 }
 
 /// Work to do once the log has reached a position.
@@ -35,32 +35,32 @@ pub(crate) enum DeferredStep {
     /// Send a response that is already encoded.
     Respond(ReplyTo, Vec<u8>),
     /// Send the popped messages of the pop with this number.
-    Popped(u64),
+    RespondToPop(u64),
     /// A change of a topic or group is durable here.
-    Registry { version: u64 },
+    RegistryChangeDurable { version: u64 },
     /// Topics and groups that this shard was missing are durable here.
-    WholeRegistry(Arc<FullRegistry>),
+    FullRegistryDurable(Arc<FullRegistry>),
     /// An ownership is durable here: report it to the group's shard.
-    Assigned { to: u16, ownership: QueueOwnership, accepted: bool },
+    OwnershipDurable { to: u16, ownership: QueueOwnership, accepted: bool },
     /// The end offsets of queues at a group's start are durable: report that to the group's shard.
-    QueueEndsStored(PendingStartReport),
+    QueueEndsStored(PendingGroupStartReport),
     /// The start offsets of a group are durable.
     GroupStarted(u32),
     /// The trash entries of the deletion with this number are durable.
-    Trashed(u64),
+    TrashDurable(u64),
     /// The new epoch is durable.
-    Epoch,
+    EpochDurable,
     /// The record of the hole in the segment with this base is durable.
-    Hole(u64),
+    HoleRecordDurable(u64),
     /// A snapshot is complete and durable.
-    Snapshot { begin: u64 },
+    SnapshotDurable { begin: u64 },
 }
 
 #[derive(Debug)]
 enum DeferredEntry {
-    Acknowledge(ProduceAckGroup),
+    Acknowledge(ConnectionAckBatch),
     /// Already acknowledged with a timeout status.
-    Acknowledged,
+    AckedWithTimeout,
     Step(DeferredStep),
 }
 
@@ -69,25 +69,25 @@ enum DeferredEntry {
 pub(crate) enum AbortedRequest {
     Request(ReplyTo),
     /// The pop with this number.
-    Popped(u64),
+    Pop(u64),
 }
 
 /// Deferred steps, ordered by the log position that they wait for.
 #[derive(Debug, Default)]
-struct DeferredQueue {
+struct StepsByLogPosition {
     steps: VecDeque<(u64, DeferredEntry)>,
     /// Batches to acknowledge, in the order of the [`DeferredEntry::Acknowledge`]s.
-    produced: VecDeque<PendingProduceAck>,
+    pending_acks: VecDeque<PendingProduceAck>,
     /// Number of `Acknowledge` entries in `steps`.
-    acknowledgements: usize,
+    ack_entry_count: usize,
     /// Batches acknowledged with another status than `SendOk`.
     degraded_acks: u64,
 }
 
-impl DeferredQueue {
+impl StepsByLogPosition {
     /// Number of waiting requests and other steps.
     pub(crate) fn len(&self) -> usize {
-        self.steps.len() - self.acknowledgements + self.produced.len()
+        self.steps.len() - self.ack_entry_count + self.pending_acks.len()
     }
 
     fn push(&mut self, end: u64, step: DeferredEntry) {
@@ -95,17 +95,17 @@ impl DeferredQueue {
         self.steps.push_back((end, step));
     }
 
-    /// Like [`DeferredSteps::next_due`], for a log that has reached `passed`.
-    fn next_due<B>(
+    /// Like [`DeferredSteps::ack_due_and_pop_step`], for a log that has reached `reached_position`.
+    fn ack_due_and_pop_step<B>(
         &mut self,
-        passed: u64,
+        reached_position: u64,
         status: SendStatus,
         out: &mut Outbox<B>,
     ) -> Option<DeferredStep> {
-        while let Some((_, step)) = self.steps.pop_front_if(|(end, _)| *end <= passed) {
+        while let Some((_, step)) = self.steps.pop_front_if(|(end, _)| *end <= reached_position) {
             match step {
                 DeferredEntry::Acknowledge(batches) => self.acknowledge(batches, status, out),
-                DeferredEntry::Acknowledged => {}
+                DeferredEntry::AckedWithTimeout => {}
                 DeferredEntry::Step(deferred) => return Some(deferred),
             }
         }
@@ -115,16 +115,16 @@ impl DeferredQueue {
     /// Acknowledges all batches of a dequeued group, in one action.
     fn acknowledge<B>(
         &mut self,
-        batches: ProduceAckGroup,
+        batches: ConnectionAckBatch,
         status: SendStatus,
         out: &mut Outbox<B>,
     ) {
-        self.acknowledgements -= 1;
+        self.ack_entry_count -= 1;
         if status != SendStatus::SendOk {
-            self.degraded_acks += batches.count as u64;
+            self.degraded_acks += batches.ack_count as u64;
         }
-        let start = out.heads.len();
-        for produced in self.produced.drain(..batches.count) {
+        let start = out.response_heads.len();
+        for produced in self.pending_acks.drain(..batches.ack_count) {
             let response = ProduceAnswerArgs {
                 base_offset: produced.base_offset,
                 records: produced.records,
@@ -132,7 +132,7 @@ impl DeferredQueue {
                 store_ms: batches.store_ms,
                 status,
             };
-            push_produce_response(&mut out.heads, produced.correlation, &response);
+            push_produce_response(&mut out.response_heads, produced.correlation, &response);
         }
         push_response(batches.connection, start, out);
     }
@@ -156,34 +156,34 @@ pub(crate) struct AckPositions {
 pub(crate) struct DeferredSteps {
     /// Acknowledgements of SYNC messages. A master that does not wait for its slaves sends them
     /// before the watermark has passed.
-    sync_acks: DeferredQueue,
+    sync_acks: StepsByLogPosition,
     /// Steps that wait for the watermark: the records must be durable.
-    durable: DeferredQueue,
+    awaiting_watermark: StepsByLogPosition,
     /// Steps that wait for the staged position: the records must survive `kill -9`.
-    staged: DeferredQueue,
+    awaiting_staging: StepsByLogPosition,
 }
 
 impl DeferredSteps {
     pub(crate) fn len(&self) -> usize {
-        self.sync_acks.len() + self.durable.len() + self.staged.len()
+        self.sync_acks.len() + self.awaiting_watermark.len() + self.awaiting_staging.len()
     }
 
     /// Batches acknowledged with another status than `SendOk`.
     pub(crate) fn degraded_acks(&self) -> u64 {
-        self.sync_acks.degraded_acks + self.staged.degraded_acks
+        self.sync_acks.degraded_acks + self.awaiting_staging.degraded_acks
     }
 
     /// Whether an ASYNC message or a pop waits. Commits alone are not worth a staging ring.
     pub(crate) fn gains_from_staging(&self) -> bool {
-        self.staged.acknowledgements > 0
+        self.awaiting_staging.ack_entry_count > 0
             || matches!(
-                self.staged.steps.back(),
-                Some((_, DeferredEntry::Step(DeferredStep::Popped(_))))
+                self.awaiting_staging.steps.back(),
+                Some((_, DeferredEntry::Step(DeferredStep::RespondToPop(_))))
             )
     }
 
-    fn queue_mut(&mut self, durable: bool) -> &mut DeferredQueue {
-        if durable { &mut self.durable } else { &mut self.staged }
+    fn queue_mut(&mut self, durable: bool) -> &mut StepsByLogPosition {
+        if durable { &mut self.awaiting_watermark } else { &mut self.awaiting_staging }
     }
 
     /// Acknowledges a batch that ends at `end`, in the unit that begins at `unit`, when
@@ -198,8 +198,8 @@ impl DeferredSteps {
         now: Now,
         produced: PendingProduceAck,
     ) {
-        let list = if durable { &mut self.sync_acks } else { &mut self.staged };
-        list.produced.push_back(produced);
+        let list = if durable { &mut self.sync_acks } else { &mut self.awaiting_staging };
+        list.pending_acks.push_back(produced);
         let store_ms = now.wall_ms;
         let received_us = now.mono_us;
         if let Some((last, DeferredEntry::Acknowledge(batches))) = list.steps.back_mut()
@@ -208,21 +208,21 @@ impl DeferredSteps {
             && batches.store_ms == store_ms
         {
             *last = end;
-            batches.count += 1;
+            batches.ack_count += 1;
             return;
         }
-        list.acknowledgements += 1;
-        let batches = ProduceAckGroup { connection, store_ms, received_us, count: 1 };
+        list.ack_entry_count += 1;
+        let batches = ConnectionAckBatch { connection, store_ms, received_us, ack_count: 1 };
         list.push(end, DeferredEntry::Acknowledge(batches));
     }
 
     /// The lowest position after this one that a new step may wait for without overtaking a queued
     /// step.
-    pub(crate) fn end_after(&mut self, position: u64, durable: bool) -> u64 {
-        let last = |list: &DeferredQueue| list.steps.back().map_or(0, |(last, _)| *last);
+    pub(crate) fn next_wait_position(&mut self, position: u64, durable: bool) -> u64 {
+        let last = |list: &StepsByLogPosition| list.steps.back().map_or(0, |(last, _)| *last);
         let last = match durable {
-            true => last(&self.sync_acks).max(last(&self.durable)),
-            false => last(&self.staged),
+            true => last(&self.sync_acks).max(last(&self.awaiting_watermark)),
+            false => last(&self.awaiting_staging),
         };
         last.max(position + 1)
     }
@@ -235,42 +235,43 @@ impl DeferredSteps {
 
     /// Acknowledges what is due, up to the next due step that is not an acknowledgement, and
     /// returns that step.
-    pub(crate) fn next_due<B>(
+    pub(crate) fn ack_due_and_pop_step<B>(
         &mut self,
         reached: &AckPositions,
         out: &mut Outbox<B>,
     ) -> Option<DeferredStep> {
         let AckPositions { async_end, sync_end, watermark, status } = *reached;
-        let next = self.sync_acks.next_due(sync_end, status, out);
-        let next = next.or_else(|| self.durable.next_due(watermark, status, out));
-        next.or_else(|| self.staged.next_due(async_end, status, out))
+        let next = self.sync_acks.ack_due_and_pop_step(sync_end, status, out);
+        let next =
+            next.or_else(|| self.awaiting_watermark.ack_due_and_pop_step(watermark, status, out));
+        next.or_else(|| self.awaiting_staging.ack_due_and_pop_step(async_end, status, out))
     }
 
     /// Acknowledges batches that have waited for too long: for the disk, or for slaves if the batch
     /// is durable here, which ends at `flushed`.
-    pub(crate) fn expire<B>(
+    pub(crate) fn ack_timed_out_batches<B>(
         &mut self,
         flushed: u64,
-        disk_us: u64,
-        slaves_us: u64,
+        disk_timeout_us: u64,
+        slave_timeout_us: u64,
         now: Now,
         out: &mut Outbox<B>,
     ) {
         let mut expired = Vec::new();
         for (end, step) in &mut self.sync_acks.steps {
             let (timeout_us, status) = match *end <= flushed {
-                true => (slaves_us, SendStatus::FlushSlaveTimeout),
-                false => (disk_us, SendStatus::FlushDiskTimeout),
+                true => (slave_timeout_us, SendStatus::FlushSlaveTimeout),
+                false => (disk_timeout_us, SendStatus::FlushDiskTimeout),
             };
             match step {
                 DeferredEntry::Acknowledge(batches)
                     if now.mono_us > batches.received_us + timeout_us =>
                 {
                     expired.push((*batches, status));
-                    *step = DeferredEntry::Acknowledged;
+                    *step = DeferredEntry::AckedWithTimeout;
                 }
                 DeferredEntry::Acknowledge(_) => break,
-                DeferredEntry::Acknowledged | DeferredEntry::Step(_) => {}
+                DeferredEntry::AckedWithTimeout | DeferredEntry::Step(_) => {}
             }
         }
         for (batches, status) in expired {
@@ -282,11 +283,17 @@ impl DeferredSteps {
     pub(crate) fn abort_all(self) -> Vec<AbortedRequest> {
         let mut aborted = Vec::new();
         let opcode = Opcode::Produce.code();
-        for DeferredQueue { steps, produced, .. } in [self.sync_acks, self.durable, self.staged] {
+        for StepsByLogPosition { steps, pending_acks: produced, .. } in
+            [self.sync_acks, self.awaiting_watermark, self.awaiting_staging]
+        {
             let mut produced = produced.into_iter();
             for (_, step) in steps {
                 match step {
-                    DeferredEntry::Acknowledge(ProduceAckGroup { connection, count, .. }) => {
+                    DeferredEntry::Acknowledge(ConnectionAckBatch {
+                        connection,
+                        ack_count: count,
+                        ..
+                    }) => {
                         let batches = produced.by_ref().take(count);
                         aborted.extend(batches.map(|PendingProduceAck { correlation, .. }| {
                             let reply_to =
@@ -297,10 +304,10 @@ impl DeferredSteps {
                     DeferredEntry::Step(DeferredStep::Respond(reply_to, _)) => {
                         aborted.push(AbortedRequest::Request(reply_to))
                     }
-                    DeferredEntry::Step(DeferredStep::Popped(number)) => {
-                        aborted.push(AbortedRequest::Popped(number))
+                    DeferredEntry::Step(DeferredStep::RespondToPop(number)) => {
+                        aborted.push(AbortedRequest::Pop(number))
                     }
-                    DeferredEntry::Step(_) | DeferredEntry::Acknowledged => {}
+                    DeferredEntry::Step(_) | DeferredEntry::AckedWithTimeout => {}
                 }
             }
         }
@@ -311,8 +318,8 @@ impl DeferredSteps {
 /// A report that this shard owes to the shard of a starting group: that it has stored the ends of
 /// its queues.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PendingStartReport {
-    pub(crate) to: u16,
+pub(crate) struct PendingGroupStartReport {
+    pub(crate) group_shard: u16,
     pub(crate) number: u64,
     pub(crate) group: u32,
 }

@@ -7,11 +7,11 @@
 
 use crate::context::ShardContext;
 use crate::discard::{
-    DiscardEvent, DiscardPermit, DiscardReason, DiscardedMessages, DiscardedOffset, DiscardedQueue,
-    ObjectId,
+    DiscardEvent, DiscardPermit, DiscardReason, DiscardedCommittedOffset, DiscardedMessages,
+    DiscardedQueue, ObjectId,
 };
 use crate::interface::{Action, Memory, Outbox};
-use crate::peer::{GroupStart, QueueId, RegistryChange, RegistryOp};
+use crate::peer::{GroupStartTime, QueueId, RegistryChange, RegistryOp};
 use crate::state::ShardState;
 use crate::state::removals::MessageRemoval;
 use crate::state::snapshot::SnapshotSlice;
@@ -26,23 +26,24 @@ use std::sync::Arc;
 #[derive(Debug, Clone)]
 pub(crate) enum DeletionOrigin {
     /// A request to this broker.
-    User(Option<Arc<str>>),
+    UserRequest(Option<Arc<str>>),
     /// A peer's tombstone. The topic accepts no messages meanwhile.
-    Peer { number: u64, stamp: u64, reason: DiscardReason },
+    PeerTombstone { number: u64, stamp: u64, reason: DiscardReason },
 }
 
 impl<M: Memory> ShardContext<M> {
-    /// Logs that data is destroyed, and returns the tables with the permit for it. `event` is the
+    /// Logs that data is destroyed, and returns the tables with the permit for it. `trash_event` is the
     /// data's key in the trash; `None` bypasses the trash.
-    pub(crate) fn discard(
+    pub(crate) fn begin_discard(
         &mut self,
         data: DiscardedMessages,
-        event: Option<u64>,
+        trash_event: Option<u64>,
         user: Option<Arc<str>>,
         out: &mut Outbox<M::Block>,
     ) -> (&mut ShardState, DiscardPermit<'_>) {
         let reason = data.reason;
-        let is_trashed = event.is_some_and(|event| self.put_in_trash(&data, event, out));
+        let is_trashed =
+            trash_event.is_some_and(|trash_event| self.put_in_trash(&data, trash_event, out));
         if !data.queues.is_empty() || !data.offsets.is_empty() {
             let action = if is_trashed { "moved to the trash" } else { "discarded" };
             out.actions.push(Action::Discarded(Box::new(DiscardEvent { data, action, user })));
@@ -51,20 +52,26 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// The user who sent the current request.
-    pub(crate) fn requester(&self) -> Option<Arc<str>> {
+    pub(crate) fn requesting_user(&self) -> Option<Arc<str>> {
         self.caller.as_ref().map(|caller| Arc::clone(&caller.user))
     }
 
     /// Expires a topic's messages up to and including this segment. The new first offsets are
     /// logged, or a restart would bring back messages that groups have passed.
-    pub(crate) fn expire_through(&mut self, topic: u32, segment: u32, out: &mut Outbox<M::Block>) {
+    pub(crate) fn expire_through_segment(
+        &mut self,
+        topic: u32,
+        segment: u32,
+        out: &mut Outbox<M::Block>,
+    ) {
         let queues = &self.state.queues;
         let slots = queues.slots_of(topic).iter();
-        let mut min_offsets: Vec<_> = slots.map(|slot| (*slot, queues.at(*slot).min)).collect();
+        let mut min_offsets: Vec<_> =
+            slots.map(|slot| (*slot, queues.at(*slot).min_offset)).collect();
         let discarded = &mut self.metrics.discarded;
         self.state.expire_through(topic, segment, &mut discarded.permit(DiscardReason::Retention));
         self.metrics.expired_messages = discarded.count(DiscardReason::Retention);
-        min_offsets.retain(|(slot, min)| self.state.queues.at(*slot).min > *min);
+        min_offsets.retain(|(slot, min)| self.state.queues.at(*slot).min_offset > *min);
         // The reserve of a full log is for the next snapshot, which has the first offsets too.
         if min_offsets.is_empty() || self.check_can_write().is_err() {
             return;
@@ -79,47 +86,55 @@ impl<M: Memory> ShardContext<M> {
         self.log.group_commit(self.now, out);
     }
 
-    /// Purges queues of a topic, each before its offset in `ends`: see [`ShardContext::discard`] for
-    /// `event`. Returns the end of the record.
-    pub(crate) fn purge(
+    /// Purges queues of a topic, each before its offset in `ends`: see [`ShardContext::begin_discard`] for
+    /// `trash_event`. Returns the end of the record.
+    pub(crate) fn purge_queues(
         &mut self,
         topic: u32,
         ends: &BTreeMap<u32, u64>,
         reason: DiscardReason,
-        event: Option<u64>,
+        trash_event: Option<u64>,
         out: &mut Outbox<M::Block>,
     ) -> u64 {
         let mut data = self.state.empty_discarded_data(ObjectId::Topic(topic), reason);
         let mut removals = Vec::new();
         for (&queue, &before) in ends {
             let id = QueueId { topic, queue };
-            let min = self.state.queues.get(id).map_or(0, |queue| queue.min);
+            let min = self.state.queues.get(id).map_or(0, |queue| queue.min_offset);
             if min < before {
-                data.queues.push(DiscardedQueue { queue, offsets: min..before, pending: 0 });
+                data.queues.push(DiscardedQueue {
+                    queue,
+                    offsets: min..before,
+                    delayed_and_half_messages: 0,
+                });
             }
             removals.push(MessageRemoval::Purged { queue: id, before });
         }
-        let user = self.requester().filter(|_| reason == DiscardReason::Command);
-        let (state, mut permit) = self.discard(data, event, user, out);
+        let user = self.requesting_user().filter(|_| reason == DiscardReason::Command);
+        let (state, mut permit) = self.begin_discard(data, trash_event, user, out);
         removals.iter().for_each(|removal| state.apply_removal(*removal, &mut permit));
         let records = removals.chunks(PART_ROWS_MAX);
         records.fold(0, |_, record| self.append_removals(record, out))
     }
 
     /// Deletes a group's offsets in a topic, if this change is a user's request for that.
-    pub(crate) fn discard_offsets(&mut self, start: &GroupStart, out: &mut Outbox<M::Block>) {
-        if start.cleared_topic == 0 {
+    pub(crate) fn clear_offsets_if_requested(
+        &mut self,
+        start: &GroupStartTime,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if start.offsets_cleared_topic == 0 {
             return;
         }
         let data = self.state.collect_discarded_data(
             ObjectId::Group(start.group),
             DiscardReason::Command,
             |id| {
-                id.topic == start.cleared_topic
+                id.topic == start.offsets_cleared_topic
                     && self.state.offsets.get(start.group, id).owner == 0
             },
         );
-        let (state, mut permit) = self.discard(data, None, start.cleared_by.clone(), out);
+        let (state, mut permit) = self.begin_discard(data, None, start.cleared_by.clone(), out);
         state.clear_offsets(start, &mut permit);
     }
 
@@ -137,12 +152,12 @@ impl<M: Memory> ShardContext<M> {
 
     /// Moves an object's data to the trash before the home shard applies a peer's deletion.
     pub(crate) fn trash_deleted_object(&mut self, object: ObjectId, out: &mut Outbox<M::Block>) {
-        if let (data, Some(event)) = self.deleted_data(object) {
+        if let (data, Some(event)) = self.deleted_data_and_trash_event(object) {
             self.put_in_trash(&data, event, out);
         }
     }
 
-    /// [`ShardContext::discard`] for a change that is durable. The trash also gets what has arrived
+    /// [`ShardContext::begin_discard`] for a change that is durable. The trash also gets what has arrived
     /// since the change was appended.
     pub(crate) fn discard_for_change(
         &mut self,
@@ -150,24 +165,24 @@ impl<M: Memory> ShardContext<M> {
         out: &mut Outbox<M::Block>,
     ) -> (&mut ShardState, DiscardPermit<'_>) {
         if let Some(data) = self.state.departing_queues(change) {
-            return self.discard(data, Some(change.version), None, out);
+            return self.begin_discard(data, Some(change.version), None, out);
         }
         let object = match change.change {
             RegistryOp::TopicDeleted { id } => ObjectId::Topic(id),
             RegistryOp::GroupDeleted { id } => ObjectId::Group(id),
             _ => return (&mut self.state, self.metrics.discarded.permit(DiscardReason::Command)),
         };
-        let (data, event) = self.deleted_data(object);
-        let user = match self.deleters.remove(&object) {
-            Some(DeletionOrigin::User(user)) => user,
+        let (data, event) = self.deleted_data_and_trash_event(object);
+        let user = match self.pending_deletions.remove(&object) {
+            Some(DeletionOrigin::UserRequest(user)) => user,
             _ => None,
         };
-        self.discard(data, event, user, out)
+        self.begin_discard(data, event, user, out)
     }
 
-    fn deleted_data(&self, object: ObjectId) -> (DiscardedMessages, Option<u64>) {
-        let (reason, event) = match self.deleters.get(&object) {
-            Some(&DeletionOrigin::Peer { stamp, reason, .. }) => (
+    fn deleted_data_and_trash_event(&self, object: ObjectId) -> (DiscardedMessages, Option<u64>) {
+        let (reason, event) = match self.pending_deletions.get(&object) {
+            Some(&DeletionOrigin::PeerTombstone { stamp, reason, .. }) => (
                 reason,
                 (reason == DiscardReason::Conflict || !skips_trash(stamp)).then_some(stamp),
             ),
@@ -178,7 +193,8 @@ impl<M: Memory> ShardContext<M> {
 
     /// Updates [`ShardContext::restricts_sends`].
     pub(crate) fn update_send_restrictions(&mut self) {
-        self.restricts_sends = self.state.registry.is_drained() || !self.deleters.is_empty();
+        self.restricts_sends =
+            self.state.registry.is_drained() || !self.pending_deletions.is_empty();
     }
 }
 
@@ -216,16 +232,25 @@ impl ShardState {
                 _ => return None,
             };
             let offset = offset.filter(|_| is_selected(id))?;
-            Some(DiscardedOffset { name: self.name_of(other)?, queue: id.queue, offset })
+            Some(DiscardedCommittedOffset {
+                group_or_topic_name: self.name_of(other)?,
+                queue: id.queue,
+                offset,
+            })
         }));
         let ObjectId::Topic(topic) = object else { return data };
         let slots = self.queues.slots_of(topic).iter();
         let mut pending: BTreeMap<_, _> = slots.map(|slot| (self.queues.at(*slot).id, 0)).collect();
-        self.pending_counts(topic).for_each(|(id, count)| *pending.entry(id).or_default() += count);
+        self.delayed_and_half_counts(topic)
+            .for_each(|(id, count)| *pending.entry(id).or_default() += count);
         for (id, pending) in pending.into_iter().filter(|(id, _)| is_selected(*id)) {
-            let offsets = self.queues.get(id).map_or(0..0, |queue| queue.min..queue.next);
+            let offsets = self.queues.get(id).map_or(0..0, |queue| queue.min_offset..queue.next);
             if pending > 0 || !offsets.is_empty() {
-                data.queues.push(DiscardedQueue { queue: id.queue, offsets, pending });
+                data.queues.push(DiscardedQueue {
+                    queue: id.queue,
+                    offsets,
+                    delayed_and_half_messages: pending,
+                });
             }
         }
         data
@@ -234,7 +259,8 @@ impl ShardState {
     /// The queues that leave this broker by a change, with the most severe of their reasons.
     fn departing_queues(&self, change: &RegistryChange) -> Option<DiscardedMessages> {
         // A deletion without a stamp ends the merge of retries or dead letters into another broker's.
-        if let (&RegistryOp::TopicDeleted { id }, 0) = (&change.change, change.origin.changed) {
+        if let (&RegistryOp::TopicDeleted { id }, 0) = (&change.change, change.origin.changed_stamp)
+        {
             return Some(self.collect_discarded_data(
                 ObjectId::Topic(id),
                 DiscardReason::Moved,
@@ -249,7 +275,7 @@ impl ShardState {
         }
         let reason_of = |number| match before.and_then(|moves| moves.move_by_queue(number)) {
             Some(known) if known.stage == Stage::Incoming => DiscardReason::Cancelled,
-            Some(known) if !known.is_undecided() => DiscardReason::Moved,
+            Some(known) if !known.is_cancellable() => DiscardReason::Moved,
             // This log never gave the queue away, so it is older than the cluster's metadata.
             _ => DiscardReason::Conflict,
         };

@@ -3,7 +3,7 @@
 //! Invariant: a shard that may have missed a deploy calls nothing, because an older version could skip
 //! messages that the newest one matches.
 
-use crate::calls::runner::FunctionUsage;
+use crate::calls::runner::FilterFunctionStats;
 use crate::calls::wait_queue::ENQUEUES_MAX;
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
@@ -15,22 +15,22 @@ use std::rc::Rc;
 
 impl<M: Memory> ShardContext<M> {
     /// Records whether a master has confirmed with the other brokers that it missed no deploy.
-    pub(crate) fn confirm_functions(&mut self, is_confirmed: bool) {
-        self.functions_from = match is_confirmed {
-            true => self.functions_from.min(self.log.written_to()),
+    pub(crate) fn set_deploys_confirmed(&mut self, is_confirmed: bool) {
+        self.functions_confirmed_from = match is_confirmed {
+            true => self.functions_confirmed_from.min(self.log.first_unwritten_position()),
             false => LogPosition::MAX,
         };
     }
 
     /// Whether the shard has missed no deploy.
-    pub(crate) fn has_confirmed_functions(&self) -> bool {
-        self.functions_from.0 <= self.log.appended()
+    pub(crate) fn has_all_function_deploys(&self) -> bool {
+        self.functions_confirmed_from.0 <= self.log.appended()
     }
 
     /// Whether the shard may call its filter functions.
-    pub(crate) fn calls_functions(&self) -> bool {
+    pub(crate) fn may_call_functions(&self) -> bool {
         let config = &self.config.functions;
-        config.is_enabled && (self.has_confirmed_functions() || !config.needs_confirmation)
+        config.is_enabled && (self.has_all_function_deploys() || !config.needs_confirmed_deploys)
     }
 
     /// Binds a filter to the current versions of its functions. Fails with the name of one that
@@ -42,14 +42,14 @@ impl<M: Memory> ShardContext<M> {
         };
         let functions = self.state.registry.functions();
         let modules = sql.calls().iter().map(|call| {
-            let module = functions.module(&call.name).filter(|_| self.calls_functions());
+            let module = functions.module(&call.name).filter(|_| self.may_call_functions());
             module.cloned().ok_or_else(|| call.name.clone())
         });
         let modules = modules.collect::<Result<_, _>>()?;
         Ok(MessageFilter::Sql(Rc::new(sql.bind(
             modules,
             functions.digest(),
-            Rc::clone(&self.runner),
+            Rc::clone(&self.function_runner),
         ))))
     }
 
@@ -82,9 +82,9 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// The counters of each function, sorted by name.
-    pub(crate) fn function_usage(&self) -> Vec<FunctionUsage> {
+    pub(crate) fn function_usage(&self) -> Vec<FilterFunctionStats> {
         let registry = &self.state.registry;
-        let runner = self.runner.borrow();
+        let runner = self.function_runner.borrow();
         let all = registry.functions().modules().map(|(name, module)| {
             let mut usage = runner.usage(name, module);
             if let Some(fault) = &mut usage.last_fault {

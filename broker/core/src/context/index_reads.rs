@@ -12,9 +12,9 @@ use std::rc::Rc;
 const PAGES_AHEAD_MAX: usize = 8;
 
 /// The outcome of a read of index pages.
-pub(crate) struct PageReadOutcome {
+pub(crate) struct IndexPageReadOutcome {
     /// Base of the segment that the index belongs to.
-    pub(crate) base: u64,
+    pub(crate) segment_base: u64,
     pub(crate) waiters: Vec<ConsumerWaiter>,
     /// The pages are unreadable or corrupt. Otherwise they are in the cache, or must be read again.
     pub(crate) has_failed: bool,
@@ -26,7 +26,7 @@ pub(crate) fn prefetch_pages<M: Memory>(
     pages: IndexPageRange,
     out: &mut Outbox<M::Block>,
 ) {
-    if cx.reads.pages_in_flight.len() < PAGES_AHEAD_MAX {
+    if cx.reads.read_ids_by_pages.len() < PAGES_AHEAD_MAX {
         read_pages(cx, None, pages, out);
     }
 }
@@ -46,11 +46,13 @@ pub(crate) fn read_pages<M: Memory>(
     let read = cx.reads.next_id();
     let waiters = waiter.into_iter().collect();
     let changes = cx.indexes.generation();
-    cx.reads.pages.insert(read.number, PendingIndexRead { pages, waiters, changes });
-    cx.reads.pages_in_flight.insert(pages, read.number);
-    let at = u64::from(pages.page) * PAGE_BYTES as u64;
+    cx.reads
+        .index_reads_by_id
+        .insert(read.number, PendingIndexRead { pages, waiters, index_generation: changes });
+    cx.reads.read_ids_by_pages.insert(pages, read.number);
+    let at = u64::from(pages.first_page) * PAGE_BYTES as u64;
     let bytes = pages.count * PAGE_BYTES as u32;
-    cx.read_index_at(read, pages.base, at, bytes, out);
+    cx.read_index_at(read, pages.segment_base, at, bytes, out);
 }
 
 /// Lets a fetch or a pop wait for a read of these pages, if one is in flight.
@@ -69,9 +71,10 @@ fn covering_read<'a, M: Memory>(
     pages: &IndexPageRange,
 ) -> Option<&'a mut PendingIndexRead> {
     let up_to = IndexPageRange { count: u32::MAX, ..*pages };
-    let (last, read) = cx.reads.pages_in_flight.range(..=up_to).next_back()?;
-    let has_first = last.base == pages.base && pages.page < last.page + last.count;
-    if has_first { cx.reads.pages.get_mut(read) } else { None }
+    let (last, read) = cx.reads.read_ids_by_pages.range(..=up_to).next_back()?;
+    let has_first =
+        last.segment_base == pages.segment_base && pages.first_page < last.first_page + last.count;
+    if has_first { cx.reads.index_reads_by_id.get_mut(read) } else { None }
 }
 
 /// Completes a read and caches its pages. `None`: it was not a read of index pages.
@@ -79,15 +82,16 @@ pub(crate) fn complete_page_read<M: Memory>(
     cx: &mut ShardContext<M>,
     read: u64,
     result: &Result<Rc<M::Block>, DiskError>,
-) -> Option<PageReadOutcome> {
-    let PendingIndexRead { pages, waiters, changes } = cx.reads.pages.remove(&read)?;
-    if cx.reads.pages_in_flight.get(&pages) == Some(&read) {
-        cx.reads.pages_in_flight.remove(&pages);
+) -> Option<IndexPageReadOutcome> {
+    let PendingIndexRead { pages, waiters, index_generation: changes } =
+        cx.reads.index_reads_by_id.remove(&read)?;
+    if cx.reads.read_ids_by_pages.get(&pages) == Some(&read) {
+        cx.reads.read_ids_by_pages.remove(&pages);
     }
-    let IndexPageRange { base, page: first, .. } = pages;
+    let IndexPageRange { segment_base: base, first_page: first, .. } = pages;
     // The index was replaced during the read: its waiters must read the new one.
     if changes != cx.indexes.generation() {
-        return Some(PageReadOutcome { base, waiters, has_failed: false });
+        return Some(IndexPageReadOutcome { segment_base: base, waiters, has_failed: false });
     }
     let mut is_cached = false;
     if let Ok(block) = result {
@@ -101,5 +105,5 @@ pub(crate) fn complete_page_read<M: Memory>(
     if !is_cached {
         cx.schedule_index_rebuild(base);
     }
-    Some(PageReadOutcome { base, waiters, has_failed: !is_cached })
+    Some(IndexPageReadOutcome { segment_base: base, waiters, has_failed: !is_cached })
 }

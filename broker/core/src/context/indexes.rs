@@ -15,23 +15,26 @@ pub(crate) struct IndexMaintenance {
     /// last change is not used.
     generation: u64,
     /// Bases of segments whose index is to be rebuilt.
-    to_rebuild: BTreeSet<u64>,
+    segments_to_rebuild: BTreeSet<u64>,
     /// Bases of segments that were repaired, whose index may be missing records.
-    incomplete: BTreeSet<u64>,
+    segments_missing_rows: BTreeSet<u64>,
     /// A slave got its log with gaps up to here. They are holes, or corrupt at its master.
-    pub(crate) gaps_until: u64,
+    pub(crate) replicated_gaps_until: u64,
     /// Bases of segments with holes, whose index may still have rows for deleted records.
-    shrinkable: BTreeSet<u64>,
+    shrinkable_segments: BTreeSet<u64>,
     /// Base of the segment whose index is being replaced: a read could return pages of either one.
-    replaced: Option<u64>,
-    /// Reads of the `replaced` index, held back until it is replaced.
+    segment_being_replaced: Option<u64>,
+    /// Reads of the `segment_being_replaced` index, held back until it is replaced.
     held_reads: Vec<ReadId>,
 }
 
 impl IndexMaintenance {
     /// `with_holes`: bases of segments with holes. Their indexes may be older than the holes.
     pub(crate) fn new(with_holes: impl Iterator<Item = u64>) -> IndexMaintenance {
-        IndexMaintenance { shrinkable: with_holes.collect(), ..IndexMaintenance::default() }
+        IndexMaintenance {
+            shrinkable_segments: with_holes.collect(),
+            ..IndexMaintenance::default()
+        }
     }
 
     /// Returns how often an index was dropped or replaced.
@@ -46,59 +49,63 @@ impl IndexMaintenance {
 
     /// The index of this segment is being replaced: hold back reads of it.
     pub(crate) fn begin_replacing(&mut self, base: u64) {
-        self.replaced = Some(base);
+        self.segment_being_replaced = Some(base);
     }
 
     /// Ends a replacement, whether or not the new index could be written.
     pub(crate) fn end_replacing(&mut self) {
-        self.replaced = None;
+        self.segment_being_replaced = None;
         self.generation += 1;
     }
 
     /// Schedules a rebuild of this segment's index.
     pub(crate) fn mark_for_rebuild(&mut self, base: u64) {
-        self.to_rebuild.insert(base);
+        self.segments_to_rebuild.insert(base);
     }
 
     /// Records that this segment's index is missing a record that was corrupt when it was built.
     pub(crate) fn mark_incomplete(&mut self, base: u64) {
-        self.incomplete.insert(base);
+        self.segments_missing_rows.insert(base);
     }
 
     /// Whether records of this segment were corrupt when its index rows were built.
     pub(crate) fn is_incomplete(&self, base: u64) -> bool {
-        self.incomplete.contains(&base)
+        self.segments_missing_rows.contains(&base)
     }
 
     pub(crate) fn has_pending_rebuild(&self) -> bool {
-        !self.to_rebuild.is_empty()
+        !self.segments_to_rebuild.is_empty()
     }
 
     /// Returns the next segment whose index is to be rebuilt.
     pub(crate) fn take_next_rebuild(&mut self) -> Option<u64> {
-        self.to_rebuild.pop_first()
+        self.segments_to_rebuild.pop_first()
     }
 
     /// Notes that this segment has a hole that its index may not know of.
     pub(crate) fn mark_shrinkable(&mut self, base: u64) {
-        self.shrinkable.insert(base);
+        self.shrinkable_segments.insert(base);
     }
 
     /// Returns the next segment whose index may become smaller.
     pub(crate) fn take_shrinkable(&mut self) -> Option<u64> {
-        self.shrinkable.pop_first()
+        self.shrinkable_segments.pop_first()
     }
 
     /// Forgets a segment that was deleted.
     pub(crate) fn remove_segment(&mut self, base: u64) {
-        self.to_rebuild.remove(&base);
-        self.incomplete.remove(&base);
-        self.shrinkable.remove(&base);
+        self.segments_to_rebuild.remove(&base);
+        self.segments_missing_rows.remove(&base);
+        self.shrinkable_segments.remove(&base);
     }
 
     /// Returns the reads that were held back, once the index is replaced.
     pub(crate) fn take_held_reads(&mut self) -> Vec<ReadId> {
-        if self.replaced.is_some() { Vec::new() } else { std::mem::take(&mut self.held_reads) }
+        if self.segment_being_replaced.is_some() {
+            Vec::new()
+        } else {
+            std::mem::take(&mut self.held_reads)
+        }
     }
 }
 
@@ -107,16 +114,20 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn schedule_index_rebuild(&mut self, base: u64) {
         let is_sealed = self.log.sealed_segments().any(|segment| segment.base == base);
         if is_sealed {
-            self.indexes.to_rebuild.insert(base);
+            self.indexes.segments_to_rebuild.insert(base);
         }
     }
 
     /// Whether recovery would find all records of a segment: by its index, or by reading it because
     /// it is not sealed.
-    pub(crate) fn has_all_rows(&self, segment: &Segment) -> bool {
+    pub(crate) fn recovery_finds_all_records(&self, segment: &Segment) -> bool {
         let mut sealed = self.log.sealed_segments();
         let is_sealed = sealed.any(|sealed| sealed.base == segment.base);
-        let IndexMaintenance { to_rebuild, incomplete, .. } = &self.indexes;
+        let IndexMaintenance {
+            segments_to_rebuild: to_rebuild,
+            segments_missing_rows: incomplete,
+            ..
+        } = &self.indexes;
         let needs_rebuild =
             to_rebuild.contains(&segment.base) || incomplete.contains(&segment.base);
         !is_sealed || segment.index.is_some() && !needs_rebuild
@@ -127,8 +138,8 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn rebuild_index_if_incomplete(&mut self, base: u64) {
         let mut sealed = self.log.sealed_segments();
         let has_index = sealed.any(|segment| segment.base == base && segment.index.is_some());
-        if has_index && self.indexes.incomplete.remove(&base) {
-            self.indexes.to_rebuild.insert(base);
+        if has_index && self.indexes.segments_missing_rows.remove(&base) {
+            self.indexes.segments_to_rebuild.insert(base);
         }
     }
 
@@ -143,10 +154,10 @@ impl<M: Memory> ShardContext<M> {
         bytes: u32,
         out: &mut Outbox<M::Block>,
     ) {
-        if self.indexes.replaced == Some(base) {
+        if self.indexes.segment_being_replaced == Some(base) {
             self.indexes.held_reads.push(read);
         } else {
-            out.actions.push(Action::ReadIndex { read: read.code(), base, at, bytes });
+            out.actions.push(Action::ReadIndex { read: read.encode(), base, at, bytes });
         }
     }
 }

@@ -22,11 +22,11 @@ mod responses;
 pub(crate) mod role;
 mod trash;
 
-use crate::attempts::RecentAttempts;
+use crate::attempts::AttemptWindowsByGroupTopic;
 use crate::calls::runner::FunctionRunner;
 use crate::calls::time_share::FunctionTimeShare;
 use crate::calls::wait_queue::FunctionWaitQueue;
-use crate::clock::GuardedClock;
+use crate::clock::JumpGuardedWallClock;
 use crate::config::{ShardConfig, ShardMetrics};
 use crate::context::deferred::DeferredSteps;
 use crate::context::discard::DeletionOrigin;
@@ -38,12 +38,12 @@ use crate::filter::SqlFilterCache;
 use crate::format::DataFormat;
 use crate::index::{IndexEntry, IndexPageCache};
 use crate::interface::{Memory, Now};
-use crate::leave_reason::LastDepartures;
+use crate::leave_reason::LastDepartureByGroup;
 use crate::log::Log;
 use crate::peer::{PeerMessage, QueueId};
 use crate::position::LogPosition;
 use crate::queue::ConsumerWaiter;
-use crate::reads::ConsumerReads;
+use crate::reads::ConsumerDiskReads;
 use crate::state::ShardState;
 use crate::state::quota_usage::QuotaUsageTable;
 use crate::state::sealing::SegmentSealer;
@@ -65,30 +65,30 @@ pub(crate) struct ShardContext<M: Memory> {
     /// Recently used pages of indexes.
     pub(crate) index_pages: IndexPageCache,
     /// Buffer for entries read from an index.
-    pub(crate) scratch: Vec<IndexEntry>,
+    pub(crate) index_entry_buffer: Vec<IndexEntry>,
     pub(crate) sealing: SegmentSealer,
-    pub(crate) reads: ConsumerReads<M::Block>,
+    pub(crate) reads: ConsumerDiskReads<M::Block>,
     pub(crate) repairs: RepairWaits,
     /// Recently used filters.
-    pub(crate) programs: SqlFilterCache,
+    pub(crate) sql_filter_cache: SqlFilterCache,
     /// Calls functions, for the filters that share it.
-    pub(crate) runner: Rc<RefCell<FunctionRunner>>,
+    pub(crate) function_runner: Rc<RefCell<FunctionRunner>>,
     /// Requests that wait for a turn to call functions, and when the next turn is.
     pub(crate) function_queue: FunctionWaitQueue<M::Block>,
     pub(crate) function_share: FunctionTimeShare,
     /// From this position on, the log contains every function deploy. The maximum position while
     /// that is unknown.
-    pub(crate) functions_from: LogPosition,
-    pub(crate) catch_up: catch_up::CatchUpState,
-    pub(crate) delay_clock: DelayClock,
+    pub(crate) functions_confirmed_from: LogPosition,
+    pub(crate) catch_up: catch_up::MetadataCatchUpState,
+    pub(crate) delay_clock: DelayedDeliveryClock,
     /// Steps that wait for the log to reach a position.
     pub(crate) deferred: DeferredSteps,
     /// Fetches and pops to serve again at the end of the step.
-    pub(crate) woken: Vec<ConsumerWaiter>,
+    pub(crate) woken_waiters: Vec<ConsumerWaiter>,
     /// Queues that got messages while a pop waited for them.
-    pub(crate) appended: Vec<u32>,
+    pub(crate) appended_pop_slots: Vec<u32>,
     /// Messages from this shard to itself: a shard that addresses another may address itself too.
-    pub(crate) loopback: VecDeque<PeerMessage>,
+    pub(crate) messages_to_self: VecDeque<PeerMessage>,
     pub(crate) frames: FrameBuilder,
     pub(crate) metrics: ShardMetrics,
     pub(crate) opened_at: Now,
@@ -102,28 +102,28 @@ pub(crate) struct ShardContext<M: Memory> {
     pub(crate) format: DataFormat,
     /// For the connected slave that supports the fewest formats: its newest format, and its replica
     /// number.
-    pub(crate) oldest_slave: Option<(DataFormat, u32)>,
+    pub(crate) lowest_slave_format: Option<(DataFormat, u32)>,
     pub(crate) has_slave_under_pressure: bool,
     /// Base of the segment that gets a hole as soon as all in-sync replicas have the hole's record.
-    pub(crate) next_hole: Option<u64>,
+    pub(crate) pending_hole_segment: Option<u64>,
     pub(crate) role: ReplicationRole,
     /// The sender of the current request, if the response depends on it: lists show only what the
     /// user may see, and quotas apply. `None`: unrestricted.
     pub(crate) caller: Option<Caller>,
     pub(crate) quota_usage: QuotaUsageTable,
-    pub(crate) attempts: RecentAttempts,
+    pub(crate) attempts: AttemptWindowsByGroupTopic,
     /// The topics and groups that are being deleted.
-    pub(crate) deleters: BTreeMap<ObjectId, DeletionOrigin>,
+    pub(crate) pending_deletions: BTreeMap<ObjectId, DeletionOrigin>,
     /// The broker is drained or a topic is being deleted. Sends test only this flag.
     pub(crate) restricts_sends: bool,
     /// The members that most recently left their groups.
-    pub(crate) departures: LastDepartures,
+    pub(crate) departures: LastDepartureByGroup,
 }
 
 impl<M: Memory> ShardContext<M> {
     /// Serves these fetches and pops again at the end of the current step.
     pub(crate) fn wake(&mut self, mut waiting: Vec<ConsumerWaiter>) {
-        self.woken.append(&mut waiting);
+        self.woken_waiters.append(&mut waiting);
     }
 
     /// The position up to which all in-sync replicas have the log. A new master does not know
@@ -134,7 +134,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// Reports the record at this position as corrupt, so that it is scrubbed at once. Returns
     /// whether its reader should wait for the repair.
-    pub(crate) fn awaits_repair(&mut self, position: u64) -> bool {
+    pub(crate) fn report_corrupt_should_wait(&mut self, position: u64) -> bool {
         self.reads.report_corrupt(position);
         self.repairs.should_wait(position, self.now)
     }
@@ -143,27 +143,30 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn resume_offset(&self, group: u32, id: QueueId) -> u64 {
         let committed = self.state.offsets.get(group, id).committed;
         let start = committed.or_else(|| self.state.start_offsets.start_offset(group, id));
-        start.max(self.state.queues.get(id).map(|queue| queue.min)).unwrap_or(0)
+        start.max(self.state.queues.get(id).map(|queue| queue.min_offset)).unwrap_or(0)
     }
 
     pub(crate) fn take_woken(&mut self) -> Vec<ConsumerWaiter> {
-        std::mem::take(&mut self.woken)
+        std::mem::take(&mut self.woken_waiters)
     }
 }
 
 /// The wall-clock time that decides when delayed messages are due. A clock jump takes effect only
 /// after the clock has held its new time.
 #[derive(Debug, Default)]
-pub(crate) struct DelayClock {
-    clock: Option<GuardedClock>,
-    /// The last result of [`DelayClock::read`], ms since epoch. Messages due by then are delivered.
+pub(crate) struct DelayedDeliveryClock {
+    clock: Option<JumpGuardedWallClock>,
+    /// The last result of [`DelayedDeliveryClock::trusted_wall_ms`], ms since epoch. Messages due by then are delivered.
     pub(crate) wall_ms: i64,
 }
 
-impl DelayClock {
+impl DelayedDeliveryClock {
     /// Returns the trusted wall-clock time.
-    pub(crate) fn read(&mut self, hold_ms: u64, now: Now) -> i64 {
-        self.wall_ms = self.clock.get_or_insert_with(|| GuardedClock::new(now, hold_ms)).read(now);
+    pub(crate) fn trusted_wall_ms(&mut self, hold_ms: u64, now: Now) -> i64 {
+        self.wall_ms = self
+            .clock
+            .get_or_insert_with(|| JumpGuardedWallClock::new(now, hold_ms))
+            .trusted_wall_ms(now);
         self.wall_ms
     }
 }

@@ -9,7 +9,7 @@ use crate::interface::Memory;
 use crate::request::{RequestError, RequestResult, request_error};
 use ringmq_access::rates::{MessageRateLimit, RateLimitTarget};
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 
 /// Requests that a limit holds back continue at different times within this span. The first one gets what
 /// is available, so otherwise one shard could always win.
@@ -24,8 +24,8 @@ impl<M: Memory> ShardContext<M> {
         let group_rate = registry.group(group).map_or(0, |it| it.settings.consume_rate);
         let topic_rate = registry.topic(topic).map_or(0, |it| it.settings.consume_rate);
         [
-            (RateLimitTarget::Group(group), group_rate),
-            (RateLimitTarget::Consumed(topic), topic_rate),
+            (RateLimitTarget::GroupConsume(group), group_rate),
+            (RateLimitTarget::TopicConsume(topic), topic_rate),
         ]
     }
 
@@ -40,10 +40,11 @@ impl<M: Memory> ShardContext<M> {
         let now_us = self.now.mono_us;
         let mut max = u32::MAX;
         for limit in self.consume_limits(group, topic) {
-            match self.config.rates.available(limit, now_us) {
+            match self.config.rates.available_or_retry_at_us(limit, now_us) {
                 Ok(available) => max = max.min(available),
                 Err(at_us) => {
-                    let spread = mix(now_us ^ self.config.log_id ^ self.metrics.reads_throttled);
+                    let spread =
+                        mix_bits(now_us ^ self.config.log_id ^ self.metrics.reads_throttled);
                     return Err((limit, at_us.min(now_us + WAIT_US_MAX) + spread % SPREAD_US));
                 }
             }
@@ -66,9 +67,9 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// The rate of the limit that holds back a group, and its topic unless it is the group's own.
-    pub(crate) fn throttling_limit(&self, group: u32) -> Option<(u32, Option<String>)> {
+    pub(crate) fn throttling_rate_and_topic(&self, group: u32) -> Option<(u32, Option<String>)> {
         match self.config.rates.throttled_by(group, self.now.mono_us)? {
-            (RateLimitTarget::Consumed(topic), rate) => {
+            (RateLimitTarget::TopicConsume(topic), rate) => {
                 Some((rate, Some(self.state.registry.topic(topic)?.settings.name.clone())))
             }
             (_, rate) => Some((rate, None)),
@@ -79,7 +80,7 @@ impl<M: Memory> ShardContext<M> {
     /// accepted whole.
     #[cold]
     #[inline(never)]
-    pub(crate) fn admit_send(
+    pub(crate) fn charge_send_rate_limit(
         &mut self,
         topic: u32,
         messages: u32,
@@ -88,9 +89,11 @@ impl<M: Memory> ShardContext<M> {
         let Some(settings) = self.state.registry.topic(topic).map(|it| &it.settings) else {
             return Ok(());
         };
-        let limit = (RateLimitTarget::Sent(topic), settings.send_rate);
+        let limit = (RateLimitTarget::TopicSend(topic), settings.send_rate);
         let now_us = self.now.mono_us;
-        if let (Err(at_us), false) = (self.config.rates.available(limit, now_us), is_one_way) {
+        if let (Err(at_us), false) =
+            (self.config.rates.available_or_retry_at_us(limit, now_us), is_one_way)
+        {
             let name = &settings.name;
             let rate = limit.1;
             let text = format!(

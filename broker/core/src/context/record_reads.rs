@@ -6,23 +6,23 @@ use crate::interface::{Action, BLOCK_BYTES, BlockSlice, Memory, Outbox};
 use crate::log::Segment;
 use crate::queue::ConsumerWaiter;
 use crate::reads::record_slices::LogBlock;
-use crate::reads::windows::{READ_AHEAD_PER_READER, ReadRange, WINDOW_BYTES, WindowRead};
+use crate::reads::windows::{PendingWindowRead, READ_AHEAD_PER_READER, ReadRange, WINDOW_BYTES};
 use std::rc::Rc;
 
 /// Where a record on disk was found.
 pub(crate) enum RecordAvailability<B> {
     /// In this cached window, which begins at this position.
     Cached(u64, Rc<B>),
-    /// In a range that is being read, which begins at `start`. `is_single`: the range is not a
+    /// In a range that is being read, which begins at `start`. `is_record_only`: the range is not a
     /// window, and holds only this record.
-    Reading { start: u64, is_single: bool },
+    Reading { start: u64, is_record_only: bool },
     /// The record's segment is gone, or the index names a position outside the durable log.
     Missing,
 }
 
 /// Finds a record, or begins to read it for a fetch or a pop. `is_single`: only the record is read,
 /// because a longer read failed.
-pub(crate) fn find_record<M: Memory>(
+pub(crate) fn find_cached_or_start_read<M: Memory>(
     cx: &mut ShardContext<M>,
     waiter: ConsumerWaiter,
     position: u64,
@@ -38,15 +38,15 @@ pub(crate) fn find_record<M: Memory>(
     let ReadRange { start, record_only: is_single, .. } = range;
     if is_single {
         read_range(cx, range, segment, vec![waiter], out);
-        return RecordAvailability::Reading { start, is_single };
+        return RecordAvailability::Reading { start, is_record_only: is_single };
     }
     let found = match cx.reads.windows.get(start, end) {
         Some(block) => RecordAvailability::Cached(start, block),
         None => {
-            if !cx.reads.windows.join_read(waiter, start, end) {
+            if !cx.reads.windows.try_join_read_in_flight(waiter, start, end) {
                 read_range(cx, range, segment, vec![waiter], out);
             }
-            RecordAvailability::Reading { start, is_single }
+            RecordAvailability::Reading { start, is_record_only: is_single }
         }
     };
     read_ahead(cx, start, segment, out);
@@ -118,10 +118,11 @@ fn read_range<M: Memory>(
     }
     let read = cx.reads.next_id();
     cx.metrics.read_bytes += u64::from(bytes);
-    cx.reads
-        .windows
-        .begin_read(read.number, WindowRead { start, bytes, waiters, record_only: is_single });
-    out.actions.push(Action::Read { read: read.code(), position: start, bytes });
+    cx.reads.windows.begin_read(
+        read.number,
+        PendingWindowRead { start, bytes, waiters, record_only: is_single },
+    );
+    out.actions.push(Action::Read { read: read.encode(), position: start, bytes });
 }
 
 /// Reads the next windows, if the one before this was read too: the reader probably goes through

@@ -29,11 +29,11 @@ pub(crate) struct RepairWaits {
     /// A replica that may have an intact copy is unreachable.
     has_offline_replica: bool,
     /// Corrupt ranges, and until when readers wait for each.
-    ranges: Vec<(Range<u64>, u64)>,
-    /// Deadlines for corrupt records outside of `ranges`, by position.
-    records: BTreeMap<u64, u64>,
+    corrupt_range_deadlines: Vec<(Range<u64>, u64)>,
+    /// Deadlines for corrupt records outside of `corrupt_range_deadlines`, by position.
+    deadlines_by_position: BTreeMap<u64, u64>,
     /// Until this time, readers wait for offsets that are missing from the indexes.
-    rows_until_us: u64,
+    missing_rows_deadline_us: u64,
 }
 
 impl RepairWaits {
@@ -51,13 +51,16 @@ impl RepairWaits {
             ignores_offline: settings.skips_unrepaired,
             has_offline_replica,
             wait_us: settings.repair_wait_ms.saturating_mul(1000),
-            ranges: corrupt.iter().map(|range| (range.from..range.to, until_us)).collect(),
-            records: BTreeMap::new(),
-            rows_until_us: until_us,
+            corrupt_range_deadlines: corrupt
+                .iter()
+                .map(|range| (range.from..range.to, until_us))
+                .collect(),
+            deadlines_by_position: BTreeMap::new(),
+            missing_rows_deadline_us: until_us,
         }
     }
 
-    fn deadline(&self, now: Now) -> u64 {
+    fn new_deadline_us(&self, now: Now) -> u64 {
         if self.has_offline_replica {
             NO_DEADLINE
         } else {
@@ -72,19 +75,26 @@ impl RepairWaits {
         if std::mem::replace(&mut self.has_offline_replica, is_offline) == is_offline {
             return;
         }
-        let deadline = self.deadline(now);
-        let ranges = self.ranges.iter_mut().map(|(_, until_us)| until_us);
-        let all = ranges.chain(self.records.values_mut()).chain([&mut self.rows_until_us]);
+        let deadline = self.new_deadline_us(now);
+        let ranges = self.corrupt_range_deadlines.iter_mut().map(|(_, until_us)| until_us);
+        let all = ranges
+            .chain(self.deadlines_by_position.values_mut())
+            .chain([&mut self.missing_rows_deadline_us]);
         all.filter(|until_us| now.mono_us < **until_us).for_each(|until_us| *until_us = deadline);
     }
 
     /// Whether any reader may be waiting.
     pub(crate) fn has_waits(&self, now: Now) -> bool {
-        !self.ranges.is_empty() || !self.records.is_empty() || self.awaits_missing_rows(now)
+        !self.corrupt_range_deadlines.is_empty()
+            || !self.deadlines_by_position.is_empty()
+            || self.awaits_missing_rows(now)
     }
 
     fn range_deadline_us(&self, position: u64) -> Option<u64> {
-        self.ranges.iter().find(|(range, _)| range.contains(&position)).map(|(_, until)| *until)
+        self.corrupt_range_deadlines
+            .iter()
+            .find(|(range, _)| range.contains(&position))
+            .map(|(_, until)| *until)
     }
 
     /// The record at this position is corrupt. Returns whether its reader is to wait.
@@ -95,50 +105,56 @@ impl RepairWaits {
         if let Some(until_us) = self.range_deadline_us(position) {
             return now.mono_us < until_us;
         }
-        self.records.retain(|_, until_us| now.mono_us < until_us.saturating_add(WAIT_MEMORY_US));
-        if self.records.len() >= RECORDS_MAX && !self.records.contains_key(&position) {
-            self.records.pop_last();
+        self.deadlines_by_position
+            .retain(|_, until_us| now.mono_us < until_us.saturating_add(WAIT_MEMORY_US));
+        if self.deadlines_by_position.len() >= RECORDS_MAX
+            && !self.deadlines_by_position.contains_key(&position)
+        {
+            self.deadlines_by_position.pop_last();
         }
-        let deadline = self.deadline(now);
-        now.mono_us < *self.records.entry(position).or_insert(deadline)
+        let deadline = self.new_deadline_us(now);
+        now.mono_us < *self.deadlines_by_position.entry(position).or_insert(deadline)
     }
 
     /// Whether readers may be waiting for the corrupt range that has this position.
-    pub(crate) fn is_awaited(&self, position: u64, now: Now) -> bool {
+    pub(crate) fn is_repair_awaited(&self, position: u64, now: Now) -> bool {
         self.range_deadline_us(position).is_some_and(|until_us| now.mono_us < until_us)
     }
 
     /// Whether a reader is to wait for offsets that no index has.
     pub(crate) fn awaits_missing_rows(&self, now: Now) -> bool {
-        self.has_replicas && now.mono_us < self.rows_until_us
+        self.has_replicas && now.mono_us < self.missing_rows_deadline_us
     }
 
     /// Records that an index is missing the records at this position until they are repaired and it
     /// is rebuilt.
     pub(crate) fn mark_rows_missing(&mut self, position: u64, now: Now) {
-        let until_us = self.range_deadline_us(position).unwrap_or(self.deadline(now));
-        self.rows_until_us = self.rows_until_us.max(until_us);
+        let until_us = self.range_deadline_us(position).unwrap_or(self.new_deadline_us(now));
+        self.missing_rows_deadline_us = self.missing_rows_deadline_us.max(until_us);
     }
 
     /// Adds a corrupt range that the scrubber found. One that was found before keeps its deadline.
     pub(crate) fn add_corrupt_range(&mut self, found: &CorruptRange, now: Now) {
-        let mut until_us = self.deadline(now);
+        let mut until_us = self.new_deadline_us(now);
         let overlaps =
             |(range, _): &mut (Range<u64>, u64)| range.start < found.to && found.from < range.end;
-        for (_, earlier_us) in self.ranges.extract_if(.., overlaps) {
+        for (_, earlier_us) in self.corrupt_range_deadlines.extract_if(.., overlaps) {
             until_us = until_us.min(earlier_us);
         }
-        self.ranges.push((found.from..found.to, until_us));
+        self.corrupt_range_deadlines.push((found.from..found.to, until_us));
     }
 
     /// Ends the waits for a range that is intact again, or was deleted. A range is repaired from
     /// its beginning on.
-    pub(crate) fn remove_range(&mut self, intact: Range<u64>) {
-        for (range, _) in self.ranges.iter_mut().filter(|(range, _)| intact.contains(&range.start))
+    pub(crate) fn end_waits_in_range(&mut self, intact: Range<u64>) {
+        for (range, _) in self
+            .corrupt_range_deadlines
+            .iter_mut()
+            .filter(|(range, _)| intact.contains(&range.start))
         {
             range.start = intact.end;
         }
-        self.ranges.retain(|(range, _)| !range.is_empty());
-        self.records.retain(|position, _| !intact.contains(position));
+        self.corrupt_range_deadlines.retain(|(range, _)| !range.is_empty());
+        self.deadlines_by_position.retain(|position, _| !intact.contains(position));
     }
 }

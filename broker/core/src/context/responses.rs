@@ -26,8 +26,14 @@ impl<M: Memory> ShardContext<M> {
         if reply_to.one_way {
             return;
         }
-        let start = out.heads.len();
-        self.frames.response(&mut out.heads, reply_to.opcode, reply_to.correlation, 0, build);
+        let start = out.response_heads.len();
+        self.frames.response(
+            &mut out.response_heads,
+            reply_to.opcode,
+            reply_to.correlation,
+            0,
+            build,
+        );
         push_response(reply_to.connection, start, out);
     }
 
@@ -42,14 +48,14 @@ impl<M: Memory> ShardContext<M> {
         if reply_to.one_way || run.is_empty() {
             return self.respond(reply_to, out, build);
         }
-        let head = out.heads.len();
-        let slice = out.slices.len();
+        let head = out.response_heads.len();
+        let slice = out.record_slices.len();
         let ReplyTo { connection, correlation, opcode, .. } = reply_to;
-        self.frames.response(&mut out.heads, opcode, correlation, run.len(), build);
+        self.frames.response(&mut out.response_heads, opcode, correlation, run.len(), build);
         let block = self.log.copy_to_block(run);
-        out.slices.push(BlockSlice { block, range: 0..run.len() as u32 });
-        let head = head..out.heads.len();
-        let slices = slice..out.slices.len();
+        out.record_slices.push(BlockSlice { block, range: 0..run.len() as u32 });
+        let head = head..out.response_heads.len();
+        let slices = slice..out.record_slices.len();
         out.actions.push(Action::Respond { connection, head, slices });
     }
 
@@ -57,8 +63,8 @@ impl<M: Memory> ShardContext<M> {
         if reply_to.one_way {
             return;
         }
-        let start = out.heads.len();
-        self.frames.empty_response(&mut out.heads, reply_to.opcode, reply_to.correlation);
+        let start = out.response_heads.len();
+        self.frames.empty_response(&mut out.response_heads, reply_to.opcode, reply_to.correlation);
         push_response(reply_to.connection, start, out);
     }
 
@@ -73,7 +79,14 @@ impl<M: Memory> ShardContext<M> {
         if reply_to.one_way {
             return;
         }
-        let RequestError { status, message, retry_after_ms, shard, fence, maybe_stored } = error;
+        let RequestError {
+            status,
+            message,
+            retry_after_ms,
+            shard,
+            fence_index: fence,
+            maybe_stored,
+        } = error;
         let details = RefusalArgs {
             retry_after_ms: *retry_after_ms,
             shard: *shard,
@@ -81,10 +94,10 @@ impl<M: Memory> ShardContext<M> {
             maybe_stored: *maybe_stored,
             ..RefusalArgs::default()
         };
-        let start = out.heads.len();
+        let start = out.response_heads.len();
         let ReplyTo { opcode, correlation, .. } = reply_to;
         self.frames.error_response_with(
-            &mut out.heads,
+            &mut out.response_heads,
             opcode,
             correlation,
             *status,
@@ -96,7 +109,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// Responds when the log is durable up to `end` or, if `durable` is false, when it is written
     /// up to there.
-    pub(crate) fn respond_at<T>(
+    pub(crate) fn respond_at_log_position<T>(
         &mut self,
         end: u64,
         durable: bool,
@@ -118,13 +131,19 @@ impl<M: Memory> ShardContext<M> {
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         self.sync_target = self.log.appended();
-        self.respond_at(self.log.appended(), true, reply_to, build);
+        self.respond_at_log_position(self.log.appended(), true, reply_to, build);
     }
 
     /// Responds to producers whose messages were not durable in time.
-    pub(crate) fn expire_produces(&mut self, out: &mut Outbox<M::Block>) {
-        let slaves_us = self.config.replication.timeout_ms * 1000;
-        self.deferred.expire(self.log.flushed(), FLUSH_TIMEOUT_US, slaves_us, self.now, out);
+    pub(crate) fn ack_timed_out_produces(&mut self, out: &mut Outbox<M::Block>) {
+        let slaves_us = self.config.replication.slave_ack_timeout_ms * 1000;
+        self.deferred.ack_timed_out_batches(
+            self.log.flushed(),
+            FLUSH_TIMEOUT_US,
+            slaves_us,
+            self.now,
+            out,
+        );
     }
 
     /// Sends a message to a shard of this broker. This shard handles its own messages within the
@@ -136,7 +155,7 @@ impl<M: Memory> ShardContext<M> {
         out: &mut Outbox<M::Block>,
     ) {
         if to == self.config.shard {
-            self.loopback.push_back(message);
+            self.messages_to_self.push_back(message);
         } else {
             out.actions.push(Action::Peer { to, message });
         }

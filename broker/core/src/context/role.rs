@@ -7,13 +7,13 @@ pub(crate) enum ReplicationRole {
         /// Another master may have been elected, and have records that this one is missing.
         lacks_lease: bool,
         /// Slaves have yet to replicate the log from here on.
-        slaves_from: u64,
+        unreplicated_from: u64,
         /// The slave that readers of old messages are sent to, as name servers number it; 0: none.
         read_replica: u32,
     },
     Slave {
         /// Its tables are missing topics, groups or owners. A snapshot will have them.
-        is_partial: bool,
+        has_partial_state: bool,
         /// It is replicating, and can request corrupt ranges from its master.
         has_master: bool,
     },
@@ -21,8 +21,11 @@ pub(crate) enum ReplicationRole {
 
 impl ReplicationRole {
     /// A master without slaves.
-    pub(crate) const STANDALONE: ReplicationRole =
-        ReplicationRole::Master { lacks_lease: false, slaves_from: u64::MAX, read_replica: 0 };
+    pub(crate) const STANDALONE: ReplicationRole = ReplicationRole::Master {
+        lacks_lease: false,
+        unreplicated_from: u64::MAX,
+        read_replica: 0,
+    };
 
     pub(crate) fn is_slave(self) -> bool {
         matches!(self, ReplicationRole::Slave { .. })
@@ -33,8 +36,8 @@ impl ReplicationRole {
         !matches!(self, ReplicationRole::Master { lacks_lease: false, .. })
     }
 
-    pub(crate) fn is_partial(self) -> bool {
-        matches!(self, ReplicationRole::Slave { is_partial: true, .. })
+    pub(crate) fn has_partial_state(self) -> bool {
+        matches!(self, ReplicationRole::Slave { has_partial_state: true, .. })
     }
 
     pub(crate) fn has_master(self) -> bool {
@@ -42,8 +45,8 @@ impl ReplicationRole {
     }
 
     /// Whether a slave has yet to replicate a part of the log before `end`.
-    pub(crate) fn is_needed_before(self, end: u64) -> bool {
-        matches!(self, ReplicationRole::Master { slaves_from, .. } if slaves_from < end)
+    pub(crate) fn slave_needs_log_before(self, end: u64) -> bool {
+        matches!(self, ReplicationRole::Master { unreplicated_from: slaves_from, .. } if slaves_from < end)
     }
 
     /// The slave that consumers of old messages are redirected to; 0: none.

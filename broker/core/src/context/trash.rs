@@ -6,7 +6,9 @@
 //! - an entry that cannot be logged pins its segments all the same, and is logged as soon as it can be.
 
 use crate::context::ShardContext;
-use crate::discard::{DiscardCounts, DiscardEvent, DiscardReason, DiscardedMessages, ObjectId};
+use crate::discard::{
+    DiscardEvent, DiscardReason, DiscardedMessages, MessagesByDiscardReason, ObjectId,
+};
 use crate::format::DataFormat;
 use crate::interface::{Action, Memory, Outbox};
 use crate::peer::QueueId;
@@ -32,22 +34,28 @@ impl<M: Memory> ShardContext<M> {
         let DiscardedMessages { object, reason, .. } = *data;
         let keep_ms = self.conflict_retention_ms(data).unwrap_or(0);
         let is_empty = data.queues.is_empty() && (data.offsets.is_empty() || !object.is_group());
-        if is_empty || !reason.is_trashed() || keep_ms.max(self.config.deletion_grace_ms) == 0 {
+        if is_empty || !reason.goes_to_trash() || keep_ms.max(self.config.deletion_grace_ms) == 0 {
             return false;
         }
         let mut queues = data.queues.chunks(PART_ROWS_MAX);
         let mut offsets = data.offsets.chunks(PART_ROWS_MAX);
         for part in 0..queues.len().max(offsets.len()) as u32 {
-            let key = TrashKey { object, event, part };
+            let key = TrashKey { object, deletion_or_move_stamp: event, part };
             let queues = queues.next().unwrap_or_default().to_vec();
             let offsets = offsets.next().unwrap_or_default().to_vec();
             let data =
                 DiscardedMessages { object, name: data.name.clone(), reason, queues, offsets };
             if self.state.trash.get(key).is_none_or(|known| known.contents != data) {
-                let pinned = self.pinned_range(&data).unwrap_or_default();
+                let pinned = self.log_range_to_pin(&data).unwrap_or_default();
                 let at_ms = self.now.wall_ms;
-                let entry =
-                    TrashEntry { key, contents: data, at_ms, keep_ms, pinned, is_logged: false };
+                let entry = TrashEntry {
+                    key,
+                    contents: data,
+                    discarded_ms: at_ms,
+                    keep_ms,
+                    pinned_log_range: pinned,
+                    is_logged: false,
+                };
                 self.store_trash_entry(entry, out);
             }
         }
@@ -67,9 +75,9 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// The log range from the first segment with any of these messages to the last.
-    fn pinned_range(&self, data: &DiscardedMessages) -> Option<Range<u64>> {
+    fn log_range_to_pin(&self, data: &DiscardedMessages) -> Option<Range<u64>> {
         let ObjectId::Topic(topic) = data.object else { return None };
-        if data.queues.iter().any(|queue| queue.pending > 0) {
+        if data.queues.iter().any(|queue| queue.delayed_and_half_messages > 0) {
             // No table says where the delayed messages of one topic are.
             return Some(self.log.start_position()..self.log.appended());
         }
@@ -87,7 +95,7 @@ impl<M: Memory> ShardContext<M> {
     }
 
     fn can_log_trash(&self) -> bool {
-        self.may_write(DataFormat::METADATA) && self.check_can_write().is_ok()
+        self.may_write_format(DataFormat::METADATA) && self.check_can_write().is_ok()
     }
 
     fn store_trash_entry(&mut self, mut entry: TrashEntry, out: &mut Outbox<M::Block>) {
@@ -133,7 +141,8 @@ impl<M: Memory> ShardContext<M> {
         out: &mut Outbox<M::Block>,
     ) -> u64 {
         let chosen = self.state.trash.iter_after(None).filter(|entry| is_chosen(entry));
-        let chosen: Vec<_> = chosen.map(|entry| (entry.key, entry.contents.messages())).collect();
+        let chosen: Vec<_> =
+            chosen.map(|entry| (entry.key, entry.contents.message_count())).collect();
         for (key, _) in &chosen {
             self.free_trash_entry(*key, "removed from the trash on request", user.cloned(), out);
         }
@@ -170,13 +179,15 @@ impl<M: Memory> ShardContext<M> {
         let host = &self.metrics.host;
         let is_full = self.is_low_on_space()
             || host.disk_free / LAST_RESORT_PERCENT < host.disk_reserve / 100;
-        let is_pressed = is_full || self.is_under_pressure();
+        let is_pressed = is_full || self.is_any_replica_low_on_disk();
         let is_evictable = |entry: &&TrashEntry| match entry.contents.reason {
             DiscardReason::Conflict => is_full,
-            _ => excess > 0 || is_pressed && !entry.pinned.is_empty(),
+            _ => excess > 0 || is_pressed && !entry.pinned_log_range.is_empty(),
         };
-        let mut order: Vec<_> =
-            all().filter(is_evictable).map(|it| (it.contents.reason, it.at_ms, it.key)).collect();
+        let mut order: Vec<_> = all()
+            .filter(is_evictable)
+            .map(|it| (it.contents.reason, it.discarded_ms, it.key))
+            .collect();
         order.sort_unstable();
         let least_severe = order.chunk_by(|a, b| a.0 == b.0).next().map_or(0, <[_]>::len);
         if !is_full {
@@ -186,11 +197,11 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// The number of messages in the trash, by reason.
-    pub(crate) fn trash_counts(&self) -> DiscardCounts {
-        let mut counts = DiscardCounts::default();
+    pub(crate) fn trash_counts(&self) -> MessagesByDiscardReason {
+        let mut counts = MessagesByDiscardReason::default();
         for TrashEntry { contents: data, .. } in self.state.trash.iter_after(None) {
             let count = &mut counts.0[data.reason as usize];
-            *count = count.saturating_add(data.messages());
+            *count = count.saturating_add(data.message_count());
         }
         counts
     }

@@ -7,17 +7,17 @@ use ringmq_schema::controller::SetEntry;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegisteredReplica {
     /// Its number in the replica set.
-    pub replica: u32,
+    pub replica_number: u32,
     /// Its replica id.
-    pub id: u64,
+    pub disk_id: u64,
     /// host:port.
     pub address: String,
     /// It has every acknowledged message, and can be elected.
     pub in_sync: bool,
     /// Another disk of this replica is in the in-sync set, not the one that registered.
-    pub other_disk: bool,
+    pub in_sync_with_other_disk: bool,
     /// It is eligible for the in-sync set.
-    pub votes: bool,
+    pub may_join_in_sync_set: bool,
 }
 
 /// The controller's record of one replica set: its epoch, its master and its replicas.
@@ -30,7 +30,7 @@ pub struct ReplicaSetEntry {
     /// The epoch of `master`.
     pub epoch: u32,
     /// Version of the in-sync set.
-    pub version: u64,
+    pub in_sync_version: u64,
     /// The replica number of the master.
     pub master: u32,
     /// The master's incarnation; 0: there is no master.
@@ -40,7 +40,7 @@ pub struct ReplicaSetEntry {
     /// The last epoch that began with an accepted loss; 0: none.
     pub loss_epoch: u32,
     /// The epoch that is being assigned; 0: none.
-    pub electing: u32,
+    pub electing_epoch: u32,
     /// Replicas that are not in sync are asked for a promise too.
     pub polls_all_replicas: bool,
     /// Two masters claim the replica set, until an operator chooses.
@@ -53,23 +53,23 @@ impl ReplicaSetEntry {
     /// Decodes a response of the controller.
     pub fn decode(entry: &SetEntry<'_>) -> ReplicaSetEntry {
         let replicas = entry.replicas().into_iter().flatten().map(|replica| RegisteredReplica {
-            replica: replica.replica(),
-            id: replica.id(),
+            replica_number: replica.replica(),
+            disk_id: replica.id(),
             address: replica.address().to_owned(),
             in_sync: replica.in_sync(),
-            other_disk: replica.other_disk(),
-            votes: replica.votes(),
+            in_sync_with_other_disk: replica.other_disk(),
+            may_join_in_sync_set: replica.votes(),
         });
         ReplicaSetEntry {
             controller_id: entry.group(),
             revision: entry.change(),
             epoch: entry.epoch(),
-            version: entry.version(),
+            in_sync_version: entry.version(),
             master: entry.master(),
             master_incarnation: entry.master_run(),
             loss_accepted: entry.loss_accepted(),
             loss_epoch: entry.loss_epoch(),
-            electing: entry.electing(),
+            electing_epoch: entry.electing(),
             polls_all_replicas: entry.everyone(),
             is_disputed: entry.rivals().is_some_and(|rivals| !rivals.is_empty()),
             replicas: replicas.collect(),
@@ -77,6 +77,6 @@ impl ReplicaSetEntry {
     }
 
     pub(super) fn find(&self, replica: u32, id: u64) -> Option<&RegisteredReplica> {
-        self.replicas.iter().find(|known| known.replica == replica && known.id == id)
+        self.replicas.iter().find(|known| known.replica_number == replica && known.disk_id == id)
     }
 }

@@ -19,32 +19,32 @@ pub use entry::{RegisteredReplica, ReplicaSetEntry};
 
 use crate::config::{ElectedEpoch, InSyncMember, InSyncSet};
 use crate::log::replica_page::ROSTER_MAX;
-use crate::replicate::view::ShardView;
+use crate::replicate::view::ShardReplicationView;
 
 /// This broker's identity and initial role in its replica set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalReplica {
     /// Its number in the replica set.
-    pub replica: u32,
+    pub replica_number: u32,
     /// A different number at each start, but a slave that is elected keeps it.
     pub incarnation: u64,
     /// It would be the master if there were no controller.
-    pub claims_master: bool,
+    pub is_configured_master: bool,
     /// It was started as the master.
     pub is_master: bool,
     /// This process has had the complete log, in this role or an earlier one.
-    pub is_confirmed: bool,
+    pub has_had_complete_log: bool,
 }
 
 /// The part of a registration that can change while a broker is connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ReplicaStanding {
+pub struct ControllerRegistration {
     /// The epoch of which it is certainly the master; 0: none.
     pub master_epoch: u32,
     /// The highest epoch that it has promised.
-    pub promised: u32,
-    /// [`ElectionParticipant::roster`] names other replicas.
-    pub has_roster: bool,
+    pub promised_epoch: u32,
+    /// [`ElectionParticipant::replicas_controller_awaits`] names other replicas.
+    pub knows_other_replicas: bool,
 }
 
 /// A change of the in-sync set.
@@ -55,16 +55,16 @@ pub struct InSyncChange {
     /// The version of the in-sync set that the change applies to.
     pub version: u64,
     /// The number of the replica that joins or leaves.
-    pub replica: u32,
+    pub replica_number: u32,
     /// Its replica id.
-    pub id: u64,
+    pub disk_id: u64,
     /// Whether it joins.
-    pub add: bool,
+    pub is_joining: bool,
 }
 
 /// The role in which a broker restarts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NextRole {
+pub enum RestartRole {
     /// As the master of an epoch, but not before this time (`Now::mono_us`): the previous master
     /// may still serve requests.
     Master(ElectedEpoch, u64),
@@ -76,17 +76,17 @@ pub enum NextRole {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DesiredRole {
     /// All shards of a slave promise this epoch.
-    pub promise: u32,
+    pub epoch_to_promise: u32,
     /// The next master may be missing messages that consumers saw.
-    pub may_lose: bool,
+    pub accepts_data_loss: bool,
     /// host:port of the master to follow.
-    pub master: Option<String>,
+    pub master_address: Option<String>,
     /// A master waits for these slaves.
     pub in_sync: Option<InSyncSet>,
     /// The broker restarts in this role.
-    pub next: Option<NextRole>,
+    pub restart_as: Option<RestartRole>,
     /// The numbers of all replicas, for the replica pages; empty: they keep what they have.
-    pub roster: Vec<u32>,
+    pub replica_numbers: Vec<u32>,
 }
 
 /// A broker's part in elections: the controller's last entry, and the in-sync change in flight.
@@ -94,10 +94,10 @@ pub struct DesiredRole {
 pub struct ElectionParticipant {
     local: LocalReplica,
     lease_us: u64,
-    entry: ReplicaSetEntry,
+    controller_entry: ReplicaSetEntry,
     /// The in-sync change in flight, and whether it may have been sent to the controller.
-    change: Option<(InSyncChange, bool)>,
-    published: InSyncSet,
+    in_flight_change: Option<(InSyncChange, bool)>,
+    published_in_sync: InSyncSet,
 }
 
 impl ElectionParticipant {
@@ -112,9 +112,9 @@ impl ElectionParticipant {
         ElectionParticipant {
             local,
             lease_us,
-            entry: ReplicaSetEntry::default(),
-            change: None,
-            published,
+            controller_entry: ReplicaSetEntry::default(),
+            in_flight_change: None,
+            published_in_sync: published,
         }
     }
 
@@ -125,32 +125,34 @@ impl ElectionParticipant {
 
     /// The controller's newest entry for this replica set.
     pub fn entry(&self) -> &ReplicaSetEntry {
-        &self.entry
+        &self.controller_entry
     }
 
     /// Stores an entry from the controller unless it is stale: entries arrive in any order.
     pub fn update_entry(&mut self, entry: ReplicaSetEntry) {
-        if entry.controller_id != self.entry.controller_id || entry.revision >= self.entry.revision
+        if entry.controller_id != self.controller_entry.controller_id
+            || entry.revision >= self.controller_entry.revision
         {
             // A former master that has a successor must not claim the replica set from a new
             // controller.
-            self.local.claims_master &=
-                entry.master_incarnation == 0 || entry.master == self.local.replica;
-            self.entry = entry;
+            self.local.is_configured_master &=
+                entry.master_incarnation == 0 || entry.master == self.local.replica_number;
+            self.controller_entry = entry;
         }
     }
 
     /// Computes the broker's role from the controller's entry and the `views` of all its shards.
-    pub fn desired_role(&mut self, views: &[ShardView]) -> DesiredRole {
+    pub fn desired_role(&mut self, views: &[ShardReplicationView]) -> DesiredRole {
         let is_open = !views.is_empty() && views.iter().all(|view| view.is_open);
-        if !is_open || self.entry.revision == 0 || self.entry.is_disputed {
+        if !is_open || self.controller_entry.revision == 0 || self.controller_entry.is_disputed {
             return DesiredRole::default();
         }
-        let has_complete_log = |view: &ShardView| {
-            let is_current = self.entry.master_incarnation != 0 && view.epoch >= self.entry.epoch;
+        let has_complete_log = |view: &ShardReplicationView| {
+            let is_current = self.controller_entry.master_incarnation != 0
+                && view.epoch >= self.controller_entry.epoch;
             is_current && if view.is_master { self.is_elected() } else { view.has_caught_up }
         };
-        self.local.is_confirmed |= views.iter().all(has_complete_log);
+        self.local.has_had_complete_log |= views.iter().all(has_complete_log);
         let desired = match self.local.is_master {
             true => self.desired_as_master(views),
             false => self.desired_as_slave(views),
@@ -159,16 +161,21 @@ impl ElectionParticipant {
             desired.in_sync.is_none() || self.local.is_master,
             "only a master waits for slaves"
         );
-        if let Some(NextRole::Master(elected, _)) = &desired.next {
-            let is_this_run = self.is_elected() && elected.epoch == self.entry.epoch;
+        if let Some(RestartRole::Master(elected, _)) = &desired.restart_as {
+            let is_this_run = self.is_elected() && elected.epoch == self.controller_entry.epoch;
             assert!(is_this_run, "a broker leads only the epoch that it was elected for");
         }
         // A controller that has lost its entries knows only the replicas that have registered
         // since.
-        let is_complete = self.entry.master_incarnation != 0 && self.entry.electing == 0;
-        let roster = self.entry.replicas.iter().filter(|record| is_complete && record.votes);
+        let is_complete = self.controller_entry.master_incarnation != 0
+            && self.controller_entry.electing_epoch == 0;
+        let roster = self
+            .controller_entry
+            .replicas
+            .iter()
+            .filter(|record| is_complete && record.may_join_in_sync_set);
         DesiredRole {
-            roster: roster.map(|record| record.replica).take(ROSTER_MAX).collect(),
+            replica_numbers: roster.map(|record| record.replica_number).take(ROSTER_MAX).collect(),
             ..desired
         }
     }
@@ -176,96 +183,123 @@ impl ElectionParticipant {
     /// The replicas that a controller without an entry has to wait for. A confirmed slave names none
     /// while its master serves it: that master needs no election. A former master that has not heard
     /// of its successor names them, or its claim would make it a rival.
-    pub fn roster<'a>(&self, views: &'a [ShardView]) -> &'a [u32] {
+    pub fn replicas_controller_awaits<'a>(&self, views: &'a [ShardReplicationView]) -> &'a [u32] {
         let lacks_master = views.iter().any(|view| view.is_master_silent);
         let names = self.local.is_master
-            || self.local.claims_master
-            || !self.local.is_confirmed
+            || self.local.is_configured_master
+            || !self.local.has_had_complete_log
             || lacks_master;
-        let rosters = views.iter().filter(|_| names).map(|view| &view.roster[..]);
+        let rosters = views.iter().filter(|_| names).map(|view| &view.known_replicas[..]);
         rosters.max_by_key(|roster| roster.len()).unwrap_or_default()
     }
 
     fn is_elected(&self) -> bool {
-        let ReplicaSetEntry { master, master_incarnation: master_run, electing, .. } = self.entry;
-        electing == 0 && (master, master_run) == (self.local.replica, self.local.incarnation)
+        let ReplicaSetEntry {
+            master,
+            master_incarnation: master_run,
+            electing_epoch: electing,
+            ..
+        } = self.controller_entry;
+        electing == 0 && (master, master_run) == (self.local.replica_number, self.local.incarnation)
     }
 
     /// Whether the controller waits for this broker's promise.
-    fn is_promise_requested(&self, views: &[ShardView]) -> bool {
+    fn is_promise_requested(&self, views: &[ShardReplicationView]) -> bool {
         let id = views.first().map_or(0, |view| view.replica_id);
-        let is_in_sync =
-            || self.entry.find(self.local.replica, id).is_some_and(|local| local.in_sync);
-        self.entry.electing > 0 && (self.entry.polls_all_replicas || is_in_sync())
+        let is_in_sync = || {
+            self.controller_entry
+                .find(self.local.replica_number, id)
+                .is_some_and(|local| local.in_sync)
+        };
+        self.controller_entry.electing_epoch > 0
+            && (self.controller_entry.polls_all_replicas || is_in_sync())
     }
 
-    fn desired_as_slave(&self, views: &[ShardView]) -> DesiredRole {
-        let entry = &self.entry;
-        let promise = if self.is_promise_requested(views) { entry.electing } else { entry.epoch };
+    fn desired_as_slave(&self, views: &[ShardReplicationView]) -> DesiredRole {
+        let entry = &self.controller_entry;
+        let promise =
+            if self.is_promise_requested(views) { entry.electing_epoch } else { entry.epoch };
         let missed_loss = views.iter().any(|view| view.epoch < entry.loss_epoch);
         let may_lose = entry.loss_accepted || missed_loss;
-        let mut desired = DesiredRole { promise, may_lose, ..DesiredRole::default() };
+        let mut desired = DesiredRole {
+            epoch_to_promise: promise,
+            accepts_data_loss: may_lose,
+            ..DesiredRole::default()
+        };
         if self.is_elected() {
             let acknowledged = views.iter().map(|view| view.acknowledged_us).max().unwrap_or(0);
             // The previous master's clock may be 5 % slower.
             let lease_us = if acknowledged == 0 { 0 } else { self.lease_us * 21 / 20 };
             let in_sync = InSyncSet { version: 1, members: self.in_sync_members() };
             let elected = ElectedEpoch { epoch: entry.epoch, in_sync };
-            desired.next = Some(NextRole::Master(elected, acknowledged + lease_us));
-        } else if entry.electing == 0
+            desired.restart_as = Some(RestartRole::Master(elected, acknowledged + lease_us));
+        } else if entry.electing_epoch == 0
             && entry.master_incarnation != 0
-            && entry.master != self.local.replica
+            && entry.master != self.local.replica_number
         {
-            let master = entry.replicas.iter().find(|record| record.replica == entry.master);
-            desired.master = master.map(|master| master.address.clone());
+            let master = entry.replicas.iter().find(|record| record.replica_number == entry.master);
+            desired.master_address = master.map(|master| master.address.clone());
         }
         desired
     }
 
     /// The controller's in-sync replicas, without this broker.
     fn in_sync_members(&self) -> Vec<InSyncMember> {
-        let others =
-            self.entry.replicas.iter().filter(|record| record.replica != self.local.replica);
-        let counted = others.filter(|record| record.in_sync || record.other_disk);
+        let others = self
+            .controller_entry
+            .replicas
+            .iter()
+            .filter(|record| record.replica_number != self.local.replica_number);
+        let counted = others.filter(|record| record.in_sync || record.in_sync_with_other_disk);
         let counted = counted.map(|record| InSyncMember {
-            replica: record.replica,
-            id: if record.in_sync { record.id } else { 0 },
-            is_approved: true,
+            replica_number: record.replica_number,
+            disk_id: if record.in_sync { record.disk_id } else { 0 },
+            is_controller_approved: true,
         });
         counted.collect()
     }
 
-    fn desired_as_master(&mut self, views: &[ShardView]) -> DesiredRole {
+    fn desired_as_master(&mut self, views: &[ShardReplicationView]) -> DesiredRole {
         let master_epoch = views.iter().map(|view| view.epoch).max().unwrap_or(0);
-        if self.is_promise_requested(views) || self.entry.electing == 0 && !self.is_elected() {
-            return DesiredRole { next: Some(NextRole::Slave), ..DesiredRole::default() };
+        if self.is_promise_requested(views)
+            || self.controller_entry.electing_epoch == 0 && !self.is_elected()
+        {
+            return DesiredRole { restart_as: Some(RestartRole::Slave), ..DesiredRole::default() };
         }
-        if self.entry.electing > 0 || self.entry.epoch != master_epoch {
-            return DesiredRole { in_sync: Some(self.published.clone()), ..DesiredRole::default() };
+        if self.controller_entry.electing_epoch > 0 || self.controller_entry.epoch != master_epoch {
+            return DesiredRole {
+                in_sync: Some(self.published_in_sync.clone()),
+                ..DesiredRole::default()
+            };
         }
         self.advance_in_sync_change(views);
         let mut members = self.in_sync_members();
-        let added = self.change.filter(|(change, _)| change.add);
-        members.extend(added.map(|(InSyncChange { replica, id, .. }, _)| InSyncMember {
-            replica,
-            id,
-            is_approved: false,
-        }));
-        if members != self.published.members || self.published.version == 0 {
-            self.published = InSyncSet { version: self.published.version + 1, members };
+        let added = self.in_flight_change.filter(|(change, _)| change.is_joining);
+        members.extend(added.map(
+            |(InSyncChange { replica_number: replica, disk_id: id, .. }, _)| InSyncMember {
+                replica_number: replica,
+                disk_id: id,
+                is_controller_approved: false,
+            },
+        ));
+        if members != self.published_in_sync.members || self.published_in_sync.version == 0 {
+            self.published_in_sync =
+                InSyncSet { version: self.published_in_sync.version + 1, members };
         }
-        DesiredRole { in_sync: Some(self.published.clone()), ..DesiredRole::default() }
+        DesiredRole { in_sync: Some(self.published_in_sync.clone()), ..DesiredRole::default() }
     }
 
     /// Finishes the in-sync change in flight, or begins one.
-    fn advance_in_sync_change(&mut self, views: &[ShardView]) {
+    fn advance_in_sync_change(&mut self, views: &[ShardReplicationView]) {
         // A disk that was replaced since is never added.
         let is_over = |change: &InSyncChange| {
-            (self.entry.epoch, self.entry.version) != (change.epoch, change.version)
-                || change.add && self.entry.find(change.replica, change.id).is_none()
+            (self.controller_entry.epoch, self.controller_entry.in_sync_version)
+                != (change.epoch, change.version)
+                || change.is_joining
+                    && self.controller_entry.find(change.replica_number, change.disk_id).is_none()
         };
         let is_caught_up = |replica, id| {
-            let found = |view: &ShardView| {
+            let found = |view: &ShardReplicationView| {
                 let mut slaves = view.slaves.iter();
                 slaves.any(|s| s.is_caught_up && (s.replica, s.id) == (replica, id))
             };
@@ -273,47 +307,67 @@ impl ElectionParticipant {
         };
         let is_void = |(change, was_requested): &(InSyncChange, bool)| {
             is_over(change)
-                || !was_requested && change.add && !is_caught_up(change.replica, change.id)
+                || !was_requested
+                    && change.is_joining
+                    && !is_caught_up(change.replica_number, change.disk_id)
         };
-        if self.change.as_ref().is_some_and(is_void) {
-            self.change = None;
+        if self.in_flight_change.as_ref().is_some_and(is_void) {
+            self.in_flight_change = None;
         }
-        let published = self.published.version;
+        let published = self.published_in_sync.version;
         let is_applied = views.iter().all(|view| view.in_sync_version >= published);
-        if let Some((change, was_requested)) = &mut self.change {
+        if let Some((change, was_requested)) = &mut self.in_flight_change {
             // The shards wait for the joining slave from now on.
-            let is_counted = self.published.members.iter().any(|m| m.replica == change.replica);
-            *was_requested |= !change.add || is_counted && is_applied;
+            let is_counted = self
+                .published_in_sync
+                .members
+                .iter()
+                .any(|m| m.replica_number == change.replica_number);
+            *was_requested |= !change.is_joining || is_counted && is_applied;
             return;
         }
         let is_gone = |replica| {
             views.iter().any(|v| v.slaves.iter().any(|s| !s.is_caught_up && s.replica == replica))
         };
-        let epoch = self.entry.epoch;
-        let version = self.entry.version;
-        let others =
-            self.entry.replicas.iter().filter(|record| record.replica != self.local.replica);
+        let epoch = self.controller_entry.epoch;
+        let version = self.controller_entry.in_sync_version;
+        let others = self
+            .controller_entry
+            .replicas
+            .iter()
+            .filter(|record| record.replica_number != self.local.replica_number);
         let mut changes = others.filter_map(|record| {
-            let add = !record.in_sync && !record.other_disk;
+            let add = !record.in_sync && !record.in_sync_with_other_disk;
             let is_due = match add {
-                true => record.votes && is_caught_up(record.replica, record.id),
-                false => record.other_disk || is_applied && is_gone(record.replica),
+                true => {
+                    record.may_join_in_sync_set
+                        && is_caught_up(record.replica_number, record.disk_id)
+                }
+                false => {
+                    record.in_sync_with_other_disk || is_applied && is_gone(record.replica_number)
+                }
             };
-            let RegisteredReplica { replica, id, .. } = *record;
-            is_due.then_some(InSyncChange { epoch, version, replica, id, add })
+            let RegisteredReplica { replica_number: replica, disk_id: id, .. } = *record;
+            is_due.then_some(InSyncChange {
+                epoch,
+                version,
+                replica_number: replica,
+                disk_id: id,
+                is_joining: add,
+            })
         });
-        self.change = changes.next().map(|change| (change, !change.add));
+        self.in_flight_change = changes.next().map(|change| (change, !change.is_joining));
     }
 
     /// The in-sync change to request from the controller, repeatedly until it has decided.
-    pub fn requested_change(&self) -> Option<InSyncChange> {
-        self.change.filter(|(_, may_be_sent)| *may_be_sent).map(|(change, _)| change)
+    pub fn in_sync_change_to_request(&self) -> Option<InSyncChange> {
+        self.in_flight_change.filter(|(_, may_be_sent)| *may_be_sent).map(|(change, _)| change)
     }
 
     /// The epoch that this broker keeps promising to the controller during an election.
-    pub fn promised_epoch(&self, views: &[ShardView]) -> Option<u32> {
-        let electing = self.entry.electing;
-        let has_promised = |view: &ShardView| {
+    pub fn promised_epoch(&self, views: &[ShardReplicationView]) -> Option<u32> {
+        let electing = self.controller_entry.electing_epoch;
+        let has_promised = |view: &ShardReplicationView| {
             !view.is_master && view.is_quiescent && view.promised_epoch == electing
         };
         (self.is_promise_requested(views) && views.iter().all(has_promised)).then_some(electing)
@@ -321,58 +375,73 @@ impl ElectionParticipant {
 
     /// What this broker registers with, unless the controller knows enough. `last`: what it has
     /// registered with on this connection.
-    pub fn registration(
+    pub fn registration_to_send(
         &self,
-        views: &[ShardView],
-        last: Option<ReplicaStanding>,
-    ) -> Option<ReplicaStanding> {
+        views: &[ShardReplicationView],
+        last: Option<ControllerRegistration>,
+    ) -> Option<ControllerRegistration> {
         let promised = views.iter().map(|view| view.promised_epoch).max().unwrap_or(0);
-        let has_roster = self.roster(views).len() > 1;
+        let has_roster = self.replicas_controller_awaits(views).len() > 1;
         // Without a lease from its slaves a master may have a successor, which only its roster can
         // tell.
-        let is_unsure = |view: &ShardView| view.is_lease_expired || view.is_lease_presumed;
+        let is_unsure =
+            |view: &ShardReplicationView| view.is_lease_expired || view.is_lease_presumed;
         let is_in_doubt = has_roster && views.iter().any(is_unsure);
         let master_epoch = if is_in_doubt { 0 } else { self.master_epoch(views) };
-        let registration = ReplicaStanding { master_epoch, promised, has_roster };
-        let is_too_low = self.is_promise_requested(views) && self.entry.electing < promised;
-        let has_members =
-            self.entry.replicas.iter().any(|record| record.in_sync || record.other_disk);
-        let is_leaderless = self.entry.revision > 0 && !has_members && has_roster;
+        let registration = ControllerRegistration {
+            master_epoch,
+            promised_epoch: promised,
+            knows_other_replicas: has_roster,
+        };
+        let is_too_low =
+            self.is_promise_requested(views) && self.controller_entry.electing_epoch < promised;
+        let has_members = self
+            .controller_entry
+            .replicas
+            .iter()
+            .any(|record| record.in_sync || record.in_sync_with_other_disk);
+        let is_leaderless = self.controller_entry.revision > 0 && !has_members && has_roster;
         let is_due = last.is_none_or(|last| last != registration && (is_too_low || is_leaderless));
         is_due.then_some(registration)
     }
 
     /// The epoch of which this broker is the master; 0: none.
-    pub fn master_epoch(&self, views: &[ShardView]) -> u32 {
+    pub fn master_epoch(&self, views: &[ShardReplicationView]) -> u32 {
         let epochs = views.iter().filter(|view| view.is_master).map(|view| view.epoch);
         epochs.max().unwrap_or(0)
     }
 
     /// Whether this master began its epoch without the controller.
-    pub fn is_self_appointed(&self, views: &[ShardView]) -> bool {
-        self.is_elected() && self.master_epoch(views) > self.entry.epoch
+    pub fn is_self_appointed(&self, views: &[ShardReplicationView]) -> bool {
+        self.is_elected() && self.master_epoch(views) > self.controller_entry.epoch
     }
 
     /// Whether this master requests a failover, because its disk hangs.
-    pub fn wants_failover(&self, views: &[ShardView]) -> bool {
-        let can_lead =
-            |record: &RegisteredReplica| record.in_sync && record.replica != self.local.replica;
+    pub fn wants_failover(&self, views: &[ShardReplicationView]) -> bool {
+        let can_lead = |record: &RegisteredReplica| {
+            record.in_sync && record.replica_number != self.local.replica_number
+        };
         self.local.is_master
             && self.is_elected()
-            && views.iter().any(|view| view.is_stuck)
-            && self.entry.replicas.iter().any(can_lead)
+            && views.iter().any(|view| view.is_disk_stuck)
+            && self.controller_entry.replicas.iter().any(can_lead)
     }
 
     /// Members that have the first unit of the epoch, this broker included.
-    pub fn members_in_epoch(&self, views: &[ShardView]) -> Vec<u32> {
+    pub fn replicas_caught_up_to_epoch(&self, views: &[ShardReplicationView]) -> Vec<u32> {
         let is_caught_up = |record: &&RegisteredReplica| {
-            let replica = record.replica;
-            let id = record.id;
-            let has = |view: &ShardView| {
+            let replica = record.replica_number;
+            let id = record.disk_id;
+            let has = |view: &ShardReplicationView| {
                 view.slaves.iter().any(|s| s.is_caught_up && (s.replica, s.id) == (replica, id))
             };
-            record.in_sync && (replica == self.local.replica || views.iter().all(has))
+            record.in_sync && (replica == self.local.replica_number || views.iter().all(has))
         };
-        self.entry.replicas.iter().filter(is_caught_up).map(|record| record.replica).collect()
+        self.controller_entry
+            .replicas
+            .iter()
+            .filter(is_caught_up)
+            .map(|record| record.replica_number)
+            .collect()
     }
 }

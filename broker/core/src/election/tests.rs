@@ -8,7 +8,14 @@ const INCARNATION: u64 = 5;
 fn registered_replica(replica: u32, in_sync: bool) -> RegisteredReplica {
     let id = u64::from(replica) + 10;
     let address = format!("host-{replica}:1");
-    RegisteredReplica { replica, id, address, in_sync, other_disk: false, votes: true }
+    RegisteredReplica {
+        replica_number: replica,
+        disk_id: id,
+        address,
+        in_sync,
+        in_sync_with_other_disk: false,
+        may_join_in_sync_set: true,
+    }
 }
 
 fn entry(revision: u64, version: u64, in_sync: &[u32]) -> ReplicaSetEntry {
@@ -18,14 +25,14 @@ fn entry(revision: u64, version: u64, in_sync: &[u32]) -> ReplicaSetEntry {
         controller_id: 1,
         revision,
         epoch: 4,
-        version,
+        in_sync_version: version,
         master_incarnation: INCARNATION,
         replicas,
         ..ReplicaSetEntry::default()
     }
 }
 
-fn view(is_master: bool, in_sync_version: u64, caught_up: &[u32]) -> ShardView {
+fn view(is_master: bool, in_sync_version: u64, caught_up: &[u32]) -> ShardReplicationView {
     let slave = |replica: &u32| SlaveView {
         replica: *replica,
         id: u64::from(*replica) + 10,
@@ -36,7 +43,7 @@ fn view(is_master: bool, in_sync_version: u64, caught_up: &[u32]) -> ShardView {
     let epoch = 4;
     let replica_id = 10;
     let is_quiet = true;
-    ShardView {
+    ShardReplicationView {
         is_open,
         is_master,
         in_sync_version,
@@ -44,18 +51,18 @@ fn view(is_master: bool, in_sync_version: u64, caught_up: &[u32]) -> ShardView {
         epoch,
         replica_id,
         is_quiescent: is_quiet,
-        ..ShardView::default()
+        ..ShardReplicationView::default()
     }
 }
 
 fn participant(is_master: bool) -> ElectionParticipant {
     ElectionParticipant::new(
         LocalReplica {
-            replica: 0,
+            replica_number: 0,
             incarnation: INCARNATION,
-            claims_master: true,
+            is_configured_master: true,
             is_master,
-            is_confirmed: false,
+            has_had_complete_log: false,
         },
         1_000,
         None,
@@ -66,7 +73,7 @@ fn participant(is_master: bool) -> ElectionParticipant {
 /// it.
 fn in_sync_of(desired: &DesiredRole) -> (u64, Vec<(u32, bool)>) {
     let InSyncSet { version: number, members } = desired.in_sync.clone().unwrap();
-    (number, members.iter().map(|m| (m.replica, m.is_approved)).collect())
+    (number, members.iter().map(|m| (m.replica_number, m.is_controller_approved)).collect())
 }
 
 #[test]
@@ -75,30 +82,32 @@ fn a_slave_joins_at_the_master_first_and_leaves_at_the_controller_first() {
     master.update_entry(entry(1, 1, &[0]));
     // One shard has no caught-up slave yet.
     let desired = master.desired_role(&[view(true, 0, &[1]), view(true, 0, &[])]);
-    assert_eq!((in_sync_of(&desired), master.requested_change()), ((1, vec![]), None));
+    assert_eq!((in_sync_of(&desired), master.in_sync_change_to_request()), ((1, vec![]), None));
     let both = |number| [view(true, number, &[1]), view(true, number, &[1])];
     assert_eq!(in_sync_of(&master.desired_role(&both(1))), (2, vec![(1, false)]));
     master.desired_role(&[view(true, 2, &[1]), view(true, 1, &[1])]);
-    assert_eq!(master.requested_change(), None, "a shard does not wait for it yet");
+    assert_eq!(master.in_sync_change_to_request(), None, "a shard does not wait for it yet");
     master.desired_role(&both(2));
-    let joins = InSyncChange { epoch: 4, version: 1, replica: 1, id: 11, add: true };
-    assert_eq!(master.requested_change(), Some(joins));
+    let joins =
+        InSyncChange { epoch: 4, version: 1, replica_number: 1, disk_id: 11, is_joining: true };
+    assert_eq!(master.in_sync_change_to_request(), Some(joins));
     // The slave has fallen behind, but the controller may have added it.
     let mut gone = view(true, 2, &[1]);
     gone.slaves[0].is_caught_up = false;
     let gone = [gone, view(true, 2, &[1])];
     assert_eq!(in_sync_of(&master.desired_role(&gone)), (2, vec![(1, false)]));
-    assert_eq!(master.requested_change(), Some(joins));
+    assert_eq!(master.in_sync_change_to_request(), Some(joins));
     master.update_entry(entry(2, 2, &[0, 1]));
     assert_eq!(in_sync_of(&master.desired_role(&gone)), (3, vec![(1, true)]));
     let mut gone = gone;
     gone.iter_mut().for_each(|view| view.in_sync_version = 3);
     assert_eq!(in_sync_of(&master.desired_role(&gone)), (3, vec![(1, true)]));
-    let leaves = InSyncChange { epoch: 4, version: 2, replica: 1, id: 11, add: false };
-    assert_eq!(master.requested_change(), Some(leaves));
+    let leaves =
+        InSyncChange { epoch: 4, version: 2, replica_number: 1, disk_id: 11, is_joining: false };
+    assert_eq!(master.in_sync_change_to_request(), Some(leaves));
     master.update_entry(entry(3, 3, &[0]));
     assert_eq!(in_sync_of(&master.desired_role(&gone)), (4, vec![]));
-    assert_eq!(master.requested_change(), None);
+    assert_eq!(master.in_sync_change_to_request(), None);
 }
 
 #[test]
@@ -106,16 +115,16 @@ fn a_slave_whose_disk_is_replaced_while_it_joins_can_join_with_the_new_one() {
     let mut master = participant(true);
     master.update_entry(entry(1, 1, &[0]));
     (0..3).for_each(|number| _ = master.desired_role(&[view(true, number, &[1])]));
-    assert_eq!(master.requested_change().map(|change| change.id), Some(11));
+    assert_eq!(master.in_sync_change_to_request().map(|change| change.disk_id), Some(11));
     let mut replaced = entry(2, 1, &[0]);
-    replaced.replicas[1].id = 99;
+    replaced.replicas[1].disk_id = 99;
     master.update_entry(replaced);
     let mut now = view(true, 2, &[1]);
     now.slaves[0].id = 99;
     let next = in_sync_of(&master.desired_role(&[now.clone()])).0;
     now.in_sync_version = next;
     master.desired_role(&[now]);
-    assert_eq!(master.requested_change().map(|change| change.id), Some(99));
+    assert_eq!(master.in_sync_change_to_request().map(|change| change.disk_id), Some(99));
 }
 
 #[test]
@@ -124,14 +133,15 @@ fn an_elected_slave_becomes_master_after_the_old_lease_expires() {
     let mut now = view(false, 0, &[]);
     now.acknowledged_us = 500_000;
     assert_eq!(slave.desired_role(&[now.clone()]), DesiredRole::default());
-    let electing = ReplicaSetEntry { electing: 5, master: 1, ..entry(1, 1, &[0, 1]) };
+    let electing = ReplicaSetEntry { electing_epoch: 5, master: 1, ..entry(1, 1, &[0, 1]) };
     slave.update_entry(electing);
-    assert_eq!(slave.desired_role(&[now.clone()]).promise, 5);
+    assert_eq!(slave.desired_role(&[now.clone()]).epoch_to_promise, 5);
     assert_eq!(slave.promised_epoch(&[now.clone()]), None);
     now.promised_epoch = 5;
     assert_eq!(slave.promised_epoch(&[now.clone()]), Some(5));
     slave.update_entry(ReplicaSetEntry { epoch: 5, ..entry(2, 2, &[0, 2]) });
-    let Some(NextRole::Master(elected, from_us)) = slave.desired_role(&[now.clone()]).next else {
+    let Some(RestartRole::Master(elected, from_us)) = slave.desired_role(&[now.clone()]).restart_as
+    else {
         panic!("it leads")
     };
     assert_eq!(from_us, 1_550_000, "the lease of a second, and a twentieth");
@@ -145,8 +155,8 @@ fn an_elected_slave_becomes_master_after_the_old_lease_expires() {
 fn a_master_steps_down_for_an_election_and_after_one() {
     let now = [view(true, 0, &[])];
     let mut master = participant(true);
-    master.update_entry(ReplicaSetEntry { electing: 5, ..entry(1, 1, &[0, 1]) });
-    assert_eq!(master.desired_role(&now).next, Some(NextRole::Slave));
+    master.update_entry(ReplicaSetEntry { electing_epoch: 5, ..entry(1, 1, &[0, 1]) });
+    assert_eq!(master.desired_role(&now).restart_as, Some(RestartRole::Slave));
     let mut master = participant(true);
     master.update_entry(ReplicaSetEntry {
         master: 1,
@@ -154,7 +164,7 @@ fn a_master_steps_down_for_an_election_and_after_one() {
         epoch: 5,
         ..entry(2, 2, &[1])
     });
-    assert_eq!(master.desired_role(&now).next, Some(NextRole::Slave));
+    assert_eq!(master.desired_role(&now).restart_as, Some(RestartRole::Slave));
     let mut master = participant(true);
     master.update_entry(ReplicaSetEntry {
         is_disputed: true,
@@ -167,7 +177,7 @@ fn a_master_steps_down_for_an_election_and_after_one() {
 #[test]
 fn a_master_whose_disk_hangs_requests_a_failover() {
     let mut stuck = view(true, 0, &[]);
-    stuck.is_stuck = true;
+    stuck.is_disk_stuck = true;
     let mut master = participant(true);
     master.update_entry(entry(1, 1, &[0]));
     assert!(!master.wants_failover(&[stuck.clone()]), "nobody else has the messages");
@@ -178,31 +188,44 @@ fn a_master_whose_disk_hangs_requests_a_failover() {
 
 #[test]
 fn a_replica_in_doubt_sends_its_roster_to_a_controller_without_a_master() {
-    let with_roster = |leads| ShardView { roster: vec![0, 1, 2], ..view(leads, 0, &[]) };
-    let me = LocalReplica { is_confirmed: true, ..participant(false).local_replica() };
+    let with_roster =
+        |leads| ShardReplicationView { known_replicas: vec![0, 1, 2], ..view(leads, 0, &[]) };
+    let me = LocalReplica { has_had_complete_log: true, ..participant(false).local_replica() };
     let claiming =
-        ElectionParticipant::new(me, 1_000, None).registration(&[with_roster(false)], None);
-    assert!(claiming.is_some_and(|registration| registration.has_roster));
+        ElectionParticipant::new(me, 1_000, None).registration_to_send(&[with_roster(false)], None);
+    assert!(claiming.is_some_and(|registration| registration.knows_other_replicas));
     let mut slave =
-        ElectionParticipant::new(LocalReplica { claims_master: false, ..me }, 1_000, None);
-    let served = slave.registration(&[with_roster(false)], None);
-    assert!(served.is_some_and(|registration| !registration.has_roster));
-    let abandoned = [ShardView { is_master_silent: true, ..with_roster(false) }];
+        ElectionParticipant::new(LocalReplica { is_configured_master: false, ..me }, 1_000, None);
+    let served = slave.registration_to_send(&[with_roster(false)], None);
+    assert!(served.is_some_and(|registration| !registration.knows_other_replicas));
+    let abandoned = [ShardReplicationView { is_master_silent: true, ..with_roster(false) }];
     slave.update_entry(entry(1, 1, &[1]));
-    assert_eq!(slave.registration(&abandoned, served), None, "the controller knows the set");
+    assert_eq!(
+        slave.registration_to_send(&abandoned, served),
+        None,
+        "the controller knows the set"
+    );
     slave.update_entry(ReplicaSetEntry {
         controller_id: 2,
         master_incarnation: 0,
         ..entry(1, 0, &[])
     });
-    let again = slave.registration(&abandoned, served);
-    assert!(again.is_some_and(|registration| registration.has_roster));
-    assert_eq!(slave.registration(&abandoned, again), None);
+    let again = slave.registration_to_send(&abandoned, served);
+    assert!(again.is_some_and(|registration| registration.knows_other_replicas));
+    assert_eq!(slave.registration_to_send(&abandoned, again), None);
 
     let leads = |view| {
-        participant(true).registration(&[view], None).map(|registration| registration.master_epoch)
+        participant(true)
+            .registration_to_send(&[view], None)
+            .map(|registration| registration.master_epoch)
     };
     assert_eq!(leads(with_roster(true)), Some(4));
-    assert_eq!(leads(ShardView { is_lease_expired: true, ..with_roster(true) }), Some(0));
-    assert_eq!(leads(ShardView { is_lease_presumed: true, ..with_roster(true) }), Some(0));
+    assert_eq!(
+        leads(ShardReplicationView { is_lease_expired: true, ..with_roster(true) }),
+        Some(0)
+    );
+    assert_eq!(
+        leads(ShardReplicationView { is_lease_presumed: true, ..with_roster(true) }),
+        Some(0)
+    );
 }

@@ -19,56 +19,73 @@ use crate::index::{
 };
 use crate::interface::{BLOCK_BYTES, Memory};
 use crate::log::Segment;
-use crate::queue::locate::{IndexPageRange, LocateResult, PAGES_MAX, locate_one};
-use crate::queue::{CachedLocation, EntryLocation, IndexStretch};
+use crate::queue::locate::{IndexPageRange, LocateResult, PAGES_MAX, locate_one_cached};
+use crate::queue::{CachedRecordLocation, EntryLocation, IndexedOffsetRange};
 use crate::state::ShardState;
 use std::collections::BTreeSet;
 
 /// Records that are contiguous in the log and are sent from file to socket.
 #[derive(Debug)]
-pub(crate) struct TransferRun {
+pub(crate) struct FileToSocketRun {
     pub(crate) position: u64,
     pub(crate) bytes: u32,
     /// The queues in it, by index in the fetch, and how many records each has.
-    pub(crate) counts: Vec<(usize, u32)>,
+    pub(crate) records_by_queue_index: Vec<(usize, u32)>,
 }
 
 /// A queue whose records may be in a run.
 #[derive(Debug)]
-pub(crate) struct RunCandidate {
+pub(crate) struct TransferQueueCandidate {
     /// Number of the segment that holds the queue's next requested record.
     segment: u32,
     /// Number of the queue's stretch in the segment's directory.
-    number: u32,
+    stretch_number: u32,
     /// Row of that record in the order of the log. `None`: the queue had records in the last run,
     /// and its next row is requested.
-    row: Option<u32>,
+    next_log_order_row: Option<u32>,
     /// Index of the queue in the fetch.
     queue_index: u32,
     /// Number of its records in the run.
-    count: u32,
+    records_in_run: u32,
 }
 
-impl RunCandidate {
+impl TransferQueueCandidate {
     /// Creates a candidate for the queue at `queue_index` in a fetch, if its next record was found
     /// in an index.
-    pub(crate) fn from_found(queue_index: usize, found: &CachedLocation) -> Option<RunCandidate> {
+    pub(crate) fn from_found(
+        queue_index: usize,
+        found: &CachedRecordLocation,
+    ) -> Option<TransferQueueCandidate> {
         let segment = found.segment;
-        let row = Some(found.entry.row);
+        let row = Some(found.entry.log_order_row);
         let queue_index = queue_index as u32;
-        found.number.map(|number| RunCandidate { segment, number, row, queue_index, count: 0 })
+        found.directory_row.map(|number| TransferQueueCandidate {
+            segment,
+            stretch_number: number,
+            next_log_order_row: row,
+            queue_index,
+            records_in_run: 0,
+        })
     }
 
     /// Creates a candidate for the queue at `queue_index` in a fetch, whose next record is the
     /// first of this stretch.
-    pub(super) fn from_stretch(queue_index: usize, stretch: &IndexStretch) -> RunCandidate {
-        let IndexStretch { segment, number, first_row, .. } = *stretch;
-        RunCandidate {
+    pub(super) fn from_stretch(
+        queue_index: usize,
+        stretch: &IndexedOffsetRange,
+    ) -> TransferQueueCandidate {
+        let IndexedOffsetRange {
             segment,
-            number,
-            row: Some(first_row),
+            directory_row: number,
+            first_log_order_row: first_row,
+            ..
+        } = *stretch;
+        TransferQueueCandidate {
+            segment,
+            stretch_number: number,
+            next_log_order_row: Some(first_row),
             queue_index: queue_index as u32,
-            count: 0,
+            records_in_run: 0,
         }
     }
 }
@@ -79,27 +96,27 @@ pub(crate) struct LogOrderScan {
     /// Number of the segment being scanned.
     pub(crate) segment: u32,
     /// Sorted by `number`.
-    candidates: Vec<RunCandidate>,
+    candidates: Vec<TransferQueueCandidate>,
     /// No record before this row is requested.
     pub(super) next_row: u32,
     /// The run ended before a record that is not requested.
-    has_ended: bool,
+    ended_at_unrequested: bool,
     /// The index generation when the scan began. The scan is invalid once that changes.
     index_generation: u64,
 }
 
 impl LogOrderScan {
     /// Returns the candidate list, so that its allocation is reused.
-    pub(super) fn into_candidates(self) -> Vec<RunCandidate> {
+    pub(super) fn into_candidates(self) -> Vec<TransferQueueCandidate> {
         self.candidates
     }
 }
 
-enum ScanOutcome {
-    Run(TransferRun),
+enum LogOrderScanOutcome {
+    Run(FileToSocketRun),
     NeedsPages(BTreeSet<IndexPageRange>),
     /// The next record is not requested.
-    NotRequested,
+    NextRecordNotRequested,
     NoRun,
 }
 
@@ -115,13 +132,14 @@ impl PendingFetches {
         let mut candidates = std::mem::take(&mut self.candidates);
         candidates.retain(|candidate| candidate.segment == segment);
         // A queue that is named twice has one position in the scan, the lower one.
-        candidates.sort_by_key(|candidate| (candidate.number, candidate.row));
-        candidates.dedup_by_key(|candidate| candidate.number);
+        candidates
+            .sort_by_key(|candidate| (candidate.stretch_number, candidate.next_log_order_row));
+        candidates.dedup_by_key(|candidate| candidate.stretch_number);
         LogOrderScan {
             segment,
             candidates,
             next_row,
-            has_ended: false,
+            ended_at_unrequested: false,
             index_generation: cx.indexes.generation(),
         }
     }
@@ -140,29 +158,33 @@ impl PendingFetches {
         let outcome = match segment {
             Some(segment) if scan.index_generation == cx.indexes.generation() => {
                 match scan_run(cx, pending, segment, &mut scan) {
-                    ScanOutcome::NotRequested => {
-                        match seek_lowest(cx, &pending.queues, &mut scan) {
+                    LogOrderScanOutcome::NextRecordNotRequested => {
+                        match seek_lowest_requested(cx, &pending.queues, &mut scan) {
                             needed if needed.is_empty() => {
                                 scan_run(cx, pending, segment, &mut scan)
                             }
-                            needed => ScanOutcome::NeedsPages(needed),
+                            needed => LogOrderScanOutcome::NeedsPages(needed),
                         }
                     }
                     outcome => outcome,
                 }
             }
-            _ => ScanOutcome::NoRun,
+            _ => LogOrderScanOutcome::NoRun,
         };
         let plan = match outcome {
-            ScanOutcome::Run(run) => FetchPlan::SendRun(run),
+            LogOrderScanOutcome::Run(run) => FetchPlan::SendFileToSocket(run),
             // Another read is useless if pages are evicted before they are used, or cannot be read.
-            ScanOutcome::NeedsPages(pages)
+            LogOrderScanOutcome::NeedsPages(pages)
                 if pending.index_rounds < 4 * PAGES_MAX
-                    && pages.iter().all(|page| !pending.unreadable.contains(&page.base)) =>
+                    && pages
+                        .iter()
+                        .all(|page| !pending.unreadable_indexes.contains(&page.segment_base)) =>
             {
-                FetchPlan::ReadPages(pages)
+                FetchPlan::ReadIndexPages(pages)
             }
-            ScanOutcome::NeedsPages(_) | ScanOutcome::NotRequested | ScanOutcome::NoRun => {
+            LogOrderScanOutcome::NeedsPages(_)
+            | LogOrderScanOutcome::NextRecordNotRequested
+            | LogOrderScanOutcome::NoRun => {
                 self.candidates = scan.into_candidates();
                 return None;
             }
@@ -177,11 +199,11 @@ fn scan_run<M: Memory>(
     pending: &PendingFetch,
     segment: Segment,
     scan: &mut LogOrderScan,
-) -> ScanOutcome {
-    let Some(pages) = segment.index else { return ScanOutcome::NoRun };
-    let LogOrderScan { candidates, next_row, has_ended, .. } = scan;
+) -> LogOrderScanOutcome {
+    let Some(pages) = segment.index else { return LogOrderScanOutcome::NoRun };
+    let LogOrderScan { candidates, next_row, ended_at_unrequested: has_ended, .. } = scan;
     *has_ended = false;
-    let place_of = |row: &LogOrderRow| segment.base + u64::from(row.place) * PLACE_BYTES;
+    let place_of = |row: &LogOrderRow| segment.base + u64::from(row.place_in_segment) * PLACE_BYTES;
     // The run ends at `limit` at the latest, unless its first record is longer.
     let mut start = 0;
     let mut end = 0;
@@ -192,12 +214,12 @@ fn scan_run<M: Memory>(
     let mut in_run = Vec::new();
     let mut at = 0;
     let mut number = *next_row;
-    'run: while number < pages.records {
+    'run: while number < pages.record_count {
         let spot = pages.locate_order_row(number);
         let Some(page) = cx.index_pages.get(segment.base, spot.page) else {
             // The scan restarts once the page is cached.
-            in_run.into_iter().for_each(|at: usize| candidates[at].count = 0);
-            return ScanOutcome::NeedsPages(BTreeSet::from([order_pages(
+            in_run.into_iter().for_each(|at: usize| candidates[at].records_in_run = 0);
+            return LogOrderScanOutcome::NeedsPages(BTreeSet::from([log_order_index_pages(
                 segment.base,
                 &pages,
                 number,
@@ -205,16 +227,18 @@ fn scan_run<M: Memory>(
             )]));
         };
         let rows_here = page.get(spot.row * LogOrderRow::BYTES..).unwrap_or_default();
-        let mut rows = decode_rows::<LogOrderRow>(rows_here, (pages.records - number) as usize);
+        let mut rows =
+            decode_rows::<LogOrderRow>(rows_here, (pages.record_count - number) as usize);
         let before = number;
         let mut next = rows.next();
         while let Some(row) = next {
-            if candidates.get(at).is_none_or(|candidate| candidate.number != row.queue) {
-                let found = candidates.binary_search_by_key(&row.queue, |one| one.number);
+            if candidates.get(at).is_none_or(|candidate| candidate.stretch_number != row.queue) {
+                let found = candidates.binary_search_by_key(&row.queue, |one| one.stretch_number);
                 at = found.unwrap_or(usize::MAX);
             }
-            let is_begun = |candidate: &RunCandidate| {
-                candidate.count > 0 || candidate.row.is_none_or(|row| row == number)
+            let is_begun = |candidate: &TransferQueueCandidate| {
+                candidate.records_in_run > 0
+                    || candidate.next_log_order_row.is_none_or(|row| row == number)
             };
             let Some(candidate) = candidates.get_mut(at).filter(|one| is_begun(one)) else {
                 *has_ended = true;
@@ -237,7 +261,7 @@ fn scan_run<M: Memory>(
             {
                 break 'run;
             }
-            if candidate.count == 0 {
+            if candidate.records_in_run == 0 {
                 in_run.push(at);
             }
             let first = records;
@@ -254,7 +278,7 @@ fn scan_run<M: Memory>(
                 (end, records) = (end + u64::from(more.bytes), records + 1);
                 next = rows.next();
             }
-            candidate.count += records - first;
+            candidate.records_in_run += records - first;
             number += records - first;
             filled += end - from;
         }
@@ -263,30 +287,34 @@ fn scan_run<M: Memory>(
         }
     }
     if records == 0 {
-        return ScanOutcome::NotRequested;
+        return LogOrderScanOutcome::NextRecordNotRequested;
     }
     let bytes = end - start;
     if bytes < cx.config.transfer_bytes_min as u64 || (bytes - filled) * 8 > bytes {
-        return ScanOutcome::NoRun;
+        return LogOrderScanOutcome::NoRun;
     }
     let count = |at: usize| {
         let candidate = &mut candidates[at];
-        candidate.row = None;
-        (candidate.queue_index as usize, std::mem::take(&mut candidate.count))
+        candidate.next_log_order_row = None;
+        (candidate.queue_index as usize, std::mem::take(&mut candidate.records_in_run))
     };
     let counts = in_run.into_iter().map(count).collect();
     *next_row = number;
-    ScanOutcome::Run(TransferRun { position: start, bytes: bytes as u32, counts })
+    LogOrderScanOutcome::Run(FileToSocketRun {
+        position: start,
+        bytes: bytes as u32,
+        records_by_queue_index: counts,
+    })
 }
 
-/// If the last run ended before a record that is not requested, advances the scan as `seek_lowest`
+/// If the last run ended before a record that is not requested, advances the scan as `seek_lowest_requested`
 /// does.
 pub(super) fn seek_after_run<M: Memory>(
     cx: &mut ShardContext<M>,
     pending: &mut PendingFetch,
 ) -> BTreeSet<IndexPageRange> {
     match &mut pending.scan {
-        Some(scan) if scan.has_ended => seek_lowest(cx, &pending.queues, scan),
+        Some(scan) if scan.ended_at_unrequested => seek_lowest_requested(cx, &pending.queues, scan),
         _ => BTreeSet::new(),
     }
 }
@@ -303,16 +331,16 @@ pub(super) fn cache_next_location<M: Memory>(cx: &mut ShardContext<M>, pending: 
         return;
     };
     let spot = pages.locate_order_row(*next_row);
-    let page = cx.index_pages.get(base, spot.page).filter(|_| *next_row < pages.records);
+    let page = cx.index_pages.get(base, spot.page).filter(|_| *next_row < pages.record_count);
     let Some(next) = page.and_then(|page| decode_row::<LogOrderRow>(&page, spot.row)) else {
         return;
     };
-    let found = candidates.binary_search_by_key(&next.queue, |one| one.number);
+    let found = candidates.binary_search_by_key(&next.queue, |one| one.stretch_number);
     let Some(candidate) = found.ok().map(|at| &candidates[at]) else { return };
-    if candidate.row.is_some_and(|row| row != *next_row) {
+    if candidate.next_log_order_row.is_some_and(|row| row != *next_row) {
         return;
     }
-    let place = next.place;
+    let place = next.place_in_segment;
     let row = *next_row;
     let bytes = next.bytes;
     let position = base + u64::from(place) * PLACE_BYTES;
@@ -320,39 +348,51 @@ pub(super) fn cache_next_location<M: Memory>(cx: &mut ShardContext<M>, pending: 
         return;
     }
     let cursor = &pending.queues[candidate.queue_index as usize];
-    cx.state.queues.at_mut(cursor.slot).last_found = Some(CachedLocation {
+    cx.state.queues.at_mut(cursor.slot).last_found = Some(CachedRecordLocation {
         offset: cursor.offset,
         segment: *number,
-        number: Some(next.queue),
-        entry: IndexEntry { place, row, bytes, tag_hash: 0, latest_ms: 0 },
-        changes: cx.indexes.generation() as u32,
+        directory_row: Some(next.queue),
+        entry: IndexEntry {
+            place_in_segment: place,
+            log_order_row: row,
+            bytes,
+            tag_hash: 0,
+            max_store_ms: 0,
+        },
+        index_generation: cx.indexes.generation() as u32,
     });
 }
 
 /// Moves the scan to the lowest requested record of the segment. Returns the pages that must be
 /// read first.
-fn seek_lowest<M: Memory>(
+fn seek_lowest_requested<M: Memory>(
     cx: &mut ShardContext<M>,
     requested: &[FetchQueueCursor],
     scan: &mut LogOrderScan,
 ) -> BTreeSet<IndexPageRange> {
     let ShardContext {
-        log, index_pages, scratch, indexes, state: ShardState { queues, .. }, ..
+        log,
+        index_pages,
+        index_entry_buffer: scratch,
+        indexes,
+        state: ShardState { queues, .. },
+        ..
     } = cx;
     let mut needed = BTreeSet::new();
     scan.candidates.retain_mut(|candidate| {
-        if candidate.row.is_some() {
+        if candidate.next_log_order_row.is_some() {
             return true;
         }
         let requested = &requested[candidate.queue_index as usize];
-        let is_here = |stretch: IndexStretch| {
-            (stretch.segment, stretch.number) == (candidate.segment, candidate.number)
+        let is_here = |stretch: IndexedOffsetRange| {
+            (stretch.segment, stretch.directory_row)
+                == (candidate.segment, candidate.stretch_number)
         };
         match queues.at(requested.slot).find(requested.offset) {
             Some(EntryLocation::Disk(stretch, _)) if is_here(stretch) => {}
             _ => return false,
         }
-        match locate_one(
+        match locate_one_cached(
             queues,
             log,
             index_pages,
@@ -361,9 +401,11 @@ fn seek_lowest<M: Memory>(
             requested.offset,
             indexes.generation() as u32,
         ) {
-            LocateResult::Found(_, entries) => candidate.row = Some(entries[0].row),
+            LocateResult::Found(_, entries) => {
+                candidate.next_log_order_row = Some(entries[0].log_order_row)
+            }
             LocateResult::NeedsPages(pages) => _ = needed.insert(pages),
-            LocateResult::Lost(_) | LocateResult::Unreadable | LocateResult::NotFound => {
+            LocateResult::LostUntil(_) | LocateResult::Unreadable | LocateResult::NotFound => {
                 return false;
             }
         }
@@ -371,7 +413,7 @@ fn seek_lowest<M: Memory>(
     });
     // A record whose row is not known yet may be the lowest.
     if needed.is_empty() {
-        let rows = scan.candidates.iter().filter_map(|candidate| candidate.row);
+        let rows = scan.candidates.iter().filter_map(|candidate| candidate.next_log_order_row);
         scan.next_row = rows.min().unwrap_or(u32::MAX);
     }
     needed
@@ -386,7 +428,7 @@ fn has_hole<M: Memory>(cx: &ShardContext<M>, from: u64, to: u64) -> bool {
 
 /// Names the page of an index that has this row in the order of the log, and the pages after it
 /// that have rows: at most `max_pages`.
-pub(super) fn order_pages(
+pub(super) fn log_order_index_pages(
     base: u64,
     pages: &IndexLayout,
     row: u32,
@@ -394,6 +436,6 @@ pub(super) fn order_pages(
 ) -> IndexPageRange {
     let spot = pages.locate_order_row(row);
     let left =
-        (pages.records - row + spot.row as u32).div_ceil(IndexSection::Order.rows_per_page());
-    IndexPageRange { base, page: spot.page, count: left.min(max_pages) }
+        (pages.record_count - row + spot.row as u32).div_ceil(IndexSection::Order.rows_per_page());
+    IndexPageRange { segment_base: base, first_page: spot.page, count: left.min(max_pages) }
 }

@@ -1,9 +1,9 @@
 //! Pending fetches, which wait for messages, for their deadline, or for the disk.
 
 use crate::context::ShardContext;
-use crate::fetch::log_order::{LogOrderScan, RunCandidate};
-use crate::fetch::read_slots::{DiskReadSlots, ReadSlotState};
-use crate::fetch::resume::LastFetch;
+use crate::fetch::log_order::{LogOrderScan, TransferQueueCandidate};
+use crate::fetch::read_slots::{DiskReadSlotState, DiskReadSlots};
+use crate::fetch::resume::ResumableFetch;
 use crate::fetch::serve::FetchStep;
 use crate::filter::MessageFilter;
 use crate::hash_map::IntMap;
@@ -13,7 +13,7 @@ use crate::peer::{GroupMemberId, QueueId};
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::IndexPageRange;
 use ringmq_schema::consume::FetchedQueue;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use std::collections::BTreeSet;
 
 /// One queue of a fetch, with the offset that the fetch has reached in it.
@@ -28,11 +28,11 @@ pub(crate) struct FetchQueueCursor {
     pub(crate) offset: u64,
     pub(crate) generation: u32,
     /// Index into the filters plus one; 0 without a filter.
-    pub(crate) filter: u16,
+    pub(crate) filter_number: u16,
     /// The record at this offset is known to match the filter.
     pub(crate) matched_offset: Option<u64>,
     /// Its record or its index could not be read.
-    pub(crate) failed: bool,
+    pub(crate) read_failed: bool,
     /// The queue cannot be served, and the response has its error. Its records are not looked up.
     pub(super) has_error: bool,
 }
@@ -40,7 +40,7 @@ pub(crate) struct FetchQueueCursor {
 impl FetchQueueCursor {
     /// Whether the response may contain records of this queue.
     pub(super) fn is_served(&self) -> bool {
-        self.slot != u32::MAX && !self.failed && !self.has_error
+        self.slot != u32::MAX && !self.read_failed && !self.has_error
     }
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct FetchDiskRead {
     pub(crate) base: u64,
     pub(crate) position: u64,
     /// Only that record is read, because a longer read failed.
-    pub(crate) is_single: bool,
+    pub(crate) is_record_only: bool,
 }
 
 /// How rate limits apply to a fetch.
@@ -85,10 +85,10 @@ pub(crate) struct PendingFetch {
     /// The client could not read the last run: records are read and checked before they are sent.
     pub(crate) verifies_records: bool,
     /// Queues are read only while no member owns them.
-    pub(crate) unowned: bool,
+    pub(crate) only_unowned_queues: bool,
     /// The fetch copies moving queues, whether or not consumers may read them.
-    pub(crate) moving: bool,
-    /// With `unowned`: its consumer is told of resets.
+    pub(crate) is_for_queue_move: bool,
+    /// With `only_unowned_queues`: its consumer is told of resets.
     pub(crate) follows_resets: bool,
     pub(crate) queues: Vec<FetchQueueCursor>,
     /// The request's encoded queue list, if the next fetch may resume this one.
@@ -99,11 +99,11 @@ pub(crate) struct PendingFetch {
     pub(crate) index_reads: u32,
     pub(crate) index_rounds: u32,
     /// Bases of segments whose index could not be read.
-    pub(crate) unreadable: Vec<u64>,
+    pub(crate) unreadable_indexes: Vec<u64>,
     /// Number of reads of the log that failed for it.
-    pub(super) failures: u32,
+    pub(super) failed_reads: u32,
     /// Work of its filters since it last waited.
-    pub(crate) work: u32,
+    pub(crate) filter_work: u32,
     /// Queues in its response, by index, and the offsets at which they continue.
     pub(crate) next_offsets: Vec<(usize, u64)>,
     /// Index pages to read when the run is sent, for the records after it.
@@ -126,12 +126,12 @@ pub(crate) struct PendingFetch {
     /// The fetch has waited, so it may be in its queues' waiter lists.
     has_waited: bool,
     /// Its connection closed during a read.
-    pub(super) orphaned: bool,
-    pub(crate) read_slot: ReadSlotState,
+    pub(super) is_connection_closed: bool,
+    pub(crate) read_slot: DiskReadSlotState,
     /// How often it has queued to call functions since it last waited for messages.
     pub(super) times_queued: u8,
     /// The read to continue with once the fetch may call functions.
-    pub(super) deferred: Option<FetchDiskRead>,
+    pub(super) read_awaiting_functions: Option<FetchDiskRead>,
 }
 
 impl PendingFetch {
@@ -145,8 +145,8 @@ impl PendingFetch {
     }
 
     /// Whether it waits for its turn to read, or to call functions.
-    pub(crate) fn is_queued(&self) -> bool {
-        matches!(self.read_slot, ReadSlotState::Queued | ReadSlotState::AwaitsFunctions)
+    pub(crate) fn awaits_read_or_function_turn(&self) -> bool {
+        matches!(self.read_slot, DiskReadSlotState::Queued | DiskReadSlotState::AwaitsFunctions)
     }
 }
 
@@ -155,9 +155,9 @@ impl PendingFetch {
 pub(crate) struct PendingFetches {
     pub(crate) pending: IntMap<u64, PendingFetch>,
     /// Deadlines and ids of the fetches that wait for messages.
-    pub(crate) due: BTreeSet<(u64, u64)>,
+    pub(crate) deadlines: BTreeSet<(u64, u64)>,
     /// Resume times and ids of the fetches that a rate limit holds back.
-    resumes: BTreeSet<(u64, u64)>,
+    throttle_resumes: BTreeSet<(u64, u64)>,
     /// When `stalled` checks waiting fetches next, and the last one that it checked.
     pub(super) stall_check_us: u64,
     pub(crate) stall_cursor: (u64, u64),
@@ -172,9 +172,9 @@ pub(crate) struct PendingFetches {
     /// Per-queue results of the fetch being served: first the errors, then the other entries of its
     /// response.
     pub(super) queue_results: Vec<FetchedQueue>,
-    pub(crate) candidates: Vec<RunCandidate>,
+    pub(crate) candidates: Vec<TransferQueueCandidate>,
     /// The last fetch of each connection.
-    pub(crate) last: IntMap<ConnectionId, LastFetch>,
+    pub(crate) last_fetch_by_connection: IntMap<ConnectionId, ResumableFetch>,
 }
 
 impl PendingFetches {
@@ -185,11 +185,16 @@ impl PendingFetches {
     /// Returns with which of `queues` queues the next fetch begins. The counter is hashed: two
     /// consumers that take turns would otherwise each begin with the same queues every time.
     pub(super) fn first_queue_index(&self, queues: usize) -> usize {
-        mix(self.rotation) as usize % queues
+        mix_bits(self.rotation) as usize % queues
     }
 
     pub(crate) fn next_due(&self) -> Option<u64> {
-        self.due.first().into_iter().chain(self.resumes.first()).map(|(due, _)| *due).min()
+        self.deadlines
+            .first()
+            .into_iter()
+            .chain(self.throttle_resumes.first())
+            .map(|(due, _)| *due)
+            .min()
     }
 
     /// Suspends a fetch, and adds it to the waiter lists of its queues.
@@ -200,17 +205,17 @@ impl PendingFetches {
         mut pending: PendingFetch,
     ) {
         for cursor in pending.queues.iter().filter(|cursor| cursor.slot != u32::MAX) {
-            let waiting = &mut cx.state.queues.at_mut(cursor.slot).waiting;
+            let waiting = &mut cx.state.queues.at_mut(cursor.slot).waiters;
             if !waiting.contains(&ConsumerWaiter::Fetch(fetch_id)) {
                 waiting.push(ConsumerWaiter::Fetch(fetch_id));
             }
         }
-        (pending.work, pending.has_waited, pending.bypasses_tail) = (0, true, false);
+        (pending.filter_work, pending.has_waited, pending.bypasses_tail) = (0, true, false);
         pending.times_queued = 0;
         self.read_slots.release(&mut pending);
-        self.due.insert((pending.due_us, fetch_id));
+        self.deadlines.insert((pending.due_us, fetch_id));
         if let Some(resume_us) = pending.resume_us() {
-            self.resumes.insert((resume_us, fetch_id));
+            self.throttle_resumes.insert((resume_us, fetch_id));
         }
         self.pending.insert(fetch_id, pending);
     }
@@ -222,7 +227,7 @@ impl PendingFetches {
         fetch_id: u64,
         mut pending: PendingFetch,
     ) {
-        self.due.remove(&(pending.due_us, fetch_id));
+        self.deadlines.remove(&(pending.due_us, fetch_id));
         stop_waiting(cx, fetch_id, &mut pending);
         self.read_slots.release(&mut pending);
         pending.queues.clear();
@@ -231,14 +236,20 @@ impl PendingFetches {
             self.candidates = scan.into_candidates();
         }
         if self.spare.len() < 1024 {
-            let PendingFetch { queues, encoded_queues, mut filters, mut unreadable, .. } = pending;
+            let PendingFetch {
+                queues,
+                encoded_queues,
+                mut filters,
+                unreadable_indexes: mut unreadable,
+                ..
+            } = pending;
             filters.clear();
             unreadable.clear();
             let emptied = PendingFetch {
                 queues,
                 encoded_queues,
                 filters,
-                unreadable,
+                unreadable_indexes: unreadable,
                 ..PendingFetch::default()
             };
             self.spare.push(emptied);
@@ -254,31 +265,33 @@ impl PendingFetches {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(pending) = self.pending.remove(&fetch_id) else { return };
-        if pending.is_reading() || pending.is_queued() {
+        if pending.is_reading() || pending.awaits_read_or_function_turn() {
             self.pending.insert(fetch_id, pending);
         } else {
             if let Some(resume_us) = pending.resume_us() {
-                self.resumes.remove(&(resume_us, fetch_id));
+                self.throttle_resumes.remove(&(resume_us, fetch_id));
             }
             self.serve(cx, fetch_id, pending, FetchStep::Plan, expired, out);
         }
     }
 
-    pub(crate) fn expire<M: Memory>(
+    pub(crate) fn serve_due_fetches<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        while let Some(&(due, fetch_id)) = self.due.first() {
+        while let Some(&(due, fetch_id)) = self.deadlines.first() {
             if due > now.mono_us {
                 break;
             }
-            self.due.pop_first();
+            self.deadlines.pop_first();
             self.serve_pending(cx, fetch_id, true, out);
         }
-        while let Some(&(_, fetch_id)) = self.resumes.first().filter(|(at, _)| *at <= now.mono_us) {
-            self.resumes.pop_first();
+        while let Some(&(_, fetch_id)) =
+            self.throttle_resumes.first().filter(|(at, _)| *at <= now.mono_us)
+        {
+            self.throttle_resumes.pop_first();
             self.serve_pending(cx, fetch_id, false, out);
         }
     }
@@ -289,7 +302,7 @@ impl PendingFetches {
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        let waiting: Vec<u64> = self.due.iter().map(|(_, fetch_id)| *fetch_id).collect();
+        let waiting: Vec<u64> = self.deadlines.iter().map(|(_, fetch_id)| *fetch_id).collect();
         for fetch_id in waiting {
             self.serve_pending(cx, fetch_id, true, out);
         }
@@ -300,7 +313,7 @@ impl PendingFetches {
         cx: &mut ShardContext<M>,
         connection: ConnectionId,
     ) {
-        self.last.remove(&connection);
+        self.last_fetch_by_connection.remove(&connection);
         self.read_slots.close(connection);
         let on_connection = |(fetch_id, pending): (&u64, &PendingFetch)| {
             (pending.connection == connection).then_some(*fetch_id)
@@ -310,7 +323,7 @@ impl PendingFetches {
         for fetch_id in gone {
             let Some(mut pending) = self.pending.remove(&fetch_id) else { continue };
             if pending.is_reading() {
-                pending.orphaned = true;
+                pending.is_connection_closed = true;
                 self.pending.insert(fetch_id, pending);
             } else {
                 self.finish(cx, fetch_id, pending);
@@ -321,10 +334,13 @@ impl PendingFetches {
 
 /// Whether none of a fetch's queues has too many waiting fetches. `read_queues` checks this too,
 /// but not for a fetch that resumes where the last response ended.
-pub(crate) fn may_wait<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
+pub(crate) fn is_within_waiter_limit<M: Memory>(
+    cx: &ShardContext<M>,
+    pending: &PendingFetch,
+) -> bool {
     let mut named = pending.queues.iter().filter(|cursor| cursor.slot != u32::MAX);
     pending.has_waited
-        || named.all(|queue| cx.state.queues.at(queue.slot).waiting.len() < cx.config.queue_fetches)
+        || named.all(|queue| cx.state.queues.at(queue.slot).waiters.len() < cx.config.queue_fetches)
 }
 
 /// Removes a fetch from the waiter lists of its queues.
@@ -338,7 +354,7 @@ pub(super) fn stop_waiting<M: Memory>(
         cx.state
             .queues
             .at_mut(cursor.slot)
-            .waiting
+            .waiters
             .retain(|waiting| *waiting != ConsumerWaiter::Fetch(fetch_id));
     }
     pending.has_waited = false;

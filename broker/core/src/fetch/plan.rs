@@ -7,17 +7,19 @@
 
 use crate::context::ShardContext;
 use crate::fetch::FILTER_WORK_MAX;
-use crate::fetch::log_order::{RunCandidate, TransferRun};
+use crate::fetch::log_order::{FileToSocketRun, TransferQueueCandidate};
 use crate::fetch::pending::{FetchDiskRead, FetchQueueCursor, PendingFetch, PendingFetches};
 use crate::fetch::queue_errors::collect_queue_errors;
-use crate::fetch::transfer::may_transfer;
-use crate::filter::{CachedRecordEvaluator, MessageFilter};
+use crate::fetch::transfer::may_send_file_to_socket;
+use crate::filter::{CachedRecordFilter, MessageFilter};
 use crate::index::{IndexEntry, IndexPageCache};
 use crate::interface::{Block, Memory};
 use crate::log::Log;
-use crate::queue::locate::{IndexPageRange, LocateResult, locate, locate_one, record_position};
-use crate::queue::{EntryLocation, IndexStretch, QueueTable};
-use crate::reads::ConsumerReads;
+use crate::queue::locate::{
+    IndexPageRange, LocateResult, locate, locate_one_cached, record_position,
+};
+use crate::queue::{EntryLocation, IndexedOffsetRange, QueueTable};
+use crate::reads::ConsumerDiskReads;
 use crate::state::ShardState;
 use std::collections::BTreeSet;
 
@@ -34,37 +36,39 @@ pub(crate) enum FetchPlan {
     /// Respond from memory, beginning with this queue.
     FromMemory(usize),
     /// Read these index pages.
-    ReadPages(BTreeSet<IndexPageRange>),
+    ReadIndexPages(BTreeSet<IndexPageRange>),
     /// Read the requested record with the lowest position from disk.
     ReadRecord(FetchDiskRead),
     /// Read nothing: send this run from the file.
-    SendRun(TransferRun),
+    SendFileToSocket(FileToSocketRun),
 }
 
 /// What the queues of a fetch need from disk.
 #[derive(Default)]
 struct RequiredReads {
-    lowest: Option<FetchDiskRead>,
-    pages: BTreeSet<IndexPageRange>,
+    lowest_record: Option<FetchDiskRead>,
+    index_pages: BTreeSet<IndexPageRange>,
     /// The lowest first record of a queue in a segment: the segment's number and the record's row.
-    first_row: Option<(u32, u32)>,
+    lowest_segment_and_row: Option<(u32, u32)>,
 }
 
 impl RequiredReads {
     fn is_empty(&self) -> bool {
-        self.lowest.is_none() && self.pages.is_empty() && self.first_row.is_none()
+        self.lowest_record.is_none()
+            && self.index_pages.is_empty()
+            && self.lowest_segment_and_row.is_none()
     }
 }
 
 /// Where the next record of one queue of a fetch is.
-enum QueueProbeOutcome {
+enum NextRecordLocation {
     Nothing,
     /// Its next record is on disk.
     Disk,
     /// It is the first queue that has records, and the response comes from memory.
     Memory,
     /// The filters have spent the work that one fetch may cost.
-    WorkExhausted,
+    FilterBudgetSpent,
 }
 
 /// Locates the next record of each queue of a fetch.
@@ -73,17 +77,17 @@ struct FetchPlanner<'a, M: Memory> {
     log: &'a Log<M>,
     pages: &'a mut IndexPageCache,
     scratch: &'a mut Vec<IndexEntry>,
-    memory: CachedRecordEvaluator<'a, M::Block>,
+    cached_evaluator: CachedRecordFilter<'a, M::Block>,
     /// The index generation, as [`Found`](crate::queue::Found) has it.
     index_generation: u32,
     /// Records from this position on are in memory.
     tail_start: u64,
     /// Bases of segments whose index could not be read.
-    unreadable: &'a [u64],
+    unreadable_indexes: &'a [u64],
     /// Reads of the log failed for this fetch. The lowest record may fail for ever, so the queues
     /// take turns instead.
     has_failed: bool,
-    work: &'a mut u32,
+    filter_work: &'a mut u32,
     required: RequiredReads,
 }
 
@@ -97,10 +101,10 @@ impl PendingFetches {
     ) -> FetchPlan {
         if let Some(scan) = pending.scan.take() {
             match self.continue_scan(cx, pending, scan) {
-                Some(FetchPlan::SendRun(run)) if self.may_send_run(cx, pending, &run) => {
-                    return FetchPlan::SendRun(run);
+                Some(FetchPlan::SendFileToSocket(run)) if self.may_send_run(cx, pending, &run) => {
+                    return FetchPlan::SendFileToSocket(run);
                 }
-                Some(FetchPlan::ReadPages(pages)) => return FetchPlan::ReadPages(pages),
+                Some(FetchPlan::ReadIndexPages(pages)) => return FetchPlan::ReadIndexPages(pages),
                 _ => (pending.scan, pending.prefetch_pages) = (None, BTreeSet::new()),
             }
         }
@@ -109,19 +113,19 @@ impl PendingFetches {
         collect_queue_errors(cx, pending, all.clone(), &mut self.queue_results);
         let rotation = self.first_queue_index(all.len());
         self.rotation = self.rotation.wrapping_add(1);
-        let plan = if pending.failures < FAILURES_MAX {
+        let plan = if pending.failed_reads < FAILURES_MAX {
             self.plan_all_queues(cx, pending, rotation)
         } else {
             FetchPlan::FromMemory(rotation)
         };
         // `plan_all_queues` may have found indexes that cannot be read.
         let failed =
-            pending.queues.iter().filter(|cursor| cursor.failed || cursor.has_error).count();
+            pending.queues.iter().filter(|cursor| cursor.read_failed || cursor.has_error).count();
         if failed > self.queue_results.len() {
             self.queue_results.clear();
             collect_queue_errors(cx, pending, all, &mut self.queue_results);
         }
-        if matches!(plan, FetchPlan::ReadPages(_) | FetchPlan::ReadRecord(_))
+        if matches!(plan, FetchPlan::ReadIndexPages(_) | FetchPlan::ReadRecord(_))
             && !self.queue_results.is_empty()
         {
             // The response must report these errors, but a log-order scan checks only the queues of
@@ -139,13 +143,16 @@ impl PendingFetches {
         rotation: usize,
     ) -> FetchPlan {
         loop {
-            let Some(RequiredReads { lowest, pages, first_row }) =
-                self.find_required_reads(cx, pending, rotation)
+            let Some(RequiredReads {
+                lowest_record: lowest,
+                index_pages: pages,
+                lowest_segment_and_row: first_row,
+            }) = self.find_required_reads(cx, pending, rotation)
             else {
                 return FetchPlan::FromMemory(rotation);
             };
             if let Some((segment, row)) = first_row
-                && comes_first(cx, segment, row, &pages, lowest)
+                && is_earliest_requested_row(cx, segment, row, &pages, lowest)
             {
                 let scan = self.begin_scan(cx, segment, row);
                 pending.is_exact = true;
@@ -162,7 +169,7 @@ impl PendingFetches {
                 Some(lowest) if pages.is_empty() || pending.index_rounds >= INDEX_ROUNDS_MAX => {
                     self.plan_transfer(cx, pending, lowest)
                 }
-                _ if !pages.is_empty() => FetchPlan::ReadPages(pages),
+                _ if !pages.is_empty() => FetchPlan::ReadIndexPages(pages),
                 _ => FetchPlan::FromMemory(rotation),
             };
         }
@@ -179,31 +186,38 @@ impl PendingFetches {
     ) -> Option<RequiredReads> {
         let may_begin = !pending.is_exact
             && pending.filters.is_empty()
-            && pending.failures == 0
-            && may_transfer(cx, pending);
+            && pending.failed_reads == 0
+            && may_send_file_to_socket(cx, pending);
         let tail_start = if pending.bypasses_tail { None } else { cx.log.tail.start() };
         let ShardContext {
             log,
             index_pages: pages,
-            scratch,
+            index_entry_buffer: scratch,
             metrics,
             indexes,
             state: ShardState { queues, .. },
-            reads: ConsumerReads { windows, .. },
+            reads: ConsumerDiskReads { windows, .. },
             ..
         } = cx;
-        let PendingFetch { queues: all, filters, work, unreadable, failures, .. } = pending;
+        let PendingFetch {
+            queues: all,
+            filters,
+            filter_work: work,
+            unreadable_indexes: unreadable,
+            failed_reads: failures,
+            ..
+        } = pending;
         let mut planner = FetchPlanner {
-            memory: CachedRecordEvaluator::new(&log.tail, windows),
+            cached_evaluator: CachedRecordFilter::new(&log.tail, windows),
             queues,
             log,
             pages,
             scratch,
             index_generation: indexes.generation() as u32,
             tail_start: tail_start.unwrap_or(u64::MAX),
-            unreadable,
+            unreadable_indexes: unreadable,
             has_failed: *failures > 0,
-            work,
+            filter_work: work,
             required: RequiredReads::default(),
         };
         self.candidates.clear();
@@ -213,38 +227,40 @@ impl PendingFetches {
             if !cursor.is_served() {
                 continue;
             }
-            if may_begin && let Some(stretch) = planner.starting_stretch(cursor) {
-                self.candidates.push(RunCandidate::from_stretch(at, &stretch));
-                let row = (stretch.segment, stretch.first_row);
-                planner.required.first_row =
-                    Some(planner.required.first_row.map_or(row, |first| first.min(row)));
+            if may_begin && let Some(stretch) = planner.stretch_starting_at_cursor(cursor) {
+                self.candidates.push(TransferQueueCandidate::from_stretch(at, &stretch));
+                let row = (stretch.segment, stretch.first_log_order_row);
+                planner.required.lowest_segment_and_row = Some(
+                    planner.required.lowest_segment_and_row.map_or(row, |first| first.min(row)),
+                );
                 continue;
             }
-            let filter = cursor.filter.checked_sub(1).map(|n| &filters[usize::from(n)]);
+            let filter = cursor.filter_number.checked_sub(1).map(|n| &filters[usize::from(n)]);
             let before = cursor.offset;
-            let has_lowest = planner.required.lowest.is_some();
-            let outcome = planner.probe_queue(at, cursor, filter);
+            let has_lowest = planner.required.lowest_record.is_some();
+            let outcome = planner.locate_next_record(at, cursor, filter);
             if matches!(filter, Some(MessageFilter::Sql(_))) {
                 metrics.sql_filtered_out += cursor.offset - before;
             }
             if planner.has_failed
                 && !has_lowest
-                && matches!(outcome, QueueProbeOutcome::Disk | QueueProbeOutcome::Memory)
+                && matches!(outcome, NextRecordLocation::Disk | NextRecordLocation::Memory)
             {
                 self.retry_rotation = at + 1;
             }
             match outcome {
-                QueueProbeOutcome::Nothing => {}
-                QueueProbeOutcome::Disk => {
+                NextRecordLocation::Nothing => {}
+                NextRecordLocation::Disk => {
                     let found = planner.queues.at(cursor.slot).last_found.as_ref();
                     let found = found.filter(|_| filter.is_none());
-                    self.candidates
-                        .extend(found.and_then(|found| RunCandidate::from_found(at, found)));
+                    self.candidates.extend(
+                        found.and_then(|found| TransferQueueCandidate::from_found(at, found)),
+                    );
                 }
-                QueueProbeOutcome::Memory => return None,
+                NextRecordLocation::Memory => return None,
                 // What was found so far is sent without waiting for the rest.
-                QueueProbeOutcome::WorkExhausted if !has_lowest => return None,
-                QueueProbeOutcome::WorkExhausted => break,
+                NextRecordLocation::FilterBudgetSpent if !has_lowest => return None,
+                NextRecordLocation::FilterBudgetSpent => break,
             }
         }
         Some(planner.required)
@@ -254,9 +270,9 @@ impl PendingFetches {
 impl<M: Memory> FetchPlanner<'_, M> {
     /// The stretch that begins with a queue's next record, if nothing of its segment is in memory.
     /// It says where the record lies, so no index must be read.
-    fn starting_stretch(&self, cursor: &FetchQueueCursor) -> Option<IndexStretch> {
+    fn stretch_starting_at_cursor(&self, cursor: &FetchQueueCursor) -> Option<IndexedOffsetRange> {
         let queue = self.queues.at(cursor.slot);
-        if cursor.offset >= queue.visible
+        if cursor.offset >= queue.visible_end
             || queue.cached_location(cursor.offset, self.index_generation).is_some()
         {
             return None;
@@ -267,17 +283,17 @@ impl<M: Memory> FetchPlanner<'_, M> {
     }
 
     /// Finds the next record of a queue that may match its filter.
-    fn probe_queue(
+    fn locate_next_record(
         &mut self,
         at: usize,
         cursor: &mut FetchQueueCursor,
         filter: Option<&MessageFilter>,
-    ) -> QueueProbeOutcome {
-        let visible = self.queues.at(cursor.slot).visible;
+    ) -> NextRecordLocation {
+        let visible = self.queues.at(cursor.slot).visible_end;
         while cursor.offset < visible {
             let FetchPlanner { queues, log, pages, scratch, .. } = self;
             let located = match filter {
-                None => locate_one(
+                None => locate_one_cached(
                     queues,
                     log,
                     pages,
@@ -292,40 +308,49 @@ impl<M: Memory> FetchPlanner<'_, M> {
             };
             let (base, entries) = match located {
                 LocateResult::Found(base, entries) => (base, entries),
-                LocateResult::NeedsPages(page) if !self.unreadable.contains(&page.base) => {
-                    self.required.pages.insert(page);
-                    return QueueProbeOutcome::Nothing;
+                LocateResult::NeedsPages(page)
+                    if !self.unreadable_indexes.contains(&page.segment_base) =>
+                {
+                    self.required.index_pages.insert(page);
+                    return NextRecordLocation::Nothing;
                 }
                 LocateResult::NeedsPages(_) | LocateResult::Unreadable => {
-                    cursor.failed = true;
-                    return QueueProbeOutcome::Nothing;
+                    cursor.read_failed = true;
+                    return NextRecordLocation::Nothing;
                 }
                 // `gather_records` reports the loss.
-                LocateResult::Lost(_) if self.required.is_empty() => {
-                    return QueueProbeOutcome::Memory;
+                LocateResult::LostUntil(_) if self.required.is_empty() => {
+                    return NextRecordLocation::Memory;
                 }
-                LocateResult::Lost(_) | LocateResult::NotFound => {
-                    return QueueProbeOutcome::Nothing;
+                LocateResult::LostUntil(_) | LocateResult::NotFound => {
+                    return NextRecordLocation::Nothing;
                 }
             };
             let mut left = entries.iter().take((visible - cursor.offset) as usize);
             let found = left.find(|entry| {
                 let is_skipped = filter.is_some_and(|filter| {
-                    is_filtered_out(filter, cursor, entry, base, self.work, &mut self.memory)
+                    is_filtered_out(
+                        filter,
+                        cursor,
+                        entry,
+                        base,
+                        self.filter_work,
+                        &mut self.cached_evaluator,
+                    )
                 });
                 cursor.offset += u64::from(is_skipped);
                 !is_skipped
             });
             let Some(&entry) = found else { continue };
             let is_known = filter.is_none() || cursor.matched_offset == Some(cursor.offset);
-            if *self.work >= FILTER_WORK_MAX && !is_known {
-                return QueueProbeOutcome::WorkExhausted;
+            if *self.filter_work >= FILTER_WORK_MAX && !is_known {
+                return NextRecordLocation::FilterBudgetSpent;
             }
             let position = record_position(base, &entry);
             if self.required.is_empty() && position >= self.tail_start {
-                return QueueProbeOutcome::Memory;
+                return NextRecordLocation::Memory;
             }
-            let lowest = &mut self.required.lowest;
+            let lowest = &mut self.required.lowest_record;
             if lowest.is_none_or(|lowest| !self.has_failed && position < lowest.position) {
                 let start = 0;
                 let alone = false;
@@ -335,18 +360,18 @@ impl<M: Memory> FetchPlanner<'_, M> {
                     base,
                     entry,
                     position,
-                    is_single: alone,
+                    is_record_only: alone,
                 });
             }
-            return QueueProbeOutcome::Disk;
+            return NextRecordLocation::Disk;
         }
-        QueueProbeOutcome::Nothing
+        NextRecordLocation::Nothing
     }
 }
 
 /// Whether this row, the lowest first record of a queue in its segment, comes before everything
 /// else that is requested.
-fn comes_first<M: Memory>(
+fn is_earliest_requested_row<M: Memory>(
     cx: &ShardContext<M>,
     segment: u32,
     row: u32,
@@ -356,9 +381,9 @@ fn comes_first<M: Memory>(
     let Some(first) = cx.log.segment_by_number(segment) else { return false };
     let known = lowest.and_then(|lowest| {
         let segment = cx.log.segment_of(lowest.position)?;
-        Some((segment.number, lowest.entry.row))
+        Some((segment.number, lowest.entry.log_order_row))
     });
-    pages.iter().all(|page| page.base > first.base)
+    pages.iter().all(|page| page.segment_base > first.base)
         && known.is_none_or(|known| (segment, row) < known)
 }
 
@@ -370,7 +395,7 @@ fn is_filtered_out<B: Block>(
     entry: &IndexEntry,
     base: u64,
     work: &mut u32,
-    memory: &mut CachedRecordEvaluator<'_, B>,
+    memory: &mut CachedRecordFilter<'_, B>,
 ) -> bool {
     if *work >= FILTER_WORK_MAX || cursor.matched_offset == Some(cursor.offset) {
         return false;
@@ -386,7 +411,7 @@ fn is_filtered_out<B: Block>(
     else {
         return false;
     };
-    *work = work.saturating_add(verdict.work);
+    *work = work.saturating_add(verdict.work_cost);
     if verdict.is_match {
         cursor.matched_offset = Some(cursor.offset);
     }

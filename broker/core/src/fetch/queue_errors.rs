@@ -16,7 +16,15 @@ pub(super) fn collect_queue_errors<M: Memory>(
     indexes: impl IntoIterator<Item = usize>,
     fetched: &mut Vec<FetchedQueue>,
 ) {
-    let PendingFetch { queues, group, member, unowned, follows_resets, moving, .. } = pending;
+    let PendingFetch {
+        queues,
+        group,
+        member,
+        only_unowned_queues: unowned,
+        follows_resets,
+        is_for_queue_move: moving,
+        ..
+    } = pending;
     // What this replica is missing may exist on the master.
     let may_be_behind = cx.role.may_be_behind();
     let settings = cx.state.registry.group(*group).map(|group| &group.settings);
@@ -29,7 +37,7 @@ pub(super) fn collect_queue_errors<M: Memory>(
         let mut min = 0;
         let mut max = 0;
         if cursor.id.topic != topic.0 {
-            let (readable, has_limit) = cx.readable_queues(cursor.id.topic);
+            let (readable, has_limit) = cx.readable_count_and_is_limited(cursor.id.topic);
             (topic, is_limited) = ((cursor.id.topic, readable), is_limited || has_limit);
         }
         // A queue that has a slot is known to belong to this shard.
@@ -61,7 +69,9 @@ pub(super) fn collect_queue_errors<M: Memory>(
             {
                 Status::Fenced
             }
-            Ok(()) if *follows_resets && misses_reset(cx, *group, cursor) => Status::WasReset,
+            Ok(()) if *follows_resets && has_missed_offset_reset(cx, *group, cursor) => {
+                Status::WasReset
+            }
             Ok(()) if is_disabled => Status::NotReadable,
             Ok(()) => {
                 // A queue without a slot was not readable when the fetch arrived, and became
@@ -72,11 +82,11 @@ pub(super) fn collect_queue_errors<M: Memory>(
                 };
                 let next = queue.map_or(0, |queue| queue.next);
                 if let Some(queue) = queue {
-                    (min, max) = (queue.min, queue.visible);
+                    (min, max) = (queue.min_offset, queue.visible_end);
                 }
                 if cursor.offset < min || cursor.offset > next && !may_be_behind {
                     Status::OffsetOutOfRange
-                } else if cursor.failed {
+                } else if cursor.read_failed {
                     Status::ReadFailed
                 } else {
                     Status::Ok
@@ -101,14 +111,14 @@ pub(super) fn collect_queue_errors<M: Memory>(
 
 /// Whether the group was reset to another offset than this one. Otherwise its consumer has applied
 /// the reset, which is then no longer pending.
-fn misses_reset<M: Memory>(
+fn has_missed_offset_reset<M: Memory>(
     cx: &mut ShardContext<M>,
     group: u32,
     cursor: &FetchQueueCursor,
 ) -> bool {
     let progress = cx.state.offsets.get(group, cursor.id);
-    let misses = progress.is_reset && progress.committed != Some(cursor.offset);
-    if progress.is_reset && !misses {
+    let misses = progress.is_reset_pending && progress.committed != Some(cursor.offset);
+    if progress.is_reset_pending && !misses {
         cx.state.offsets.set_reset_pending(group, cursor.id, false);
     }
     misses
@@ -123,7 +133,7 @@ fn awaits_replication<M: Memory>(
     let topic = cursor.id.topic;
     let registry = &cx.state.registry;
     let is_new = registry.topic(topic).is_none() && !registry.is_deleted(topic);
-    cx.role.is_partial()
+    cx.role.has_partial_state()
         || is_new
         || cursor.generation > cx.state.offsets.get(group, cursor.id).generation
 }

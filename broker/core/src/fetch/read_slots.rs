@@ -9,14 +9,14 @@
 
 use crate::context::ShardContext;
 use crate::fetch::pending::{PendingFetch, PendingFetches};
-use crate::fetch::serve::{FetchStep, is_due};
+use crate::fetch::serve::{FetchStep, must_respond_now};
 use crate::hash_map::IntMap;
 use crate::interface::{ConnectionId, Memory, Outbox};
 use std::collections::VecDeque;
 
 /// Whether a fetch holds or awaits one of its connection's disk read slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum ReadSlotState {
+pub(crate) enum DiskReadSlotState {
     /// The fetch has not needed the disk.
     #[default]
     None,
@@ -31,7 +31,7 @@ pub(crate) enum ReadSlotState {
 pub(crate) struct DiskReadSlots {
     connections: IntMap<ConnectionId, ConnectionReadSlots>,
     /// Queued fetches that were granted a slot, and are yet to be served.
-    granted: VecDeque<u64>,
+    granted_fetches: VecDeque<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -43,35 +43,35 @@ struct ConnectionReadSlots {
 
 impl DiskReadSlots {
     /// Gives a fetch a read slot, or queues it. Returns whether it may read.
-    pub(super) fn acquire(
+    pub(super) fn acquire_or_queue(
         &mut self,
         fetch_id: u64,
         pending: &mut PendingFetch,
         max: usize,
     ) -> bool {
-        if pending.read_slot == ReadSlotState::Held {
+        if pending.read_slot == DiskReadSlotState::Held {
             return true;
         }
         let slots = self.connections.entry(pending.connection).or_default();
         let is_free = slots.in_use < max;
         if is_free {
             slots.in_use += 1;
-            pending.read_slot = ReadSlotState::Held;
+            pending.read_slot = DiskReadSlotState::Held;
         } else {
             slots.queued.push_back(fetch_id);
-            pending.read_slot = ReadSlotState::Queued;
+            pending.read_slot = DiskReadSlotState::Queued;
         }
         is_free
     }
 
     /// Releases the slot of a fetch, if it holds one, and grants it to the next.
     pub(super) fn release(&mut self, pending: &mut PendingFetch) {
-        if std::mem::take(&mut pending.read_slot) != ReadSlotState::Held {
+        if std::mem::take(&mut pending.read_slot) != DiskReadSlotState::Held {
             return;
         }
         let Some(slots) = self.connections.get_mut(&pending.connection) else { return };
         if let Some(next) = slots.queued.pop_front() {
-            self.granted.push_back(next);
+            self.granted_fetches.push_back(next);
             return;
         }
         slots.in_use -= 1;
@@ -98,10 +98,10 @@ impl PendingFetches {
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        while let Some(fetch_id) = self.read_slots.granted.pop_front() {
+        while let Some(fetch_id) = self.read_slots.granted_fetches.pop_front() {
             let Some(mut pending) = self.pending.remove(&fetch_id) else { continue };
-            pending.read_slot = ReadSlotState::Held;
-            let expired = is_due(cx, &pending);
+            pending.read_slot = DiskReadSlotState::Held;
+            let expired = must_respond_now(cx, &pending);
             self.serve(cx, fetch_id, pending, FetchStep::Plan, expired, out);
         }
     }

@@ -32,7 +32,7 @@ impl PendingFetches {
             return Err(no_queues_error());
         }
         if request.group() != 0 {
-            cx.check_group(request.group())?;
+            cx.check_group_exists(request.group())?;
         }
         if self.len() >= cx.config.waiting_fetches {
             let text = format!(
@@ -55,12 +55,12 @@ impl PendingFetches {
         pending.max_records = request.max_records().max(1);
         pending.is_long_poll = wait_us > 0;
         pending.verifies_records = request.checked();
-        pending.unowned = request.unowned();
-        pending.moving = request.moving();
-        pending.follows_resets = pending.unowned && request.follows_resets();
-        read_filters(cx, &request, &mut pending.filters)?;
-        if !self.resume(cx, &mut pending, &queues) {
-            read_queues(cx, &mut pending, &queues)?;
+        pending.only_unowned_queues = request.unowned();
+        pending.is_for_queue_move = request.moving();
+        pending.follows_resets = pending.only_unowned_queues && request.follows_resets();
+        decode_filters(cx, &request, &mut pending.filters)?;
+        if !self.try_reuse_last_fetch(cx, &mut pending, &queues) {
+            decode_queues(cx, &mut pending, &queues)?;
         }
         let fetch_id = self.next_id;
         self.next_id += 1;
@@ -71,7 +71,7 @@ impl PendingFetches {
 
 impl<M: Memory> ShardContext<M> {
     /// Rejects a filter with too many tags.
-    pub(crate) fn check_tags(&self, tags: usize) -> RequestResult {
+    pub(crate) fn check_filter_tag_limit(&self, tags: usize) -> RequestResult {
         let max = self.config.filter_tags;
         if tags <= max {
             return Ok(());
@@ -82,15 +82,15 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Decodes a filter of a request. Its function calls are not bound yet.
-    pub(crate) fn read_filter(
+    pub(crate) fn decode_filter(
         &mut self,
         filter: TagFilter<'_>,
     ) -> Result<MessageFilter, RequestError> {
         let hashes = filter.hashes();
-        self.check_tags(hashes.map_or(0, |hashes| hashes.len()))?;
+        self.check_filter_tag_limit(hashes.map_or(0, |hashes| hashes.len()))?;
         Ok(match (filter.sql(), hashes) {
             (None, tags) => MessageFilter::Tags(tags.unwrap_or_default().iter().collect()),
-            (Some(text), None) => MessageFilter::Sql(self.programs.get_or_parse(text)?),
+            (Some(text), None) => MessageFilter::Sql(self.sql_filter_cache.get_or_parse(text)?),
             (Some(_), Some(_)) => {
                 let text = "a filter is by tags or by an expression, not both";
                 return Err(request_error(Status::BadRequest, text));
@@ -100,7 +100,7 @@ impl<M: Memory> ShardContext<M> {
 }
 
 /// Decodes the queues of a request into the fetch's cursors.
-fn read_queues<M: Memory>(
+fn decode_queues<M: Memory>(
     cx: &mut ShardContext<M>,
     pending: &mut PendingFetch,
     queues: &Vector<'_, FetchQueue>,
@@ -118,7 +118,7 @@ fn read_queues<M: Memory>(
         }
         // Only a readable queue gets a slot. The fetch is served right after this, which reports
         // the errors of its queues.
-        let slot = match cx.state.queues.slot_after(last, id) {
+        let slot = match cx.state.queues.slot_with_hint(last, id) {
             Some(slot) => slot,
             None if cx.check_readable(id).is_ok() => cx.state.queues.slot_or_new(id),
             None => u32::MAX,
@@ -126,7 +126,7 @@ fn read_queues<M: Memory>(
         if slot == u32::MAX {
             // The queue may become readable: the next fetch must name its queues again.
             pending.encoded_queues.clear();
-        } else if cx.state.queues.at(slot).waiting.len() >= cx.config.queue_fetches {
+        } else if cx.state.queues.at(slot).waiters.len() >= cx.config.queue_fetches {
             let text = format!(
                 "{} fetches wait on this queue already, the most allowed (max_queue_fetches)",
                 cx.config.queue_fetches
@@ -140,16 +140,16 @@ fn read_queues<M: Memory>(
             requested_offset: queue.offset(),
             offset: queue.offset(),
             generation: queue.generation(),
-            filter: queue.filter(),
+            filter_number: queue.filter(),
             matched_offset: None,
-            failed: false,
+            read_failed: false,
             has_error: false,
         });
     }
     Ok(())
 }
 
-fn read_filters<M: Memory>(
+fn decode_filters<M: Memory>(
     cx: &mut ShardContext<M>,
     request: &Fetch<'_>,
     into: &mut Vec<MessageFilter>,
@@ -172,7 +172,7 @@ fn read_filters<M: Memory>(
         return Err(request_error(Status::TooMany, text));
     }
     for filter in filters {
-        let filter = cx.read_filter(filter)?;
+        let filter = cx.decode_filter(filter)?;
         into.push(cx.bind_filter(filter)?);
     }
     Ok(())

@@ -21,7 +21,7 @@ const NEEDS_TURN: u32 = u32::MAX;
 
 /// Where the records of a fetch response come from.
 pub(crate) enum RecordSource<'a, B> {
-    Tail,
+    TailCache,
     /// A block that was read from disk.
     Disk(&'a FetchDiskRead, &'a Rc<B>),
 }
@@ -30,7 +30,7 @@ impl<B: Block> RecordSource<'_, B> {
     /// The range of log positions that this source may contain.
     fn range(&self, tail_start: Option<u64>) -> Range<u64> {
         match self {
-            RecordSource::Tail => tail_start.unwrap_or(u64::MAX)..u64::MAX,
+            RecordSource::TailCache => tail_start.unwrap_or(u64::MAX)..u64::MAX,
             RecordSource::Disk(reading, block) => {
                 reading.start..reading.start + block.bytes().len() as u64
             }
@@ -47,7 +47,7 @@ pub(crate) struct GatherOutcome {
     /// or the response is full.
     pub(crate) stopped_early: bool,
     /// The filters have spent the work that one fetch may cost.
-    pub(super) exhausted: bool,
+    pub(super) is_filter_budget_spent: bool,
     /// The response reports that records of a queue are lost to corruption, or wait for their
     /// repair.
     pub(crate) has_loss: bool,
@@ -55,9 +55,9 @@ pub(crate) struct GatherOutcome {
     /// it is sent: until then they may be examined again.
     pub(crate) filtered_out: u64,
     /// Consumers may see a record that `source` does not have, or whose index is not in memory.
-    pub(super) is_partial: bool,
-    /// A filter needs a turn to call functions. That counts as `exhausted` too.
-    pub(super) needs_turn: bool,
+    pub(super) has_records_elsewhere: bool,
+    /// A filter needs a turn to call functions. That counts as `is_filter_budget_spent` too.
+    pub(super) needs_function_turn: bool,
 }
 
 /// Collects records from `source` into `out.slices`, one queue after the other, except queues with
@@ -84,19 +84,26 @@ pub(crate) fn gather_records<M: Memory>(
     pending.next_offsets.clear();
     let source_range = source.range(cx.log.tail.start());
     let changes = cx.indexes.generation() as u32;
-    let verify_payloads = cx.repairs.has_replicas | pending.moving;
+    let verify_payloads = cx.repairs.has_replicas | pending.is_for_queue_move;
     for index in (rotation..pending.queues.len()).chain(0..rotation) {
-        let PendingFetch { queues: all, filters, work, next_offsets: passed, .. } = &mut *pending;
+        let PendingFetch { queues: all, filters, filter_work: work, next_offsets: passed, .. } =
+            &mut *pending;
         let cursor = &mut all[index];
         if !cursor.is_served() {
             continue;
         }
-        let ShardContext { log, index_pages, scratch, state: ShardState { queues, .. }, .. } = cx;
+        let ShardContext {
+            log,
+            index_pages,
+            index_entry_buffer: scratch,
+            state: ShardState { queues, .. },
+            ..
+        } = cx;
         let queue = queues.at(cursor.slot);
-        if queue.visible < queue.next {
+        if queue.visible_end < queue.next {
             cx.sync_target = log.appended();
         }
-        let filter = cursor.filter.checked_sub(1).map(|n| &filters[usize::from(n)]);
+        let filter = cursor.filter_number.checked_sub(1).map(|n| &filters[usize::from(n)]);
         // Fast path: of thousands of queues most have nothing in `source`.
         if filter.is_none()
             && let Some(found) = queue.cached_location(cursor.offset, changes)
@@ -112,14 +119,14 @@ pub(crate) fn gather_records<M: Memory>(
         let mut corrupt_at = None;
         let mut awaits_repair = false;
         let mut skipped = 0;
-        'queue: while offset < queue.visible {
+        'queue: while offset < queue.visible_end {
             let known;
             let located = locate(queues, log, index_pages, scratch, cursor.slot, offset, u32::MAX);
             let (base, entries) = match (located, source) {
                 (LocateResult::Found(base, entries), _) => (base, entries),
                 // Records before the loss are sent first; the next response reports the loss and
                 // the offset after it.
-                (LocateResult::Lost(next), _) => {
+                (LocateResult::LostUntil(next), _) => {
                     awaits_repair = count == 0 && cx.repairs.awaits_missing_rows(cx.now);
                     if count == 0 && !awaits_repair {
                         (lost, offset) = (next - offset, next);
@@ -143,7 +150,7 @@ pub(crate) fn gather_records<M: Memory>(
                     break;
                 }
             };
-            let visible_count = usize::try_from(queue.visible - offset).unwrap_or(usize::MAX);
+            let visible_count = usize::try_from(queue.visible_end - offset).unwrap_or(usize::MAX);
             let mut entries = &entries[..entries.len().min(visible_count)];
             while let Some((entry, rest)) = entries.split_first() {
                 entries = rest;
@@ -163,7 +170,7 @@ pub(crate) fn gather_records<M: Memory>(
                 }
                 let at = record_position(base, entry);
                 let slice = match source {
-                    RecordSource::Tail => log.tail.slice(at, entry.bytes),
+                    RecordSource::TailCache => log.tail.slice(at, entry.bytes),
                     RecordSource::Disk(reading, block) => {
                         slice_record(reading.start, block, at, entry.bytes)
                     }
@@ -206,7 +213,7 @@ pub(crate) fn gather_records<M: Memory>(
                 records += 1;
                 count += 1;
                 offset += 1;
-                if matches!(source, RecordSource::Tail)
+                if matches!(source, RecordSource::TailCache)
                     && !matches!(filter, Some(MessageFilter::Sql(_)))
                 {
                     let max = max_records.saturating_sub(records) as usize;
@@ -247,8 +254,8 @@ pub(crate) fn gather_records<M: Memory>(
                 cursor.id.topic,
                 cursor.id.queue,
                 offset,
-                queue.visible,
-                queue.min,
+                queue.visible_end,
+                queue.min_offset,
                 count,
                 status.code(),
                 0,
@@ -259,17 +266,17 @@ pub(crate) fn gather_records<M: Memory>(
             break;
         }
     }
-    let exhausted = pending.work >= FILTER_WORK_MAX;
+    let exhausted = pending.filter_work >= FILTER_WORK_MAX;
     let stopped_early = stopped_early || is_full || exhausted;
-    let needs_turn = pending.work == NEEDS_TURN;
+    let needs_turn = pending.filter_work == NEEDS_TURN;
     GatherOutcome {
         bytes,
         stopped_early,
-        exhausted,
+        is_filter_budget_spent: exhausted,
         has_loss,
         filtered_out,
-        is_partial,
-        needs_turn,
+        has_records_elsewhere: is_partial,
+        needs_function_turn: needs_turn,
     }
 }
 
@@ -325,7 +332,7 @@ fn apply_filter<B: Block>(
         *work = NEEDS_TURN;
         return FilterDecision::Undecided;
     };
-    *work = work.saturating_add(verdict.work);
+    *work = work.saturating_add(verdict.work_cost);
     if verdict.is_match { FilterDecision::Deliver } else { FilterDecision::Skip }
 }
 
@@ -340,7 +347,7 @@ fn extend_last_slice<B: Block>(
     filter: Option<&MessageFilter>,
     max_bytes: u64,
 ) -> (u32, u64) {
-    let Some(last) = out.slices.last_mut() else { return (0, 0) };
+    let Some(last) = out.record_slices.last_mut() else { return (0, 0) };
     let Some(first) = entries.first().filter(|first| record_position(base, first) == from) else {
         return (0, 0);
     };
@@ -353,7 +360,7 @@ fn extend_last_slice<B: Block>(
     while count < more {
         let middle = count.midpoint(more);
         let entry = &entries[middle];
-        if entry.row - first.row == middle as u32 && end_of(entry) <= to {
+        if entry.log_order_row - first.log_order_row == middle as u32 && end_of(entry) <= to {
             count = middle + 1;
         } else {
             more = middle;
@@ -369,15 +376,15 @@ fn extend_last_slice<B: Block>(
 
 /// Adds a slice, or extends the last one if they adjoin.
 pub(crate) fn push_slice<B>(slice: BlockSlice<B>, first_slice: usize, out: &mut Outbox<B>) {
-    if out.slices.len() > first_slice
-        && let Some(last) = out.slices.last_mut()
+    if out.record_slices.len() > first_slice
+        && let Some(last) = out.record_slices.last_mut()
         && Rc::ptr_eq(&last.block, &slice.block)
         && last.range.end == slice.range.start
     {
         last.range.end = slice.range.end;
         return;
     }
-    out.slices.push(slice);
+    out.record_slices.push(slice);
 }
 
 /// Sends a fetch response with the slices from `first_slice` on.
@@ -393,7 +400,7 @@ pub(super) fn send_fetch_response<M: Memory>(
     out.actions.push(Action::Respond {
         connection: pending.connection,
         head,
-        slices: first_slice..out.slices.len(),
+        slices: first_slice..out.record_slices.len(),
     });
 }
 
@@ -418,7 +425,7 @@ pub(super) fn encode_fetch_response<M: Memory>(
                     .state
                     .offsets
                     .get(pending.group, id)
-                    .fetched
+                    .next_fetch_offset
                     .unwrap_or(0)
                     .max(cx.resume_offset(pending.group, id));
                 let examined = found.next_offset().saturating_sub(from);
@@ -437,13 +444,13 @@ pub(super) fn encode_fetch_response<M: Memory>(
     cx.metrics.bytes_out += run_bytes;
     let slave = if pending.was_on_disk { cx.role.read_replica() } else { 0 };
     let verify_payloads = is_transfer && cx.repairs.has_replicas;
-    let start = out.heads.len();
+    let start = out.response_heads.len();
     let opcode = Opcode::Fetch.code();
     let correlation = pending.correlation;
     let epoch = cx.log.epoch();
-    cx.frames.response(&mut out.heads, opcode, correlation, run_bytes as usize, |fbb| {
+    cx.frames.response(&mut out.response_heads, opcode, correlation, run_bytes as usize, |fbb| {
         let queues = Some(fbb.create_vector(fetched));
         FetchAnswer::create(fbb, &FetchAnswerArgs { queues, slave, epoch, verify_payloads })
     });
-    start..out.heads.len()
+    start..out.response_heads.len()
 }

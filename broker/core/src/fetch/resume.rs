@@ -9,13 +9,13 @@
 //!   were left out of the log-order scan return to it.
 
 use crate::context::ShardContext;
-use crate::fetch::log_order::{LogOrderScan, TransferRun};
+use crate::fetch::log_order::{FileToSocketRun, LogOrderScan};
 use crate::fetch::pending::{FetchQueueCursor, PendingFetch, PendingFetches, stop_waiting};
 use crate::fetch::queue_errors::collect_queue_errors;
 use crate::interface::Memory;
 use crate::peer::GroupMemberId;
 use crate::queue::locate::record_position;
-use crate::queue::{CachedLocation, EntryLocation};
+use crate::queue::{CachedRecordLocation, EntryLocation};
 use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::flatbuffers::Vector;
 
@@ -29,7 +29,7 @@ const CHECK_ALL_US: u64 = 200_000;
 
 /// The last fetch of a connection, advanced to the offsets after its response.
 #[derive(Debug)]
-pub(crate) struct LastFetch {
+pub(crate) struct ResumableFetch {
     group: u32,
     member: GroupMemberId,
     /// The encoded queue list of a request that would continue after the response.
@@ -39,7 +39,7 @@ pub(crate) struct LastFetch {
     checked_us: u64,
 }
 
-impl LastFetch {
+impl ResumableFetch {
     /// Whether this request names the same queues, each from where the response ended.
     fn is_continued_by(&self, pending: &PendingFetch, queues: &Vector<'_, FetchQueue>) -> bool {
         (self.group, self.member) == (pending.group, pending.member)
@@ -51,7 +51,7 @@ impl LastFetch {
 
 impl PendingFetch {
     /// Advances the queues in the response to their next offsets.
-    pub(crate) fn advance(&mut self) {
+    pub(crate) fn advance_queue_offsets(&mut self) {
         for &(at, next) in &self.next_offsets {
             let cursor = &mut self.queues[at];
             (cursor.requested_offset, cursor.offset) = (next, next);
@@ -67,7 +67,7 @@ impl PendingFetch {
 impl PendingFetches {
     /// Reuses the queues and the scan position from the last fetch of the connection if this
     /// request continues it. Returns whether it reused the queues.
-    pub(crate) fn resume<M: Memory>(
+    pub(crate) fn try_reuse_last_fetch<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         pending: &mut PendingFetch,
@@ -75,7 +75,9 @@ impl PendingFetches {
     ) -> bool {
         let now = cx.now;
         pending.checked_us = now.mono_us;
-        let Some(last) = self.last.remove(&pending.connection) else { return false };
+        let Some(last) = self.last_fetch_by_connection.remove(&pending.connection) else {
+            return false;
+        };
         let is_repeated = last.is_continued_by(pending, queues);
         (pending.queues, pending.encoded_queues) = (last.queues, last.encoded_queues);
         if !is_repeated {
@@ -112,7 +114,7 @@ impl PendingFetches {
         let first = self.first_queue_index(cursors.len());
         let mut in_turn = cursors[first..].iter().chain(&cursors[..first]);
         let has_records = |cursor: &&FetchQueueCursor| {
-            cursor.is_served() && cursor.offset < cx.state.queues.at(cursor.slot).visible
+            cursor.is_served() && cursor.offset < cx.state.queues.at(cursor.slot).visible_end
         };
         let Some(cursor) = in_turn.find(has_records) else { return false };
         let queue = cx.state.queues.at(cursor.slot);
@@ -121,7 +123,7 @@ impl PendingFetches {
         let tail_start = cx.log.tail.start().unwrap_or(u64::MAX);
         let found = queue.cached_location(cursor.offset, cx.indexes.generation() as u32);
         let is_cold =
-            |found: &CachedLocation| record_position(segment.base, &found.entry) < tail_start;
+            |found: &CachedRecordLocation| record_position(segment.base, &found.entry) < tail_start;
         segment.end() <= tail_start || found.is_some_and(is_cold)
     }
 
@@ -130,13 +132,13 @@ impl PendingFetches {
         &mut self,
         cx: &mut ShardContext<M>,
         pending: &mut PendingFetch,
-        run: &TransferRun,
+        run: &FileToSocketRun,
     ) -> bool {
         self.queue_results.clear();
         collect_queue_errors(
             cx,
             pending,
-            run.counts.iter().map(|(at, _)| *at),
+            run.records_by_queue_index.iter().map(|(at, _)| *at),
             &mut self.queue_results,
         );
         self.queue_results.is_empty() && pending.throttle.is_none()
@@ -152,7 +154,7 @@ impl PendingFetches {
         if pending.encoded_queues.is_empty() {
             return;
         }
-        let last = &mut self.last;
+        let last = &mut self.last_fetch_by_connection;
         if last.len() >= SAVED_FETCHES_MAX {
             last.retain(|_, last| pending.checked_us < last.checked_us + CHECK_ALL_US);
             if last.len() >= SAVED_FETCHES_MAX {
@@ -164,9 +166,9 @@ impl PendingFetches {
         let queues = std::mem::take(&mut pending.queues);
         let encoded_queues = std::mem::take(&mut pending.encoded_queues);
         let PendingFetch { group, member, checked_us, connection, .. } = *pending;
-        self.last.insert(
+        self.last_fetch_by_connection.insert(
             connection,
-            LastFetch { group, member, encoded_queues, queues, scan, checked_us },
+            ResumableFetch { group, member, encoded_queues, queues, scan, checked_us },
         );
     }
 }

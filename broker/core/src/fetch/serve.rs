@@ -1,13 +1,13 @@
 //! Serves a fetch: plan, read what the plan needs, respond.
 
-use crate::calls::wait_queue::{FairnessKey, FunctionCaller};
+use crate::calls::wait_queue::{FairnessKey, FilteringRequestId};
 use crate::context::ShardContext;
 use crate::context::index_reads::{join_page_read, read_pages};
-use crate::context::record_reads::{RecordAvailability, find_record};
-use crate::fetch::pending::{FetchDiskRead, PendingFetch, PendingFetches, may_wait};
+use crate::context::record_reads::{RecordAvailability, find_cached_or_start_read};
+use crate::fetch::pending::{FetchDiskRead, PendingFetch, PendingFetches, is_within_waiter_limit};
 use crate::fetch::plan::FetchPlan;
 use crate::fetch::queue_errors::collect_queue_errors;
-use crate::fetch::read_slots::ReadSlotState;
+use crate::fetch::read_slots::DiskReadSlotState;
 use crate::fetch::response::{GatherOutcome, RecordSource, gather_records, send_fetch_response};
 use crate::interface::{DiskError, Memory, Outbox};
 use crate::queue::ConsumerWaiter;
@@ -40,7 +40,7 @@ enum ServeOutcome {
     /// Another plan is needed.
     Replan,
     /// A filter needs a turn to call functions.
-    NeedsTurn,
+    NeedsFunctionTurn,
 }
 
 impl PendingFetches {
@@ -58,8 +58,8 @@ impl PendingFetches {
         loop {
             let outcome = match step {
                 FetchStep::Plan => match self.plan_step(cx, &mut pending) {
-                    FetchPlan::ReadRecord(_) | FetchPlan::ReadPages(_)
-                        if !self.read_slots.acquire(
+                    FetchPlan::ReadRecord(_) | FetchPlan::ReadIndexPages(_)
+                        if !self.read_slots.acquire_or_queue(
                             fetch_id,
                             &mut pending,
                             cx.config.connection_reads,
@@ -75,35 +75,35 @@ impl PendingFetches {
                         step = FetchStep::Read(reading);
                         continue;
                     }
-                    FetchPlan::ReadPages(pages) => {
+                    FetchPlan::ReadIndexPages(pages) => {
                         return self.read_pages(cx, fetch_id, pending, &pages, out);
                     }
-                    FetchPlan::SendRun(run) => {
+                    FetchPlan::SendFileToSocket(run) => {
                         return self.send_run(cx, fetch_id, pending, &run, out);
                     }
                 },
                 FetchStep::Read(reading) => {
-                    match find_record(
+                    match find_cached_or_start_read(
                         cx,
                         ConsumerWaiter::Fetch(fetch_id),
                         reading.position,
                         reading.entry.bytes,
-                        reading.is_single,
+                        reading.is_record_only,
                         out,
                     ) {
                         RecordAvailability::Cached(start, block) => {
                             step = FetchStep::Respond(FetchDiskRead { start, ..reading }, block);
                             continue;
                         }
-                        RecordAvailability::Reading { start, is_single: alone } => {
+                        RecordAvailability::Reading { start, is_record_only: alone } => {
                             pending.reading =
-                                Some(FetchDiskRead { start, is_single: alone, ..reading });
+                                Some(FetchDiskRead { start, is_record_only: alone, ..reading });
                             self.pending.insert(fetch_id, pending);
                             return;
                         }
                         RecordAvailability::Missing => {
-                            pending.queues[reading.queue_index].failed = true;
-                            pending.failures += 1;
+                            pending.queues[reading.queue_index].read_failed = true;
+                            pending.failed_reads += 1;
                             expired = true;
                             ServeOutcome::Replan
                         }
@@ -118,7 +118,7 @@ impl PendingFetches {
                         &source,
                         out,
                     ) {
-                        ServeOutcome::NeedsTurn => {
+                        ServeOutcome::NeedsFunctionTurn => {
                             return self.queue_for_functions(
                                 cx,
                                 fetch_id,
@@ -134,7 +134,7 @@ impl PendingFetches {
                 ServeOutcome::Responded => return self.finish(cx, fetch_id, pending),
                 ServeOutcome::NothingReady => return self.park(cx, fetch_id, pending),
                 ServeOutcome::Replan => step = FetchStep::Plan,
-                ServeOutcome::NeedsTurn => {
+                ServeOutcome::NeedsFunctionTurn => {
                     return self.queue_for_functions(cx, fetch_id, pending, None);
                 }
             }
@@ -151,15 +151,16 @@ impl PendingFetches {
         read: Option<CompletedRead<M::Block>>,
     ) {
         self.read_slots.release(&mut pending);
-        (pending.read_slot, pending.work) = (ReadSlotState::AwaitsFunctions, 0);
+        (pending.read_slot, pending.filter_work) = (DiskReadSlotState::AwaitsFunctions, 0);
         pending.times_queued += 1;
-        pending.deferred = read.as_ref().map(|read| read.reading);
+        pending.read_awaiting_functions = read.as_ref().map(|read| read.reading);
         let key = match pending.group {
             0 => FairnessKey::Connection(pending.connection),
             group => FairnessKey::Group(group),
         };
-        let block = read.map(|read| LogBlock { start: read.reading.start, block: read.block });
-        cx.function_queue.enqueue(key, FunctionCaller::Fetch(fetch_id), block, cx.now.mono_us);
+        let block =
+            read.map(|read| LogBlock { start_position: read.reading.start, block: read.block });
+        cx.function_queue.enqueue(key, FilteringRequestId::Fetch(fetch_id), block, cx.now.mono_us);
         self.pending.insert(fetch_id, pending);
     }
 
@@ -172,11 +173,11 @@ impl PendingFetches {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
-        pending.read_slot = ReadSlotState::None;
-        let read = pending.deferred.take().zip(block);
+        pending.read_slot = DiskReadSlotState::None;
+        let read = pending.read_awaiting_functions.take().zip(block);
         let step = read
             .map_or(FetchStep::Plan, |(reading, cached)| FetchStep::Respond(reading, cached.block));
-        let expired = is_due(cx, &pending);
+        let expired = must_respond_now(cx, &pending);
         self.serve(cx, fetch_id, pending, step, expired, out);
     }
 
@@ -199,15 +200,18 @@ impl PendingFetches {
         expired: bool,
         out: &mut Outbox<M::Block>,
     ) -> ServeOutcome {
-        let slices = out.slices.len();
+        let slices = out.record_slices.len();
         let errors = self.queue_results.len();
         let queues = &mut self.queue_results;
-        let gathered = gather_records(cx, pending, first, &RecordSource::Tail, slices, queues, out);
-        if gathered.needs_turn && cx.may_queue_for_functions(pending.times_queued) {
-            out.slices.truncate(slices);
-            return ServeOutcome::NeedsTurn;
+        let gathered =
+            gather_records(cx, pending, first, &RecordSource::TailCache, slices, queues, out);
+        if gathered.needs_function_turn && cx.may_queue_for_functions(pending.times_queued) {
+            out.record_slices.truncate(slices);
+            return ServeOutcome::NeedsFunctionTurn;
         }
-        let GatherOutcome { bytes, stopped_early, has_loss, is_partial, .. } = gathered;
+        let GatherOutcome {
+            bytes, stopped_early, has_loss, has_records_elsewhere: is_partial, ..
+        } = gathered;
         let must_respond = errors > 0 || stopped_early || has_loss;
         if is_partial && bytes == 0 && !must_respond && !pending.bypasses_tail {
             // A record is ready, but memory does not have it: read it from disk. A fetch waits only
@@ -217,8 +221,8 @@ impl PendingFetches {
         }
         let is_due =
             bytes >= pending.min_bytes || must_respond || expired || is_partial && bytes > 0;
-        if !is_due && may_wait(cx, pending) {
-            out.slices.truncate(slices);
+        if !is_due && is_within_waiter_limit(cx, pending) {
+            out.record_slices.truncate(slices);
             pending.is_below_min_bytes = bytes > 0;
             return ServeOutcome::NothingReady;
         }
@@ -227,7 +231,7 @@ impl PendingFetches {
         // If the fetch is not due, too many others wait on one of its queues. It is not saved for
         // resuming: the next one must name its queues again, and is rejected as `Busy`.
         if is_due && errors == 0 && !has_loss {
-            pending.advance();
+            pending.advance_queue_offsets();
             self.save_for_resume(cx, fetch_id, pending);
         }
         ServeOutcome::Responded
@@ -244,18 +248,18 @@ impl PendingFetches {
         // A queue may have changed its owner during the read: nothing is taken from it then.
         self.queue_results.clear();
         collect_queue_errors(cx, pending, 0..pending.queues.len(), &mut self.queue_results);
-        let slices = out.slices.len();
+        let slices = out.record_slices.len();
         let gathered =
             gather_records(cx, pending, first, source, slices, &mut self.queue_results, out);
-        if gathered.needs_turn && cx.may_queue_for_functions(pending.times_queued) {
-            out.slices.truncate(slices);
-            return ServeOutcome::NeedsTurn;
+        if gathered.needs_function_turn && cx.may_queue_for_functions(pending.times_queued) {
+            out.record_slices.truncate(slices);
+            return ServeOutcome::NeedsFunctionTurn;
         }
-        let has_stopped = gathered.exhausted && !self.queue_results.is_empty();
+        let has_stopped = gathered.is_filter_budget_spent && !self.queue_results.is_empty();
         if gathered.bytes == 0 && !gathered.has_loss && !has_stopped {
             // None of these records is delivered: a filter skipped them, or they expired during the
             // read.
-            out.slices.truncate(slices);
+            out.record_slices.truncate(slices);
             return ServeOutcome::Replan;
         }
         cx.metrics.sql_filtered_out += gathered.filtered_out;
@@ -296,13 +300,13 @@ impl PendingFetches {
     ) {
         let Some(mut pending) = self.pending.remove(&fetch_id) else { return };
         pending.index_reads -= 1;
-        pending.unreadable.extend(failed_base);
+        pending.unreadable_indexes.extend(failed_base);
         if pending.index_reads > 0 {
             self.pending.insert(fetch_id, pending);
-        } else if pending.orphaned {
+        } else if pending.is_connection_closed {
             self.finish(cx, fetch_id, pending);
         } else {
-            let expired = is_due(cx, &pending);
+            let expired = must_respond_now(cx, &pending);
             self.serve(cx, fetch_id, pending, FetchStep::Plan, expired, out);
         }
     }
@@ -320,21 +324,21 @@ impl PendingFetches {
             self.pending.insert(fetch_id, pending);
             return;
         };
-        if pending.orphaned {
+        if pending.is_connection_closed {
             return self.finish(cx, fetch_id, pending);
         }
-        let expired = is_due(cx, &pending);
+        let expired = must_respond_now(cx, &pending);
         let (step, expired) = match result {
             Ok(block) => (FetchStep::Respond(reading, Rc::clone(block)), expired),
             // Another part of the range may be the corrupt one: read only the record.
-            Err(_) if !reading.is_single => {
-                (FetchStep::Read(FetchDiskRead { is_single: true, ..reading }), expired)
+            Err(_) if !reading.is_record_only => {
+                (FetchStep::Read(FetchDiskRead { is_record_only: true, ..reading }), expired)
             }
             Err(_) => {
                 cx.metrics.failed_reads += 1;
                 cx.reads.report_corrupt(reading.start);
-                pending.queues[reading.queue_index].failed = true;
-                pending.failures += 1;
+                pending.queues[reading.queue_index].read_failed = true;
+                pending.failed_reads += 1;
                 (FetchStep::Plan, true)
             }
         };
@@ -342,6 +346,6 @@ impl PendingFetches {
     }
 }
 
-pub(super) fn is_due<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
+pub(super) fn must_respond_now<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
     cx.stopping || pending.due_us <= cx.now.mono_us
 }

@@ -2,7 +2,7 @@
 //!
 //! A fetch, a pop or a look-up may wait for a read that is in flight, or because nothing is ready
 //! for it. Anything else is a bug in this crate that leaves a consumer without messages. Tests and
-//! the simulation call `Shard::stalled_requests` after each step. A shard in service checks some of its
+//! the simulation call `Shard::describe_lost_wake_ups` after each step. A shard in service checks some of its
 //! waiting fetches each second, counts those that could have completed, and serves them.
 
 use crate::context::ShardContext;
@@ -31,7 +31,7 @@ impl PendingFetches {
         let mut stalled = Vec::new();
         let from = (Bound::Excluded(self.stall_cursor), Bound::Unbounded);
         self.stall_cursor = (0, 0);
-        for &(due, fetch_id) in self.due.range(from) {
+        for &(due, fetch_id) in self.deadlines.range(from) {
             let Some(pending) = self.pending.get(&fetch_id) else { continue };
             if is_stalled(cx, pending) {
                 stalled.push(fetch_id);
@@ -52,10 +52,10 @@ impl PendingFetches {
 /// Whether a fetch waits although records are ready for it.
 pub(crate) fn is_stalled<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
     let is_ready = |queue: &FetchQueueCursor| {
-        queue.is_served() && queue.offset < cx.state.queues.at(queue.slot).visible
+        queue.is_served() && queue.offset < cx.state.queues.at(queue.slot).visible_end
     };
     !pending.is_reading()
-        && !pending.is_queued()
+        && !pending.awaits_read_or_function_turn()
         && !pending.is_below_min_bytes
         && pending.queues.iter().any(is_ready)
 }

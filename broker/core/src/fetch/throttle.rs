@@ -19,7 +19,7 @@ pub(super) fn throttle<M: Memory>(cx: &mut ShardContext<M>, pending: &mut Pendin
     let mut resume_us = None::<u64>;
     let mut last = None;
     for cursor in &mut pending.queues {
-        if !cursor.is_served() || cursor.offset >= cx.state.queues.at(cursor.slot).visible {
+        if !cursor.is_served() || cursor.offset >= cx.state.queues.at(cursor.slot).visible_end {
             continue;
         }
         let topic = cursor.id.topic;

@@ -2,7 +2,9 @@
 
 use crate::context::ShardContext;
 use crate::context::index_reads::{prefetch_pages, read_pages};
-use crate::fetch::log_order::{TransferRun, cache_next_location, order_pages, seek_after_run};
+use crate::fetch::log_order::{
+    FileToSocketRun, cache_next_location, log_order_index_pages, seek_after_run,
+};
 use crate::fetch::pending::{FetchDiskRead, PendingFetch, PendingFetches};
 use crate::fetch::plan::FetchPlan;
 use crate::fetch::response::encode_fetch_response;
@@ -11,7 +13,7 @@ use crate::interface::{Action, Memory, Outbox};
 use crate::log::Segment;
 use crate::queue::EntryLocation;
 use crate::queue::locate::{
-    LocateResult, MERGED_PAGES_MAX, PAGES_MAX, entry_pages, locate_one, merge_adjacent,
+    LocateResult, MERGED_PAGES_MAX, PAGES_MAX, entry_pages, locate_one_cached, merge_adjacent,
 };
 use crate::state::ShardState;
 use ringmq_schema::consume::FetchedQueue;
@@ -37,8 +39,8 @@ impl PendingFetches {
         let slot = pending.queues[queue_index].slot;
         let offset = pending.queues[queue_index].offset;
         match cx.state.queues.at(slot).find(offset) {
-            Some(EntryLocation::Disk(stretch, _)) if may_transfer(cx, pending) => {
-                let scan = self.begin_scan(cx, stretch.segment, entry.row);
+            Some(EntryLocation::Disk(stretch, _)) if may_send_file_to_socket(cx, pending) => {
+                let scan = self.begin_scan(cx, stretch.segment, entry.log_order_row);
                 self.continue_scan(cx, pending, scan).unwrap_or(FetchPlan::ReadRecord(lowest))
             }
             _ => FetchPlan::ReadRecord(lowest),
@@ -51,12 +53,12 @@ impl PendingFetches {
         cx: &mut ShardContext<M>,
         fetch_id: u64,
         mut pending: PendingFetch,
-        run: &TransferRun,
+        run: &FileToSocketRun,
         out: &mut Outbox<M::Block>,
     ) {
-        let is_error_free = self.queue_results.is_empty() && pending.failures == 0;
+        let is_error_free = self.queue_results.is_empty() && pending.failed_reads == 0;
         pending.next_offsets.clear();
-        for &(at, count) in &run.counts {
+        for &(at, count) in &run.records_by_queue_index {
             let cursor = &pending.queues[at];
             let queue = cx.state.queues.at(cursor.slot);
             let next = cursor.offset + u64::from(count);
@@ -66,8 +68,8 @@ impl PendingFetches {
                 cursor.id.topic,
                 cursor.id.queue,
                 next,
-                queue.visible,
-                queue.min,
+                queue.visible_end,
+                queue.min_offset,
                 count,
                 status,
                 0,
@@ -89,7 +91,7 @@ impl PendingFetches {
             position: run.position,
             bytes: run.bytes,
         });
-        pending.advance();
+        pending.advance_queue_offsets();
         read_index_ahead(cx, &mut pending, run, out);
         if is_error_free {
             self.save_for_resume(cx, fetch_id, &mut pending);
@@ -99,7 +101,10 @@ impl PendingFetches {
 }
 
 /// Whether records may be sent from the file.
-pub(super) fn may_transfer<M: Memory>(cx: &ShardContext<M>, pending: &PendingFetch) -> bool {
+pub(super) fn may_send_file_to_socket<M: Memory>(
+    cx: &ShardContext<M>,
+    pending: &PendingFetch,
+) -> bool {
     !pending.verifies_records && cx.can_transfer && cx.config.transfer_bytes_min > 0
 }
 
@@ -108,7 +113,7 @@ pub(super) fn may_transfer<M: Memory>(cx: &ShardContext<M>, pending: &PendingFet
 fn read_index_ahead<M: Memory>(
     cx: &mut ShardContext<M>,
     pending: &mut PendingFetch,
-    run: &TransferRun,
+    run: &FileToSocketRun,
     out: &mut Outbox<M::Block>,
 ) {
     for pages in merge_adjacent(&std::mem::take(&mut pending.prefetch_pages))
@@ -119,16 +124,16 @@ fn read_index_ahead<M: Memory>(
     }
     cache_next_location(cx, pending);
     let mut needed = seek_after_run(cx, pending);
-    let queues_ahead = run.counts.len().clamp(1, QUEUES_AHEAD_MAX);
+    let queues_ahead = run.records_by_queue_index.len().clamp(1, QUEUES_AHEAD_MAX);
     // Each read wakes the executor, so there are few, of many pages. They leave space in the cache
     // for others.
     let max_pages = (cx.index_pages.capacity() / 8).min(MERGED_PAGES_MAX);
     let max_per_queue = (max_pages / queues_ahead as u32).max(PAGES_MAX);
-    for &(at, _) in run.counts.iter().take(queues_ahead) {
+    for &(at, _) in run.records_by_queue_index.iter().take(queues_ahead) {
         let ShardContext {
             log,
             index_pages,
-            scratch,
+            index_entry_buffer: scratch,
             indexes,
             state: ShardState { queues, .. },
             ..
@@ -139,12 +144,12 @@ fn read_index_ahead<M: Memory>(
         let changes = indexes.generation() as u32;
         // The stretch itself says where the first record of a segment lies.
         let (stretch, row) = match queue.find(next) {
-            Some(EntryLocation::Disk(stretch, at)) if next < queue.visible && at > 0 => {
+            Some(EntryLocation::Disk(stretch, at)) if next < queue.visible_end && at > 0 => {
                 (stretch, at)
             }
             _ => continue,
         };
-        let located = locate_one(queues, log, index_pages, scratch, slot, next, changes);
+        let located = locate_one_cached(queues, log, index_pages, scratch, slot, next, changes);
         if matches!(located, LocateResult::NeedsPages(_))
             && let Some(Segment { base, index: Some(index), .. }) =
                 log.segment_by_number(stretch.segment)
@@ -154,14 +159,14 @@ fn read_index_ahead<M: Memory>(
     }
     if let Some(Segment { base, index: Some(pages), .. }) = cx.log.segment_of(run.position) {
         // As many rows as this run had.
-        let rows: u32 = run.counts.iter().map(|(_, count)| count).sum();
+        let rows: u32 = run.records_by_queue_index.iter().map(|(_, count)| count).sum();
         let next_row = pending.scan.as_ref().map_or(u32::MAX, |scan| scan.next_row);
-        let end = next_row.saturating_add(rows).min(pages.records);
+        let end = next_row.saturating_add(rows).min(pages.record_count);
         let mut rows = (next_row..end).step_by(IndexSection::Order.rows_per_page() as usize);
         let is_cached =
             |row: &u32| cx.index_pages.contains(base, pages.locate_order_row(*row).page);
         let missing = rows.find(|row| !is_cached(row));
-        needed.extend(missing.map(|row| order_pages(base, &pages, row, max_pages)));
+        needed.extend(missing.map(|row| log_order_index_pages(base, &pages, row, max_pages)));
     }
     for pages in needed {
         prefetch_pages(cx, pages, out);

@@ -25,9 +25,9 @@ struct ReplicatedWrite<B> {
     /// The block is corrupt at the master. Once it is written, it counts as a gap.
     is_corrupt: bool,
     /// Where the log continues after it.
-    next: LogPosition,
+    next_position: LogPosition,
     /// The master's send time, which the acknowledgement echoes. `None`: that connection is closed.
-    sent_us: Option<u64>,
+    master_sent_us: Option<u64>,
 }
 
 /// The replication responses that are not durable yet, in log order.
@@ -65,7 +65,7 @@ impl<B: Block> ReplicatedWriteQueue<B> {
         next: LogPosition,
         sent_us: u64,
     ) {
-        let end = self.writes.back().map_or(self.flushed, |last| last.next);
+        let end = self.writes.back().map_or(self.flushed, |last| last.next_position);
         assert!(position == end && next >= end, "a slave writes only where its log ends");
         let number = self.next_number;
         let is_gap = block.is_none() && next > position;
@@ -73,8 +73,16 @@ impl<B: Block> ReplicatedWriteQueue<B> {
         self.next_number += 1;
         let sent_us = Some(sent_us);
         let is_corrupt = false;
-        let write =
-            ReplicatedWrite { number, position, block, is_done, is_gap, is_corrupt, next, sent_us };
+        let write = ReplicatedWrite {
+            number,
+            position,
+            block,
+            is_done,
+            is_gap,
+            is_corrupt,
+            next_position: next,
+            master_sent_us: sent_us,
+        };
         self.writes.push_back(write);
     }
 
@@ -84,15 +92,16 @@ impl<B: Block> ReplicatedWriteQueue<B> {
     }
 
     /// If a gap comes next: the end of what is durable after it.
-    pub(super) fn end_after_gap(&self) -> Option<LogPosition> {
+    pub(super) fn durable_end_after_gap(&self) -> Option<LogPosition> {
         self.writes.front().filter(|write| write.is_gap)?;
         let durable = self.writes.iter().take_while(|write| write.is_gap || write.is_done);
-        durable.last().map(|write| write.next)
+        durable.last().map(|write| write.next_position)
     }
 
     /// Completes the gaps up to `end`, which the replica page now records as durable.
     pub(super) fn complete_gaps(&mut self, end: LogPosition) {
-        let gaps = self.writes.iter_mut().filter(|write| write.is_gap && write.next <= end);
+        let gaps =
+            self.writes.iter_mut().filter(|write| write.is_gap && write.next_position <= end);
         gaps.for_each(|gap| gap.is_done = true);
     }
 
@@ -101,7 +110,7 @@ impl<B: Block> ReplicatedWriteQueue<B> {
         // Without a segment, only heartbeats can wait here.
         self.writes
             .iter_mut()
-            .for_each(|write| (write.position, write.next) = (position, position));
+            .for_each(|write| (write.position, write.next_position) = (position, position));
         self.flushed = position;
     }
 
@@ -116,14 +125,14 @@ impl<B: Block> ReplicatedWriteQueue<B> {
 
     /// Clears the send times of the queued responses, because their connection was closed.
     pub(super) fn clear_send_times(&mut self) {
-        self.writes.iter_mut().for_each(|write| write.sent_us = None);
+        self.writes.iter_mut().for_each(|write| write.master_sent_us = None);
     }
 
     /// Submits the writes whose segments are ready.
     fn submit(&mut self, segments: &VecDeque<Segment>, out: &mut Vec<Action<B>>) {
         for write in self.writes.iter_mut().filter(|write| write.block.is_some()) {
             let within = |segment: &&Segment| segment.range().contains(&write.position);
-            if !segments.iter().rev().find(within).is_some_and(|segment| segment.ready) {
+            if !segments.iter().rev().find(within).is_some_and(|segment| segment.is_created) {
                 return;
             }
             let Some(block) = write.block.take() else { return };
@@ -139,10 +148,10 @@ impl<B: Block> ReplicatedWriteQueue<B> {
     }
 
     /// Removes the oldest response if it is durable. Returns its send time.
-    fn pop_durable(&mut self) -> Option<Option<u64>> {
+    fn pop_durable_send_time(&mut self) -> Option<Option<u64>> {
         let write = self.writes.pop_front_if(|write| write.is_done)?;
-        self.flushed = write.next;
-        Some(write.sent_us)
+        self.flushed = write.next_position;
+        Some(write.master_sent_us)
     }
 }
 
@@ -157,11 +166,14 @@ impl<M: Memory> SlaveShard<M> {
         let position = LogPosition(response.position());
         let gap = response.gap_bytes();
         if run.is_empty() && gap == 0 {
-            self.writes.push(self.next, None, self.next, response.sent_us());
+            self.writes.push(self.received_end, None, self.received_end, response.sent_us());
             return Ok(());
         }
-        if position != self.next {
-            return Err(format!("it sent position {position} where {} comes next", self.next));
+        if position != self.received_end {
+            return Err(format!(
+                "it sent position {position} where {} comes next",
+                self.received_end
+            ));
         }
         let segment = self.segment_for(response, out)?;
         let next = if gap > 0 {
@@ -187,7 +199,7 @@ impl<M: Memory> SlaveShard<M> {
             block.put(0, run);
             Rc::new(block)
         });
-        self.next = next;
+        self.received_end = next;
         self.writes.push(position, block.clone(), next, response.sent_us());
         if gap > 0 && block.is_some() {
             // Readers read it back from the disk, like any other corrupt range.
@@ -236,12 +248,19 @@ impl<M: Memory> SlaveShard<M> {
             return Err(format!("segment {base} does not adjoin the last one"));
         }
         let number = last.map_or(0, |last| last.number + 1);
-        let segment = Segment { number, base, bytes, ready: false, requested: true, index: None };
+        let segment = Segment {
+            number,
+            base,
+            bytes,
+            is_created: false,
+            is_creation_requested: true,
+            index: None,
+        };
         self.segments.push_back(segment);
         // Segments are created one at a time, in order.
-        match last.is_none_or(|last| last.ready) {
+        match last.is_none_or(|last| last.is_created) {
             true => out.actions.push(Action::MakeSegment { base, bytes }),
-            false => self.segments.back_mut().expect("it was added").requested = false,
+            false => self.segments.back_mut().expect("it was added").is_creation_requested = false,
         }
         Ok(segment)
     }
@@ -255,7 +274,7 @@ impl<M: Memory> SlaveShard<M> {
         let mut at = 0;
         let mut is_full = false;
         while at < run.len() {
-            let position = self.next + at as u64;
+            let position = self.received_end + at as u64;
             let corrupt = |reason: &'static str| {
                 Err::<(bool, u32), _>(format!("the unit at {position} is corrupt: {reason}"))
             };
@@ -288,20 +307,20 @@ impl<M: Memory> SlaveShard<M> {
                 return corrupt("more follows the end of its segment");
             }
         }
-        Ok((is_full || self.next + run.len() as u64 == segment.range().end, epoch))
+        Ok((is_full || self.received_end + run.len() as u64 == segment.range().end, epoch))
     }
 
     /// Handles a completed write: acknowledges what is durable, so that the master may send more.
     pub(super) fn on_write_complete(&mut self, write: u64, out: &mut Outbox<M::Block>) {
         self.writes.complete(write);
-        self.acknowledge(out);
+        self.ack_durable_to_master(out);
     }
 
     /// Acknowledges each response that is durable with everything before it.
-    pub(super) fn acknowledge(&mut self, out: &mut Outbox<M::Block>) {
-        while let Some(sent_us) = self.writes.pop_durable() {
+    pub(super) fn ack_durable_to_master(&mut self, out: &mut Outbox<M::Block>) {
+        while let Some(sent_us) = self.writes.pop_durable_send_time() {
             // If its connection is closed, it frees a credit on the next one.
-            self.request_more(sent_us.unwrap_or(0), out);
+            self.ack_and_request_more(sent_us.unwrap_or(0), out);
         }
         if self.doubt_ends_at.take_if(|end| *end <= self.writes.flushed()).is_some() {
             self.is_in_doubt = false;
@@ -318,7 +337,7 @@ impl<M: Memory> SlaveShard<M> {
             Ok(()) => {
                 self.segment_failure = None;
                 if let Some(segment) = self.segments.iter_mut().find(|s| s.base == base) {
-                    segment.ready = true;
+                    segment.is_created = true;
                 }
                 self.create_next_segment(out);
                 self.writes.submit(&self.segments, &mut out.actions);
@@ -332,8 +351,8 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     fn create_next_segment(&mut self, out: &mut Outbox<M::Block>) {
-        if let Some(segment) = self.segments.iter_mut().find(|segment| !segment.ready) {
-            segment.requested = true;
+        if let Some(segment) = self.segments.iter_mut().find(|segment| !segment.is_created) {
+            segment.is_creation_requested = true;
             out.actions.push(Action::MakeSegment { base: segment.base, bytes: segment.bytes });
         }
     }

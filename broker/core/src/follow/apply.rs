@@ -9,7 +9,7 @@ use crate::interface::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
 use crate::log::salvage::{SalvageCursor, SalvageStep};
 use crate::log::{Segment, check_unit, header_matches};
 use crate::position::LogPosition;
-use crate::reads::{ReadId, ReadOwner};
+use crate::reads::{DiskReadOwner, ReadId};
 use ringmq_schema::record::UnitHeader;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,31 +24,31 @@ const READ_RETRY_US: u64 = 1_000_000;
 
 /// Write units that arrived in one response, or a hole.
 #[derive(Debug)]
-struct ReceivedRun<B> {
+struct ReceivedUnits<B> {
     position: LogPosition,
-    next: LogPosition,
+    next_position: LogPosition,
     /// `None`: a hole.
     block: Option<Rc<B>>,
     /// Some of its units were already applied.
-    is_begun: bool,
+    is_partly_applied: bool,
 }
 
 /// A disk read in flight, of units that are yet to be applied.
 #[derive(Debug)]
-struct ApplyRead {
-    number: u64,
+struct UnappliedUnitsRead {
+    read_id: u64,
     position: LogPosition,
     /// The log was durable up to there when the read began. What was written meanwhile may be missing in
     /// it, and is read again.
-    until: LogPosition,
+    durable_end_at_start: LogPosition,
 }
 
 /// Units that wait for the high watermark before the tables for readers get them.
 #[derive(Debug)]
 pub(super) struct ApplyQueue<B> {
-    runs: VecDeque<ReceivedRun<B>>,
+    runs: VecDeque<ReceivedUnits<B>>,
     bytes: usize,
-    read: Option<ApplyRead>,
+    read: Option<UnappliedUnitsRead>,
     retry_us: u64,
 }
 
@@ -64,13 +64,18 @@ impl<B: Block> ApplyQueue<B> {
         let bytes = block.as_ref().map_or(0, |block| block.bytes().len());
         if self.bytes + bytes <= QUEUED_BYTES_MAX {
             self.bytes += bytes;
-            self.runs.push_back(ReceivedRun { position, next, block, is_begun: false });
+            self.runs.push_back(ReceivedUnits {
+                position,
+                next_position: next,
+                block,
+                is_partly_applied: false,
+            });
         }
     }
 
     /// Drops runs that end at this position or before it.
     fn drop_below(&mut self, position: LogPosition) {
-        while let Some(run) = self.runs.pop_front_if(|run| run.next <= position) {
+        while let Some(run) = self.runs.pop_front_if(|run| run.next_position <= position) {
             self.bytes -= run.block.map_or(0, |block| block.bytes().len());
         }
     }
@@ -97,14 +102,14 @@ impl<M: Memory> SlaveShard<M> {
             match self.apply_queue.runs.front_mut() {
                 Some(run) if run.position <= at => {
                     let position = run.position;
-                    let next = run.next;
+                    let next = run.next_position;
                     let block = run.block.clone();
                     let Some(block) = block else {
-                        self.readers.mark_missing(at, next);
+                        self.readers.mark_range_without_units(at, next);
                         self.readers.skip_to(Some(segment), next);
                         continue;
                     };
-                    if !std::mem::replace(&mut run.is_begun, true) {
+                    if !std::mem::replace(&mut run.is_partly_applied, true) {
                         self.readers.cache_units(position..next, Some(&block));
                     }
                     self.apply_units(segment, position..next, block.bytes(), end);
@@ -163,9 +168,10 @@ impl<M: Memory> SlaveShard<M> {
         let bytes = bytes.min(segment.range().end - at);
         let number = self.next_read;
         let until = self.writes.flushed();
-        self.apply_queue.read = Some(ApplyRead { number, position: at, until });
+        self.apply_queue.read =
+            Some(UnappliedUnitsRead { read_id: number, position: at, durable_end_at_start: until });
         self.readers.cache_units(at..at, None);
-        let read = ReadId { owner: ReadOwner::Replication, number: self.next_read }.code();
+        let read = ReadId { owner: DiskReadOwner::Replication, number: self.next_read }.encode();
         out.actions.push(Action::Read { read, position: at.0, bytes: bytes as u32 });
     }
 
@@ -176,10 +182,10 @@ impl<M: Memory> SlaveShard<M> {
         result: &Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) -> bool {
-        let Some(read) = self.apply_queue.read.take_if(|read| read.number == number) else {
+        let Some(read) = self.apply_queue.read.take_if(|read| read.read_id == number) else {
             return false;
         };
-        let ApplyRead { position, until, .. } = read;
+        let UnappliedUnitsRead { position, durable_end_at_start: until, .. } = read;
         let (Ok(block), Some(segment)) = (result, self.segment_at(position)) else {
             self.apply_queue.retry_us = self.now.mono_us + READ_RETRY_US;
             return true;
@@ -226,7 +232,7 @@ impl<M: Memory> SlaveShard<M> {
                     if header.is_some() || has_record {
                         self.readers.mark_corrupt(segment, from);
                     }
-                    self.readers.mark_missing(from, after);
+                    self.readers.mark_range_without_units(from, after);
                     self.readers.suspect_corruption(from);
                     self.readers.skip_to(Some(segment), after);
                     at += BLOCK_BYTES;

@@ -29,10 +29,10 @@ impl<M: Memory> SlaveShard<M> {
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
     ) {
         self.correlation += 1;
-        let start = out.heads.len();
+        let start = out.response_heads.len();
         let shard = self.config.shard;
-        self.frames.request(&mut out.heads, opcode, shard, self.correlation, &[], build);
-        out.actions.push(Action::ToMaster { head: start..out.heads.len() });
+        self.frames.request(&mut out.response_heads, opcode, shard, self.correlation, &[], build);
+        out.actions.push(Action::ToMaster { head: start..out.response_heads.len() });
     }
 
     /// Sends `ReplicateEpochs`, with this log's epochs and end.
@@ -41,18 +41,18 @@ impl<M: Memory> SlaveShard<M> {
             return;
         }
         self.link = MasterLinkState::Handshaking;
-        self.master.at_us = self.now.mono_us;
+        self.master.last_heard_us = self.now.mono_us;
         self.writes.clear_send_times();
         let mut epochs = self.page.page.epochs.clone();
-        epochs.truncate(self.next);
+        epochs.truncate(self.received_end);
         let epochs: Vec<_> = epochs.to_wire().collect();
         let log_id = self.config.log_id;
         let replica_id = self.page.page.replica_id;
-        let replica = self.config.replication.replica;
-        let end = self.next.0;
+        let replica = self.config.replication.replica_number;
+        let end = self.received_end.0;
         let address = self.config.replication.address.clone();
         let [time_ms, bytes, tombstones_ms] = self.config.replication.retention.0;
-        let overrides = self.config.replication.settings.checksum();
+        let overrides = self.config.replication.replica_set_settings.overrides_checksum();
         self.send_to_master(Opcode::ReplicateEpochs, out, |fbb| {
             let epochs = Some(fbb.create_vector(&epochs));
             let address = Some(fbb.create_string(&address));
@@ -77,12 +77,12 @@ impl<M: Memory> SlaveShard<M> {
         }
     }
 
-    pub(super) fn request_more(&mut self, sent_us: u64, out: &mut Outbox<M::Block>) {
+    pub(super) fn ack_and_request_more(&mut self, sent_us: u64, out: &mut Outbox<M::Block>) {
         if self.link == MasterLinkState::Replicating && !self.stopping {
             let flushed = self.writes.flushed();
-            assert!(flushed <= self.next, "a slave reports only what is durable");
+            assert!(flushed <= self.received_end, "a slave reports only what is durable");
             self.acknowledged_us = self.now.mono_us;
-            let under_pressure = self.metrics.host.is_under_pressure();
+            let under_pressure = self.metrics.host.is_low_on_disk();
             let args = ReplicateFetchArgs { flushed: flushed.0, sent_us, under_pressure };
             self.send_to_master(Opcode::ReplicateFetch, out, |fbb| {
                 ReplicateFetch::create(fbb, &args)
@@ -92,7 +92,7 @@ impl<M: Memory> SlaveShard<M> {
 
     /// Handles a response of the master. An error closes the connection.
     pub(super) fn handle_master_response(&mut self, frame: &Frame<'_>, out: &mut Outbox<M::Block>) {
-        self.master.at_us = self.now.mono_us;
+        self.master.last_heard_us = self.now.mono_us;
         let result = match (self.link, frame.header.opcode()) {
             _ if frame.header.status() != Status::Ok => Err(rejection_reason(frame)),
             (MasterLinkState::Handshaking, Some(Opcode::ReplicateEpochs)) => {
@@ -119,13 +119,13 @@ impl<M: Memory> SlaveShard<M> {
         let response = frame::read_table::<ReplicateEpochsAnswer<'_>>(frame.table)
             .map_err(|error| format!("its response is malformed: {error}"))?;
         let epochs = EpochHistory::from_wire(response.epochs().iter().flatten().copied());
-        self.check_epoch(&epochs)?;
+        self.reject_stale_master(&epochs)?;
         let from = LogPosition(response.from());
-        let end = self.next;
+        let end = self.received_end;
         // What was acknowledged last is above the watermark. And a shard that has nothing more than the backup
         // is needed as a whole, if this replica is promoted for another one that has.
-        let is_restored =
-            self.page.page.sync_replication && epochs.is_restored(&self.page.page.epochs);
+        let is_restored = self.page.page.sync_replication
+            && epochs.is_restored_from_backup(&self.page.page.epochs);
         // A log that has lost its page has lost its watermark too: all of it may have been acknowledged.
         let is_pageless = self.page.page.epochs.last().is_none();
         let watermark = if is_pageless { end } else { self.watermark().min(end) };
@@ -145,9 +145,9 @@ impl<M: Memory> SlaveShard<M> {
                 ),
             };
             let is_loss = is_restored || shared < watermark;
-            if is_loss && !self.promises.may_lose {
+            if is_loss && !self.promises.accepts_data_loss {
                 let set = &self.config.broker;
-                let replica = self.config.replication.replica;
+                let replica = self.config.replication.replica_number;
                 return Err(format!(
                     "{loss_reason}. This replica may have their last copy, and keeps it unless the \
                      controller says that an operator accepted their loss. To serve them, and \
@@ -180,7 +180,7 @@ impl<M: Memory> SlaveShard<M> {
             return Ok(());
         }
         if is_empty {
-            self.next = from;
+            self.received_end = from;
             self.writes.begin_at(from);
         }
         if !self.has_caught_up() {
@@ -198,7 +198,7 @@ impl<M: Memory> SlaveShard<M> {
         } else {
             (page.epochs, page.sync_replication) = (epochs, response.waits());
             self.link = MasterLinkState::StoringEpochs;
-            self.store_page(out);
+            self.write_replica_page(out);
         }
         Ok(())
     }
@@ -211,14 +211,14 @@ impl<M: Memory> SlaveShard<M> {
         out: &mut Outbox<M::Block>,
     ) {
         (self.page.page.truncation, self.link) = (task, MasterLinkState::Truncating);
-        self.store_page(out);
+        self.write_replica_page(out);
     }
 
     pub(super) fn start_replicating(&mut self, out: &mut Outbox<M::Block>) {
         self.link = MasterLinkState::Replicating;
         // What came on an earlier connection may still wait for the disk, and is in memory.
         for _ in self.writes.len()..CREDITS {
-            self.request_more(0, out);
+            self.ack_and_request_more(0, out);
         }
     }
 
@@ -230,25 +230,25 @@ impl<M: Memory> SlaveShard<M> {
         let response = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table)
             .map_err(|error| format!("its response is malformed: {error}"))?;
         self.apply_master_metadata(&response, out)?;
-        self.readers.call_functions_from(LogPosition(response.functions_from()));
-        self.append_response(&response, frame.run, out)?;
+        self.readers.set_functions_confirmed_from(LogPosition(response.functions_from()));
+        self.append_response(&response, frame.records, out)?;
         // A new master does not know the watermark yet.
         let end = LogPosition(response.end());
         let watermark = LogPosition(response.watermark()).max(self.master.watermark);
         let first = Some(LogPosition(response.first()));
-        self.master = MasterProgress { end, watermark, first, ..self.master };
+        self.master = MasterProgress { end, watermark, log_start: first, ..self.master };
         self.served_us = self.now.mono_us;
         self.readers.set_master_end(end);
         let has_retired = self.segments.front().is_some_and(|first| first.base < response.first());
         if has_retired && self.master_start.is_none() {
             self.master_start = Some((end, LogPosition(response.first())));
         }
-        self.responses += 1;
+        self.responses_since_confirmed += 1;
         // Older responses may have waited in the socket while this slave was paused.
-        if self.is_in_doubt && self.responses > 2 * CREDITS {
+        if self.is_in_doubt && self.responses_since_confirmed > 2 * CREDITS {
             self.doubt_ends_at.get_or_insert(end);
         }
-        self.acknowledge(out);
+        self.ack_durable_to_master(out);
         if self.writes.flushed() >= end {
             self.caught_up_us = self.now.mono_us;
         }

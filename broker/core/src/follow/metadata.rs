@@ -3,7 +3,7 @@
 use crate::follow::SlaveShard;
 use crate::format::{DataFormat, WRITTEN_BY_NEWER_VERSION};
 use crate::interface::{Action, Memory, Outbox};
-use crate::settings::SharedSettings;
+use crate::settings::ReplicaSetSettings;
 use ringmq_schema::replicate::ReplicateFetchAnswer;
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ impl<M: Memory> SlaveShard<M> {
             out.actions.push(Action::RaiseFormat(format));
         }
         if let Some(bytes) = response.settings() {
-            let settings = SharedSettings::from_bytes(bytes.bytes());
+            let settings = ReplicaSetSettings::from_bytes(bytes.bytes());
             let settings = settings.ok_or("the settings in its response are malformed")?;
             out.actions.push(Action::Settings(Arc::new(settings)));
         }

@@ -38,12 +38,12 @@ use crate::follow::apply::ApplyQueue;
 use crate::follow::master_protocol::CREDITS;
 use crate::follow::promise::EpochPromise;
 use crate::follow::readers::ReadOnlyShard;
-use crate::hole::SegmentHoles;
+use crate::hole::PunchedSegmentHoles;
 use crate::interface::{Action, DiskError, Input, Memory, Now, Outbox};
 use crate::log::Segment;
 use crate::log::replica_page::{PAGE_WRITE_INTERVAL_US, PendingTruncation, ReplicaPageFile};
 use crate::position::LogPosition;
-use crate::replicate::repair_reads::RepairReads;
+use crate::replicate::repair_reads::RepairReadsForReplicas;
 use crate::request::ReplyTo;
 use ringmq_schema::build::FrameBuilder;
 use std::collections::VecDeque;
@@ -72,11 +72,11 @@ enum MasterLinkState {
 /// The log positions that the master last reported.
 #[derive(Debug, Clone, Copy, Default)]
 struct MasterProgress {
-    at_us: u64,
+    last_heard_us: u64,
     end: LogPosition,
     watermark: LogPosition,
     /// Where the master's log begins.
-    first: Option<LogPosition>,
+    log_start: Option<LogPosition>,
 }
 
 /// One shard of a slave: it replicates its master's log, and serves reads from it.
@@ -112,15 +112,15 @@ pub struct SlaveShard<M: Memory> {
     /// Why the segment could not be created.
     segment_failure: Option<String>,
     /// End of the log received from the master.
-    next: LogPosition,
-    /// Epoch of the last unit before `next`.
+    received_end: LogPosition,
+    /// Epoch of the last unit before `received_end`.
     epoch: u32,
     writes: ReplicatedWriteQueue<M::Block>,
     apply_queue: ApplyQueue<M::Block>,
     /// The tables from which reads are served. They also write the indexes.
     readers: ReadOnlyShard<M>,
     /// Holes of the master that are yet to be punched here, and the end of the record that says so.
-    holes: VecDeque<(LogPosition, SegmentHoles)>,
+    holes: VecDeque<(LogPosition, PunchedSegmentHoles)>,
     /// Ranges of holes that are to be punched.
     punches: VecDeque<(u64, u64)>,
     /// The master has nothing before the second position. This applies once the log is durable up
@@ -133,14 +133,14 @@ pub struct SlaveShard<M: Memory> {
     last_step_us: u64,
     /// Responses received since this slave was last certain that its master gets its
     /// acknowledgements.
-    responses: usize,
+    responses_since_confirmed: usize,
     /// The slave was paused or is new, and its master may have continued without it.
     is_in_doubt: bool,
     /// The doubt ends when the log is durable up to here.
     doubt_ends_at: Option<LogPosition>,
     correlation: u64,
     next_read: u64,
-    ranges: RepairReads,
+    repair_reads: RepairReadsForReplicas,
     frames: FrameBuilder,
     metrics: ShardMetrics,
     failed: Option<String>,
@@ -152,7 +152,7 @@ impl<M: Memory> std::fmt::Debug for SlaveShard<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Follower")
             .field("shard", &self.config.shard)
-            .field("next", &self.next)
+            .field("next", &self.received_end)
             .field("link", &self.link)
             .finish_non_exhaustive()
     }
@@ -164,9 +164,10 @@ impl<M: Memory> SlaveShard<M> {
     pub fn handle(&mut self, now: Now, input: Input<'_, M::Block>, out: &mut Outbox<M::Block>) {
         let paused_us = now.mono_us.saturating_sub(self.last_step_us);
         if self.link == MasterLinkState::Replicating
-            && paused_us > self.config.replication.silence_ms * 1000
+            && paused_us > self.config.replication.slave_silence_ms_max * 1000
         {
-            (self.is_in_doubt, self.responses, self.doubt_ends_at) = (true, 0, None);
+            (self.is_in_doubt, self.responses_since_confirmed, self.doubt_ends_at) =
+                (true, 0, None);
         }
         (self.now, self.last_step_us) = (now, now.mono_us);
         match input {
@@ -190,7 +191,7 @@ impl<M: Memory> SlaveShard<M> {
             }
             Input::SegmentReady { base, result } => self.on_segment_ready(base, result, out),
             Input::IndexWritten { base, result } => self.readers.on_index_written(base, result),
-            Input::PageWritten { result: Ok(()) } => self.on_page_written(out),
+            Input::PageWritten { result: Ok(()) } => self.on_replica_page_written(out),
             Input::Promise { epoch, may_lose } => self.promise_epoch(epoch, may_lose, out),
             Input::PageWritten { result: Err(error) } => self.fail(&error),
             Input::Read { read, result } | Input::IndexRead { read, result } => {
@@ -201,7 +202,7 @@ impl<M: Memory> SlaveShard<M> {
             Input::ReplicaResponse { result } => self.readers.on_repair_response(result, out),
             Input::RepairWritten { result } => self.readers.on_repair_written(result, out),
             Input::ConnectionClosed { connection } => self.readers.close_connection(connection),
-            Input::CanTransfer(can) => self.readers.set_can_transfer(can),
+            Input::CanTransfer(can) => self.readers.set_file_to_socket_enabled(can),
             Input::Settings(new) => {
                 self.config.apply_live_settings(&new);
                 self.readers.apply_live_settings(&new);
@@ -209,16 +210,16 @@ impl<M: Memory> SlaveShard<M> {
             Input::DiskHasSpace(has_space) => self.disk_has_space = has_space,
             Input::SpareMemory(_) => {}
             Input::Roster(roster) => {
-                if self.page.page.roster != roster {
-                    self.page.page.roster = roster.to_vec();
-                    self.store_page(out);
+                if self.page.page.replica_numbers != roster {
+                    self.page.page.replica_numbers = roster.to_vec();
+                    self.write_replica_page(out);
                 }
             }
             Input::Punched { .. } => _ = self.punches.pop_front(),
             Input::Stop => {
                 self.stopping = true;
                 // The disk may have no space for the rest. The master still has it.
-                self.next = self.writes.drop_unsubmitted(self.next);
+                self.received_end = self.writes.drop_unsubmitted(self.received_end);
                 self.readers.stop(out);
             }
             Input::Connected { .. }
@@ -235,7 +236,7 @@ impl<M: Memory> SlaveShard<M> {
             | Input::TurnEnd => {}
             Input::Tick => {
                 self.step(out);
-                return self.readers.step_calls(out);
+                return self.readers.step_filter_functions(out);
             }
         }
         self.step(out);
@@ -247,9 +248,9 @@ impl<M: Memory> SlaveShard<M> {
         if self.failed.is_none() {
             self.retry_segment(out);
             self.apply_to_watermark(out);
-            self.retire_segments(out);
+            self.delete_segments_master_deleted(out);
             self.punch_holes(out);
-            self.write_page_if_due(out);
+            self.write_replica_page_if_due(out);
         }
         self.readers.step(self.now, self.link == MasterLinkState::Replicating, out);
         if self.readers.take_reopen_request() {
@@ -260,29 +261,30 @@ impl<M: Memory> SlaveShard<M> {
         if self.link == MasterLinkState::Replicating && self.writes.len() >= CREDITS {
             // The master has no credits until this disk completes a write, so its silence is
             // expected.
-            (self.master.at_us, self.served_us) = (self.now.mono_us, self.now.mono_us);
+            (self.master.last_heard_us, self.served_us) = (self.now.mono_us, self.now.mono_us);
         }
         let is_linked =
             matches!(self.link, MasterLinkState::Handshaking | MasterLinkState::Replicating);
-        if is_linked && self.now.mono_us >= self.master.at_us + MASTER_TIMEOUT_US {
+        if is_linked && self.now.mono_us >= self.master.last_heard_us + MASTER_TIMEOUT_US {
             self.on_disconnected();
             out.actions.push(Action::DisconnectMaster {
                 reason: "the master is not responding".to_owned(),
             });
         }
-        if self.stopping && !self.stopped && self.is_settled() {
+        if self.stopping && !self.stopped && self.is_fully_persisted() {
             self.stopped = true;
             out.actions.push(Action::Stopped);
         }
     }
 
     /// Whether all writes have completed, and the replica page records the end of the log.
-    fn is_settled(&self) -> bool {
-        let is_written = self.writes.is_empty() && self.readers.is_idle() && !self.page_in_flight;
-        self.failed.is_some() || is_written && !self.is_page_behind()
+    fn is_fully_persisted(&self) -> bool {
+        let is_written =
+            self.writes.is_empty() && self.readers.has_no_index_write() && !self.page_in_flight;
+        self.failed.is_some() || is_written && !self.is_replica_page_stale()
     }
 
-    fn is_page_behind(&self) -> bool {
+    fn is_replica_page_stale(&self) -> bool {
         let page = &self.page.page;
         page.durable != self.writes.flushed() || page.watermark < self.watermark()
     }
@@ -292,8 +294,8 @@ impl<M: Memory> SlaveShard<M> {
         self.master.watermark.min(self.writes.flushed()).max(self.page.page.watermark)
     }
 
-    fn write_page_if_due(&mut self, out: &mut Outbox<M::Block>) {
-        let after_gap = self.writes.end_after_gap();
+    fn write_replica_page_if_due(&mut self, out: &mut Outbox<M::Block>) {
+        let after_gap = self.writes.durable_end_after_gap();
         let durable = after_gap.unwrap_or(self.writes.flushed());
         let is_due = after_gap.is_some()
             || self.stopping && self.writes.is_empty()
@@ -304,32 +306,35 @@ impl<M: Memory> SlaveShard<M> {
             return;
         }
         (self.page.page.durable, self.page.page.watermark) = (durable, watermark);
-        self.store_page(out);
+        self.write_replica_page(out);
     }
 
-    fn store_page(&mut self, out: &mut Outbox<M::Block>) {
+    fn write_replica_page(&mut self, out: &mut Outbox<M::Block>) {
         if self.page_in_flight {
             self.page_dirty = true;
             return;
         }
-        let (block, bytes) = self.page.next_write();
+        let (block, bytes) = self.page.next_block_to_write();
         self.page_in_flight = true;
         self.page_positions[0] = (self.page.page.durable, self.page.page.watermark);
-        self.promises.in_flight = self.page.page.promised_epoch;
+        self.promises.epoch_being_written = self.page.page.promised_epoch;
         self.page_due_us = self.now.mono_us + PAGE_WRITE_INTERVAL_US;
         out.actions.push(Action::WritePage { block, bytes });
     }
 
     /// Continues after the replica page has become durable.
-    fn on_page_written(&mut self, out: &mut Outbox<M::Block>) {
+    fn on_replica_page_written(&mut self, out: &mut Outbox<M::Block>) {
         self.page_in_flight = false;
-        assert!(self.promises.in_flight >= self.promises.durable, "promised epochs never fall");
+        assert!(
+            self.promises.epoch_being_written >= self.promises.durable_epoch,
+            "promised epochs never fall"
+        );
         self.page_positions[1] = self.page_positions[0];
         self.writes.complete_gaps(self.page_positions[1].0);
-        self.promises.durable = self.promises.in_flight;
-        self.acknowledge(out);
+        self.promises.durable_epoch = self.promises.epoch_being_written;
+        self.ack_durable_to_master(out);
         if std::mem::take(&mut self.page_dirty) {
-            return self.store_page(out);
+            return self.write_replica_page(out);
         }
         match self.link {
             MasterLinkState::Truncating => {
@@ -338,11 +343,12 @@ impl<M: Memory> SlaveShard<M> {
                     PendingTruncation::None,
                     "the page records the truncation"
                 );
-                let reason =
-                    match self.page.page.truncation == PendingTruncation::Truncate(self.next.0) {
-                        true => "an incomplete write is truncated",
-                        false => "its log has diverged from the master's",
-                    };
+                let reason = match self.page.page.truncation
+                    == PendingTruncation::Truncate(self.received_end.0)
+                {
+                    true => "an incomplete write is truncated",
+                    false => "its log has diverged from the master's",
+                };
                 out.actions.push(Action::Reopen { reason: reason.to_owned() });
             }
             MasterLinkState::StoringEpochs => self.start_replicating(out),
@@ -353,7 +359,7 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Deletes the segments that the master has deleted.
-    fn retire_segments(&mut self, out: &mut Outbox<M::Block>) {
+    fn delete_segments_master_deleted(&mut self, out: &mut Outbox<M::Block>) {
         let Some((_, first)) = self.master_start.filter(|(end, _)| *end <= self.writes.flushed())
         else {
             return;
@@ -361,7 +367,7 @@ impl<M: Memory> SlaveShard<M> {
         while let Some(segment) = self.segments.front().copied().filter(|s| s.range().end <= first)
             && self.segments.len() > 1
         {
-            if !self.readers.try_retire(&segment) {
+            if !self.readers.try_retire_segment(&segment) {
                 return;
             }
             self.segments.pop_front();
@@ -380,16 +386,16 @@ impl<M: Memory> SlaveShard<M> {
         }
         let (durable, watermark) = self.page_positions[1];
         let readers = &self.readers;
-        let is_due = |(end, hole): &mut (LogPosition, SegmentHoles)| {
+        let is_due = |(end, hole): &mut (LogPosition, PunchedSegmentHoles)| {
             let is_durable =
-                hole.ranges.iter().all(|&(at, bytes)| LogPosition(at) + bytes <= durable);
+                hole.freed_ranges.iter().all(|&(at, bytes)| LogPosition(at) + bytes <= durable);
             is_durable && *end <= watermark && readers.has_index(hole.base)
         };
         let Some((_, hole)) = self.holes.pop_front_if(is_due) else { return };
         if self.segments.iter().any(|segment| segment.base == hole.base) {
             let punch = |&(position, bytes): &(u64, u64)| Action::PunchHole { position, bytes };
-            out.actions.extend(hole.ranges.iter().map(punch));
-            self.punches = hole.ranges.into();
+            out.actions.extend(hole.freed_ranges.iter().map(punch));
+            self.punches = hole.freed_ranges.into();
         }
     }
 
@@ -400,9 +406,11 @@ impl<M: Memory> SlaveShard<M> {
 
     /// When the next `Tick` is due at the latest, in `Now::mono_us`.
     pub fn next_wake(&self) -> Option<u64> {
-        let has_page = self.is_page_behind() && !self.page_in_flight && self.failed.is_none();
+        let has_page =
+            self.is_replica_page_stale() && !self.page_in_flight && self.failed.is_none();
         let page = has_page.then_some(self.page_due_us);
-        let own = page.into_iter().chain(self.segment_retry_us).chain(self.master_missed_us());
+        let own =
+            page.into_iter().chain(self.segment_retry_us).chain(self.master_silence_deadline_us());
         own.chain(self.readers.next_wake()).min()
     }
 
@@ -422,7 +430,7 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Sets the runtime's statistics, which are only used for the shard's metrics.
-    pub fn set_host(&mut self, host: HostStats) {
+    pub fn set_host_stats(&mut self, host: HostStats) {
         self.metrics.host = host;
     }
 }

@@ -8,10 +8,10 @@ use crate::follow::readers::ReadOnlyShard;
 use crate::follow::{MasterLinkState, MasterProgress, SlaveShard};
 use crate::interface::{LogFiles, Memory, Now};
 use crate::log::error::OpenError;
-use crate::log::recovery::{RecoveredSlaveLog, recover_slave_log, replay_ring};
+use crate::log::recovery::{RecoveredSlaveLog, recover_slave_log, replay_staging_ring};
 use crate::log::replica_page::ReplicaPageFile;
 use crate::position::LogPosition;
-use crate::replicate::repair_reads::RepairReads;
+use crate::replicate::repair_reads::RepairReadsForReplicas;
 use crate::replicate::truncate::finish_truncation;
 use crate::shard::open::check_config;
 use ringmq_schema::build::FrameBuilder;
@@ -30,11 +30,17 @@ impl<M: Memory> SlaveShard<M> {
     ) -> Result<SlaveShard<M>, OpenError> {
         check_config(&config)?;
         let mut page = ReplicaPageFile::open(files, config.log_id, config.replication.replica_id)?;
-        let unreplayed_bytes = replay_ring(&config, files)?;
+        let unreplayed_bytes = replay_staging_ring(&config, files)?;
         let has_crashed = page.exists && page.page.is_master;
         let truncated_bytes = finish_truncation(&mut page, files)?;
-        let RecoveredSlaveLog { segments, end, epoch, torn_bytes, has_torn_tail, last_hole } =
-            recover_slave_log(&config, files, &page.page)?;
+        let RecoveredSlaveLog {
+            segments,
+            end,
+            epoch,
+            torn_bytes,
+            has_torn_tail,
+            last_hole_record: last_hole,
+        } = recover_slave_log(&config, files, &page.page)?;
         let end = LogPosition(end);
         // All of it was synced, and from here on every unit is the master's.
         let was_master = std::mem::replace(&mut page.page.is_master, false);
@@ -47,15 +53,19 @@ impl<M: Memory> SlaveShard<M> {
         let promised = page.page.promised_epoch;
         // Before this start it may have granted a lease to its master.
         let acknowledged_us = if page.exists && !was_master { now.mono_us } else { 0 };
-        let promises = EpochPromise { in_flight: promised, durable: promised, may_lose: false };
+        let promises = EpochPromise {
+            epoch_being_written: promised,
+            durable_epoch: promised,
+            accepts_data_loss: false,
+        };
         // A former master has no reliable watermark, so its whole log is replayed. Its indexes make
         // that cheap.
         let until = if was_master { end } else { page_watermark };
         let mut readers =
             ReadOnlyShard::open(config.clone(), memory, files, &page.page, until, now)?;
-        readers.await_hole(LogPosition(last_hole));
+        readers.block_reads_until_hole_record(LogPosition(last_hole));
         if has_lost_end {
-            readers.await_master();
+            readers.block_reads_until_caught_up();
         }
         let torn_bytes = torn_bytes + unreplayed_bytes;
         let metrics = ShardMetrics {
@@ -83,7 +93,7 @@ impl<M: Memory> SlaveShard<M> {
             segments,
             segment_retry_us: None,
             segment_failure: None,
-            next: end,
+            received_end: end,
             epoch,
             writes: ReplicatedWriteQueue::new(end),
             apply_queue: ApplyQueue::new(),
@@ -95,12 +105,12 @@ impl<M: Memory> SlaveShard<M> {
             master: MasterProgress::default(),
             caught_up_us: now.mono_us,
             last_step_us: now.mono_us,
-            responses: 0,
+            responses_since_confirmed: 0,
             is_in_doubt: !was_master,
             doubt_ends_at: None,
             correlation: 0,
             next_read: 0,
-            ranges: RepairReads::default(),
+            repair_reads: RepairReadsForReplicas::default(),
             frames: FrameBuilder::new(),
             metrics,
             failed: None,

@@ -7,23 +7,23 @@ use crate::follow::{MasterLinkState, SlaveShard};
 use crate::interface::{Action, Memory, Outbox};
 use crate::log::epochs::EpochHistory;
 use crate::position::LogPosition;
-use crate::replicate::view::ShardView;
+use crate::replicate::view::ShardReplicationView;
 
 /// The epoch that a slave has promised, as far as it is written to the replica page.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct EpochPromise {
     /// The promised epoch in the page that is being written, and in the last one that was.
-    pub(super) in_flight: u32,
-    pub(super) durable: u32,
+    pub(super) epoch_being_written: u32,
+    pub(super) durable_epoch: u32,
     /// The master of the promised epoch may be missing messages that consumers saw: an operator
     /// accepted that.
-    pub(super) may_lose: bool,
+    pub(super) accepts_data_loss: bool,
 }
 
 impl<M: Memory> SlaveShard<M> {
     /// Promises an epoch, if it is higher than the one before.
     pub(super) fn promise_epoch(&mut self, epoch: u32, may_lose: bool, out: &mut Outbox<M::Block>) {
-        self.promises.may_lose = may_lose;
+        self.promises.accepts_data_loss = may_lose;
         if epoch <= self.page.page.promised_epoch {
             return;
         }
@@ -41,11 +41,11 @@ impl<M: Memory> SlaveShard<M> {
             self.on_disconnected();
             out.actions.push(Action::DisconnectMaster { reason: format!("epoch {epoch} begins") });
         }
-        self.store_page(out);
+        self.write_replica_page(out);
     }
 
     /// Rejects a master that was replaced.
-    pub(super) fn check_epoch(&self, master: &EpochHistory) -> Result<(), String> {
+    pub(super) fn reject_stale_master(&self, master: &EpochHistory) -> Result<(), String> {
         let master_epoch = master.last().map_or(0, |epoch| epoch.number);
         let promised = self.page.page.promised_epoch;
         match master_epoch < promised {
@@ -65,34 +65,35 @@ impl<M: Memory> SlaveShard<M> {
     /// Whether the master keeps segments that are gone here.
     fn misses_oldest_segments(&self) -> bool {
         let own = self.segments.front().map(|segment| LogPosition(segment.base));
-        self.master.first.zip(own).is_some_and(|(masters, own)| masters < own)
+        self.master.log_start.zip(own).is_some_and(|(masters, own)| masters < own)
     }
 
-    /// When [`ShardView::is_master_silent`] begins to hold, unless it does already.
-    pub(super) fn master_missed_us(&self) -> Option<u64> {
+    /// When [`ShardReplicationView::is_master_silent`] begins to hold, unless it does already.
+    pub(super) fn master_silence_deadline_us(&self) -> Option<u64> {
         let at_us = self.served_us + 2_000 * self.config.replication.heartbeat_ms;
         Some(at_us + 1).filter(|_| self.now.mono_us <= at_us)
     }
 
     /// The shard's replication state, for elections.
-    pub fn replica_view(&self) -> ShardView {
+    pub fn replica_view(&self) -> ShardReplicationView {
         let page = &self.page.page;
-        ShardView {
+        ShardReplicationView {
             is_open: true,
-            end: self.writes.flushed().0,
+            log_end: self.writes.flushed().0,
             epoch: self.epoch,
             watermark: self.watermark().0,
             has_caught_up: self.has_caught_up(),
-            is_master_silent: self.master_missed_us().is_none(),
-            is_full: !self.disk_has_space || self.segment_failure.is_some(),
-            roster: page.roster.clone(),
+            is_master_silent: self.master_silence_deadline_us().is_none(),
+            is_disk_full: !self.disk_has_space || self.segment_failure.is_some(),
+            known_replicas: page.replica_numbers.clone(),
             promised_epoch: page.promised_epoch,
-            is_quiescent: self.promises.durable == page.promised_epoch && self.writes.is_empty(),
+            is_quiescent: self.promises.durable_epoch == page.promised_epoch
+                && self.writes.is_empty(),
             has_crashed: self.has_crashed,
             is_corrupt: self.readers.is_corrupt() || self.misses_oldest_segments(),
             replica_id: page.replica_id,
             acknowledged_us: self.acknowledged_us,
-            ..ShardView::default()
+            ..ShardReplicationView::default()
         }
     }
 
@@ -100,7 +101,7 @@ impl<M: Memory> SlaveShard<M> {
     pub fn view_version(&self) -> u64 {
         let promised = self.page.page.promised_epoch;
         let has_begun = self.page.page.epochs.last().is_some_and(|last| last.number >= promised);
-        let is_quiet = self.promises.durable == promised && self.writes.is_empty();
+        let is_quiet = self.promises.durable_epoch == promised && self.writes.is_empty();
         let caught_up = u64::from(self.has_caught_up()) << 1;
         u64::from(promised) << 2 | caught_up | u64::from(is_quiet && !has_begun)
     }

@@ -19,7 +19,7 @@
 
 mod tables;
 
-use crate::calls::runner::FunctionUsage;
+use crate::calls::runner::FilterFunctionStats;
 use crate::config::{ShardConfig, ShardMetrics};
 use crate::context::role::ReplicationRole;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
@@ -34,10 +34,10 @@ use crate::reads::ReadId;
 use crate::replicate::MasterReplication;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::shard::Shard;
-use crate::shard::open::ShardParts;
+use crate::shard::open::RecoveredShardParts;
 use crate::state::replay::LogReplayer;
 use crate::timers::TimerScheduler;
-use crate::topics::changes::HomeShardState;
+use crate::topics::changes::HomeShardRegistrySync;
 use ringmq_access::{Caller, User};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
@@ -56,39 +56,39 @@ const RETRY_AFTER_MS: u32 = 200;
 pub(crate) struct ReadOnlyShard<M: Memory> {
     shard: Shard<M>,
     /// State records are applied: the log is known from its beginning, or a snapshot has begun.
-    has_state: bool,
+    applies_state_records: bool,
     /// The tables reflect all state in the log.
-    is_complete: bool,
+    are_tables_complete: bool,
     /// Until the watermark is known to be here, readers might see what a failover rolls back.
     serves_from: LogPosition,
     /// Queues had gaps when the log was opened. An index does not say whether they are holes, and the
     /// records that do may be yet to come.
-    gaps: OffsetGapStatus,
+    gaps: StartupOffsetGaps,
     /// Ranges without units that no known hole covers.
     corrupt_ranges: Vec<CorruptRange>,
-    reload: TableReloadState,
+    reload: ReloadAfterRepair,
     /// Why a record of the log is invalid, if one is.
-    fault: Option<&'static str>,
+    invalid_record_reason: Option<&'static str>,
     /// When a consumer last fetched, in `Now::mono_us`.
     fetched_us: Option<u64>,
 }
 
 /// Whether the offset gaps found at startup are known to be punched holes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OffsetGapStatus {
+enum StartupOffsetGaps {
     Unexplained,
     /// The master punched them before its log ended here.
-    ExplainedAt(LogPosition),
+    HolesKnownAt(LogPosition),
 }
 
 /// Whether a repair has restored records that the tables were built without.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TableReloadState {
+enum ReloadAfterRepair {
     NotNeeded,
     /// The tables are to be rebuilt as soon as nothing else is missing.
     Pending,
     /// The shard is being reopened.
-    Requested,
+    Reopening,
 }
 
 impl<M: Memory> ReadOnlyShard<M> {
@@ -137,35 +137,36 @@ impl<M: Memory> ReadOnlyShard<M> {
         // A slave assigns no offsets, so none is skipped because of corruption.
         tables.finish(Vec::new(), &segments, 0);
         let LogReplayer { mut state, rows, sealing: touched, indexes, last_ms, .. } = tables;
-        state.pops.open(epoch, now);
+        state.pops.init_clock_and_nonces(epoch, now);
         for (number, pages) in indexes {
             segments[number as usize].index = Some(pages);
         }
         state.queues.make_all_visible();
         let has_gap = (0..state.queues.slot_count()).any(|slot| state.queues.at(slot).has_gap());
         let gaps = if has_gap {
-            OffsetGapStatus::Unexplained
+            StartupOffsetGaps::Unexplained
         } else {
-            OffsetGapStatus::ExplainedAt(LogPosition::ZERO)
+            StartupOffsetGaps::HolesKnownAt(LogPosition::ZERO)
         };
         (state.timer_marks, state.transactions, state.sequences) = Default::default();
         state.compacted = Default::default();
         let resume = ResumePoint { segments, end, rows, snapshot: 0, referenced_snapshot: 0 };
         let epoch_of_copy = Epoch { number: epoch, id: 0, start: LogPosition(end) };
-        let parts = ShardParts {
+        let parts = RecoveredShardParts {
             state,
             timers: TimerScheduler::default(),
             sealing: touched,
             unconfirmed_holes: BTreeSet::new(),
             last_ms,
-            snapshot: (0, 0),
+            snapshot_start_and_len: (0, 0),
             replicas: MasterReplication::new(ReplicaPageFile::default(), epoch_of_copy),
             corrupt_ranges: Vec::new(),
             metrics: ShardMetrics { replayed: records, ..ShardMetrics::default() },
         };
-        let home = (config.shard == HOME_SHARD).then(|| HomeShardState::for_slave(config.shards));
+        let home =
+            (config.shard == HOME_SHARD).then(|| HomeShardRegistrySync::for_slave(config.shards));
         let mut shard = Shard::assemble(config, memory, epoch, resume, parts, home, now);
-        shard.cx.role = ReplicationRole::Slave { is_partial: false, has_master: false };
+        shard.cx.role = ReplicationRole::Slave { has_partial_state: false, has_master: false };
         shard.cx.epoch_is_durable = true;
         shard.cx.repairs.has_replicas = true;
         // Only the master knows that no replica has a range, and readers go to it if they get nothing here.
@@ -176,34 +177,34 @@ impl<M: Memory> ReadOnlyShard<M> {
         shard.scrubber.schedule_scans(&corrupt_ranges);
         Ok(ReadOnlyShard {
             shard,
-            has_state: is_complete,
-            is_complete,
+            applies_state_records: is_complete,
+            are_tables_complete: is_complete,
             serves_from,
             gaps,
             corrupt_ranges,
-            reload: TableReloadState::NotNeeded,
-            fault,
+            reload: ReloadAfterRepair::NotNeeded,
+            invalid_record_reason: fault,
             fetched_us,
         })
     }
 
     /// Serves nothing before the tables have the record of a hole at this position. As a master, this
     /// broker may have punched it before its page had a watermark that covers the record.
-    pub(crate) fn await_hole(&mut self, position: LogPosition) {
-        if let OffsetGapStatus::ExplainedAt(end) = &mut self.gaps {
+    pub(crate) fn block_reads_until_hole_record(&mut self, position: LogPosition) {
+        if let StartupOffsetGaps::HolesKnownAt(end) = &mut self.gaps {
             *end = position.max(*end);
         }
     }
 
     /// Serves nothing before it has caught up: the records of holes may be lost with the end of the log.
-    pub(crate) fn await_master(&mut self) {
-        self.gaps = OffsetGapStatus::Unexplained;
+    pub(crate) fn block_reads_until_caught_up(&mut self) {
+        self.gaps = StartupOffsetGaps::Unexplained;
     }
 
     /// Records the end of the master's log: the records up to there explain all gaps.
     pub(crate) fn set_master_end(&mut self, end: LogPosition) {
-        if self.gaps == OffsetGapStatus::Unexplained {
-            self.gaps = OffsetGapStatus::ExplainedAt(end);
+        if self.gaps == StartupOffsetGaps::Unexplained {
+            self.gaps = StartupOffsetGaps::HolesKnownAt(end);
         }
     }
 
@@ -227,14 +228,14 @@ impl<M: Memory> ReadOnlyShard<M> {
 
     /// Records that this range has no write unit: it is a hole, if a later record says so, or
     /// corrupt. State records may have been there too, so the tables wait for a later snapshot.
-    pub(crate) fn mark_missing(&mut self, from: LogPosition, to: LogPosition) {
+    pub(crate) fn mark_range_without_units(&mut self, from: LogPosition, to: LogPosition) {
         let from = from.0;
         let to = to.0;
-        (self.has_state, self.is_complete) = (false, false);
+        (self.applies_state_records, self.are_tables_complete) = (false, false);
         let cx = &mut self.shard.cx;
-        cx.indexes.gaps_until = to;
+        cx.indexes.replicated_gaps_until = to;
         cx.state.clear_except_queues();
-        cx.state.pops.open(cx.log.epoch(), cx.now);
+        cx.state.pops.init_clock_and_nonces(cx.log.epoch(), cx.now);
         match self.corrupt_ranges.last_mut() {
             Some(last) if last.to == from => last.to = to,
             _ => self.corrupt_ranges.push(CorruptRange {
@@ -272,7 +273,7 @@ impl<M: Memory> ReadOnlyShard<M> {
 
     /// Retires the first segment once it is applied, and its index is written or not needed.
     /// Returns whether it may be deleted.
-    pub(crate) fn try_retire(&mut self, segment: &Segment) -> bool {
+    pub(crate) fn try_retire_segment(&mut self, segment: &Segment) -> bool {
         let Shard { cx, maintenance: upkeep, timers, .. } = &mut self.shard;
         segment.end() <= cx.log.appended() && upkeep.retire_as_slave(cx, timers, segment)
     }
@@ -350,7 +351,7 @@ impl<M: Memory> ReadOnlyShard<M> {
 
     /// Looks up a user. Fails while the tables are incomplete.
     pub(crate) fn user(&self, name: &str) -> Result<Option<&User>, String> {
-        if !self.is_complete {
+        if !self.are_tables_complete {
             let reason =
                 "this slave is still catching up with its master, and does not know all users";
             return Err(reason.to_owned());
@@ -376,12 +377,12 @@ impl<M: Memory> ReadOnlyShard<M> {
         self.shard.cx.caller = caller.filter(|caller| !caller.is_server()).cloned();
     }
 
-    fn are_gaps_explained(&self) -> bool {
-        matches!(self.gaps, OffsetGapStatus::ExplainedAt(end) if end <= self.applied_end())
+    fn are_gaps_known_holes(&self) -> bool {
+        matches!(self.gaps, StartupOffsetGaps::HolesKnownAt(end) if end <= self.applied_end())
     }
 
     fn check_serving(&self, watermark: LogPosition) -> RequestResult {
-        let reason = match (self.fault, self.corrupt_ranges.first()) {
+        let reason = match (self.invalid_record_reason, self.corrupt_ranges.first()) {
             (Some(WRITTEN_BY_NEWER_VERSION), _) => {
                 format!("it cannot read a record of its log: {WRITTEN_BY_NEWER_VERSION}")
             }
@@ -389,13 +390,13 @@ impl<M: Memory> ReadOnlyShard<M> {
             (None, Some(CorruptRange { from, to, .. })) => {
                 format!("its log is corrupt from {from} to {to}")
             }
-            (None, None) if !self.is_complete => {
+            (None, None) if !self.are_tables_complete => {
                 "it is still catching up with its master".to_owned()
             }
             (None, None) if watermark < self.serves_from => {
                 "it has not heard from its master since it started".to_owned()
             }
-            (None, None) if !self.are_gaps_explained() => {
+            (None, None) if !self.are_gaps_known_holes() => {
                 "it has started and does not know yet which messages have expired".to_owned()
             }
             (None, None) => return Ok(()),
@@ -449,7 +450,7 @@ impl<M: Memory> ReadOnlyShard<M> {
         let overlaps =
             |range: &CorruptRange| range.from < repaired.end && repaired.start < range.to;
         if self.corrupt_ranges.iter().any(overlaps) {
-            self.reload = TableReloadState::Pending;
+            self.reload = ReloadAfterRepair::Pending;
             cx.log
                 .segment_of(repaired.start)
                 .into_iter()
@@ -465,15 +466,15 @@ impl<M: Memory> ReadOnlyShard<M> {
             // The index of a sealed segment must be complete, because recovery relies on it.
             let segment = cx.log.segment_of(range.from);
             !scrubber.has_corruption_in(range)
-                && segment.is_none_or(|segment| cx.has_all_rows(&segment))
+                && segment.is_none_or(|segment| cx.recovery_finds_all_records(&segment))
         };
         let can_open = cx.role.has_master() && !cx.stopping && cx.log.failure().is_none();
-        let is_outdated = self.reload == TableReloadState::Pending
+        let is_outdated = self.reload == ReloadAfterRepair::Pending
             && can_open
             && !scrubber.has_urgent_scan()
             && self.corrupt_ranges.iter().all(is_complete);
         if is_outdated {
-            self.reload = TableReloadState::Requested;
+            self.reload = ReloadAfterRepair::Reopening;
         }
         is_outdated
     }
@@ -496,7 +497,7 @@ impl<M: Memory> ReadOnlyShard<M> {
     }
 
     /// Sets whether records may be sent from file to socket.
-    pub(crate) fn set_can_transfer(&mut self, can: bool) {
+    pub(crate) fn set_file_to_socket_enabled(&mut self, can: bool) {
         self.shard.cx.can_transfer = can;
     }
 
@@ -511,14 +512,16 @@ impl<M: Memory> ReadOnlyShard<M> {
     pub(crate) fn step(&mut self, now: Now, has_master: bool, out: &mut Outbox<M::Block>) {
         let shard = &mut self.shard;
         shard.cx.now = now;
-        shard.cx.role =
-            ReplicationRole::Slave { is_partial: shard.cx.role.is_partial(), has_master };
+        shard.cx.role = ReplicationRole::Slave {
+            has_partial_state: shard.cx.role.has_partial_state(),
+            has_master,
+        };
         // Requests that were pending before a hole must not be checked against incomplete tables. A
         // snapshot may come before the record that says what expired with the hole.
-        let is_partial = !self.is_complete || !self.corrupt_ranges.is_empty();
-        shard.cx.role = ReplicationRole::Slave { is_partial, has_master };
+        let is_partial = !self.are_tables_complete || !self.corrupt_ranges.is_empty();
+        shard.cx.role = ReplicationRole::Slave { has_partial_state: is_partial, has_master };
         if shard.fetches.next_due().is_some_and(|due| due <= now.mono_us) {
-            shard.fetches.expire(&mut shard.cx, out);
+            shard.fetches.serve_due_fetches(&mut shard.cx, out);
         }
         let woken = shard.cx.take_woken();
         if !woken.is_empty() {
@@ -527,7 +530,7 @@ impl<M: Memory> ReadOnlyShard<M> {
         let Shard { cx, lookups, maintenance: upkeep, timers, scrubber, replicas, .. } = shard;
         lookups.step(cx, out);
         // Incomplete rows must not be written as an index once a reopen is requested.
-        if self.reload != TableReloadState::Requested {
+        if self.reload != ReloadAfterRepair::Reopening {
             upkeep.step_as_slave(cx, timers, out);
             scrubber.step(cx, replicas, out);
         }
@@ -535,18 +538,18 @@ impl<M: Memory> ReadOnlyShard<M> {
     }
 
     /// Sets the position from which the master's log contains every function deploy.
-    pub(crate) fn call_functions_from(&mut self, position: LogPosition) {
-        self.shard.cx.functions_from = position;
+    pub(crate) fn set_functions_confirmed_from(&mut self, position: LogPosition) {
+        self.shard.cx.functions_confirmed_from = position;
     }
 
     /// Lets readers call functions. Only in a tick, so that the master's acknowledgements do not wait.
-    pub(crate) fn step_calls(&mut self, out: &mut Outbox<M::Block>) {
+    pub(crate) fn step_filter_functions(&mut self, out: &mut Outbox<M::Block>) {
         self.shard.end_revoked_polls(out);
-        self.shard.step_calls(out);
+        self.shard.step_function_calls(out);
     }
 
     /// The counters of each filter function.
-    pub(crate) fn function_usage(&self) -> Vec<FunctionUsage> {
+    pub(crate) fn function_usage(&self) -> Vec<FilterFunctionStats> {
         self.shard.function_usage()
     }
 
@@ -560,7 +563,7 @@ impl<M: Memory> ReadOnlyShard<M> {
     }
 
     /// Whether no index is being written.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(crate) fn has_no_index_write(&self) -> bool {
         !self.shard.cx.sealing.is_writing() && !self.shard.maintenance.is_writing_index()
     }
 
@@ -572,7 +575,7 @@ impl<M: Memory> ReadOnlyShard<M> {
             .into_iter()
             .chain(lookups.next_wake())
             .chain(self.shard.next_calls_wake());
-        if self.reload == TableReloadState::Requested {
+        if self.reload == ReloadAfterRepair::Reopening {
             return readers.min();
         }
         let upkeep = upkeep.next_wake(cx).into_iter().chain(cx.sealing.next_wake());
@@ -594,7 +597,7 @@ impl<M: Memory> ReadOnlyShard<M> {
     }
 
     /// Describes each request that waits although nothing will wake it.
-    pub(crate) fn stalled(&self) -> Vec<String> {
-        self.shard.stalled_requests()
+    pub(crate) fn stalled_requests(&self) -> Vec<String> {
+        self.shard.describe_lost_wake_ups()
     }
 }

@@ -1,11 +1,11 @@
 //! Handles requests on a slave: reads are served, and everything else is for the master.
 
-use crate::calls::runner::FunctionUsage;
+use crate::calls::runner::FilterFunctionStats;
 use crate::config::ShardMetrics;
 use crate::follow::{MasterLinkState, SlaveShard};
 use crate::interface::{DiskError, Memory, Outbox};
 use crate::position::LogPosition;
-use crate::reads::{ReadId, ReadOwner};
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::report::ShardStatusReport;
 use crate::request::{ReplyTo, RequestError, push_response};
 use ringmq_access::{Caller, User};
@@ -28,7 +28,9 @@ impl<M: Memory> SlaveShard<M> {
         }
         let handled = match frame.header.opcode() {
             Some(Opcode::QueryShard) => return self.respond_with_metrics(reply_to, out),
-            Some(Opcode::ReplicateRead) => return self.read_range(reply_to, frame.table, out),
+            Some(Opcode::ReplicateRead) => {
+                return self.serve_repair_read(reply_to, frame.table, out);
+            }
             _ => {
                 let watermark = self.known_watermark();
                 self.readers.handle_request(reply_to.connection, frame, watermark, self.now, out)
@@ -70,15 +72,15 @@ impl<M: Memory> SlaveShard<M> {
     }
 
     /// Serves `ReplicateRead`, with which another replica repairs its log.
-    fn read_range(&mut self, reply_to: ReplyTo, table: &[u8], out: &mut Outbox<M::Block>) {
+    fn serve_repair_read(&mut self, reply_to: ReplyTo, table: &[u8], out: &mut Outbox<M::Block>) {
         self.next_read += 1;
         let segments = &self.segments;
         let segment_at = |position: LogPosition| {
-            segments.iter().find(|s| s.ready && s.range().contains(&position)).copied()
+            segments.iter().find(|s| s.is_created && s.range().contains(&position)).copied()
         };
         let end = if self.has_torn_tail { LogPosition::MAX } else { self.writes.flushed() };
         if let Err(error) =
-            self.ranges.start_read(self.next_read, reply_to, table, segment_at, end, out)
+            self.repair_reads.start_read(self.next_read, reply_to, table, segment_at, end, out)
         {
             self.reject(reply_to, error, out);
         }
@@ -91,14 +93,14 @@ impl<M: Memory> SlaveShard<M> {
         result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(read) = ReadId::from_code(code) else { return };
-        if read.owner != ReadOwner::Replication {
+        let Some(read) = ReadId::decode(code) else { return };
+        if read.owner != DiskReadOwner::Replication {
             return self.readers.on_read_complete(read, result, out);
         }
         if self.on_apply_read(read.number, &result, out) {
             return;
         }
-        let ended = self.ranges.complete_read(read.number, &result, &mut self.frames, out);
+        let ended = self.repair_reads.complete_read(read.number, &result, &mut self.frames, out);
         if let Some(Err((reply_to, error))) = ended {
             self.reject(reply_to, error, out);
         }
@@ -107,11 +109,11 @@ impl<M: Memory> SlaveShard<M> {
     fn reject(&mut self, reply_to: ReplyTo, error: RequestError, out: &mut Outbox<M::Block>) {
         let RequestError { status, message, retry_after_ms, shard, .. } = error;
         self.metrics.rejected += 1;
-        let start = out.heads.len();
+        let start = out.response_heads.len();
         let ReplyTo { opcode, correlation, connection, .. } = reply_to;
         let details = RefusalArgs { retry_after_ms, shard, ..RefusalArgs::default() };
         self.frames.error_response_with(
-            &mut out.heads,
+            &mut out.response_heads,
             opcode,
             correlation,
             status,
@@ -130,21 +132,23 @@ impl<M: Memory> SlaveShard<M> {
             uptime_ms: self.now.mono_us.saturating_sub(self.opened_us) / 1000,
             ..ShardStatusReport::default()
         };
-        let start = out.heads.len();
+        let start = out.response_heads.len();
         let ReplyTo { opcode, correlation, connection, .. } = reply_to;
-        self.frames.response(&mut out.heads, opcode, correlation, 0, |fbb| report.build(fbb));
+        self.frames
+            .response(&mut out.response_heads, opcode, correlation, 0, |fbb| report.build(fbb));
         push_response(connection, start, out);
     }
 
-    /// Describes each reader that waits although nothing will wake it; see [`Shard::stalled_requests`].
+    /// Describes each reader that waits although nothing will wake it; see
+    /// [`Shard::describe_lost_wake_ups`].
     ///
-    /// [`Shard::stalled_requests`]: crate::Shard::stalled_requests
-    pub fn stalled(&self) -> Vec<String> {
-        self.readers.stalled()
+    /// [`Shard::describe_lost_wake_ups`]: crate::Shard::describe_lost_wake_ups
+    pub fn stalled_requests(&self) -> Vec<String> {
+        self.readers.stalled_requests()
     }
 
     /// The counters of each function.
-    pub fn function_usage(&self) -> Vec<FunctionUsage> {
+    pub fn function_usage(&self) -> Vec<FilterFunctionStats> {
         self.readers.function_usage()
     }
 
@@ -157,7 +161,7 @@ impl<M: Memory> SlaveShard<M> {
         ShardMetrics {
             is_slave: true,
             epoch: self.epoch,
-            appended: self.next.0,
+            appended: self.received_end.0,
             written: flushed.0,
             flushed: flushed.0,
             watermark: self.master.watermark.min(flushed).0,

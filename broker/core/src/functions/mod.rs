@@ -32,7 +32,7 @@ impl RegistryCoordinator {
         ringmq_filter::check_function_name(name)
             .map_err(|error| request_error(Status::BadName, error.to_string()))?;
         self.check_can_change_on_full_disk(cx)?;
-        cx.check_format(DataFormat::FUNCTIONS)?;
+        cx.check_format_writable(DataFormat::FUNCTIONS)?;
         let registry = &cx.state.registry;
         let known = registry.functions().last_change(name);
         // After the response, every shard must filter with this version.
@@ -43,7 +43,7 @@ impl RegistryCoordinator {
                 ..request_error(Status::NotReady, text)
             });
         }
-        let known = known.map_or(0, |known| known.origin.changed);
+        let known = known.map_or(0, |known| known.origin.changed_stamp);
         if request.change() > 0 && request.change() == known {
             // This change was already synced from another broker.
             cx.respond_ok(reply_to, out);
@@ -67,8 +67,12 @@ impl RegistryCoordinator {
             return Ok(());
         }
         let changed = cx.change_stamp(request.change(), known);
-        let origin =
-            DefinitionOrigin { life: 0, changed, everywhere: true, has_local_settings: false };
+        let origin = DefinitionOrigin {
+            created_stamp: 0,
+            changed_stamp: changed,
+            is_cluster_wide: true,
+            has_local_settings: false,
+        };
         let change = RegistryOp::Function { name: name.to_owned(), module };
         self.submit_change(cx, origin, change, Some(reply_to), out);
         Ok(())
@@ -89,7 +93,7 @@ fn check_module<M: Memory>(cx: &ShardContext<M>, name: &str, wasm: &[u8]) -> Req
         others.fold((1, wasm.len()), |(count, bytes), (_, it)| (count + 1, bytes + it.wasm.len()));
     for (found, max, what, setting) in [
         (wasm.len(), config.module_bytes, "bytes in the module", "max_function_bytes"),
-        (count, config.count, "functions", "max_functions"),
+        (count, config.functions_max, "functions", "max_functions"),
         (total, config.total_bytes, "bytes in all modules", "max_function_total_bytes"),
     ] {
         if found > max {
@@ -99,7 +103,7 @@ fn check_module<M: Memory>(cx: &ShardContext<M>, name: &str, wasm: &[u8]) -> Req
     }
     cx.check_can_write()?;
     cx.check_capacity(wasm.len())?;
-    let checked = WasmFunction::new_checked(wasm, config.call);
+    let checked = WasmFunction::new_with_trial_call(wasm, config.call_limits);
     checked.map(drop).map_err(|reason| {
         request_error(Status::BadRequest, format!("the module is refused: {reason}"))
     })
@@ -120,10 +124,10 @@ pub(crate) fn list_functions<M: Memory>(
         if let Some(fault) = &mut usage.last_fault {
             fault.topic.take_if(|topic| !cx.may_list(AclResource::for_topic(topic)));
         }
-        let changed = functions.last_change(name).map_or(0, |change| change.origin.changed);
+        let changed = functions.last_change(name).map_or(0, |change| change.origin.changed_stamp);
         rows.push((usage, Arc::clone(module), changed));
     }
-    let disabled = !cx.calls_functions();
+    let disabled = !cx.may_call_functions();
     let saturated = cx.function_share.is_saturated(now_us);
     cx.respond(reply_to, out, |fbb| {
         let mut list = Vec::new();

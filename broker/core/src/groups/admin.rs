@@ -4,7 +4,7 @@ use crate::context::ShardContext;
 use crate::context::checks::PERM_READ;
 use crate::definition::DefinitionUpdate;
 use crate::groups::heartbeat::GroupCoordinator;
-use crate::groups::settings::named_fields;
+use crate::groups::settings::explicitly_set_fields;
 use crate::interface::{Memory, Outbox};
 use crate::peer::{
     DefinitionOrigin, GroupSettings, PeerMessage, RegistryOp, TopicSettings, encode_member_id,
@@ -41,14 +41,14 @@ impl RegistryCoordinator {
         let name = request.name();
         names::check_group(name).map_err(|e| request_error(Status::BadName, e.to_string()))?;
         self.check_can_change(cx)?;
-        cx.check_unstaged(name)?;
+        cx.check_no_change_in_progress(name)?;
         let settings = read_settings(cx, name, request.settings())?;
         if let Some(group) = cx.state.registry.group_named(name) {
             if request.settings().is_some() && group.settings != settings {
                 let text = format!("group {name} exists with other settings: alter it instead");
                 return Err(request_error(Status::GroupExists, text));
             }
-            self.check_confirmed(name)?;
+            self.check_confirmed_by_all_shards(name)?;
             cx.respond_with_group(reply_to, name, out);
             return Ok(());
         }
@@ -56,11 +56,15 @@ impl RegistryCoordinator {
         cx.check_group_limit(name)?;
         let id = cx.state.registry.next_group_id();
         let life =
-            cx.new_incarnation(true, name, request.settings().map_or(0, |table| table.change()));
-        let origin =
-            DefinitionOrigin { life, changed: life, everywhere: true, has_local_settings: false };
+            cx.new_creation_stamp(true, name, request.settings().map_or(0, |table| table.change()));
+        let origin = DefinitionOrigin {
+            created_stamp: life,
+            changed_stamp: life,
+            is_cluster_wide: true,
+            has_local_settings: false,
+        };
         let change = RegistryOp::Group { id, name: name.to_owned(), settings };
-        cx.check_format(change.required_format())?;
+        cx.check_format_writable(change.required_format())?;
         self.submit_change(cx, origin, change, Some(reply_to), out);
         Ok(())
     }
@@ -75,20 +79,20 @@ impl RegistryCoordinator {
         let request = parse_table::<AlterGroup<'_>>(table)?;
         let name = request.name();
         self.check_can_change_on_full_disk(cx)?;
-        cx.check_unstaged(name)?;
+        cx.check_no_change_in_progress(name)?;
         let group = find_group(cx, name)?;
         let id = group.id;
         let present = group.definition();
         let table = request.settings();
         let update = DefinitionUpdate {
             settings: read_settings(cx, name, table)?,
-            fields: named_fields(table),
-            is_whole: table.is_none_or(|table| table.named().is_none()),
+            fields: explicitly_set_fields(table),
+            is_whole_object_update: table.is_none_or(|table| table.named().is_none()),
             scope: EntryScope::Cluster,
             stamp: cx.command_stamp(table.map_or(0, |table| table.change()), &present),
         };
         let mut altered = present.with_update(update, &cx.config);
-        altered.origin.everywhere = true;
+        altered.origin.is_cluster_wide = true;
         self.define_group(cx, id, name, altered, Some(reply_to), out)
     }
 
@@ -100,36 +104,37 @@ impl RegistryCoordinator {
         out: &mut Outbox<M::Block>,
     ) {
         if let Some(home) = self.home.as_mut().filter(|home| !home.are_shards_synced()) {
-            home.defer_group(name, cx.config.groups);
+            home.defer_group_creation(name, cx.config.groups);
         } else {
-            let life = cx.new_incarnation(true, &name, 0);
-            self.adopt_group(cx, name, life, out);
+            let life = cx.new_creation_stamp(true, &name, 0);
+            self.create_group_unless_deleted(cx, name, life, out);
         }
     }
 
     /// Creates a group with default settings, unless it exists or this incarnation of it was
     /// deleted.
-    pub(crate) fn adopt_group<M: Memory>(
+    pub(crate) fn create_group_unless_deleted<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         name: String,
-        life: u64,
+        incarnation: u64,
         out: &mut Outbox<M::Block>,
     ) {
         let registry = &cx.state.registry;
-        if !registry.is_staged(&name)
+        if !registry.is_change_in_progress(&name)
             && registry.group_named(&name).is_none()
-            && !registry.tombstones().is_deleted(true, &name, life)
+            && !registry.tombstones().is_deleted(true, &name, incarnation)
         {
             // Settings that somebody chose on another broker count as newer than these defaults.
-            let origin = DefinitionOrigin { life, ..DefinitionOrigin::default() };
-            self.add_group(cx, name, GroupSettings::default(), origin, out);
+            let origin =
+                DefinitionOrigin { created_stamp: incarnation, ..DefinitionOrigin::default() };
+            self.try_create_group(cx, name, GroupSettings::default(), origin, out);
         }
     }
 
     /// Creates a group's retry or dead-letter topic if it does not exist. If nothing happens here,
     /// the client that waits for it tries again.
-    pub(crate) fn ensure_group_topic<M: Memory>(
+    pub(crate) fn ensure_retry_or_dlq_topic<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         group: u32,
@@ -137,20 +142,20 @@ impl RegistryCoordinator {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(group) = cx.state.registry.group(group) else { return };
-        let settings = cx.group_topic_settings(&group.name, dead_letters);
-        if !cx.state.registry.is_staged(&group.name) {
+        let settings = cx.retry_or_dlq_topic_settings(&group.name, dead_letters);
+        if !cx.state.registry.is_change_in_progress(&group.name) {
             self.ensure_topic(cx, settings, out);
         }
     }
 
     /// Creates the topic for abandoned transactions, when this broker first abandons one.
-    pub(crate) fn ensure_abandoned_topic<M: Memory>(
+    pub(crate) fn ensure_abandoned_txn_topic<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         let name = names::ABANDONED_TRANSACTIONS_TOPIC.to_owned();
-        let settings = TopicSettings { name, ..cx.group_topic_settings("", false) };
+        let settings = TopicSettings { name, ..cx.retry_or_dlq_topic_settings("", false) };
         self.ensure_topic(cx, settings, out);
     }
 
@@ -160,7 +165,7 @@ impl RegistryCoordinator {
         settings: TopicSettings,
         out: &mut Outbox<M::Block>,
     ) {
-        if cx.state.registry.is_staged(&settings.name)
+        if cx.state.registry.is_change_in_progress(&settings.name)
             || cx.state.registry.topic_named(&settings.name).is_some()
             || cx.check_topic_fits(&settings).is_err()
             || self.check_can_change(cx).is_err()
@@ -168,8 +173,8 @@ impl RegistryCoordinator {
             return;
         }
         let id = cx.state.registry.next_topic_id();
-        let life = cx.new_incarnation(false, &settings.name, 0);
-        let origin = DefinitionOrigin { life, ..DefinitionOrigin::default() };
+        let life = cx.new_creation_stamp(false, &settings.name, 0);
+        let origin = DefinitionOrigin { created_stamp: life, ..DefinitionOrigin::default() };
         self.submit_change(cx, origin, RegistryOp::Topic { id, settings }, None, out);
     }
 
@@ -184,8 +189,8 @@ impl RegistryCoordinator {
         self.check_can_change_on_full_disk(cx)?;
         let name = request.name();
         let retry_topic = names::retry_topic(name);
-        cx.check_unstaged(name)?;
-        cx.check_unstaged(&retry_topic)?;
+        cx.check_no_change_in_progress(name)?;
+        cx.check_no_change_in_progress(&retry_topic)?;
         let found = find_group(cx, name).map(drop);
         let deletion = DeletionRequest {
             is_group: true,
@@ -193,7 +198,7 @@ impl RegistryCoordinator {
             no_trash: false,
             client_stamp: request.change(),
         };
-        self.delete_for_user(cx, deletion, reply_to, out);
+        self.delete_on_user_request(cx, deletion, reply_to, out);
         found
     }
 }
@@ -203,7 +208,7 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn check_group_fits(&self, name: &str) -> RequestResult {
         let max = self.config.groups;
         let registry = &self.state.registry;
-        let staged = registry.staged_groups().filter(|it| *it != name).count();
+        let staged = registry.groups_being_created().filter(|it| *it != name).count();
         if registry.groups().len() + staged >= max {
             let text = format!("there are {max} groups, the most allowed (max_groups)");
             return Err(request_error(Status::TooMany, text));
@@ -213,7 +218,11 @@ impl<M: Memory> ShardContext<M> {
 
     /// Settings of a group's retry topic or dead-letter topic: one queue on each shard, and only
     /// the broker writes to it.
-    pub(crate) fn group_topic_settings(&self, group: &str, dead_letters: bool) -> TopicSettings {
+    pub(crate) fn retry_or_dlq_topic_settings(
+        &self,
+        group: &str,
+        dead_letters: bool,
+    ) -> TopicSettings {
         TopicSettings {
             name: if dead_letters {
                 names::dead_letter_topic(group)
@@ -229,7 +238,7 @@ impl<M: Memory> ShardContext<M> {
             // promise: at-least-once. The original message counts as consumed once this one is
             // stored.
             flush: Flush::Sync.0,
-            closes_from: 0,
+            first_closing_queue: 0,
             latest_per_key: false,
             layout: None,
             moves: None,
@@ -327,9 +336,9 @@ pub(crate) fn describe_group<M: Memory>(
     cx.check_group_shard(name)?;
     let group = cx.state.registry.group(id).cloned();
     let state = groups.groups.get(&id);
-    let (throttled_rate, throttled_topic) = cx.throttling_limit(id).unwrap_or_default();
-    let start = out.heads.len();
-    cx.frames.response(&mut out.heads, reply_to.opcode, reply_to.correlation, 0, |fbb| {
+    let (throttled_rate, throttled_topic) = cx.throttling_rate_and_topic(id).unwrap_or_default();
+    let start = out.response_heads.len();
+    cx.frames.response(&mut out.response_heads, reply_to.opcode, reply_to.correlation, 0, |fbb| {
         let members: Vec<_> = state
             .into_iter()
             .flat_map(|state| &state.members)
@@ -345,7 +354,7 @@ pub(crate) fn describe_group<M: Memory>(
                     })
                     .collect();
                 let queues: Vec<_> = state
-                    .queues
+                    .assigned_queues
                     .iter()
                     .map(|(q, generation)| MemberQueue::new(q.topic, q.queue, *generation, 0))
                     .collect();

@@ -7,7 +7,7 @@
 //! shard's log. Every broker computes the same result from the same members and routes.
 
 use crate::peer::GroupMemberId;
-use ringmq_schema::placement::{fnv1a, mix, shard_of_queue};
+use ringmq_schema::placement::{fnv1a, mix_bits, shard_of_queue};
 use ringmq_schema::places::QueuePlaces;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// The queues of one topic on one broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TopicPlacement {
+pub(crate) struct TopicQueuesOnBroker {
     pub(super) topic_name: String,
     pub(crate) broker: String,
     /// Id of the topic on that broker.
@@ -25,32 +25,32 @@ pub(crate) struct TopicPlacement {
     pub(crate) places: QueuePlaces,
 }
 
-/// A queue anywhere in the cluster: index of its [`TopicPlacement`], and number of the queue.
-pub(crate) type ClusterQueueIndex = (usize, u32);
+/// A queue anywhere in the cluster: index of its [`TopicQueuesOnBroker`], and number of the queue.
+pub(crate) type PlacementIndexAndQueue = (usize, u32);
 
 /// Returns the owner of each queue; empty if there are no members. `topics` is sorted by topic name
 /// and broker, `members` is sorted.
 pub(crate) fn assign_queues(
-    topics: &[TopicPlacement],
+    topics: &[TopicQueuesOnBroker],
     members: &[GroupMemberId],
-) -> BTreeMap<ClusterQueueIndex, GroupMemberId> {
+) -> BTreeMap<PlacementIndexAndQueue, GroupMemberId> {
     let mut owners = BTreeMap::new();
     if members.is_empty() {
         return owners;
     }
-    let mut bundles: Vec<(u64, Vec<ClusterQueueIndex>)> = Vec::new();
+    let mut bundles: Vec<(u64, Vec<PlacementIndexAndQueue>)> = Vec::new();
     for (index, topic) in topics.iter().enumerate() {
         if topic.shards == 0 {
             continue;
         }
-        let name = mix(fnv1a(topic.topic_name.as_bytes())) ^ fnv1a(topic.broker.as_bytes());
-        let mut shards: BTreeMap<u16, Vec<ClusterQueueIndex>> = BTreeMap::new();
+        let name = mix_bits(fnv1a(topic.topic_name.as_bytes())) ^ fnv1a(topic.broker.as_bytes());
+        let mut shards: BTreeMap<u16, Vec<PlacementIndexAndQueue>> = BTreeMap::new();
         for (queue, _) in topic.places.hosted_queues(&Arc::from(&*topic.broker), topic.queues) {
             let shard = shard_of_queue(topic.topic, queue, topic.shards);
             shards.entry(shard).or_default().push((index, queue));
         }
         for (shard, queues) in shards {
-            bundles.push((mix(name.wrapping_add(u64::from(shard) + 1)), queues));
+            bundles.push((mix_bits(name.wrapping_add(u64::from(shard) + 1)), queues));
         }
     }
     // Large bundles first: they are the hardest to keep together.
@@ -59,8 +59,10 @@ pub(crate) fn assign_queues(
     let floor = total / members.len();
     let mut extra = total % members.len();
     let mut counts = vec![0usize; members.len()];
-    let seeds: Vec<u64> =
-        members.iter().map(|member| mix((*member >> 64) as u64 ^ mix(*member as u64))).collect();
+    let seeds: Vec<u64> = members
+        .iter()
+        .map(|member| mix_bits((*member >> 64) as u64 ^ mix_bits(*member as u64)))
+        .collect();
     let mut ranked: Vec<(u64, Reverse<usize>)> = Vec::with_capacity(members.len());
     for (hash, queues) in bundles {
         let mut queues = queues.into_iter().peekable();
@@ -71,7 +73,9 @@ pub(crate) fn assign_queues(
             }
             let below_quota = (0..members.len()).filter(|member| counts[*member] < quota);
             ranked.clear();
-            ranked.extend(below_quota.map(|member| (mix(seeds[member] ^ hash), Reverse(member))));
+            ranked.extend(
+                below_quota.map(|member| (mix_bits(seeds[member] ^ hash), Reverse(member))),
+            );
             // Usually the first few members have capacity for all of the queues: a heap avoids
             // sorting the others.
             let mut by_rank = BinaryHeap::from(std::mem::take(&mut ranked));
@@ -97,9 +101,9 @@ pub(crate) fn assign_queues(
 mod tests {
     use super::*;
 
-    fn placements(brokers: u32, queues: u32, shards: u16) -> Vec<TopicPlacement> {
+    fn placements(brokers: u32, queues: u32, shards: u16) -> Vec<TopicQueuesOnBroker> {
         (0..brokers)
-            .map(|n| TopicPlacement {
+            .map(|n| TopicQueuesOnBroker {
                 places: Default::default(),
                 topic_name: "orders".to_owned(),
                 broker: format!("broker-{n}"),
@@ -112,7 +116,7 @@ mod tests {
 
     fn members(count: u64) -> Vec<GroupMemberId> {
         let mut members: Vec<GroupMemberId> = (0..count)
-            .map(|n| (u128::from(mix(n + 1)) << 64) | u128::from(mix(n + 1000)))
+            .map(|n| (u128::from(mix_bits(n + 1)) << 64) | u128::from(mix_bits(n + 1000)))
             .collect();
         members.sort_unstable();
         members

@@ -4,7 +4,7 @@
 //! Each client sorts the ids of the group's consumers, and the topic's queues by broker and number. With
 //! the same ids and the same route, all of them find the same owners.
 
-use crate::groups::assignment::{ClusterQueueIndex, TopicPlacement};
+use crate::groups::assignment::{PlacementIndexAndQueue, TopicQueuesOnBroker};
 use crate::peer::GroupMemberId;
 use ringmq_schema::placement::allocate_averagely;
 use std::collections::BTreeMap;
@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 /// has an entry for each consumer of the group, in the order of their ids; `None` is one that reads
 /// without being a member.
 pub(super) fn assign_averagely(
-    placements: &[TopicPlacement],
+    placements: &[TopicQueuesOnBroker],
     consumers: &[Option<GroupMemberId>],
-) -> BTreeMap<ClusterQueueIndex, GroupMemberId> {
+) -> BTreeMap<PlacementIndexAndQueue, GroupMemberId> {
     let mut owners = BTreeMap::new();
     if consumers.is_empty() {
         return owners;
@@ -34,7 +34,8 @@ pub(super) fn assign_averagely(
         }
         // These clients know a queue by its name, wherever it is.
         named.sort();
-        let places: Vec<ClusterQueueIndex> = named.into_iter().map(|(_, place)| place).collect();
+        let places: Vec<PlacementIndexAndQueue> =
+            named.into_iter().map(|(_, place)| place).collect();
         for (at, member) in consumers.iter().enumerate() {
             let theirs = &places[allocate_averagely(places.len(), consumers.len(), at)];
             owners.extend(member.iter().flat_map(|member| theirs.iter().map(|p| (*p, *member))));
@@ -91,7 +92,7 @@ mod tests {
     #[test]
     fn each_topic_is_allocated_across_all_its_brokers() {
         let placements = [("orders", "a", 3), ("orders", "b", 2), ("prices", "a", 1)];
-        let placements = placements.map(|(topic, broker, queues)| TopicPlacement {
+        let placements = placements.map(|(topic, broker, queues)| TopicQueuesOnBroker {
             places: Default::default(),
             topic_name: topic.to_owned(),
             broker: broker.to_owned(),

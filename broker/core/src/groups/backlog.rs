@@ -22,7 +22,7 @@ const LOOKUP_AGE_MS: i64 = 10_000;
 /// A group id and a queue.
 pub(super) type GroupQueueKey = (u32, QueueId);
 
-/// No queue has this number. It ends the queues of a topic in [`BacklogTracker::keys_after`].
+/// No queue has this number. It ends the queues of a topic in [`BacklogTracker::group_queues_after`].
 pub(super) const END_OF_TOPIC: u32 = u32::MAX;
 
 /// A group's committed offset and unconsumed messages in one queue.
@@ -36,20 +36,20 @@ pub(super) struct QueueBacklog {
     pub(super) in_flight: u64,
     /// Lower bound of the store time of the oldest unconsumed message, ms since epoch; 0: there is
     /// none.
-    pub(super) oldest_ms: i64,
+    pub(super) oldest_store_ms: i64,
 }
 
 /// What a shard knows of lag besides its tables. None of it is in the log.
 #[derive(Debug, Default)]
 pub(super) struct BacklogTracker {
     /// Groups with the topics that they consume.
-    consumed: BTreeSet<(u32, u32)>,
-    times: BTreeMap<GroupQueueKey, StoreTimeBound>,
+    group_topic_pairs: BTreeSet<(u32, u32)>,
+    store_time_bounds: BTreeMap<GroupQueueKey, StoreTimeLowerBound>,
 }
 
 /// A time before which no message from `offset` on was stored.
 #[derive(Debug, Default)]
-struct StoreTimeBound {
+struct StoreTimeLowerBound {
     offset: u64,
     ms: i64,
     /// `ms` is the store time of the message at `offset`.
@@ -59,35 +59,39 @@ struct StoreTimeBound {
 impl BacklogTracker {
     /// Records that a group consumes a topic. Returns whether that is new.
     pub(super) fn track(&mut self, pair: (u32, u32)) -> bool {
-        self.consumed.insert(pair)
+        self.group_topic_pairs.insert(pair)
     }
 
     /// Forgets a group in a topic, because one of them was deleted.
     pub(super) fn untrack(&mut self, (group, topic): (u32, u32)) {
-        self.consumed.remove(&(group, topic));
+        self.group_topic_pairs.remove(&(group, topic));
         let key = |queue| (group, QueueId { topic, queue });
-        self.times.extract_if(key(0)..=key(END_OF_TOPIC), |_, _| true).for_each(drop);
+        self.store_time_bounds.extract_if(key(0)..=key(END_OF_TOPIC), |_, _| true).for_each(drop);
     }
 
     /// All queues of consumed topics after this one, in order. [`END_OF_TOPIC`] follows each topic,
     /// so that a caller who takes a bounded number does bounded work.
-    pub(super) fn keys_after<M: Memory>(
+    pub(super) fn group_queues_after<M: Memory>(
         &self,
         cx: &ShardContext<M>,
         last: GroupQueueKey,
     ) -> impl Iterator<Item = GroupQueueKey> {
-        let first = self.pair_from(cx, (last.0, last.1.topic));
+        let first = self.next_group_topic_pair(cx, (last.0, last.1.topic));
         let next = move |&(group, topic): &(u32, u32)| {
             let after = topic.checked_add(1).map(|topic| (group, topic));
-            self.pair_from(cx, after.or_else(|| Some((group.checked_add(1)?, 0)))?)
+            self.next_group_topic_pair(cx, after.or_else(|| Some((group.checked_add(1)?, 0)))?)
         };
         let keys = std::iter::successors(first, next).flat_map(move |pair| queue_keys_of(cx, pair));
         keys.filter(move |key| *key > last)
     }
 
-    fn pair_from<M: Memory>(&self, cx: &ShardContext<M>, first: (u32, u32)) -> Option<(u32, u32)> {
-        let learned = self.consumed.range(first..).next().copied();
-        first_consumed_from(cx, first).into_iter().chain(learned).min()
+    fn next_group_topic_pair<M: Memory>(
+        &self,
+        cx: &ShardContext<M>,
+        first: (u32, u32),
+    ) -> Option<(u32, u32)> {
+        let learned = self.group_topic_pairs.range(first..).next().copied();
+        next_pair_with_consumer_state(cx, first).into_iter().chain(learned).min()
     }
 
     /// Returns a group's backlog in a queue, or `None` if the queue never had a message, or is
@@ -98,33 +102,38 @@ impl BacklogTracker {
         key: GroupQueueKey,
     ) -> Option<QueueBacklog> {
         let (group, id) = key;
-        let queue = cx.state.queues.get(id).filter(|_| !cx.state.registry.is_closed(id))?;
+        let queue =
+            cx.state.queues.get(id).filter(|_| !cx.state.registry.is_queue_closed_by_move(id))?;
         let (committed, messages, delivered) = if let Some(flights) = cx.state.pops.get(group, id) {
             // Expired messages stay in flight until a sweep ends them.
-            let expired =
-                flights.iter_after(None).take_while(|(offset, _)| *offset < queue.min).count();
+            let expired = flights
+                .iter_after(None)
+                .take_while(|(offset, _)| *offset < queue.min_offset)
+                .count();
             let in_flight = flights.len() - expired;
-            let ahead = queue.visible.saturating_sub(flights.next_offset().max(queue.min));
+            let ahead =
+                queue.visible_end.saturating_sub(flights.next_offset().max(queue.min_offset));
             let delivered = flights.claimed_count().min(in_flight);
             (
-                flights.first_unacked_offset().max(queue.min),
+                flights.first_unacked_offset().max(queue.min_offset),
                 ahead + in_flight as u64,
                 delivered as u64,
             )
         } else {
             let progress = cx.state.offsets.get(group, id);
             let from = cx.resume_offset(group, id);
-            let sent = progress.fetched.unwrap_or(from).clamp(from, queue.visible.max(from));
-            (from, queue.visible.saturating_sub(from), sent - from)
+            let sent =
+                progress.next_fetch_offset.unwrap_or(from).clamp(from, queue.visible_end.max(from));
+            (from, queue.visible_end.saturating_sub(from), sent - from)
         };
         let oldest_ms =
             if messages > 0 { self.store_time_bound(cx, key, queue, committed) } else { 0 };
-        Some(QueueBacklog { committed, messages, in_flight: delivered, oldest_ms })
+        Some(QueueBacklog { committed, messages, in_flight: delivered, oldest_store_ms: oldest_ms })
     }
 
     /// Keeps the time of a group's next message for when its entry has left the memory, and looks
     /// it up if only an old lower bound is known. Returns the time, as in
-    /// [`QueueBacklog::oldest_ms`].
+    /// [`QueueBacklog::oldest_store_ms`].
     pub(super) fn update_oldest_time<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
@@ -132,17 +141,18 @@ impl BacklogTracker {
         backlog: QueueBacklog,
         out: &mut Outbox<M::Block>,
     ) -> i64 {
-        let Some(slot) = cx.state.queues.slot(key.1) else { return backlog.oldest_ms };
-        if backlog.oldest_ms <= 0 {
+        let Some(slot) = cx.state.queues.slot(key.1) else { return backlog.oldest_store_ms };
+        if backlog.oldest_store_ms <= 0 {
             let offset = cx.state.queues.at(slot).next;
-            self.times.insert(key, StoreTimeBound { offset, ms: cx.now.wall_ms, is_exact: false });
+            self.store_time_bounds
+                .insert(key, StoreTimeLowerBound { offset, ms: cx.now.wall_ms, is_exact: false });
             return 0;
         }
         let offset = backlog.committed;
-        let time = self.times.entry(key).or_default();
-        *time = StoreTimeBound {
+        let time = self.store_time_bounds.entry(key).or_default();
+        *time = StoreTimeLowerBound {
             offset,
-            ms: backlog.oldest_ms,
+            ms: backlog.oldest_store_ms,
             is_exact: time.is_exact && time.offset == offset,
         };
         if !time.is_exact && cx.now.wall_ms - time.ms > LOOKUP_AGE_MS {
@@ -150,18 +160,19 @@ impl BacklogTracker {
                 &cx.state.queues,
                 &cx.log,
                 &mut cx.index_pages,
-                &mut cx.scratch,
+                &mut cx.index_entry_buffer,
                 slot,
                 offset,
                 1,
             ) {
                 LocateResult::Found(_, entries) => {
-                    *time = StoreTimeBound { offset, ms: entries[0].latest_ms, is_exact: true }
+                    *time =
+                        StoreTimeLowerBound { offset, ms: entries[0].max_store_ms, is_exact: true }
                 }
                 LocateResult::NeedsPages(pages) => {
                     prefetch_pages(cx, IndexPageRange { count: 1, ..pages }, out)
                 }
-                LocateResult::Lost(_) | LocateResult::Unreadable | LocateResult::NotFound => {}
+                LocateResult::LostUntil(_) | LocateResult::Unreadable | LocateResult::NotFound => {}
             }
         }
         time.ms
@@ -175,13 +186,14 @@ impl BacklogTracker {
         queue: &Queue,
         from: u64,
     ) -> i64 {
-        let known = self.times.get(&key).filter(|time| time.offset <= from).map(|time| time.ms);
+        let known =
+            self.store_time_bounds.get(&key).filter(|time| time.offset <= from).map(|time| time.ms);
         let place = match queue.find(from) {
-            Some(EntryLocation::Lost(next)) if known.is_none() => queue.find(next),
+            Some(EntryLocation::LostUntil(next)) if known.is_none() => queue.find(next),
             place => place,
         };
         match place {
-            Some(EntryLocation::Memory(_, entries)) => entries[0].latest_ms,
+            Some(EntryLocation::Memory(_, entries)) => entries[0].max_store_ms,
             Some(EntryLocation::Disk(stretch, _)) => {
                 let index = cx.log.segment_by_number(stretch.segment).and_then(|it| it.index);
                 let earliest = index.map(|index| index.oldest_ms).max(known);
@@ -189,7 +201,7 @@ impl BacklogTracker {
                 let latest = cx.state.segment_topics.newest_ms(queue.id.topic, stretch.segment);
                 earliest.into_iter().chain(latest).min().unwrap_or(queue.last_store_ms)
             }
-            Some(EntryLocation::Lost(_)) | None => known.unwrap_or(queue.last_store_ms),
+            Some(EntryLocation::LostUntil(_)) | None => known.unwrap_or(queue.last_store_ms),
         }
     }
 }
@@ -209,7 +221,7 @@ pub(super) fn queue_keys_of<M: Memory>(
 
 /// The first pair of group and topic, at or after this one, for which this shard has an offset, an
 /// owner or a pop.
-pub(super) fn first_consumed_from<M: Memory>(
+pub(super) fn next_pair_with_consumer_state<M: Memory>(
     cx: &ShardContext<M>,
     (group, topic): (u32, u32),
 ) -> Option<(u32, u32)> {

@@ -24,11 +24,11 @@ pub(super) const GATEWAY_TIMEOUT_US: u64 = 10_000_000;
 pub(super) struct GatewayConsumers {
     pub(super) consumers: BTreeSet<String>,
     /// Queues that these consumers have locked.
-    pub(super) locked: BTreeSet<QueueId>,
+    pub(super) locked_queues: BTreeSet<QueueId>,
     /// The newest version that these consumers have had time to apply.
     pub(super) known_version: u64,
     /// The gateway's pending long poll.
-    pub(super) pending: Option<PendingHeartbeat>,
+    pub(super) pending_poll: Option<PendingHeartbeat>,
     pub(super) connection: ConnectionId,
     pub(super) closed_us: Option<u64>,
     pub(super) seen_us: u64,
@@ -43,14 +43,14 @@ pub(crate) struct ClientRebalance {
     members: BTreeSet<GroupMemberId>,
     pub(super) version: u64,
     /// How many queues members have released to these consumers.
-    pub(super) released: u64,
+    pub(super) released_queue_count: u64,
 }
 
 impl ClientRebalance {
     /// `first_version` must be above all versions that earlier incarnations of the broker gave out.
     pub(super) fn new(first_version: u64) -> ClientRebalance {
         let (gateways, members) = Default::default();
-        ClientRebalance { gateways, members, version: first_version, released: 0 }
+        ClientRebalance { gateways, members, version: first_version, released_queue_count: 0 }
     }
 
     /// Stores a gateway's report. Returns whether the consumers changed, and an earlier request of
@@ -70,7 +70,7 @@ impl ClientRebalance {
             earlier.as_ref().map_or(&BTreeSet::new(), |earlier| &earlier.consumers).clone();
         let has_changed = before != consumers;
         self.version += u64::from(has_changed);
-        (has_changed, earlier.and_then(|earlier| earlier.pending))
+        (has_changed, earlier.and_then(|earlier| earlier.pending_poll))
     }
 
     /// Sets the group's members, and raises the version if they changed.
@@ -83,7 +83,7 @@ impl ClientRebalance {
 
     /// Records that a member has released a queue to these consumers.
     pub(super) fn record_release(&mut self) {
-        self.released += 1;
+        self.released_queue_count += 1;
         self.version += 1;
     }
 
@@ -98,7 +98,7 @@ impl ClientRebalance {
 
     /// Whether the group would have more than `max` consumers with those of a gateway. Gateways
     /// also name consumers that they know from others.
-    pub(super) fn would_exceed(
+    pub(super) fn would_exceed_consumer_limit(
         &self,
         id: GroupMemberId,
         consumers: &BTreeSet<String>,
@@ -137,14 +137,15 @@ impl ClientRebalance {
     ) -> bool {
         let has_timed_out = now_us > since_us + GATEWAY_TIMEOUT_US;
         self.gateways.values().all(|gateway| {
-            !gateway.locked.contains(&queue) && (has_timed_out || gateway.known_version >= version)
+            !gateway.locked_queues.contains(&queue)
+                && (has_timed_out || gateway.known_version >= version)
         })
     }
 
     pub(super) fn on_connection_closed(&mut self, connection: ConnectionId, now_us: u64) {
         let affected = self.gateways.values_mut().filter(|one| one.connection == connection);
         for gateway in affected {
-            if gateway.pending.take().is_some() {
+            if gateway.pending_poll.take().is_some() {
                 gateway.seen_us = now_us;
             }
             gateway.closed_us.get_or_insert(now_us);
@@ -153,12 +154,12 @@ impl ClientRebalance {
 
     /// Removes gateways that are silent, or whose connection closed and that did not come back in time.
     /// Returns whether there were any.
-    pub(super) fn expire(&mut self, now_us: u64, grace_us: u64) -> bool {
+    pub(super) fn remove_expired_gateways(&mut self, now_us: u64, grace_us: u64) -> bool {
         let before = self.gateways.len();
         self.gateways.retain(|_, gateway| {
             let has_timed_out = now_us > gateway.seen_us + GATEWAY_TIMEOUT_US;
             let is_gone = gateway.closed_us.is_some_and(|at| now_us > at + grace_us);
-            gateway.pending.is_some() || !(has_timed_out || is_gone)
+            gateway.pending_poll.is_some() || !(has_timed_out || is_gone)
         });
         let has_changed = self.gateways.len() != before;
         self.version += u64::from(has_changed);
@@ -172,7 +173,7 @@ impl ClientRebalance {
             let is_due = |poll: &mut PendingHeartbeat| {
                 gateway.known_version != version || now_us >= poll.due_us
             };
-            let poll = gateway.pending.take_if(is_due)?;
+            let poll = gateway.pending_poll.take_if(is_due)?;
             gateway.seen_us = now_us;
             Some(poll)
         });
@@ -181,7 +182,7 @@ impl ClientRebalance {
 
     /// Removes and returns all pending long polls.
     pub(super) fn take_all_polls(&mut self) -> Vec<PendingHeartbeat> {
-        self.gateways.values_mut().filter_map(|gateway| gateway.pending.take()).collect()
+        self.gateways.values_mut().filter_map(|gateway| gateway.pending_poll.take()).collect()
     }
 }
 

@@ -48,7 +48,7 @@ pub(crate) fn commit_offsets<M: Memory>(
     let now = cx.now;
     let request = parse_table::<CommitOffsets<'_>>(table)?;
     let group = request.group();
-    cx.check_group(group)?;
+    cx.check_group_exists(group)?;
     cx.check_can_write_cleanup()?;
     let entries = request.entries().ok_or_else(no_queues_error)?;
     check_queue_count(entries.len())?;
@@ -59,7 +59,8 @@ pub(crate) fn commit_offsets<M: Memory>(
         let queue = QueueId { topic: entry.topic(), queue: entry.queue() };
         let status = match commit_status(cx, group, queue, entry, member) {
             Status::Ok
-                if request.follows_resets() && cx.state.offsets.get(group, queue).is_reset =>
+                if request.follows_resets()
+                    && cx.state.offsets.get(group, queue).is_reset_pending =>
             {
                 Status::WasReset
             }
@@ -67,14 +68,14 @@ pub(crate) fn commit_offsets<M: Memory>(
         };
         let offset = entry.offset();
         let attempts = entry.attempts();
-        let commit = CommittedOffset { group, queue, offset, attempts };
+        let commit = CommittedOffset { group, queue, offset, failed_attempts: attempts };
         if status == Status::Ok {
             count_attempts(cx, commit);
         }
         let before = cx.state.offsets.get(group, queue).committed;
         if status == Status::Ok && cx.state.offsets.commit(commit, now.wall_ms) {
             if before.is_none() {
-                cx.report_start(group, queue.topic, out);
+                cx.request_start_time_record(group, queue.topic, out);
             }
             cx.state.start_offsets.remove_on_commit(group, queue);
             commits.push(commit);
@@ -85,17 +86,18 @@ pub(crate) fn commit_offsets<M: Memory>(
         results.push(CommitResult::new(queue.topic, queue.queue, status.code(), 0));
     }
     // Recorded before the offsets, so the response to the commit covers both.
-    cx.skip_committed(group, &commits, out);
+    cx.advance_pops_to_committed(group, &commits, out);
     log_commits_and_respond(cx, &commits, &results, false, reply_to, out);
     Ok(())
 }
 
 /// Counts the attempts that a commit ends, before it is applied. An orderly consumer commits its failures.
 fn count_attempts<M: Memory>(cx: &mut ShardContext<M>, commit: CommittedOffset) {
-    let CommittedOffset { group, queue, offset, attempts } = commit;
+    let CommittedOffset { group, queue, offset, failed_attempts: attempts } = commit;
     let from = cx.resume_offset(group, queue);
     let Some(advanced) = offset.checked_sub(from) else { return };
-    let counted = if advanced == 0 { cx.state.offsets.get(group, queue).attempts } else { 0 };
+    let counted =
+        if advanced == 0 { cx.state.offsets.get(group, queue).failed_attempts } else { 0 };
     let window = cx.attempts.window_mut(group, queue.topic);
     window.record_commit(advanced, cx.now.mono_us);
     window.record_failures(attempts.saturating_sub(counted).into(), cx.now.mono_us);
@@ -128,7 +130,7 @@ pub(crate) fn reset_offsets<M: Memory>(
     let now = cx.now;
     let request = parse_table::<ResetOffsets<'_>>(table)?;
     let group = request.group();
-    cx.check_group(group)?;
+    cx.check_group_exists(group)?;
     cx.check_can_write_cleanup()?;
     let entries = request.entries().ok_or_else(no_queues_error)?;
     check_queue_count(entries.len())?;
@@ -143,13 +145,13 @@ pub(crate) fn reset_offsets<M: Memory>(
         };
         if status == Status::Ok {
             fence_owner(cx, group, queue, out);
-            let to = CommittedOffset { group, queue, offset: entry.offset(), attempts: 0 };
+            let to = CommittedOffset { group, queue, offset: entry.offset(), failed_attempts: 0 };
             cx.state.set_committed(to, now.wall_ms);
             cx.state.offsets.set_reset_pending(group, queue, true);
             wake_queue(cx, queue);
             cx.reset_pop_offset(group, queue, to.offset, out);
             commits.push(to);
-            cx.report_start(group, queue.topic, out);
+            cx.request_start_time_record(group, queue.topic, out);
         }
         results.push(CommitResult::new(queue.topic, queue.queue, status.code(), 0));
     }
@@ -177,18 +179,18 @@ fn fence_owner<M: Memory>(
     let member = progress.owner;
     let generation = progress.generation + 1;
     let ownership = QueueOwnership { group, queue, member, generation };
-    let is_newer = cx.state.offsets.set_owner(&ownership);
+    let is_newer = cx.state.offsets.set_owner_if_newer(&ownership);
     assert!(is_newer, "a reset raises the generation");
-    log_owner(cx, ownership, to, out);
+    append_ownership_record(cx, ownership, to, out);
 }
 
 /// Records an ownership, which takes effect at once. Fetches and pops that wait at the queue are
 /// served again, so those of the old owner end. The group's shard is notified when the record is
 /// durable.
-pub(crate) fn log_owner<M: Memory>(
+pub(crate) fn append_ownership_record<M: Memory>(
     cx: &mut ShardContext<M>,
     ownership: QueueOwnership,
-    to: u16,
+    group_shard: u16,
     out: &mut Outbox<M::Block>,
 ) {
     let now = cx.now;
@@ -201,14 +203,18 @@ pub(crate) fn log_owner<M: Memory>(
     );
     let payload = state::write_owner(&ownership);
     let end = cx.log.append_state(RecordKind::Owner, &payload, true, now, out);
-    cx.deferred.push(end, true, DeferredStep::Assigned { to, ownership, accepted: true });
+    cx.deferred.push(
+        end,
+        true,
+        DeferredStep::OwnershipDurable { to: group_shard, ownership, accepted: true },
+    );
     wake_queue(cx, ownership.queue);
 }
 
 /// Wakes the fetches and pops that wait on a queue.
 pub(crate) fn wake_queue<M: Memory>(cx: &mut ShardContext<M>, queue: QueueId) {
     if let Some(slot) = cx.state.queues.slot(queue) {
-        let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiting);
+        let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiters);
         cx.wake(waiting);
     }
 }
@@ -244,7 +250,7 @@ fn log_commits_and_respond<M: Memory>(
         let payload = state::write_offsets(commits);
         cx.log.append_state(RecordKind::Offsets, &payload, durable, now, out)
     };
-    cx.respond_at(end, durable, reply_to, build);
+    cx.respond_at_log_position(end, durable, reply_to, build);
 }
 
 pub(crate) fn query_offsets<M: Memory>(
@@ -256,7 +262,7 @@ pub(crate) fn query_offsets<M: Memory>(
     let request = parse_table::<QueryOffsets<'_>>(table)?;
     let group = request.group();
     if group != 0 {
-        cx.check_group(group)?;
+        cx.check_group_exists(group)?;
     }
     let queues = request.queues().ok_or_else(no_queues_error)?;
     check_queue_count(queues.len())?;
@@ -265,12 +271,13 @@ pub(crate) fn query_offsets<M: Memory>(
         .map(|queue| {
             let id = QueueId { topic: queue.topic(), queue: queue.queue() };
             let status = cx.readable_next_offset(id).err().map_or(Status::Ok, |error| error.status);
-            let (min, max) = cx.state.queues.get(id).map_or((0, 0), |q| (q.min, q.visible));
+            let (min, max) =
+                cx.state.queues.get(id).map_or((0, 0), |q| (q.min_offset, q.visible_end));
             let progress = cx.state.offsets.get(group, id);
             let done = cx.state.pops.get(group, id).map(QueuePopState::first_unacked_offset);
             let committed = progress.committed.max(done);
             let is_from_commit = committed == progress.committed;
-            let attempts = if is_from_commit { progress.attempts } else { 0 };
+            let attempts = if is_from_commit { progress.failed_attempts } else { 0 };
             QueueOffsets::new(
                 id.topic,
                 id.queue,
@@ -327,8 +334,8 @@ pub(crate) fn search_offsets<M: Memory>(
             let status = cx.readable_next_offset(id).err().map_or(Status::Ok, |error| error.status);
             let known = match (cx.state.queues.get(id), search.at_ms()) {
                 (None, _) => 0,
-                (Some(queue), SEARCH_EARLIEST) => queue.min,
-                (Some(queue), SEARCH_LATEST) => queue.visible,
+                (Some(queue), SEARCH_EARLIEST) => queue.min_offset,
+                (Some(queue), SEARCH_LATEST) => queue.visible_end,
                 (Some(_), at_ms) if status == Status::Ok => return QueueTimeSearch::new(id, at_ms),
                 (Some(_), _) => 0,
             };

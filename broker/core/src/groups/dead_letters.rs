@@ -13,7 +13,7 @@
 use crate::context::ShardContext;
 use crate::format::DataFormat;
 use crate::groups::admin::find_group;
-use crate::groups::retry::{group_topic_queue, readdress_record};
+use crate::groups::retry::{copy_for_retry_or_dlq, retry_or_dlq_queue};
 use crate::interface::{Memory, Outbox};
 use crate::peer::QueueId;
 use crate::produce::check_payloads;
@@ -39,9 +39,9 @@ use ringmq_schema::retry::{
 enum RedeliveryRoute {
     RetryTopic,
     /// The group pops the message at this offset again.
-    Original(QueueId, u64),
+    PopOriginalAgain(QueueId, u64),
     /// The original may be on another broker.
-    Moved,
+    OriginalMayHaveMoved,
 }
 
 pub(crate) fn retry_dead_letter<M: Memory>(
@@ -55,42 +55,53 @@ pub(crate) fn retry_dead_letter<M: Memory>(
     let from = request.offset();
     let to = request.offset().saturating_add(1);
     let group = find_group(cx, dead_letter_group(cx, id)?)?.id;
-    let is_new = cx.state.removals.unhandled_count(queue_reaching(cx, id, to)?, from..to) > 0;
+    let is_new = cx
+        .state
+        .removals
+        .unhandled_dead_letter_count(queue_if_offset_in_range(cx, id, to)?, from..to)
+        > 0;
     cx.check_can_write()?;
-    cx.check_format(DataFormat::REMOVALS)?;
+    cx.check_format_writable(DataFormat::REMOVALS)?;
     let response = |outcome| {
         move |fbb: &mut _| RetryLetterAnswer::create(fbb, &RetryLetterAnswerArgs { outcome })
     };
     if is_new {
-        cx.check_capacity(frame.run.len())?;
-        cx.validate_batch(id, frame.run, 1, true, || true)?;
-        check_payloads(frame.run)?;
-        match redelivery_route(cx, group, frame.run, request.to_retries())? {
-            RedeliveryRoute::Moved => {
+        cx.check_capacity(frame.records.len())?;
+        cx.validate_batch(id, frame.records, 1, true, || true)?;
+        check_payloads(frame.records)?;
+        match redelivery_route(cx, group, frame.records, request.to_retries())? {
+            RedeliveryRoute::OriginalMayHaveMoved => {
                 cx.respond(reply_to, out, response(Retried::OriginalMoved));
                 return Ok(());
             }
             RedeliveryRoute::RetryTopic => {
-                let retries = group_topic_queue(cx, group, false, out)?;
+                let retries = retry_or_dlq_queue(cx, group, false, out)?;
                 let slot = cx.state.queues.slot_or_new(retries);
-                cx.append_messages(slot, &readdress_record(frame.run, retries, 0, 0), 1, true, out);
+                cx.append_messages(
+                    slot,
+                    &copy_for_retry_or_dlq(frame.records, retries, 0, 0),
+                    1,
+                    true,
+                    out,
+                );
                 cx.metrics.retries += 1;
             }
             // Only the sender can compare the dead letter with the original: the topic may have
             // been created again.
-            RedeliveryRoute::Original(queue, _) if queue.topic != request.original() => {
+            RedeliveryRoute::PopOriginalAgain(queue, _) if queue.topic != request.original() => {
                 cx.respond(reply_to, out, response(Retried::NeedsOriginal));
                 return Ok(());
             }
-            RedeliveryRoute::Original(queue, offset) => {
+            RedeliveryRoute::PopOriginalAgain(queue, offset) => {
                 requeue_for_pop(cx, group, queue, offset, InFlightMessage::held_back(0), out)?
             }
         }
     }
     // Mark it even if it is already handled: the earlier mark may not be durable yet.
-    let end = cx.append_removals(&[MessageRemoval::Handled { queue: id, from, to }], out);
+    let end =
+        cx.append_removals(&[MessageRemoval::DeadLettersHandled { queue: id, from, to }], out);
     let outcome = if is_new { Retried::Redelivered } else { Retried::WasHandled };
-    cx.respond_at(end, true, reply_to, response(outcome));
+    cx.respond_at_log_position(end, true, reply_to, response(outcome));
     Ok(())
 }
 
@@ -113,19 +124,22 @@ pub(crate) fn discard_dead_letters<M: Memory>(
             let text = format!("the offsets {from}..{to} are empty or not in ascending order");
             return Err(request_error(Status::BadRequest, text));
         }
-        messages += cx.state.removals.unhandled_count(queue_reaching(cx, id, to)?, from..to);
-        removals.push(MessageRemoval::Handled { queue: id, from, to });
+        messages += cx
+            .state
+            .removals
+            .unhandled_dead_letter_count(queue_if_offset_in_range(cx, id, to)?, from..to);
+        removals.push(MessageRemoval::DeadLettersHandled { queue: id, from, to });
         last = to;
     }
     cx.check_can_write()?;
-    cx.check_format(DataFormat::REMOVALS)?;
+    cx.check_format_writable(DataFormat::REMOVALS)?;
     let end = cx.append_removals(&removals, out);
     let args = RemovedAnswerArgs { messages };
-    cx.respond_at(end, true, reply_to, |fbb| RemovedAnswer::create(fbb, &args));
+    cx.respond_at_log_position(end, true, reply_to, |fbb| RemovedAnswer::create(fbb, &args));
     Ok(())
 }
 
-pub(crate) fn list_handled<M: Memory>(
+pub(crate) fn list_handled_dead_letters<M: Memory>(
     cx: &mut ShardContext<M>,
     reply_to: ReplyTo,
     table: &[u8],
@@ -134,8 +148,11 @@ pub(crate) fn list_handled<M: Memory>(
     let request = parse_table::<ListHandled<'_>>(table)?;
     let id = QueueId { topic: request.topic(), queue: request.queue() };
     dead_letter_group(cx, id)?;
-    let handled =
-        cx.state.removals.handled_ranges(id, request.after()).take(QUEUES_PER_REQUEST_MAX);
+    let handled = cx
+        .state
+        .removals
+        .handled_dead_letter_ranges(id, request.after())
+        .take(QUEUES_PER_REQUEST_MAX);
     let letters: Vec<Offsets> = handled.map(|it| Offsets::new(it.start, it.end)).collect();
     let more = letters.len() == QUEUES_PER_REQUEST_MAX;
     cx.respond(reply_to, out, |fbb| {
@@ -147,19 +164,19 @@ pub(crate) fn list_handled<M: Memory>(
 
 /// The name of the group whose dead letters a queue has. They outlive the group.
 fn dead_letter_group<M: Memory>(cx: &ShardContext<M>, id: QueueId) -> Result<&str, RequestError> {
-    let name = &cx.topic_of(id)?.settings.name;
+    let name = &cx.topic_of_served_queue(id)?.settings.name;
     name.strip_prefix(names::DEAD_LETTER_PREFIX).ok_or_else(|| {
         request_error(Status::BadRequest, format!("{name} is not a dead-letter topic"))
     })
 }
 
 /// The queue, if it reaches this offset. A mark beyond its end would hide future dead letters.
-fn queue_reaching<M: Memory>(
+fn queue_if_offset_in_range<M: Memory>(
     cx: &ShardContext<M>,
     id: QueueId,
     end: u64,
 ) -> Result<&Queue, RequestError> {
-    cx.state.queues.get(id).filter(|queue| end <= queue.visible).ok_or_else(|| {
+    cx.state.queues.get(id).filter(|queue| end <= queue.visible_end).ok_or_else(|| {
         let text = format!("queue {} has no dead letter at offset {}", id.queue, end - 1);
         request_error(Status::OffsetOutOfRange, text)
     })
@@ -186,12 +203,12 @@ fn redelivery_route<M: Memory>(
         registry.topic_named(name).ok_or_else(|| undeliverable("does not exist any more"))?.id;
     let has_moved = registry.moves(topic).is_some();
     if has_moved && !to_retries {
-        return Ok(RedeliveryRoute::Moved);
+        return Ok(RedeliveryRoute::OriginalMayHaveMoved);
     }
     let origin = QueueId { topic, queue };
     let progress = cx.state.offsets.get(group, origin);
     if !has_moved && progress.owner == 0 && cx.state.pops.get(group, origin).is_some() {
-        return Ok(RedeliveryRoute::Original(origin, offset));
+        return Ok(RedeliveryRoute::PopOriginalAgain(origin, offset));
     }
     let retries = registry.group(group).map(|group| names::retry_topic(&group.name));
     let reads_retries = progress.generation > 0
@@ -218,7 +235,7 @@ pub(super) fn requeue_for_pop<M: Memory>(
 ) -> RequestResult {
     let is_readable = |slot: &u32| {
         let queue = cx.state.queues.at(*slot);
-        (queue.min..queue.visible).contains(&offset)
+        (queue.min_offset..queue.visible_end).contains(&offset)
     };
     let slot = cx.state.queues.slot(id).filter(is_readable);
     let (Some(slot), Some(flights)) = (slot, cx.state.pops.get(group, id)) else {
@@ -237,12 +254,12 @@ pub(super) fn requeue_for_pop<M: Memory>(
         );
         return Err(RequestError { retry_after_ms: 200, ..request_error(Status::Busy, text) });
     }
-    let op = PopOp::Out { offset, message: flight };
+    let op = PopOp::InFlight { offset, message: flight };
     let mut ops = PopOpWriter::new(group, cx.state.pops.now_ms(cx.now));
     cx.state.pops.apply(group, id, op);
     ops.add(id, op);
     cx.log.append_state(RecordKind::Pop, &ops.finish(), true, cx.now, out);
-    let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiting);
+    let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiters);
     cx.wake(waiting);
     Ok(())
 }

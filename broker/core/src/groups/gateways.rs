@@ -43,14 +43,15 @@ impl GroupCoordinator {
         let is_leaving = consumers.is_empty();
         let gateway = GatewayConsumers {
             consumers,
-            locked: read_kept_queues(cx, &request)?,
+            locked_queues: read_kept_queues(cx, &request)?,
             known_version: request.known_version(),
-            pending: Some(PendingHeartbeat { connection, correlation, due_us }),
+            pending_poll: Some(PendingHeartbeat { connection, correlation, due_us }),
             connection,
             closed_us: None,
             seen_us: cx.now.mono_us,
         };
-        let first_version = id_base::sequence_base(cx.log.epoch(), cx.opened_at.wall_ms);
+        let first_version =
+            id_base::first_receipt_and_version(cx.log.epoch(), cx.opened_at.wall_ms);
         let first_version = first_version.max(self.last_gateway_version);
         let rebalance = self.client_rebalances.entry(name.to_owned());
         let rebalance = rebalance.or_insert_with(|| ClientRebalance::new(first_version));
@@ -83,7 +84,7 @@ impl GroupCoordinator {
         let max = cx.config.members;
         let of_group = self.client_rebalances.get(request.group());
         let exceeds = match of_group {
-            Some(rebalance) => rebalance.would_exceed(id, &consumers, max),
+            Some(rebalance) => rebalance.would_exceed_consumer_limit(id, &consumers, max),
             None => consumers.len() > max,
         };
         // A gateway may always leave.
@@ -155,7 +156,7 @@ impl GroupCoordinator {
                 // Its last member left long ago, or the group was deleted.
                 rebalance.set_members(BTreeSet::new());
             }
-            if rebalance.expire(now_us, grace_us) {
+            if rebalance.remove_expired_gateways(now_us, grace_us) {
                 self.schedule_rebalance_by_name(cx, &name, true);
             }
             self.respond_to_gateways(cx, &name, out);
@@ -205,7 +206,7 @@ fn respond_to_gateway<M: Memory>(
     let ids = rebalance.sorted_consumer_ids();
     let version = rebalance.version;
     let members = rebalance.member_count() as u32;
-    let returned = rebalance.released;
+    let returned = rebalance.released_queue_count;
     cx.respond(reply_to_of(poll), out, |fbb| {
         let ids: Vec<_> = ids.iter().map(|(id, _)| fbb.create_string(id)).collect();
         let consumers = Some(fbb.create_vector(&ids));

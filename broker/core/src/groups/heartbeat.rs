@@ -2,7 +2,7 @@
 
 use crate::context::ShardContext;
 use crate::context::checks::PERM_READ;
-use crate::groups::assignment::TopicPlacement;
+use crate::groups::assignment::TopicQueuesOnBroker;
 use crate::groups::client_rebalance::ClientRebalance;
 use crate::groups::leaving::record_departure;
 use crate::groups::locks::PendingLockRequest;
@@ -92,7 +92,7 @@ impl GroupCoordinator {
         let heartbeat = read_heartbeat(cx, &request, reply_to)?;
         cx.check_group_shard(&heartbeat.group)?;
         let Some(group) = cx.state.registry.group_named(&heartbeat.group) else {
-            return self.await_group(cx, heartbeat, out);
+            return self.create_group_and_wait(cx, heartbeat, out);
         };
         let id = group.id;
         self.apply_heartbeat(cx, id, &heartbeat, out)
@@ -112,7 +112,7 @@ impl GroupCoordinator {
     }
 
     /// Has an unknown group created on first use, or rejects the heartbeat.
-    fn await_group<M: Memory>(
+    fn create_group_and_wait<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         heartbeat: MemberHeartbeat,
@@ -177,7 +177,8 @@ impl GroupCoordinator {
         cx: &mut ShardContext<M>,
         id: u32,
     ) -> &mut ConsumerGroupState {
-        let first_version = id_base::sequence_base(cx.log.epoch(), cx.opened_at.wall_ms);
+        let first_version =
+            id_base::first_receipt_and_version(cx.log.epoch(), cx.opened_at.wall_ms);
         let grace_end_us = cx.opened_at.mono_us + SESSION_TIMEOUT_MS * 1000;
         self.groups
             .entry(id)
@@ -198,7 +199,9 @@ impl GroupCoordinator {
         let before = state.members.len();
         let result = state.apply_heartbeat(heartbeat, now.mono_us, members_max, grace_us);
         let (changed, earlier) = result.map_err(|error| match error {
-            HeartbeatRejection::Mismatch(text) => request_error(Status::SubscriptionMismatch, text),
+            HeartbeatRejection::IncompatibleMember(text) => {
+                request_error(Status::SubscriptionMismatch, text)
+            }
             HeartbeatRejection::RetryAt(at_us) => {
                 let text = "a member of another kind has lost its connection and may come back";
                 let left_ms = at_us.saturating_sub(now.mono_us) / 1000;
@@ -225,7 +228,7 @@ impl GroupCoordinator {
         let topics = heartbeat.subscriptions.iter().map(|s| s.topic.as_str());
         cx.ensure_retry_topic(id, topics, out);
         let Some(state) = self.groups.get_mut(&id) else { return Ok(()) };
-        if state.is_revoked(heartbeat.member) {
+        if state.has_revoked_queues(heartbeat.member) {
             self.schedule_rebalance(id, false);
         }
         // What the member owns is known only after the group's queues were reconciled.
@@ -282,7 +285,7 @@ impl GroupCoordinator {
     /// `retarget`, the target assignment is recomputed too.
     pub(super) fn schedule_rebalance(&mut self, id: u32, retarget: bool) {
         if let Some(state) = self.groups.get_mut(&id) {
-            state.is_stale |= retarget;
+            state.is_target_stale |= retarget;
             self.to_reconcile.insert(id);
         }
     }
@@ -291,7 +294,7 @@ impl GroupCoordinator {
     /// Returns the number of topics, counted on each broker.
     fn update_target_assignment<M: Memory>(&mut self, cx: &mut ShardContext<M>, id: u32) -> usize {
         let Some(state) = self.groups.get_mut(&id) else { return 0 };
-        if state.join_window.is_open() || !std::mem::take(&mut state.is_stale) {
+        if state.join_window.is_open() || !std::mem::take(&mut state.is_target_stale) {
             return 0;
         }
         let mut placements = Vec::new();
@@ -309,10 +312,15 @@ impl GroupCoordinator {
                 .map(|(_, member)| member)
                 .collect::<Vec<_>>()
         });
-        state.compute_target(&placements, &cx.config.broker, consumers.as_deref());
+        state.compute_target_assignment(&placements, &cx.config.broker, consumers.as_deref());
         for topic in cx.state.registry.moving_topics() {
             let leaving = topic.settings.moves().filter(|it| it.stage >= Stage::Releasing);
-            leaving.for_each(|it| state.withhold(QueueId { topic: topic.id, queue: it.number }));
+            leaving.for_each(|it| {
+                state.unassign_moving_queue(QueueId {
+                    topic: topic.id,
+                    queue: it.local_queue_number,
+                })
+            });
         }
         placements.len()
     }
@@ -323,14 +331,14 @@ impl GroupCoordinator {
         &self,
         cx: &ShardContext<M>,
         topic: &str,
-        placements: &mut Vec<TopicPlacement>,
+        placements: &mut Vec<TopicQueuesOnBroker>,
     ) {
-        let mut brokers: BTreeMap<&str, TopicPlacement> = BTreeMap::new();
+        let mut brokers: BTreeMap<&str, TopicQueuesOnBroker> = BTreeMap::new();
         let own = cx.state.registry.topic_named(topic);
         let places = own.map(|own| own.settings.places()).unwrap_or_default();
         for route in self.routes.get(topic).into_iter().flat_map(|routes| &routes.brokers) {
             if route.broker_id == 0 && route.broker != cx.config.broker {
-                let entry = TopicPlacement {
+                let entry = TopicQueuesOnBroker {
                     topic_name: topic.to_owned(),
                     broker: route.broker.clone(),
                     topic: route.topic,
@@ -344,7 +352,7 @@ impl GroupCoordinator {
         if let Some(own) = own
             && own.settings.permission & PERM_READ != 0
         {
-            let entry = TopicPlacement {
+            let entry = TopicQueuesOnBroker {
                 topic_name: topic.to_owned(),
                 broker: cx.config.broker.clone(),
                 topic: own.id,
@@ -359,7 +367,7 @@ impl GroupCoordinator {
 
     /// Moves a group towards its target assignment: asks the queues' shards to record new owners,
     /// and responds to members.
-    fn reconcile<M: Memory>(
+    fn reconcile_assignment<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         id: u32,
@@ -397,7 +405,7 @@ impl GroupCoordinator {
         let Some(state) = self.groups.get(&id) else { return };
         let Some(found) = state.members.get(&member) else { return };
         let queues: Vec<OwnedQueue> = found
-            .queues
+            .assigned_queues
             .iter()
             .map(|(queue, generation)| OwnedQueue::new(queue.topic, queue.queue, *generation, 0))
             .collect();
@@ -432,14 +440,14 @@ impl GroupCoordinator {
         while let Some(id) = self.to_reconcile.pop_first() {
             match self.groups.get(&id) {
                 Some(state) if now.mono_us < state.cooldown_until_us => _ = cooling_down.insert(id),
-                _ => self.reconcile(cx, id, out),
+                _ => self.reconcile_assignment(cx, id, out),
             }
         }
         self.to_reconcile = cooling_down;
     }
 
     /// A queue's shard has recorded an ownership that was `accepted`, or reports the one that it has.
-    pub(crate) fn on_assigned<M: Memory>(
+    pub(crate) fn on_ownership_recorded<M: Memory>(
         &mut self,
         cx: &ShardContext<M>,
         ownership: &QueueOwnership,
@@ -449,7 +457,7 @@ impl GroupCoordinator {
             if !accepted {
                 state.restore_lock_lease(ownership, cx.now.mono_us);
             }
-            state.on_assigned(ownership);
+            state.on_ownership_recorded(ownership);
             if ownership.member == 0
                 && let Some(group) = cx.state.registry.group(ownership.group)
                 && let Some(rebalance) = self.client_rebalances.get_mut(&*group.name)
@@ -662,7 +670,7 @@ fn read_heartbeat<M: Memory>(
         session_timeout_us: timeout.clamp(SESSION_TIMEOUT_MS_MIN, longest) * 1000,
         known_version: request.known_version(),
         wait_us: u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000,
-        held: held
+        held_queues: held
             .iter()
             .map(|queue| QueueId { topic: queue.topic(), queue: queue.queue() })
             .collect(),
@@ -681,12 +689,12 @@ fn read_expression<M: Memory>(
     match subscription.kind() {
         FilterKind::Tags => {
             let tags = expression.unwrap_or("*");
-            cx.check_tags(tags.split("||").count())
+            cx.check_filter_tag_limit(tags.split("||").count())
                 .map_err(|error| with_topic_context(subscription.topic(), error))?;
             Ok(tags.to_owned())
         }
         FilterKind::Sql92 => {
-            let filter = cx.programs.get_or_parse(expression.unwrap_or_default());
+            let filter = cx.sql_filter_cache.get_or_parse(expression.unwrap_or_default());
             let filter = filter.map_err(|error| with_topic_context(subscription.topic(), error))?;
             Ok(filter.text().to_owned())
         }
@@ -707,7 +715,7 @@ fn reject_heartbeat<M: Memory>(
 }
 
 /// Checks that a member may subscribe to this many topics.
-pub(super) fn check_subscriptions(count: usize) -> RequestResult {
+pub(super) fn check_subscription_limit(count: usize) -> RequestResult {
     if count <= SUBSCRIPTIONS_MAX {
         return Ok(());
     }

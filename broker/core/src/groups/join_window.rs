@@ -13,33 +13,33 @@ const WINDOW_MAX_US: u64 = 1_000_000;
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct JoinWindow {
     /// Times of the first and the last join in the open window.
-    waiting: Option<(u64, u64)>,
+    first_and_last_join_us: Option<(u64, u64)>,
 }
 
 impl JoinWindow {
     /// Opens or extends the window for a member that joined.
     pub(super) fn record_join(&mut self, now_us: u64) {
-        let (first_us, _) = self.waiting.unwrap_or((now_us, now_us));
-        self.waiting = Some((first_us, now_us));
+        let (first_us, _) = self.first_and_last_join_us.unwrap_or((now_us, now_us));
+        self.first_and_last_join_us = Some((first_us, now_us));
     }
 
     /// Closes the window, so that the queues are assigned to the present members at once.
     pub(crate) fn close(&mut self) {
-        self.waiting = None;
+        self.first_and_last_join_us = None;
     }
 
     /// Whether members wait for their queues. Until then every queue stays with its owner.
     pub(crate) fn is_open(&self) -> bool {
-        self.waiting.is_some()
+        self.first_and_last_join_us.is_some()
     }
 
     /// Closes the window if it is due; returns whether it did.
     pub(crate) fn close_if_due(&mut self, now_us: u64) -> bool {
-        let ends = self.waiting.is_some_and(|(first_us, last_us)| {
+        let ends = self.first_and_last_join_us.is_some_and(|(first_us, last_us)| {
             now_us >= last_us + QUIET_US || now_us >= first_us + WINDOW_MAX_US
         });
         if ends {
-            self.waiting = None;
+            self.first_and_last_join_us = None;
         }
         ends
     }

@@ -9,12 +9,14 @@
 //! With a filter, the shard counts lag and sends the number (`lookup/count.rs`): by tag from the
 //! indexes, by expression from the records, in steps with pauses between them.
 
-use crate::attempts::AttemptCounts;
+use crate::attempts::DeliveryAttemptCounts;
 use crate::context::ShardContext;
-use crate::groups::backlog::{BacklogTracker, END_OF_TOPIC, GroupQueueKey, first_consumed_from};
+use crate::groups::backlog::{
+    BacklogTracker, END_OF_TOPIC, GroupQueueKey, next_pair_with_consumer_state,
+};
 use crate::groups::start_offsets::has_consumed;
 use crate::interface::{Memory, Outbox};
-use crate::peer::{GroupStart, PeerMessage, QueueId, encode_member_id};
+use crate::peer::{GroupStartTime, PeerMessage, QueueId, encode_member_id};
 use crate::request::{ReplyTo, RequestResult, check_queue_count, no_queues_error, parse_table};
 use crate::state::in_flight::QueuePopState;
 use crate::state::start_offsets::topic_name_hash;
@@ -56,9 +58,9 @@ pub struct GroupLag {
     pub in_flight: u64,
     /// When the oldest unconsumed message was stored, ms since epoch; if that is not in memory, an
     /// earlier time. 0: there is none.
-    pub oldest_ms: i64,
+    pub oldest_store_ms: i64,
     /// The group's recent delivery attempts in the topic.
-    pub attempts: AttemptCounts,
+    pub attempts: DeliveryAttemptCounts,
 }
 
 /// Result of a round for one group and topic.
@@ -66,7 +68,7 @@ pub struct GroupLag {
 struct LagTotals {
     messages: u64,
     in_flight: u64,
-    oldest_ms: i64,
+    oldest_store_ms: i64,
 }
 
 /// Where a round continues: first come the groups, then the topics with their starts and dead
@@ -76,9 +78,9 @@ enum LagRoundCursor {
     #[default]
     Idle,
     /// After this group and queue.
-    Groups(GroupQueueKey),
+    AfterGroupQueue(GroupQueueKey),
     /// From this topic on, with the dead letters that were found so far.
-    Topics(u32, u64),
+    DeadLettersFromTopic(u32, u64),
 }
 
 /// Computes the lag of all groups on a shard in rounds, and keeps the results of the last one.
@@ -91,7 +93,7 @@ pub(crate) struct LagTracker {
     /// Dead letters that are not handled.
     dead_letters: u64,
     /// Totals of the current round, by group and topic.
-    round: BTreeMap<(u32, u32), LagTotals>,
+    round_totals: BTreeMap<(u32, u32), LagTotals>,
     /// Queues that some group reads. Collected while the broker is
     /// drained.
     consumed_queues: BTreeSet<QueueId>,
@@ -120,9 +122,13 @@ impl LagTracker {
     }
 
     /// Starts tracking a group's lag in a topic, or stops after its offsets were deleted.
-    pub(crate) fn on_start_changed<M: Memory>(&mut self, cx: &ShardContext<M>, start: &GroupStart) {
+    pub(crate) fn on_group_start_changed<M: Memory>(
+        &mut self,
+        cx: &ShardContext<M>,
+        start: &GroupStartTime,
+    ) {
         let Some(topic) = cx.state.registry.topic_named(&start.topic) else { return };
-        match start.at_ms {
+        match start.consume_from_ms {
             Some(_) => _ = self.backlogs.track((start.group, topic.id)),
             None => self.backlogs.untrack((start.group, topic.id)),
         }
@@ -142,11 +148,13 @@ impl LagTracker {
                 // No topic has the id 0.
                 self.step_groups(cx, (0, QueueId { topic: 0, queue: 0 }), out);
             }
-            LagRoundCursor::Groups(last) => self.step_groups(cx, last, out),
-            LagRoundCursor::Topics(first, found) => {
+            LagRoundCursor::AfterGroupQueue(last) => self.step_groups(cx, last, out),
+            LagRoundCursor::DeadLettersFromTopic(first, found) => {
                 let mut begun = Vec::new();
-                self.step_topics(cx, timers, first, found, &mut begun);
-                begun.into_iter().for_each(|(group, topic)| cx.report_start(group, topic, out));
+                self.step_count_dead_letters(cx, timers, first, found, &mut begun);
+                begun
+                    .into_iter()
+                    .for_each(|(group, topic)| cx.request_start_time_record(group, topic, out));
             }
         }
     }
@@ -158,29 +166,29 @@ impl LagTracker {
         out: &mut Outbox<M::Block>,
     ) {
         let keys: Vec<GroupQueueKey> =
-            self.backlogs.keys_after(cx, last).take(OFFSETS_PER_STEP).collect();
+            self.backlogs.group_queues_after(cx, last).take(OFFSETS_PER_STEP).collect();
         let mut work = 0;
         let mut to_announce = Vec::new();
-        self.next = LagRoundCursor::Topics(0, 0);
+        self.next = LagRoundCursor::DeadLettersFromTopic(0, 0);
         for key in keys {
             let pair = (key.0, key.1.topic);
             if key.1.queue != END_OF_TOPIC {
                 work += self.add_queue_lag(cx, key, out) / TIMED_OUT_PER_OFFSET;
             } else {
-                to_announce.extend(self.should_announce(cx, pair).then_some(pair));
+                to_announce.extend(self.should_announce_to_shards(cx, pair).then_some(pair));
                 if has_consumed(cx, pair.0, pair.1) {
-                    cx.report_start(pair.0, pair.1, out);
+                    cx.request_start_time_record(pair.0, pair.1, out);
                 }
             }
             work += 1;
             if work >= OFFSETS_PER_STEP {
-                self.next = LagRoundCursor::Groups(key);
+                self.next = LagRoundCursor::AfterGroupQueue(key);
                 break;
             }
         }
         if !to_announce.is_empty() {
             let own = cx.config.shard;
-            let message = PeerMessage::Consumed(to_announce.into());
+            let message = PeerMessage::ConsumedGroupTopics(to_announce.into());
             for shard in (0..cx.config.shards).filter(|shard| *shard != own) {
                 cx.send_to_shard(shard, message.clone(), out);
             }
@@ -206,28 +214,35 @@ impl LagTracker {
         }
         let (in_flight, timed_out) =
             cx.state.pops.get(group, queue).map_or((found.in_flight, 0), |flights| {
-                let timed_out = flights.waiting_count(cx.state.pops.now_ms(cx.now));
+                let timed_out = flights.visible_or_blocked_count(cx.state.pops.now_ms(cx.now));
                 (((flights.len() - timed_out) as u64).min(found.messages), timed_out)
             });
-        let totals = self.round.entry((group, queue.topic)).or_default();
+        let totals = self.round_totals.entry((group, queue.topic)).or_default();
         totals.add(found.messages, in_flight, oldest_ms);
         timed_out
     }
 
     /// Whether the other shards must be told that a group consumes a topic.
-    fn should_announce<M: Memory>(&mut self, cx: &ShardContext<M>, pair: (u32, u32)) -> bool {
+    fn should_announce_to_shards<M: Memory>(
+        &mut self,
+        cx: &ShardContext<M>,
+        group_and_topic: (u32, u32),
+    ) -> bool {
         let registry = &cx.state.registry;
-        if registry.group(pair.0).is_none() || registry.topic(pair.1).is_none() {
-            self.backlogs.untrack(pair);
+        if registry.group(group_and_topic.0).is_none()
+            || registry.topic(group_and_topic.1).is_none()
+        {
+            self.backlogs.untrack(group_and_topic);
             return false;
         }
         let is_due = self.rounds.is_multiple_of(ROUNDS_TO_REPEAT);
-        self.backlogs.track(pair) || is_due && first_consumed_from(cx, pair) == Some(pair)
+        self.backlogs.track(group_and_topic)
+            || is_due && next_pair_with_consumer_state(cx, group_and_topic) == Some(group_and_topic)
     }
 
     /// Counts unhandled dead letters, topic by topic. Adds to `begun` the groups and topics whose
     /// start is not recorded.
-    fn step_topics<M: Memory>(
+    fn step_count_dead_letters<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         timers: &mut TimerScheduler,
@@ -239,26 +254,29 @@ impl LagTracker {
         let mut work = 0;
         for topic in cx.state.registry.topics_from(first) {
             if work >= OFFSETS_PER_STEP {
-                self.next = LagRoundCursor::Topics(topic.id, dead_letters);
+                self.next = LagRoundCursor::DeadLettersFromTopic(topic.id, dead_letters);
                 return;
             }
             work += 1;
             for start in cx.state.registry.group_starts().iter_topic(&topic.settings.name) {
-                self.on_start_changed(cx, start);
+                self.on_group_start_changed(cx, start);
                 work += 1;
             }
             for (group, at_ms) in
                 cx.state.start_offsets.groups_started_in(topic_name_hash(&topic.settings.name))
             {
                 // The groups of a deleted topic do not lag in its successor.
-                if at_ms >= stamp_ms(topic.origin.life) && !cx.has_start(group, topic.id) {
+                if at_ms >= stamp_ms(topic.origin.created_stamp)
+                    && !cx.has_group_start_time(group, topic.id)
+                {
                     begun.push((group, topic.id));
                 }
                 work += 1;
             }
             if topic.settings.name.starts_with(DEAD_LETTER_PREFIX) {
-                let unhandled =
-                    |slot: &u32| cx.state.removals.unhandled_count(queues.at(*slot), 0..u64::MAX);
+                let unhandled = |slot: &u32| {
+                    cx.state.removals.unhandled_dead_letter_count(queues.at(*slot), 0..u64::MAX)
+                };
                 dead_letters += queues.slots_of(topic.id).iter().map(unhandled).sum::<u64>();
             }
         }
@@ -271,7 +289,7 @@ impl LagTracker {
     /// every message counts.
     pub(crate) fn left_to_consume<M: Memory>(&self, cx: &ShardContext<M>) -> u64 {
         if cx.state.registry.is_drained() {
-            self.left_to_drain.unwrap_or_else(|| messages_outside(cx, &BTreeSet::new()))
+            self.left_to_drain.unwrap_or_else(|| messages_in_other_queues(cx, &BTreeSet::new()))
         } else {
             self.not_consumed
         }
@@ -283,12 +301,12 @@ impl LagTracker {
             // Delayed messages that were lost to corruption no longer count as waiting.
             cx.state.delayed.forget_all();
         }
-        let round = std::mem::take(&mut self.round);
+        let round = std::mem::take(&mut self.round_totals);
         let read = std::mem::take(&mut self.consumed_queues);
         let not_consumed: u64 = round.values().map(|found| found.messages).sum();
         self.not_consumed = not_consumed;
         let is_drained = cx.state.registry.is_drained();
-        self.left_to_drain = is_drained.then(|| not_consumed + messages_outside(cx, &read));
+        self.left_to_drain = is_drained.then(|| not_consumed + messages_in_other_queues(cx, &read));
         let registry = &cx.state.registry;
         cx.attempts
             .retain(|group, topic| registry.group(group).and(registry.topic(topic)).is_some());
@@ -296,14 +314,21 @@ impl LagTracker {
             let attempts = cx.attempts.recent_counts(group, topic, cx.now.mono_us);
             let group = cx.state.registry.group(group)?.name.as_str().into();
             let topic = cx.state.registry.topic(topic)?.settings.name.as_str().into();
-            let LagTotals { messages, in_flight, oldest_ms } = found;
-            Some(GroupLag { group, topic, messages, in_flight, oldest_ms, attempts })
+            let LagTotals { messages, in_flight, oldest_store_ms: oldest_ms } = found;
+            Some(GroupLag {
+                group,
+                topic,
+                messages,
+                in_flight,
+                oldest_store_ms: oldest_ms,
+                attempts,
+            })
         });
         let mut reported: Vec<GroupLag> = named.collect();
         if reported.len() > REPORTED_MAX {
             reported.sort_unstable_by_key(|lag| std::cmp::Reverse(lag.messages));
             // A dead consumer of a quiet topic has few messages, but old ones.
-            reported[REPORTED_MAX..].sort_by_key(|lag| (lag.messages == 0, lag.oldest_ms));
+            reported[REPORTED_MAX..].sort_by_key(|lag| (lag.messages == 0, lag.oldest_store_ms));
             let others = reported[REPORTED_MAX..].partition_point(|lag| lag.messages > 0);
             let rest = reported.split_off(REPORTED_MAX + others.min(REPORTED_MAX));
             // A failing group has no lag.
@@ -323,7 +348,7 @@ pub(crate) fn query_lag<M: Memory>(
     let now = cx.now;
     let request = parse_table::<QueryLag<'_>>(table)?;
     let group = request.group();
-    cx.check_group(group)?;
+    cx.check_group_exists(group)?;
     let queues = request.queues().ok_or_else(no_queues_error)?;
     check_queue_count(queues.len())?;
     let now_ms = cx.state.pops.now_ms(now);
@@ -339,14 +364,14 @@ pub(crate) fn query_lag<M: Memory>(
             };
             let is_ok = status == Status::Ok;
             let flights = cx.state.pops.get(group, id).filter(|_| is_ok);
-            let timed_out = flights.map_or(0, |flights| flights.waiting_count(now_ms));
+            let timed_out = flights.map_or(0, |flights| flights.visible_or_blocked_count(now_ms));
             examined += timed_out;
             lag_of(cx, group, id, flights, timed_out, status)
         })
         .collect();
     let mut starts = cx.start_offsets_of(group, queues.iter());
     for (start, queue) in starts.iter_mut().zip(queues) {
-        if *start < 0 && cx.has_start(group, queue.topic()) {
+        if *start < 0 && cx.has_group_start_time(group, queue.topic()) {
             *start = 0;
         }
     }
@@ -354,7 +379,8 @@ pub(crate) fn query_lag<M: Memory>(
     let blocked = ids().any(|id| cx.is_blocked_by_unmatched(group, id));
     let unacked_query =
         ids().next().and_then(|id| cx.state.pops.get(group, id)).zip(request.unacked_from());
-    let unacked = unacked_query.map_or(0..u64::MAX, |(flights, from)| next_unacked(flights, from));
+    let unacked =
+        unacked_query.map_or(0..u64::MAX, |(flights, from)| next_unacked_range(flights, from));
     cx.respond(reply_to, out, |fbb| {
         let queues = fbb.create_vector(&found);
         let starts = fbb.create_vector(&starts);
@@ -371,7 +397,7 @@ pub(crate) fn query_lag<M: Memory>(
 }
 
 /// The next consecutive offsets that are not acknowledged.
-fn next_unacked(flights: &QueuePopState, from: u64) -> Range<u64> {
+fn next_unacked_range(flights: &QueuePopState, from: u64) -> Range<u64> {
     let mut offsets =
         flights.iter_after(from.checked_sub(1)).map(|(offset, _)| offset).take(OFFSETS_PER_STEP);
     let Some(first) = offsets.next() else { return flights.next_offset().max(from)..u64::MAX };
@@ -389,13 +415,14 @@ fn lag_of<M: Memory>(
 ) -> QueueLag {
     let or_never = |offset: Option<u64>| offset.map_or(-1, |offset| offset as i64);
     let progress = cx.state.offsets.get(group, id);
-    let (min, max) = cx.state.queues.get(id).map_or((0, 0), |queue| (queue.min, queue.visible));
+    let (min, max) =
+        cx.state.queues.get(id).map_or((0, 0), |queue| (queue.min_offset, queue.visible_end));
     let in_flight = flights.map_or(0, |flights| flights.len() - timed_out);
     QueueLag::new(
         id.topic,
         id.queue,
         or_never(progress.committed.max(flights.map(QueuePopState::first_unacked_offset))),
-        or_never(progress.fetched),
+        or_never(progress.next_fetch_offset),
         or_never(flights.map(QueuePopState::next_offset)),
         min,
         max,
@@ -411,12 +438,12 @@ fn lag_of<M: Memory>(
 }
 
 /// Number of messages in all queues except these, without handled dead letters.
-fn messages_outside<M: Memory>(cx: &ShardContext<M>, read: &BTreeSet<QueueId>) -> u64 {
+fn messages_in_other_queues<M: Memory>(cx: &ShardContext<M>, excluded: &BTreeSet<QueueId>) -> u64 {
     (0..cx.state.queues.slot_count())
         .filter(|slot| cx.state.queues.is_live(*slot))
         .map(|slot| cx.state.queues.at(slot))
-        .filter(|queue| !read.contains(&queue.id))
-        .map(|queue| cx.state.removals.unhandled_count(queue, 0..u64::MAX))
+        .filter(|queue| !excluded.contains(&queue.id))
+        .map(|queue| cx.state.removals.unhandled_dead_letter_count(queue, 0..u64::MAX))
         .sum()
 }
 
@@ -424,8 +451,8 @@ impl LagTotals {
     fn add(&mut self, messages: u64, in_flight: u64, oldest_ms: i64) {
         self.messages += messages;
         self.in_flight += in_flight;
-        if oldest_ms > 0 && (self.oldest_ms == 0 || oldest_ms < self.oldest_ms) {
-            self.oldest_ms = oldest_ms;
+        if oldest_ms > 0 && (self.oldest_store_ms == 0 || oldest_ms < self.oldest_store_ms) {
+            self.oldest_store_ms = oldest_ms;
         }
     }
 }

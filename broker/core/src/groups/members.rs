@@ -23,13 +23,14 @@
 //! The caller decides when to examine all queues ([`ConsumerGroupState::reconcile`]): not for each
 //! heartbeat, as most change nothing.
 
-use crate::groups::assignment::{TopicPlacement, assign_queues};
+use crate::groups::assignment::{TopicQueuesOnBroker, assign_queues};
 use crate::groups::averagely::assign_averagely;
 use crate::groups::client_rebalance::ClientRebalance;
 use crate::groups::join_window::JoinWindow;
 use crate::groups::leases::QueueLockLeases;
 use crate::groups::subscriptions::{
-    EligibleVariants, SubscriptionVariants, TopicSubscription, VARIANTS_MAX, reads_retries,
+    MayReadTopicByVariant, MembersBySubscriptions, TopicSubscription, VARIANTS_MAX,
+    subscribes_to_retry_topic,
 };
 use crate::interface::ConnectionId;
 use crate::peer::{GroupMemberId, QueueId, QueueOwnership};
@@ -53,7 +54,7 @@ pub(crate) struct MemberHeartbeat {
     pub(super) session_timeout_us: u64,
     pub(super) known_version: u64,
     pub(crate) wait_us: u64,
-    pub(crate) held: BTreeSet<QueueId>,
+    pub(crate) held_queues: BTreeSet<QueueId>,
     pub(crate) connection: ConnectionId,
     pub(crate) correlation: u64,
 }
@@ -83,11 +84,11 @@ pub(crate) struct GroupMemberState {
     /// Version of `queues`: grows with each change.
     pub(crate) version: u64,
     pub(super) known_version: u64,
-    held: BTreeSet<QueueId>,
+    held_queues: BTreeSet<QueueId>,
     /// Queues that it may consume, with their generations.
-    pub(crate) queues: Vec<(QueueId, u32)>,
+    pub(crate) assigned_queues: Vec<(QueueId, u32)>,
     /// Some of its queues are being revoked: its next heartbeat may release them.
-    is_revoked: bool,
+    has_revoked_queues: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,10 +114,10 @@ struct QueueOwner {
 pub(crate) struct ConsumerGroupState {
     pub(crate) id: u32,
     pub(crate) members: BTreeMap<GroupMemberId, GroupMemberState>,
-    pub(super) subscribers: SubscriptionVariants,
+    pub(super) subscribers: MembersBySubscriptions,
     owners: BTreeMap<QueueId, QueueOwner>,
-    target: BTreeMap<QueueId, GroupMemberId>,
-    /// Queue locks, which take precedence over `target`.
+    target_assignment: BTreeMap<QueueId, GroupMemberId>,
+    /// Queue locks, which take precedence over `target_assignment`.
     pub(super) leases: QueueLockLeases,
     version: u64,
     /// Until then, owners known from the log may return and keep their queues.
@@ -127,7 +128,7 @@ pub(crate) struct ConsumerGroupState {
     /// Some queue is being handed over to its next owner, which may depend on a timeout.
     is_rebalancing: bool,
     /// The queues must be assigned again, once no more members are joining.
-    pub(super) is_stale: bool,
+    pub(super) is_target_stale: bool,
     /// The group is not reconciled again before this time.
     pub(super) cooldown_until_us: u64,
 }
@@ -136,7 +137,7 @@ pub(crate) struct ConsumerGroupState {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum HeartbeatRejection {
     /// Another member is another kind of consumer, or too many subscriptions differ.
-    Mismatch(String),
+    IncompatibleMember(String),
     /// A member whose connection closed is another kind of consumer. By this time it has returned or
     /// is removed.
     RetryAt(u64),
@@ -149,16 +150,16 @@ impl ConsumerGroupState {
         ConsumerGroupState {
             id,
             members: BTreeMap::new(),
-            subscribers: SubscriptionVariants::default(),
+            subscribers: MembersBySubscriptions::default(),
             owners: BTreeMap::new(),
-            target: BTreeMap::new(),
+            target_assignment: BTreeMap::new(),
             leases: QueueLockLeases::default(),
             version: first_version,
             grace_end_us,
             departed: BTreeSet::new(),
             join_window: JoinWindow::default(),
             is_rebalancing: true,
-            is_stale: false,
+            is_target_stale: false,
             cooldown_until_us: 0,
         }
     }
@@ -166,14 +167,15 @@ impl ConsumerGroupState {
     /// Whether a member may still fetch from a revoked queue, and skip what another one wants.
     pub(super) fn awaits_revocation(&self, requester: GroupMemberId) -> bool {
         let is_unaware = |(member, state): (&GroupMemberId, &GroupMemberState)| {
-            *member != requester && state.is_revoked && state.known_version < state.version
+            *member != requester && state.has_revoked_queues && state.known_version < state.version
         };
-        self.subscribers.differ() && (self.is_stale || self.members.iter().any(is_unaware))
+        self.subscribers.subscriptions_differ()
+            && (self.is_target_stale || self.members.iter().any(is_unaware))
     }
 
     /// Number of queues that [`ConsumerGroupState::reconcile`] examines.
     pub(crate) fn queue_count(&self) -> usize {
-        self.owners.len().max(self.target.len())
+        self.owners.len().max(self.target_assignment.len())
     }
 
     /// Whether the group must be reconciled again as time passes.
@@ -183,8 +185,8 @@ impl ConsumerGroupState {
 
     /// Whether queues of the member are being revoked, so that its heartbeat may have released
     /// them.
-    pub(super) fn is_revoked(&self, member: GroupMemberId) -> bool {
-        self.members.get(&member).is_some_and(|state| state.is_revoked)
+    pub(super) fn has_revoked_queues(&self, member: GroupMemberId) -> bool {
+        self.members.get(&member).is_some_and(|state| state.has_revoked_queues)
     }
 
     /// Applies a heartbeat. Returns whether the members or their topics changed, and an earlier
@@ -214,9 +216,9 @@ impl ConsumerGroupState {
                 pending: None,
                 version,
                 known_version: 0,
-                held: BTreeSet::new(),
-                queues: Vec::new(),
-                is_revoked: false,
+                held_queues: BTreeSet::new(),
+                assigned_queues: Vec::new(),
+                has_revoked_queues: false,
             }
         });
         if changed {
@@ -236,13 +238,13 @@ impl ConsumerGroupState {
         state.last_seen_us = now_us;
         (state.connection, state.closed_us) = (heartbeat.connection, None);
         state.known_version = heartbeat.known_version;
-        state.held.clone_from(&heartbeat.held);
+        state.held_queues.clone_from(&heartbeat.held_queues);
         let earlier = state.pending.replace(PendingHeartbeat {
             connection: heartbeat.connection,
             correlation: heartbeat.correlation,
             due_us: now_us + heartbeat.wait_us,
         });
-        if self.subscribers.differ() {
+        if self.subscribers.subscriptions_differ() {
             // Owners may be skipping messages that this member wants.
             self.join_window.close();
         } else if is_new && self.members.len() > 1 {
@@ -263,15 +265,15 @@ impl ConsumerGroupState {
         let others = self.members.iter().filter(|(member, _)| **member != heartbeat.member);
         if let Some((member, state)) = others.min_by_key(|(_, state)| state.closed_us)
             && (state.model != heartbeat.model
-                || reads_retries(&state.subscriptions, &heartbeat.group)
-                    != reads_retries(&heartbeat.subscriptions, &heartbeat.group))
+                || subscribes_to_retry_topic(&state.subscriptions, &heartbeat.group)
+                    != subscribes_to_retry_topic(&heartbeat.subscriptions, &heartbeat.group))
         {
             if state.closed_us.is_some() {
                 let ends =
                     self.members.values().filter_map(|state| state.removal_time_us(grace_us)).max();
                 return Err(HeartbeatRejection::RetryAt(ends.unwrap_or(0)));
             }
-            return Err(HeartbeatRejection::Mismatch(format!(
+            return Err(HeartbeatRejection::IncompatibleMember(format!(
                 "member {:032x} ({}) subscribes to {}, but member {member:032x} ({}) to {}: all \
                  members of group {} must be of one kind: push, pull or broadcasting",
                 heartbeat.member,
@@ -288,7 +290,7 @@ impl ConsumerGroupState {
                 other.closed_us.is_none() && other.subscriptions != heartbeat.subscriptions
             })
         {
-            return Err(HeartbeatRejection::Mismatch(format!(
+            return Err(HeartbeatRejection::IncompatibleMember(format!(
                 "member {} of group {} subscribes to {}, and not to {}",
                 other.client,
                 heartbeat.group,
@@ -296,8 +298,8 @@ impl ConsumerGroupState {
                 format_subscriptions(&heartbeat.subscriptions),
             )));
         }
-        if !self.subscribers.admits(&heartbeat.subscriptions) {
-            return Err(HeartbeatRejection::Mismatch(format!(
+        if !self.subscribers.is_within_variant_limit(&heartbeat.subscriptions) {
+            return Err(HeartbeatRejection::IncompatibleMember(format!(
                 "the members of group {} have {VARIANTS_MAX} different subscriptions, the most \
                  allowed, and none is {}: stop the oldest version first",
                 heartbeat.group,
@@ -351,17 +353,17 @@ impl ConsumerGroupState {
     /// Recomputes the target assignment. `placements` is sorted by topic and broker. With
     /// client-side rebalancing, `consumers` lists all consumers of the group, including members, in
     /// the order of their ids.
-    pub(super) fn compute_target(
+    pub(super) fn compute_target_assignment(
         &mut self,
-        placements: &[TopicPlacement],
+        placements: &[TopicQueuesOnBroker],
         broker: &str,
         consumers: Option<&[Option<GroupMemberId>]>,
     ) {
-        self.target.clear();
+        self.target_assignment.clear();
         if self.clustering_members().next().is_none() {
             return;
         }
-        let mut parts: BTreeMap<EligibleVariants, Vec<TopicPlacement>> = BTreeMap::new();
+        let mut parts: BTreeMap<MayReadTopicByVariant, Vec<TopicQueuesOnBroker>> = BTreeMap::new();
         for topic in placements.chunk_by(|a, b| a.topic_name == b.topic_name) {
             let reading = self.subscribers.eligible_variants(&topic[0].topic_name);
             parts.entry(reading).or_default().extend_from_slice(topic);
@@ -382,7 +384,8 @@ impl ConsumerGroupState {
                     member = readers[queue as usize % readers.len()];
                 }
                 if placements[index].broker == broker {
-                    self.target.insert(QueueId { topic: placements[index].topic, queue }, member);
+                    self.target_assignment
+                        .insert(QueueId { topic: placements[index].topic, queue }, member);
                 }
             }
         }
@@ -390,8 +393,8 @@ impl ConsumerGroupState {
 
     /// Removes a queue that is about to move from the target assignment, so that its owner commits
     /// and releases it.
-    pub(super) fn withhold(&mut self, queue: QueueId) {
-        self.target.remove(&queue);
+    pub(super) fn unassign_moving_queue(&mut self, queue: QueueId) {
+        self.target_assignment.remove(&queue);
     }
 
     /// Whether a holder has the lease of a queue, or may get it: no member has the queue or waits for it.
@@ -400,7 +403,7 @@ impl ConsumerGroupState {
         match self.leases.holder(queue) {
             Some(other) => other == holder,
             None => {
-                !self.target.contains_key(&queue)
+                !self.target_assignment.contains_key(&queue)
                     && !self.owners.get(&queue).is_some_and(is_members)
             }
         }
@@ -434,7 +437,7 @@ impl ConsumerGroupState {
     }
 
     /// A queue's shard has made an ownership durable, or has a newer one.
-    pub(crate) fn on_assigned(&mut self, ownership: &QueueOwnership) {
+    pub(crate) fn on_ownership_recorded(&mut self, ownership: &QueueOwnership) {
         let QueueOwnership { queue, member, generation, .. } = *ownership;
         if self.owners.get(&queue).is_none_or(|owner| generation >= owner.generation) {
             self.owners
@@ -450,12 +453,13 @@ impl ConsumerGroupState {
         rebalance: Option<&ClientRebalance>,
     ) -> Vec<QueueOwnership> {
         let mut assign = Vec::new();
-        let mut queues: BTreeSet<QueueId> = self.target.keys().copied().collect();
+        let mut queues: BTreeSet<QueueId> = self.target_assignment.keys().copied().collect();
         queues.extend(self.owners.keys().copied().chain(self.leases.queues()));
         self.is_rebalancing = now_us < self.grace_end_us;
         for queue in queues {
             let holder = self.leases.holder(queue);
-            let target = holder.or_else(|| self.target.get(&queue).copied()).unwrap_or(0);
+            let target =
+                holder.or_else(|| self.target_assignment.get(&queue).copied()).unwrap_or(0);
             // Consumers of gateways leave a queue to each other by their own rules.
             let rebalance = rebalance.filter(|_| holder.is_none());
             let fresh = QueueOwner { member: 0, generation: 0, phase: OwnershipPhase::Settled };
@@ -466,7 +470,7 @@ impl ConsumerGroupState {
             }
             if owner.member == target {
                 owner.phase = OwnershipPhase::Settled;
-            } else if self.is_free(&mut owner, queue, now_us, rebalance) {
+            } else if self.is_released_by_owner(&mut owner, queue, now_us, rebalance) {
                 owner.phase = OwnershipPhase::Assigning;
                 assert_eq!(
                     is_lock_holder(target),
@@ -488,7 +492,7 @@ impl ConsumerGroupState {
     }
 
     /// Whether the owner has released the queue, or has to.
-    fn is_free(
+    fn is_released_by_owner(
         &self,
         owner: &mut QueueOwner,
         queue: QueueId,
@@ -515,7 +519,7 @@ impl ConsumerGroupState {
         match owner.phase {
             OwnershipPhase::Revoking { since_us, version } => {
                 let is_notified = version != 0 && state.known_version >= version;
-                let is_released = is_notified && !state.held.contains(&queue);
+                let is_released = is_notified && !state.held_queues.contains(&queue);
                 is_released || now_us > since_us + state.session_timeout_us
             }
             _ if self.join_window.is_open() => false,
@@ -536,7 +540,7 @@ impl ConsumerGroupState {
         for (member, state) in &mut self.members {
             assert!(*member != 0 && *member != PAUSED_OWNER, "reserved ids are refused");
             let queues = settled.remove(member).unwrap_or_default();
-            if queues != state.queues {
+            if queues != state.assigned_queues {
                 // Generation 0 would commit without the check of ownership.
                 assert!(
                     queues.iter().all(|(_, generation)| *generation > 0),
@@ -544,23 +548,24 @@ impl ConsumerGroupState {
                 );
                 self.version += 1;
                 state.version = self.version;
-                state.queues = queues;
+                state.assigned_queues = queues;
             }
         }
-        self.members.values_mut().for_each(|state| state.is_revoked = false);
+        self.members.values_mut().for_each(|state| state.has_revoked_queues = false);
         for owner in self.owners.values_mut() {
             if let OwnershipPhase::Revoking { version, .. } = &mut owner.phase
                 && let Some(state) = self.members.get_mut(&owner.member)
             {
-                state.is_revoked = true;
+                state.has_revoked_queues = true;
                 if *version == 0 {
                     *version = state.version;
                 }
             }
         }
         // Forget queues that have no owner and need none. Their shard remembers the generation.
-        let needs_owner =
-            |queue| self.target.contains_key(&queue) || self.leases.holder(queue).is_some();
+        let needs_owner = |queue| {
+            self.target_assignment.contains_key(&queue) || self.leases.holder(queue).is_some()
+        };
         self.owners.retain(|queue, owner| {
             owner.member != 0 || owner.phase != OwnershipPhase::Settled || needs_owner(*queue)
         });
@@ -588,11 +593,11 @@ impl ConsumerGroupState {
 
     /// Forgets the queues of a deleted topic; returns whether there were any.
     pub(crate) fn remove_topic(&mut self, topic: u32) -> bool {
-        let before = self.owners.len() + self.target.len();
+        let before = self.owners.len() + self.target_assignment.len();
         self.owners.retain(|queue, _| queue.topic != topic);
-        self.target.retain(|queue, _| queue.topic != topic);
+        self.target_assignment.retain(|queue, _| queue.topic != topic);
         self.leases.remove_topic(topic);
-        self.owners.len() + self.target.len() < before
+        self.owners.len() + self.target_assignment.len() < before
     }
 
     /// Whether this state can be dropped: the group has no members and nothing is in flight.
@@ -609,7 +614,7 @@ impl GroupMemberState {
     pub(crate) fn listed_bytes(&self) -> usize {
         let subscriptions = self.subscriptions.iter();
         let texts = subscriptions.map(|s| size_of_val(s) + s.topic.len() + s.expression.len());
-        self.client.len() + texts.sum::<usize>() + self.queues.len() * size_of::<u32>()
+        self.client.len() + texts.sum::<usize>() + self.assigned_queues.len() * size_of::<u32>()
     }
 
     /// When a member whose connection closed is removed.

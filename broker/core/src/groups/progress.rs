@@ -3,7 +3,7 @@
 //!
 //! Invariant: one request examines a bounded number of queues, whatever the number of groups.
 
-use crate::attempts::AttemptCounts;
+use crate::attempts::DeliveryAttemptCounts;
 use crate::context::ShardContext;
 use crate::groups::admin::find_group;
 use crate::groups::backlog::{GroupQueueKey, QueueBacklog, queue_keys_of};
@@ -30,7 +30,7 @@ struct GroupTopicProgress {
     topic: u32,
     names: (String, String),
     queues: Vec<QueueProgress>,
-    attempts: AttemptCounts,
+    attempts: DeliveryAttemptCounts,
     is_blocked: bool,
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn list_progress<M: Memory>(
             all.filter(|key| *key > after).take(QUEUES_MAX + 1).collect()
         }
         None => {
-            let all = lags.backlogs.keys_after(cx, after).take(QUEUES_MAX + 1);
+            let all = lags.backlogs.group_queues_after(cx, after).take(QUEUES_MAX + 1);
             all.take_while(|(group, _)| only.is_none_or(|only| only == *group)).collect()
         }
     };
@@ -113,7 +113,7 @@ pub(crate) fn list_progress<M: Memory>(
                 topic: Some(fbb.create_string(&part.names.1)),
                 queues: Some(fbb.create_vector(&part.queues)),
                 places: names.write(fbb),
-                recent_attempts: part.attempts.all,
+                recent_attempts: part.attempts.total,
                 recent_failures: part.attempts.failed,
                 blocked: part.is_blocked,
             };
@@ -134,14 +134,14 @@ fn progress_of<M: Memory>(
     let (group, id) = key;
     let queue = cx.state.queues.get(id)?;
     let progress = cx.state.offsets.get(group, id);
-    let QueueBacklog { committed, messages, in_flight, oldest_ms } =
+    let QueueBacklog { committed, messages, in_flight, oldest_store_ms: oldest_ms } =
         lags.backlogs.backlog(cx, key)?;
     let age_ms = if oldest_ms > 0 { (cx.now.wall_ms - oldest_ms).max(0) as u64 } else { 0 };
     Some(QueueProgress::new(
         id.queue,
         progress.generation,
         committed,
-        queue.visible,
+        queue.visible_end,
         messages,
         in_flight,
         cx.state.delayed.count(id),

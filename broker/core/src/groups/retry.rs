@@ -17,7 +17,7 @@ use crate::produce::check_payloads;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::in_flight::InFlightMessage;
 use crate::timers::TimerScheduler;
-use crate::timers::schedule::BatchDelays;
+use crate::timers::schedule::BatchDelaySummary;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::limits::ATTEMPTS_MAX_DEFAULT;
@@ -42,7 +42,7 @@ impl<M: Memory> ShardContext<M> {
         let Some(name) = self.state.registry.group(group).map(|group| &group.name) else { return };
         let is_own = |topic: &str| topic.strip_prefix(names::RETRY_PREFIX) == Some(name);
         let Some(topic) = topics.find(|topic| is_own(topic)) else { return };
-        self.report_start_by_name(group, topic, out);
+        self.request_start_time_by_name(group, topic, out);
         if self.state.registry.topic_named(topic).is_none() {
             let message = PeerMessage::EnsureGroupTopic { group, dead_letters: false };
             self.send_to_shard(HOME_SHARD, message, out);
@@ -61,10 +61,10 @@ pub(crate) fn retry_later<M: Memory>(
     let from = QueueId { topic: request.topic(), queue: request.queue() };
     check_send_back(cx, &request, from)?;
     cx.check_can_write()?;
-    cx.check_capacity(frame.run.len())?;
+    cx.check_capacity(frame.records.len())?;
     let _wall_ms = cx.read_delay_clock();
     if request.in_place() {
-        return retry_in_place(cx, reply_to, &request, from, out);
+        return retry_by_pop_redelivery(cx, reply_to, &request, from, out);
     }
     let group = cx.state.registry.group(request.group()).expect("checked a moment ago");
     let attempts = request.attempts().max(1);
@@ -81,23 +81,23 @@ pub(crate) fn retry_later<M: Memory>(
         0 => group.settings.backoff_ms(attempts),
         given => given,
     };
-    let deliver_ms = if dead_lettered { 0 } else { deliver_ms(cx, delay_ms)? };
-    cx.validate_batch(from, frame.run, 1, true, || true)?;
-    check_payloads(frame.run)?;
-    let to = group_topic_queue(cx, request.group(), dead_lettered, out)?;
-    assert!(cx.check_shard(to).is_ok(), "a returned message stays on its shard");
-    let record = readdress_record(frame.run, to, attempts, deliver_ms);
+    let deliver_ms = if dead_lettered { 0 } else { checked_redelivery_time_ms(cx, delay_ms)? };
+    cx.validate_batch(from, frame.records, 1, true, || true)?;
+    check_payloads(frame.records)?;
+    let to = retry_or_dlq_queue(cx, request.group(), dead_lettered, out)?;
+    assert!(cx.check_queue_shard(to).is_ok(), "a returned message stays on its shard");
+    let record = copy_for_retry_or_dlq(frame.records, to, attempts, deliver_ms);
     let (_, end) = if dead_lettered {
         let to = cx.state.queues.slot_or_new(to);
         cx.append_messages(to, &record, 1, true, out)
     } else {
-        let mut delays = BatchDelays::default();
+        let mut delays = BatchDelaySummary::default();
         delays.count_record(deliver_ms);
         cx.check_straggler_limit(&delays)?;
         timers.append_timers(cx, &record, true, out)
     };
     // promise: ack-is-durable
-    cx.respond_at(end, true, reply_to, |fbb| {
+    cx.respond_at_log_position(end, true, reply_to, |fbb| {
         RetryLaterAnswer::create(fbb, &RetryLaterAnswerArgs { dead_lettered, deliver_ms })
     });
     cx.attempts.window_mut(request.group(), from.topic).record_send_back(cx.now.mono_us);
@@ -110,24 +110,24 @@ pub(crate) fn retry_later<M: Memory>(
 }
 
 /// Redelivers a message to a group that pops, as if its last attempt had failed here.
-fn retry_in_place<M: Memory>(
+fn retry_by_pop_redelivery<M: Memory>(
     cx: &mut ShardContext<M>,
     reply_to: ReplyTo,
     request: &RetryLater<'_>,
     from: QueueId,
     out: &mut Outbox<M::Block>,
 ) -> RequestResult {
-    let deliver_ms = deliver_ms(cx, request.delay_ms())?;
+    let deliver_ms = checked_redelivery_time_ms(cx, request.delay_ms())?;
     let until_ms = cx.state.pops.now_ms(cx.now).saturating_add_unsigned(request.delay_ms());
     let flight = InFlightMessage {
-        until_ms,
-        nonce: cx.state.pops.new_nonce(),
+        invisible_until_ms: until_ms,
+        receipt_nonce: cx.state.pops.new_nonce(),
         attempt: request.attempts(),
-        lane: 0,
+        ordering_key_hash: 0,
     };
     requeue_for_pop(cx, request.group(), from, request.offset(), flight, out)?;
     // promise: ack-is-durable
-    cx.respond_at(cx.log.appended(), true, reply_to, |fbb| {
+    cx.respond_at_log_position(cx.log.appended(), true, reply_to, |fbb| {
         RetryLaterAnswer::create(fbb, &RetryLaterAnswerArgs { dead_lettered: false, deliver_ms })
     });
     Ok(())
@@ -139,7 +139,7 @@ fn check_send_back<M: Memory>(
     request: &RetryLater<'_>,
     from: QueueId,
 ) -> RequestResult {
-    cx.check_group(request.group())?;
+    cx.check_group_exists(request.group())?;
     let next = cx.readable_next_offset(from)?;
     if request.unplaced() {
         return Ok(());
@@ -163,7 +163,10 @@ fn check_send_back<M: Memory>(
     Ok(())
 }
 
-fn deliver_ms<M: Memory>(cx: &ShardContext<M>, delay_ms: u64) -> Result<i64, RequestError> {
+fn checked_redelivery_time_ms<M: Memory>(
+    cx: &ShardContext<M>,
+    delay_ms: u64,
+) -> Result<i64, RequestError> {
     let now = cx.now;
     if delay_ms > cx.config.delay_ms_max {
         let max = cx.config.delay_ms_max;
@@ -176,18 +179,18 @@ fn deliver_ms<M: Memory>(cx: &ShardContext<M>, delay_ms: u64) -> Result<i64, Req
 
 /// Returns this shard's queue of the group's retry topic or dead-letter topic. If the topic does
 /// not exist it is requested from the home shard, and the consumer has to try again.
-pub(super) fn group_topic_queue<M: Memory>(
+pub(super) fn retry_or_dlq_queue<M: Memory>(
     cx: &mut ShardContext<M>,
     group: u32,
     dead_letters: bool,
     out: &mut Outbox<M::Block>,
 ) -> Result<QueueId, RequestError> {
     let name = &cx.state.registry.group(group).expect("checked a moment ago").name;
-    let settings = cx.group_topic_settings(name, dead_letters);
+    let settings = cx.retry_or_dlq_topic_settings(name, dead_letters);
     if let Some(topic) = cx.state.registry.topic_named(&settings.name).map(|topic| topic.id) {
         let queue = queue_on_shard(topic, cx.config.shard, cx.config.shards);
         let id = QueueId { topic, queue };
-        return cx.topic_of(id).map(|_| id);
+        return cx.topic_of_served_queue(id).map(|_| id);
     }
     cx.check_topic_fits(&settings)?;
     cx.send_to_shard(HOME_SHARD, PeerMessage::EnsureGroupTopic { group, dead_letters }, out);
@@ -196,7 +199,12 @@ pub(super) fn group_topic_queue<M: Memory>(
 }
 
 /// Copies a record, with its header addressed to a group's retry or dead-letter queue.
-pub(super) fn readdress_record(run: &[u8], to: QueueId, attempts: u16, deliver_ms: i64) -> Vec<u8> {
+pub(super) fn copy_for_retry_or_dlq(
+    run: &[u8],
+    to: QueueId,
+    attempts: u16,
+    deliver_ms: i64,
+) -> Vec<u8> {
     let mut record = run.to_vec();
     let (header, _) = RecordHeader::mut_from_prefix(&mut record).expect("the run was checked");
     header.topic = to.topic.into();

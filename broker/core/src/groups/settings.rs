@@ -11,7 +11,7 @@ use ringmq_schema::admin;
 use ringmq_schema::field_ids::{FieldSet, group as field};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::{
-    ATTEMPTS_MAX_DEFAULT, GROUP_NOTE_BYTES_MAX, INVISIBLE_MS_LEAST, INVISIBLE_MS_MAX,
+    ATTEMPTS_MAX_DEFAULT, GROUP_INVISIBLE_MS_MIN, GROUP_NOTE_BYTES_MAX, INVISIBLE_MS_MAX,
     INVISIBLE_MS_MIN, RETRY_DELAYS_MAX, RETRY_DELAYS_MS,
 };
 
@@ -67,9 +67,9 @@ impl GroupSettings {
             return Err(format!("a note of {bytes} bytes; {GROUP_NOTE_BYTES_MAX} are allowed"));
         }
         let shortest_invisible_ms = table.shortest_invisible_ms();
-        if !(INVISIBLE_MS_LEAST..=INVISIBLE_MS_MAX).contains(&shortest_invisible_ms) {
+        if !(GROUP_INVISIBLE_MS_MIN..=INVISIBLE_MS_MAX).contains(&shortest_invisible_ms) {
             return Err(format!(
-                "a shortest invisible time of {shortest_invisible_ms} ms; {INVISIBLE_MS_LEAST} to \
+                "a shortest invisible time of {shortest_invisible_ms} ms; {GROUP_INVISIBLE_MS_MIN} to \
                  {INVISIBLE_MS_MAX} are allowed"
             ));
         }
@@ -93,19 +93,21 @@ impl GroupSettings {
         delay_ms_max: u64,
     ) -> Result<GroupSettings, String> {
         let given = GroupSettings::decode(table, delay_ms_max)?;
-        let named = named_fields(table);
+        let named = explicitly_set_fields(table);
         if !named.is_subset(field::ALL) {
             return Err("the request names an unknown setting".to_owned());
         }
         let mut updated = self.clone();
-        for (field, value) in given.values().into_iter().filter(|(field, _)| named.has(*field)) {
+        for (field, value) in
+            given.encoded_fields().into_iter().filter(|(field, _)| named.has(*field))
+        {
             updated.set(field, &value);
         }
         Ok(updated)
     }
 
     /// Whether this broker can delay a message for as long as the backoff says.
-    pub(crate) fn fits_max_delay(&self, delay_ms_max: u64) -> bool {
+    pub(crate) fn backoff_fits_max_delay(&self, delay_ms_max: u64) -> bool {
         check_backoff(&self.retry, delay_ms_max).is_ok()
     }
 
@@ -159,7 +161,7 @@ impl GroupSettings {
 }
 
 impl MergeableSettings for GroupSettings {
-    fn values(&self) -> Vec<(u8, Vec<u8>)> {
+    fn encoded_fields(&self) -> Vec<(u8, Vec<u8>)> {
         let mut backoff = Vec::new();
         write_backoff(&self.retry, &mut backoff);
         vec![
@@ -186,7 +188,7 @@ impl MergeableSettings for GroupSettings {
                 self.note = str::from_utf8(reader.take(value.len())?).ok()?.to_owned();
             }
             field::SHORTEST_INVISIBLE => {
-                let allowed = INVISIBLE_MS_LEAST..=INVISIBLE_MS_MAX;
+                let allowed = GROUP_INVISIBLE_MS_MIN..=INVISIBLE_MS_MAX;
                 self.shortest_invisible_ms = reader.u32().filter(|it| allowed.contains(it))?;
             }
             field::CONSUME_RATE => self.consume_rate = reader.u32()?,
@@ -197,12 +199,12 @@ impl MergeableSettings for GroupSettings {
     }
 
     fn is_default(field: u8, value: &[u8]) -> bool {
-        GroupSettings::default().values().iter().any(|it| it.0 == field && it.1 == value)
+        GroupSettings::default().encoded_fields().iter().any(|it| it.0 == field && it.1 == value)
     }
 }
 
 /// The fields that a request names. An older client names all that it sends.
-pub(super) fn named_fields(table: Option<admin::GroupSettings<'_>>) -> FieldSet {
+pub(super) fn explicitly_set_fields(table: Option<admin::GroupSettings<'_>>) -> FieldSet {
     let named = table.and_then(|table| table.named()).map_or(field::ALL, FieldSet);
     named
         .with(field::CONSUME_RATE, table.is_some_and(|it| it.max_consume_rate().is_some()))

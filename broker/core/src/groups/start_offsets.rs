@@ -12,10 +12,10 @@
 //! - promise: isolation. One step covers the topics of about [`QUEUES_PER_STEP`] queues.
 
 use crate::context::ShardContext;
-use crate::context::deferred::{DeferredStep, PendingStartReport};
-use crate::groups::heartbeat::{GroupCoordinator, check_subscriptions};
+use crate::context::deferred::{DeferredStep, PendingGroupStartReport};
+use crate::groups::heartbeat::{GroupCoordinator, check_subscription_limit};
 use crate::interface::{Memory, Outbox};
-use crate::lookup::{ActiveLookups, QueueTimeSearch, SearchPurpose};
+use crate::lookup::{ActiveLookups, InternalTimeSearchPurpose, QueueTimeSearch};
 use crate::peer::{PeerMessage, QueueId};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::records as state;
@@ -62,15 +62,15 @@ struct InFlightGroupStart {
     number: u64,
     /// Topics of the current step, and those of later steps. The group is not known to have begun
     /// in them.
-    step: Vec<BeginGroupTopic>,
-    remaining: VecDeque<BeginGroupTopic>,
+    current_topics: Vec<BeginGroupTopic>,
+    remaining_topics: VecDeque<BeginGroupTopic>,
     /// Whether the shards now record where queues end, or only report where the group has
     /// committed.
-    is_writing: bool,
+    is_storing_offsets: bool,
     /// Shards that have not responded to the current step.
-    missing: BTreeSet<u16>,
+    awaited_shards: BTreeSet<u16>,
     /// This shard has appended a record for the group.
-    has_begun: bool,
+    has_appended_record: bool,
     since_us: u64,
     /// Later requests of the same group.
     queued: VecDeque<BeginGroupRequest>,
@@ -81,19 +81,19 @@ struct InFlightGroupStart {
 pub(crate) struct PendingGroupStarts {
     in_flight: BTreeMap<u32, InFlightGroupStart>,
     /// Groups for which all shards have responded.
-    ready: BTreeSet<u32>,
+    groups_ready_for_step: BTreeSet<u32>,
     last_number: u64,
 }
 
 impl PendingGroupStarts {
     /// When `step_group_starts` is due, in `Now::mono_us`.
     pub(crate) fn next_wake(&self) -> Option<u64> {
-        (!self.ready.is_empty()).then_some(0)
+        (!self.groups_ready_for_step.is_empty()).then_some(0)
     }
 }
 
 impl GroupCoordinator {
-    pub(crate) fn begin_group<M: Memory>(
+    pub(crate) fn handle_begin_group<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         reply_to: ReplyTo,
@@ -106,13 +106,13 @@ impl GroupCoordinator {
         names::check_group(name).map_err(|e| request_error(Status::BadName, e.to_string()))?;
         cx.check_group_shard(name)?;
         let named = request.topics().unwrap_or_default();
-        check_subscriptions(named.len())?;
+        check_subscription_limit(named.len())?;
         let Some(group) = cx.state.registry.group_named(name).map(|group| group.id) else {
             if is_query {
                 respond_with_start_ages(cx, reply_to, 0, &vec![-1; named.len()], out);
                 return Ok(());
             }
-            return create_on_first_use(cx, name, out);
+            return request_group_and_reject(cx, name, out);
         };
         let mut topics = Vec::with_capacity(named.len());
         for topic in named {
@@ -161,16 +161,16 @@ impl GroupCoordinator {
         let in_flight = InFlightGroupStart {
             request,
             number: self.pending_starts.last_number,
-            remaining,
-            step: Vec::new(),
-            is_writing: false,
-            missing: BTreeSet::new(),
-            has_begun: false,
+            remaining_topics: remaining,
+            current_topics: Vec::new(),
+            is_storing_offsets: false,
+            awaited_shards: BTreeSet::new(),
+            has_appended_record: false,
             since_us: now.mono_us,
             queued: VecDeque::new(),
         };
         self.pending_starts.in_flight.insert(group, in_flight);
-        self.pending_starts.ready.insert(group);
+        self.pending_starts.groups_ready_for_step.insert(group);
         Ok(())
     }
 
@@ -180,9 +180,9 @@ impl GroupCoordinator {
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        for group in std::mem::take(&mut self.pending_starts.ready) {
+        for group in std::mem::take(&mut self.pending_starts.groups_ready_for_step) {
             if let Some(mut in_flight) = self.pending_starts.in_flight.remove(&group) {
-                match next_step(cx, &mut in_flight, out) {
+                match next_request_to_shards(cx, &mut in_flight, out) {
                     Some(message) => {
                         self.pending_starts.in_flight.insert(group, in_flight);
                         for shard in 0..cx.config.shards {
@@ -202,7 +202,7 @@ impl GroupCoordinator {
         out: &mut Outbox<M::Block>,
     ) {
         let group = in_flight.request.group;
-        if in_flight.has_begun && cx.log.failure().is_none() {
+        if in_flight.has_appended_record && cx.log.failure().is_none() {
             self.pending_starts.in_flight.insert(group, in_flight);
             cx.deferred.push(cx.log.appended(), true, DeferredStep::GroupStarted(group));
             return;
@@ -247,14 +247,14 @@ impl GroupCoordinator {
         consumed: &[bool],
     ) {
         let Some(in_flight) = self.pending_starts.in_flight.get_mut(&group) else { return };
-        if in_flight.number != number || !in_flight.missing.remove(&from) {
+        if in_flight.number != number || !in_flight.awaited_shards.remove(&from) {
             return;
         }
-        for (topic, consumed) in in_flight.step.iter_mut().zip(consumed) {
+        for (topic, consumed) in in_flight.current_topics.iter_mut().zip(consumed) {
             topic.has_consumed |= consumed;
         }
-        if in_flight.missing.is_empty() {
-            self.pending_starts.ready.insert(group);
+        if in_flight.awaited_shards.is_empty() {
+            self.pending_starts.groups_ready_for_step.insert(group);
         }
     }
 
@@ -266,7 +266,7 @@ impl GroupCoordinator {
     ) {
         let now = cx.now;
         let expired = |_: &u32, in_flight: &mut InFlightGroupStart| {
-            !in_flight.missing.is_empty() && now.mono_us > in_flight.since_us + TIMEOUT_US
+            !in_flight.awaited_shards.is_empty() && now.mono_us > in_flight.since_us + TIMEOUT_US
         };
         let text = "the shards of this broker have not yet confirmed the group's start offsets";
         let error = RequestError { retry_after_ms: 500, ..request_error(Status::NotReady, text) };
@@ -298,18 +298,22 @@ impl GroupCoordinator {
 impl<M: Memory> ShardContext<M> {
     pub(crate) fn send_start_report(
         &mut self,
-        report: PendingStartReport,
+        report: PendingGroupStartReport,
         out: &mut Outbox<M::Block>,
     ) {
-        let PendingStartReport { to, number, group } = report;
-        let message = PeerMessage::StartOffsetsDone { number, group, consumed: Vec::new() };
+        let PendingGroupStartReport { group_shard: to, number, group } = report;
+        let message = PeerMessage::StartOffsetsDone {
+            request_id: number,
+            group,
+            has_commits_by_topic: Vec::new(),
+        };
         self.send_to_shard(to, message, out);
     }
 }
 
 /// Has an unknown group created on first use, if that is allowed. The request is rejected either
 /// way.
-fn create_on_first_use<M: Memory>(
+fn request_group_and_reject<M: Memory>(
     cx: &mut ShardContext<M>,
     name: &str,
     out: &mut Outbox<M::Block>,
@@ -326,43 +330,46 @@ fn create_on_first_use<M: Memory>(
 }
 
 /// Returns what all shards have to do next; `None` if nothing is left.
-fn next_step<M: Memory>(
+fn next_request_to_shards<M: Memory>(
     cx: &mut ShardContext<M>,
     in_flight: &mut InFlightGroupStart,
     out: &mut Outbox<M::Block>,
 ) -> Option<PeerMessage> {
     let now = cx.now;
-    assert!(in_flight.missing.is_empty(), "a group begins only after every shard has responded");
-    let step = std::mem::take(&mut in_flight.step);
+    assert!(
+        in_flight.awaited_shards.is_empty(),
+        "a group begins only after every shard has responded"
+    );
+    let step = std::mem::take(&mut in_flight.current_topics);
     let (begun, new): (Vec<BeginGroupTopic>, Vec<BeginGroupTopic>) =
-        step.into_iter().partition(|topic| in_flight.is_writing || topic.has_consumed);
+        step.into_iter().partition(|topic| in_flight.is_storing_offsets || topic.has_consumed);
     if !begun.is_empty() {
-        in_flight.has_begun = true;
+        in_flight.has_appended_record = true;
         record_topic_starts(cx, in_flight.request.group, &begun, out);
     }
-    in_flight.is_writing = !new.is_empty() && !in_flight.request.is_query;
-    if in_flight.is_writing {
-        in_flight.step = new;
+    in_flight.is_storing_offsets = !new.is_empty() && !in_flight.request.is_query;
+    if in_flight.is_storing_offsets {
+        in_flight.current_topics = new;
     } else {
         let mut queues = 0;
         while queues < QUEUES_PER_STEP
-            && let Some(topic) = in_flight.remaining.pop_front()
+            && let Some(topic) = in_flight.remaining_topics.pop_front()
         {
             let settings = cx.state.registry.topic(topic.id).map(|topic| &topic.settings);
             queues += settings.map_or(1, |s| s.read_queues.max(s.write_queues));
-            in_flight.step.push(topic);
+            in_flight.current_topics.push(topic);
         }
     }
-    if in_flight.step.is_empty() {
+    if in_flight.current_topics.is_empty() {
         return None;
     }
-    in_flight.missing = (0..cx.config.shards).collect();
+    in_flight.awaited_shards = (0..cx.config.shards).collect();
     in_flight.since_us = now.mono_us;
     Some(PeerMessage::StartOffsets {
-        number: in_flight.number,
+        request_id: in_flight.number,
         group: in_flight.request.group,
-        topics: in_flight.step.iter().map(|topic| (topic.id, topic.since_ms)).collect(),
-        write: in_flight.is_writing,
+        topics: in_flight.current_topics.iter().map(|topic| (topic.id, topic.since_ms)).collect(),
+        write: in_flight.is_storing_offsets,
     })
 }
 
@@ -420,7 +427,7 @@ fn respond_to_begin_group<M: Memory>(
     };
     let since: Vec<i64> = request.topics.iter().map(since).collect();
     for (topic, _) in request.topics.iter().zip(&since).filter(|(_, since)| **since >= 0) {
-        cx.report_start(request.group, topic.id, out);
+        cx.request_start_time_record(request.group, topic.id, out);
     }
     respond_with_start_ages(cx, request.reply_to, request.group, &since, out);
 }
@@ -443,16 +450,20 @@ fn respond_with_start_ages<M: Memory>(
 pub(crate) fn handle_start_step<M: Memory>(
     cx: &mut ShardContext<M>,
     lookups: &mut ActiveLookups<M::Block>,
-    report: PendingStartReport,
+    report: PendingGroupStartReport,
     topics: &[(u32, u64)],
     write: bool,
     out: &mut Outbox<M::Block>,
 ) {
-    let PendingStartReport { to, number, group } = report;
+    let PendingGroupStartReport { group_shard: to, number, group } = report;
     let now = cx.now;
     if !write {
         let consumed = topics.iter().map(|(topic, _)| has_consumed(cx, group, *topic));
-        let message = PeerMessage::StartOffsetsDone { number, group, consumed: consumed.collect() };
+        let message = PeerMessage::StartOffsetsDone {
+            request_id: number,
+            group,
+            has_commits_by_topic: consumed.collect(),
+        };
         return cx.send_to_shard(to, message, out);
     }
     let mut ends = Vec::new();
@@ -485,7 +496,12 @@ pub(crate) fn handle_start_step<M: Memory>(
         return store_start_offsets(cx, report, &ends, out);
     }
     times.extend(ends.iter().map(|(id, end)| QueueTimeSearch::with_result(*id, *end, Status::Ok)));
-    lookups.search_past_end_offsets(cx, SearchPurpose::Group(report), times, out);
+    lookups.search_past_end_offsets(
+        cx,
+        InternalTimeSearchPurpose::GroupStartOffsets(report),
+        times,
+        out,
+    );
 }
 
 /// Whether a group has committed or popped in a topic, as far as this shard knows.
@@ -500,7 +516,7 @@ pub(crate) fn has_consumed<M: Memory>(cx: &ShardContext<M>, group: u32, topic: u
 /// group's shard.
 pub(crate) fn store_start_offsets<M: Memory>(
     cx: &mut ShardContext<M>,
-    report: PendingStartReport,
+    report: PendingGroupStartReport,
     ends: &[(QueueId, u64)],
     out: &mut Outbox<M::Block>,
 ) {
@@ -513,7 +529,11 @@ pub(crate) fn store_start_offsets<M: Memory>(
     let starts: Vec<StartOffsetEntry> = ends
         .iter()
         .filter(|(_, end)| *end > 0)
-        .map(|(queue, end)| StartOffsetEntry::Queue { group, queue: *queue, end: *end })
+        .map(|(queue, end)| StartOffsetEntry::Queue {
+            group,
+            queue: *queue,
+            end_offset_at_start: *end,
+        })
         .collect();
     let end = append_starts(cx, &starts, out);
     if starts.is_empty() {

@@ -12,7 +12,7 @@ use crate::context::ShardContext;
 use crate::format::DataFormat;
 use crate::groups::admin::find_group;
 use crate::interface::{Memory, Outbox};
-use crate::peer::{DefinitionOrigin, GroupSettings, GroupStart, PeerMessage, RegistryOp};
+use crate::peer::{DefinitionOrigin, GroupSettings, GroupStartTime, PeerMessage, RegistryOp};
 use crate::request::{ReplyTo, RequestResult, parse_table, request_error};
 use crate::state::registry::{MetadataRegistry, RegisteredGroup};
 use crate::state::start_offsets::topic_name_hash;
@@ -34,18 +34,18 @@ const REPEAT_US: u64 = 3_000_000;
 
 impl<M: Memory> ShardContext<M> {
     /// Notes that the next round reports starts that could not be recorded so far.
-    pub(crate) fn expect_starts(&mut self) {
-        self.catch_up.starts_due_us = self.now.mono_us + REPEAT_US;
+    pub(crate) fn await_repeated_start_reports(&mut self) {
+        self.catch_up.start_offsets_due_us = self.now.mono_us + REPEAT_US;
     }
 
     /// Whether other brokers can read the starts of all groups here, so that this one may retire.
-    pub(crate) fn has_all_starts(&self) -> bool {
-        self.now.mono_us >= self.catch_up.starts_due_us
+    pub(crate) fn are_all_start_times_stored(&self) -> bool {
+        self.now.mono_us >= self.catch_up.start_offsets_due_us
             && self.state.registry.staged_starts().next().is_none()
     }
 
     /// Whether a group consumes a topic on some broker.
-    pub(super) fn has_start(&self, group: u32, topic: u32) -> bool {
+    pub(super) fn has_group_start_time(&self, group: u32, topic: u32) -> bool {
         let registry = &self.state.registry;
         registry.topic(topic).is_some_and(|it| {
             registry.group_starts().started_at_ms(group, &it.settings.name).is_some()
@@ -67,16 +67,21 @@ impl<M: Memory> ShardContext<M> {
     /// Requests that a start time be recorded for a group that consumes this topic here, unless it
     /// has one.
     #[cold]
-    pub(crate) fn report_start(&mut self, group: u32, topic: u32, out: &mut Outbox<M::Block>) {
-        if !self.has_start(group, topic)
+    pub(crate) fn request_start_time_record(
+        &mut self,
+        group: u32,
+        topic: u32,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if !self.has_group_start_time(group, topic)
             && let Some(topic) = self.state.registry.topic(topic)
         {
-            self.report_start_by_name(group, &topic.settings.name.clone(), out);
+            self.request_start_time_by_name(group, &topic.settings.name.clone(), out);
         }
     }
 
-    /// Like `report_start`, for a topic that may not exist yet.
-    pub(super) fn report_start_by_name(
+    /// Like `request_start_time_record`, for a topic that may not exist yet.
+    pub(super) fn request_start_time_by_name(
         &mut self,
         group: u32,
         topic: &str,
@@ -84,12 +89,16 @@ impl<M: Memory> ShardContext<M> {
     ) {
         let registry = &self.state.registry;
         let known = registry.group_starts().get(group, topic);
-        if known.is_none_or(|known| known.at_ms.is_none())
-            && self.may_write(DataFormat::METADATA)
+        if known.is_none_or(|known| known.consume_from_ms.is_none())
+            && self.may_write_format(DataFormat::METADATA)
             && !self.role.is_slave()
             && let Some(group) = registry.group(group)
         {
-            let start = start_without_time(group, topic, known.map_or(0, |known| known.epoch));
+            let start = start_without_time(
+                group,
+                topic,
+                known.map_or(0, |known| known.offset_deletion_epoch),
+            );
             let shard = shard_of_group(&group.name, self.config.shards);
             self.send_to_shard(shard, PeerMessage::GroupStarted(Box::new(start)), out);
         }
@@ -102,12 +111,12 @@ impl RegistryCoordinator {
     pub(crate) fn handle_group_started<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
-        mut start: Box<GroupStart>,
+        mut start: Box<GroupStartTime>,
         out: &mut Outbox<M::Block>,
     ) {
-        if start.at_ms.is_some() {
-            if self.merge_start(cx, *start, out) == MergeOutcome::Deferred {
-                cx.expect_starts();
+        if start.consume_from_ms.is_some() {
+            if self.merge_start_time(cx, *start, out) == MergeOutcome::Deferred {
+                cx.await_repeated_start_reports();
             }
             return;
         }
@@ -115,7 +124,7 @@ impl RegistryCoordinator {
         let began_ms =
             cx.state.start_offsets.started_at_ms(start.group, topic_name_hash(&start.topic));
         let ahead_ms = cx.state.pops.now_ms(cx.now).saturating_sub(cx.now.wall_ms).max(0);
-        start.at_ms = Some(began_ms.unwrap_or(0).saturating_sub(ahead_ms).max(0));
+        start.consume_from_ms = Some(began_ms.unwrap_or(0).saturating_sub(ahead_ms).max(0));
         cx.send_to_shard(HOME_SHARD, PeerMessage::GroupStarted(start), out);
     }
 
@@ -132,46 +141,50 @@ impl RegistryCoordinator {
         let registry = &cx.state.registry;
         let group = registry.group_named(name);
         let is_deleted = registry.tombstones().last_deleted_incarnation(true, name) >= Some(life)
-            && group.is_none_or(|group| group.origin.life != life);
+            && group.is_none_or(|group| group.origin.created_stamp != life);
         if is_deleted || names::check_group(name).and(names::check_topic(theirs.topic())).is_err() {
             return MergeOutcome::Unchanged;
         }
-        if registry.is_staged(name) {
+        if registry.is_change_in_progress(name) {
             return MergeOutcome::Deferred;
         }
         let Some(group) = group else {
             if cx.check_group_fits(name).is_err() {
                 return MergeOutcome::Declined;
             }
-            let origin = DefinitionOrigin { life, ..DefinitionOrigin::default() };
+            let origin = DefinitionOrigin { created_stamp: life, ..DefinitionOrigin::default() };
             let is_added =
-                self.add_group(cx, name.to_owned(), GroupSettings::default(), origin, out);
+                self.try_create_group(cx, name.to_owned(), GroupSettings::default(), origin, out);
             return if is_added { MergeOutcome::Changed } else { MergeOutcome::Deferred };
         };
         // The other clock may be ahead, and whatever is stored here from now on is after the start.
         let at_ms = theirs.at_ms().map(|at_ms| at_ms.min(cx.now.wall_ms).max(0));
-        let start =
-            GroupStart { at_ms, ..start_without_time(group, theirs.topic(), theirs.epoch()) };
-        self.merge_start(cx, start, out)
+        let start = GroupStartTime {
+            consume_from_ms: at_ms,
+            ..start_without_time(group, theirs.topic(), theirs.epoch())
+        };
+        self.merge_start_time(cx, start, out)
     }
 
-    fn merge_start<M: Memory>(
+    fn merge_start_time<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
-        start: GroupStart,
+        start: GroupStartTime,
         out: &mut Outbox<M::Block>,
     ) -> MergeOutcome {
-        assert_eq!(start.cleared_topic, 0, "only a user's request deletes offsets");
+        assert_eq!(start.offsets_cleared_topic, 0, "only a user's request deletes offsets");
         let registry = &cx.state.registry;
         // A deletion that is in flight would take the known start with it.
-        if registry.is_staged(&start.group_name) || registry.is_staged(&start.topic) {
+        if registry.is_change_in_progress(&start.group_name)
+            || registry.is_change_in_progress(&start.topic)
+        {
             return MergeOutcome::Deferred;
         }
         let known = newest_start(registry, start.group, &start.topic);
         if registry.group(start.group).is_none() || known.is_some_and(|it| !start.supersedes(it)) {
             return MergeOutcome::Unchanged;
         }
-        if !cx.may_write(DataFormat::METADATA) {
+        if !cx.may_write_format(DataFormat::METADATA) {
             return MergeOutcome::Declined;
         }
         if self.check_can_change(cx).is_err() || registry.staged_starts().count() >= STAGED_MAX {
@@ -199,8 +212,8 @@ impl RegistryCoordinator {
         let topic = request.topic();
         names::check_topic(topic).map_err(|e| request_error(Status::BadName, e.to_string()))?;
         self.check_can_change_on_full_disk(cx)?;
-        cx.check_format(DataFormat::METADATA)?;
-        cx.check_unstaged(request.group())?;
+        cx.check_format_writable(DataFormat::METADATA)?;
+        cx.check_no_change_in_progress(request.group())?;
         let group = find_group(cx, request.group())?;
         let registry = &cx.state.registry;
         let known = newest_start(registry, group.id, topic);
@@ -210,10 +223,13 @@ impl RegistryCoordinator {
             cx.respond_ok(reply_to, out);
             return Ok(());
         }
-        let epoch = known.map_or(0, |known| known.epoch).saturating_add(1);
-        let cleared_by = cx.requester();
-        let start =
-            GroupStart { cleared_topic, cleared_by, ..start_without_time(group, topic, epoch) };
+        let epoch = known.map_or(0, |known| known.offset_deletion_epoch).saturating_add(1);
+        let cleared_by = cx.requesting_user();
+        let start = GroupStartTime {
+            offsets_cleared_topic: cleared_topic,
+            cleared_by,
+            ..start_without_time(group, topic, epoch)
+        };
         self.submit_change(
             cx,
             DefinitionOrigin::default(),
@@ -225,14 +241,14 @@ impl RegistryCoordinator {
     }
 }
 
-fn start_without_time(group: &RegisteredGroup, topic: &str, epoch: u64) -> GroupStart {
-    GroupStart {
+fn start_without_time(group: &RegisteredGroup, topic: &str, epoch: u64) -> GroupStartTime {
+    GroupStartTime {
         group: group.id,
         group_name: group.name.clone(),
         topic: topic.to_owned(),
-        epoch,
-        at_ms: None,
-        cleared_topic: 0,
+        offset_deletion_epoch: epoch,
+        consume_from_ms: None,
+        offsets_cleared_topic: 0,
         cleared_by: None,
     }
 }
@@ -242,7 +258,7 @@ fn newest_start<'a>(
     registry: &'a MetadataRegistry,
     group: u32,
     topic: &str,
-) -> Option<&'a GroupStart> {
+) -> Option<&'a GroupStartTime> {
     let staged = registry.staged_starts().filter(|it| it.group == group && it.topic == topic);
     staged.last().or_else(|| registry.group_starts().get(group, topic))
 }

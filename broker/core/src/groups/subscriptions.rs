@@ -28,13 +28,13 @@ pub(crate) struct TopicSubscription {
 
 /// A group's members, by their list of subscriptions. Each list is sorted by topic.
 #[derive(Debug, Default)]
-pub(super) struct SubscriptionVariants(BTreeMap<Vec<TopicSubscription>, BTreeSet<GroupMemberId>>);
+pub(super) struct MembersBySubscriptions(BTreeMap<Vec<TopicSubscription>, BTreeSet<GroupMemberId>>);
 
-/// For each variant of [`SubscriptionVariants`], whether it may read a topic.
-pub(super) type EligibleVariants = Vec<bool>;
+/// For each variant of [`MembersBySubscriptions`], whether it may read a topic.
+pub(super) type MayReadTopicByVariant = Vec<bool>;
 
-impl SubscriptionVariants {
-    pub(super) fn admits(&self, variant: &[TopicSubscription]) -> bool {
+impl MembersBySubscriptions {
+    pub(super) fn is_within_variant_limit(&self, variant: &[TopicSubscription]) -> bool {
         self.0.len() < VARIANTS_MAX || self.0.contains_key(variant)
     }
 
@@ -48,7 +48,7 @@ impl SubscriptionVariants {
         self.0.retain(|_, members| !members.remove(&member) || !members.is_empty());
     }
 
-    pub(super) fn differ(&self) -> bool {
+    pub(super) fn subscriptions_differ(&self) -> bool {
         self.0.len() > 1
     }
 
@@ -60,12 +60,13 @@ impl SubscriptionVariants {
         self.0.keys().any(|variant| find_subscription(variant, topic).is_some())
     }
 
-    pub(super) fn eligible_variants(&self, topic: &str) -> EligibleVariants {
-        let needed: Vec<&TopicSubscription> = if self.differ() && topic.starts_with(RETRY_PREFIX) {
-            self.0.keys().flatten().collect()
-        } else {
-            self.0.keys().filter_map(|variant| find_subscription(variant, topic)).collect()
-        };
+    pub(super) fn eligible_variants(&self, topic: &str) -> MayReadTopicByVariant {
+        let needed: Vec<&TopicSubscription> =
+            if self.subscriptions_differ() && topic.starts_with(RETRY_PREFIX) {
+                self.0.keys().flatten().collect()
+            } else {
+                self.0.keys().filter_map(|variant| find_subscription(variant, topic)).collect()
+            };
         let covers_all = |variant: &Vec<TopicSubscription>| {
             needed
                 .iter()
@@ -76,7 +77,7 @@ impl SubscriptionVariants {
 
     /// The members of these variants, sorted; [`PAUSED_OWNER`] if there are none. Unlike a missing
     /// owner, that one keeps its queues after a restart until the members have had time to return.
-    pub(super) fn eligible_members(&self, eligible: &EligibleVariants) -> Vec<GroupMemberId> {
+    pub(super) fn eligible_members(&self, eligible: &MayReadTopicByVariant) -> Vec<GroupMemberId> {
         let variants = self.0.values().zip(eligible).filter(|(_, reads)| **reads);
         let mut readers: Vec<GroupMemberId> =
             variants.flat_map(|(members, _)| members).copied().collect();
@@ -117,7 +118,7 @@ impl TopicSubscription {
 }
 
 /// Whether a variant is that of a push consumer.
-pub(super) fn reads_retries(variant: &[TopicSubscription], group: &str) -> bool {
+pub(super) fn subscribes_to_retry_topic(variant: &[TopicSubscription], group: &str) -> bool {
     variant.iter().any(|it| it.topic.strip_prefix(RETRY_PREFIX) == Some(group))
 }
 

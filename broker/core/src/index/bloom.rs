@@ -4,7 +4,7 @@
 //! Invariant: there are no false negatives.
 
 use crate::index::PAGE_BODY_BYTES;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 
 /// Hashes for each page: about ten bits for each. With seven probes, about 0.9 % of unknown hashes
 /// pass.
@@ -20,7 +20,7 @@ fn pages_for(hashes: usize) -> u32 {
 
 /// The page that holds a hash, in a filter of this many pages.
 pub(super) fn page_of(hash: u32, pages: u32) -> u32 {
-    ((u64::from(pages) * (mix(u64::from(hash)) >> 32)) >> 32) as u32
+    ((u64::from(pages) * (mix_bits(u64::from(hash)) >> 32)) >> 32) as u32
 }
 
 /// Builds the pages of the filter for these hashes.
@@ -54,7 +54,7 @@ pub(super) fn may_contain(body: &[u8], hash: u32) -> Option<bool> {
 
 /// Double hashing. The numbers are independent of the one that chose the page.
 fn probe_bits(hash: u32) -> impl Iterator<Item = usize> {
-    let mixed = mix(u64::from(hash) | 1 << 32);
+    let mixed = mix_bits(u64::from(hash) | 1 << 32);
     let first = mixed >> 32;
     let step = (mixed & 0xffff_ffff) | 1;
     (0..PROBES).map(move |probe| ((first + probe * step) % BITS) as usize)
@@ -67,14 +67,14 @@ mod tests {
     #[test]
     fn added_hashes_pass_and_few_others_do() {
         for count in [1_u64, 100, 3_200, 3_201, 200_000] {
-            let hashes: Vec<u32> = (0..count).map(|n| mix(n) as u32).collect();
+            let hashes: Vec<u32> = (0..count).map(|n| mix_bits(n) as u32).collect();
             let bodies = build(hashes.iter().copied());
             let passes = |hash: u32| {
                 may_contain(&bodies[page_of(hash, bodies.len() as u32) as usize], hash).unwrap()
             };
             assert!(hashes.iter().all(|hash| passes(*hash)), "{count}");
             let false_positives =
-                (0..100_000_u64).filter(|n| passes(mix(n + (1 << 40)) as u32)).count();
+                (0..100_000_u64).filter(|n| passes(mix_bits(n + (1 << 40)) as u32)).count();
             assert!(false_positives < 2_000, "{false_positives} of 100000 with {count} hashes");
         }
     }

@@ -63,7 +63,7 @@ struct PageCacheSlot {
     key: (u64, u32),
     body: PageBody,
     /// The page was accessed since the clock hand last passed.
-    touched: bool,
+    is_referenced: bool,
 }
 
 impl IndexPageCache {
@@ -87,7 +87,7 @@ impl IndexPageCache {
         };
         self.hits += 1;
         let slot = &mut self.slots[*index];
-        slot.touched = true;
+        slot.is_referenced = true;
         Some(slot.body.clone())
     }
 
@@ -110,13 +110,13 @@ impl IndexPageCache {
         if self.slots.len() < self.capacity {
             let body = PageBody::from(body);
             self.slot_by_key.insert(key, self.slots.len());
-            self.slots.push(PageCacheSlot { key, body: body.clone(), touched: false });
+            self.slots.push(PageCacheSlot { key, body: body.clone(), is_referenced: false });
             return Some(body);
         }
         if self.capacity == 0 {
             return Some(body.into());
         }
-        let index = self.victim();
+        let index = self.next_slot_to_evict();
         let slot = &mut self.slots[index];
         self.slot_by_key.remove(&slot.key);
         self.slot_by_key.insert(key, index);
@@ -157,11 +157,11 @@ impl IndexPageCache {
 
     /// The next slot that was not touched since the hand last passed. This takes at most two
     /// rounds.
-    fn victim(&mut self) -> usize {
+    fn next_slot_to_evict(&mut self) -> usize {
         loop {
             let index = self.hand;
             self.hand = (self.hand + 1) % self.slots.len();
-            if !std::mem::take(&mut self.slots[index].touched) {
+            if !std::mem::take(&mut self.slots[index].is_referenced) {
                 return index;
             }
         }

@@ -6,7 +6,9 @@
 
 use crate::index::header::{IndexHeader, SectionExtent};
 use crate::index::page::IndexPageWriter;
-use crate::index::row::{DirectoryRow, HashRow, IndexRow, IndexSection, TimerRow, TopicTotalsRow};
+use crate::index::row::{
+    HashRow, IndexRow, IndexSection, QueueRangeDirectoryRow, TimerRow, TopicTotalsRow,
+};
 use crate::index::{
     ChunkedVec, DirectoryRowSummary, IndexLayout, IndexSummary, LogOrderRow, NO_QUEUE,
     PAGE_BODY_BYTES, PAGE_BYTES, QueueIndexRows, SegmentIndexRows, bloom,
@@ -42,8 +44,8 @@ impl SegmentIndexRows {
         ];
         let mut timers = self.timers.clone();
         timers.sort_unstable();
-        let ids = sorted_hash_rows(&self.ids);
-        let keys = sorted_hash_rows(&self.keys);
+        let ids = sorted_hash_rows(&self.id_hashes);
+        let keys = sorted_hash_rows(&self.key_hashes);
         let filter = |rows: &[HashRow]| bloom::build(rows.iter().map(|row| row.hash));
         let rows = [
             stretches,
@@ -53,8 +55,8 @@ impl SegmentIndexRows {
             write_section(&mut out, timers.into_iter()),
             write_section(&mut out, ids.iter().copied()),
             write_section(&mut out, keys.iter().copied()),
-            write_section(&mut out, fences(&ids)),
-            write_section(&mut out, fences(&keys)),
+            write_section(&mut out, first_hash_of_each_page(&ids)),
+            write_section(&mut out, first_hash_of_each_page(&keys)),
             write_page_bodies(&mut out, &filter(&ids)),
             write_page_bodies(&mut out, &filter(&keys)),
         ];
@@ -77,25 +79,26 @@ impl SegmentIndexRows {
                 first_row: stretch.first_row,
             });
         let topics: Box<[TopicTotalsRow]> = topic_totals(&directory).into_values().collect();
-        let pages_of =
-            |rows: usize, section: IndexSection| count_of(rows).div_ceil(section.rows_per_page());
+        let pages_of = |rows: usize, section: IndexSection| {
+            row_count_u32(rows).div_ceil(section.rows_per_page())
+        };
         let messages = directory.iter().map(|(stretch, _)| stretch.count as usize).sum();
         let entries = 1
             + pages_of(directory.len(), IndexSection::Directory)
             + pages_of(topics.len(), IndexSection::Topics);
         let order = entries + pages_of(messages, IndexSection::Entries);
         let pages = IndexLayout {
-            entries,
-            order,
-            records: count_of(self.order.len()),
-            stretches: count_of(directory.len()),
-            timers: order + pages_of(self.order.len(), IndexSection::Order),
-            timer_rows: count_of(self.timers.len()),
+            entries_first_page: entries,
+            order_first_page: order,
+            record_count: row_count_u32(self.log_order.len()),
+            directory_rows: row_count_u32(directory.len()),
+            timers_first_page: order + pages_of(self.log_order.len(), IndexSection::Order),
+            timer_rows: row_count_u32(self.timers.len()),
             newest_due_ms: self.newest_due_ms(),
-            timers_ms: self.timers_ms,
+            newest_timer_store_ms: self.newest_timer_store_ms,
             oldest_ms: oldest_ms(&directory),
         };
-        IndexSummary { stretches: stretches.collect(), topics, pages }
+        IndexSummary { stretches: stretches.collect(), topics, layout: pages }
     }
 
     fn newest_due_ms(&self) -> i64 {
@@ -104,7 +107,7 @@ impl SegmentIndexRows {
 
     fn header(
         &self,
-        directory: &[(DirectoryRow, &QueueIndexRows)],
+        directory: &[(QueueRangeDirectoryRow, &QueueIndexRows)],
         sections: [SectionExtent; IndexSection::ALL.len()],
         pages: u32,
     ) -> IndexHeader {
@@ -124,12 +127,12 @@ impl SegmentIndexRows {
             sections,
             coverage: self.coverage,
             newest_due_ms: self.newest_due_ms(),
-            timers_ms: self.timers_ms,
+            newest_timer_store_ms: self.newest_timer_store_ms,
         }
     }
 
     /// The directory rows, in the order in which they are numbered on disk.
-    fn directory(&self) -> Vec<(DirectoryRow, &QueueIndexRows)> {
+    fn directory(&self) -> Vec<(QueueRangeDirectoryRow, &QueueIndexRows)> {
         let mut queues: Vec<&QueueIndexRows> = self
             .queues
             .iter()
@@ -143,14 +146,14 @@ impl SegmentIndexRows {
             let entries = queue.entries.iter().flat_map(|chunk| chunk.iter());
             let first = queue.entries.iter().find_map(|chunk| chunk.first());
             let last = queue.entries.iter().rev().find_map(|chunk| chunk.last());
-            let stretch = DirectoryRow {
+            let stretch = QueueRangeDirectoryRow {
                 id: queue.id,
                 first_offset: queue.first_offset,
-                count: count_of(count),
-                first_entry: count_of(next_entry),
-                first_row: first.map_or(0, |entry| entry.row),
+                count: row_count_u32(count),
+                first_entry: row_count_u32(next_entry),
+                first_row: first.map_or(0, |entry| entry.log_order_row),
                 bytes: entries.map(|entry| u64::from(entry.bytes)).sum(),
-                last_ms: last.map_or(0, |entry| entry.latest_ms),
+                last_ms: last.map_or(0, |entry| entry.max_store_ms),
             };
             next_entry += count;
             directory.push((stretch, queue));
@@ -163,45 +166,52 @@ impl SegmentIndexRows {
     /// an entry belongs to no queue.
     fn order_on_disk(
         &self,
-        directory: &[(DirectoryRow, &QueueIndexRows)],
+        directory: &[(QueueRangeDirectoryRow, &QueueIndexRows)],
     ) -> impl Iterator<Item = LogOrderRow> {
-        let mut numbers = vec![NO_QUEUE; self.order.len()];
+        let mut numbers = vec![NO_QUEUE; self.log_order.len()];
         for (number, (_, queue)) in directory.iter().enumerate() {
             for entry in queue.entries.iter().flat_map(|chunk| chunk.iter()) {
-                let row = &self.order[entry.row as usize];
+                let row = &self.log_order[entry.log_order_row as usize];
                 assert_eq!(row.queue, queue.slot, "an entry names the row of its record");
-                assert_eq!(row.place, entry.place, "an entry lies where its record does");
-                numbers[entry.row as usize] = count_of(number);
+                assert_eq!(
+                    row.place_in_segment, entry.place_in_segment,
+                    "an entry lies where its record does"
+                );
+                numbers[entry.log_order_row as usize] = row_count_u32(number);
             }
         }
         let mut numbers = numbers.into_iter();
         let mut number = move || numbers.next().expect("one for each row");
-        self.order.iter().map(move |row| LogOrderRow { queue: number(), ..*row })
+        self.log_order.iter().map(move |row| LogOrderRow { queue: number(), ..*row })
     }
 
     /// About the length of the file, so that it is not copied while it grows.
     fn estimated_bytes(&self) -> usize {
-        let hashes = self.ids.len() + self.keys.len();
-        let rows = self.order.len() * (LogOrderRow::BYTES + super::IndexEntry::BYTES)
+        let hashes = self.id_hashes.len() + self.key_hashes.len();
+        let rows = self.log_order.len() * (LogOrderRow::BYTES + super::IndexEntry::BYTES)
             + hashes * (HashRow::BYTES + 2)
             + self.timers.len() * TimerRow::BYTES
-            + self.queues.len() * (DirectoryRow::BYTES + TopicTotalsRow::BYTES);
+            + self.queues.len() * (QueueRangeDirectoryRow::BYTES + TopicTotalsRow::BYTES);
         rows + rows / 64 + PAGE_BYTES * IndexSection::ALL.len()
     }
 }
 
-fn count_of(rows: usize) -> u32 {
+fn row_count_u32(rows: usize) -> u32 {
     u32::try_from(rows).expect("a segment has fewer than 2^32 rows of a kind")
 }
 
 fn sorted_hash_rows(pairs: &ChunkedVec<(u32, u32)>) -> Vec<HashRow> {
     let mut rows = Vec::with_capacity(pairs.len());
-    pairs.iter().for_each(|(hash, place)| rows.push(HashRow { hash: *hash, place: *place }));
-    rows.sort_unstable_by_key(|row| u64::from(row.hash) << 32 | u64::from(row.place));
+    pairs
+        .iter()
+        .for_each(|(hash, place)| rows.push(HashRow { hash: *hash, place_in_segment: *place }));
+    rows.sort_unstable_by_key(|row| u64::from(row.hash) << 32 | u64::from(row.place_in_segment));
     rows
 }
 
-fn topic_totals(directory: &[(DirectoryRow, &QueueIndexRows)]) -> BTreeMap<u32, TopicTotalsRow> {
+fn topic_totals(
+    directory: &[(QueueRangeDirectoryRow, &QueueIndexRows)],
+) -> BTreeMap<u32, TopicTotalsRow> {
     let mut topics = BTreeMap::new();
     for (stretch, _) in directory {
         let topic = stretch.id.topic;
@@ -219,7 +229,7 @@ fn topic_totals(directory: &[(DirectoryRow, &QueueIndexRows)]) -> BTreeMap<u32, 
 }
 
 /// The first hash of each page.
-fn fences(rows: &[HashRow]) -> impl Iterator<Item = u32> {
+fn first_hash_of_each_page(rows: &[HashRow]) -> impl Iterator<Item = u32> {
     rows.chunks(IndexSection::Ids.rows_per_page() as usize)
         .filter_map(|page| page.first())
         .map(|row| row.hash)
@@ -239,7 +249,7 @@ fn write_section<R: IndexRow>(out: &mut IndexPageWriter<'_>, rows: impl Iterator
     if written > 0 {
         out.finish_page();
     }
-    count_of(written)
+    row_count_u32(written)
 }
 
 fn write_page_bodies(out: &mut IndexPageWriter<'_>, bodies: &[[u8; PAGE_BODY_BYTES]]) -> u32 {
@@ -247,15 +257,15 @@ fn write_page_bodies(out: &mut IndexPageWriter<'_>, bodies: &[[u8; PAGE_BODY_BYT
         out.bytes.extend_from_slice(body);
         out.finish_page();
     }
-    count_of(bodies.len())
+    row_count_u32(bodies.len())
 }
 
 /// Store time of the oldest message; 0 if there is none.
-fn oldest_ms(directory: &[(DirectoryRow, &QueueIndexRows)]) -> i64 {
+fn oldest_ms(directory: &[(QueueRangeDirectoryRow, &QueueIndexRows)]) -> i64 {
     let first =
         |queue: &QueueIndexRows| queue.entries.iter().find_map(|chunk| chunk.first().copied());
     let firsts = directory.iter().filter_map(|(_, queue)| first(queue));
-    firsts.map(|entry| entry.latest_ms).min().unwrap_or(0)
+    firsts.map(|entry| entry.max_store_ms).min().unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -274,7 +284,7 @@ mod tests {
         let file = rows.encode();
         let mut other = rows.clone();
         other.queues.reverse();
-        for hashes in [&mut other.ids, &mut other.keys] {
+        for hashes in [&mut other.id_hashes, &mut other.key_hashes] {
             let mut all: Vec<_> = hashes.iter().copied().collect();
             all.reverse();
             *hashes = all.into_iter().collect();
@@ -319,7 +329,7 @@ mod tests {
         let read = read_rows(&rows.encode()).unwrap();
         assert!(read == expected_after_read(&rows));
         for entry in gone.entries.iter().flat_map(|chunk| chunk.iter()) {
-            assert_eq!(read.order[entry.row as usize].queue, NO_QUEUE);
+            assert_eq!(read.log_order[entry.log_order_row as usize].queue, NO_QUEUE);
         }
     }
 
@@ -340,7 +350,7 @@ mod tests {
                 of_topic.flat_map(|queue| queue.entries.iter()).flat_map(|c| c.iter()).collect();
             assert_eq!(topic.records as usize, entries.len());
             assert_eq!(topic.bytes, entries.iter().map(|e| u64::from(e.bytes)).sum::<u64>());
-            assert_eq!(Some(topic.newest_ms), entries.iter().map(|e| e.latest_ms).max());
+            assert_eq!(Some(topic.newest_ms), entries.iter().map(|e| e.max_store_ms).max());
         }
     }
 
@@ -351,7 +361,12 @@ mod tests {
             SegmentShape { records: 100_000, queues: 10, gap_after: 0, keys: 0 },
         );
         let file = rows.encode();
-        assert!(file.len() < rows.ids.len() * 49, "{} for {}", file.len(), rows.ids.len());
+        assert!(
+            file.len() < rows.id_hashes.len() * 49,
+            "{} for {}",
+            file.len(),
+            rows.id_hashes.len()
+        );
         assert!(
             file.len() <= rows.estimated_bytes(),
             "{} of {}",

@@ -70,9 +70,9 @@ pub struct IndexHeader {
     pub snapshot: u64,
     /// Epoch of the last unit covered.
     pub epoch: u32,
-    /// Lowest [`super::IndexEntry::latest_ms`]; 0 without messages.
+    /// Lowest [`super::IndexEntry::max_store_ms`]; 0 without messages.
     pub oldest_ms: i64,
-    /// Highest [`super::IndexEntry::latest_ms`]; 0 without messages.
+    /// Highest [`super::IndexEntry::max_store_ms`]; 0 without messages.
     pub newest_ms: i64,
     /// Number of records, including those of the shard's own state.
     pub records: u32,
@@ -84,7 +84,7 @@ pub struct IndexHeader {
     /// Latest due time of a delayed message; 0: there are none.
     pub newest_due_ms: i64,
     /// Newest store time of a delayed message; 0: there are none.
-    pub timers_ms: i64,
+    pub newest_timer_store_ms: i64,
     /// Whether the index has rows for all records of the segment.
     pub coverage: IndexCoverage,
 }
@@ -99,7 +99,7 @@ impl IndexHeader {
             });
         }
         let Some(body) = check_page(base, 0, page) else {
-            return Err(match stated_base(page) {
+            return Err(match segment_base_in_header(page) {
                 Some(found) if check_page(found, 0, page).is_some() => {
                     IndexError::Foreign { what: "base", found, expected: base }
                 }
@@ -134,13 +134,13 @@ impl IndexHeader {
     /// Reads the header of a whole file. The file itself names its segment.
     pub fn from_file(file: &[u8]) -> Result<IndexHeader, IndexError> {
         let page = file.get(..PAGE_BYTES).unwrap_or(file);
-        let header = IndexHeader::read(page, stated_base(page).unwrap_or(0))?;
+        let header = IndexHeader::read(page, segment_base_in_header(page).unwrap_or(0))?;
         header.check_length(file.len() as u64)?;
         Ok(header)
     }
 
     /// Checks that the index belongs to this shard's log.
-    pub fn check_owner(&self, log_id: u64, shard: u16) -> Result<(), IndexError> {
+    pub fn check_log_and_shard(&self, log_id: u64, shard: u16) -> Result<(), IndexError> {
         if self.log_id != log_id {
             let found = self.log_id;
             let expected = log_id;
@@ -211,14 +211,14 @@ impl IndexHeader {
         let SectionExtent { first_page: timers, rows: timer_rows } =
             self.extent(IndexSection::Timers);
         super::IndexLayout {
-            entries,
-            order,
-            records: self.records,
-            stretches,
-            timers,
+            entries_first_page: entries,
+            order_first_page: order,
+            record_count: self.records,
+            directory_rows: stretches,
+            timers_first_page: timers,
             timer_rows,
             newest_due_ms: self.newest_due_ms,
-            timers_ms: self.timers_ms,
+            newest_timer_store_ms: self.newest_timer_store_ms,
             oldest_ms: self.oldest_ms,
         }
     }
@@ -275,7 +275,7 @@ impl IndexHeader {
             out.extend_from_slice(&extent.rows.to_le_bytes());
         }
         out.extend_from_slice(&self.newest_due_ms.to_le_bytes());
-        out.extend_from_slice(&self.timers_ms.to_le_bytes());
+        out.extend_from_slice(&self.newest_timer_store_ms.to_le_bytes());
         out
     }
 
@@ -308,7 +308,7 @@ impl IndexHeader {
             pages,
             sections,
             newest_due_ms: fields.i64()?,
-            timers_ms: fields.i64()?,
+            newest_timer_store_ms: fields.i64()?,
             coverage: match coverage {
                 1 => IndexCoverage::Complete,
                 2 => IndexCoverage::Partial,
@@ -357,7 +357,7 @@ impl IndexHeader {
 }
 
 /// The base that a header names.
-fn stated_base(page: &[u8]) -> Option<u64> {
+fn segment_base_in_header(page: &[u8]) -> Option<u64> {
     let mut fields = FieldReader(page.get(16..)?);
     page.starts_with(&MAGIC).then(|| fields.u64())?
 }
@@ -387,9 +387,9 @@ mod tests {
     fn foreign_newer_and_corrupt_headers_are_distinguished() {
         let page = header_page();
         let header = IndexHeader::read(&page, BASE).unwrap();
-        header.check_owner(77, 2).unwrap();
+        header.check_log_and_shard(77, 2).unwrap();
         for (log_id, shard, what) in [(78, 2, "log id"), (77, 3, "shard")] {
-            let error = header.check_owner(log_id, shard).unwrap_err();
+            let error = header.check_log_and_shard(log_id, shard).unwrap_err();
             assert!(matches!(error, IndexError::Foreign { what: w, .. } if w == what));
         }
         let error = IndexHeader::read(&page, BASE + 8).unwrap_err();

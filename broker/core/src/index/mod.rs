@@ -9,7 +9,7 @@
 //!
 //! | section | row | sorted by |
 //! |---|---|---|
-//! | directory | a stretch of one queue without a gap, see [`DirectoryRow`] | queue, first offset |
+//! | directory | a stretch of one queue without a gap, see [`QueueRangeDirectoryRow`] | queue, first offset |
 //! | topics | records, bytes and newest store time of one topic | topic |
 //! | entries | place, row in `order`, length, tag hash, latest time | directory, offset |
 //! | order | one record: place, bytes, number in the directory or none | place |
@@ -48,7 +48,7 @@ pub use header::{IndexCoverage, IndexHeader, MAGIC, RowLocation, SectionExtent, 
 pub use page::check_page;
 pub use read::{IndexDirectoryReader, read_rows, read_topics, verify};
 pub use row::{
-    DirectoryRow, FieldReader, HashRow, IndexRow, IndexSection, TimerRow, TopicTotalsRow,
+    FieldReader, HashRow, IndexRow, IndexSection, QueueRangeDirectoryRow, TimerRow, TopicTotalsRow,
     decode_row, decode_rows,
 };
 pub use search::{
@@ -72,9 +72,9 @@ pub const NO_QUEUE: u32 = u32::MAX;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IndexEntry {
     /// Distance from the segment's base, in steps of [`PLACE_BYTES`].
-    pub place: u32,
+    pub place_in_segment: u32,
     /// The number of its record among all records of the segment, in log order.
-    pub row: u32,
+    pub log_order_row: u32,
     /// Length of the record.
     pub bytes: u32,
     /// CRC-32 of its tag; 0: none.
@@ -82,14 +82,14 @@ pub struct IndexEntry {
     /// Highest store time in the queue up to here, ms since epoch. It never falls, even if the
     /// clock is set back. So the first entry that reaches a time is the first message stored at or
     /// after it.
-    pub latest_ms: i64,
+    pub max_store_ms: i64,
 }
 
 /// One record of a segment. Control records have no row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogOrderRow {
     /// Distance from the segment's base, in steps of [`PLACE_BYTES`].
-    pub place: u32,
+    pub place_in_segment: u32,
     /// Length of the record.
     pub bytes: u32,
     /// In memory the queue's slot, on disk the number of its stretch in the directory.
@@ -137,28 +137,28 @@ pub struct IndexSummary {
     /// What the segment holds of each topic, by id.
     pub topics: Box<[TopicTotalsRow]>,
     /// Where the sections are.
-    pub pages: IndexLayout,
+    pub layout: IndexLayout,
 }
 
 /// Where the sections begin that the shard reads while it serves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct IndexLayout {
     /// First page of [`IndexSection::Entries`].
-    pub entries: u32,
+    pub entries_first_page: u32,
     /// First page of [`IndexSection::Order`].
-    pub order: u32,
+    pub order_first_page: u32,
     /// Rows of [`IndexSection::Order`].
-    pub records: u32,
+    pub record_count: u32,
     /// Rows of the directory, which begins on page 1.
-    pub stretches: u32,
+    pub directory_rows: u32,
     /// First page of [`IndexSection::Timers`].
-    pub timers: u32,
+    pub timers_first_page: u32,
     /// Rows of [`IndexSection::Timers`].
     pub timer_rows: u32,
     /// Latest due time of a delayed message; 0: there are none.
     pub newest_due_ms: i64,
     /// Newest store time of a delayed message; 0: there are none.
-    pub timers_ms: i64,
+    pub newest_timer_store_ms: i64,
     /// Store time of the oldest message; 0: there are none.
     pub oldest_ms: i64,
 }
@@ -166,17 +166,17 @@ pub struct IndexLayout {
 impl IndexLayout {
     /// The page and row of the entry with this number.
     pub fn locate_entry(&self, number: u32) -> RowLocation {
-        locate_row(self.entries, IndexSection::Entries, number)
+        locate_row(self.entries_first_page, IndexSection::Entries, number)
     }
 
     /// The page and row of the log-order row with this number.
     pub fn locate_order_row(&self, number: u32) -> RowLocation {
-        locate_row(self.order, IndexSection::Order, number)
+        locate_row(self.order_first_page, IndexSection::Order, number)
     }
 
     /// The page and row of the timer row with this number.
     pub fn locate_timer_row(&self, number: u32) -> RowLocation {
-        locate_row(self.timers, IndexSection::Timers, number)
+        locate_row(self.timers_first_page, IndexSection::Timers, number)
     }
 }
 
@@ -207,22 +207,22 @@ pub struct SegmentIndexRows {
     /// offsets are missing between them.
     pub queues: Vec<QueueIndexRows>,
     /// All records, by place.
-    pub order: ChunkedVec<LogOrderRow>,
+    pub log_order: ChunkedVec<LogOrderRow>,
     /// CRC-32 of each message's id, and its place.
-    pub ids: ChunkedVec<(u32, u32)>,
+    pub id_hashes: ChunkedVec<(u32, u32)>,
     /// CRC-32 of the keys of each message, and its place.
-    pub keys: ChunkedVec<(u32, u32)>,
+    pub key_hashes: ChunkedVec<(u32, u32)>,
     /// Delayed messages in the segment, in any order.
     pub timers: Vec<TimerRow>,
     /// Newest store time of a delayed message; 0: there are none.
-    pub timers_ms: i64,
+    pub newest_timer_store_ms: i64,
     /// Whether the index has rows for all records of the segment.
     pub coverage: IndexCoverage,
 }
 
 /// The row counts of an index under construction, to which it can be rolled back.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RowsSavepoint {
+pub(crate) struct RowCountsSavepoint {
     order: usize,
     ids: usize,
     keys: usize,
@@ -233,29 +233,29 @@ pub(crate) struct RowsSavepoint {
 impl SegmentIndexRows {
     /// The number of rows so far, for [`Self::roll_back`].
     #[inline]
-    pub(crate) fn savepoint(&self) -> RowsSavepoint {
-        RowsSavepoint {
-            order: self.order.len(),
-            ids: self.ids.len(),
-            keys: self.keys.len(),
+    pub(crate) fn savepoint(&self) -> RowCountsSavepoint {
+        RowCountsSavepoint {
+            order: self.log_order.len(),
+            ids: self.id_hashes.len(),
+            keys: self.key_hashes.len(),
             timers: self.timers.len(),
-            timers_ms: self.timers_ms,
+            timers_ms: self.newest_timer_store_ms,
         }
     }
 
     /// Removes the rows that were added since `savepoint`.
     #[cold]
-    pub(crate) fn roll_back(&mut self, savepoint: RowsSavepoint) {
-        self.order.truncate(savepoint.order);
-        self.ids.truncate(savepoint.ids);
-        self.keys.truncate(savepoint.keys);
+    pub(crate) fn roll_back(&mut self, savepoint: RowCountsSavepoint) {
+        self.log_order.truncate(savepoint.order);
+        self.id_hashes.truncate(savepoint.ids);
+        self.key_hashes.truncate(savepoint.keys);
         self.timers.truncate(savepoint.timers);
-        self.timers_ms = savepoint.timers_ms;
+        self.newest_timer_store_ms = savepoint.timers_ms;
     }
 
     /// Whether a record begins at this place.
     pub(crate) fn has_record(&self, place: u32) -> bool {
-        let at = self.order.partition_point(|row| row.place < place);
-        at < self.order.len() && self.order[at].place == place
+        let at = self.log_order.partition_point(|row| row.place_in_segment < place);
+        at < self.log_order.len() && self.log_order[at].place_in_segment == place
     }
 }

@@ -8,7 +8,9 @@
 
 use crate::index::header::IndexHeader;
 use crate::index::page::check_page;
-use crate::index::row::{DirectoryRow, HashRow, IndexRow, IndexSection, TimerRow, TopicTotalsRow};
+use crate::index::row::{
+    HashRow, IndexRow, IndexSection, QueueRangeDirectoryRow, TimerRow, TopicTotalsRow,
+};
 use crate::index::{
     ChunkedVec, IndexEntry, IndexError, LogOrderRow, NO_QUEUE, PAGE_BYTES, PLACE_BYTES,
     QueueIndexRows, SegmentIndexRows,
@@ -22,7 +24,7 @@ pub struct IndexDirectoryReader<'a> {
     next_page: u32,
     number: u32,
     next_entry: u64,
-    last: Option<DirectoryRow>,
+    last: Option<QueueRangeDirectoryRow>,
 }
 
 impl<'a> IndexDirectoryReader<'a> {
@@ -38,7 +40,7 @@ impl<'a> IndexDirectoryReader<'a> {
     pub fn read_pages(
         &mut self,
         pages: &[u8],
-        mut each: impl FnMut(u32, DirectoryRow),
+        mut each: impl FnMut(u32, QueueRangeDirectoryRow),
     ) -> Result<(), IndexError> {
         for page in pages.chunks(PAGE_BYTES) {
             let body = check_page(self.header.base, self.next_page, page)
@@ -66,7 +68,7 @@ impl<'a> IndexDirectoryReader<'a> {
         Ok(())
     }
 
-    fn check_row(&self, stretch: &DirectoryRow) -> Result<(), IndexError> {
+    fn check_row(&self, stretch: &QueueRangeDirectoryRow) -> Result<(), IndexError> {
         if stretch.first_offset.checked_add(u64::from(stretch.count)).is_none() {
             return Err(self.corruption_error("a stretch ends beyond all offsets"));
         }
@@ -124,7 +126,7 @@ pub fn read_rows(file: &[u8]) -> Result<SegmentIndexRows, IndexError> {
         }
     }
     let order: Vec<LogOrderRow> = read_section(&header, IndexSection::Order, file);
-    check_order(&header, &order)?;
+    check_log_order_rows(&header, &order)?;
     let mut entries = read_section::<IndexEntry>(&header, IndexSection::Entries, file).into_iter();
     let mut queues = Vec::new();
     for (number, stretch) in read_directory(&header, file)? {
@@ -155,12 +157,12 @@ pub fn read_rows(file: &[u8]) -> Result<SegmentIndexRows, IndexError> {
         shard: header.shard,
         log_id: header.log_id,
         queues,
-        ids: read_hashes(&header, IndexSection::Ids, file)?,
-        keys: read_hashes(&header, IndexSection::Keys, file)?,
+        id_hashes: read_hashes(&header, IndexSection::Ids, file)?,
+        key_hashes: read_hashes(&header, IndexSection::Keys, file)?,
         timers: read_timers(&header, file, &order)?,
-        timers_ms: header.timers_ms,
+        newest_timer_store_ms: header.newest_timer_store_ms,
         coverage: header.coverage,
-        order: order.into_iter().collect(),
+        log_order: order.into_iter().collect(),
     })
 }
 
@@ -170,7 +172,9 @@ pub fn verify(file: &[u8]) -> Result<IndexHeader, IndexError> {
     let rows = read_rows(file)?;
     // Recovery skips this check: it took four fifths of the time (88 of 110 ms for 262 144
     // messages), and a look-up of a hash finds such corruption anyway.
-    for (section, hashes) in [(IndexSection::Ids, &rows.ids), (IndexSection::Keys, &rows.keys)] {
+    for (section, hashes) in
+        [(IndexSection::Ids, &rows.id_hashes), (IndexSection::Keys, &rows.key_hashes)]
+    {
         let missing = |place| !rows.has_record(place);
         if let Some(number) = hashes.iter().position(|(_, place)| missing(*place)) {
             return Err(corruption_error(
@@ -221,7 +225,7 @@ fn read_section<R: IndexRow>(header: &IndexHeader, section: IndexSection, file: 
 fn read_directory(
     header: &IndexHeader,
     file: &[u8],
-) -> Result<Vec<(u32, DirectoryRow)>, IndexError> {
+) -> Result<Vec<(u32, QueueRangeDirectoryRow)>, IndexError> {
     let pages = header.pages_of(IndexSection::Directory);
     let mut stretches = Vec::with_capacity(header.extent(IndexSection::Directory).rows as usize);
     let mut reader = IndexDirectoryReader::new(header);
@@ -233,13 +237,14 @@ fn read_directory(
     Ok(stretches)
 }
 
-fn check_order(header: &IndexHeader, order: &[LogOrderRow]) -> Result<(), IndexError> {
+fn check_log_order_rows(header: &IndexHeader, order: &[LogOrderRow]) -> Result<(), IndexError> {
     // Relative to the base. The header guarantees that base <= end.
     let limit = header.end - header.base;
     let mut end = 0;
     for (number, row) in order.iter().enumerate() {
-        let begin = u64::from(row.place) * PLACE_BYTES;
-        if begin < end || (number > 0 && order[number - 1].place >= row.place) {
+        let begin = u64::from(row.place_in_segment) * PLACE_BYTES;
+        if begin < end || (number > 0 && order[number - 1].place_in_segment >= row.place_in_segment)
+        {
             return Err(corruption_error(header, IndexSection::Order, number, "records overlap"));
         }
         end = begin + u64::from(row.bytes);
@@ -259,7 +264,7 @@ fn check_order(header: &IndexHeader, order: &[LogOrderRow]) -> Result<(), IndexE
 fn check_entries(
     header: &IndexHeader,
     number: u32,
-    stretch: &DirectoryRow,
+    stretch: &QueueRangeDirectoryRow,
     entries: &[IndexEntry],
     order: &[LogOrderRow],
 ) -> Result<(), IndexError> {
@@ -267,19 +272,23 @@ fn check_entries(
     let invalid =
         |n: usize, what| Err(corruption_error(header, IndexSection::Entries, first + n, what));
     for (n, entry) in entries.iter().enumerate() {
-        let Some(row) = order.get(entry.row as usize) else {
+        let Some(row) = order.get(entry.log_order_row as usize) else {
             return invalid(n, "an entry belongs to a record that does not exist");
         };
-        if (row.place, row.bytes, row.queue) != (entry.place, entry.bytes, number) {
+        if (row.place_in_segment, row.bytes, row.queue)
+            != (entry.place_in_segment, entry.bytes, number)
+        {
             return invalid(n, "an entry contradicts its record");
         }
         let before = n.checked_sub(1).map(|n| entries[n]);
-        if before.is_some_and(|b| b.place >= entry.place || b.latest_ms > entry.latest_ms) {
+        if before.is_some_and(|b| {
+            b.place_in_segment >= entry.place_in_segment || b.max_store_ms > entry.max_store_ms
+        }) {
             return invalid(n, "the entries of a queue are not sorted");
         }
     }
     let bytes: u64 = entries.iter().map(|entry| u64::from(entry.bytes)).sum();
-    let last_ms = entries.last().map(|entry| entry.latest_ms);
+    let last_ms = entries.last().map(|entry| entry.max_store_ms);
     if bytes != stretch.bytes || last_ms != Some(stretch.last_ms) {
         return invalid(0, "the directory contradicts the entries");
     }
@@ -297,7 +306,7 @@ fn read_timers(
         if number > 0 && all[number - 1] >= *row {
             return invalid(number, "the delayed messages are not sorted");
         }
-        let at = order.binary_search_by_key(&row.place, |row| row.place);
+        let at = order.binary_search_by_key(&row.place_in_segment, |row| row.place_in_segment);
         if !at.is_ok_and(|at| order[at].bytes == row.bytes && order[at].queue == NO_QUEUE) {
             return invalid(number, "a delayed message contradicts its record");
         }
@@ -318,7 +327,7 @@ fn read_hashes(
         if number > 0 && all[number - 1] > *row {
             return Err(corruption_error(header, table, number, "the hashes are not sorted"));
         }
-        if u64::from(row.place) * PLACE_BYTES >= header.end - header.base {
+        if u64::from(row.place_in_segment) * PLACE_BYTES >= header.end - header.base {
             return Err(corruption_error(
                 header,
                 table,
@@ -327,7 +336,7 @@ fn read_hashes(
             ));
         }
     }
-    Ok(all.into_iter().map(|row| (row.hash, row.place)).collect())
+    Ok(all.into_iter().map(|row| (row.hash, row.place_in_segment)).collect())
 }
 
 #[cfg(test)]
@@ -352,10 +361,10 @@ mod tests {
             let read = read_rows(&file).unwrap();
             assert!(read == expected_after_read(&rows), "{shape:?}");
             let header = verify(&file).unwrap();
-            assert_eq!(header.messages as usize, rows.ids.len());
+            assert_eq!(header.messages as usize, rows.id_hashes.len());
             assert_eq!((header.base, header.end, header.bytes), (rows.base, rows.end, rows.bytes));
-            header.check_owner(77, 2).unwrap();
-            assert_eq!(rows.summary().pages, header.layout());
+            header.check_log_and_shard(77, 2).unwrap();
+            assert_eq!(rows.summary().layout, header.layout());
             // A segment that continues from the rows that were read gets the same index.
             assert!(read.encode() == file, "{shape:?}");
         }
@@ -364,7 +373,7 @@ mod tests {
     #[test]
     fn a_segment_without_messages_has_an_index_too() {
         let mut rows = sample_segment(3, SHAPES[0]);
-        rows.order.push(LogOrderRow { place: 8, bytes: 64, queue: NO_QUEUE });
+        rows.log_order.push(LogOrderRow { place_in_segment: 8, bytes: 64, queue: NO_QUEUE });
         rows.end += 128;
         let header = verify(&rows.encode()).unwrap();
         assert_eq!((header.records, header.messages), (1, 0));
@@ -446,7 +455,8 @@ mod tests {
             verify(&file).unwrap_err().to_string()
         };
         let first = |rows: &SegmentIndexRows| rows.queues[0].entries[0][3];
-        let time = rejected(&|rows| Arc::make_mut(&mut rows.queues[0].entries[0])[3].latest_ms = 0);
+        let time =
+            rejected(&|rows| Arc::make_mut(&mut rows.queues[0].entries[0])[3].max_store_ms = 0);
         assert!(time.contains("entries of a queue are not sorted"), "{time}");
         let bytes = rejected(&|rows| Arc::make_mut(&mut rows.queues[0].entries[0])[3].bytes += 1);
         assert!(bytes.contains("an entry contradicts its record"), "{bytes}");
@@ -455,18 +465,18 @@ mod tests {
         let offsets = rejected(&|rows| rows.queues[0].first_offset = u64::MAX);
         assert!(offsets.contains("beyond all offsets"), "{offsets}");
         let long = rejected(&|rows| {
-            let row = first(rows).row as usize;
-            rows.order[row].bytes += 4_096;
+            let row = first(rows).log_order_row as usize;
+            rows.log_order[row].bytes += 4_096;
         });
         assert!(long.contains("records overlap"), "{long}");
         let end = rejected(&|rows| rows.end -= 2_000);
         assert!(end.contains("after the end"), "{end}");
         let end = rejected(&|rows| rows.end = rows.base - 1);
         assert!(end.contains("more than the segment"), "{end}");
-        let id = rejected(&|rows| rows.ids[3].1 = u32::MAX);
+        let id = rejected(&|rows| rows.id_hashes[3].1 = u32::MAX);
         assert!(id.contains("a hash belongs to a record after the end"), "{id}");
         let mut rows = good.clone();
-        rows.ids[3].1 = 1;
+        rows.id_hashes[3].1 = 1;
         let id = verify(&rows.encode()).unwrap_err().to_string();
         assert!(id.contains("a hash belongs to a record that does not exist"), "{id}");
     }
@@ -479,7 +489,7 @@ mod tests {
         let file = rows.encode();
         let mut rejected = 0;
         for seed in 0..4_000_u64 {
-            let random = ringmq_schema::placement::mix(seed + 1);
+            let random = ringmq_schema::placement::mix_bits(seed + 1);
             let mut pages: Vec<Vec<u8>> = file.chunks(PAGE_BYTES).map(<[u8]>::to_vec).collect();
             let page = (random % pages.len() as u64) as usize;
             let at =

@@ -10,7 +10,7 @@ use ringmq_schema::zerocopy::IntoBytes;
 /// The sections of an index file, in file order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IndexSection {
-    /// A [`DirectoryRow`] for each range of consecutive offsets of a queue.
+    /// A [`QueueRangeDirectoryRow`] for each range of consecutive offsets of a queue.
     Directory,
     /// A [`TopicTotalsRow`] for each topic.
     Topics,
@@ -53,7 +53,7 @@ impl IndexSection {
     /// Length of a row.
     pub const fn row_bytes(self) -> usize {
         match self {
-            IndexSection::Directory => DirectoryRow::BYTES,
+            IndexSection::Directory => QueueRangeDirectoryRow::BYTES,
             IndexSection::Topics => TopicTotalsRow::BYTES,
             IndexSection::Entries => IndexEntry::BYTES,
             IndexSection::Order => LogOrderRow::BYTES,
@@ -73,7 +73,7 @@ impl IndexSection {
 /// A row of an index's directory: consecutive offsets of one queue in the segment. It is identified
 /// by its row number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DirectoryRow {
+pub struct QueueRangeDirectoryRow {
     /// The queue.
     pub id: QueueId,
     /// Offset of the first entry.
@@ -82,11 +82,11 @@ pub struct DirectoryRow {
     pub count: u32,
     /// Number of its first entry among all entries of the segment.
     pub first_entry: u32,
-    /// [`IndexEntry::row`] of its first entry.
+    /// [`IndexEntry::log_order_row`] of its first entry.
     pub first_row: u32,
     /// Bytes of its records.
     pub bytes: u64,
-    /// [`IndexEntry::latest_ms`] of its last entry.
+    /// [`IndexEntry::max_store_ms`] of its last entry.
     pub last_ms: i64,
 }
 
@@ -99,7 +99,7 @@ pub struct TopicTotalsRow {
     pub records: u32,
     /// Bytes of its records.
     pub bytes: u64,
-    /// Newest [`IndexEntry::latest_ms`].
+    /// Newest [`IndexEntry::max_store_ms`].
     pub newest_ms: i64,
 }
 
@@ -109,7 +109,7 @@ pub struct TimerRow {
     /// When it is due, ms since epoch.
     pub due_ms: i64,
     /// Distance of the record from the segment's base, in steps of 8 bytes.
-    pub place: u32,
+    pub place_in_segment: u32,
     /// Length of its record.
     pub bytes: u32,
 }
@@ -120,7 +120,7 @@ pub struct HashRow {
     /// CRC-32 of the id or key.
     pub hash: u32,
     /// Distance of the record from the segment's base, in steps of 8 bytes.
-    pub place: u32,
+    pub place_in_segment: u32,
 }
 
 /// A row of fixed width.
@@ -178,7 +178,7 @@ fn put_u32s<const N: usize>(out: &mut Vec<u8>, numbers: [u32; N]) {
     out.extend_from_slice(numbers.map(u32::to_le).as_bytes());
 }
 
-impl IndexRow for DirectoryRow {
+impl IndexRow for QueueRangeDirectoryRow {
     const BYTES: usize = 44;
 
     fn encode(&self, out: &mut Vec<u8>) {
@@ -192,8 +192,8 @@ impl IndexRow for DirectoryRow {
         out.extend_from_slice(&self.last_ms.to_le_bytes());
     }
 
-    fn decode(fields: &mut FieldReader<'_>) -> Option<DirectoryRow> {
-        Some(DirectoryRow {
+    fn decode(fields: &mut FieldReader<'_>) -> Option<QueueRangeDirectoryRow> {
+        Some(QueueRangeDirectoryRow {
             id: QueueId { topic: fields.u32()?, queue: fields.u32()? },
             first_offset: fields.u64()?,
             count: fields.u32()?,
@@ -229,17 +229,17 @@ impl IndexRow for IndexEntry {
     const BYTES: usize = 24;
 
     fn encode(&self, out: &mut Vec<u8>) {
-        put_u32s(out, [self.place, self.row, self.bytes, self.tag_hash]);
-        out.extend_from_slice(&self.latest_ms.to_le_bytes());
+        put_u32s(out, [self.place_in_segment, self.log_order_row, self.bytes, self.tag_hash]);
+        out.extend_from_slice(&self.max_store_ms.to_le_bytes());
     }
 
     fn decode(fields: &mut FieldReader<'_>) -> Option<IndexEntry> {
         Some(IndexEntry {
-            place: fields.u32()?,
-            row: fields.u32()?,
+            place_in_segment: fields.u32()?,
+            log_order_row: fields.u32()?,
             bytes: fields.u32()?,
             tag_hash: fields.u32()?,
-            latest_ms: fields.i64()?,
+            max_store_ms: fields.i64()?,
         })
     }
 }
@@ -248,11 +248,15 @@ impl IndexRow for LogOrderRow {
     const BYTES: usize = 12;
 
     fn encode(&self, out: &mut Vec<u8>) {
-        put_u32s(out, [self.place, self.bytes, self.queue]);
+        put_u32s(out, [self.place_in_segment, self.bytes, self.queue]);
     }
 
     fn decode(fields: &mut FieldReader<'_>) -> Option<LogOrderRow> {
-        Some(LogOrderRow { place: fields.u32()?, bytes: fields.u32()?, queue: fields.u32()? })
+        Some(LogOrderRow {
+            place_in_segment: fields.u32()?,
+            bytes: fields.u32()?,
+            queue: fields.u32()?,
+        })
     }
 }
 
@@ -261,12 +265,16 @@ impl IndexRow for TimerRow {
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.due_ms.to_le_bytes());
-        out.extend_from_slice(&self.place.to_le_bytes());
+        out.extend_from_slice(&self.place_in_segment.to_le_bytes());
         out.extend_from_slice(&self.bytes.to_le_bytes());
     }
 
     fn decode(fields: &mut FieldReader<'_>) -> Option<TimerRow> {
-        Some(TimerRow { due_ms: fields.i64()?, place: fields.u32()?, bytes: fields.u32()? })
+        Some(TimerRow {
+            due_ms: fields.i64()?,
+            place_in_segment: fields.u32()?,
+            bytes: fields.u32()?,
+        })
     }
 }
 
@@ -274,11 +282,11 @@ impl IndexRow for HashRow {
     const BYTES: usize = 8;
 
     fn encode(&self, out: &mut Vec<u8>) {
-        put_u32s(out, [self.hash, self.place]);
+        put_u32s(out, [self.hash, self.place_in_segment]);
     }
 
     fn decode(fields: &mut FieldReader<'_>) -> Option<HashRow> {
-        Some(HashRow { hash: fields.u32()?, place: fields.u32()? })
+        Some(HashRow { hash: fields.u32()?, place_in_segment: fields.u32()? })
     }
 }
 

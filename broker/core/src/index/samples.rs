@@ -4,7 +4,7 @@ use crate::index::{
     IndexEntry, LogOrderRow, NO_QUEUE, PLACE_BYTES, QueueIndexRows, SegmentIndexRows, TimerRow,
 };
 use crate::peer::QueueId;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ pub(crate) fn sample_segment(seed: u64, shape: SegmentShape) -> SegmentIndexRows
     let mut state = seed;
     let mut random = |below: u32| {
         state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        (mix(state) % u64::from(below.max(1))) as u32
+        (mix_bits(state) % u64::from(below.max(1))) as u32
     };
     let mut rows =
         SegmentIndexRows { base: BASE, epoch: 3, shard: 2, log_id: 77, ..Default::default() };
@@ -38,11 +38,11 @@ pub(crate) fn sample_segment(seed: u64, shape: SegmentShape) -> SegmentIndexRows
         let bytes = 100 + random(300);
         let queue = if random(8) == 0 { NO_QUEUE } else { random(shape.queues) };
         let slot = if queue == NO_QUEUE { NO_QUEUE } else { 9_000 - queue };
-        rows.order.push(LogOrderRow { place, bytes, queue: slot });
+        rows.log_order.push(LogOrderRow { place_in_segment: place, bytes, queue: slot });
         if queue == NO_QUEUE && random(2) == 0 {
             let due_ms = 2_000_000 + i64::from(random(50));
-            rows.timers.push(TimerRow { due_ms, place, bytes });
-            rows.timers_ms = 1_000_000;
+            rows.timers.push(TimerRow { due_ms, place_in_segment: place, bytes });
+            rows.newest_timer_store_ms = 1_000_000;
         }
         if queue != NO_QUEUE {
             let (at, count, latest_ms) = open.entry(queue).or_insert((usize::MAX, 0, 1_000_000));
@@ -60,11 +60,17 @@ pub(crate) fn sample_segment(seed: u64, shape: SegmentShape) -> SegmentIndexRows
             *count += 1;
             *latest_ms += i64::from(random(3));
             let tag_hash = random(4);
-            let entry = IndexEntry { place, row, bytes, tag_hash, latest_ms: *latest_ms };
+            let entry = IndexEntry {
+                place_in_segment: place,
+                log_order_row: row,
+                bytes,
+                tag_hash,
+                max_store_ms: *latest_ms,
+            };
             push_entry(&mut rows.queues[*at], entry);
-            rows.ids.push((mix(seed ^ u64::from(row)) as u32, place));
+            rows.id_hashes.push((mix_bits(seed ^ u64::from(row)) as u32, place));
             for _ in 0..if shape.keys == 0 { 0 } else { random(4) } {
-                rows.keys.push((mix(u64::from(random(shape.keys))) as u32, place));
+                rows.key_hashes.push((mix_bits(u64::from(random(shape.keys))) as u32, place));
             }
         }
         place += bytes.div_ceil(8) + random(2);
@@ -86,19 +92,19 @@ fn push_entry(queue: &mut QueueIndexRows, entry: IndexEntry) {
 pub(super) fn expected_after_read(rows: &SegmentIndexRows) -> SegmentIndexRows {
     let mut rows = rows.clone();
     rows.queues.sort_by_key(|queue| (queue.id, queue.first_offset));
-    for row in rows.order.iter_mut() {
+    for row in rows.log_order.iter_mut() {
         row.queue = NO_QUEUE;
     }
     for (number, queue) in rows.queues.iter_mut().enumerate() {
         let entries: Vec<IndexEntry> =
             queue.entries.iter().flat_map(|c| c.iter().copied()).collect();
         for entry in &entries {
-            rows.order[entry.row as usize].queue = number as u32;
+            rows.log_order[entry.log_order_row as usize].queue = number as u32;
         }
         queue.slot = number as u32;
         queue.entries = vec![Arc::new(entries)];
     }
-    for hashes in [&mut rows.ids, &mut rows.keys] {
+    for hashes in [&mut rows.id_hashes, &mut rows.key_hashes] {
         let mut all: Vec<_> = hashes.iter().copied().collect();
         all.sort_unstable();
         *hashes = all.into_iter().collect();

@@ -55,11 +55,11 @@ enum PageUnavailable {
 pub struct HashLookup {
     hash: u32,
     /// Only places below this one are returned.
-    below: u64,
+    place_upper_bound: u64,
     /// Largest number of places in one result.
     limit: usize,
     table: SectionExtent,
-    filter: SectionExtent,
+    bloom_filter: SectionExtent,
     fences: PagedBinarySearch,
     state: HashLookupPhase,
     places: Vec<u32>,
@@ -67,7 +67,7 @@ pub struct HashLookup {
 
 #[derive(Debug)]
 enum HashLookupPhase {
-    Filter,
+    BloomFilter,
     /// Searching the first page whose fence is not below the hash.
     LowerFence(PagedBinarySearch),
     /// Searching the first page after it whose fence is above the hash.
@@ -93,15 +93,25 @@ impl HashLookup {
         let fences = PagedBinarySearch::new(header, fences, 0, header.extent(fences).rows);
         let table = header.extent(table);
         let filter = header.extent(filter);
-        let state = if table.rows == 0 { HashLookupPhase::Ended } else { HashLookupPhase::Filter };
+        let state =
+            if table.rows == 0 { HashLookupPhase::Ended } else { HashLookupPhase::BloomFilter };
         let below = u64::MAX;
         let limit = usize::MAX;
-        HashLookup { hash, below, limit, table, filter, fences, state, places: Vec::new() }
+        HashLookup {
+            hash,
+            place_upper_bound: below,
+            limit,
+            table,
+            bloom_filter: filter,
+            fences,
+            state,
+            places: Vec::new(),
+        }
     }
 
     /// Returns only places below this one.
-    pub fn below(mut self, place: u64) -> HashLookup {
-        self.below = place;
+    pub fn only_below_place(mut self, place: u64) -> HashLookup {
+        self.place_upper_bound = place;
         self
     }
 
@@ -122,10 +132,10 @@ impl HashLookup {
         mut pages: impl FnMut(u32) -> Option<P>,
     ) -> HashLookupStep {
         let hash = self.hash;
-        let below = self.below;
+        let below = self.place_upper_bound;
         loop {
             let step = match self.state {
-                HashLookupPhase::Filter => self.probe_bloom_filter(&mut pages),
+                HashLookupPhase::BloomFilter => self.probe_bloom_filter(&mut pages),
                 HashLookupPhase::LowerFence(ref mut fences) => {
                     fences.run(&mut pages, |fence: u32| fence < hash).map(|low| {
                         let fences = PagedBinarySearch { low, ..self.fences };
@@ -141,7 +151,8 @@ impl HashLookup {
                     })
                 }
                 HashLookupPhase::MatchEnd(ref mut rows) => {
-                    let is_before = |row: HashRow| (row.hash, u64::from(row.place)) < (hash, below);
+                    let is_before =
+                        |row: HashRow| (row.hash, u64::from(row.place_in_segment)) < (hash, below);
                     rows.run(&mut pages, is_before)
                         .map(|end| self.state = HashLookupPhase::Rows(end))
                 }
@@ -164,7 +175,7 @@ impl HashLookup {
         &mut self,
         pages: &mut impl FnMut(u32) -> Option<P>,
     ) -> Result<(), PageUnavailable> {
-        let page = self.filter.first_page + bloom::page_of(self.hash, self.filter.rows);
+        let page = self.bloom_filter.first_page + bloom::page_of(self.hash, self.bloom_filter.rows);
         let body = require_page(page, pages)?;
         let may_contain =
             bloom::may_contain(body.as_ref(), self.hash).ok_or(PageUnavailable::Corrupt(page))?;
@@ -209,7 +220,7 @@ impl HashLookup {
                 self.state = HashLookupPhase::Rows(number + 1);
                 return Ok(());
             }
-            self.places.push(found.place);
+            self.places.push(found.place_in_segment);
         }
         self.state = HashLookupPhase::Rows(begin);
         Ok(())
@@ -237,7 +248,7 @@ impl RecordStartSearch {
         &mut self,
         mut pages: impl FnMut(u32) -> Option<P>,
     ) -> HashLookupStep {
-        match self.find(&mut pages) {
+        match self.record_starts_at_place(&mut pages) {
             Ok(true) => HashLookupStep::Done(vec![self.place]),
             Ok(false) => HashLookupStep::Done(Vec::new()),
             Err(PageUnavailable::NotCached(page)) => HashLookupStep::NeedsPage(page),
@@ -245,12 +256,12 @@ impl RecordStartSearch {
         }
     }
 
-    fn find<P: AsRef<[u8]>>(
+    fn record_starts_at_place<P: AsRef<[u8]>>(
         &mut self,
         pages: &mut impl FnMut(u32) -> Option<P>,
     ) -> Result<bool, PageUnavailable> {
         let place = self.place;
-        let number = self.bisect.run(pages, |row: LogOrderRow| row.place < place)?;
+        let number = self.bisect.run(pages, |row: LogOrderRow| row.place_in_segment < place)?;
         if number >= self.order.rows {
             return Ok(false);
         }
@@ -259,7 +270,7 @@ impl RecordStartSearch {
         let body = require_page(page, pages)?;
         let found: LogOrderRow = decode_row(body.as_ref(), (number % per_page) as usize)
             .ok_or(PageUnavailable::Corrupt(page))?;
-        Ok(found.place == place)
+        Ok(found.place_in_segment == place)
     }
 }
 
@@ -286,7 +297,7 @@ impl StoreTimeSearch {
         mut pages: impl FnMut(u32) -> Option<P>,
     ) -> TimeSearchStep {
         let at_ms = self.at_ms;
-        match self.bisect.run(&mut pages, |entry: IndexEntry| entry.latest_ms < at_ms) {
+        match self.bisect.run(&mut pages, |entry: IndexEntry| entry.max_store_ms < at_ms) {
             Ok(entry) => TimeSearchStep::Done(entry - self.first_entry),
             Err(PageUnavailable::NotCached(page)) => TimeSearchStep::NeedsPage(page),
             Err(PageUnavailable::Corrupt(page)) => TimeSearchStep::Corrupt(page),
@@ -298,7 +309,7 @@ impl StoreTimeSearch {
 #[derive(Debug)]
 pub struct TimerSearch {
     base: u64,
-    after: (i64, u64),
+    after_due_ms_and_position: (i64, u64),
     bisect: PagedBinarySearch,
 }
 
@@ -312,12 +323,12 @@ impl TimerSearch {
     ) -> TimerSearch {
         let per_page = IndexSection::Timers.rows_per_page();
         let bisect = PagedBinarySearch {
-            first_page: pages.timers,
+            first_page: pages.timers_first_page,
             per_page,
             low: 0,
             high: pages.timer_rows,
         };
-        TimerSearch { base, after: (after_due_ms, after_position), bisect }
+        TimerSearch { base, after_due_ms_and_position: (after_due_ms, after_position), bisect }
     }
 
     /// Continues as far as it can with the pages that `pages` returns. The result is the number of
@@ -327,8 +338,9 @@ impl TimerSearch {
         mut pages: impl FnMut(u32) -> Option<P>,
     ) -> TimeSearchStep {
         let base = self.base;
-        let after = self.after;
-        let key = |row: TimerRow| (row.due_ms, base + u64::from(row.place) * PLACE_BYTES);
+        let after = self.after_due_ms_and_position;
+        let key =
+            |row: TimerRow| (row.due_ms, base + u64::from(row.place_in_segment) * PLACE_BYTES);
         match self.bisect.run(&mut pages, |row: TimerRow| key(row) <= after) {
             Ok(row) => TimeSearchStep::Done(row),
             Err(PageUnavailable::NotCached(page)) => TimeSearchStep::NeedsPage(page),
@@ -403,7 +415,7 @@ mod tests {
     use super::super::samples::{BASE, SegmentShape, sample_segment};
     use super::super::{ChunkedVec, IndexPageCache, PAGE_BYTES, SegmentIndexRows, read_rows};
     use super::*;
-    use ringmq_schema::placement::mix;
+    use ringmq_schema::placement::mix_bits;
 
     /// Runs a look-up with a cache. Returns the places, and the pages that were read.
     fn run_lookup(
@@ -436,7 +448,8 @@ mod tests {
         let file = rows.encode();
         let header = IndexHeader::from_file(&file).unwrap();
         for (table, hash) in hashes {
-            let pairs = if table == HashTableKind::Ids { &rows.ids } else { &rows.keys };
+            let pairs =
+                if table == HashTableKind::Ids { &rows.id_hashes } else { &rows.key_hashes };
             let expected = expected_places(pairs, hash);
             // A cache of one page is enough.
             let mut cache = IndexPageCache::new(PAGE_BYTES);
@@ -463,7 +476,8 @@ mod tests {
             assert_eq!(portions, expected);
             // From the middle downwards.
             if let Some(middle) = expected.get(expected.len() / 2) {
-                let mut lookup = HashLookup::new(&header, table, hash).below(u64::from(*middle));
+                let mut lookup =
+                    HashLookup::new(&header, table, hash).only_below_place(u64::from(*middle));
                 let (places, _) = run_lookup(&mut lookup, &file, &mut cache);
                 let below = expected.iter().position(|place| place < middle);
                 assert_eq!(places, expected[below.unwrap_or(expected.len())..]);
@@ -479,16 +493,16 @@ mod tests {
         );
         // Equal ids over several pages, at both ends, and a run that begins at the start of a page.
         for n in 0..1_600 {
-            let place = rows.ids[n * 3].1;
-            rows.ids.push((0, place));
-            rows.ids.push((u32::MAX, place));
-            rows.ids.push((0x8000_0000, place));
+            let place = rows.id_hashes[n * 3].1;
+            rows.id_hashes.push((0, place));
+            rows.id_hashes.push((u32::MAX, place));
+            rows.id_hashes.push((0x8000_0000, place));
         }
-        let some = (0..40).map(|n| (HashTableKind::Ids, rows.ids[n * 700].0));
-        let keys = (0..60).map(|n| (HashTableKind::Keys, mix(n * 16) as u32));
+        let some = (0..40).map(|n| (HashTableKind::Ids, rows.id_hashes[n * 700].0));
+        let keys = (0..60).map(|n| (HashTableKind::Keys, mix_bits(n * 16) as u32));
         let ends =
             [0, 1, u32::MAX, u32::MAX - 1, 0x8000_0000].map(|hash| (HashTableKind::Ids, hash));
-        let absent = (0..60).map(|n| (HashTableKind::Ids, mix(n + (9 << 40)) as u32));
+        let absent = (0..60).map(|n| (HashTableKind::Ids, mix_bits(n + (9 << 40)) as u32));
         let all: Vec<_> = some.chain(keys).chain(ends).chain(absent).collect();
         check_lookups(&rows, all.into_iter());
     }
@@ -499,11 +513,12 @@ mod tests {
             sample_segment(12, SegmentShape { records: 4_000, queues: 2, gap_after: 0, keys: 0 });
         for run in [1_usize, 2, 510, 511, 512, 1_022, 1_023] {
             let mut rows = rows.clone();
-            let hashes = (0..rows.ids.len()).map(|n| (n / run) as u32 * 2).collect::<Vec<_>>();
-            for (pair, hash) in rows.ids.iter_mut().zip(hashes) {
+            let hashes =
+                (0..rows.id_hashes.len()).map(|n| (n / run) as u32 * 2).collect::<Vec<_>>();
+            for (pair, hash) in rows.id_hashes.iter_mut().zip(hashes) {
                 pair.0 = hash;
             }
-            let last = rows.ids.len() / run * 2 + 2;
+            let last = rows.id_hashes.len() / run * 2 + 2;
             let step = (last / 40).max(1);
             check_lookups(
                 &rows,
@@ -516,11 +531,13 @@ mod tests {
     fn several_pages_of_fences_are_searched() {
         let mut rows =
             sample_segment(13, SegmentShape { records: 200, queues: 2, gap_after: 0, keys: 0 });
-        let place = rows.ids[0].1;
-        rows.ids = (0..1_100_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) | 1, place)).collect();
+        let place = rows.id_hashes[0].1;
+        rows.id_hashes =
+            (0..1_100_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) | 1, place)).collect();
         let header = IndexHeader::from_file(&rows.encode()).unwrap();
         assert_eq!(header.pages_of(IndexSection::IdFences).len(), 3);
-        let hashes: Vec<u32> = (0..1_100_000).step_by(91_003).map(|n| rows.ids[n].0).collect();
+        let hashes: Vec<u32> =
+            (0..1_100_000).step_by(91_003).map(|n| rows.id_hashes[n].0).collect();
         check_lookups(
             &rows,
             hashes.into_iter().flat_map(|h| [(HashTableKind::Ids, h), (HashTableKind::Ids, h ^ 1)]),
@@ -536,7 +553,7 @@ mod tests {
         let mut further = 0;
         for n in 0..4_000 {
             let mut lookup =
-                HashLookup::new(&header, HashTableKind::Ids, mix(n + (5 << 40)) as u32);
+                HashLookup::new(&header, HashTableKind::Ids, mix_bits(n + (5 << 40)) as u32);
             let (_, requested) =
                 run_lookup(&mut lookup, &file, &mut IndexPageCache::new(PAGE_BYTES));
             further += usize::from(requested.len() > 1);
@@ -558,8 +575,8 @@ mod tests {
         let mut first_entry = 0;
         for queue in &read_rows(&file).unwrap().queues {
             let entries = &queue.entries[0];
-            let first = entries[0].latest_ms;
-            let last = entries[entries.len() - 1].latest_ms;
+            let first = entries[0].max_store_ms;
+            let last = entries[entries.len() - 1].max_store_ms;
             for at_ms in (first - 2..last + 3).step_by(97).chain([i64::MIN, last, last + 1]) {
                 let count = entries.len() as u32;
                 let mut search = StoreTimeSearch::new(&header, first_entry, count, at_ms);
@@ -579,7 +596,7 @@ mod tests {
                         }
                     }
                 };
-                assert_eq!(found as usize, entries.partition_point(|e| e.latest_ms < at_ms));
+                assert_eq!(found as usize, entries.partition_point(|e| e.max_store_ms < at_ms));
                 assert!(requested <= 6, "{requested}");
             }
             first_entry += entries.len() as u32;
@@ -593,7 +610,7 @@ mod tests {
                 sample_segment(17, SegmentShape { records, queues: 2, gap_after: 0, keys: 0 });
             let file = rows.encode();
             let header = IndexHeader::from_file(&file).unwrap();
-            let places: Vec<u32> = rows.order.iter().map(|row| row.place).collect();
+            let places: Vec<u32> = rows.log_order.iter().map(|row| row.place_in_segment).collect();
             let some = places.iter().step_by(89).flat_map(|place| [*place, place ^ 1, place + 1]);
             for place in some.chain([0, u32::MAX]).chain(places.last().copied()) {
                 let mut search = RecordStartSearch::new(&header, place);

@@ -86,7 +86,7 @@ impl EpochHistory {
 
     /// Whether this log was restored from a backup: a backup has no epochs, and the `other` replica
     /// knows who wrote it.
-    pub(crate) fn is_restored(&self, other: &EpochHistory) -> bool {
+    pub(crate) fn is_restored_from_backup(&self, other: &EpochHistory) -> bool {
         let [Epoch { id: 0, .. }, next, ..] = self.0[..] else { return false };
         other.at(LogPosition(next.start.0.saturating_sub(1))).is_some()
     }

@@ -14,7 +14,7 @@ pub enum OpenError {
     Disk(#[from] DiskError),
     /// A segment that does not belong to this log.
     #[error("segment {base:020}.log is not of this shard: {what}. Nothing was changed")]
-    Foreign {
+    ForeignSegment {
         /// First position of the segment, which is its name.
         base: u64,
         /// What differs.
@@ -25,7 +25,7 @@ pub enum OpenError {
         "the record at position {position} was written by a newer version of RingMQ. Nothing was \
          changed; keep the data directory as it is, and start the newer version"
     )]
-    Newer {
+    WrittenByNewerVersion {
         /// Position of the record, or of its write unit.
         position: u64,
     },
@@ -34,7 +34,7 @@ pub enum OpenError {
         "the record at position {position} is intact, but {what}. Nothing was changed; keep \
          the data directory, which may be the last copy of its messages, and please report this"
     )]
-    Impossible {
+    ImpossibleRecord {
         /// Position of the record.
         position: u64,
         /// What is wrong.
@@ -45,7 +45,7 @@ pub enum OpenError {
         "the file staging.ring {what}. Nothing was changed; restore it, or remove it to give up \
          the ASYNC messages of the last 500 ms before the broker ended"
     )]
-    Ring {
+    UnusableStagingRing {
         /// What is wrong.
         what: &'static str,
     },
@@ -54,7 +54,7 @@ pub enum OpenError {
         "this replica had begun to {what}, and has only a part of the log. Nothing was changed; start it as a slave \
          until it has the rest, or promote another replica"
     )]
-    Unfinished {
+    IncompleteReplica {
         /// The interrupted operation.
         what: &'static str,
     },
@@ -65,7 +65,7 @@ pub enum OpenError {
          with an empty directory, if this one is a backup made with `ringmq log copy`. To serve \
          without those messages, start it with --skip-unrepaired=true"
     )]
-    Behind {
+    BehindReplica {
         /// Address of that replica.
         replica: String,
         /// End of this log.

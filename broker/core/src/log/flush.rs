@@ -21,7 +21,7 @@ impl<M: Memory> Log<M> {
             .take_while(|it| it.state == UnitWriteState::Writing(write))
         {
             unit.state = UnitWriteState::Written;
-            unit.synced = unit.durable;
+            unit.synced = unit.needs_durable_write;
             if !unit.synced {
                 self.unsynced += 1;
                 self.unsynced_bytes += unit.bytes;
@@ -44,7 +44,7 @@ impl<M: Memory> Log<M> {
         }
         self.sync = None;
         for unit in &mut self.units {
-            if unit.sync == Some(sync) && !unit.synced {
+            if unit.sync_id == Some(sync) && !unit.synced {
                 unit.synced = true;
                 self.unsynced -= 1;
                 self.unsynced_bytes -= unit.bytes;
@@ -52,22 +52,26 @@ impl<M: Memory> Log<M> {
         }
     }
 
-    /// Advances `flushed`, and the watermark up to `limit`, where the other replicas end. `visit` gets
+    /// Advances `flushed`, and the watermark up to `replicated_end`, where the other replicas end. `visit` gets
     /// each queue slot with new records below the watermark, and the offset after them.
-    pub(crate) fn advance_durable(&mut self, limit: LogPosition, mut visit: impl FnMut(u32, u64)) {
+    pub(crate) fn advance_flushed_and_watermark(
+        &mut self,
+        replicated_end: LogPosition,
+        mut visit: impl FnMut(u32, u64),
+    ) {
         while let Some(unit) = self.units.front() {
             if !matches!(unit.state, UnitWriteState::Written) || !unit.synced {
                 break;
             }
             let Some(unit) = self.units.pop_front() else { break };
             self.progress.advance_flushed(LogPosition(unit.end()));
-            self.durable_units -= usize::from(unit.durable);
+            self.durable_units -= usize::from(unit.needs_durable_write);
             self.staging.count_flushed(unit.bytes);
             self.completed -= 1;
             self.submitted -= 1;
-            self.unreplicated.push_back((unit.end(), unit.touched));
+            self.unreplicated.push_back((unit.end(), unit.touched_queues));
         }
-        let watermark = self.progress.flushed().min(limit).max(self.progress.watermark());
+        let watermark = self.progress.flushed().min(replicated_end).max(self.progress.watermark());
         while let Some((_, mut touched)) =
             self.unreplicated.pop_front_if(|(end, _)| *end <= watermark.0)
         {
@@ -100,11 +104,11 @@ impl<M: Memory> Log<M> {
         if self.sync.is_some() || self.unsynced == 0 || self.failed.is_some() {
             return;
         }
-        let durable_behind =
-            self.durable_units > 0 || self.open.as_ref().is_some_and(|open| open.durable);
+        let durable_behind = self.durable_units > 0
+            || self.open.as_ref().is_some_and(|open| open.needs_durable_write);
         let due = self.sync_due_us().is_some_and(|due| now.mono_us >= due)
             || self.unsynced_bytes >= self.sync_after_bytes(now);
-        if !(is_awaited || durable_behind || due || self.seal_awaits_sync()) {
+        if !(is_awaited || durable_behind || due || self.sealed_segment_awaits_sync()) {
             return;
         }
         let sync = self.next_sync;
@@ -113,7 +117,7 @@ impl<M: Memory> Log<M> {
         let mut to = 0;
         for unit in &mut self.units {
             if matches!(unit.state, UnitWriteState::Written) && !unit.synced {
-                unit.sync = Some(sync);
+                unit.sync_id = Some(sync);
                 from = from.min(unit.position);
                 to = to.max(unit.end());
             }
@@ -137,7 +141,7 @@ impl<M: Memory> Log<M> {
     /// Writes `flushed` into the log if no unit did so for a while (or if `force` is set). Recovery
     /// needs this flush mark to tell a torn tail from corruption. Returns whether there was
     /// anything to write.
-    pub(crate) fn write_mark_if_idle(
+    pub(crate) fn write_flush_mark_if_idle(
         &mut self,
         force: bool,
         now: Now,
@@ -159,7 +163,7 @@ impl<M: Memory> Log<M> {
         let block = self.memory.allocate(BLOCK_BYTES);
         let touched = self.spare_touched.pop().unwrap_or_default();
         let mut open = OpenUnit::new(self.progress.next().0, block, BLOCK_BYTES, touched);
-        open.durable = true;
+        open.needs_durable_write = true;
         self.open = Some(open);
         self.close_unit(now);
         self.submit(now, out);

@@ -30,10 +30,10 @@ mod unit;
 
 pub(crate) use unit::{check_unit, header_matches};
 
-use crate::clock::GuardedClock;
+use crate::clock::JumpGuardedWallClock;
 use crate::config::ShardConfig;
 use crate::index::{IndexLayout, LogOrderRow, NO_QUEUE, PLACE_BYTES, SegmentIndexRows, TimerRow};
-use crate::interface::{AppendStamp, BLOCK_BYTES, Block, Memory, Now, Outbox, SpareMemory};
+use crate::interface::{AppendStamp, BLOCK_BYTES, Block, Memory, Now, Outbox, TailCacheAllowance};
 use crate::log::progress::LogProgress;
 use crate::log::staging::StagingTracker;
 use crate::log::tail_cache::TailCache;
@@ -57,10 +57,10 @@ pub(crate) struct Segment {
     pub(crate) base: u64,
     pub(crate) bytes: u64,
     /// Whether its file exists and can be written.
-    pub(crate) ready: bool,
+    pub(crate) is_created: bool,
     /// Whether the runtime was asked to create it. Segments are created one at a time: with two in
     /// flight, a crash could leave only the later one.
-    pub(crate) requested: bool,
+    pub(crate) is_creation_requested: bool,
     /// Where the sections of its index are, once it is written.
     pub(crate) index: Option<IndexLayout>,
 }
@@ -92,8 +92,8 @@ pub(crate) struct LogLimits {
 
 impl LogLimits {
     /// The length at which a large unit is submitted, given the number of writes in flight.
-    fn submit_threshold(&self, in_flight: usize) -> usize {
-        self.unit_bytes * in_flight / self.units_in_flight
+    fn submit_threshold_bytes(&self, writes_in_flight: usize) -> usize {
+        self.unit_bytes * writes_in_flight / self.units_in_flight
     }
 }
 
@@ -107,13 +107,13 @@ const SEGMENT_RETRY_US: u64 = 1_000_000;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RecordPlacement {
     /// See [`crate::index::IndexEntry`].
-    pub(crate) place: u32,
-    pub(crate) row: u32,
+    pub(crate) place_in_segment: u32,
+    pub(crate) log_order_row: u32,
 }
 
 /// The index rows of a sealed segment.
 #[derive(Debug)]
-pub(crate) struct SealedRows {
+pub(crate) struct SealedSegmentIndexRows {
     pub(crate) segment: Segment,
     pub(crate) rows: SegmentIndexRows,
 }
@@ -131,7 +131,7 @@ pub(crate) struct LogStats {
 /// Where a record goes in its segment. The position in its header must be set.
 fn placement_of(rows: &SegmentIndexRows, header: &RecordHeader) -> RecordPlacement {
     let place = ((header.position.get() - rows.base) / PLACE_BYTES) as u32;
-    RecordPlacement { place, row: rows.order.len() as u32 }
+    RecordPlacement { place_in_segment: place, log_order_row: rows.log_order.len() as u32 }
 }
 
 /// Adds a record to the index rows of its segment. The position in its header must be set.
@@ -143,18 +143,24 @@ pub(crate) fn index_record(
     record: &[u8],
 ) -> RecordPlacement {
     let placement = placement_of(rows, header);
-    let place = placement.place;
+    let place = placement.place_in_segment;
     let bytes = header.prefix.length.get();
-    rows.order.push(LogOrderRow { place, bytes, queue: slot });
+    rows.log_order.push(LogOrderRow { place_in_segment: place, bytes, queue: slot });
     if header.prefix.kind == RecordKind::Message as u8 {
-        rows.ids.push((crc32(&header.message_id), place));
+        rows.id_hashes.push((crc32(&header.message_id), place));
         match header.key_hashes.get(..usize::from(header.prefix.key_count)) {
-            Some(hashes) => hashes.iter().for_each(|hash| rows.keys.push((hash.get(), place))),
+            Some(hashes) => {
+                hashes.iter().for_each(|hash| rows.key_hashes.push((hash.get(), place)))
+            }
             None => index_many_keys(rows, place, header, record),
         }
     } else if header.prefix.kind == RecordKind::Timer as u8 {
-        rows.timers.push(TimerRow { due_ms: header.deliver_ms.get(), place, bytes });
-        rows.timers_ms = rows.timers_ms.max(header.store_ms.get());
+        rows.timers.push(TimerRow {
+            due_ms: header.deliver_ms.get(),
+            place_in_segment: place,
+            bytes,
+        });
+        rows.newest_timer_store_ms = rows.newest_timer_store_ms.max(header.store_ms.get());
     }
     placement
 }
@@ -162,18 +168,18 @@ pub(crate) fn index_record(
 /// Indexes the keys of a message that has more than its header holds.
 #[cold]
 fn index_many_keys(rows: &mut SegmentIndexRows, place: u32, header: &RecordHeader, record: &[u8]) {
-    header.key_hashes.iter().for_each(|hash| rows.keys.push((hash.get(), place)));
+    header.key_hashes.iter().for_each(|hash| rows.key_hashes.push((hash.get(), place)));
     let Ok((_, Some(found))) = read_at(record, 0) else { return };
     let keys = found.message().ok().and_then(|message| message.keys());
     // Keys can share their bytes in a table, and the index must not outgrow the log.
     let max_keys = LENIENT_COUNT_MAX.min(record.len() / 8);
     for key in keys.into_iter().flatten().take(max_keys).skip(header.key_hashes.len()) {
-        rows.keys.push((key_hash(key), place));
+        rows.key_hashes.push((key_hash(key), place));
     }
 }
 
 /// A queue slot, and the offset after its last record in a unit.
-pub(crate) type TouchedQueue = (u32, u64);
+pub(crate) type QueueSlotAndEndOffset = (u32, u64);
 
 /// Where a log continues after recovery.
 #[derive(Debug, Default)]
@@ -228,14 +234,14 @@ pub(crate) struct Log<M: Memory> {
     /// Bytes of closed units that are not submitted to the device yet, staged or not.
     unsubmitted_bytes: usize,
     unit_hint_bytes: usize,
-    spare_touched: Vec<Vec<TouchedQueue>>,
+    spare_touched: Vec<Vec<QueueSlotAndEndOffset>>,
     /// Units that are durable here but not on all replicas: each unit's end, and its queues.
-    unreplicated: VecDeque<(u64, Vec<TouchedQueue>)>,
+    unreplicated: VecDeque<(u64, Vec<QueueSlotAndEndOffset>)>,
     /// Index rows of the active segment, without those of the queues.
     rows: SegmentIndexRows,
     active: u32,
     /// Index rows of sealed segments, in order. Those of segments below `flushed` never change.
-    sealed: VecDeque<SealedRows>,
+    sealed: VecDeque<SealedSegmentIndexRows>,
     /// Start of the newest complete and durable snapshot; 0: there is none.
     snapshot: u64,
     /// The first units to reference a new snapshot, until they are flushed: each unit's end, and
@@ -248,7 +254,7 @@ pub(crate) struct Log<M: Memory> {
     reserve_bytes: u64,
     failed: Option<String>,
     /// Timestamps the records of the shard's own state. The next start relies on it.
-    clock: GuardedClock,
+    clock: JumpGuardedWallClock,
     pub(crate) tail: TailCache<M::Block>,
     pub(crate) stats: LogStats,
 }
@@ -319,20 +325,20 @@ impl<M: Memory> Log<M> {
             unreplicated: VecDeque::new(),
             reserve_bytes: 0,
             failed: None,
-            clock: GuardedClock::new(now, 0),
+            clock: JumpGuardedWallClock::new(now, 0),
             tail: TailCache::new(config.tail_cache_bytes),
             stats: LogStats::default(),
         }
     }
 
     /// Sets the clock that guards timestamps against clock jumps.
-    pub(crate) fn set_clock(&mut self, clock: GuardedClock) {
+    pub(crate) fn set_clock(&mut self, clock: JumpGuardedWallClock) {
         self.clock = clock;
     }
 
     /// The wall-clock time for records of the shard's own state, ms since epoch.
     pub(crate) fn clock_ms(&mut self, now: Now) -> i64 {
-        self.clock.read(now)
+        self.clock.trusted_wall_ms(now)
     }
 
     pub(crate) fn epoch(&self) -> u32 {
@@ -358,7 +364,7 @@ impl<M: Memory> Log<M> {
 
     /// Position of the first unit that is not written yet. After a sealed segment, that is in the
     /// next segment.
-    pub(crate) fn written_to(&self) -> LogPosition {
+    pub(crate) fn first_unwritten_position(&self) -> LogPosition {
         self.units
             .get(self.completed)
             .map_or(self.progress.next(), |unit| LogPosition(unit.position))
@@ -366,7 +372,7 @@ impl<M: Memory> Log<M> {
 
     /// Position of the first unit that would not survive `kill -9`. What precedes it may be
     /// acknowledged.
-    pub(crate) fn staged_to(&self) -> LogPosition {
+    pub(crate) fn first_unstaged_position(&self) -> LogPosition {
         let index = self.units.partition_point(|unit| unit.position < self.staged());
         self.units.get(index).map_or(self.progress.next(), |unit| LogPosition(unit.position))
     }
@@ -381,13 +387,13 @@ impl<M: Memory> Log<M> {
     }
 
     /// Where the open unit begins, or the next one if none is open.
-    pub(crate) fn open_position(&self) -> u64 {
+    pub(crate) fn open_unit_position(&self) -> u64 {
         self.open.as_ref().map_or(self.progress.next().0, |open| open.position)
     }
 
     /// Whether the open unit needs a durable write.
-    pub(crate) fn is_open_durable(&self) -> bool {
-        self.open.as_ref().is_some_and(|open| open.durable)
+    pub(crate) fn open_unit_needs_sync(&self) -> bool {
+        self.open.as_ref().is_some_and(|open| open.needs_durable_write)
     }
 
     pub(crate) fn failure(&self) -> Option<&str> {
@@ -416,13 +422,13 @@ impl<M: Memory> Log<M> {
         &mut self,
         records: &[u8],
         durable: bool,
-        touched: Option<TouchedQueue>,
+        touched: Option<QueueSlotAndEndOffset>,
         now: Now,
         out: &mut Outbox<M::Block>,
         patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
     ) -> (u64, u64) {
         let copy_record = |block: &mut M::Block, at, header: &mut RecordHeader, record: &[u8]| {
-            header.seal();
+            header.update_checksum();
             block.put(at, header.as_bytes());
             block.put(at + HEADER_BYTES, &record[HEADER_BYTES..]);
             true
@@ -434,11 +440,11 @@ impl<M: Memory> Log<M> {
     /// As [`Log::append`], but for records that came from outside: their payloads are verified
     /// while they are copied. One corrupt record rejects the whole batch, and its index is the
     /// error. `patch` may only change the fields of an [`AppendStamp`].
-    pub(crate) fn append_checked(
+    pub(crate) fn append_verifying_payloads(
         &mut self,
         records: &[u8],
         durable: bool,
-        touched: Option<TouchedQueue>,
+        touched: Option<QueueSlotAndEndOffset>,
         now: Now,
         out: &mut Outbox<M::Block>,
         patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
@@ -458,7 +464,7 @@ impl<M: Memory> Log<M> {
         &mut self,
         records: &[u8],
         durable: bool,
-        touched: Option<TouchedQueue>,
+        touched: Option<QueueSlotAndEndOffset>,
         now: Now,
         out: &mut Outbox<M::Block>,
         mut patch: impl FnMut(&mut RecordHeader, u32, RecordPlacement),
@@ -494,11 +500,11 @@ impl<M: Memory> Log<M> {
         }
         assert_eq!(at, records.len(), "runs are walked before they are appended");
         open.used = end;
-        open.durable |= durable;
+        open.needs_durable_write |= durable;
         if let Some((slot, offset)) = touched {
-            match open.touched.last_mut() {
+            match open.touched_queues.last_mut() {
                 Some(last) if last.0 == slot => last.1 = offset,
-                _ => open.touched.push((slot, offset)),
+                _ => open.touched_queues.push((slot, offset)),
             }
         }
         Ok((first, first + records.len() as u64))
@@ -519,7 +525,7 @@ impl<M: Memory> Log<M> {
         bytes.extend_from_slice(header.as_bytes());
         bytes.extend_from_slice(payload);
         bytes.resize(record::record_bytes(payload.len()), 0);
-        let store_ms = self.clock.read(now);
+        let store_ms = self.clock.trusted_wall_ms(now);
         self.append(&bytes, durable, None, now, out, |h, _, _| h.store_ms = store_ms.into()).1
     }
 
@@ -530,7 +536,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Adapts the tail cache to the memory that the host can spare.
-    pub(crate) fn resize_tail_cache(&mut self, spare: SpareMemory, now: Now) {
+    pub(crate) fn resize_tail_cache(&mut self, spare: TailCacheAllowance, now: Now) {
         self.tail.resize(spare, now.mono_us, self.progress.flushed().0, self.progress.written().0);
     }
 
@@ -552,7 +558,7 @@ impl<M: Memory> Log<M> {
             // A large unit that has reached its threshold is submitted instead of copied into a
             // larger block.
             let is_small = open.used < self.limits.small_unit_bytes;
-            let threshold = self.limits.submit_threshold(self.in_flight);
+            let threshold = self.limits.submit_threshold_bytes(self.in_flight);
             if used <= open.limit && (is_small || open.used < threshold) {
                 // While the unit is small, its block grows fourfold, so that little is copied
                 // again.
@@ -591,7 +597,7 @@ impl<M: Memory> Log<M> {
         let last = self.unit_hint_bytes;
         match last < self.limits.small_unit_bytes {
             true => last.max(need),
-            false => (self.limits.submit_threshold(self.in_flight) + need)
+            false => (self.limits.submit_threshold_bytes(self.in_flight) + need)
                 .max(last.min(self.limits.unit_bytes / 2)),
         }
     }
@@ -599,7 +605,7 @@ impl<M: Memory> Log<M> {
     fn close_unit(&mut self, now: Now) {
         let Some(mut open) = self.open.take() else { return };
         let has_records = open.used > UNIT_HEADER_BYTES;
-        let is_seal = open.seal;
+        let is_seal = open.is_last_in_segment;
         self.unit_hint_bytes = open.used.next_multiple_of(BLOCK_BYTES);
         let padding = open.finish(&self.header_fields(), &mut self.memory);
         let bytes = open.block.bytes().len();
@@ -613,12 +619,12 @@ impl<M: Memory> Log<M> {
             closed_us: now.mono_us,
             is_staged: false,
             block: Some(Rc::clone(&block)),
-            durable: open.durable,
+            needs_durable_write: open.needs_durable_write,
             small: false,
             state: UnitWriteState::Closed,
             synced: false,
-            sync: None,
-            touched: open.touched,
+            sync_id: None,
+            touched_queues: open.touched_queues,
         };
         self.next_unit += 1;
         self.progress.advance_next(LogPosition(unit.end()));
@@ -632,14 +638,14 @@ impl<M: Memory> Log<M> {
         }
         if has_records {
             self.content_end = unit.end();
-            if unit.durable {
+            if unit.needs_durable_write {
                 self.staging.await_durable(unit.end(), now);
             }
         }
         self.last_unit_us = now.mono_us;
         self.backlog_bytes += bytes;
         self.unsubmitted_bytes += bytes;
-        self.durable_units += usize::from(unit.durable);
+        self.durable_units += usize::from(unit.needs_durable_write);
         self.stats.units += 1;
         self.stats.unit_bytes += bytes as u64;
         self.stats.padding_bytes += padding as u64;
@@ -647,8 +653,8 @@ impl<M: Memory> Log<M> {
         let next = segment.map_or(unit.end(), |segment| segment.end());
         // Short units mean a slow writer: the disk serves its backlog faster than it was written.
         let is_bulk = bytes >= self.limits.small_unit_bytes / 4;
-        self.tail.grow(bytes, is_bulk, || self.memory.has_reserve());
-        let sample = unit.touched.last().copied();
+        self.tail.grow(bytes, is_bulk, || self.memory.has_preallocated_blocks());
+        let sample = unit.touched_queues.last().copied();
         self.tail.push(
             unit.position..next,
             &block,

@@ -24,7 +24,7 @@ const RETRY_SOON_US: u64 = 50_000;
 
 /// How much of the reserve a state record may use while the disk is full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReservePriority {
+pub(crate) enum DiskFullWritePriority {
     /// Records that only use up the reserve.
     Normal,
     /// Records that may free space: deletions, settings, offsets.
@@ -42,7 +42,7 @@ impl<M: Memory> Log<M> {
         segment.bytes >= self.full_segment_bytes(segment.base)
     }
 
-    fn short_segment_bytes(&self) -> u64 {
+    fn low_disk_segment_bytes(&self) -> u64 {
         let full_size = self.full_segment_bytes(self.progress.next().0);
         let usual =
             (full_size / SHORT_SEGMENT_DIVISOR).clamp(SHORT_SEGMENT_BYTES.0, SHORT_SEGMENT_BYTES.1);
@@ -51,7 +51,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Sizes the reserve for this many bytes of records that free space.
-    pub(crate) fn set_reserve(&mut self, bytes: u64) {
+    pub(crate) fn set_disk_full_reserve(&mut self, bytes: u64) {
         // Only a quarter of a short segment is kept for these records alone.
         self.reserve_bytes = 4 * bytes;
     }
@@ -74,8 +74,8 @@ impl<M: Memory> Log<M> {
             number,
             base,
             bytes,
-            ready: false,
-            requested: false,
+            is_created: false,
+            is_creation_requested: false,
             index: None,
         });
         self.request_segment(out);
@@ -86,9 +86,9 @@ impl<M: Memory> Log<M> {
         if self.failed.is_some() || self.segment_retry_us.is_some() {
             return;
         }
-        let next = self.segments.iter_mut().find(|segment| !segment.ready);
-        if let Some(segment) = next.filter(|segment| !segment.requested) {
-            segment.requested = true;
+        let next = self.segments.iter_mut().find(|segment| !segment.is_created);
+        if let Some(segment) = next.filter(|segment| !segment.is_creation_requested) {
+            segment.is_creation_requested = true;
             out.actions.push(Action::MakeSegment { base: segment.base, bytes: segment.bytes });
         }
     }
@@ -103,15 +103,15 @@ impl<M: Memory> Log<M> {
         now: Now,
         out: &mut Outbox<M::Block>,
     ) {
-        let short = self.short_segment_bytes();
+        let short = self.low_disk_segment_bytes();
         let next = self.progress.next().0;
         // Records that were already placed in the segment stay where they are.
         let open = self.open.as_ref().map(|open| open.position + open.block.bytes().len() as u64);
         let used_end = open.unwrap_or(next);
-        let has_reserve = self.segments.iter().rev().any(|s| s.ready && s.base > next);
+        let has_reserve = self.segments.iter().rev().any(|s| s.is_created && s.base > next);
         let last = self.segments.back().map(|segment| segment.base);
         let Some(segment) = self.segments.iter_mut().find(|s| s.base == base) else { return };
-        segment.requested = false;
+        segment.is_creation_requested = false;
         self.segment_failure = Some(reason);
         if !has_reserve && segment.bytes > short && used_end <= base + short && last == Some(base) {
             segment.bytes = short;
@@ -127,7 +127,7 @@ impl<M: Memory> Log<M> {
     pub(crate) fn handle_segment_ready(&mut self, base: u64, out: &mut Outbox<M::Block>) {
         let full_size = self.full_segment_bytes(base);
         if let Some(segment) = self.segments.iter_mut().find(|s| s.base == base) {
-            segment.ready = true;
+            segment.is_created = true;
             if segment.bytes >= full_size {
                 self.segment_failure = None;
             }
@@ -161,7 +161,7 @@ impl<M: Memory> Log<M> {
         let end = self
             .segment_of(self.progress.next().0)
             .map_or(self.progress.next().0, |segment| segment.end());
-        self.segment_of(end).is_some_and(|segment| segment.ready)
+        self.segment_of(end).is_some_and(|segment| segment.is_created)
     }
 
     /// Why this many bytes of messages cannot be accepted; `None`: they can.
@@ -169,26 +169,26 @@ impl<M: Memory> Log<M> {
         let reason = self.segment_failure.as_deref()?;
         let need = (bytes + UNIT_HEADER_BYTES).next_multiple_of(BLOCK_BYTES) as u64;
         let begin = self.appended().next_multiple_of(BLOCK_BYTES as u64);
-        let mut ready = self.segments.iter().filter(|s| s.ready && s.end() > begin);
+        let mut ready = self.segments.iter().filter(|s| s.is_created && s.end() > begin);
         let fits = ready.any(|s| self.is_full_size(s) && s.end() - begin.max(s.base) >= need);
         (!fits || ready.next().is_none()).then_some(reason)
     }
 
     /// Bytes that can be written even if the disk frees no space; `None`: segments can be created
     /// as usual.
-    pub(crate) fn bytes_left(&self) -> Option<u64> {
+    pub(crate) fn bytes_left_on_full_disk(&self) -> Option<u64> {
         self.segment_failure.as_ref()?;
-        let ready = self.segments.iter().rev().find(|segment| segment.ready);
+        let ready = self.segments.iter().rev().find(|segment| segment.is_created);
         Some(ready.map_or(0, |last| last.end().saturating_sub(self.appended())))
     }
 
     /// Why a record of the shard's state cannot be accepted: the rest is kept for records that free
     /// space.
-    pub(crate) fn no_reserve_reason(&self, priority: ReservePriority) -> Option<&str> {
-        let left = self.bytes_left()?;
+    pub(crate) fn reserve_exhausted_reason(&self, priority: DiskFullWritePriority) -> Option<&str> {
+        let left = self.bytes_left_on_full_disk()?;
         let kept = match priority {
-            ReservePriority::Normal => self.short_segment_bytes() / 2,
-            ReservePriority::FreesSpace => self.short_segment_bytes() / 4,
+            DiskFullWritePriority::Normal => self.low_disk_segment_bytes() / 2,
+            DiskFullWritePriority::FreesSpace => self.low_disk_segment_bytes() / 4,
         };
         self.segment_failure.as_deref().filter(|_| left < kept)
     }

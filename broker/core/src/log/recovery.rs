@@ -19,7 +19,7 @@ mod ring;
 mod scan;
 mod slave;
 
-pub(crate) use ring::replay_ring;
+pub(crate) use ring::replay_staging_ring;
 pub(crate) use scan::check_first_block;
 pub(crate) use slave::{RecoveredSlaveLog, ReplayedSlaveLog, recover_slave_log, replay_slave_log};
 
@@ -101,8 +101,8 @@ fn list_segments(files: &mut dyn LogFiles) -> Result<VecDeque<Segment>, OpenErro
             number,
             base: file.base,
             bytes: file.bytes,
-            ready: true,
-            requested: true,
+            is_created: true,
+            is_creation_requested: true,
             index: None,
         })
         .collect();
@@ -124,7 +124,7 @@ pub(crate) fn recover(
     let last_index = last_index(config, files, &segments);
     let indexed_end = last_index.as_ref().map_or(0, |header| header.end);
     let clean = last_index.filter(is_clean_stop_index);
-    let stop_snapshot = find_stop_snapshot(&mut scan, files, &segments, clean.as_ref())?;
+    let stop_snapshot = find_clean_stop_snapshot(&mut scan, files, &segments, clean.as_ref())?;
     let referenced_snapshot =
         find_referenced_snapshot(config, &mut scan, files, &segments, stop_snapshot.is_some())?;
     let snapshot = match stop_snapshot.or(referenced_snapshot) {
@@ -146,7 +146,7 @@ pub(crate) fn recover(
         end = if segment.base < from && indexed_to >= from { from } else { segment.base };
         while end < segment.end() {
             match scan.replay_unit(files, *segment, end, from, replay)? {
-                ScannedUnit::Valid { bytes, seal } => {
+                ScannedUnit::Valid { bytes, is_last_in_segment: seal } => {
                     end = if seal { segment.end() } else { end + bytes }
                 }
                 ScannedUnit::Invalid(_) if clean.as_ref().is_some_and(|clean| clean.end == end) => {
@@ -155,18 +155,18 @@ pub(crate) fn recover(
                 ScannedUnit::Invalid(reason) => {
                     // Everything below the snapshot was durable, so a gap there is corruption.
                     if end >= from.max(indexed_end)
-                        && scan.durable_end(files, &segments, end)? <= end
+                        && scan.durable_end_from_later_units(files, &segments, end)? <= end
                     {
                         torn = true;
                         break 'segments;
                     }
-                    let to = scan.next_unit(files, *segment, end)?;
+                    let to = scan.next_intact_unit_position(files, *segment, end)?;
                     // After a clean stop it is known where the log ends.
                     let to =
                         if clean.is_some() && end < indexed_end { to.min(indexed_end) } else { to };
                     let range = CorruptRange { from: end, to, reason };
                     replay.corrupt_range(&range);
-                    scan.salvage(files, *segment, &range, from, replay)?;
+                    scan.replay_intact_records(files, *segment, &range, from, replay)?;
                     // Records may be lost after the intact ones, too.
                     replay.corrupt_range(&range);
                     corrupt_ranges.push(range);
@@ -230,14 +230,14 @@ fn last_index(
             return None;
         }
         let header = IndexHeader::read(&page, segment.base).ok()?;
-        header.check_owner(config.log_id, config.shard).ok()?;
+        header.check_log_and_shard(config.log_id, config.shard).ok()?;
         return (header.bytes == segment.bytes).then_some(header);
     }
     None
 }
 
 /// The snapshot that the shard wrote when it stopped.
-fn find_stop_snapshot(
+fn find_clean_stop_snapshot(
     scan: &mut UnitScanner,
     files: &mut dyn LogFiles,
     segments: &VecDeque<Segment>,
@@ -269,7 +269,7 @@ fn find_referenced_snapshot(
             continue;
         }
         let snapshots = match first_only {
-            true => vec![header.snapshot.get()],
+            true => vec![header.snapshot_position.get()],
             false => scan.referenced_snapshots(files, *segment)?,
         };
         // If the first unit of a snapshot is corrupt, an older snapshot is used.
@@ -281,7 +281,7 @@ fn find_referenced_snapshot(
                 return Ok(Some(snapshot));
             }
         }
-        if header.snapshot.get() == 0 {
+        if header.snapshot_position.get() == 0 {
             break;
         }
     }
@@ -289,7 +289,7 @@ fn find_referenced_snapshot(
 }
 
 fn check_segments(segments: &VecDeque<Segment>) -> Result<(), OpenError> {
-    let foreign = |base, reason: String| Err(OpenError::Foreign { base, what: reason });
+    let foreign = |base, reason: String| Err(OpenError::ForeignSegment { base, what: reason });
     let mut expected = segments.front().map_or(0, |s| s.base);
     for segment in segments {
         if segment.base != expected {

@@ -59,7 +59,7 @@ pub struct ReplicaPage {
     pub epochs: EpochHistory,
     /// The numbers of all replicas that the controller knew. A controller that has lost its entries
     /// waits for them.
-    pub roster: Vec<u32>,
+    pub replica_numbers: Vec<u32>,
 }
 
 impl ReplicaPage {
@@ -83,8 +83,8 @@ impl ReplicaPage {
             out.extend_from_slice(&number.to_le_bytes());
         }
         self.epochs.encode(&mut out);
-        assert!(self.roster.len() <= ROSTER_MAX, "the roster fits the block");
-        for number in [self.roster.len() as u32].iter().chain(&self.roster) {
+        assert!(self.replica_numbers.len() <= ROSTER_MAX, "the roster fits the block");
+        for number in [self.replica_numbers.len() as u32].iter().chain(&self.replica_numbers) {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.resize(BLOCK_BYTES, 0);
@@ -121,7 +121,7 @@ impl ReplicaPage {
         let count = reader.u32().filter(|count| *count as usize <= ROSTER_MAX)?;
         let roster = (0..count).map(|_| reader.u32()).collect::<Option<_>>()?;
         let page = ReplicaPage {
-            roster,
+            replica_numbers: roster,
             log_id,
             replica_id,
             is_master,
@@ -141,9 +141,9 @@ impl ReplicaPage {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ReplicaPageFile {
     pub(crate) page: ReplicaPage,
-    counter: u64,
+    write_counter: u64,
     /// The promised epoch in the last page that was read or written.
-    stored_promise: u32,
+    stored_promised_epoch: u32,
     /// Whether the file exists.
     pub(crate) exists: bool,
 }
@@ -160,35 +160,41 @@ impl ReplicaPageFile {
         let newest =
             valid.filter(|(page, _)| page.log_id == log_id).max_by_key(|(_, counter)| *counter);
         Ok(match newest {
-            Some((page, counter)) => {
-                ReplicaPageFile { stored_promise: page.promised_epoch, page, counter, exists: true }
-            }
+            Some((page, counter)) => ReplicaPageFile {
+                stored_promised_epoch: page.promised_epoch,
+                page,
+                write_counter: counter,
+                exists: true,
+            },
             None => {
                 let page =
                     ReplicaPage { log_id, replica_id, is_master: true, ..ReplicaPage::default() };
-                ReplicaPageFile { page, counter: 0, stored_promise: 0, exists: false }
+                ReplicaPageFile { page, write_counter: 0, stored_promised_epoch: 0, exists: false }
             }
         })
     }
 
     /// The index and contents of the block to write next.
-    pub(crate) fn next_write(&mut self) -> (u64, Vec<u8>) {
-        assert!(self.page.promised_epoch >= self.stored_promise, "a promise is never taken back");
-        self.stored_promise = self.page.promised_epoch;
-        self.counter += 1;
+    pub(crate) fn next_block_to_write(&mut self) -> (u64, Vec<u8>) {
+        assert!(
+            self.page.promised_epoch >= self.stored_promised_epoch,
+            "a promise is never taken back"
+        );
+        self.stored_promised_epoch = self.page.promised_epoch;
+        self.write_counter += 1;
         self.exists = true;
-        (self.counter % 2, self.page.encode(self.counter))
+        (self.write_counter % 2, self.page.encode(self.write_counter))
     }
 
     /// The last write failed, so the other block is the only valid one: the next write must not
     /// overwrite it.
     pub(crate) fn retry_same_block(&mut self) {
-        self.counter += 1;
+        self.write_counter += 1;
     }
 
     /// Writes the page before the shard serves.
     pub(crate) fn store(&mut self, files: &mut dyn LogFiles) -> Result<(), DiskError> {
-        let (block, bytes) = self.next_write();
+        let (block, bytes) = self.next_block_to_write();
         files.write_replica_page(block, &bytes)
     }
 }
@@ -216,7 +222,7 @@ mod tests {
         let promised_epoch = 77;
         let has_controller = true;
         ReplicaPage {
-            roster: (0..ROSTER_MAX as u32).collect(),
+            replica_numbers: (0..ROSTER_MAX as u32).collect(),
             promised_epoch,
             has_controller,
             log_id,

@@ -21,8 +21,8 @@ impl<M: Memory> Log<M> {
         if self.segments.back().is_none_or(|last| last.base < segment.base) {
             self.segments.push_back(Segment {
                 index: None,
-                ready: true,
-                requested: true,
+                is_created: true,
+                is_creation_requested: true,
                 ..segment
             });
         }

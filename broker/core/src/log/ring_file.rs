@@ -22,16 +22,16 @@ const MAGIC: [u8; 8] = *b"RMQRING1";
 
 /// The contents of a staging ring's header block.
 #[derive(Debug, Clone, Copy)]
-pub struct RingLayout {
+pub struct StagingRingLayout {
     /// Identity of the log.
     pub log_id: u64,
     /// A random number that no client sees.
-    pub key: u64,
+    pub secret_key: u64,
     /// Space for units, a multiple of [`BLOCK_BYTES`].
     pub bytes: u64,
 }
 
-impl RingLayout {
+impl StagingRingLayout {
     /// Length of the file.
     pub fn file_bytes(&self) -> u64 {
         BLOCK_BYTES as u64 + self.bytes
@@ -40,7 +40,9 @@ impl RingLayout {
     /// The encoded file header.
     pub fn header(&self) -> Vec<u8> {
         let mut header = MAGIC.to_vec();
-        header.extend([self.log_id, self.key, self.bytes].map(u64::to_le_bytes).as_flattened());
+        header.extend(
+            [self.log_id, self.secret_key, self.bytes].map(u64::to_le_bytes).as_flattened(),
+        );
         header.extend(u64::from(crc32(&header)).to_le_bytes());
         header
     }
@@ -58,15 +60,15 @@ impl RingLayout {
         let (first, wrapped) = bytes.split_at(bytes.len().min((self.bytes - at) as usize));
         let (mut header, rest) =
             UnitHeader::read_from_prefix(first).expect("units are whole blocks");
-        header.log_id = (self.key ^ unit.used as u64).into();
+        header.log_id = (self.secret_key ^ unit.unpadded_bytes as u64).into();
         write(BLOCK_BYTES as u64 + at, [header.as_bytes(), rest])?;
         if wrapped.is_empty() { Ok(()) } else { write(BLOCK_BYTES as u64, [wrapped, &[]]) }
     }
 
-    fn decode(file: &[u8]) -> Option<RingLayout> {
+    fn decode(file: &[u8]) -> Option<StagingRingLayout> {
         let (words, _) = file.as_chunks::<8>();
         let [_, log_id, key, bytes] = words.first_chunk::<4>()?.map(u64::from_le_bytes);
-        let layout = RingLayout { log_id, key, bytes };
+        let layout = StagingRingLayout { log_id, secret_key: key, bytes };
         let is_complete = file.len().checked_sub(BLOCK_BYTES)? as u64 == bytes
             && file.len().is_multiple_of(BLOCK_BYTES);
         (is_complete && file.starts_with(&layout.header())).then_some(layout)
@@ -75,7 +77,7 @@ impl RingLayout {
     /// The header of the unit that begins at `at`, and its length without padding.
     fn header_at(&self, ring: &[u8], at: usize) -> Option<(UnitHeader, usize)> {
         let (mut header, _) = UnitHeader::read_from_prefix(&ring[at..]).ok()?;
-        let used = header.log_id.get() ^ self.key;
+        let used = header.log_id.get() ^ self.secret_key;
         header.log_id = self.log_id.into();
         UnitHeader::read(header.as_bytes())?;
         let bytes = u64::from(header.unit_bytes.get());
@@ -120,31 +122,33 @@ fn are_corrupt_units(position: u64, bytes: &[u8], epoch: u32) -> bool {
 
 /// The intact units of a ring that may be missing from the log.
 #[derive(Debug, Clone, Default)]
-pub struct StagedUnits {
+pub struct RecoveredRingUnits {
     /// The units with their positions, in order.
     pub(crate) units: Vec<(u64, Vec<u8>)>,
     /// Up to where the log was durable, according to the ring.
     flushed: u64,
 }
 
-impl StagedUnits {
+impl RecoveredRingUnits {
     /// Parses a ring file, which must belong to `log_id` if that is given.
-    pub fn read(file: &[u8], log_id: Option<u64>) -> Result<StagedUnits, OpenError> {
+    pub fn read(file: &[u8], log_id: Option<u64>) -> Result<RecoveredRingUnits, OpenError> {
         let what = "is truncated, or its first block is corrupt";
-        let layout = RingLayout::decode(file).ok_or(OpenError::Ring { what })?;
+        let layout =
+            StagingRingLayout::decode(file).ok_or(OpenError::UnusableStagingRing { what })?;
         if log_id.is_some_and(|id| id != layout.log_id) {
-            return Err(OpenError::Ring { what: "belongs to another log" });
+            return Err(OpenError::UnusableStagingRing { what: "belongs to another log" });
         }
         let ring = &file[BLOCK_BYTES..];
         let blocks = (0..ring.len()).step_by(BLOCK_BYTES);
         let mut headers: Vec<_> = blocks.filter_map(|at| layout.header_at(ring, at)).collect();
-        let flushed = headers.iter().map(|(header, _)| header.flushed.get()).max().unwrap_or(0);
+        let flushed =
+            headers.iter().map(|(header, _)| header.flushed_position.get()).max().unwrap_or(0);
         headers.retain(|(header, _)| header.position.get() >= flushed);
         headers.sort_by_key(|(header, _)| header.position.get());
         let intact = headers.iter().filter_map(|(header, used)| {
             Some((header.position.get(), restore_unit(ring, header, *used)?))
         });
-        Ok(StagedUnits { units: intact.collect(), flushed })
+        Ok(RecoveredRingUnits { units: intact.collect(), flushed })
     }
 
     /// Keeps only the units that continue the log in these segments. Copying files can pair a ring
@@ -153,7 +157,7 @@ impl StagedUnits {
     ///
     /// `read` fills a buffer from a position in the segment with this index. Returns how many bytes were
     /// dropped because the log ends too early.
-    pub fn reconcile<E>(
+    pub fn retain_units_continuing_log<E>(
         &mut self,
         segments: &[SegmentFile],
         mut read: impl FnMut(usize, u64, &mut [u8]) -> Result<(), E>,
@@ -185,7 +189,7 @@ impl StagedUnits {
                     {
                         position = position.saturating_add(header.unit_bytes.get().into());
                         log_end = position;
-                        log_flushed = log_flushed.max(header.flushed.get());
+                        log_flushed = log_flushed.max(header.flushed_position.get());
                     }
                     Some(_) => log_flushed = u64::MAX,
                     // The log ends here, or has a hole. No hole covers the first unit of a segment.
@@ -212,7 +216,7 @@ impl StagedUnits {
     }
 
     /// Puts the units into `out`, which was read from the log at `position`.
-    pub fn overlay(&self, position: u64, out: &mut [u8]) {
+    pub fn overlay_on_log_bytes(&self, position: u64, out: &mut [u8]) {
         let end = position.saturating_add(out.len() as u64);
         let first = self.units.partition_point(|(start, _)| *start <= position).saturating_sub(1);
         for (start, unit) in self.units[first..].iter().take_while(|(start, _)| *start < end) {

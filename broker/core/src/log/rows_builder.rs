@@ -47,11 +47,17 @@ impl SegmentRowsBuilder {
         // segments, a search by time may begin a little early.
         let before = parts.last().and_then(|(_, _, entries)| entries.last());
         let store_ms = header.store_ms.get();
-        let latest_ms = before.map_or(store_ms, |before| before.latest_ms.max(store_ms));
-        let place = placement.place;
-        let row = placement.row;
+        let latest_ms = before.map_or(store_ms, |before| before.max_store_ms.max(store_ms));
+        let place = placement.place_in_segment;
+        let row = placement.log_order_row;
         let bytes = header.prefix.length.get();
-        let entry = IndexEntry { place, row, bytes, tag_hash: header.tag_hash.get(), latest_ms };
+        let entry = IndexEntry {
+            place_in_segment: place,
+            log_order_row: row,
+            bytes,
+            tag_hash: header.tag_hash.get(),
+            max_store_ms: latest_ms,
+        };
         match parts.last_mut() {
             Some((_, first, entries)) if *first + entries.len() as u64 == offset => {
                 entries.push(entry);

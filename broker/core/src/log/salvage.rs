@@ -21,7 +21,7 @@ pub(crate) struct SalvageCursor {
 pub(crate) enum SalvageStep<'a> {
     Record(RecordRef<'a>),
     /// The cursor needs the bytes up to this position.
-    NeedsBytes(u64),
+    NeedsBytesUntil(u64),
     End,
 }
 
@@ -37,7 +37,7 @@ impl SalvageCursor {
                 continue;
             }
             let Ok((header, _)) = RecordHeader::ref_from_prefix(rest) else {
-                return SalvageStep::NeedsBytes(self.position + HEADER_BYTES as u64);
+                return SalvageStep::NeedsBytesUntil(self.position + HEADER_BYTES as u64);
             };
             let Some(length) = self.record_length(header) else {
                 self.position += ALIGNMENT as u64;
@@ -45,7 +45,7 @@ impl SalvageCursor {
             };
             let is_intact = header.header_checksum.get() == header.computed_checksum();
             if is_intact && length > rest.len() {
-                return SalvageStep::NeedsBytes(self.position + length as u64);
+                return SalvageStep::NeedsBytesUntil(self.position + length as u64);
             }
             // The body of a corrupt record is skipped: a producer may have put the image of a
             // record there.
@@ -79,6 +79,6 @@ pub(crate) fn intact_records(start: u64, bytes: &[u8]) -> impl Iterator<Item = R
     let mut salvage = SalvageCursor { position: start, end };
     std::iter::from_fn(move || match salvage.next(start, bytes, end) {
         SalvageStep::Record(found) => Some(found),
-        SalvageStep::NeedsBytes(_) | SalvageStep::End => None,
+        SalvageStep::NeedsBytesUntil(_) | SalvageStep::End => None,
     })
 }

@@ -11,7 +11,7 @@
 use crate::index::{IndexLayout, SegmentIndexRows};
 use crate::interface::{BLOCK_BYTES, Memory, Now, Outbox};
 use crate::log::unit::OpenUnit;
-use crate::log::{Log, SealedRows, Segment};
+use crate::log::{Log, SealedSegmentIndexRows, Segment};
 use crate::position::LogPosition;
 
 impl<M: Memory> Log<M> {
@@ -28,8 +28,8 @@ impl<M: Memory> Log<M> {
 
     /// Where the log continues after the closed units whose segments exist. A segment that is only
     /// planned may still be shortened, and a restart would not find it.
-    pub(crate) fn closed_to(&self) -> LogPosition {
-        let planned = self.segments.iter().rev().take_while(|segment| !segment.ready).last();
+    pub(crate) fn closed_units_end(&self) -> LogPosition {
+        let planned = self.segments.iter().rev().take_while(|segment| !segment.is_created).last();
         self.progress
             .next()
             .min(planned.map_or(LogPosition::MAX, |segment| LogPosition(segment.base)))
@@ -42,7 +42,7 @@ impl<M: Memory> Log<M> {
 
     /// Total length of the segments that exist, with their holes.
     pub(crate) fn bytes(&self) -> u64 {
-        let last = self.segments.iter().rev().find(|segment| segment.ready);
+        let last = self.segments.iter().rev().find(|segment| segment.is_created);
         last.zip(self.segments.front()).map_or(0, |(last, first)| last.end() - first.base)
     }
 
@@ -65,7 +65,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Index rows of the active segment, or of a sealed one whose rows were not taken yet.
-    pub(crate) fn rows_of(&self, base: u64) -> Option<&SegmentIndexRows> {
+    pub(crate) fn index_rows_in_memory(&self, base: u64) -> Option<&SegmentIndexRows> {
         if self.rows.base == base {
             return Some(&self.rows);
         }
@@ -107,7 +107,7 @@ impl<M: Memory> Log<M> {
             let snapshot = self.snapshot;
             let rows =
                 SegmentIndexRows { end: segment.end(), epoch: self.epoch, snapshot, ..before };
-            self.sealed.push_back(SealedRows { segment, rows });
+            self.sealed.push_back(SealedSegmentIndexRows { segment, rows });
             self.seal_skipped_segments(segment.number + 1);
         }
     }
@@ -129,12 +129,12 @@ impl<M: Memory> Log<M> {
             let end = segment.end();
             let epoch = self.epoch;
             let rows = SegmentIndexRows { end, epoch, ..self.empty_rows(segment) };
-            self.sealed.push_back(SealedRows { segment, rows });
+            self.sealed.push_back(SealedSegmentIndexRows { segment, rows });
         }
     }
 
     /// How many sealed segments have rows that were not taken yet.
-    pub(crate) fn unindexed_segments(&self) -> usize {
+    pub(crate) fn unindexed_segment_count(&self) -> usize {
         self.sealed.len()
     }
 
@@ -145,13 +145,13 @@ impl<M: Memory> Log<M> {
 
     /// Whether the device has written all of a sealed segment that is not durable yet. Its rows
     /// stay in memory until it is.
-    pub(super) fn seal_awaits_sync(&self) -> bool {
+    pub(super) fn sealed_segment_awaits_sync(&self) -> bool {
         let end = self.sealed.front().map(|sealed| sealed.segment.end());
         end.is_some_and(|end| end > self.progress.flushed().0 && end <= self.progress.written().0)
     }
 
     /// Takes the rows of the active segment when the shard stops. They end where the log ends.
-    pub(crate) fn take_active_rows(&mut self) -> Option<SealedRows> {
+    pub(crate) fn take_active_rows(&mut self) -> Option<SealedSegmentIndexRows> {
         debug_assert!(self.is_fully_flushed());
         let segment = self.segment_of(self.rows.base).filter(|_| self.rows.bytes > 0)?;
         let rows = SegmentIndexRows {
@@ -160,7 +160,7 @@ impl<M: Memory> Log<M> {
             snapshot: self.snapshot,
             ..std::mem::take(&mut self.rows)
         };
-        Some(SealedRows { segment, rows })
+        Some(SealedSegmentIndexRows { segment, rows })
     }
 
     /// Sealed segments that are durable to their ends, in order.
@@ -187,7 +187,7 @@ impl<M: Memory> Log<M> {
     /// Removes the first segment.
     pub(crate) fn retire_first_segment(&mut self) {
         if let Some(first) = self.segments.pop_front() {
-            self.erase_staged(first.end());
+            self.mark_ring_stale_before(first.end());
         }
     }
 
@@ -209,7 +209,7 @@ impl<M: Memory> Log<M> {
     }
 
     /// Takes the rows of the next sealed segment that is durable to its end.
-    pub(crate) fn take_sealed_rows(&mut self) -> Option<SealedRows> {
+    pub(crate) fn take_sealed_rows(&mut self) -> Option<SealedSegmentIndexRows> {
         let flushed = self.progress.flushed().0;
         self.sealed.pop_front_if(|sealed| sealed.segment.end() <= flushed)
     }
@@ -253,8 +253,8 @@ impl<M: Memory> Log<M> {
         // After plain units, the seal waits for the sync that makes the whole segment durable. A
         // durable seal would need the units before it flushed first: measured at five flushes per
         // segment, and a tenth of the speed.
-        open.durable = self.units.back().is_none_or(|unit| unit.durable);
-        open.seal = true;
+        open.needs_durable_write = self.units.back().is_none_or(|unit| unit.needs_durable_write);
+        open.is_last_in_segment = true;
         self.open = Some(open);
         self.close_unit(now);
         self.submit(now, out);

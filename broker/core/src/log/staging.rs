@@ -31,7 +31,7 @@ const UNSTAGED_SYNC_BYTES: usize = 1 << 20;
 const CONTENDED_US: u64 = 1_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RingState {
+enum StagingRingState {
     Absent,
     Opening,
     Open,
@@ -40,18 +40,18 @@ enum RingState {
 /// Whether the staging ring accepts units, and how far they may be ahead of the flush.
 #[derive(Debug)]
 pub(super) struct StagingTracker {
-    state: RingState,
+    state: StagingRingState,
     ring_bytes: u64,
     /// Before this time, the ring is neither created nor written.
     resume_us: u64,
     /// Id of the unit after the last one that was handed to the ring.
     next_unit: u64,
     /// The file has nothing from before this position.
-    oldest: u64,
+    oldest_position_in_ring: u64,
     /// The last staged units without a gap. Other units leave old bytes in the file.
     contiguous: Range<u64>,
     /// The file may have messages that the log has deleted.
-    is_stale: bool,
+    may_hold_deleted_data: bool,
     /// A SYNC record or a consumer waits until the log is durable up to here.
     awaited_end: u64,
     contended_until_us: u64,
@@ -68,13 +68,13 @@ impl StagingTracker {
     pub(super) fn new(config: &ShardConfig) -> StagingTracker {
         let bytes = config.staging_bytes.min(config.segment_bytes);
         StagingTracker {
-            state: RingState::Absent,
+            state: StagingRingState::Absent,
             ring_bytes: bytes.next_multiple_of(BLOCK_BYTES as u64),
             resume_us: 0,
             next_unit: 0,
-            oldest: u64::MAX,
+            oldest_position_in_ring: u64::MAX,
             contiguous: 0..0,
-            is_stale: false,
+            may_hold_deleted_data: false,
             awaited_end: 0,
             last_mark_end: 0,
             contended_until_us: 0,
@@ -90,7 +90,7 @@ impl StagingTracker {
         self.contended_until_us = now.mono_us + CONTENDED_US;
     }
 
-    pub(super) fn is_awaited(&self, position: u64) -> bool {
+    pub(super) fn is_durability_awaited(&self, position: u64) -> bool {
         position < self.awaited_end
     }
 
@@ -98,7 +98,7 @@ impl StagingTracker {
         self.period_bytes += bytes as u64;
     }
 
-    fn begin_period(&mut self, period: u64) {
+    fn begin_flush_rate_period(&mut self, period: u64) {
         if period != self.period {
             let bytes = std::mem::take(&mut self.period_bytes);
             self.previous_bytes = if period == self.period + 1 { bytes } else { 0 };
@@ -111,14 +111,14 @@ impl StagingTracker {
             self.contiguous.start = unit.start;
         }
         self.contiguous.end = unit.end;
-        self.oldest = match unit.end - self.contiguous.start >= self.ring_bytes {
+        self.oldest_position_in_ring = match unit.end - self.contiguous.start >= self.ring_bytes {
             true => unit.end - self.ring_bytes,
-            false => self.oldest.min(unit.start),
+            false => self.oldest_position_in_ring.min(unit.start),
         };
     }
 
     fn fail(&mut self, now: Now) {
-        self.state = RingState::Absent;
+        self.state = StagingRingState::Absent;
         self.resume_us = now.mono_us + RING_RETRY_US;
     }
 }
@@ -127,7 +127,7 @@ impl<M: Memory> Log<M> {
     /// Whether [`Log::open_ring`] may be called.
     pub(crate) fn may_open_ring(&self, now: Now) -> bool {
         let staging = &self.staging;
-        staging.state == RingState::Absent
+        staging.state == StagingRingState::Absent
             && staging.ring_bytes > 0
             && now.mono_us >= staging.resume_us
             && self.units.get(self.completed).is_none_or(|unit| unit.id >= staging.next_unit)
@@ -136,7 +136,7 @@ impl<M: Memory> Log<M> {
     }
 
     pub(crate) fn open_ring(&mut self, out: &mut Outbox<M::Block>) {
-        self.staging.state = RingState::Opening;
+        self.staging.state = StagingRingState::Opening;
         out.actions.push(Action::OpenRing { log_id: self.log_id, bytes: self.staging.ring_bytes });
     }
 
@@ -144,10 +144,10 @@ impl<M: Memory> Log<M> {
         match is_open {
             true => {
                 let staging = &mut self.staging;
-                staging.state = RingState::Open;
-                staging.oldest = u64::MAX;
+                staging.state = StagingRingState::Open;
+                staging.oldest_position_in_ring = u64::MAX;
                 staging.contiguous = 0..0;
-                staging.is_stale = false;
+                staging.may_hold_deleted_data = false;
             }
             false => self.staging.fail(now),
         }
@@ -155,17 +155,17 @@ impl<M: Memory> Log<M> {
 
     /// Marks the ring for replacement if it may have data of a deleted segment or a hole that ends
     /// here. An idle ring would keep those messages for ever.
-    pub(crate) fn erase_staged(&mut self, end: u64) {
+    pub(crate) fn mark_ring_stale_before(&mut self, end: u64) {
         let staging = &mut self.staging;
-        staging.is_stale |= staging.oldest < end;
-        if staging.is_stale && staging.state == RingState::Open {
-            staging.state = RingState::Absent;
+        staging.may_hold_deleted_data |= staging.oldest_position_in_ring < end;
+        if staging.may_hold_deleted_data && staging.state == StagingRingState::Open {
+            staging.state = StagingRingState::Absent;
         }
     }
 
     /// Whether the ring must be replaced, even if nobody waits for it.
     pub(crate) fn has_stale_ring(&self) -> bool {
-        self.staging.is_stale
+        self.staging.may_hold_deleted_data
     }
 
     /// Records that the ring has the units up to `end`. `took_us` is `None` if the copy failed.
@@ -176,12 +176,12 @@ impl<M: Memory> Log<M> {
         now: Now,
         out: &mut Outbox<M::Block>,
     ) {
-        if self.staging.state != RingState::Open {
+        if self.staging.state != StagingRingState::Open {
             return;
         }
         let Some(took_us) = took_us else {
             // The failed copies have overwritten nothing.
-            self.staging.oldest = 0;
+            self.staging.oldest_position_in_ring = 0;
             self.staging.fail(now);
             return self.submit(now, out);
         };
@@ -193,15 +193,15 @@ impl<M: Memory> Log<M> {
 
     /// Copies closed units to the ring, in order, up to the first that cannot be.
     pub(super) fn stage_units(&mut self, now: Now, out: &mut Outbox<M::Block>) {
-        if self.staging.state != RingState::Open {
+        if self.staging.state != StagingRingState::Open {
             return;
         }
-        self.staging.begin_period(now.mono_us / self.sync_after_us().max(1));
+        self.staging.begin_flush_rate_period(now.mono_us / self.sync_after_us().max(1));
         for index in self.first_unstaged()..self.units.len() {
             let unit = &self.units[index];
             // SYNC records gain nothing from a copy. Flush marks and seals must not hold up what
             // follows.
-            let is_sync = unit.durable && unit.used > UNIT_HEADER_BYTES;
+            let is_sync = unit.needs_durable_write && unit.used > UNIT_HEADER_BYTES;
             if is_sync || !self.can_stage(unit.position, unit.bytes, now) {
                 return;
             }
@@ -209,7 +209,7 @@ impl<M: Memory> Log<M> {
             if unit.state == UnitWriteState::Closed {
                 unit.is_staged = true;
                 self.backlog_bytes -= unit.bytes;
-                if unit.durable {
+                if unit.needs_durable_write {
                     self.staging.last_mark_end = unit.end();
                 }
             }
@@ -220,15 +220,15 @@ impl<M: Memory> Log<M> {
             out.actions.push(Action::Stage(StagedUnit {
                 position: unit.position,
                 block,
-                used: unit.used,
+                unpadded_bytes: unit.used,
             }));
         }
     }
 
     /// Whether the ring would accept the open unit.
-    pub(super) fn can_stage_open(&self, open: &OpenUnit<M::Block>, now: Now) -> bool {
-        self.staging.state == RingState::Open
-            && !open.durable
+    pub(super) fn can_stage_open_unit(&self, open: &OpenUnit<M::Block>, now: Now) -> bool {
+        self.staging.state == StagingRingState::Open
+            && !open.needs_durable_write
             && self.first_unstaged() == self.units.len()
             && self.can_stage(open.position, open.used.next_multiple_of(BLOCK_BYTES), now)
     }
@@ -247,10 +247,10 @@ impl<M: Memory> Log<M> {
         let unflushed = end - self.units.front().map_or(position, |oldest| oldest.position);
         keeps_up
             && unflushed <= self.staging_window_bytes(now)
-            && end - self.written_to().0 <= self.staging.ring_bytes
+            && end - self.first_unwritten_position().0 <= self.staging.ring_bytes
             && now.mono_us >= self.staging.resume_us
             && self.failed.is_none()
-            && self.segment_of(position).is_some_and(|segment| segment.ready)
+            && self.segment_of(position).is_some_and(|segment| segment.is_created)
     }
 
     /// How far `staged` may be ahead of `flushed`. A SYNC record waits for all of it.
@@ -266,8 +266,8 @@ impl<M: Memory> Log<M> {
     /// After this many written bytes the log is synced.
     pub(super) fn sync_after_bytes(&self, now: Now) -> usize {
         let bytes = match self.staging.state {
-            RingState::Open => (self.staging_window_bytes(now) / WINDOW_PARTS) as usize,
-            RingState::Absent | RingState::Opening => UNSTAGED_SYNC_BYTES,
+            StagingRingState::Open => (self.staging_window_bytes(now) / WINDOW_PARTS) as usize,
+            StagingRingState::Absent | StagingRingState::Opening => UNSTAGED_SYNC_BYTES,
         };
         bytes.min(self.limits.async_flush_bytes)
     }
@@ -275,8 +275,8 @@ impl<M: Memory> Log<M> {
     /// For how long the staged unit at this position waits to be batched with others.
     pub(super) fn linger_us(&self, position: u64) -> u64 {
         let staging = &self.staging;
-        let is_needed = staging.is_awaited(position) || position < staging.last_mark_end;
-        if is_needed || staging.state != RingState::Open {
+        let is_needed = staging.is_durability_awaited(position) || position < staging.last_mark_end;
+        if is_needed || staging.state != StagingRingState::Open {
             0
         } else {
             self.limits.async_flush_us / 5

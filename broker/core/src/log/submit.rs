@@ -20,9 +20,9 @@ impl<M: Memory> Log<M> {
         let is_next = self.backlog_bytes == 0 && self.in_flight < self.limits.units_in_flight;
         let may_submit = match open.used < self.limits.small_unit_bytes {
             true => self.small_in_flight < self.limits.small_units_in_flight,
-            false => open.used >= self.limits.submit_threshold(self.in_flight),
+            false => open.used >= self.limits.submit_threshold_bytes(self.in_flight),
         };
-        if is_next && may_submit || self.can_stage_open(open, now) {
+        if is_next && may_submit || self.can_stage_open_unit(open, now) {
             self.close_unit(now);
             self.submit(now, out);
         }
@@ -31,18 +31,18 @@ impl<M: Memory> Log<M> {
     /// Stages and writes the closed units that are ready.
     pub(super) fn submit(&mut self, now: Now, out: &mut Outbox<M::Block>) {
         self.stage_units(now, out);
-        while let Some(count) = self.next_batch(now) {
+        while let Some(count) = self.next_write_unit_count(now) {
             self.submit_batch(count, out);
         }
     }
 
     /// How many units the next write has, if it may begin.
-    fn next_batch(&self, now: Now) -> Option<usize> {
+    fn next_write_unit_count(&self, now: Now) -> Option<usize> {
         let first = self.units.get(self.submitted)?;
         if self.failed.is_some() || self.in_flight >= self.limits.units_in_flight {
             return None;
         }
-        let segment = self.segment_of(first.position).filter(|segment| segment.ready)?;
+        let segment = self.segment_of(first.position).filter(|segment| segment.is_created)?;
         if !first.is_staged {
             return Some(1);
         }
@@ -66,14 +66,14 @@ impl<M: Memory> Log<M> {
         let write = first.id;
         let position = first.position;
         // One durable write is faster than a plain one and a sync.
-        let durable = first.is_staged && self.staging.is_awaited(position)
-            || self.units.range(batch.clone()).any(|unit| unit.durable);
+        let durable = first.is_staged && self.staging.is_durability_awaited(position)
+            || self.units.range(batch.clone()).any(|unit| unit.needs_durable_write);
         let mut bytes = 0;
         for unit in self.units.range_mut(batch.clone()) {
             assert_eq!(unit.position, position + bytes as u64, "the units of a write adjoin");
             unit.state = UnitWriteState::Writing(write);
-            self.durable_units += usize::from(durable && !unit.durable);
-            unit.durable = durable;
+            self.durable_units += usize::from(durable && !unit.needs_durable_write);
+            unit.needs_durable_write = durable;
             bytes += unit.bytes;
             if !unit.is_staged {
                 self.backlog_bytes -= unit.bytes;

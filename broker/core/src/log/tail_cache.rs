@@ -6,10 +6,10 @@
 //!   only after it was flushed;
 //! - fresh memory stalls requests, so the cache grows only for a reason: beyond [`RECYCLED_BYTES`]
 //!   for bulk writes or for unread records, and beyond its base size for both together;
-//! - the latter takes only [`SpareMemory`], and releases it again.
+//! - the latter takes only [`TailCacheAllowance`], and releases it again.
 
-use crate::interface::{Block, BlockSlice, SpareMemory};
-use crate::log::TouchedQueue;
+use crate::interface::{Block, BlockSlice, TailCacheAllowance};
+use crate::log::QueueSlotAndEndOffset;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
@@ -29,11 +29,11 @@ struct CachedUnit<B> {
     position: u64,
     block: Rc<B>,
     /// Where the log continues: after the last unit of a segment, in the next one.
-    next: u64,
+    next_position: u64,
     /// The time of the last [`TailCache::resize`] before the unit was added.
     added_us: u64,
     /// The unit's last message, as a sample of all of them.
-    sample: Option<TouchedQueue>,
+    last_message: Option<QueueSlotAndEndOffset>,
 }
 
 /// An in-memory cache of the newest write units.
@@ -56,10 +56,10 @@ pub(crate) struct TailCache<B> {
     paused_until_us: u64,
     /// Readers that wait for records to be flushed, and then want them from memory.
     pins: usize,
-    /// Bytes added since the last [`TailCache::set_unread`].
+    /// Bytes added since the last [`TailCache::set_next_evicted_unread`].
     unchecked_bytes: usize,
     /// A consumer group or a slave has not read what is evicted next.
-    is_unread: bool,
+    is_next_evicted_unread: bool,
 }
 
 impl<B: Block> TailCache<B> {
@@ -76,7 +76,7 @@ impl<B: Block> TailCache<B> {
             paused_until_us: 0,
             pins: 0,
             unchecked_bytes: 0,
-            is_unread: false,
+            is_next_evicted_unread: false,
         }
     }
 
@@ -98,31 +98,31 @@ impl<B: Block> TailCache<B> {
         self.paused_until_us = now_us + 1_000_000;
     }
 
-    /// Whether [`TailCache::set_unread`] is due.
+    /// Whether [`TailCache::set_next_evicted_unread`] is due.
     pub(crate) fn needs_reader_check(&self) -> bool {
         self.unchecked_bytes >= CHECK_INTERVAL_BYTES
     }
 
     /// A message that is evicted soon, with the position of its unit.
-    pub(crate) fn next_evicted(&self) -> Option<(u64, TouchedQueue)> {
+    pub(crate) fn message_evicted_soon(&self) -> Option<(u64, QueueSlotAndEndOffset)> {
         let from = self.start()? + (self.bytes / 8).min(CHECK_AHEAD_BYTES) as u64;
-        let first = self.units.partition_point(|unit| unit.next <= from);
+        let first = self.units.partition_point(|unit| unit.next_position <= from);
         let mut units = self.units.range(first..).take(CHECK_UNITS_MAX);
-        units.find_map(|unit| Some((unit.position, unit.sample?)))
+        units.find_map(|unit| Some((unit.position, unit.last_message?)))
     }
 
-    /// Records whether a reader still needs [`TailCache::next_evicted`].
-    pub(crate) fn set_unread(&mut self, is_unread: bool) {
+    /// Records whether a reader still needs [`TailCache::message_evicted_soon`].
+    pub(crate) fn set_next_evicted_unread(&mut self, is_unread: bool) {
         self.unchecked_bytes = 0;
-        self.is_unread = is_unread;
+        self.is_next_evicted_unread = is_unread;
     }
 
     /// Makes space for a unit of this length without evicting another, if that is worth fresh memory.
     pub(crate) fn grow(&mut self, bytes: usize, is_bulk: bool, is_ready: impl FnOnce() -> bool) {
-        if is_bulk || self.is_unread {
+        if is_bulk || self.is_next_evicted_unread {
             self.limit = self.limit.max(self.base_bytes.min(self.bytes + bytes));
         }
-        if !self.is_unread || self.resized_us < self.paused_until_us {
+        if !self.is_next_evicted_unread || self.resized_us < self.paused_until_us {
             return;
         }
         if is_bulk {
@@ -139,13 +139,19 @@ impl<B: Block> TailCache<B> {
     }
 
     /// Evicts what has expired, and what no longer fits.
-    pub(crate) fn resize(&mut self, spare: SpareMemory, now_us: u64, flushed: u64, written: u64) {
-        (self.spare_bytes, self.resized_us) = (spare.bytes, now_us);
+    pub(crate) fn resize(
+        &mut self,
+        spare: TailCacheAllowance,
+        now_us: u64,
+        flushed: u64,
+        written: u64,
+    ) {
+        (self.spare_bytes, self.resized_us) = (spare.extra_bytes, now_us);
         if self.grown_until == 0 {
             return;
         }
-        self.limit = self.limit.min(self.base_bytes.saturating_add(spare.bytes));
-        self.evict(now_us.saturating_sub(spare.keep_us), flushed, written);
+        self.limit = self.limit.min(self.base_bytes.saturating_add(spare.extra_bytes));
+        self.evict(now_us.saturating_sub(spare.max_cached_age_us), flushed, written);
         self.limit = self.limit.min(self.bytes).max(self.base_bytes.min(RECYCLED_BYTES));
     }
 
@@ -156,7 +162,7 @@ impl<B: Block> TailCache<B> {
         &mut self,
         range: Range<u64>,
         block: &Rc<B>,
-        sample: Option<TouchedQueue>,
+        sample: Option<QueueSlotAndEndOffset>,
         flushed: u64,
         written: u64,
     ) {
@@ -166,9 +172,9 @@ impl<B: Block> TailCache<B> {
         self.units.push_back(CachedUnit {
             position,
             block: Rc::clone(block),
-            next,
+            next_position: next,
             added_us: self.resized_us,
-            sample,
+            last_message: sample,
         });
         if self.limit > self.base_bytes {
             self.grown_until = next;
@@ -206,7 +212,7 @@ impl<B: Block> TailCache<B> {
     /// The units from the one at `position` on, each with its position and where the log continues.
     pub(crate) fn units_from(&self, position: u64) -> impl Iterator<Item = (u64, &Rc<B>, u64)> {
         let first = self.units.partition_point(|unit| unit.position < position);
-        self.units.range(first..).map(|unit| (unit.position, &unit.block, unit.next))
+        self.units.range(first..).map(|unit| (unit.position, &unit.block, unit.next_position))
     }
 
     /// The `bytes` from `position` on, if they are in memory. Records never span units.
@@ -228,8 +234,8 @@ mod tests {
     #[test]
     fn the_cache_does_not_grow_during_an_import() {
         let mut tail = TailCache::<HeapBlock>::new(10);
-        let spare = SpareMemory { bytes: 100, keep_us: 0 };
-        tail.set_unread(true);
+        let spare = TailCacheAllowance { extra_bytes: 100, max_cached_age_us: 0 };
+        tail.set_next_evicted_unread(true);
         tail.pause_growth(5);
         for (now_us, limit) in [(1_000_000, 10), (2_000_000, 50)] {
             tail.resize(spare, now_us, 0, 0);

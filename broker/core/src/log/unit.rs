@@ -6,7 +6,7 @@
 
 use crate::format::WRITTEN_BY_NEWER_VERSION;
 use crate::interface::{BLOCK_BYTES, Block, Memory};
-use crate::log::TouchedQueue;
+use crate::log::QueueSlotAndEndOffset;
 use ringmq_schema::record::{
     self, RecordError, RecordHeader, RecordKind, UNIT_HEADER_BYTES, UnitHeader,
 };
@@ -34,10 +34,10 @@ pub(crate) struct OpenUnit<B> {
     /// Maximum length of the unit.
     pub(crate) limit: usize,
     /// Whether a record in it must be durable before it is acknowledged.
-    pub(crate) durable: bool,
+    pub(crate) needs_durable_write: bool,
     /// Whether it is the last of its segment.
-    pub(crate) seal: bool,
-    pub(crate) touched: Vec<TouchedQueue>,
+    pub(crate) is_last_in_segment: bool,
+    pub(crate) touched_queues: Vec<QueueSlotAndEndOffset>,
 }
 
 impl<B: Block> OpenUnit<B> {
@@ -45,7 +45,7 @@ impl<B: Block> OpenUnit<B> {
         position: u64,
         block: B,
         limit: usize,
-        touched: Vec<TouchedQueue>,
+        touched: Vec<QueueSlotAndEndOffset>,
     ) -> OpenUnit<B> {
         debug_assert!(touched.is_empty());
         OpenUnit {
@@ -53,9 +53,9 @@ impl<B: Block> OpenUnit<B> {
             block,
             used: UNIT_HEADER_BYTES,
             limit,
-            durable: false,
-            seal: false,
-            touched,
+            needs_durable_write: false,
+            is_last_in_segment: false,
+            touched_queues: touched,
         }
     }
 
@@ -77,7 +77,7 @@ impl<B: Block> OpenUnit<B> {
         memory: &mut M,
     ) -> usize {
         // A seal needs a record of its own, even if the unit fills its last block exactly.
-        let bytes = (self.used + if self.seal { record::ALIGNMENT } else { 0 })
+        let bytes = (self.used + if self.is_last_in_segment { record::ALIGNMENT } else { 0 })
             .next_multiple_of(BLOCK_BYTES);
         assert!(bytes <= self.limit);
         if bytes <= self.block.bytes().len() / 4 {
@@ -85,7 +85,7 @@ impl<B: Block> OpenUnit<B> {
             self.move_to(memory.allocate(bytes));
         }
         let target = self.block.bytes_mut();
-        record::write_padding(&mut target[self.used..bytes], self.seal);
+        record::write_padding(&mut target[self.used..bytes], self.is_last_in_segment);
         let UnitHeaderFields { epoch, shard, flushed, log_id, snapshot, epoch_id } = *fields;
         let length = bytes as u32;
         let position = self.position;
@@ -119,15 +119,15 @@ pub(crate) struct ClosedUnit<B> {
     pub(crate) is_staged: bool,
     /// The block, until `written` has passed it.
     pub(crate) block: Option<Rc<B>>,
-    pub(crate) durable: bool,
+    pub(crate) needs_durable_write: bool,
     /// Whether this is the first unit of a small write.
     pub(crate) small: bool,
     pub(crate) state: UnitWriteState,
     /// Whether it is durable: by its own write, or by a sync that began after that write ended.
     pub(crate) synced: bool,
     /// Id of the sync that covers the unit.
-    pub(crate) sync: Option<u64>,
-    pub(crate) touched: Vec<TouchedQueue>,
+    pub(crate) sync_id: Option<u64>,
+    pub(crate) touched_queues: Vec<QueueSlotAndEndOffset>,
 }
 
 impl<B> ClosedUnit<B> {
@@ -148,9 +148,9 @@ pub(crate) fn header_matches(header: &UnitHeader, log_id: u64, shard: u32, posit
         && header.position.get() == position
 }
 
-/// Checks every record of a complete unit; with `payloads`, also the checksums of their payloads.
+/// Checks every record of a complete unit; with `verify_payloads`, also the checksums of their payloads.
 /// Returns whether the unit is the last of its segment.
-pub(crate) fn check_unit(unit: &[u8], payloads: bool) -> Result<bool, &'static str> {
+pub(crate) fn check_unit(unit: &[u8], verify_payloads: bool) -> Result<bool, &'static str> {
     let header = UnitHeader::read(unit).ok_or("no write unit begins here")?;
     let position = header.position.get();
     let epoch = header.epoch;
@@ -167,7 +167,7 @@ pub(crate) fn check_unit(unit: &[u8], payloads: bool) -> Result<bool, &'static s
         match found {
             Some(found) => {
                 found.check_header().map_err(|error| corruption_reason(&error))?;
-                if payloads {
+                if verify_payloads {
                     found.check_payload().map_err(|error| corruption_reason(&error))?;
                 }
                 if found.header.position.get() != position + at as u64

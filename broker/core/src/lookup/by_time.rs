@@ -1,6 +1,6 @@
 //! Finds offsets by time, for many queues at once.
 //!
-//! Times in a queue never decrease ([`crate::index::IndexEntry::latest_ms`]). So a binary search over
+//! Times in a queue never decrease ([`crate::index::IndexEntry::max_store_ms`]). So a binary search over
 //! the stretches of a queue, by the newest time that the directory has of each, finds one stretch,
 //! and a search of its entries finds the offset.
 //!
@@ -10,9 +10,10 @@
 //!   that queue gets the status `ReadFailed`.
 
 use crate::context::ShardContext;
-use crate::context::deferred::PendingStartReport;
+use crate::context::deferred::PendingGroupStartReport;
 use crate::index::{
-    DirectoryRow as Row, IndexHeader, PageBody, StoreTimeSearch, TimeSearchStep, decode_row,
+    IndexHeader, PageBody, QueueRangeDirectoryRow as Row, StoreTimeSearch, TimeSearchStep,
+    decode_row,
 };
 use crate::interface::{Block, Memory, Outbox};
 use crate::lookup::{
@@ -20,7 +21,7 @@ use crate::lookup::{
 };
 use crate::peer::QueueId;
 use crate::queue::locate::IndexPageRange;
-use crate::queue::{IndexStretch, Queue};
+use crate::queue::{IndexedOffsetRange, Queue};
 use crate::request::{ReplyTo, RequestResult};
 use crate::state::ShardState;
 use ringmq_schema::consume::{FoundOffset, SearchOffsetsAnswer, SearchOffsetsAnswerArgs};
@@ -36,7 +37,7 @@ const QUEUES_PER_STEP: usize = 64;
 pub(crate) struct OffsetsByTimeLookup {
     /// Receives the response, unless the search is internal and has a `purpose`.
     pub(crate) reply_to: ReplyTo,
-    purpose: Option<SearchPurpose>,
+    purpose: Option<InternalTimeSearchPurpose>,
     queues: Vec<QueueTimeSearch>,
     started: usize,
     waiting: usize,
@@ -44,11 +45,11 @@ pub(crate) struct OffsetsByTimeLookup {
 
 /// Why the shard itself searches for offsets by time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum SearchPurpose {
+pub(crate) enum InternalTimeSearchPurpose {
     /// The offsets become a consumer group's start offsets.
-    Group(PendingStartReport),
+    GroupStartOffsets(PendingGroupStartReport),
     /// The deletion with this number covers the messages before the offsets.
-    Deletion(u64),
+    DeletionBoundary(u64),
 }
 
 /// The search by store time in one queue.
@@ -57,9 +58,9 @@ pub(crate) struct QueueTimeSearch {
     id: QueueId,
     at_ms: i64,
     /// Everything before this offset was stored before the time.
-    low: u64,
+    low_offset: u64,
     /// The lowest stretch found so far whose last record was stored at the time or later.
-    hit: Option<IndexStretch>,
+    candidate_stretch: Option<IndexedOffsetRange>,
     header: Option<IndexHeader>,
     search: Option<StoreTimeSearch>,
     found: Option<(u64, Status)>,
@@ -68,7 +69,15 @@ pub(crate) struct QueueTimeSearch {
 impl QueueTimeSearch {
     /// A search to be done.
     pub(crate) fn new(id: QueueId, at_ms: i64) -> QueueTimeSearch {
-        QueueTimeSearch { id, at_ms, low: 0, hit: None, header: None, search: None, found: None }
+        QueueTimeSearch {
+            id,
+            at_ms,
+            low_offset: 0,
+            candidate_stretch: None,
+            header: None,
+            search: None,
+            found: None,
+        }
     }
 
     /// A search whose result is known.
@@ -82,23 +91,24 @@ impl QueueTimeSearch {
     }
 
     /// The stretch to examine next, if one is left.
-    fn next_stretch(&mut self, queue: &Queue) -> Option<IndexStretch> {
-        self.low = self.low.max(queue.min);
-        if self.hit.is_some_and(|hit| hit.end() <= queue.min) {
+    fn next_stretch(&mut self, queue: &Queue) -> Option<IndexedOffsetRange> {
+        self.low_offset = self.low_offset.max(queue.min_offset);
+        if self.candidate_stretch.is_some_and(|hit| hit.end() <= queue.min_offset) {
             // The stretch expired meanwhile, and a later one may be the lowest.
-            (self.hit, self.search) = (None, None);
+            (self.candidate_stretch, self.search) = (None, None);
         }
-        let first = queue.stretches.partition_point(|stretch| stretch.end() <= self.low);
-        let end = self.hit.map_or(u64::MAX, |hit| hit.first_offset);
-        let last = queue.stretches.partition_point(|stretch| stretch.first_offset < end);
-        (first < last).then(|| queue.stretches[first + (last - first) / 2])
+        let first =
+            queue.indexed_ranges.partition_point(|stretch| stretch.end() <= self.low_offset);
+        let end = self.candidate_stretch.map_or(u64::MAX, |hit| hit.first_offset);
+        let last = queue.indexed_ranges.partition_point(|stretch| stretch.first_offset < end);
+        (first < last).then(|| queue.indexed_ranges[first + (last - first) / 2])
     }
 }
 
 /// Whether the entries in memory are enough for the search.
 fn is_resolvable_in_memory(queue: &Queue, at_ms: i64) -> bool {
-    let first = queue.chunks.front().and_then(|chunk| chunk.entries().first());
-    queue.stretches.is_empty() || first.is_some_and(|entry| entry.latest_ms < at_ms)
+    let first = queue.memory_chunks.front().and_then(|chunk| chunk.entries().first());
+    queue.indexed_ranges.is_empty() || first.is_some_and(|entry| entry.max_store_ms < at_ms)
 }
 
 impl<B: Block> ActiveLookups<B> {
@@ -114,7 +124,7 @@ impl<B: Block> ActiveLookups<B> {
             match cx.state.queues.get(time.id) {
                 None => time.finish(0, Status::Ok),
                 Some(queue) if is_resolvable_in_memory(queue, time.at_ms) => {
-                    let offset = queue.offset_at_time(time.at_ms).max(queue.min);
+                    let offset = queue.offset_at_time(time.at_ms).max(queue.min_offset);
                     time.finish(offset, Status::Ok);
                 }
                 Some(_) => {}
@@ -127,7 +137,7 @@ impl<B: Block> ActiveLookups<B> {
         self.check_capacity(cx)?;
         self.start_lookup(
             cx,
-            LookupJob::Times(OffsetsByTimeLookup {
+            LookupJob::OffsetsByTime(OffsetsByTimeLookup {
                 reply_to,
                 purpose: None,
                 queues,
@@ -143,7 +153,7 @@ impl<B: Block> ActiveLookups<B> {
     pub(crate) fn search_past_end_offsets<M: Memory<Block = B>>(
         &mut self,
         cx: &mut ShardContext<M>,
-        purpose: SearchPurpose,
+        purpose: InternalTimeSearchPurpose,
         queues: Vec<QueueTimeSearch>,
         out: &mut Outbox<M::Block>,
     ) {
@@ -155,7 +165,7 @@ impl<B: Block> ActiveLookups<B> {
             started: 0,
             waiting: 0,
         };
-        self.start_lookup(cx, LookupJob::Times(times), out);
+        self.start_lookup(cx, LookupJob::OffsetsByTime(times), out);
     }
 
     /// Continues a search. Returns whether it ended.
@@ -169,7 +179,7 @@ impl<B: Block> ActiveLookups<B> {
         let mut steps = 0;
         while times.waiting < CONCURRENT_QUEUES_MAX && times.started < times.queues.len() {
             if steps == QUEUES_PER_STEP {
-                self.ready.insert(lookup_id);
+                self.yielded.insert(lookup_id);
                 return false;
             }
             let part = times.started;
@@ -205,7 +215,7 @@ impl<B: Block> ActiveLookups<B> {
     ) {
         times.waiting -= 1;
         let time = &mut times.queues[part];
-        if loaded.payload.is_none() && cx.log.segment_of(loaded.name.base).is_some() {
+        if loaded.payload.is_none() && cx.log.segment_of(loaded.page_range.segment_base).is_some() {
             time.finish(0, Status::ReadFailed);
             return;
         }
@@ -219,7 +229,11 @@ impl<B: Block> ActiveLookups<B> {
 
     /// Stores the result of an internal search. If a queue cannot be read, all of its messages
     /// count as newer.
-    fn store_found_offsets(&mut self, purpose: SearchPurpose, queues: &[QueueTimeSearch]) {
+    fn store_found_offsets(
+        &mut self,
+        purpose: InternalTimeSearchPurpose,
+        queues: &[QueueTimeSearch],
+    ) {
         let end = |time: &QueueTimeSearch| match time.found {
             Some((offset, Status::Ok)) => (time.id, offset),
             _ => (time.id, 0),
@@ -241,8 +255,8 @@ fn step_queue_search<M: Memory>(
             return None;
         };
         let middle = time.next_stretch(queue);
-        let Some(stretch) = middle.or(time.hit) else {
-            let offset = queue.offset_at_time(time.at_ms).max(queue.min);
+        let Some(stretch) = middle.or(time.candidate_stretch) else {
+            let offset = queue.offset_at_time(time.at_ms).max(queue.min_offset);
             time.finish(offset, Status::Ok);
             return None;
         };
@@ -270,8 +284,8 @@ fn step_queue_search<M: Memory>(
         };
         let mut payload = |number| cached_page(index_pages, loaded, single_page(base, number));
         let stepped = match middle {
-            Some(middle) => time.compare(&header, middle, &mut payload),
-            None => time.search(&header, stretch, queue, &mut payload),
+            Some(middle) => time.compare_with_stretch_end(&header, middle, &mut payload),
+            None => time.search_within_stretch(&header, stretch, queue, &mut payload),
         };
         time.header = Some(header);
         match stepped {
@@ -312,14 +326,15 @@ enum SearchInterruption {
 
 impl QueueTimeSearch {
     /// Compares the time with the newest record of a stretch.
-    fn compare(
+    fn compare_with_stretch_end(
         &mut self,
         header: &IndexHeader,
-        stretch: IndexStretch,
+        stretch: IndexedOffsetRange,
         payload: &mut impl FnMut(u32) -> Option<PageBody>,
     ) -> Result<(), SearchInterruption> {
-        let spot =
-            header.locate_directory_row(stretch.number).ok_or(SearchInterruption::Corrupt)?;
+        let spot = header
+            .locate_directory_row(stretch.directory_row)
+            .ok_or(SearchInterruption::Corrupt)?;
         let page = payload(spot.page).ok_or(SearchInterruption::NeedsPage(spot.page))?;
         let known: Row = decode_row(&page, spot.row).ok_or(SearchInterruption::Corrupt)?;
         let offset = stretch.first_offset;
@@ -331,18 +346,18 @@ impl QueueTimeSearch {
             return Err(SearchInterruption::Corrupt);
         }
         if known.last_ms < self.at_ms {
-            self.low = stretch.end();
+            self.low_offset = stretch.end();
         } else {
-            self.hit = Some(stretch);
+            self.candidate_stretch = Some(stretch);
         }
         Ok(())
     }
 
     /// Finds the first entry of this stretch that was stored at the time or later.
-    fn search(
+    fn search_within_stretch(
         &mut self,
         header: &IndexHeader,
-        stretch: IndexStretch,
+        stretch: IndexedOffsetRange,
         queue: &Queue,
         payload: &mut impl FnMut(u32) -> Option<PageBody>,
     ) -> Result<(), SearchInterruption> {
@@ -355,7 +370,7 @@ impl QueueTimeSearch {
             TimeSearchStep::NeedsPage(page) => Err(SearchInterruption::NeedsPage(page)),
             TimeSearchStep::Done(number) if number < count => {
                 let offset = stretch.first_offset + u64::from(number);
-                self.finish(offset.max(queue.min).min(queue.visible), Status::Ok);
+                self.finish(offset.max(queue.min_offset).min(queue.visible_end), Status::Ok);
                 Ok(())
             }
             // According to the index directory, at least the last entry was stored at the time or

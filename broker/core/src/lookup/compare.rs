@@ -107,7 +107,7 @@ impl<B: Block> ActiveLookups<B> {
                 match find.candidates[part].state {
                     CandidateState::Unread(Some(_)) if part > at => {}
                     CandidateState::Unread(known_length) => {
-                        self.read_candidate(cx, lookup_id, find, part, known_length, out)
+                        self.load_candidate_record(cx, lookup_id, find, part, known_length, out)
                     }
                     _ => {}
                 }
@@ -149,12 +149,12 @@ impl<B: Block> ActiveLookups<B> {
             find.before = position;
             find.compared += 1;
         }
-        find.before = find.floor;
+        find.before = find.examined_from;
         true
     }
 
     /// Takes a record from memory, or begins to read it.
-    fn read_candidate<M: Memory<Block = B>>(
+    fn load_candidate_record<M: Memory<Block = B>>(
         &mut self,
         cx: &mut ShardContext<M>,
         lookup_id: u64,
@@ -211,7 +211,7 @@ fn match_record<M: Memory>(
     let is_moving =
         cx.state.registry.moves(id.topic).is_some_and(|it| it.move_by_queue(id.queue).is_some());
     let is_visible = (is_moving || cx.readable_next_offset(id).is_ok())
-        && cx.state.queues.get(id).is_some_and(|q| (q.min..q.visible).contains(&offset));
+        && cx.state.queues.get(id).is_some_and(|q| (q.min_offset..q.visible_end).contains(&offset));
     if !is_visible || find.topic != 0 && find.topic != id.topic {
         return CandidateMatch::Mismatch;
     }

@@ -8,7 +8,7 @@
 //!   together, so that counting takes only a part of the shard's time (promise: isolation);
 //! - pages and records that are read for a count go into no cache, so that consumers keep theirs.
 
-use crate::calls::wait_queue::{FairnessKey, FunctionCaller};
+use crate::calls::wait_queue::{FairnessKey, FilteringRequestId};
 use crate::context::ShardContext;
 use crate::filter::MessageFilter;
 use crate::index::{IndexEntry, IndexSection, PAGE_BYTES, PageBody, check_page, decode_row};
@@ -18,7 +18,7 @@ use crate::lookup::ActiveLookups;
 use crate::lookup::count_requests::{reject_count, respond_to_count};
 use crate::peer::QueueId;
 use crate::queue::locate::{IndexPageRange, record_position};
-use crate::queue::{EntryLocation, IndexStretch};
+use crate::queue::{EntryLocation, IndexedOffsetRange};
 use crate::reads::record_slices::{LogBlock, is_expected_record, slice_record};
 use crate::request::ReplyTo;
 use crate::state::ShardState;
@@ -70,7 +70,7 @@ struct EntryPages {
     first: u32,
     payloads: Vec<PageBody>,
     /// The number of index changes when the pages were read.
-    changes: u64,
+    index_generation: u64,
 }
 
 /// Why a step ended.
@@ -80,7 +80,7 @@ enum CountStopReason {
     /// The step has used its work budget.
     BudgetSpent,
     /// The filter needs a turn to call functions.
-    NeedsTurn,
+    NeedsFunctionTurn,
     /// These pages must be read.
     NeedsPages(IndexPageRange),
     /// This part of the log must be read.
@@ -125,13 +125,17 @@ impl<B: Block> CountLookup<B> {
         bytes: Option<&[u8]>,
     ) -> bool {
         self.is_reading = false;
-        let pages = (name.page..).zip(bytes.unwrap_or_default().chunks_exact(PAGE_BYTES));
-        let payloads = pages.map_while(|(page, bytes)| check_page(name.base, page, bytes));
+        let pages = (name.first_page..).zip(bytes.unwrap_or_default().chunks_exact(PAGE_BYTES));
+        let payloads = pages.map_while(|(page, bytes)| check_page(name.segment_base, page, bytes));
         let payloads: Vec<PageBody> = payloads.map(PageBody::from).collect();
         let is_good = !payloads.is_empty();
         self.is_index_unreadable |= !is_good;
-        self.pages =
-            is_good.then_some(EntryPages { base: name.base, first: name.page, payloads, changes });
+        self.pages = is_good.then_some(EntryPages {
+            base: name.segment_base,
+            first: name.first_page,
+            payloads,
+            index_generation: changes,
+        });
         is_good
     }
 
@@ -145,7 +149,7 @@ impl<B: Block> CountLookup<B> {
     pub(super) fn complete_log_read(&mut self, start: u64, block: Option<Rc<B>>) {
         self.is_reading = false;
         match block {
-            Some(block) => self.block = Some(LogBlock { start, block }),
+            Some(block) => self.block = Some(LogBlock { start_position: start, block }),
             None if self.isolated_offset == Some(self.next_offset) => self.skip_unreadable(),
             None => self.isolated_offset = Some(self.next_offset),
         }
@@ -165,7 +169,8 @@ impl<B: Block> CountLookup<B> {
     }
 
     fn page_payload(&self, base: u64, page: u32, changes: u64) -> Option<PageBody> {
-        let pages = self.pages.as_ref().filter(|p| p.base == base && p.changes == changes)?;
+        let pages =
+            self.pages.as_ref().filter(|p| p.base == base && p.index_generation == changes)?;
         let at = page.checked_sub(pages.first)? as usize;
         pages.payloads.get(at).cloned()
     }
@@ -204,7 +209,7 @@ impl<B: Block> ActiveLookups<B> {
                 return true;
             }
             CountStopReason::BudgetSpent
-            | CountStopReason::NeedsTurn
+            | CountStopReason::NeedsFunctionTurn
             | CountStopReason::NeedsPages(_)
             | CountStopReason::NeedsLog(_)
                 if timed_out =>
@@ -213,11 +218,11 @@ impl<B: Block> ActiveLookups<B> {
                 return true;
             }
             CountStopReason::BudgetSpent => self.counting.push_back(lookup_id),
-            CountStopReason::NeedsTurn => {
+            CountStopReason::NeedsFunctionTurn => {
                 let party = FairnessKey::Connection(count.reply_to.connection);
                 cx.function_queue.enqueue(
                     party,
-                    FunctionCaller::Count(lookup_id),
+                    FilteringRequestId::Count(lookup_id),
                     None,
                     cx.now.mono_us,
                 );
@@ -245,8 +250,8 @@ fn step_count<M: Memory>(
     loop {
         let ShardContext { log, index_pages, state: ShardState { queues, .. }, .. } = cx;
         let Some(queue) = queues.get(count.id) else { return CountStopReason::End };
-        count.next_offset = count.next_offset.max(queue.min);
-        let end = count.end.min(queue.visible);
+        count.next_offset = count.next_offset.max(queue.min_offset);
+        let end = count.end.min(queue.visible_end);
         if count.next_offset >= end {
             return CountStopReason::End;
         }
@@ -258,7 +263,7 @@ fn step_count<M: Memory>(
         let rows;
         let (number, entries) = match queue.find(count.next_offset) {
             None => return CountStopReason::End,
-            Some(EntryLocation::Lost(next)) => {
+            Some(EntryLocation::LostUntil(next)) => {
                 let lost = (next - count.next_offset).min(left);
                 count.unreadable += lost;
                 count.next_offset += lost;
@@ -300,7 +305,7 @@ fn step_count<M: Memory>(
 /// The entries of `stretch` from index `at` to the end of their index page.
 fn entries_from_index(
     segment: Option<Segment>,
-    stretch: IndexStretch,
+    stretch: IndexedOffsetRange,
     at: u32,
     mut payload: impl FnMut(u64, u32) -> Option<PageBody>,
 ) -> Result<Vec<IndexEntry>, CountStopReason> {
@@ -312,8 +317,8 @@ fn entries_from_index(
         let rows = spot.row as u32 + left;
         let count = rows.div_ceil(IndexSection::Entries.rows_per_page()).min(PAGES_AHEAD);
         return Err(CountStopReason::NeedsPages(IndexPageRange {
-            base: segment.base,
-            page: spot.page,
+            segment_base: segment.base,
+            first_page: spot.page,
             count,
         }));
     };
@@ -333,7 +338,10 @@ fn count_entries<M: Memory>(
 ) -> (Option<CountStopReason>, u32) {
     let mut filtered_out = 0;
     if count.filter.is_none() {
-        count.add_matches(entries.len() as u64, entries.first().map_or(0, |entry| entry.latest_ms));
+        count.add_matches(
+            entries.len() as u64,
+            entries.first().map_or(0, |entry| entry.max_store_ms),
+        );
         count.next_offset += entries.len() as u64;
         return (None, filtered_out);
     }
@@ -350,7 +358,7 @@ fn count_entries<M: Memory>(
                 let at = record_position(segment.base, entry);
                 let tail = log.tail.slice(at, entry.bytes);
                 let from_block = || {
-                    let LogBlock { start, block } = count.block.as_ref()?;
+                    let LogBlock { start_position: start, block } = count.block.as_ref()?;
                     slice_record(*start, block, at, entry.bytes)
                 };
                 let is_from_disk = tail.is_none();
@@ -358,7 +366,7 @@ fn count_entries<M: Memory>(
                     let is_isolated = count.isolated_offset == Some(count.next_offset);
                     let unread =
                         if is_isolated { &entries[number..=number] } else { &entries[number..] };
-                    return match read_range(segment, filter, unread) {
+                    return match next_log_range_to_read(segment, filter, unread) {
                         Some(range) => (Some(CountStopReason::NeedsLog(range)), filtered_out),
                         None => (Some(CountStopReason::Unreadable), filtered_out),
                     };
@@ -369,14 +377,14 @@ fn count_entries<M: Memory>(
                     continue;
                 }
                 let Some(verdict) = sql.try_evaluate(slice.bytes(), is_from_disk) else {
-                    return (Some(CountStopReason::NeedsTurn), filtered_out);
+                    return (Some(CountStopReason::NeedsFunctionTurn), filtered_out);
                 };
-                *work = work.saturating_add(verdict.work);
+                *work = work.saturating_add(verdict.work_cost);
                 filtered_out += u32::from(!verdict.is_match);
                 verdict.is_match
             }
         };
-        count.add_matches(u64::from(is_match), entry.latest_ms);
+        count.add_matches(u64::from(is_match), entry.max_store_ms);
         count.next_offset += 1;
         count.isolated_offset = None;
     }
@@ -385,7 +393,7 @@ fn count_entries<M: Memory>(
 
 /// The log range with the first entry that may match, and with nearby later ones. `None`: the index
 /// points outside the segment.
-fn read_range(
+fn next_log_range_to_read(
     segment: &Segment,
     filter: &MessageFilter,
     entries: &[IndexEntry],

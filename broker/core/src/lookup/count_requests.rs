@@ -29,9 +29,9 @@ impl<B: Block> ActiveLookups<B> {
         cx.check_readable(id)?;
         let filter = match (request.popped_by(), request.filter()) {
             (0, None) => None,
-            (0, Some(filter)) => Some(cx.read_filter(filter)?),
+            (0, Some(filter)) => Some(cx.decode_filter(filter)?),
             (group, None) => {
-                cx.check_group(group)?;
+                cx.check_group_exists(group)?;
                 pops.lag_filter(group, id.topic)
             }
             (_, Some(_)) => {
@@ -44,7 +44,7 @@ impl<B: Block> ActiveLookups<B> {
         let count = CountLookup::new(reply_to, id, filter, range, now.mono_us);
         cx.metrics.lookups += 1;
         let lookup_id = self.next_id();
-        self.in_flight.insert(lookup_id, LookupJob::Count(Box::new(count)));
+        self.in_flight.insert(lookup_id, LookupJob::CountMessages(Box::new(count)));
         self.counting.push_back(lookup_id);
         self.step_counts(cx, out);
         Ok(())
@@ -92,13 +92,13 @@ impl<B: Block> ActiveLookups<B> {
         let read = self.register_read(LookupRead {
             lookup,
             part: 0,
-            target: LookupReadTarget::Pages(name),
-            changes,
+            target: LookupReadTarget::IndexPagesForCount(name),
+            index_generation: changes,
         });
         cx.metrics.index_reads += u64::from(name.count);
-        let at = u64::from(name.page) * PAGE_BYTES as u64;
+        let at = u64::from(name.first_page) * PAGE_BYTES as u64;
         let bytes = name.count * PAGE_BYTES as u32;
-        cx.read_index_at(read, name.base, at, bytes, out);
+        cx.read_index_at(read, name.segment_base, at, bytes, out);
     }
 
     /// Handles the result of a count's read, and schedules its next step.
@@ -109,19 +109,21 @@ impl<B: Block> ActiveLookups<B> {
         reading: LookupRead,
         result: Result<Rc<M::Block>, DiskError>,
     ) {
-        let LookupRead { lookup, target, changes, .. } = reading;
+        let LookupRead { lookup, target, index_generation: changes, .. } = reading;
         match target {
             LookupReadTarget::Log(start) => count.complete_log_read(start, result.ok()),
-            LookupReadTarget::Page(_) => {}
-            LookupReadTarget::Pages(_) if changes != cx.indexes.generation() => count.retry_read(),
-            LookupReadTarget::Pages(name) => {
+            LookupReadTarget::IndexPage(_) => {}
+            LookupReadTarget::IndexPagesForCount(_) if changes != cx.indexes.generation() => {
+                count.retry_read()
+            }
+            LookupReadTarget::IndexPagesForCount(name) => {
                 let bytes = result.as_ref().ok().map(|block| block.bytes());
-                let exists = cx.log.segment_of(name.base).is_some();
+                let exists = cx.log.segment_of(name.segment_base).is_some();
                 if !exists {
                     // The segment expired meanwhile, and the queue has nothing there any more.
                     count.retry_read();
                 } else if !count.complete_index_read(name, changes, bytes) {
-                    cx.schedule_index_rebuild(name.base);
+                    cx.schedule_index_rebuild(name.segment_base);
                 }
             }
         }

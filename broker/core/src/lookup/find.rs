@@ -15,7 +15,7 @@ use crate::index::{PLACE_BYTES, SegmentIndexRows};
 use crate::interface::{Block, BlockSlice, Memory, Outbox};
 use crate::log::Segment;
 use crate::lookup::compare::CandidateRecord;
-use crate::lookup::probe::{LookupQuery, ProbeResult, SegmentProbe};
+use crate::lookup::probe::{LookupQuery, ProbeResult, SegmentIndexProbe};
 use crate::lookup::request::respond_to_find;
 use crate::lookup::{ActiveLookups, LoadedIndexPage};
 use crate::request::ReplyTo;
@@ -43,15 +43,15 @@ pub(crate) struct MessageLookup<B> {
     pub(crate) max_results: usize,
     pub(crate) before: u64,
     /// How many more segments may be probed.
-    segments: usize,
+    segments_left: usize,
     stage: LookupStage,
-    probes: Vec<SegmentProbe>,
+    probes: Vec<SegmentIndexProbe>,
     pages_in_flight: usize,
     pub(crate) candidates: Vec<CandidateRecord<B>>,
     /// Number of candidates that were compared.
     pub(super) compared: usize,
     /// When all candidates were compared, everything from this position on was examined.
-    pub(crate) floor: u64,
+    pub(crate) examined_from: u64,
     pub(crate) found: Vec<BlockSlice<B>>,
     pub(crate) bytes: usize,
     pub(crate) unreadable: u32,
@@ -61,9 +61,9 @@ pub(crate) struct MessageLookup<B> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LookupStage {
-    Window,
-    Probe,
-    Compare,
+    SelectSegments,
+    ProbeIndexes,
+    CompareRecords,
 }
 
 impl<B: Block> MessageLookup<B> {
@@ -87,13 +87,13 @@ impl<B: Block> MessageLookup<B> {
             reader: None,
             max_results,
             before,
-            segments,
-            stage: LookupStage::Window,
+            segments_left: segments,
+            stage: LookupStage::SelectSegments,
             probes: Vec::new(),
             pages_in_flight: 0,
             candidates: Vec::new(),
             compared: 0,
-            floor: before,
+            examined_from: before,
             found: Vec::new(),
             bytes: 0,
             unreadable: 0,
@@ -108,8 +108,8 @@ impl<B: Block> MessageLookup<B> {
         let mut probes = std::mem::take(&mut self.probes);
         for probe in &mut probes {
             let base = probe.segment.base;
-            self.segments -= 1;
-            self.floor = base;
+            self.segments_left -= 1;
+            self.examined_from = base;
             match (probe.take_result(), &self.query) {
                 (ProbeResult::Candidates(places, is_complete), _) => {
                     let positions =
@@ -117,7 +117,7 @@ impl<B: Block> MessageLookup<B> {
                     self.candidates.extend(positions.map(CandidateRecord::new));
                     if let (false, Some(last)) = (is_complete, self.candidates.last()) {
                         // The rest of this segment comes before older ones.
-                        self.floor = last.position();
+                        self.examined_from = last.position();
                         break;
                     }
                 }
@@ -143,36 +143,36 @@ impl<B: Block> ActiveLookups<B> {
         let mut windows = 0;
         loop {
             match find.stage {
-                LookupStage::Window => {
+                LookupStage::SelectSegments => {
                     if find.found.len() >= find.max_results || find.bytes >= RESPONSE_BYTES_MAX {
                         break;
                     }
                     if windows == WINDOWS_PER_STEP {
-                        self.ready.insert(lookup_id);
+                        self.yielded.insert(lookup_id);
                         return false;
                     }
                     windows += 1;
-                    if !self.open_window(cx, lookup_id, find, out) {
+                    if !self.begin_probing_next_segments(cx, lookup_id, find, out) {
                         break;
                     }
-                    find.stage = LookupStage::Probe;
+                    find.stage = LookupStage::ProbeIndexes;
                 }
-                LookupStage::Probe => {
+                LookupStage::ProbeIndexes => {
                     if !self.scan_rows(cx, lookup_id, find, out) {
-                        self.ready.insert(lookup_id);
+                        self.yielded.insert(lookup_id);
                         return false;
                     }
                     if find.pages_in_flight > 0 {
                         return false;
                     }
                     find.collect_candidates(|base| cx.log.segment_of(base).is_some());
-                    find.stage = LookupStage::Compare;
+                    find.stage = LookupStage::CompareRecords;
                 }
-                LookupStage::Compare => {
+                LookupStage::CompareRecords => {
                     if !self.compare_candidates(cx, lookup_id, find, out) {
                         return false;
                     }
-                    find.stage = LookupStage::Window;
+                    find.stage = LookupStage::SelectSegments;
                 }
             }
         }
@@ -181,7 +181,7 @@ impl<B: Block> ActiveLookups<B> {
     }
 
     /// Begins to probe the next segments; returns whether there are any.
-    fn open_window<M: Memory<Block = B>>(
+    fn begin_probing_next_segments<M: Memory<Block = B>>(
         &mut self,
         cx: &mut ShardContext<M>,
         lookup_id: u64,
@@ -195,16 +195,16 @@ impl<B: Block> ActiveLookups<B> {
             find.is_complete = true;
             return false;
         }
-        let count = WINDOW_SEGMENTS.min(find.segments);
+        let count = WINDOW_SEGMENTS.min(find.segments_left);
         let segments: Vec<_> = cx.log.segments_below(find.before).take(count).collect();
         if segments.is_empty() {
             let is_left = cx.log.segments_below(find.before).next().is_some();
             find.is_complete = !is_left || matches!(find.query, LookupQuery::Position(_));
             return false;
         }
-        let probe = |segment: Segment| match rows_of(cx, segment.base) {
-            Some(_) => SegmentProbe::in_memory(segment),
-            None => SegmentProbe::on_disk(segment),
+        let probe = |segment: Segment| match index_rows_in_memory(cx, segment.base) {
+            Some(_) => SegmentIndexProbe::in_memory(segment),
+            None => SegmentIndexProbe::on_disk(segment),
         };
         find.probes = segments.into_iter().map(probe).collect();
         for part in 0..find.probes.len() {
@@ -228,7 +228,7 @@ impl<B: Block> ActiveLookups<B> {
             if !probe.is_scanning_rows() {
                 continue;
             }
-            match rows_of(cx, probe.segment.base) {
+            match index_rows_in_memory(cx, probe.segment.base) {
                 Some(rows) => {
                     if !probe.scan(rows, query, *before, &mut budget) {
                         return false;
@@ -277,6 +277,6 @@ impl<B: Block> ActiveLookups<B> {
 }
 
 /// Rows of a segment whose index is not on disk yet.
-fn rows_of<M: Memory>(cx: &ShardContext<M>, base: u64) -> Option<&SegmentIndexRows> {
-    cx.log.rows_of(base).or_else(|| cx.sealing.rows_of(base))
+fn index_rows_in_memory<M: Memory>(cx: &ShardContext<M>, base: u64) -> Option<&SegmentIndexRows> {
+    cx.log.index_rows_in_memory(base).or_else(|| cx.sealing.rows_of(base))
 }

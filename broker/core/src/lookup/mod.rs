@@ -18,7 +18,7 @@ mod find;
 mod probe;
 mod request;
 
-pub(crate) use by_time::{QueueTimeSearch, SearchPurpose};
+pub(crate) use by_time::{InternalTimeSearchPurpose, QueueTimeSearch};
 
 use crate::context::ShardContext;
 use crate::hash_map::IntMap;
@@ -29,7 +29,7 @@ use crate::lookup::count::CountLookup;
 use crate::lookup::find::MessageLookup;
 use crate::peer::QueueId;
 use crate::queue::locate::IndexPageRange;
-use crate::reads::{ReadId, ReadOwner};
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use ringmq_schema::error::Status;
 use std::collections::{BTreeSet, VecDeque};
@@ -41,12 +41,12 @@ pub(crate) struct ActiveLookups<B> {
     in_flight: IntMap<u64, LookupJob<B>>,
     reads: IntMap<u64, LookupRead>,
     /// Look-ups that have yielded after one step, and wait for no read.
-    ready: BTreeSet<u64>,
+    yielded: BTreeSet<u64>,
     /// Counts that wait for their next step, and when that step is due.
     counting: VecDeque<u64>,
     count_due_us: u64,
     /// Queue offsets that searches by time have found.
-    found_offsets: Vec<(SearchPurpose, Vec<(QueueId, u64)>)>,
+    found_offsets: Vec<(InternalTimeSearchPurpose, Vec<(QueueId, u64)>)>,
     last_id: u64,
 }
 
@@ -60,7 +60,7 @@ impl<B> Default for ActiveLookups<B> {
         ActiveLookups {
             in_flight,
             reads,
-            ready,
+            yielded: ready,
             counting,
             count_due_us: 0,
             found_offsets: ends,
@@ -71,17 +71,17 @@ impl<B> Default for ActiveLookups<B> {
 
 #[derive(Debug)]
 pub(crate) enum LookupJob<B> {
-    Times(OffsetsByTimeLookup),
-    Find(Box<MessageLookup<B>>),
-    Count(Box<CountLookup<B>>),
+    OffsetsByTime(OffsetsByTimeLookup),
+    FindMessages(Box<MessageLookup<B>>),
+    CountMessages(Box<CountLookup<B>>),
 }
 
 impl<B> LookupJob<B> {
     fn reply_to(&self) -> ReplyTo {
         match self {
-            LookupJob::Times(times) => times.reply_to,
-            LookupJob::Find(find) => find.reply_to,
-            LookupJob::Count(count) => count.reply_to,
+            LookupJob::OffsetsByTime(times) => times.reply_to,
+            LookupJob::FindMessages(find) => find.reply_to,
+            LookupJob::CountMessages(count) => count.reply_to,
         }
     }
 }
@@ -94,14 +94,14 @@ pub(crate) struct LookupRead {
     part: usize,
     target: LookupReadTarget,
     /// The number of index changes when the read began.
-    changes: u64,
+    index_generation: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum LookupReadTarget {
-    Page(IndexPageRange),
+    IndexPage(IndexPageRange),
     /// Several pages, for a count.
-    Pages(IndexPageRange),
+    IndexPagesForCount(IndexPageRange),
     /// The log from this position on.
     Log(u64),
 }
@@ -110,14 +110,14 @@ pub(crate) enum LookupReadTarget {
 /// was replaced.
 #[derive(Debug, Clone)]
 pub(crate) struct LoadedIndexPage {
-    name: IndexPageRange,
+    page_range: IndexPageRange,
     payload: Option<PageBody>,
 }
 
 impl<B> ActiveLookups<B> {
     /// When look-ups continue without a read, in `Now::mono_us`.
     pub(crate) fn next_wake(&self) -> Option<u64> {
-        if !self.ready.is_empty() || !self.found_offsets.is_empty() {
+        if !self.yielded.is_empty() || !self.found_offsets.is_empty() {
             return Some(0);
         }
         (!self.counting.is_empty()).then_some(self.count_due_us)
@@ -128,14 +128,16 @@ impl<B> ActiveLookups<B> {
         let reading: BTreeSet<u64> = self.reads.values().map(|reading| reading.lookup).collect();
         let has_next_step = move |lookup: &u64| {
             reading.contains(lookup)
-                || self.ready.contains(lookup)
+                || self.yielded.contains(lookup)
                 || self.counting.contains(lookup)
         };
         self.in_flight.keys().copied().filter(move |lookup| !has_next_step(lookup))
     }
 
     /// Takes the queue offsets that searches by time have found.
-    pub(crate) fn take_found_offsets(&mut self) -> Vec<(SearchPurpose, Vec<(QueueId, u64)>)> {
+    pub(crate) fn take_found_offsets(
+        &mut self,
+    ) -> Vec<(InternalTimeSearchPurpose, Vec<(QueueId, u64)>)> {
         std::mem::take(&mut self.found_offsets)
     }
 
@@ -146,7 +148,7 @@ impl<B> ActiveLookups<B> {
 
     /// Registers a read, and returns its id.
     fn register_read(&mut self, reading: LookupRead) -> ReadId {
-        let read = ReadId { owner: ReadOwner::Lookups, number: self.next_id() };
+        let read = ReadId { owner: DiskReadOwner::Lookups, number: self.next_id() };
         self.reads.insert(read.number, reading);
         read
     }
@@ -183,12 +185,12 @@ impl<B: Block> ActiveLookups<B> {
         out: &mut Outbox<M::Block>,
     ) {
         let ended = match &mut job {
-            LookupJob::Times(times) => self.run_time_search(cx, lookup_id, times, out),
-            LookupJob::Find(find) => self.run_find(cx, lookup_id, find, out),
-            LookupJob::Count(count) => self.run_count(cx, lookup_id, count, out),
+            LookupJob::OffsetsByTime(times) => self.run_time_search(cx, lookup_id, times, out),
+            LookupJob::FindMessages(find) => self.run_find(cx, lookup_id, find, out),
+            LookupJob::CountMessages(count) => self.run_count(cx, lookup_id, count, out),
         };
         if ended {
-            self.ready.remove(&lookup_id);
+            self.yielded.remove(&lookup_id);
         } else {
             self.in_flight.insert(lookup_id, job);
         }
@@ -200,7 +202,7 @@ impl<B: Block> ActiveLookups<B> {
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        for lookup_id in std::mem::take(&mut self.ready) {
+        for lookup_id in std::mem::take(&mut self.yielded) {
             if let Some(job) = self.in_flight.remove(&lookup_id) {
                 self.run(cx, lookup_id, job, out);
             }
@@ -221,13 +223,13 @@ impl<B: Block> ActiveLookups<B> {
         let read = self.register_read(LookupRead {
             lookup,
             part,
-            target: LookupReadTarget::Page(name),
-            changes,
+            target: LookupReadTarget::IndexPage(name),
+            index_generation: changes,
         });
         cx.metrics.index_reads += 1;
-        let at = u64::from(name.page) * PAGE_BYTES as u64;
+        let at = u64::from(name.first_page) * PAGE_BYTES as u64;
         let bytes = PAGE_BYTES as u32;
-        cx.read_index_at(read, name.base, at, bytes, out);
+        cx.read_index_at(read, name.segment_base, at, bytes, out);
     }
 
     /// Reads from the log for part of a look-up.
@@ -244,11 +246,11 @@ impl<B: Block> ActiveLookups<B> {
         let read = self.register_read(LookupRead {
             lookup,
             part,
-            changes,
+            index_generation: changes,
             target: LookupReadTarget::Log(position),
         });
         cx.metrics.read_bytes += u64::from(bytes);
-        out.actions.push(Action::Read { read: read.code(), position, bytes });
+        out.actions.push(Action::Read { read: read.encode(), position, bytes });
     }
 
     /// Handles the result of an index or log read.
@@ -260,44 +262,48 @@ impl<B: Block> ActiveLookups<B> {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(reading) = self.reads.remove(&read) else { return };
-        let LookupRead { lookup, part, target, changes } = reading;
-        if let Some(LookupJob::Count(_)) = self.in_flight.get(&lookup) {
-            if let Some(LookupJob::Count(mut count)) = self.in_flight.remove(&lookup) {
+        let LookupRead { lookup, part, target, index_generation: changes } = reading;
+        if let Some(LookupJob::CountMessages(_)) = self.in_flight.get(&lookup) {
+            if let Some(LookupJob::CountMessages(mut count)) = self.in_flight.remove(&lookup) {
                 self.complete_count_read(cx, &mut count, reading, result);
-                self.in_flight.insert(lookup, LookupJob::Count(count));
+                self.in_flight.insert(lookup, LookupJob::CountMessages(count));
             }
             return;
         }
         // The look-up may be gone, but the page is still useful to others.
         let is_stale = changes != cx.indexes.generation();
         let loaded = match (target, &result) {
-            (LookupReadTarget::Page(name), _) if is_stale => {
-                Some(LoadedIndexPage { name, payload: None })
+            (LookupReadTarget::IndexPage(name), _) if is_stale => {
+                Some(LoadedIndexPage { page_range: name, payload: None })
             }
-            (LookupReadTarget::Page(name), Ok(block)) => {
-                let payload = cx.index_pages.insert(name.base, name.page, block.bytes());
-                Some(LoadedIndexPage { name, payload })
+            (LookupReadTarget::IndexPage(name), Ok(block)) => {
+                let payload =
+                    cx.index_pages.insert(name.segment_base, name.first_page, block.bytes());
+                Some(LoadedIndexPage { page_range: name, payload })
             }
-            (LookupReadTarget::Page(name), Err(_)) => Some(LoadedIndexPage { name, payload: None }),
-            (LookupReadTarget::Log(_) | LookupReadTarget::Pages(_), _) => None,
+            (LookupReadTarget::IndexPage(name), Err(_)) => {
+                Some(LoadedIndexPage { page_range: name, payload: None })
+            }
+            (LookupReadTarget::Log(_) | LookupReadTarget::IndexPagesForCount(_), _) => None,
         };
-        if let Some(LoadedIndexPage { name, payload: None }) = &loaded
+        if let Some(LoadedIndexPage { page_range: name, payload: None }) = &loaded
             && !is_stale
         {
-            cx.schedule_index_rebuild(name.base);
+            cx.schedule_index_rebuild(name.segment_base);
         }
         let Some(mut job) = self.in_flight.remove(&lookup) else { return };
         match (&mut job, target, loaded) {
-            (LookupJob::Times(times), _, Some(page)) => {
+            (LookupJob::OffsetsByTime(times), _, Some(page)) => {
                 self.resume_time_search(cx, lookup, times, part, page, out)
             }
-            (LookupJob::Find(find), _, Some(page)) => {
+            (LookupJob::FindMessages(find), _, Some(page)) => {
                 self.resume_probe(cx, lookup, find, part, page, out)
             }
-            (LookupJob::Find(find), LookupReadTarget::Log(start), _) => {
+            (LookupJob::FindMessages(find), LookupReadTarget::Log(start), _) => {
                 find.complete_log_read(part, start, result.ok())
             }
-            (LookupJob::Times(_) | LookupJob::Count(_), ..) | (LookupJob::Find(_), ..) => {}
+            (LookupJob::OffsetsByTime(_) | LookupJob::CountMessages(_), ..)
+            | (LookupJob::FindMessages(_), ..) => {}
         }
         self.run(cx, lookup, job, out);
     }
@@ -306,7 +312,7 @@ impl<B: Block> ActiveLookups<B> {
     pub(crate) fn close_connection(&mut self, connection: ConnectionId) {
         let is_gone = |job: &LookupJob<B>| job.reply_to().connection == connection;
         self.in_flight.retain(|_, job| !is_gone(job));
-        let ActiveLookups { ready, counting, in_flight, .. } = self;
+        let ActiveLookups { yielded: ready, counting, in_flight, .. } = self;
         ready.retain(|lookup_id| in_flight.contains_key(lookup_id));
         counting.retain(|lookup_id| in_flight.contains_key(lookup_id));
     }
@@ -319,7 +325,7 @@ impl<B: Block> ActiveLookups<B> {
     ) {
         let mut left: Vec<_> = self.in_flight.drain().collect();
         left.sort_unstable_by_key(|(lookup_id, _)| *lookup_id);
-        self.ready.clear();
+        self.yielded.clear();
         self.counting.clear();
         for (_, job) in left {
             let text = format!("shard {} is stopping", cx.config.shard);
@@ -332,7 +338,7 @@ impl<B: Block> ActiveLookups<B> {
 
 /// One page of an index.
 pub(crate) fn single_page(base: u64, page: u32) -> IndexPageRange {
-    IndexPageRange { base, page, count: 1 }
+    IndexPageRange { segment_base: base, first_page: page, count: 1 }
 }
 
 /// A page that was just read, or is in the cache. `None`: it must be read.
@@ -342,10 +348,10 @@ pub(crate) fn cached_page(
     name: IndexPageRange,
 ) -> Option<PageBody> {
     match loaded {
-        Some(LoadedIndexPage { name: here, payload: Some(payload) }) if *here == name => {
+        Some(LoadedIndexPage { page_range: here, payload: Some(payload) }) if *here == name => {
             Some(payload.clone())
         }
-        _ => pages.get(name.base, name.page),
+        _ => pages.get(name.segment_base, name.first_page),
     }
 }
 
@@ -358,6 +364,6 @@ fn parse_index_header(
     shard: u16,
 ) -> Option<IndexHeader> {
     let header = IndexHeader::from_page_body(payload, base).ok()?;
-    header.check_owner(log_id, shard).ok()?;
+    header.check_log_and_shard(log_id, shard).ok()?;
     (header.end == end).then_some(header)
 }

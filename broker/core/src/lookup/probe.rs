@@ -42,14 +42,14 @@ impl LookupQuery {
     /// such check for the end of the time range: times in an index never fall, but those of records
     /// do when the clock is set back. Nor is there one for an id: the time in it comes from the
     /// producer's clock.
-    fn is_newer_than(&self, newest_ms: i64) -> bool {
+    fn time_range_begins_after(&self, newest_ms: i64) -> bool {
         matches!(self, LookupQuery::Key { begin_ms, .. } if newest_ms < *begin_ms)
     }
 }
 
 /// The search for candidate records in the index of one segment.
 #[derive(Debug)]
-pub(crate) struct SegmentProbe {
+pub(crate) struct SegmentIndexProbe {
     pub(crate) segment: Segment,
     state: ProbeState,
 }
@@ -57,28 +57,28 @@ pub(crate) struct SegmentProbe {
 #[derive(Debug)]
 enum ProbeState {
     /// Rows in memory, in any order.
-    Rows(RowScan),
-    Header,
+    ScanMemoryRows(InMemoryRowScan),
+    ReadIndexHeader,
     Hash(HashLookup),
-    Place(RecordStartSearch),
+    FindRecordStart(RecordStartSearch),
     Done(ProbeResult),
 }
 
 /// How far the rows in memory were examined.
 #[derive(Debug)]
-struct RowScan {
-    at: usize,
-    places: Vec<u32>,
+struct InMemoryRowScan {
+    next_row: usize,
+    candidate_places: Vec<u32>,
     /// No candidate was dropped because of the limit.
     is_complete: bool,
 }
 
-impl RowScan {
+impl InMemoryRowScan {
     fn keep_newest(&mut self) {
-        self.places.sort_unstable_by(|a, b| b.cmp(a));
-        self.places.dedup();
-        self.is_complete &= self.places.len() <= CANDIDATES_MAX;
-        self.places.truncate(CANDIDATES_MAX);
+        self.candidate_places.sort_unstable_by(|a, b| b.cmp(a));
+        self.candidate_places.dedup();
+        self.is_complete &= self.candidate_places.len() <= CANDIDATES_MAX;
+        self.candidate_places.truncate(CANDIDATES_MAX);
     }
 }
 
@@ -91,32 +91,36 @@ pub(crate) enum ProbeResult {
 }
 
 /// Converts a log position to a location in the segment, rounding up.
-fn place_of(segment: &Segment, position: u64) -> u64 {
+fn place_in_segment(segment: &Segment, position: u64) -> u64 {
     position.saturating_sub(segment.base).div_ceil(PLACE_BYTES)
 }
 
-impl SegmentProbe {
+impl SegmentIndexProbe {
     /// Probes a segment whose index is on disk.
-    pub(super) fn on_disk(segment: Segment) -> SegmentProbe {
-        SegmentProbe { segment, state: ProbeState::Header }
+    pub(super) fn on_disk(segment: Segment) -> SegmentIndexProbe {
+        SegmentIndexProbe { segment, state: ProbeState::ReadIndexHeader }
     }
 
     /// Probes a segment whose rows are in memory.
-    pub(super) fn in_memory(segment: Segment) -> SegmentProbe {
-        SegmentProbe {
+    pub(super) fn in_memory(segment: Segment) -> SegmentIndexProbe {
+        SegmentIndexProbe {
             segment,
-            state: ProbeState::Rows(RowScan { at: 0, places: Vec::new(), is_complete: true }),
+            state: ProbeState::ScanMemoryRows(InMemoryRowScan {
+                next_row: 0,
+                candidate_places: Vec::new(),
+                is_complete: true,
+            }),
         }
     }
 
     /// Whether rows in memory must still be examined.
     pub(super) fn is_scanning_rows(&self) -> bool {
-        matches!(self.state, ProbeState::Rows(_))
+        matches!(self.state, ProbeState::ScanMemoryRows(_))
     }
 
     /// Uses the index on disk, which has replaced the rows in memory.
     pub(super) fn switch_to_disk(&mut self) {
-        self.state = ProbeState::Header;
+        self.state = ProbeState::ReadIndexHeader;
     }
 
     /// Examines at most `budget` rows. Returns whether none is left.
@@ -127,12 +131,12 @@ impl SegmentProbe {
         before: u64,
         budget: &mut usize,
     ) -> bool {
-        let ProbeState::Rows(scan) = &mut self.state else { return true };
+        let ProbeState::ScanMemoryRows(scan) = &mut self.state else { return true };
         let pairs = match query {
-            LookupQuery::Id(_) => &rows.ids,
-            LookupQuery::Key { .. } => &rows.keys,
+            LookupQuery::Id(_) => &rows.id_hashes,
+            LookupQuery::Key { .. } => &rows.key_hashes,
             LookupQuery::Position(position) => {
-                let place = place_of(&self.segment, *position);
+                let place = place_in_segment(&self.segment, *position);
                 let found = u32::try_from(place).ok().filter(|place| rows.has_record(*place));
                 let places = found.into_iter().collect();
                 self.state = ProbeState::Done(ProbeResult::Candidates(places, true));
@@ -140,24 +144,25 @@ impl SegmentProbe {
             }
         };
         let hash = query.hash();
-        let below = place_of(&self.segment, before);
-        let end = pairs.len().min(scan.at.saturating_add(*budget));
-        let count = end.saturating_sub(scan.at);
+        let below = place_in_segment(&self.segment, before);
+        let end = pairs.len().min(scan.next_row.saturating_add(*budget));
+        let count = end.saturating_sub(scan.next_row);
         *budget -= count;
-        for (_, place) in pairs.iter_from(scan.at).take(count).filter(|(h, _)| *h == hash) {
+        for (_, place) in pairs.iter_from(scan.next_row).take(count).filter(|(h, _)| *h == hash) {
             if u64::from(*place) < below {
-                scan.places.push(*place);
+                scan.candidate_places.push(*place);
             }
-            if scan.places.len() >= 8 * CANDIDATES_MAX {
+            if scan.candidate_places.len() >= 8 * CANDIDATES_MAX {
                 scan.keep_newest();
             }
         }
-        scan.at = end;
+        scan.next_row = end;
         if end < pairs.len() {
             return false;
         }
         scan.keep_newest();
-        let places = ProbeResult::Candidates(std::mem::take(&mut scan.places), scan.is_complete);
+        let places =
+            ProbeResult::Candidates(std::mem::take(&mut scan.candidate_places), scan.is_complete);
         self.state = ProbeState::Done(places);
         true
     }
@@ -172,15 +177,16 @@ impl SegmentProbe {
         loaded: Option<&LoadedIndexPage>,
     ) -> Option<IndexPageRange> {
         let base = self.segment.base;
-        if loaded.is_some_and(|page| page.name.base == base && page.payload.is_none()) {
+        if loaded.is_some_and(|page| page.page_range.segment_base == base && page.payload.is_none())
+        {
             self.state = ProbeState::Done(ProbeResult::Unreadable);
             return None;
         }
         let mut payload = |number| cached_page(pages, loaded, single_page(base, number));
         loop {
             let (found, ended) = match &mut self.state {
-                ProbeState::Done(_) | ProbeState::Rows(_) => return None,
-                ProbeState::Header => {
+                ProbeState::Done(_) | ProbeState::ScanMemoryRows(_) => return None,
+                ProbeState::ReadIndexHeader => {
                     let Some(first) = payload(0) else { return Some(single_page(base, 0)) };
                     let log_id = config.log_id;
                     let shard = config.shard;
@@ -196,7 +202,7 @@ impl SegmentProbe {
                     let found = lookup.step(&mut payload);
                     (found, lookup.is_finished())
                 }
-                ProbeState::Place(search) => (search.step(&mut payload), true),
+                ProbeState::FindRecordStart(search) => (search.step(&mut payload), true),
             };
             self.state = ProbeState::Done(match found {
                 HashLookupStep::NeedsPage(page) => return Some(single_page(base, page)),
@@ -212,7 +218,7 @@ impl SegmentProbe {
 
     /// Returns the outcome, and ends the probe.
     pub(crate) fn take_result(&mut self) -> ProbeResult {
-        match std::mem::replace(&mut self.state, ProbeState::Header) {
+        match std::mem::replace(&mut self.state, ProbeState::ReadIndexHeader) {
             ProbeState::Done(places) => places,
             _ => ProbeResult::Unreadable,
         }
@@ -227,17 +233,19 @@ fn start_index_search(
 ) -> ProbeState {
     let hashes = |table| {
         let lookup = HashLookup::new(header, table, query.hash());
-        ProbeState::Hash(lookup.below(place_of(segment, before)).with_limit(CANDIDATES_MAX))
+        ProbeState::Hash(
+            lookup.only_below_place(place_in_segment(segment, before)).with_limit(CANDIDATES_MAX),
+        )
     };
     match query {
-        _ if query.is_newer_than(header.newest_ms) => {
+        _ if query.time_range_begins_after(header.newest_ms) => {
             ProbeState::Done(ProbeResult::Candidates(Vec::new(), true))
         }
         LookupQuery::Id(_) => hashes(HashTableKind::Ids),
         LookupQuery::Key { .. } => hashes(HashTableKind::Keys),
         LookupQuery::Position(position) => {
-            let place = u32::try_from(place_of(segment, *position)).unwrap_or(u32::MAX);
-            ProbeState::Place(RecordStartSearch::new(header, place))
+            let place = u32::try_from(place_in_segment(segment, *position)).unwrap_or(u32::MAX);
+            ProbeState::FindRecordStart(RecordStartSearch::new(header, place))
         }
     }
 }

@@ -26,7 +26,7 @@ impl<B: Block> ActiveLookups<B> {
     ) -> RequestResult {
         let request = parse_table::<GetMessage<'_>>(table)?;
         if request.topic() != 0 {
-            check_topic(cx, request.topic())?;
+            check_topic_readable(cx, request.topic())?;
         }
         self.check_capacity(cx)?;
         let query = match request.id() {
@@ -51,7 +51,7 @@ impl<B: Block> ActiveLookups<B> {
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
         let request = parse_table::<FindMessages<'_>>(table)?;
-        check_topic(cx, request.topic())?;
+        check_topic_readable(cx, request.topic())?;
         if request.key().is_empty() {
             return Err(request_error(Status::BadRequest, "the key is empty"));
         }
@@ -80,11 +80,11 @@ impl<B: Block> ActiveLookups<B> {
         out: &mut Outbox<B>,
     ) {
         find.reader.clone_from(&cx.caller);
-        self.start_lookup(cx, LookupJob::Find(Box::new(find)), out);
+        self.start_lookup(cx, LookupJob::FindMessages(Box::new(find)), out);
     }
 }
 
-fn check_topic<M: Memory>(cx: &ShardContext<M>, topic: u32) -> RequestResult {
+fn check_topic_readable<M: Memory>(cx: &ShardContext<M>, topic: u32) -> RequestResult {
     let settings = &cx.state.registry.topic(topic).ok_or_else(|| unknown_topic(topic))?.settings;
     if settings.permission & PERM_READ == 0 {
         let text = format!("topic {} cannot be read: its permission is write-only", settings.name);
@@ -162,11 +162,11 @@ fn respond_with_records<M: Memory, T>(
 ) {
     let ReplyTo { connection, correlation, opcode, .. } = find.reply_to;
     let bytes = find.found.iter().map(|slice| slice.range.len()).sum();
-    let start = out.heads.len();
-    let slices = out.slices.len();
-    cx.frames.response(&mut out.heads, opcode, correlation, bytes, build);
-    out.slices.append(&mut find.found);
-    let head = start..out.heads.len();
-    let slices = slices..out.slices.len();
+    let start = out.response_heads.len();
+    let slices = out.record_slices.len();
+    cx.frames.response(&mut out.response_heads, opcode, correlation, bytes, build);
+    out.record_slices.append(&mut find.found);
+    let head = start..out.response_heads.len();
+    let slices = slices..out.record_slices.len();
     out.actions.push(Action::Respond { connection, head, slices });
 }

@@ -13,12 +13,12 @@
 //!   and consumers go first.
 
 use crate::context::ShardContext;
-use crate::context::append::assign_offsets;
+use crate::context::append::offset_assigner;
 use crate::interface::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
-use crate::log::preallocate::ReservePriority;
+use crate::log::preallocate::DiskFullWritePriority;
 use crate::peer::QueueId;
-use crate::reads::{ReadId, ReadOwner};
-use crate::state::compacted::LatestRecord;
+use crate::reads::{DiskReadOwner, ReadId};
+use crate::state::compacted::LatestRecordOfKey;
 use ringmq_schema::record::{
     self, FLAG_DELAYED, FLAG_REAPPENDED, FLAG_TRANSACTION, RecordHeader, RecordKind, RecordRef,
 };
@@ -49,7 +49,7 @@ pub(crate) struct Compactor {
     due_us: u64,
     /// Position of the first corrupt message of the last read, and the number of attempts to read
     /// it.
-    last_corrupt: (u64, u32),
+    corrupt_position_and_tries: (u64, u32),
 }
 
 /// A compacted topic's messages in a segment that is about to expire.
@@ -57,14 +57,19 @@ pub(crate) struct Compactor {
 pub(crate) struct CompactionTask {
     pub(crate) topic: u32,
     /// The segment's range of the log.
-    pub(crate) range: Range<u64>,
+    pub(crate) expiring_segment_range: Range<u64>,
 }
 
 impl Compactor {
     /// When the next step is due, in `Now::mono_us`.
     pub(crate) fn next_wake<M: Memory>(&self, cx: &ShardContext<M>) -> Option<u64> {
         let task = self.task.as_ref().filter(|_| self.reading.is_none() && can_step(cx))?;
-        let is_done = cx.state.compacted.in_range(task.topic, task.range.clone()).next().is_none();
+        let is_done = cx
+            .state
+            .compacted
+            .in_range(task.topic, task.expiring_segment_range.clone())
+            .next()
+            .is_none();
         // A finished task only waits for a sync, which causes a step.
         (!is_done).then_some(self.due_us)
     }
@@ -81,7 +86,10 @@ impl Compactor {
         out: &mut Outbox<M::Block>,
     ) -> bool {
         self.task.take_if(|task| cx.is_compaction_paused(task.topic));
-        let Some(CompactionTask { topic, range }) = self.task.clone() else { return false };
+        let Some(CompactionTask { topic, expiring_segment_range: range }) = self.task.clone()
+        else {
+            return false;
+        };
         if !can_step(cx) || self.reading.is_some() {
             return false;
         }
@@ -94,8 +102,9 @@ impl Compactor {
         if cx.now.mono_us < self.due_us {
             return false;
         }
-        let has_capacity = cx.log.no_reserve_reason(ReservePriority::FreesSpace).is_none()
-            && cx.log.backlog_bytes() <= cx.config.backlog_bytes;
+        let has_capacity =
+            cx.log.reserve_exhausted_reason(DiskFullWritePriority::FreesSpace).is_none()
+                && cx.log.backlog_bytes() <= cx.config.backlog_bytes;
         if !has_capacity {
             self.due_us = cx.now.mono_us + RETRY_BACKOFF_US;
             return false;
@@ -132,10 +141,10 @@ impl Compactor {
         let end = end.next_multiple_of(block).min(range.end);
         self.last_read_id += 1;
         self.reading = Some(start..end);
-        let read = ReadId { owner: ReadOwner::Compaction, number: self.last_read_id };
+        let read = ReadId { owner: DiskReadOwner::Compaction, number: self.last_read_id };
         let bytes = (end - start) as u32;
         cx.metrics.read_bytes += u64::from(bytes);
-        out.actions.push(Action::Read { read: read.code(), position: start, bytes });
+        out.actions.push(Action::Read { read: read.encode(), position: start, bytes });
         false
     }
 
@@ -158,7 +167,7 @@ impl Compactor {
             self.due_us = cx.now.mono_us + RETRY_BACKOFF_US;
             return;
         };
-        let found: Vec<(u64, LatestRecord)> =
+        let found: Vec<(u64, LatestRecordOfKey)> =
             cx.state.compacted.in_range(topic, range.clone()).collect();
         let mut corrupt = Vec::new();
         for (position, newest) in found {
@@ -176,12 +185,14 @@ impl Compactor {
     /// count as lost.
     fn handle_corrupt<M: Memory>(&mut self, cx: &mut ShardContext<M>, topic: u32, corrupt: &[u64]) {
         let Some(first) = corrupt.first() else { return };
-        let (last, tries) = self.last_corrupt;
-        self.last_corrupt = (*first, if last == *first { tries + 1 } else { 1 });
+        let (last, tries) = self.corrupt_position_and_tries;
+        self.corrupt_position_and_tries = (*first, if last == *first { tries + 1 } else { 1 });
         self.due_us = cx.now.mono_us + RETRY_BACKOFF_US;
         cx.metrics.corrupt_reads += corrupt.len() as u64;
         for position in corrupt {
-            if !cx.awaits_repair(*position) && self.last_corrupt.1 >= READ_ATTEMPTS_MAX {
+            if !cx.report_corrupt_should_wait(*position)
+                && self.corrupt_position_and_tries.1 >= READ_ATTEMPTS_MAX
+            {
                 cx.state.compacted.remove(topic, *position);
                 cx.metrics.compacted_lost += 1;
             }
@@ -238,26 +249,26 @@ fn reappend<M: Memory>(
         header.producer_id.get() as i64
     } else {
         let base = cx.log.segment_of(position).map_or(0, |segment| segment.base);
-        cx.state.clock_jumps.adjusted_ms(base, header.store_ms.get())
+        cx.state.clock_jumps.store_ms_adjusted_for_jumps(base, header.store_ms.get())
     };
-    let keep_ms = i64::try_from(cx.config.deleted_keys_ms).unwrap_or(i64::MAX);
+    let keep_ms = i64::try_from(cx.config.tombstone_retention_ms).unwrap_or(i64::MAX);
     if is_tombstone(record) && cx.log.clock_ms(cx.now).saturating_sub(first_ms) > keep_ms {
         return cx.state.compacted.remove(topic, position);
     }
     let id = QueueId { topic, queue: header.queue.get() };
-    if cx.state.registry.is_closed(id) {
+    if cx.state.registry.is_queue_closed_by_move(id) {
         return cx.state.compacted.remove(topic, position);
     }
     let slot = cx.state.queues.slot_or_new(id);
     let queue = cx.state.queues.at_mut(slot);
     // The source of a move expired this message after it was copied. The source kept the newest
     // message of each key, so the key was deleted, and its tombstone has expired too.
-    if header.flags.get() & record::FLAG_MOVED != 0 && header.offset.get() < queue.min {
+    if header.flags.get() & record::FLAG_MOVED != 0 && header.offset.get() < queue.min_offset {
         return cx.state.compacted.remove(topic, position);
     }
     let touched = Some((slot, queue.next + 1));
     let mut begun = None;
-    let mut enter = assign_offsets(queue, &mut begun, cx.now);
+    let mut enter = offset_assigner(queue, &mut begun, cx.now);
     let patch = move |header: &mut RecordHeader, segment, put| {
         let flags = header.flags.get() & !(FLAG_DELAYED | FLAG_TRANSACTION);
         header.flags = (flags | FLAG_REAPPENDED).into();

@@ -50,30 +50,38 @@ impl RetentionScanner {
         };
         let used = cx.log.appended().saturating_sub(active.base);
         // Records written to reclaim space must not trigger more reclaiming.
-        if used <= 2 * reclaim_cost_bytes(snapshots) || !cx.log.has_next_segment() {
+        if used <= 2 * two_snapshots_bytes(snapshots) || !cx.log.has_next_segment() {
             return false;
         }
-        let slots = cx.sealing.active_slots(active.number);
+        let slots = cx.sealing.queue_slots_in_active(active.number);
         let slots = &slots[..slots.len().min(EXAMINED_QUEUES_MAX)];
-        let has_expired =
-            |slot: &&u32| self.has_expired_in(cx, active, **slot, 0, wall_ms) != Some(false);
+        let has_expired = |slot: &&u32| {
+            self.has_queue_expired_in_segment(cx, active, **slot, 0, wall_ms) != Some(false)
+        };
         let expired = slots.iter().filter(has_expired).count();
         expired == slots.len() || expired > 0 && used >= active.bytes / 2
     }
 
     /// Whether the active segment has messages and all of them expired a while ago. Only sealed
     /// segments can be deleted, and a topic that is hardly used might never fill one.
-    fn has_active_expired<M: Memory>(&self, cx: &ShardContext<M>, wall_ms: i64) -> bool {
+    fn has_active_segment_expired<M: Memory>(&self, cx: &ShardContext<M>, wall_ms: i64) -> bool {
         let Some(active) = cx.log.segment_by_number(cx.log.active_segment()) else {
             return false;
         };
-        let slots = cx.sealing.active_slots(active.number).iter().take(EXAMINED_QUEUES_MAX);
+        let slots =
+            cx.sealing.queue_slots_in_active(active.number).iter().take(EXAMINED_QUEUES_MAX);
         // Compacted topics never expire completely.
         let can_expire = |slot: &&u32| !cx.is_compacted(cx.state.queues.at(**slot).id.topic);
         let mut expired = slots
             .filter(can_expire)
             .filter_map(|slot| {
-                self.has_expired_in(cx, active, *slot, ROLL_INTERVAL_US / 1000, wall_ms)
+                self.has_queue_expired_in_segment(
+                    cx,
+                    active,
+                    *slot,
+                    ROLL_INTERVAL_US / 1000,
+                    wall_ms,
+                )
             })
             .peekable();
         expired.peek().is_some() && expired.all(|has_expired| has_expired)
@@ -81,7 +89,7 @@ impl RetentionScanner {
 
     /// Whether all messages that the active segment holds of a queue expired at least `since_ms`
     /// ago; `None`: the queue was deleted.
-    fn has_expired_in<M: Memory>(
+    fn has_queue_expired_in_segment<M: Memory>(
         &self,
         cx: &ShardContext<M>,
         active: Segment,
@@ -97,21 +105,22 @@ impl RetentionScanner {
         if cx.is_compacted(queue.id.topic) {
             return Some(false);
         }
-        let earliest_us = self.active_since(cx.has_stored_messages());
+        let earliest_us = self.active_earliest_store_us(cx.has_stored_messages());
         let span = StoreTimeBounds { earliest_us, latest_us: now.mono_us };
-        let newest_ms = cx.state.clock_jumps.adjusted_ms(active.base, queue.last_store_ms);
+        let newest_ms =
+            cx.state.clock_jumps.store_ms_adjusted_for_jumps(active.base, queue.last_store_ms);
         Some(policy.extended_by(since_ms).is_too_old(newest_ms, span))
     }
 }
 
 /// Bytes of the log that two snapshots take, with the records that come with them.
-pub(crate) fn reclaim_cost_bytes(snapshots: &SnapshotWriter) -> u64 {
+pub(crate) fn two_snapshots_bytes(snapshots: &SnapshotWriter) -> u64 {
     2 * snapshots.bytes().max(SNAPSHOT_BYTES_MIN)
 }
 
 impl LogMaintenance {
     /// Takes the next step towards deleting expired segments, if one is needed.
-    pub(super) fn reclaim_space<M: Memory>(
+    pub(super) fn snapshot_or_roll_to_free_space<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         timers: &mut TimerScheduler,
@@ -129,7 +138,7 @@ impl LogMaintenance {
         let retirable = cx.log.retirable_end();
         let above = || cx.log.sealed_segments().skip_while(|segment| segment.end() <= retirable);
         // Retention first relocates a segment's pending timers.
-        let is_deletable = |s: &Segment| cx.has_expired(s) && is_unpinned(cx, timers, s);
+        let is_deletable = |s: &Segment| cx.has_segment_expired(s) && is_unpinned(cx, timers, s);
         if !self.retention.is_reclaiming {
             let may_roll = self
                 .retention
@@ -139,7 +148,7 @@ impl LogMaintenance {
                 self.retention.rolled_us = Some(now.mono_us);
                 self.retention.wants_roll = true;
                 self.snapshots.request();
-            } else if may_roll && self.retention.has_active_expired(cx, wall_ms) {
+            } else if may_roll && self.retention.has_active_segment_expired(cx, wall_ms) {
                 self.retention.rolled_us = Some(now.mono_us);
                 cx.log.roll_segment(now, out);
                 // The first record of the next segment seals the last one. This record changes
@@ -152,11 +161,11 @@ impl LogMaintenance {
         let dead_bytes =
             |s: Segment| s.bytes.saturating_sub(cx.state.segment_topics.live_bytes(s.number));
         let gain: u64 = above().filter(is_reclaimable).map(dead_bytes).sum();
-        if gain > reclaim_cost_bytes(&self.snapshots) {
+        if gain > two_snapshots_bytes(&self.snapshots) {
             if cx.log.references_newest_snapshot() {
                 self.snapshots.request();
             } else {
-                cx.log.write_mark_if_idle(true, now, out);
+                cx.log.write_flush_mark_if_idle(true, now, out);
             }
         } else if !is_low {
             self.retention.is_reclaiming = false;

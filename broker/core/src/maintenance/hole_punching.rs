@@ -16,15 +16,15 @@
 
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
-use crate::hole::SegmentHoles;
+use crate::hole::PunchedSegmentHoles;
 use crate::index::{
-    DirectoryRow, IndexSection, LogOrderRow, NO_QUEUE, PAGE_BYTES, PLACE_BYTES, SegmentIndexRows,
-    check_page, decode_rows,
+    IndexSection, LogOrderRow, NO_QUEUE, PAGE_BYTES, PLACE_BYTES, QueueRangeDirectoryRow,
+    SegmentIndexRows, check_page, decode_rows,
 };
 use crate::interface::{Action, BLOCK_BYTES, Block, DiskError, Memory, Outbox};
 use crate::log::Segment;
-use crate::maintenance::retention::{is_unpinned, relocate_pending};
-use crate::reads::{ReadId, ReadOwner};
+use crate::maintenance::retention::{is_unpinned, relocate_timers_and_halves};
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::timers::TimerScheduler;
 use ringmq_schema::record::{RecordKind, UNIT_HEADER_BYTES};
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +51,7 @@ pub(crate) struct HolePuncher {
     /// Segments whose holes may not have been punched before the last stop.
     unconfirmed_holes: BTreeSet<u64>,
     /// Segments that were examined, and how many topics owned messages there at that time.
-    scanned: BTreeMap<u64, usize>,
+    topic_count_at_last_scan: BTreeMap<u64, usize>,
     step: PunchStage,
     /// Segments that may still be examined in this round.
     round_budget: u32,
@@ -64,18 +64,18 @@ enum PunchStage {
     #[default]
     Idle,
     /// Pages of the directory, or of the order of records, are being read.
-    ReadIndex(Box<HoleScan>),
+    ReadIndex(Box<PunchableRangeScan>),
     /// The index could not be written. Its rows in memory are examined, from this one on.
-    ScanRows(Box<HoleScan>, Arc<SegmentIndexRows>, usize),
+    ScanRows(Box<PunchableRangeScan>, Arc<SegmentIndexRows>, usize),
     /// Waiting for the hole's record to become durable, before these ranges are punched.
-    AwaitRecord(Vec<(u64, u64)>),
+    AwaitDurableRecord(Vec<(u64, u64)>),
     /// The segment's base, and the number of punches in flight.
     Punch(u64, usize),
 }
 
 /// A scan of one segment's index for ranges that can be punched.
 #[derive(Debug)]
-struct HoleScan {
+struct PunchableRangeScan {
     segment: Segment,
     /// How often indexes had changed when the scan began.
     index_version: u64,
@@ -86,9 +86,9 @@ struct HoleScan {
     finder: DeadRangeFinder,
 }
 
-impl HoleScan {
+impl PunchableRangeScan {
     fn add_row(&mut self, row: &LogOrderRow) {
-        let position = self.segment.base + u64::from(row.place) * PLACE_BYTES;
+        let position = self.segment.base + u64::from(row.place_in_segment) * PLACE_BYTES;
         let is_dead = || self.expired_queues.get(row.queue as usize).copied().unwrap_or(false);
         let is_needed = row.queue != NO_QUEUE && !is_dead();
         self.finder.add_record(position, u64::from(row.bytes), is_needed);
@@ -153,12 +153,12 @@ impl DeadRangeFinder {
     fn finish(mut self, end: u64, max: usize) -> Vec<(u64, u64)> {
         self.end_unit(end);
         self.end_run(end);
-        select_ranges(self.ranges, max)
+        select_longest_ranges(self.ranges, max)
     }
 }
 
 /// The longest ranges, at most `max`, and only as many as free nearly all the space; in order.
-fn select_ranges(mut ranges: Vec<(u64, u64)>, max: usize) -> Vec<(u64, u64)> {
+fn select_longest_ranges(mut ranges: Vec<(u64, u64)>, max: usize) -> Vec<(u64, u64)> {
     let total: u64 = ranges.iter().map(|(_, bytes)| bytes).sum();
     ranges.sort_unstable_by_key(|(position, bytes)| (std::cmp::Reverse(*bytes), *position));
     let mut chosen = 0;
@@ -217,14 +217,14 @@ impl HolePuncher {
             return;
         }
         self.round_budget -= 1;
-        if let Some(base) = self.next_unconfirmed(cx) {
-            let ranges = cx.state.holes.get(base).map(|hole| hole.ranges.clone());
-            self.step = PunchStage::AwaitRecord(ranges.unwrap_or_default());
+        if let Some(base) = self.take_maybe_unpunched_segment(cx) {
+            let ranges = cx.state.holes.get(base).map(|hole| hole.freed_ranges.clone());
+            self.step = PunchStage::AwaitDurableRecord(ranges.unwrap_or_default());
             return self.punch(cx, base, out);
         }
-        let (found, with_timers) = self.next_to_punch(cx, timers);
+        let (found, with_timers) = self.punchable_and_timer_blocked(cx, timers);
         if let Some(segment) = with_timers {
-            relocate_pending(cx, timers, segment);
+            relocate_timers_and_halves(cx, timers, segment);
         }
         let Some(segment) = found else {
             // When the timers of one segment have moved, the next segment follows.
@@ -234,12 +234,12 @@ impl HolePuncher {
             return;
         };
         let owners = cx.state.segment_topics.live_topic_count(segment.number).unwrap_or(0);
-        self.scanned.insert(segment.base, owners);
+        self.topic_count_at_last_scan.insert(segment.base, owners);
         let units = DeadRangeFinder::new(segment.base, cx.config.hole_bytes_min);
         let dead = Vec::new();
         let topics = BTreeSet::new();
         let index_version = cx.indexes.generation();
-        let scan = HoleScan {
+        let scan = PunchableRangeScan {
             segment,
             index_version,
             next_page: 1,
@@ -251,7 +251,7 @@ impl HolePuncher {
     }
 
     /// The next segment whose hole may not have been punched, if recovery does not need it.
-    fn next_unconfirmed<M: Memory>(&mut self, cx: &mut ShardContext<M>) -> Option<u64> {
+    fn take_maybe_unpunched_segment<M: Memory>(&mut self, cx: &mut ShardContext<M>) -> Option<u64> {
         let base = *self.unconfirmed_holes.first()?;
         let segment = cx.log.segment_of(base);
         if segment.is_some_and(|segment| segment.end() > cx.log.retirable_end()) {
@@ -262,7 +262,7 @@ impl HolePuncher {
 
     /// The first segment that is worth a hole. If an earlier one would be, but has pending timers,
     /// that one is returned too.
-    fn next_to_punch<M: Memory>(
+    fn punchable_and_timer_blocked<M: Memory>(
         &self,
         cx: &ShardContext<M>,
         timers: &TimerScheduler,
@@ -280,7 +280,7 @@ impl HolePuncher {
                 continue;
             }
             is_held = true;
-            let before = self.scanned.get(&segment.base);
+            let before = self.topic_count_at_last_scan.get(&segment.base);
             let has_new_expiry =
                 owners.is_some_and(|owners| before.is_none_or(|before| owners < *before));
             if !has_new_expiry || !cx.is_worth_punching(&segment) {
@@ -291,7 +291,7 @@ impl HolePuncher {
             }
             if with_timers.is_none() {
                 let plan = timers.plan_relocation(cx, &segment, pending);
-                let has_halves = !cx.is_clear_of_halves(&segment);
+                let has_halves = !cx.is_free_of_half_messages(&segment);
                 with_timers = (plan.is_some() || has_halves).then_some(segment);
             }
         }
@@ -302,7 +302,7 @@ impl HolePuncher {
         &mut self,
         cx: &mut ShardContext<M>,
         timers: &mut TimerScheduler,
-        scan: Box<HoleScan>,
+        scan: Box<PunchableRangeScan>,
         out: &mut Outbox<M::Block>,
     ) {
         let Some(pages) = scan.segment.index else {
@@ -312,11 +312,13 @@ impl HolePuncher {
             }
             return;
         };
-        let stretches_end = 1 + pages.stretches.div_ceil(IndexSection::Directory.rows_per_page());
-        let records_end = pages.order + pages.records.div_ceil(IndexSection::Order.rows_per_page());
+        let stretches_end =
+            1 + pages.directory_rows.div_ceil(IndexSection::Directory.rows_per_page());
+        let records_end = pages.order_first_page
+            + pages.record_count.div_ceil(IndexSection::Order.rows_per_page());
         let mut scan = scan;
-        if scan.next_page >= stretches_end && scan.next_page < pages.order {
-            scan.next_page = pages.order;
+        if scan.next_page >= stretches_end && scan.next_page < pages.order_first_page {
+            scan.next_page = pages.order_first_page;
         }
         if scan.next_page >= records_end {
             self.record_hole(cx, timers, *scan, out);
@@ -329,7 +331,7 @@ impl HolePuncher {
         let bytes = count * PAGE_BYTES as u32;
         self.step = PunchStage::ReadIndex(scan);
         self.last_read_id += 1;
-        let read = ReadId { owner: ReadOwner::HolePunching, number: self.last_read_id };
+        let read = ReadId { owner: DiskReadOwner::HolePunching, number: self.last_read_id };
         cx.read_index_at(read, base, at, bytes, out);
     }
 
@@ -339,7 +341,7 @@ impl HolePuncher {
         &mut self,
         cx: &mut ShardContext<M>,
         timers: &mut TimerScheduler,
-        mut scan: Box<HoleScan>,
+        mut scan: Box<PunchableRangeScan>,
         rows: Arc<SegmentIndexRows>,
         out: &mut Outbox<M::Block>,
     ) {
@@ -359,14 +361,14 @@ impl HolePuncher {
         &mut self,
         cx: &mut ShardContext<M>,
         timers: &mut TimerScheduler,
-        mut scan: Box<HoleScan>,
+        mut scan: Box<PunchableRangeScan>,
         rows: Arc<SegmentIndexRows>,
         at: usize,
         out: &mut Outbox<M::Block>,
     ) {
-        rows.order.iter_from(at).take(ROWS_PER_ROUND).for_each(|row| scan.add_row(row));
+        rows.log_order.iter_from(at).take(ROWS_PER_ROUND).for_each(|row| scan.add_row(row));
         let next = at + ROWS_PER_ROUND;
-        if next < rows.order.len() {
+        if next < rows.log_order.len() {
             self.step = PunchStage::ScanRows(scan, rows, next);
         } else {
             self.record_hole(cx, timers, *scan, out);
@@ -388,7 +390,7 @@ impl HolePuncher {
         let PunchStage::ReadIndex(mut scan) = std::mem::take(&mut self.step) else { return };
         if scan.index_version != cx.indexes.generation() {
             // An index was rebuilt, perhaps this one: the next round examines the segment again.
-            self.scanned.remove(&scan.segment.base);
+            self.topic_count_at_last_scan.remove(&scan.segment.base);
             return;
         }
         let (Ok(block), Some(pages)) = (result, scan.segment.index) else { return };
@@ -399,9 +401,9 @@ impl HolePuncher {
                 let before = (scan.next_page - first) * section.rows_per_page();
                 rows.saturating_sub(before).min(section.rows_per_page()) as usize
             };
-            if scan.next_page < pages.order {
-                let count = rows_on_page(pages.stretches, 1, IndexSection::Directory);
-                for stretch in decode_rows::<DirectoryRow>(payload, count) {
+            if scan.next_page < pages.order_first_page {
+                let count = rows_on_page(pages.directory_rows, 1, IndexSection::Directory);
+                for stretch in decode_rows::<QueueRangeDirectoryRow>(payload, count) {
                     let topic = stretch.id.topic;
                     let dead = !cx.state.segment_topics.is_retained(topic, scan.segment.number);
                     scan.expired_queues.push(dead);
@@ -410,7 +412,8 @@ impl HolePuncher {
                     }
                 }
             } else {
-                let count = rows_on_page(pages.records, pages.order, IndexSection::Order);
+                let count =
+                    rows_on_page(pages.record_count, pages.order_first_page, IndexSection::Order);
                 decode_rows::<LogOrderRow>(payload, count).for_each(|row| scan.add_row(&row));
             }
             scan.next_page += 1;
@@ -424,18 +427,22 @@ impl HolePuncher {
         &mut self,
         cx: &mut ShardContext<M>,
         timers: &mut TimerScheduler,
-        scan: HoleScan,
+        scan: PunchableRangeScan,
         out: &mut Outbox<M::Block>,
     ) {
-        let HoleScan { segment, expired_topics: topics, finder: units, .. } = scan;
-        if cx.state.trash.is_pinned(segment.base) {
+        let PunchableRangeScan { segment, expired_topics: topics, finder: units, .. } = scan;
+        if cx.state.trash.is_segment_pinned(segment.base) {
             // The trash pinned the segment while its index was read.
-            self.scanned.remove(&segment.base);
+            self.topic_count_at_last_scan.remove(&segment.base);
             self.step = PunchStage::Idle;
             return;
         }
         let ranges = units.finish(segment.end(), cx.config.holes_per_segment);
-        let mut hole = SegmentHoles { base: segment.base, ranges, topics };
+        let mut hole = PunchedSegmentHoles {
+            base: segment.base,
+            freed_ranges: ranges,
+            expired_topics: topics,
+        };
         let known = cx.state.holes.get(segment.base);
         if let Some(known) = known {
             hole.merge(known);
@@ -445,7 +452,7 @@ impl HolePuncher {
             self.step = PunchStage::Idle;
             return;
         }
-        self.step = PunchStage::AwaitRecord(new_ranges);
+        self.step = PunchStage::AwaitDurableRecord(new_ranges);
         // No timer is pending there, and the index that lists its timers may soon be replaced.
         timers.sources.forget_segment(segment.base);
         let now = cx.now;
@@ -454,8 +461,8 @@ impl HolePuncher {
         // durable yet.
         let base = hole.base;
         cx.state.holes.insert(hole);
-        cx.next_hole = Some(base);
-        cx.deferred.push(end, true, DeferredStep::Hole(base));
+        cx.pending_hole_segment = Some(base);
+        cx.deferred.push(end, true, DeferredStep::HoleRecordDurable(base));
         cx.log.group_commit(now, out);
     }
 
@@ -466,8 +473,8 @@ impl HolePuncher {
         base: u64,
         out: &mut Outbox<M::Block>,
     ) {
-        cx.next_hole = None;
-        let PunchStage::AwaitRecord(ranges) = std::mem::take(&mut self.step) else { return };
+        cx.pending_hole_segment = None;
+        let PunchStage::AwaitDurableRecord(ranges) = std::mem::take(&mut self.step) else { return };
         // The segment may be deleted by now. Then its file has another name, or is gone.
         if ranges.is_empty() || cx.state.holes.get(base).is_none() {
             return;
@@ -475,7 +482,7 @@ impl HolePuncher {
         self.step = PunchStage::Punch(base, ranges.len());
         for (position, bytes) in ranges {
             cx.metrics.punched_bytes += bytes;
-            cx.log.erase_staged(position + bytes);
+            cx.log.mark_ring_stale_before(position + bytes);
             out.actions.push(Action::PunchHole { position, bytes });
         }
     }
@@ -495,7 +502,7 @@ impl HolePuncher {
     /// Drops the state of a deleted segment.
     pub(crate) fn forget_segment<M: Memory>(&mut self, cx: &mut ShardContext<M>, base: u64) {
         cx.state.holes.remove(base);
-        self.scanned.remove(&base);
+        self.topic_count_at_last_scan.remove(&base);
         self.unconfirmed_holes.remove(&base);
         self.cancel_scan(base);
     }
@@ -507,11 +514,12 @@ impl<M: Memory> ShardContext<M> {
         let dead = segment.bytes.saturating_sub(live);
         // After a start no segment has been examined, but earlier holes may already hold most of
         // the gain.
-        let punched = self.state.holes.get(segment.base).map_or(0, SegmentHoles::bytes);
+        let punched =
+            self.state.holes.get(segment.base).map_or(0, PunchedSegmentHoles::freed_bytes);
         let gain = dead.saturating_sub(punched);
         dead >= segment.bytes / 4
             && gain >= (segment.bytes / 16).max(self.config.hole_bytes_min)
-            && !self.state.trash.is_pinned(segment.base)
+            && !self.state.trash.is_segment_pinned(segment.base)
     }
 }
 
@@ -536,10 +544,13 @@ mod tests {
         let ranges = |lengths: &[u64]| -> Vec<(u64, u64)> {
             lengths.iter().enumerate().map(|(n, bytes)| (n as u64 * 1000, *bytes)).collect()
         };
-        assert_eq!(select_ranges(ranges(&[3, 900, 2, 800, 1]), 10), [(1000, 900), (3000, 800)]);
-        assert_eq!(select_ranges(ranges(&[500, 600, 700]), 2), [(1000, 600), (2000, 700)]);
-        assert_eq!(select_ranges(ranges(&[5; 4]), 10), ranges(&[5; 4]));
-        assert_eq!(select_ranges(Vec::new(), 10), []);
+        assert_eq!(
+            select_longest_ranges(ranges(&[3, 900, 2, 800, 1]), 10),
+            [(1000, 900), (3000, 800)]
+        );
+        assert_eq!(select_longest_ranges(ranges(&[500, 600, 700]), 2), [(1000, 600), (2000, 700)]);
+        assert_eq!(select_longest_ranges(ranges(&[5; 4]), 10), ranges(&[5; 4]));
+        assert_eq!(select_longest_ranges(Vec::new(), 10), []);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::maintenance::compaction::Compactor;
 use crate::maintenance::hole_punching::HolePuncher;
 use crate::maintenance::rebuild::IndexRebuilder;
 use crate::maintenance::retention::RetentionScanner;
-use crate::maintenance::seal::finish_sealing;
+use crate::maintenance::seal::finish_sealing_at_shutdown;
 use crate::maintenance::snapshots::SnapshotWriter;
 use crate::timers::TimerScheduler;
 use crate::topics::changes::RegistryCoordinator;
@@ -111,7 +111,7 @@ impl LogMaintenance {
 
     /// Writes the remaining indexes at shutdown, once everything is durable. Returns whether every
     /// index that can be written is written.
-    pub(crate) fn finish_indexes<M: Memory>(
+    pub(crate) fn write_indexes_at_shutdown<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         timers: &mut TimerScheduler,
@@ -120,7 +120,7 @@ impl LogMaintenance {
         while cx.sealing.has_work() || cx.log.has_sealed_rows() && cx.sealing.is_idle() {
             self.advance_sealing(cx, timers, out);
         }
-        finish_sealing(cx, out)
+        finish_sealing_at_shutdown(cx, out)
     }
 
     /// Writes a complete snapshot at shutdown, if one can begin.
@@ -162,7 +162,7 @@ impl LogMaintenance {
     ) {
         self.punching.complete_punch(cx);
         // Retry the index before the next segment, which would take all the freed space.
-        cx.sealing.retry_at(cx.now.mono_us);
+        cx.sealing.hasten_index_write_retry(cx.now.mono_us);
         cx.log.retry_segment_soon(cx.now);
         self.punching.punch_next(cx, timers, out);
     }

@@ -15,15 +15,15 @@
 
 use crate::context::ShardContext;
 use crate::context::indexes::IndexMaintenance;
-use crate::hole::SegmentHoles;
+use crate::hole::PunchedSegmentHoles;
 use crate::index::{DirectoryRowSummary, IndexCoverage, IndexSummary};
 use crate::interface::{Action, BLOCK_BYTES, Block, DiskError, Memory, Now, Outbox};
 use crate::log::rows_builder::SegmentRowsBuilder;
 use crate::log::salvage::{SalvageCursor, SalvageStep};
 use crate::log::{Segment, check_unit, header_matches};
 use crate::peer::QueueId;
-use crate::queue::IndexStretch;
-use crate::reads::{ReadId, ReadOwner};
+use crate::queue::IndexedOffsetRange;
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::state::ShardState;
 use crate::timers::TimerScheduler;
 use ringmq_schema::record::{
@@ -60,14 +60,14 @@ pub(crate) struct IndexRebuilder {
 enum RebuildStage {
     #[default]
     Idle,
-    Read(Box<RebuildScan>),
+    Read(Box<IndexRebuildScan>),
     Write {
         segment: Segment,
         /// The old index is intact, and only becomes smaller.
         is_shrinking: bool,
     },
     /// Queues below `slot` know the new index.
-    Update {
+    UpdateQueues {
         segment: Segment,
         stretches: BTreeMap<u32, Vec<DirectoryRowSummary>>,
         indexed: IndexSummary,
@@ -77,7 +77,7 @@ enum RebuildStage {
 
 /// Progress of reading one segment to rebuild its index.
 #[derive(Debug)]
-struct RebuildScan {
+struct IndexRebuildScan {
     segment: Segment,
     is_shrinking: bool,
     /// Bytes of the segment that were in holes when the scan began.
@@ -86,7 +86,7 @@ struct RebuildScan {
     epoch: u32,
     rows: SegmentRowsBuilder,
     /// The last unit of the segment was read.
-    is_sealed: bool,
+    has_read_last_unit: bool,
     /// The intact records of corrupt ranges were salvaged up to this position.
     salvaged_until: u64,
 }
@@ -95,7 +95,7 @@ impl IndexRebuilder {
     /// When the next step is due, in `Now::mono_us`.
     pub(crate) fn next_wake(&self, indexes: &IndexMaintenance) -> Option<u64> {
         match self.step {
-            RebuildStage::Update { .. } => Some(0),
+            RebuildStage::UpdateQueues { .. } => Some(0),
             RebuildStage::Idle if indexes.has_pending_rebuild() => Some(self.not_before_us),
             _ => None,
         }
@@ -123,7 +123,7 @@ impl IndexRebuilder {
         let is_current = match &self.step {
             RebuildStage::Idle => false,
             RebuildStage::Read(scan) => scan.segment.base == base,
-            RebuildStage::Write { segment, .. } | RebuildStage::Update { segment, .. } => {
+            RebuildStage::Write { segment, .. } | RebuildStage::UpdateQueues { segment, .. } => {
                 segment.base == base
             }
         };
@@ -145,7 +145,7 @@ impl IndexRebuilder {
         match std::mem::take(&mut self.step) {
             RebuildStage::Idle if now.mono_us >= self.not_before_us && !cx.stopping => {
                 let Some(base) = cx.indexes.take_next_rebuild() else {
-                    return self.begin_shrinking(cx, out);
+                    return self.begin_shrinking_index(cx, out);
                 };
                 let Some(segment) = cx.log.segment_of(base).filter(|s| s.base == base) else {
                     return;
@@ -156,7 +156,7 @@ impl IndexRebuilder {
                 timers.invalidate_index(base);
                 self.begin_rebuild(cx, segment, false, out);
             }
-            RebuildStage::Update { segment, stretches, indexed, slot } => {
+            RebuildStage::UpdateQueues { segment, stretches, indexed, slot } => {
                 self.update_queues(cx, timers, segment, stretches, indexed, slot);
             }
             step => self.step = step,
@@ -164,11 +164,15 @@ impl IndexRebuilder {
     }
 
     /// Begins with the next index that is much larger than it needs to be.
-    fn begin_shrinking<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
+    fn begin_shrinking_index<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        out: &mut Outbox<M::Block>,
+    ) {
         for _ in 0..SEGMENTS_PER_STEP {
             let Some(base) = cx.indexes.take_shrinkable() else { return };
             let segment = cx.log.segment_of(base).filter(|segment| segment.base == base);
-            if let Some(segment) = segment.filter(|segment| is_mostly_dead(cx, segment)) {
+            if let Some(segment) = segment.filter(|segment| is_index_mostly_punched(cx, segment)) {
                 return self.begin_rebuild(cx, segment, true, out);
             }
         }
@@ -184,14 +188,14 @@ impl IndexRebuilder {
         let position = segment.base;
         let gathered = SegmentRowsBuilder::new(segment, &cx.config);
         let punched = punched_bytes(cx, segment.base);
-        let scan = RebuildScan {
+        let scan = IndexRebuildScan {
             segment,
             is_shrinking,
             punched_bytes: punched,
             position,
             epoch: 0,
             rows: gathered,
-            is_sealed: false,
+            has_read_last_unit: false,
             salvaged_until: 0,
         };
         self.read_segment(cx, Box::new(scan), READ_BYTES, out);
@@ -201,7 +205,7 @@ impl IndexRebuilder {
     fn read_segment<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
-        mut scan: Box<RebuildScan>,
+        mut scan: Box<IndexRebuildScan>,
         bytes: u64,
         out: &mut Outbox<M::Block>,
     ) {
@@ -218,7 +222,8 @@ impl IndexRebuilder {
         let bytes = bytes.min(end - position) as u32;
         self.step = RebuildStage::Read(scan);
         self.last_read_id += 1;
-        let read = ReadId { owner: ReadOwner::IndexRebuild, number: self.last_read_id }.code();
+        let read =
+            ReadId { owner: DiskReadOwner::IndexRebuild, number: self.last_read_id }.encode();
         out.actions.push(Action::Read { read, position, bytes });
     }
 
@@ -271,10 +276,10 @@ impl IndexRebuilder {
     fn write_index<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
-        scan: RebuildScan,
+        scan: IndexRebuildScan,
         out: &mut Outbox<M::Block>,
     ) {
-        let RebuildScan { segment, is_shrinking, epoch, rows: gathered, .. } = scan;
+        let IndexRebuildScan { segment, is_shrinking, epoch, rows: gathered, .. } = scan;
         if is_shrinking {
             let topics = &cx.state.segment_topics;
             let owned =
@@ -314,7 +319,7 @@ impl IndexRebuilder {
         for row in &indexed.stretches {
             stretches.entry(row.slot).or_default().push(*row);
         }
-        self.step = RebuildStage::Update { segment, stretches, indexed, slot: 0 };
+        self.step = RebuildStage::UpdateQueues { segment, stretches, indexed, slot: 0 };
     }
 
     fn update_queues<M: Memory>(
@@ -330,11 +335,11 @@ impl IndexRebuilder {
         for slot in slot..end {
             let rows = stretches.remove(&slot).unwrap_or_default();
             let number = segment.number;
-            let rows = rows.iter().map(|row| IndexStretch::from_row(number, row));
-            cx.state.queues.at_mut(slot).replace_stretches(number, rows);
+            let rows = rows.iter().map(|row| IndexedOffsetRange::from_row(number, row));
+            cx.state.queues.at_mut(slot).replace_indexed_ranges(number, rows);
         }
         if end < cx.state.queues.slot_count() {
-            self.step = RebuildStage::Update { segment, stretches, indexed, slot: end };
+            self.step = RebuildStage::UpdateQueues { segment, stretches, indexed, slot: end };
             return;
         }
         let ShardState { segment_topics: contents, queues, .. } = &mut cx.state;
@@ -345,21 +350,21 @@ impl IndexRebuilder {
         self.backoff_us = 0;
         cx.indexes.end_replacing();
         cx.index_pages.remove_segment(segment.base);
-        cx.log.set_index(segment.number, indexed.pages);
+        cx.log.set_index(segment.number, indexed.layout);
         timers.attach_index(cx, segment.number);
     }
 }
 
 /// Whether an index has more than twice as many rows as the segment can still have records.
-fn is_mostly_dead<M: Memory>(cx: &ShardContext<M>, segment: &Segment) -> bool {
-    let rows = segment.index.map_or(0, |pages| u64::from(pages.records));
+fn is_index_mostly_punched<M: Memory>(cx: &ShardContext<M>, segment: &Segment) -> bool {
+    let rows = segment.index.map_or(0, |pages| u64::from(pages.record_count));
     let punched = punched_bytes(cx, segment.base);
     let records_max = segment.bytes.saturating_sub(punched) / HEADER_BYTES as u64;
     rows >= SHRINK_ROWS_MIN && rows > 2 * records_max
 }
 
 fn punched_bytes<M: Memory>(cx: &ShardContext<M>, base: u64) -> u64 {
-    cx.state.holes.get(base).map_or(0, SegmentHoles::bytes)
+    cx.state.holes.get(base).map_or(0, PunchedSegmentHoles::freed_bytes)
 }
 
 /// Length of the write unit at this position, if its header is plausible.
@@ -384,11 +389,11 @@ fn unit_length_at<M: Memory>(
 /// read for that.
 fn salvage_records<M: Memory>(
     cx: &mut ShardContext<M>,
-    scan: &mut RebuildScan,
+    scan: &mut IndexRebuildScan,
     bytes: &[u8],
     length: usize,
 ) -> Result<(), u64> {
-    if scan.is_sealed || scan.is_shrinking {
+    if scan.has_read_last_unit || scan.is_shrinking {
         return Ok(());
     }
     // A hole may have taken the last unit, and then unused space looks the same.
@@ -407,7 +412,7 @@ fn salvage_records<M: Memory>(
         scan.salvaged_until = salvage.position;
         match next {
             SalvageStep::Record(found) => index_record(cx, scan, &found),
-            SalvageStep::NeedsBytes(end) => {
+            SalvageStep::NeedsBytesUntil(end) => {
                 return Err((end - start).next_multiple_of(BLOCK_BYTES as u64));
             }
             SalvageStep::End => return Ok(()),
@@ -416,12 +421,12 @@ fn salvage_records<M: Memory>(
 }
 
 /// Indexes the records of the unit at the current position. Returns whether it is intact.
-fn index_unit<M: Memory>(cx: &ShardContext<M>, scan: &mut RebuildScan, unit: &[u8]) -> bool {
+fn index_unit<M: Memory>(cx: &ShardContext<M>, scan: &mut IndexRebuildScan, unit: &[u8]) -> bool {
     let is_unit = unit_length_at(cx, scan.position, scan.segment, unit).is_some();
     let Some(header) = UnitHeader::read(unit).filter(|_| is_unit) else { return false };
     let epoch = header.epoch.get();
     let Ok(is_last) = check_unit(unit, true) else { return false };
-    scan.is_sealed |= is_last;
+    scan.has_read_last_unit |= is_last;
     scan.epoch = epoch;
     let mut at = UNIT_HEADER_BYTES;
     while at < unit.len() {
@@ -434,7 +439,11 @@ fn index_unit<M: Memory>(cx: &ShardContext<M>, scan: &mut RebuildScan, unit: &[u
     true
 }
 
-fn index_record<M: Memory>(cx: &ShardContext<M>, scan: &mut RebuildScan, found: &RecordRef<'_>) {
+fn index_record<M: Memory>(
+    cx: &ShardContext<M>,
+    scan: &mut IndexRebuildScan,
+    found: &RecordRef<'_>,
+) {
     let header = found.header;
     let is_message = header.prefix.kind == RecordKind::Message as u8;
     let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };

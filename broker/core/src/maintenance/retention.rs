@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - a message younger than its topic's retention time is kept, whatever the wall clock shows: its
-//!   age is the time that passed while the shard was open, and for the time before a [`GuardedClock`]
+//!   age is the time that passed while the shard was open, and for the time before a [`JumpGuardedWallClock`]
 //!   decides;
 //! - the earliest readable offset moves for all queues of a topic at once, and never back;
 //! - only the first segment of the log is deleted, and only below the second-newest snapshot that
@@ -15,7 +15,7 @@
 //! - the copy of an incoming queue does not expire, unless the disk is short of space;
 //! - a step is bounded, whatever the number of topics.
 
-use crate::clock::GuardedClock;
+use crate::clock::JumpGuardedWallClock;
 use crate::config::ShardMetrics;
 use crate::context::ShardContext;
 use crate::index::TopicTotalsRow;
@@ -23,12 +23,12 @@ use crate::interface::{Action, Memory, Now, Outbox};
 use crate::log::Segment;
 use crate::maintenance::LogMaintenance;
 use crate::maintenance::compaction::CompactionTask;
-use crate::maintenance::early_roll::reclaim_cost_bytes;
+use crate::maintenance::early_roll::two_snapshots_bytes;
 use crate::maintenance::size_limit::TopicSizeReports;
-use crate::peer::{QueueId, TopicSize};
+use crate::peer::{QueueId, TopicSizeOnShard};
 use crate::queue::EntryLocation;
 use crate::state::ShardState;
-use crate::state::segment_topics::{RetentionPolicy, SegmentTopics, StoreTimeBounds};
+use crate::state::segment_topics::{RetentionPolicy, SegmentRetentionTable, StoreTimeBounds};
 use crate::timers::TimerScheduler;
 use ringmq_schema::moves::Stage;
 use ringmq_schema::record::RecordKind;
@@ -44,12 +44,12 @@ const FULL_DISK_INTERVAL_US: u64 = 100_000;
 /// Progress and schedule of the periodic retention round over all topics.
 #[derive(Debug)]
 pub(crate) struct RetentionScanner {
-    clock: GuardedClock,
+    clock: JumpGuardedWallClock,
     sizes: TopicSizeReports,
     /// The active segment, and when its first record came; `None`: before the shard was opened.
-    active: (u32, Option<u64>),
+    active_segment_since: (u32, Option<u64>),
     /// When the first record came, for sealed segments that are not indexed yet.
-    begun_us: BTreeMap<u32, u64>,
+    first_record_us_by_segment: BTreeMap<u32, u64>,
     opened_us: u64,
     /// The last topic examined in the current round.
     last_topic: Option<u32>,
@@ -70,18 +70,18 @@ impl RetentionScanner {
     /// `active` is the active segment, `last_ms` the wall-clock time of the newest record in the
     /// log.
     pub(crate) fn new(
-        segment_topics: &mut SegmentTopics,
+        segment_topics: &mut SegmentRetentionTable,
         active: u32,
         last_ms: Option<i64>,
         hold_ms: u64,
         now: Now,
     ) -> RetentionScanner {
-        segment_topics.bound_store_times(now);
+        segment_topics.set_latest_store_times(now);
         RetentionScanner {
-            clock: GuardedClock::from_log_time(last_ms, now, hold_ms),
+            clock: JumpGuardedWallClock::from_log_time(last_ms, now, hold_ms),
             sizes: TopicSizeReports::default(),
-            active: (active, None),
-            begun_us: BTreeMap::new(),
+            active_segment_since: (active, None),
+            first_record_us_by_segment: BTreeMap::new(),
             opened_us: now.mono_us,
             last_topic: None,
             next_round_us: 0,
@@ -93,40 +93,43 @@ impl RetentionScanner {
         }
     }
 
-    pub(crate) fn clock(&self) -> GuardedClock {
+    pub(crate) fn clock(&self) -> JumpGuardedWallClock {
         self.clock.clone()
     }
 
     /// Records which segment is active. `has_messages`: some were stored since the shard was
     /// opened.
     fn track_active_segment(&mut self, segment: u32, has_messages: bool, now: Now) {
-        if segment == self.active.0 {
+        if segment == self.active_segment_since.0 {
             return;
         }
         // The age of messages from before the shard was opened is unknown. Newer ones were stored
         // no earlier than the opening.
-        if let Some(begun_us) = self.active_since(has_messages) {
-            self.begun_us.insert(self.active.0, begun_us);
+        if let Some(begun_us) = self.active_earliest_store_us(has_messages) {
+            self.first_record_us_by_segment.insert(self.active_segment_since.0, begun_us);
         }
-        self.active = (segment, Some(now.mono_us));
+        self.active_segment_since = (segment, Some(now.mono_us));
     }
 
     /// Messages in the active segment count as stored no earlier than this; `None`: that is not
     /// known.
-    pub(super) fn active_since(&self, has_messages: bool) -> Option<u64> {
-        self.active.1.or(has_messages.then_some(self.opened_us))
+    pub(super) fn active_earliest_store_us(&self, has_messages: bool) -> Option<u64> {
+        self.active_segment_since.1.or(has_messages.then_some(self.opened_us))
     }
 
     /// When the messages of a segment that was just indexed were stored.
     fn take_store_time_bounds(&mut self, segment: u32, now: Now) -> StoreTimeBounds {
-        StoreTimeBounds { earliest_us: self.begun_us.remove(&segment), latest_us: now.mono_us }
+        StoreTimeBounds {
+            earliest_us: self.first_record_us_by_segment.remove(&segment),
+            latest_us: now.mono_us,
+        }
     }
 
     /// Requests an immediate round, because one more segment may exceed a size limit. At the speed
     /// of the disk a log fills several segments in a second. If they expire one by one, their files
     /// become the next segments; if they expire together, most are removed, which can stall a disk
     /// for a while. With many topics, a round costs more than it saves.
-    pub(super) fn request_round(&mut self, segment_topics: &SegmentTopics) {
+    pub(super) fn request_round(&mut self, segment_topics: &SegmentRetentionTable) {
         self.is_round_requested = segment_topics.topic_count() < TOPICS_PER_STEP;
     }
 }
@@ -145,7 +148,12 @@ impl<M: Memory> ShardContext<M> {
         let or_default = |own: u64, default: u64| if own > 0 { own } else { default };
         let keep_ms = or_default(settings.retention_ms, self.config.retention_ms);
         let bytes = or_default(settings.retention_bytes, self.config.retention_bytes);
-        Some(RetentionPolicy { ms: keep_ms, bytes, wall_ms, now_us: now.mono_us })
+        Some(RetentionPolicy {
+            retention_ms: keep_ms,
+            retention_bytes: bytes,
+            wall_ms,
+            now_us: now.mono_us,
+        })
     }
 
     /// Whether a topic keeps the newest message of each key.
@@ -161,59 +169,71 @@ impl<M: Memory> ShardContext<M> {
         let needed = 2 * self.state.compacted.bytes(topic);
         let stored: u64 = queues.slots_of(topic).iter().map(|slot| queues.at(*slot).bytes).sum();
         if stored >= needed {
-            let bytes = if policy.bytes > 0 { policy.bytes.max(needed) } else { 0 };
-            return RetentionPolicy { bytes, ..policy };
+            let bytes =
+                if policy.retention_bytes > 0 { policy.retention_bytes.max(needed) } else { 0 };
+            return RetentionPolicy { retention_bytes: bytes, ..policy };
         }
-        let ms =
-            if self.config.retention_ms == 0 { 0 } else { policy.ms.max(self.config.retention_ms) };
-        RetentionPolicy { ms: if policy.ms == 0 { 0 } else { ms }, bytes: 0, ..policy }
+        let ms = if self.config.retention_ms == 0 {
+            0
+        } else {
+            policy.retention_ms.max(self.config.retention_ms)
+        };
+        RetentionPolicy {
+            retention_ms: if policy.retention_ms == 0 { 0 } else { ms },
+            retention_bytes: 0,
+            ..policy
+        }
     }
 
     /// Whether a queue of the topic is closed by a move that has not ended. A message that was appended
     /// again there would take the offset of another, or be forwarded and replace a newer one.
     pub(super) fn is_compaction_paused(&self, topic: u32) -> bool {
         let Some(moves) = self.state.registry.moves(topic) else { return false };
-        let is_here = |queue| self.check_shard(QueueId { topic, queue }).is_ok();
-        moves.list.iter().any(|it| moves.is_closed(it.number) && is_here(it.number))
+        let is_here = |queue| self.check_queue_shard(QueueId { topic, queue }).is_ok();
+        moves
+            .list
+            .iter()
+            .any(|it| moves.is_closed(it.local_queue_number) && is_here(it.local_queue_number))
     }
 
     /// The first segment with messages of a queue that is moving here.
-    fn first_incoming_segment(&self, topic: u32) -> Option<u32> {
+    fn first_segment_of_incoming_move(&self, topic: u32) -> Option<u32> {
         let moves = self.state.registry.moves(topic)?;
         let incoming = moves.list.iter().filter(|it| it.stage == Stage::Incoming);
-        let copies =
-            incoming.filter_map(|it| self.state.queues.get(QueueId { topic, queue: it.number }));
-        let firsts =
-            copies.filter_map(|copy| copy.offset_ranges().find(|(_, _, end)| *end > copy.min));
+        let copies = incoming.filter_map(|it| {
+            self.state.queues.get(QueueId { topic, queue: it.local_queue_number })
+        });
+        let firsts = copies
+            .filter_map(|copy| copy.offset_ranges().find(|(_, _, end)| *end > copy.min_offset));
         firsts.map(|(segment, ..)| segment).min()
     }
 
     /// Expires the segments in which a topic has only purged messages.
     fn expire_purged(&mut self, topic: u32, out: &mut Outbox<M::Block>) {
-        let purged_at = *self.state.removals.purged_at.get_or_insert(self.log.appended());
+        let purged_at = *self.state.removals.last_purge_log_end.get_or_insert(self.log.appended());
         if purged_at > self.log.watermark() {
             return;
         }
         let queues = &self.state.queues;
         let first_needed = queues.slots_of(topic).iter().filter_map(|slot| {
             let queue = queues.at(*slot);
-            Some(match queue.find(queue.min)? {
+            Some(match queue.find(queue.min_offset)? {
                 EntryLocation::Memory(segment, _) => segment,
                 EntryLocation::Disk(stretch, _) => stretch.segment,
                 // A repair may restore the message into any segment.
-                EntryLocation::Lost(_) => 0,
+                EntryLocation::LostUntil(_) => 0,
             })
         });
         let first_needed = first_needed.min().unwrap_or(u32::MAX);
         while let Some(segment) = self.state.segment_topics.oldest_segment(topic)
             && segment < first_needed
         {
-            self.expire_through(topic, segment, out);
+            self.expire_through_segment(topic, segment, out);
         }
     }
 
     /// Whether no topic needs anything in a segment.
-    pub(crate) fn has_expired(&self, segment: &Segment) -> bool {
+    pub(crate) fn has_segment_expired(&self, segment: &Segment) -> bool {
         self.state.segment_topics.is_expired(segment.number)
     }
 }
@@ -229,7 +249,11 @@ impl RetentionScanner {
         let Some(policy) = cx.retention_policy(topic, wall_ms) else { return };
         if cx.is_compacted(topic) {
             let policy = RetentionPolicy {
-                bytes: self.sizes.shard_limit(cx, topic, policy.bytes),
+                retention_bytes: self.sizes.shard_share_of_byte_limit(
+                    cx,
+                    topic,
+                    policy.retention_bytes,
+                ),
                 ..policy
             };
             return self.expire_compacted(cx, topic, policy, out);
@@ -237,24 +261,32 @@ impl RetentionScanner {
         if cx.state.removals.was_purged(topic) {
             cx.expire_purged(topic, out);
         }
-        let policy =
-            RetentionPolicy { bytes: self.sizes.shard_limit(cx, topic, policy.bytes), ..policy };
-        if !cx.may_expire(topic) {
+        let policy = RetentionPolicy {
+            retention_bytes: self.sizes.shard_share_of_byte_limit(
+                cx,
+                topic,
+                policy.retention_bytes,
+            ),
+            ..policy
+        };
+        if !cx.may_apply_retention(topic) {
             return;
         }
         // A source that stays offline must not fill this disk. Its mover copies the queue again.
-        let kept_from = cx.first_incoming_segment(topic).filter(|_| !cx.is_under_pressure());
+        let kept_from =
+            cx.first_segment_of_incoming_move(topic).filter(|_| !cx.is_any_replica_low_on_disk());
         let ShardContext { log, state: ShardState { segment_topics, clock_jumps, .. }, .. } = cx;
         let base_of = |segment| log.segment_by_number(segment).map_or(0, |found| found.base);
         let watermark = log.watermark();
         let segments = &*log;
         let is_visible =
             |number| segments.segment_by_number(number).is_none_or(|s| s.end() <= watermark);
-        let corrected_ms = |segment, ms| clock_jumps.adjusted_ms(base_of(segment), ms);
+        let corrected_ms =
+            |segment, ms| clock_jumps.store_ms_adjusted_for_jumps(base_of(segment), ms);
         let may_expire = |number| is_visible(number) && kept_from.is_none_or(|kept| number < kept);
         let expired = segment_topics.expire(topic, policy, may_expire, corrected_ms);
         if let Some(last) = expired {
-            cx.expire_through(topic, last, out);
+            cx.expire_through_segment(topic, last, out);
         }
     }
 
@@ -267,14 +299,15 @@ impl RetentionScanner {
         policy: RetentionPolicy,
         out: &mut Outbox<M::Block>,
     ) {
-        if cx.is_compaction_paused(topic) || !cx.may_expire(topic) {
+        if cx.is_compaction_paused(topic) || !cx.may_apply_retention(topic) {
             return;
         }
         let policy = cx.compacted_retention_policy(topic, policy);
         loop {
             let ShardState { segment_topics, clock_jumps, compacted, .. } = &cx.state;
             let base_of = |segment| cx.log.segment_by_number(segment).map_or(0, |found| found.base);
-            let corrected_ms = |segment, ms| clock_jumps.adjusted_ms(base_of(segment), ms);
+            let corrected_ms =
+                |segment, ms| clock_jumps.store_ms_adjusted_for_jumps(base_of(segment), ms);
             let due = segment_topics.next_to_expire(topic, policy, corrected_ms);
             let Some(segment) = due.and_then(|number| cx.log.segment_by_number(number)) else {
                 return;
@@ -286,10 +319,11 @@ impl RetentionScanner {
             }
             // A consumer that reads from the first offset gets every key.
             if !compacted.is_range_superseded(topic, range.clone(), watermark) {
-                self.pending_compaction.get_or_insert(CompactionTask { topic, range });
+                self.pending_compaction
+                    .get_or_insert(CompactionTask { topic, expiring_segment_range: range });
                 return;
             }
-            cx.expire_through(topic, segment.number, out);
+            cx.expire_through_segment(topic, segment.number, out);
         }
     }
 }
@@ -312,28 +346,28 @@ pub(super) fn is_unpinned<M: Memory>(
     timers: &TimerScheduler,
     segment: &Segment,
 ) -> bool {
-    !cx.state.trash.is_pinned(segment.base)
-        && timers.is_segment_clear(cx, segment)
-        && cx.is_clear_of_halves(segment)
+    !cx.state.trash.is_segment_pinned(segment.base)
+        && timers.is_segment_free_of_timers(cx, segment)
+        && cx.is_free_of_half_messages(segment)
 }
 
 /// Requests the relocation of the timers and half messages that pin a segment.
-pub(super) fn relocate_pending<M: Memory>(
+pub(super) fn relocate_timers_and_halves<M: Memory>(
     cx: &mut ShardContext<M>,
     timers: &mut TimerScheduler,
     segment: Segment,
 ) {
-    if !timers.is_segment_clear(cx, &segment) {
+    if !timers.is_segment_free_of_timers(cx, &segment) {
         timers.start_relocation(cx, segment);
     }
-    if !cx.is_clear_of_halves(&segment) {
+    if !cx.is_free_of_half_messages(&segment) {
         cx.state.transactions.request_relocation(segment.base..segment.end());
     }
 }
 
 impl LogMaintenance {
     /// Stores another shard's report of the sizes of topics with a size limit.
-    pub(crate) fn update_topic_sizes(&mut self, shard: u16, sizes: &[TopicSize]) {
+    pub(crate) fn update_topic_sizes(&mut self, shard: u16, sizes: &[TopicSizeOnShard]) {
         self.retention.sizes.update(shard, sizes);
     }
 
@@ -385,9 +419,9 @@ impl LogMaintenance {
         }
         let topics = cx.state.segment_topics.topics_after(self.retention.last_topic);
         let topics: Vec<u32> = topics.take(TOPICS_PER_STEP).collect();
-        let wall_ms = self.retention.clock.read(now);
-        cx.metrics.clock_ahead_ms = self.retention.clock.ahead_ms();
-        cx.metrics.clock_jumped_ms = self.retention.clock.jumped_ms();
+        let wall_ms = self.retention.clock.trusted_wall_ms(now);
+        cx.metrics.clock_ahead_ms = self.retention.clock.wall_ahead_of_trusted_ms();
+        cx.metrics.clock_jumped_ms = self.retention.clock.untrusted_forward_jump_ms();
         for topic in &topics {
             self.retention.expire_topic(cx, *topic, wall_ms, out);
         }
@@ -402,7 +436,7 @@ impl LogMaintenance {
             cx.expire_trash(wall_ms, out);
         }
         self.retire_segments(cx, timers, out);
-        self.reclaim_space(cx, timers, wall_ms, out);
+        self.snapshot_or_roll_to_free_space(cx, timers, wall_ms, out);
         if is_due {
             let interval_us =
                 if cx.is_low_on_space() { FULL_DISK_INTERVAL_US } else { ROUND_INTERVAL_US };
@@ -421,19 +455,19 @@ impl LogMaintenance {
     ) {
         let now = cx.now;
         while let Some(first) = cx.log.first_sealed() {
-            if !cx.has_expired(&first) || first.end() > cx.log.retirable_end() {
+            if !cx.has_segment_expired(&first) || first.end() > cx.log.retirable_end() {
                 break;
             }
             // Keep the segment for a lagging slave, unless the disk is full: then that slave
             // replicates from scratch.
-            if cx.role.is_needed_before(first.end()) && cx.disk_has_space {
+            if cx.role.slave_needs_log_before(first.end()) && cx.disk_has_space {
                 break;
             }
             if !is_unpinned(cx, timers, &first) {
-                relocate_pending(cx, timers, first);
+                relocate_timers_and_halves(cx, timers, first);
                 break;
             }
-            if !cx.sealing.may_delete(first.number) {
+            if !cx.sealing.try_release_for_deletion(first.number) {
                 break;
             }
             assert_eq!(
@@ -465,7 +499,7 @@ impl LogMaintenance {
     ) {
         let now = cx.now;
         cx.log.set_durable_snapshot(begin);
-        cx.log.set_reserve(reclaim_cost_bytes(&self.snapshots));
+        cx.log.set_disk_full_reserve(two_snapshots_bytes(&self.snapshots));
         if std::mem::take(&mut self.retention.wants_roll) && !cx.stopping {
             cx.log.roll_segment(now, out);
         }

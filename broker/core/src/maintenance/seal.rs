@@ -3,7 +3,7 @@
 use crate::context::ShardContext;
 use crate::index::{IndexCoverage, IndexSummary, TopicTotalsRow};
 use crate::interface::{Action, DiskError, Memory, Outbox};
-use crate::log::{SealedRows, Segment};
+use crate::log::{SealedSegmentIndexRows, Segment};
 use crate::maintenance::LogMaintenance;
 use crate::state::sealing::SealStage;
 use crate::timers::TimerScheduler;
@@ -29,32 +29,39 @@ fn step_sealing<M: Memory>(
             None => SealStage::Idle,
             Some(mut sealed) => {
                 let rows = &mut sealed.rows;
-                if rows.base < cx.indexes.gaps_until && rows.coverage == IndexCoverage::Complete {
+                if rows.base < cx.indexes.replicated_gaps_until
+                    && rows.coverage == IndexCoverage::Complete
+                {
                     rows.coverage = IndexCoverage::Unknown;
                 }
                 let segment = sealed.segment.number;
-                let touched = cx.sealing.take_slots(segment);
-                SealStage::Gather { segment, rows: sealed.rows, touched, at: 0 }
+                let touched = cx.sealing.take_queue_slots_of(segment);
+                SealStage::CollectEntries {
+                    segment,
+                    rows: sealed.rows,
+                    queue_slots: touched,
+                    at: 0,
+                }
             }
         },
-        SealStage::Gather { segment, mut rows, touched, at } => {
+        SealStage::CollectEntries { segment, mut rows, queue_slots: touched, at } => {
             let end = (at + QUEUES_PER_STEP).min(touched.len());
             for &slot in &touched[at..end] {
                 cx.state.queues.at_mut(slot).collect_index_rows(slot, segment, &mut rows);
             }
             if end < touched.len() {
-                SealStage::Gather { segment, rows, touched, at: end }
+                SealStage::CollectEntries { segment, rows, queue_slots: touched, at: end }
             } else {
                 let rows = Arc::new(rows);
                 out.actions.push(Action::WriteIndex { rows: Arc::clone(&rows) });
-                SealStage::Write { segment, rows }
+                SealStage::WriteIndex { segment, rows }
             }
         }
-        SealStage::Retry { segment, rows, due_us } if now.mono_us >= due_us => {
+        SealStage::RetryWrite { segment, rows, due_us } if now.mono_us >= due_us => {
             out.actions.push(Action::WriteIndex { rows: Arc::clone(&rows) });
-            SealStage::Write { segment, rows }
+            SealStage::WriteIndex { segment, rows }
         }
-        SealStage::Replace { segment, indexed, at } => {
+        SealStage::SwitchToDiskIndex { segment, indexed, at } => {
             let stretches = &indexed.stretches;
             let mut end = (at + QUEUES_PER_STEP).min(stretches.len());
             // A queue's stretches are replaced all at once.
@@ -65,10 +72,10 @@ fn step_sealing<M: Memory>(
                 end += 1;
             }
             for queue_stretches in stretches[at..end].chunk_by(|a, b| a.slot == b.slot) {
-                cx.state.queues.switch_to_index(segment, queue_stretches);
+                cx.state.queues.switch_to_disk_index(segment, queue_stretches);
             }
             if end < stretches.len() {
-                SealStage::Replace { segment, indexed, at: end }
+                SealStage::SwitchToDiskIndex { segment, indexed, at: end }
             } else {
                 completed = Some((segment, indexed.topics));
                 SealStage::Idle
@@ -81,17 +88,17 @@ fn step_sealing<M: Memory>(
 
 /// At shutdown, once everything is durable: writes the indexes that are still missing, and last
 /// that of the active segment. Returns whether all is done.
-pub(super) fn finish_sealing<M: Memory>(
+pub(super) fn finish_sealing_at_shutdown<M: Memory>(
     cx: &mut ShardContext<M>,
     out: &mut Outbox<M::Block>,
 ) -> bool {
     loop {
         match &cx.sealing.step {
             SealStage::Stopped => return true,
-            SealStage::Gather { .. } | SealStage::Replace { .. } => return false,
-            SealStage::Write { .. } | SealStage::WriteFinal { .. } => return false,
+            SealStage::CollectEntries { .. } | SealStage::SwitchToDiskIndex { .. } => return false,
+            SealStage::WriteIndex { .. } | SealStage::WriteIndexAtShutdown { .. } => return false,
             // The index write failed. The next start reads the segment instead.
-            SealStage::Retry { .. } => cx.sealing.step = SealStage::Stopped,
+            SealStage::RetryWrite { .. } => cx.sealing.step = SealStage::Stopped,
             SealStage::Idle => cx.sealing.step = write_active_index(cx, out),
         }
     }
@@ -101,18 +108,18 @@ fn write_active_index<M: Memory>(
     cx: &mut ShardContext<M>,
     out: &mut Outbox<M::Block>,
 ) -> SealStage {
-    let Some(SealedRows { segment, mut rows }) = cx.log.take_active_rows() else {
+    let Some(SealedSegmentIndexRows { segment, mut rows }) = cx.log.take_active_rows() else {
         return SealStage::Stopped;
     };
     if cx.indexes.is_incomplete(segment.base) {
         // The next start reads the segment instead, and finds what was repaired.
         return SealStage::Stopped;
     }
-    for slot in cx.sealing.take_slots(segment.number) {
+    for slot in cx.sealing.take_queue_slots_of(segment.number) {
         cx.state.queues.at_mut(slot).collect_index_rows(slot, segment.number, &mut rows);
     }
     out.actions.push(Action::WriteIndex { rows: Arc::new(rows) });
-    SealStage::WriteFinal { base: segment.base }
+    SealStage::WriteIndexAtShutdown { base: segment.base }
 }
 
 impl LogMaintenance {
@@ -128,19 +135,21 @@ impl LogMaintenance {
         cx.index_pages.remove_segment(base);
         let step = std::mem::take(&mut cx.sealing.step);
         cx.sealing.step = match (step, result) {
-            (SealStage::Write { segment, rows }, Ok(indexed)) if rows.base == base => {
+            (SealStage::WriteIndex { segment, rows }, Ok(indexed)) if rows.base == base => {
                 cx.metrics.segments_indexed += 1;
-                cx.log.set_index(segment, indexed.pages);
-                SealStage::Replace { segment, indexed, at: 0 }
+                cx.log.set_index(segment, indexed.layout);
+                SealStage::SwitchToDiskIndex { segment, indexed, at: 0 }
             }
-            (SealStage::Write { segment, rows }, Err(_)) if rows.base == base => {
+            (SealStage::WriteIndex { segment, rows }, Err(_)) if rows.base == base => {
                 // On a full disk this may last until the segment itself is deleted, so retention
                 // must know its topics.
                 self.record_segment_topics(cx, segment, &rows.summary().topics);
-                SealStage::Retry { segment, rows, due_us: now.mono_us + RETRY_BACKOFF_US }
+                SealStage::RetryWrite { segment, rows, due_us: now.mono_us + RETRY_BACKOFF_US }
             }
             // If the final index could not be written, the next start creates it.
-            (SealStage::WriteFinal { base: last }, _) if last == base => SealStage::Stopped,
+            (SealStage::WriteIndexAtShutdown { base: last }, _) if last == base => {
+                SealStage::Stopped
+            }
             (other, _) => other,
         };
     }

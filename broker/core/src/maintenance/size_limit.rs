@@ -8,7 +8,7 @@
 
 use crate::context::ShardContext;
 use crate::interface::{Memory, Outbox};
-use crate::peer::{PeerMessage, TopicSize};
+use crate::peer::{PeerMessage, TopicSizeOnShard};
 use crate::state::registry::RegisteredTopic;
 use ringmq_schema::placement::shard_of_queue;
 use std::collections::BTreeMap;
@@ -20,20 +20,20 @@ const REPORT_INTERVAL_US: u64 = 10_000_000;
 #[derive(Debug, Default)]
 pub(super) struct TopicSizeReports {
     /// The last report, by topic and shard.
-    reports: BTreeMap<(u32, u16), TopicSize>,
+    sizes_by_topic_and_shard: BTreeMap<(u32, u16), TopicSizeOnShard>,
     /// Reports to send, by receiving shard.
-    unsent: BTreeMap<u16, Vec<TopicSize>>,
+    unsent: BTreeMap<u16, Vec<TopicSizeOnShard>>,
     repeat_us: u64,
 }
 
 impl TopicSizeReports {
-    pub(super) fn update(&mut self, shard: u16, sizes: &[TopicSize]) {
-        self.reports.extend(sizes.iter().map(|size| ((size.topic, shard), *size)));
+    pub(super) fn update(&mut self, shard: u16, sizes: &[TopicSizeOnShard]) {
+        self.sizes_by_topic_and_shard.extend(sizes.iter().map(|size| ((size.topic, shard), *size)));
     }
 
     /// Returns the bytes of a topic that this shard's sealed segments may hold, if the broker's limit
     /// is `limit`. For both, 0 is no limit.
-    pub(super) fn shard_limit<M: Memory>(
+    pub(super) fn shard_share_of_byte_limit<M: Memory>(
         &mut self,
         cx: &ShardContext<M>,
         id: u32,
@@ -41,16 +41,19 @@ impl TopicSizeReports {
     ) -> u64 {
         let Some(topic) = cx.state.registry.topic(id).filter(|_| limit > 0) else { return 0 };
         let own = cx.config.shard;
-        let size =
-            TopicSize { topic: id, version: topic.version, bytes: readable_bytes(cx, topic) };
-        if self.reports.insert((id, own), size) != Some(size) {
+        let size = TopicSizeOnShard {
+            topic: id,
+            version: topic.version,
+            bytes: readable_bytes(cx, topic),
+        };
+        if self.sizes_by_topic_and_shard.insert((id, own), size) != Some(size) {
             let queues = topic.settings.read_queues.max(topic.settings.write_queues);
             let shards = (0..queues).map(|queue| shard_of_queue(id, queue, cx.config.shards));
             for shard in shards.take(cx.config.shards.into()).filter(|shard| *shard != own) {
                 self.unsent.entry(shard).or_default().push(size);
             }
         }
-        let reports = self.reports.range((id, 0)..=(id, u16::MAX));
+        let reports = self.sizes_by_topic_and_shard.range((id, 0)..=(id, u16::MAX));
         let others = reports.filter(|((_, shard), it)| *shard != own && it.version == size.version);
         let unreadable = cx.state.segment_topics.topic_bytes(id).saturating_sub(size.bytes);
         fair_share(limit, others.map(|(_, it)| it.bytes).collect()).saturating_add(unreadable)
@@ -67,7 +70,7 @@ impl TopicSizeReports {
         }
         if cx.now.mono_us >= self.repeat_us {
             self.repeat_us = cx.now.mono_us + REPORT_INTERVAL_US;
-            self.reports.retain(|(topic, shard), _| {
+            self.sizes_by_topic_and_shard.retain(|(topic, shard), _| {
                 *shard != cx.config.shard && cx.state.registry.topic(*topic).is_some()
             });
         }
@@ -80,9 +83,10 @@ fn readable_bytes<M: Memory>(cx: &ShardContext<M>, topic: &RegisteredTopic) -> u
         return state.segment_topics.topic_bytes(topic.id);
     }
     let queues = state.queues.slots_of(topic.id).iter().map(|slot| state.queues.at(*slot));
-    let open = queues.filter(|queue| !topic.settings.is_closed(queue.id.queue));
-    let readable =
-        open.flat_map(|queue| queue.stretches.iter().filter(|it| it.first_offset >= queue.min));
+    let open = queues.filter(|queue| !topic.settings.is_queue_closed_by_move(queue.id.queue));
+    let readable = open.flat_map(|queue| {
+        queue.indexed_ranges.iter().filter(|it| it.first_offset >= queue.min_offset)
+    });
     readable.map(|stretch| u64::from(stretch.bytes)).sum()
 }
 

@@ -32,7 +32,9 @@ impl LogMaintenance {
         timers: &mut TimerScheduler,
         segment: &Segment,
     ) -> bool {
-        if cx.log.rows_of(segment.base).is_some() || !cx.sealing.may_delete(segment.number) {
+        if cx.log.index_rows_in_memory(segment.base).is_some()
+            || !cx.sealing.try_release_for_deletion(segment.number)
+        {
             return false;
         }
         let contents = &cx.state.segment_topics;
@@ -41,7 +43,7 @@ impl LogMaintenance {
             .filter(|topic| contents.is_retained(*topic, segment.number));
         let topics: Vec<u32> = topics.collect();
         topics.into_iter().for_each(|topic| {
-            cx.state.expire_through(topic, segment.number, &mut DiscardPermit::replay());
+            cx.state.expire_through(topic, segment.number, &mut DiscardPermit::for_replay());
         });
         timers.forget_segment(cx, segment);
         cx.log.retire_first_segment();

@@ -9,7 +9,7 @@
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
 use crate::interface::{Memory, Outbox};
-use crate::maintenance::early_roll::reclaim_cost_bytes;
+use crate::maintenance::early_roll::two_snapshots_bytes;
 use crate::peer::{QueueId, RegistryOp};
 use crate::state::pop_ops::{PopOp, PopOpWriter};
 use crate::state::records::StartOffsetEntry;
@@ -75,7 +75,7 @@ pub(crate) struct SnapshotWriter {
     /// Log position of the current snapshot, or else of the last one.
     begin: u64,
     /// End of the log when that snapshot began.
-    began_at: u64,
+    log_end_at_begin: u64,
     began_us: u64,
     /// The next snapshot is written as soon as possible, even if little has happened.
     is_requested: bool,
@@ -86,7 +86,7 @@ pub(crate) struct SnapshotWriter {
 impl SnapshotWriter {
     /// The last snapshot began at `begin` and took this many bytes. The log ends at `end`.
     pub(crate) fn new(begin: u64, bytes: u64, end: u64) -> SnapshotWriter {
-        SnapshotWriter { begin, began_at: end, bytes, ..SnapshotWriter::default() }
+        SnapshotWriter { begin, log_end_at_begin: end, bytes, ..SnapshotWriter::default() }
     }
 
     /// Bytes of the current snapshot so far, or else of the last one.
@@ -103,7 +103,7 @@ impl SnapshotWriter {
     /// Whether a snapshot is to begin now.
     fn is_due<M: Memory>(&self, cx: &ShardContext<M>, changes: &RegistryCoordinator) -> bool {
         let now = cx.now;
-        let grown = cx.log.appended() - self.began_at;
+        let grown = cx.log.appended() - self.log_end_at_begin;
         let settled = !cx.state.registry.has_staged()
             && changes
                 .home
@@ -117,7 +117,8 @@ impl SnapshotWriter {
         let min_growth = cx.config.snapshot_bytes.max(LOG_GROWTH_FACTOR * self.bytes);
         let due = grown >= min_growth && has_paused || self.is_requested;
         // On a full disk, a snapshot that does not fit would only use up the rest of the log.
-        let fits = cx.log.bytes_left().is_none_or(|left| left > reclaim_cost_bytes(self));
+        let fits =
+            cx.log.bytes_left_on_full_disk().is_none_or(|left| left > two_snapshots_bytes(self));
         due && fits && settled && cx.epoch_is_durable && cx.log.failure().is_none()
     }
 
@@ -163,7 +164,7 @@ impl SnapshotWriter {
         cx.forget_idle_producers();
         let slice = SnapshotSlice::begin(self.begin);
         self.append_slice(cx, &slice, out);
-        let begin = cx.log.open_position();
+        let begin = cx.log.open_unit_position();
         let (version, last_topic, last_group) = cx.state.registry.snapshot_header();
         self.append_slice(cx, &SnapshotSlice::registry(version, last_topic, last_group), out);
         let jumps = SnapshotSlice::clock_jumps(&cx.state.clock_jumps);
@@ -173,7 +174,7 @@ impl SnapshotWriter {
         *self = SnapshotWriter {
             cursor: SnapshotCursor::Topics(0),
             begin,
-            began_at: cx.log.appended(),
+            log_end_at_begin: cx.log.appended(),
             began_us: now.mono_us,
             is_requested: false,
             bytes: 0,
@@ -223,7 +224,10 @@ impl SnapshotWriter {
             SnapshotCursor::Tombstones(after) => {
                 let mut slice = SnapshotSlice::changes();
                 if after == 0 {
-                    cx.state.registry.broker_changes().for_each(|change| slice.add_change(&change));
+                    cx.state
+                        .registry
+                        .drain_and_settings_changes()
+                        .for_each(|change| slice.add_change(&change));
                 }
                 let all = cx.state.registry.tombstones().changes_since(after);
                 let (slice, last) = fill_slice(slice, all, SnapshotSlice::add_change);
@@ -293,7 +297,7 @@ impl SnapshotWriter {
                 (slice, next)
             }
             SnapshotCursor::StartTimes(after) => {
-                let topics = cx.state.start_offsets.topics_after(after);
+                let topics = cx.state.start_offsets.start_times_after(after);
                 let (slice, last) = fill_slice(
                     SnapshotSlice::start_offsets(),
                     topics,
@@ -320,7 +324,7 @@ impl SnapshotWriter {
                 )
             }
             SnapshotCursor::Holes(after) => {
-                let all = cx.state.holes.after(after);
+                let all = cx.state.holes.iter_after_segment(after);
                 let (slice, last) =
                     fill_slice(SnapshotSlice::holes(), all, |slice, hole| slice.add_hole(hole));
                 let has_trash = cx.state.trash.iter_after(None).next().is_some();
@@ -428,12 +432,12 @@ impl SnapshotWriter {
                 let start = SnapshotCursor::Delayed(QueueId { topic: 0, queue: 0 });
                 (slice, last.map_or(start, |(key, _)| SnapshotCursor::Stragglers(Some(key))))
             }
-            SnapshotCursor::Delayed(first) => delayed_slice(cx, first),
-            SnapshotCursor::Pops(first, after) => pop_slice(cx, first, after),
+            SnapshotCursor::Delayed(first) => delayed_counts_slice(cx, first),
+            SnapshotCursor::Pops(first, after) => pop_state_slice(cx, first, after),
             SnapshotCursor::End => {
                 let begin = self.begin;
                 let end = self.append_slice(cx, &SnapshotSlice::end(begin), out);
-                cx.deferred.push(end, true, DeferredStep::Snapshot { begin });
+                cx.deferred.push(end, true, DeferredStep::SnapshotDurable { begin });
                 self.cursor = SnapshotCursor::Idle;
                 return;
             }
@@ -446,7 +450,7 @@ impl SnapshotWriter {
 }
 
 /// The number of delayed messages of each queue in a range. Replay continues to count from there.
-fn delayed_slice<M: Memory>(
+fn delayed_counts_slice<M: Memory>(
     cx: &ShardContext<M>,
     first: QueueId,
 ) -> (SnapshotSlice, SnapshotCursor) {
@@ -467,7 +471,7 @@ fn delayed_slice<M: Memory>(
     (slice, if is_full { SnapshotCursor::Delayed(next) } else { SnapshotCursor::Pops(start, None) })
 }
 
-fn pop_slice<M: Memory>(
+fn pop_state_slice<M: Memory>(
     cx: &ShardContext<M>,
     first: (u32, QueueId),
     mut after: Option<u64>,
@@ -476,13 +480,13 @@ fn pop_slice<M: Memory>(
     let mut ops = PopOpWriter::new(first.0, cx.state.pops.now_ms(now));
     for (group, queue, pop_state) in cx.state.pops.iter_from(first) {
         ops.set_group(group);
-        ops.add(queue, PopOp::Used { at_ms: pop_state.last_used_ms() });
+        ops.add(queue, PopOp::LastUsed { at_ms: pop_state.last_used_ms() });
         let after = after.take().filter(|_| (group, queue) == first);
         if after.is_none() {
-            ops.add(queue, PopOp::Begin { next: pop_state.next_offset() });
+            ops.add(queue, PopOp::StartAt { next: pop_state.next_offset() });
         }
         for (offset, message) in pop_state.iter_after(after) {
-            ops.add(queue, PopOp::Out { offset, message });
+            ops.add(queue, PopOp::InFlight { offset, message });
             if ops.len() >= SLICE_BYTES {
                 return (
                     SnapshotSlice::pops(ops),

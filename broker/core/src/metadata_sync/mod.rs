@@ -12,7 +12,7 @@
 
 mod peers;
 
-pub use peers::{BrokerListing, PeerBrokers, is_peer_name};
+pub use peers::{MasterIncarnationByBroker, PeerBrokers, is_valid_broker_name};
 
 use crate::moves::MoverTransport;
 use peers::PeerReadOutcome;
@@ -39,7 +39,7 @@ const MERGE_ATTEMPTS_MAX: usize = 100;
 const RETRY_US: u64 = 10_000_000;
 
 /// The network and the clock of a [`MetadataSync`], and the state that it shares with its runtime.
-pub trait PeerLink: MoverTransport {
+pub trait MetadataSyncRuntime: MoverTransport {
     /// Locks the peers. The lock is never held across a wait.
     fn peers(&self) -> impl DerefMut<Target = PeerBrokers>;
 }
@@ -57,18 +57,19 @@ pub fn add_peer_response(peers: &PeerBrokers, correlation: u64) -> Vec<u8> {
 
 /// How far the definitions of one incarnation of a peer have been read.
 #[derive(Debug, Clone, Copy, Default)]
-struct PeerCursor {
-    instance: u64,
+struct PeerSyncCursor {
+    incarnation: u64,
     is_introduced: bool,
-    after: u64,
+    read_up_to_version: u64,
     retry_us: Option<u64>,
     read: PeerReadOutcome,
 }
 
-impl PeerCursor {
+impl PeerSyncCursor {
     fn rewind(&mut self) {
-        let PeerCursor { instance, is_introduced, .. } = *self;
-        *self = PeerCursor { instance, is_introduced, ..PeerCursor::default() };
+        let PeerSyncCursor { incarnation: instance, is_introduced, .. } = *self;
+        *self =
+            PeerSyncCursor { incarnation: instance, is_introduced, ..PeerSyncCursor::default() };
     }
 }
 
@@ -76,8 +77,8 @@ impl PeerCursor {
 #[derive(Debug, Default)]
 pub struct UnmergedDefinitions {
     /// Some definitions that this broker needs remain unmerged.
-    pub definitions: bool,
-    functions: bool,
+    pub has_unmerged_definitions: bool,
+    has_unmerged_functions: bool,
     declined: bool,
 }
 
@@ -86,7 +87,7 @@ pub struct UnmergedDefinitions {
 pub struct MetadataSync<L> {
     broker: String,
     link: L,
-    cursors: BTreeMap<String, PeerCursor>,
+    cursors: BTreeMap<String, PeerSyncCursor>,
     /// The peer that was last polled in round-robin order.
     last_peer: String,
     /// A merge has changed something since the broker was last caught up.
@@ -95,7 +96,7 @@ pub struct MetadataSync<L> {
     version: u64,
 }
 
-impl<L: PeerLink> MetadataSync<L> {
+impl<L: MetadataSyncRuntime> MetadataSync<L> {
     /// Creates the sync for the master with this broker name.
     pub fn new(broker: &str, link: L) -> MetadataSync<L> {
         MetadataSync {
@@ -114,13 +115,13 @@ impl<L: PeerLink> MetadataSync<L> {
         let now_us = self.link.now_us();
         self.has_changed &= !self.link.peers().is_caught_up(now_us);
         if self.has_changed && self.link.peers().unsynced_peers(now_us).is_empty() {
-            self.cursors.values_mut().for_each(PeerCursor::rewind);
+            self.cursors.values_mut().for_each(PeerSyncCursor::rewind);
             self.link.peers().invalidate_definitions();
             errors = self.read_peers(true).await;
             self.has_changed = false;
         }
         if !self.has_changed {
-            self.link.peers().confirm_definitions(self.version, self.link.now_us());
+            self.link.peers().renew_definitions_lease(self.version, self.link.now_us());
         }
         errors
     }
@@ -129,8 +130,8 @@ impl<L: PeerLink> MetadataSync<L> {
     fn select_peers(&mut self, all: bool) -> BTreeMap<String, u64> {
         let now_us = self.link.now_us();
         let peers = self.link.peers();
-        let mut online = peers.online();
-        self.cursors.retain(|name, cursor| online.get(name) == Some(&cursor.instance));
+        let mut online = peers.online_incarnations();
+        self.cursors.retain(|name, cursor| online.get(name) == Some(&cursor.incarnation));
         if !all && peers.has_all_functions(now_us) && peers.has_namesrv_contact(now_us) {
             let next = online.keys().find(|name| **name > self.last_peer).or(online.keys().next());
             self.last_peer = next.cloned().unwrap_or_default();
@@ -144,7 +145,7 @@ impl<L: PeerLink> MetadataSync<L> {
         let mut errors = BTreeMap::new();
         for (name, instance) in self.select_peers(all) {
             let begun_us = self.link.now_us();
-            let new = PeerCursor { instance, ..PeerCursor::default() };
+            let new = PeerSyncCursor { incarnation: instance, ..PeerSyncCursor::default() };
             let mut cursor = self.cursors.get(&name).copied().unwrap_or(new);
             if cursor.retry_us.is_some_and(|retry_us| retry_us <= begun_us) {
                 cursor.rewind();
@@ -157,13 +158,13 @@ impl<L: PeerLink> MetadataSync<L> {
                 Err(error) => _ = errors.insert(name, error),
             }
         }
-        self.link.peers().confirm_functions(self.link.now_us());
+        self.link.peers().renew_functions_lease(self.link.now_us());
         errors
     }
 
-    async fn read_peer(&mut self, name: &str, cursor: &mut PeerCursor) -> Result<(), String> {
+    async fn read_peer(&mut self, name: &str, cursor: &mut PeerSyncCursor) -> Result<(), String> {
         loop {
-            let args = QueryDefinitionsArgs { after: cursor.after };
+            let args = QueryDefinitionsArgs { after: cursor.read_up_to_version };
             let mut request = Vec::new();
             FrameBuilder::new().request(
                 &mut request,
@@ -180,13 +181,13 @@ impl<L: PeerLink> MetadataSync<L> {
             if table.definitions().is_some_and(|list| !list.is_empty()) {
                 let unmerged =
                     self.merge(&page).await.map_err(|it| format!("merging them: {it}"))?;
-                if unmerged.definitions || unmerged.declined {
+                if unmerged.has_unmerged_definitions || unmerged.declined {
                     cursor.retry_us.get_or_insert(self.link.now_us() + RETRY_US);
                 }
-                cursor.read.lacks_definitions |= unmerged.definitions;
-                cursor.read.lacks_functions |= unmerged.functions;
+                cursor.read.has_unmerged_definitions |= unmerged.has_unmerged_definitions;
+                cursor.read.has_unmerged_functions |= unmerged.has_unmerged_functions;
             }
-            cursor.after = table.version();
+            cursor.read_up_to_version = table.version();
             cursor.read.functions_confirmed = table.functions_confirmed();
             cursor.read.is_retired = table.retired();
             if !table.more() {
@@ -195,14 +196,14 @@ impl<L: PeerLink> MetadataSync<L> {
         }
         if !std::mem::replace(&mut cursor.is_introduced, true) {
             // If this fails, the peer learns the name from a name server some seconds later.
-            let _ = self.introduce(name).await;
+            let _ = self.register_with_peer(name).await;
         }
         Ok(())
     }
 
     /// Makes a peer store this broker's name, so that it waits for it even if it stops at once. The
     /// response names the brokers that were removed from the cluster.
-    async fn introduce(&self, peer: &str) -> Result<(), String> {
+    async fn register_with_peer(&self, peer: &str) -> Result<(), String> {
         let mut request = Vec::new();
         FrameBuilder::new().request(&mut request, Opcode::AddPeer, ANY_SHARD, 1, &[], |fbb| {
             let broker = Some(fbb.create_string(&self.broker));
@@ -218,7 +219,7 @@ impl<L: PeerLink> MetadataSync<L> {
     /// Submits a page of `Definitions` to the home shard, repeatedly until nothing changes.
     pub async fn merge(&mut self, page: &[u8]) -> Result<UnmergedDefinitions, String> {
         let mut request = Vec::new();
-        FrameBuilder::forward(&mut request, Opcode::TakeDefinitions, 1, page);
+        FrameBuilder::forward_request(&mut request, Opcode::TakeDefinitions, 1, page);
         let mut unmerged = UnmergedDefinitions::default();
         for _ in 0..MERGE_ATTEMPTS_MAX {
             // A request without a response may have changed something.
@@ -229,11 +230,11 @@ impl<L: PeerLink> MetadataSync<L> {
             self.has_changed = had_changed || response.changed() > 0;
             self.version = response.version();
             unmerged = UnmergedDefinitions {
-                definitions: response.left() > 0 || response.changed() > 0,
-                functions: response.functions_left(),
+                has_unmerged_definitions: response.left() > 0 || response.changed() > 0,
+                has_unmerged_functions: response.functions_left(),
                 declined: response.declined() > 0,
             };
-            if !unmerged.definitions {
+            if !unmerged.has_unmerged_definitions {
                 break;
             }
             self.link.sleep(MERGE_BACKOFF_MS).await;

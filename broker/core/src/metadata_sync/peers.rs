@@ -24,19 +24,19 @@ const UNLISTED_US_MAX: u64 = 24 * 3_600_000_000;
 const PEERS_MAX: usize = 4096;
 
 /// The brokers that name servers list, each with the instance of its master if that is online.
-pub type BrokerListing = BTreeMap<String, Option<u64>>;
+pub type MasterIncarnationByBroker = BTreeMap<String, Option<u64>>;
 
 /// Whether a broker can have this name. Names are stored one on each line.
-pub fn is_peer_name(name: &str) -> bool {
+pub fn is_valid_broker_name(name: &str) -> bool {
     (1..=BROKER_NAME_BYTES_MAX).contains(&name.len())
         && !name.contains(|it: char| it.is_control() || it.is_whitespace())
 }
 
 /// The time until which metadata that was read from peers counts as current, µs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct SyncLease(u64);
+struct MetadataFreshUntilUs(u64);
 
-impl SyncLease {
+impl MetadataFreshUntilUs {
     fn is_valid(self, now_us: u64) -> bool {
         now_us < self.0
     }
@@ -50,16 +50,16 @@ impl SyncLease {
 
 /// Until when the functions, and all definitions, count as current.
 #[derive(Debug, Clone, Copy, Default)]
-struct SyncLeases {
-    functions: SyncLease,
-    definitions: SyncLease,
+struct MetadataFreshness {
+    functions: MetadataFreshUntilUs,
+    definitions: MetadataFreshUntilUs,
 }
 
 #[derive(Debug, Default)]
 struct PeerBroker {
-    leases: SyncLeases,
+    leases: MetadataFreshness,
     /// The instance id of the peer's master, while that is online.
-    instance: Option<u64>,
+    online_incarnation: Option<u64>,
     unlisted_since_us: Option<u64>,
     /// It is retired or forgotten, although a name server may still list it.
     is_removed: bool,
@@ -68,8 +68,8 @@ struct PeerBroker {
 /// The result of reading all definitions of a peer.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct PeerReadOutcome {
-    pub(super) lacks_functions: bool,
-    pub(super) lacks_definitions: bool,
+    pub(super) has_unmerged_functions: bool,
+    pub(super) has_unmerged_definitions: bool,
     /// The peer itself has missed no deploy.
     pub(super) functions_confirmed: bool,
     pub(super) is_retired: bool,
@@ -84,7 +84,7 @@ pub struct PeerBrokers {
     /// False for a slave, and for a broker without name servers.
     must_sync: bool,
     is_starting: bool,
-    own: SyncLeases,
+    own: MetadataFreshness,
     version: u64,
     namesrv_seen_us: Option<u64>,
     /// Reads that began before this time grant no lease.
@@ -126,15 +126,15 @@ impl PeerBrokers {
     }
 
     /// Updates the peers from the name servers' list of brokers.
-    pub fn apply_listing(&mut self, listing: &BrokerListing, now_us: u64) {
+    pub fn apply_listing(&mut self, listing: &MasterIncarnationByBroker, now_us: u64) {
         for (name, instance) in listing {
             let known = self.all.get(name);
-            if known.is_none_or(|peer| instance.is_some() && *instance != peer.instance) {
+            if known.is_none_or(|peer| instance.is_some() && *instance != peer.online_incarnation) {
                 self.admit(name, now_us);
             }
         }
         self.all.retain(|name, peer| {
-            peer.instance = listing.get(name).copied().flatten();
+            peer.online_incarnation = listing.get(name).copied().flatten();
             if listing.contains_key(name) {
                 peer.unlisted_since_us = None;
                 return true;
@@ -145,7 +145,7 @@ impl PeerBrokers {
     }
 
     /// Adds a broker that introduced itself. Returns false if there are too many.
-    pub fn add(&mut self, name: &str, now_us: u64) -> bool {
+    pub fn try_add_peer(&mut self, name: &str, now_us: u64) -> bool {
         let fits = self.all.len() < PEERS_MAX || self.all.contains_key(name);
         if fits {
             self.admit(name, now_us);
@@ -159,13 +159,13 @@ impl PeerBrokers {
             self.all.insert(name.to_owned(), peer);
             self.removed.remove(name);
             // It may have served commands while this broker was offline.
-            self.own.definitions = SyncLease::default();
+            self.own.definitions = MetadataFreshUntilUs::default();
         }
     }
 
     /// Removes a broker that will not return. Returns whether it was a peer.
     pub fn forget(&mut self, name: &str) -> bool {
-        if is_peer_name(name) && !self.removed.contains(name) {
+        if is_valid_broker_name(name) && !self.removed.contains(name) {
             if self.removed.len() == PEERS_MAX {
                 self.removed.pop_first();
             }
@@ -194,7 +194,7 @@ impl PeerBrokers {
     pub fn on_unregistered(&mut self, now_us: u64) {
         self.invalidated_us = now_us;
         self.namesrv_seen_us = None;
-        self.leases_mut().for_each(|leases| *leases = SyncLeases::default());
+        self.leases_mut().for_each(|leases| *leases = MetadataFreshness::default());
     }
 
     /// Ends the startup phase: the first sync has finished or timed out.
@@ -206,7 +206,11 @@ impl PeerBrokers {
     pub fn catch_up_status(&self, now_us: u64) -> MetadataSyncStatus {
         let left_us = self.own.definitions.0.saturating_sub(now_us);
         let lease_us = if self.must_sync { left_us } else { u64::MAX };
-        MetadataSyncStatus { is_starting: self.is_starting, lease_us, version: self.version }
+        MetadataSyncStatus {
+            is_starting: self.is_starting,
+            caught_up_for_us: lease_us,
+            registry_version: self.version,
+        }
     }
 
     /// Whether the broker has missed no change of a definition.
@@ -226,7 +230,7 @@ impl PeerBrokers {
     }
 
     /// For how long the broker has not been caught up, if it is not.
-    pub fn waited_us(&self, now_us: u64) -> u64 {
+    pub fn us_since_caught_up(&self, now_us: u64) -> u64 {
         now_us.saturating_sub(self.caught_up_us)
     }
 
@@ -235,13 +239,16 @@ impl PeerBrokers {
     }
 
     /// The peers that can be read, with their instances.
-    pub(super) fn online(&self) -> BTreeMap<String, u64> {
-        self.all.iter().filter_map(|(name, peer)| Some((name.clone(), peer.instance?))).collect()
+    pub(super) fn online_incarnations(&self) -> BTreeMap<String, u64> {
+        self.all
+            .iter()
+            .filter_map(|(name, peer)| Some((name.clone(), peer.online_incarnation?)))
+            .collect()
     }
 
     /// Revokes the leases for definitions, so that all peers are read again.
     pub(super) fn invalidate_definitions(&mut self) {
-        self.leases_mut().for_each(|leases| leases.definitions = SyncLease::default());
+        self.leases_mut().for_each(|leases| leases.definitions = MetadataFreshUntilUs::default());
     }
 
     pub(super) fn record_read(
@@ -253,17 +260,20 @@ impl PeerBrokers {
     ) {
         let lease = self.lease_from(begun_us);
         // Without a name server, brokers that are cut off together would confirm each other.
-        if read.functions_confirmed && !read.lacks_functions && self.has_namesrv_contact(now_us) {
+        if read.functions_confirmed
+            && !read.has_unmerged_functions
+            && self.has_namesrv_contact(now_us)
+        {
             self.own.functions = self.own.functions.max(lease);
         }
         let Some(peer) = self.all.get_mut(name) else { return };
-        if !read.lacks_functions {
+        if !read.has_unmerged_functions {
             peer.leases.functions = peer.leases.functions.max(lease);
         }
-        if !read.lacks_definitions {
+        if !read.has_unmerged_definitions {
             peer.leases.definitions = peer.leases.definitions.max(lease);
         }
-        if read.is_retired && !read.lacks_definitions {
+        if read.is_retired && !read.has_unmerged_definitions {
             self.forget(name);
         } else {
             peer.is_removed = false;
@@ -272,13 +282,13 @@ impl PeerBrokers {
     }
 
     /// Grants the lease for functions if those of all peers were read.
-    pub(super) fn confirm_functions(&mut self, now_us: u64) {
+    pub(super) fn renew_functions_lease(&mut self, now_us: u64) {
         let earliest = self.earliest_lease(now_us, |leases| leases.functions);
         self.own.functions = self.own.functions.max(earliest);
     }
 
     /// Marks the broker as caught up, with this version of its registry, if all peers were read.
-    pub(super) fn confirm_definitions(&mut self, version: u64, now_us: u64) {
+    pub(super) fn renew_definitions_lease(&mut self, version: u64, now_us: u64) {
         let earliest = self.earliest_lease(now_us, |leases| leases.definitions);
         if !self.is_caught_up(now_us) {
             self.version = version;
@@ -289,11 +299,19 @@ impl PeerBrokers {
         }
     }
 
-    fn lease_from(&self, begun_us: u64) -> SyncLease {
-        SyncLease(if begun_us < self.invalidated_us { 0 } else { begun_us + LEASE_TERM_US })
+    fn lease_from(&self, begun_us: u64) -> MetadataFreshUntilUs {
+        MetadataFreshUntilUs(if begun_us < self.invalidated_us {
+            0
+        } else {
+            begun_us + LEASE_TERM_US
+        })
     }
 
-    fn earliest_lease(&self, now_us: u64, select: fn(&SyncLeases) -> SyncLease) -> SyncLease {
+    fn earliest_lease(
+        &self,
+        now_us: u64,
+        select: fn(&MetadataFreshness) -> MetadataFreshUntilUs,
+    ) -> MetadataFreshUntilUs {
         self.members().map(|(_, peer)| select(&peer.leases)).fold(self.lease_from(now_us), Ord::min)
     }
 
@@ -301,7 +319,7 @@ impl PeerBrokers {
         self.all.iter().filter(|(_, peer)| !peer.is_removed)
     }
 
-    fn leases_mut(&mut self) -> impl Iterator<Item = &mut SyncLeases> {
+    fn leases_mut(&mut self) -> impl Iterator<Item = &mut MetadataFreshness> {
         self.all.values_mut().map(|peer| &mut peer.leases).chain([&mut self.own])
     }
 }
@@ -317,8 +335,8 @@ mod tests {
     fn complete_read(peers: &mut PeerBrokers, name: &str, begun_us: u64, now_us: u64) {
         let read = PeerReadOutcome { functions_confirmed: true, ..PeerReadOutcome::default() };
         peers.record_read(name, read, begun_us, now_us);
-        peers.confirm_functions(now_us);
-        peers.confirm_definitions(0, now_us);
+        peers.renew_functions_lease(now_us);
+        peers.renew_definitions_lease(0, now_us);
     }
 
     #[test]
@@ -346,14 +364,14 @@ mod tests {
         assert_eq!(peers.unsynced_peers(20), ["c"]);
         complete_read(&mut peers, "c", 20, 30);
         assert!(peers.is_caught_up(30));
-        peers.add("d", 30);
+        peers.try_add_peer("d", 30);
         assert_eq!(peers.unsynced_peers(30), ["d"]);
     }
 
     #[test]
     fn a_peer_counts_until_it_is_forgotten_or_unlisted_for_a_day() {
         let mut peers = peers_named(&["b", "c"]);
-        let listing = |instance| BrokerListing::from([("b".to_owned(), instance)]);
+        let listing = |instance| MasterIncarnationByBroker::from([("b".to_owned(), instance)]);
         assert!(peers.forget("b") && !peers.forget("b"));
         peers.apply_listing(&listing(None), UNLISTED_US_MAX - 1);
         assert_eq!(Vec::from_iter(peers.names()), ["c"]);
@@ -364,10 +382,10 @@ mod tests {
     #[test]
     fn removals_count_only_for_unlisted_peers_and_are_limited() {
         let mut peers = peers_named(&["b", "c"]);
-        peers.apply_listing(&BrokerListing::from([("b".to_owned(), None)]), 0);
+        peers.apply_listing(&MasterIncarnationByBroker::from([("b".to_owned(), None)]), 0);
         peers.merge_removed(["b", "c", "d", "two words"]);
         assert_eq!(peers.unsynced_peers(0), ["b"]);
-        peers.add("c", 0);
+        peers.try_add_peer("c", 0);
         assert_eq!(Vec::from_iter(peers.removed().clone()), ["d"]);
         (0..PEERS_MAX).for_each(|number| _ = peers.forget(&number.to_string()));
         assert_eq!(peers.removed().len(), PEERS_MAX);
@@ -376,7 +394,7 @@ mod tests {
     #[test]
     fn introductions_are_limited() {
         let mut peers = peers_named(&[]);
-        assert!((0..PEERS_MAX).all(|number| peers.add(&number.to_string(), 0)));
-        assert!(!peers.add("b", 0) && peers.add("0", 0));
+        assert!((0..PEERS_MAX).all(|number| peers.try_add_peer(&number.to_string(), 0)));
+        assert!(!peers.try_add_peer("b", 0) && peers.try_add_peer("0", 0));
     }
 }

@@ -1,7 +1,7 @@
 //! Exports the state of a moving queue from the source broker. Messages are read with `Fetch`, and
 //! delayed ones by `timers/requests.rs`.
 
-use super::steps::expect_move;
+use super::steps::move_at_expected_stage;
 use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
 use crate::groups::start_offsets::has_consumed;
@@ -36,13 +36,17 @@ pub(crate) fn inspect_move<M: Memory>(
     let state = &cx.state;
     let topic = request.topic();
     let settings = &state.registry.topic(topic).ok_or_else(|| unknown_topic(topic))?.settings;
-    let entry =
-        expect_move(settings.moves.as_deref(), request.id(), request.stage(), request.round())?;
-    let id = QueueId { topic, queue: entry.number };
-    cx.check_shard(id)?;
+    let entry = move_at_expected_stage(
+        settings.moves.as_deref(),
+        request.id(),
+        request.stage(),
+        request.round(),
+    )?;
+    let id = QueueId { topic, queue: entry.local_queue_number };
+    cx.check_queue_shard(id)?;
     cx.check_can_write_cleanup()?;
     let (min, next, bytes) =
-        state.queues.get(id).map_or((0, 0, 0), |it| (it.min, it.next, it.bytes));
+        state.queues.get(id).map_or((0, 0, 0), |it| (it.min_offset, it.next, it.bytes));
     let mut to_forward = request.offset().max(min)..next;
     let retrying = settings.name.strip_prefix(names::RETRY_PREFIX);
     if let Some(group) = retrying.and_then(|name| state.registry.group_named(name)) {
@@ -50,7 +54,7 @@ pub(crate) fn inspect_move<M: Memory>(
         let consumed = done.or(state.offsets.get(group.id, id).committed);
         to_forward.start = to_forward.start.max(consumed.unwrap_or(0));
     }
-    for handled in state.removals.handled_ranges(id, to_forward.start).take(2) {
+    for handled in state.removals.handled_dead_letter_ranges(id, to_forward.start).take(2) {
         match handled.start <= to_forward.start {
             true => to_forward.start = handled.end,
             false => to_forward.end = to_forward.end.min(handled.start),
@@ -86,7 +90,7 @@ pub(crate) fn export_state<M: Memory>(
     let request = parse_table::<wire::ExportState<'_>>(table)?;
     let id = QueueId { topic: request.topic(), queue: request.number() };
     let topic = cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?;
-    let mut page = StateExportPage {
+    let mut page = QueueStateExportPage {
         id,
         topic_hash: topic_name_hash(&topic.settings.name),
         slices: Vec::new(),
@@ -111,7 +115,7 @@ pub(crate) fn export_state<M: Memory>(
     Ok(())
 }
 
-struct StateExportPage {
+struct QueueStateExportPage {
     id: QueueId,
     /// The hash of the topic's name.
     topic_hash: u64,
@@ -120,7 +124,7 @@ struct StateExportPage {
     bytes: usize,
 }
 
-impl StateExportPage {
+impl QueueStateExportPage {
     /// Fills the page, starting at `from`. `Err` has the key at which the next page begins.
     fn fill<M: Memory>(&mut self, cx: &ShardContext<M>, from: StateKey) -> Result<(), StateKey> {
         let mut first = from.key();
@@ -167,25 +171,29 @@ impl StateExportPage {
         let end = state.start_offsets.start_offset(group.id, queue).or(has_begun.then_some(0));
         if let Some(end) = end.filter(|_| progress.committed.is_none()) {
             let mut slice = SnapshotSlice::start_offsets();
-            slice.add_start_offset(&StartOffsetEntry::Queue { group: group.id, queue, end });
+            slice.add_start_offset(&StartOffsetEntry::Queue {
+                group: group.id,
+                queue,
+                end_offset_at_start: end,
+            });
             self.add(Some(group), slice);
         }
         let Some(flights) = state.pops.get(group.id, queue) else { return Ok(()) };
         let writer = || {
             let mut ops = PopOpWriter::new(group.id, state.pops.now_ms(cx.now));
-            ops.add(queue, PopOp::Used { at_ms: flights.last_used_ms() });
+            ops.add(queue, PopOp::LastUsed { at_ms: flights.last_used_ms() });
             ops
         };
         let mut ops = writer();
         if from == 0 {
-            ops.add(queue, PopOp::Begin { next: flights.next_offset() });
+            ops.add(queue, PopOp::StartAt { next: flights.next_offset() });
         }
         for (offset, flight) in flights.iter_after(from.checked_sub(1)) {
             if ops.len() >= SLICE_BYTES {
                 self.add(Some(group), SnapshotSlice::pops(std::mem::replace(&mut ops, writer())));
                 self.check_capacity(StateKey::new(SECTION_GROUPS, group.id.into(), offset))?;
             }
-            ops.add(queue, PopOp::Out { offset, message: flight });
+            ops.add(queue, PopOp::InFlight { offset, message: flight });
         }
         self.add(Some(group), SnapshotSlice::pops(ops));
         Ok(())
@@ -195,7 +203,7 @@ impl StateExportPage {
         if !slice.is_empty() {
             // Counts the record header too, which also covers the group's name.
             self.bytes += ringmq_schema::record::record_bytes(slice.payload().len());
-            self.slices.push((group.map(|it| (it.name.clone(), it.origin.life)), slice));
+            self.slices.push((group.map(|it| (it.name.clone(), it.origin.created_stamp)), slice));
         }
     }
 

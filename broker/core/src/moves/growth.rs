@@ -7,7 +7,7 @@
 //! - under the name of a broker that has taken part in a move, each new queue gets a place: the number
 //!   that its name suggests may be taken.
 
-use super::steps::check_size;
+use super::steps::check_moved_queue_limit;
 use crate::context::ShardContext;
 use crate::context::checks::PERM_WRITE;
 use crate::interface::{Memory, Outbox};
@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl RegistryCoordinator {
-    pub(crate) fn grow_topic<M: Memory>(
+    pub(crate) fn multiply_topic_queues<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         reply_to: ReplyTo,
@@ -36,10 +36,10 @@ impl RegistryCoordinator {
     ) -> RequestResult {
         let request = parse_table::<GrowTopic<'_>>(table)?;
         self.check_can_change(cx)?;
-        let (topic, moves) = self.moving_topic(cx, request.topic())?;
+        let (topic, moves) = self.changeable_topic_and_moves(cx, request.topic())?;
         let invalid = |error: LayoutError| request_error(Status::BadRequest, error.to_string());
         let before = TopicLayout::from_bytes(request.layout().bytes()).map_err(invalid)?;
-        let after = before.multiplied(request.factor()).map_err(invalid)?;
+        let after = before.with_queues_multiplied(request.factor()).map_err(invalid)?;
         let mut settings = topic.settings;
         // The new layout can arrive from another broker first.
         if settings.layout.as_ref() != Some(&after) {
@@ -84,34 +84,34 @@ fn with_new_queues(
     after: &TopicLayout,
 ) -> Result<TopicSettings, RequestError> {
     let places = moves.places.clone();
-    if places.created_count(&moves.broker).is_none() {
+    if places.created_queue_count(&moves.broker).is_none() {
         settings.read_queues = settings.read_queues.max(after.queue_count_on(&moves.broker));
-        settings.closes_from = 0;
+        settings.first_closing_queue = 0;
         return Ok(settings);
     }
     let mut missing = Vec::new();
     for (broker, count) in before.brokers() {
-        let ids = places.created_count(broker).unwrap_or(u32::MAX).max(*count)
+        let ids = places.created_queue_count(broker).unwrap_or(u32::MAX).max(*count)
             ..after.queue_count_on(broker);
         let unplaced = ids.filter(|id| places.place(broker, *id).generation == 0);
         missing.extend(unplaced.map(|id| (broker, id, id % count)).take(MOVED_QUEUES_MAX + 1));
     }
     // The queues of the other hosts count too.
-    check_size(&moves, missing.len(), &settings.name)?;
+    check_moved_queue_limit(&moves, missing.len(), &settings.name)?;
     // A queue whose place this broker has not learned yet only seems to be here.
     let hosted = BTreeSet::from_iter(places.hosted_queues(&moves.broker, 0).map(|(_, name)| name));
     missing.retain(|(broker, _, parent)| hosted.contains(&(Arc::clone(broker), *parent)));
-    if moves.next_number as usize + missing.len() > QUEUES_PER_TOPIC_MAX as usize {
+    if moves.next_local_queue_number as usize + missing.len() > QUEUES_PER_TOPIC_MAX as usize {
         let text = format!(
             "topic {} would use more than {QUEUES_PER_TOPIC_MAX} queue numbers of the broker",
             settings.name
         );
         return Err(request_error(Status::TooMany, text));
     }
-    let placed = (moves.next_number..).zip(missing).map(|(number, (broker, id, _))| {
+    let placed = (moves.next_local_queue_number..).zip(missing).map(|(number, (broker, id, _))| {
         (
             (Arc::clone(broker), id),
-            QueuePlace { generation: 1, host: Arc::clone(&moves.broker), number },
+            QueuePlace { generation: 1, host: Arc::clone(&moves.broker), number_on_host: number },
         )
     });
     moves.places = places.with_places(placed);

@@ -7,14 +7,14 @@
 
 use super::export::SLICE_BYTES;
 use crate::context::ShardContext;
-use crate::context::append::assign_offsets;
+use crate::context::append::offset_assigner;
 use crate::context::checks::unknown_topic;
 use crate::discard::DiscardPermit;
 use crate::format::DataFormat;
 use crate::interface::{Memory, Now, Outbox};
 use crate::peer::{PeerMessage, QueueId, QueueOwnership};
 use crate::position::QueueOffset;
-use crate::queue::{Queue, QueueState};
+use crate::queue::{Queue, QueueSnapshot};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::pop_ops::{PopOp, PopOpWriter};
 use crate::state::records::{self, CommittedOffset, StartOffsetEntry};
@@ -37,7 +37,7 @@ const CURSOR_BYTES: usize = 512;
 /// No queue reaches this offset, and sums of lower ones do not overflow.
 const OFFSET_MAX: u64 = 1 << 62;
 
-pub(crate) fn import_run<M: Memory>(
+pub(crate) fn import_moved_records<M: Memory>(
     cx: &mut ShardContext<M>,
     timers: &mut TimerScheduler,
     reply_to: ReplyTo,
@@ -48,16 +48,18 @@ pub(crate) fn import_run<M: Memory>(
     let id = QueueId { topic: request.topic(), queue: request.number() };
     let mut cursor = check_import(cx, id, &request)?;
     let state = request.state().map_or(&[][..], |it| it.bytes());
-    cx.check_capacity(frame.run.len() + state.len() + CURSOR_BYTES)?;
-    let slices = read_state(cx, state, out)?;
+    cx.check_capacity(frame.records.len() + state.len() + CURSOR_BYTES)?;
+    let slices = decode_imported_queue_state(cx, state, out)?;
     match request.kind() {
         Import::Probe => {}
-        Import::Bounds => set_bounds(cx, id, request.min()..request.end(), &mut cursor, out)?,
+        Import::Bounds => {
+            set_queue_offset_bounds(cx, id, request.min()..request.end(), &mut cursor, out)?
+        }
         Import::State => slices
             .into_iter()
             .for_each(|(group, items)| store_state_items(cx, group, id, items, out)),
         kind @ (Import::Copy | Import::Tail | Import::Timers) => {
-            let run = readdress_batch(cx, frame.run, id, kind, &mut cursor)?;
+            let run = readdress_batch(cx, frame.records, id, kind, &mut cursor)?;
             cx.raise_format(DataFormat::MOVES, out);
             cx.log.pause_cache_growth(cx.now);
             cx.log.ensure_unit_space(run.len() + CURSOR_BYTES, cx.now, out);
@@ -90,9 +92,9 @@ pub(crate) fn import_run<M: Memory>(
         };
         store_state_items(cx, 0, id, vec![SnapshotItem::Producer(id, request.id(), sent)], out);
     }
-    let (min, next) = cx.state.queues.get(id).map_or((0, 0), |it| (it.min, it.next));
+    let (min, next) = cx.state.queues.get(id).map_or((0, 0), |it| (it.min_offset, it.next));
     if matches!(request.kind(), Import::Copy | Import::Bounds) {
-        assert!(cx.state.registry.is_closed(id), "no client reaches a copy");
+        assert!(cx.state.registry.is_queue_closed_by_move(id), "no client reaches a copy");
         assert_eq!(next, cursor.next(), "a copy has the offsets of its source");
     }
     let args = wire::ImportRunAnswerArgs { cursor: Some(&cursor), min };
@@ -108,12 +110,13 @@ fn check_import<M: Memory>(
 ) -> Result<Cursor, RequestError> {
     let settings =
         &cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?.settings;
-    cx.check_shard(id)?;
+    cx.check_queue_shard(id)?;
     cx.check_can_write()?;
-    cx.check_format(DataFormat::MOVES)?;
+    cx.check_format_writable(DataFormat::MOVES)?;
     let arriving = (request.id(), id.queue, Stage::Incoming);
-    let is_incoming = settings.moves().any(|it| (it.id, it.number, it.stage) == arriving);
-    let is_open = id.queue < settings.read_queues && !settings.is_closed(id.queue);
+    let is_incoming =
+        settings.moves().any(|it| (it.id, it.local_queue_number, it.stage) == arriving);
+    let is_open = id.queue < settings.read_queues && !settings.is_queue_closed_by_move(id.queue);
     let mut cursor = Cursor::default();
     let sent =
         cx.state.sequences.iter_queue(id, request.id()).next().filter(|it| it.0 == request.id());
@@ -156,7 +159,10 @@ fn readdress_batch<M: Memory>(
         let mut header = *found.header;
         let offset = found.header.offset.get();
         if header.prefix.kind != kind as u8 {
-            return Err(bad(format!("the record at byte {} is not of kind {kind:?}", found.at)));
+            return Err(bad(format!(
+                "the record at byte {} is not of kind {kind:?}",
+                found.byte_offset
+            )));
         }
         if kind == RecordKind::Timer {
             cursor.set_due_ms(header.deliver_ms.get());
@@ -194,13 +200,13 @@ fn skip_offsets(cursor: &mut Cursor, offset: u64) {
     cursor.set_next(offset);
 }
 
-fn continue_at(queue: &mut Queue, offset: QueueOffset) {
+fn skip_queue_to_offset(queue: &mut Queue, offset: QueueOffset) {
     assert!(offset >= queue.next_offset(), "an import uses no offset twice");
     if queue.next == 0 {
         queue.begin_at(offset);
-        queue.visible = offset.0;
+        queue.visible_end = offset.0;
     }
-    queue.skip_to(offset);
+    queue.skip_lost_offsets_to(offset);
 }
 
 /// Appends imported messages. With `is_copy`, they keep their offsets and store times.
@@ -219,18 +225,18 @@ fn append_imported<M: Memory>(
         let mut begun = None;
         let mut stored = now;
         if is_copy {
-            continue_at(queue, QueueOffset(offset.get()));
+            skip_queue_to_offset(queue, QueueOffset(offset.get()));
             stored = Now { wall_ms: store_ms.get(), ..now };
         }
         let touched = Some((slot, queue.next + 1));
-        let enter = assign_offsets(queue, &mut begun, stored);
+        let enter = offset_assigner(queue, &mut begun, stored);
         let (position, end) = cx.log.append(found.bytes, true, touched, now, out, enter);
         cx.finish_append(slot, begun, end, true);
         cx.state.record_compacted_key(position, &found);
     }
 }
 
-fn set_bounds<M: Memory>(
+fn set_queue_offset_bounds<M: Memory>(
     cx: &mut ShardContext<M>,
     id: QueueId,
     bounds: Range<u64>,
@@ -245,15 +251,15 @@ fn set_bounds<M: Memory>(
     skip_offsets(cursor, end);
     let slot = cx.state.queues.slot_or_new(id);
     let queue = cx.state.queues.at_mut(slot);
-    continue_at(queue, QueueOffset(end));
+    skip_queue_to_offset(queue, QueueOffset(end));
     // No consumer sees the queue before this is durable.
-    queue.visible = end;
-    queue.drop_before(min, &mut DiscardPermit::replay());
+    queue.visible_end = end;
+    queue.drop_before(min, &mut DiscardPermit::for_replay());
     let mut slice = SnapshotSlice::queues();
-    slice.add_queue(&QueueState {
+    slice.add_queue(&QueueSnapshot {
         id,
-        min: queue.min,
-        next: end,
+        min_offset: queue.min_offset,
+        next_offset: end,
         last_store_ms: queue.last_store_ms,
     });
     cx.log.ensure_unit_space(2 * CURSOR_BYTES, cx.now, out);
@@ -263,7 +269,7 @@ fn set_bounds<M: Memory>(
 
 /// Returns the items of each slice, with the id of their group here. Missing groups are created.
 /// One that was deleted stays missing, and the mover exports the page again.
-fn read_state<M: Memory>(
+fn decode_imported_queue_state<M: Memory>(
     cx: &mut ShardContext<M>,
     state: &[u8],
     out: &mut Outbox<M::Block>,
@@ -294,7 +300,8 @@ fn read_state<M: Memory>(
             Some((name, None)) => {
                 names::check_group(name).map_err(|_| malformed())?;
                 cx.check_group_fits(name)?;
-                let message = PeerMessage::AdoptGroup { name: name.to_owned(), life: slice.life() };
+                let message =
+                    PeerMessage::AdoptGroup { name: name.to_owned(), created_stamp: slice.life() };
                 cx.send_to_shard(HOME_SHARD, message, out);
                 missing = Some(name);
             }
@@ -331,7 +338,12 @@ fn store_state_items<M: Memory>(
         match item {
             SnapshotItem::Offset { progress, .. } => {
                 if let Some(offset) = progress.committed {
-                    let to = CommittedOffset { group, queue, offset, attempts: progress.attempts };
+                    let to = CommittedOffset {
+                        group,
+                        queue,
+                        offset,
+                        failed_attempts: progress.failed_attempts,
+                    };
                     state.set_committed(to, progress.committed_ms);
                     record(RecordKind::Offsets, &records::write_offsets(&[to]));
                 }
@@ -340,23 +352,23 @@ fn store_state_items<M: Memory>(
                 let member = if is_lock_holder(progress.owner) { progress.owner } else { 0 };
                 let owner =
                     QueueOwnership { group, queue, member, generation: known.generation + 1 };
-                if member != known.owner && state.offsets.set_owner(&owner) {
+                if member != known.owner && state.offsets.set_owner_if_newer(&owner) {
                     record(RecordKind::Owner, &records::write_owner(&owner));
                 }
             }
-            SnapshotItem::StartOffset(StartOffsetEntry::Queue { end, .. })
-                if known.committed.is_none() =>
-            {
-                let began = StartOffsetEntry::Queue { group, queue, end };
+            SnapshotItem::StartOffset(StartOffsetEntry::Queue {
+                end_offset_at_start: end, ..
+            }) if known.committed.is_none() => {
+                let began = StartOffsetEntry::Queue { group, queue, end_offset_at_start: end };
                 state.start_offsets.apply(&began);
                 record(RecordKind::Begin, &records::write_start_entries(&[began]));
             }
-            SnapshotItem::Pop(_, _, PopOp::Out { offset: OFFSET_MAX.., .. }) => {}
+            SnapshotItem::Pop(_, _, PopOp::InFlight { offset: OFFSET_MAX.., .. }) => {}
             SnapshotItem::Pop(_, _, mut op) => {
-                if let PopOp::Out { message: flight, .. } = &mut op
-                    && flight.until_ms != i64::MIN
+                if let PopOp::InFlight { message: flight, .. } = &mut op
+                    && flight.invisible_until_ms != i64::MIN
                 {
-                    flight.until_ms = flight.until_ms.saturating_add(ahead_ms);
+                    flight.invisible_until_ms = flight.invisible_until_ms.saturating_add(ahead_ms);
                 }
                 state.pops.apply(group, queue, op);
                 ops.add(queue, op);

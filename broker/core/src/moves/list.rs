@@ -34,10 +34,10 @@ struct MoveProgress {
     waits_for: String,
     has_failed: bool,
     required_terms: Option<MoveTerms>,
-    lost: u64,
-    speed: u64,
+    lost_messages: u64,
+    bytes_per_second: u64,
     /// When the speed was last measured, and the bytes that were left then.
-    measured: (u64, u64),
+    last_speed_sample: (u64, u64),
 }
 
 fn outgoing_moves(registry: &MetadataRegistry) -> impl Iterator<Item = &QueueMove> {
@@ -46,12 +46,12 @@ fn outgoing_moves(registry: &MetadataRegistry) -> impl Iterator<Item = &QueueMov
 
 impl MoveReports {
     fn terms_of(&self, topic: u32, entry: &QueueMove) -> Option<MoveTerms> {
-        self.terms.get(&QueueId { topic, queue: entry.number }).copied().or(entry.terms)
+        self.terms.get(&QueueId { topic, queue: entry.local_queue_number }).copied().or(entry.terms)
     }
 
     /// A new move does not inherit what was accepted for a cancelled one.
     pub(super) fn forget_terms(&mut self, topic: u32, entry: &QueueMove) {
-        self.terms.remove(&QueueId { topic, queue: entry.number });
+        self.terms.remove(&QueueId { topic, queue: entry.local_queue_number });
     }
 
     pub(super) fn relax_terms<M: Memory>(
@@ -61,9 +61,9 @@ impl MoveReports {
         entry: &mut QueueMove,
         given: MoveTerms,
     ) {
-        let terms = self.terms_of(topic, entry).map_or(given, |known| known.relaxed(given));
-        self.terms.insert(QueueId { topic, queue: entry.number }, terms);
-        if cx.may_write(DataFormat::METADATA) {
+        let terms = self.terms_of(topic, entry).map_or(given, |known| known.relaxed_by(given));
+        self.terms.insert(QueueId { topic, queue: entry.local_queue_number }, terms);
+        if cx.may_write_format(DataFormat::METADATA) {
             entry.terms = Some(terms);
         }
     }
@@ -86,8 +86,8 @@ impl MoveReports {
         let has_failed = request.has_failed();
         let now_us = cx.now.mono_us;
         let known = self.by_id.get(&request.id()).filter(|_| !has_failed && left_bytes > 0);
-        let (mut speed, mut measured) =
-            known.map_or((0, (now_us, left_bytes)), |it| (it.speed, it.measured));
+        let (mut speed, mut measured) = known
+            .map_or((0, (now_us, left_bytes)), |it| (it.bytes_per_second, it.last_speed_sample));
         if let ms @ SPEED_WINDOW_MS.. = (now_us - measured.0) / 1000 {
             speed = measured.1.saturating_sub(left_bytes).saturating_mul(1000) / ms;
             measured = (now_us, left_bytes);
@@ -99,9 +99,9 @@ impl MoveReports {
             waits_for,
             has_failed,
             required_terms: needs,
-            lost,
-            speed,
-            measured,
+            lost_messages: lost,
+            bytes_per_second: speed,
+            last_speed_sample: measured,
         };
         if self.by_id.insert(request.id(), report).is_none() {
             self.terms.retain(|queue, _| cx.state.registry.topic(queue.topic).is_some());
@@ -112,11 +112,14 @@ impl MoveReports {
     }
 
     /// The number of moves, of those whose last attempt failed, and the bytes that are left to copy.
-    pub(crate) fn totals(&self, registry: &MetadataRegistry) -> (u64, u64, u64) {
+    pub(crate) fn moves_failing_and_bytes_left(
+        &self,
+        registry: &MetadataRegistry,
+    ) -> (u64, u64, u64) {
         outgoing_moves(registry).fold((0, 0, 0), |(moves, failing, bytes), entry| {
             let report = self.by_id.get(&entry.id);
             let left =
-                report.map_or(entry.bytes, |it| it.left_bytes) * u64::from(entry.is_undecided());
+                report.map_or(entry.bytes, |it| it.left_bytes) * u64::from(entry.is_cancellable());
             (
                 moves + 1,
                 failing + u64::from(report.is_some_and(|it| it.has_failed)),
@@ -154,10 +157,10 @@ impl MoveReports {
                 topics: Some(fbb.create_vector(&topics)),
                 more: moves >= PAGE_MOVES,
                 shards,
-                rate: settings.rate,
+                rate: settings.bytes_per_second,
                 max_moves: settings.concurrency,
-                release_ms: settings.release_ms,
-                freeze_ms: settings.freeze_ms,
+                release_ms: settings.consumer_release_timeout_ms,
+                freeze_ms: settings.freeze_timeout_ms,
             };
             wire::ListMovesAnswer::create(fbb, &args)
         });
@@ -182,7 +185,7 @@ impl MoveReports {
                      waits_for,
                      has_failed,
                      required_terms: needs,
-                     lost,
+                     lost_messages: lost,
                      ..
                  }| {
                     let needs = needs.filter(|needs| terms.is_none_or(|it| !it.covers(*needs)));
@@ -198,7 +201,7 @@ impl MoveReports {
                     wire::ReportMove::create(fbb, &args)
                 },
             );
-            let speed = self.by_id.get(&entry.id).map_or(0, |it| it.speed);
+            let speed = self.by_id.get(&entry.id).map_or(0, |it| it.bytes_per_second);
             let entry = Some(QueueMove { id, terms, ..entry.clone() }.write(fbb));
             moves.push(wire::ListedMove::create(
                 fbb,
@@ -208,7 +211,7 @@ impl MoveReports {
         let args = wire::MovingTopicArgs {
             name: Some(fbb.create_string(&topic.settings.name)),
             id: topic.id,
-            life: topic.origin.life,
+            life: topic.origin.created_stamp,
             places: if id == 0 { None } else { topic.settings.places().write(fbb) },
             moves: Some(fbb.create_vector(&moves)),
         };

@@ -4,13 +4,13 @@
 //! after any failure it, or the mover of the next master, resumes from the state in the two logs.
 
 use super::requests::{
-    ExportedBatch, MoveError, MoveListing, MoveResult, MoveRpc, MoveTarget, MoverTransport,
-    fail_on_objections, move_error,
+    ExportedBatch, MoveError, MoveResult, MoveRpc, MoveTargetQueue, MoverTransport,
+    SourceMoveState, fail_on_objections, move_error,
 };
 use crate::state::timer_key::TimerKey;
 use ringmq_schema::error::Status;
 use ringmq_schema::move_terms::{
-    BrokerProfile, MessageVolume, MoveObjection, MoveRisk, objections,
+    BrokerStorageProfile, MessageVolume, MoveObjection, MoveRisk, objections,
 };
 use ringmq_schema::moves::{
     ExportStateAnswer, Import, InspectMoveAnswerArgs, MoveTerms, ReportMoveArgs, Stage, StateKey,
@@ -43,8 +43,8 @@ pub struct QueueMover<L> {
     throttled_until_us: Cell<u64>,
     max_concurrent: Cell<u32>,
     /// By move, the corrupt messages that it has skipped and their number. A retry can skip them again.
-    skipped: RefCell<BTreeMap<u64, BTreeMap<String, u64>>>,
-    losses: RefCell<Vec<String>>,
+    skipped_corrupt_by_move: RefCell<BTreeMap<u64, BTreeMap<String, u64>>>,
+    loss_descriptions: RefCell<Vec<String>>,
 }
 
 /// One attempt to drive a move to its end.
@@ -52,7 +52,7 @@ struct MoveAttempt<'a, L> {
     mover: &'a QueueMover<L>,
     rpc: MoveRpc<'a, L>,
     topic: &'a str,
-    listed: MoveListing,
+    listed: SourceMoveState,
     /// The next offset to read.
     offset: u64,
     report_due_us: u64,
@@ -66,14 +66,14 @@ impl<L: MoverTransport> QueueMover<L> {
             broker: broker.to_owned(),
             throttled_until_us: Cell::new(0),
             max_concurrent: Cell::new(1),
-            skipped: RefCell::default(),
-            losses: RefCell::default(),
+            skipped_corrupt_by_move: RefCell::default(),
+            loss_descriptions: RefCell::default(),
         }
     }
 
     /// Describes the corrupt messages that were skipped since the last call, for the broker's log.
-    pub fn take_losses(&self) -> Vec<String> {
-        self.losses.take()
+    pub fn take_loss_descriptions(&self) -> Vec<String> {
+        self.loss_descriptions.take()
     }
 
     /// How many queues may be copied at a time, as the broker last reported.
@@ -82,13 +82,13 @@ impl<L: MoverTransport> QueueMover<L> {
     }
 
     /// Clears the reported failure of a move that only waits for its turn.
-    pub async fn requeue(&self, id: u64) -> Result<(), MoveError> {
+    pub async fn clear_reported_failure(&self, id: u64) -> Result<(), MoveError> {
         let rpc = MoveRpc { link: &self.link, source: &self.broker, deadline_us: None };
-        rpc.report(None, ReportMoveArgs { id, ..Default::default() }).await
+        rpc.report_progress(None, ReportMoveArgs { id, ..Default::default() }).await
     }
 
     /// Continues a move until it has ended. After a failure, it is to be called again.
-    pub async fn advance(&self, topic: &str, id: u64) -> Result<(), MoveError> {
+    pub async fn drive_move_to_end(&self, topic: &str, id: u64) -> Result<(), MoveError> {
         let rpc = MoveRpc { link: &self.link, source: &self.broker, deadline_us: None };
         let Some(listed) = rpc.query_move(topic, id).await? else { return Ok(()) };
         self.max_concurrent.set(listed.max_concurrent);
@@ -96,7 +96,7 @@ impl<L: MoverTransport> QueueMover<L> {
         let report_due_us =
             if listed.has_objection { self.link.now_us() + REPORT_INTERVAL_US } else { 0 };
         let mut attempt = MoveAttempt { mover: self, rpc, topic, listed, offset: 0, report_due_us };
-        let Err(failed) = attempt.finish().await else { return Ok(()) };
+        let Err(failed) = attempt.run_remaining_stages().await else { return Ok(()) };
         attempt.rpc.deadline_us = None;
         let Some(listed) = attempt.rpc.query_move(topic, id).await? else { return Ok(()) };
         attempt.listed = listed;
@@ -104,21 +104,24 @@ impl<L: MoverTransport> QueueMover<L> {
         let progress = attempt.progress(attempt.listed.left_bytes);
         let args =
             ReportMoveArgs { has_failed: true, needs: failed.required_terms.as_ref(), ..progress };
-        attempt.rpc.report(Some(&failed.reason), args).await?;
-        if failed.status == Status::Corrupt && attempt.listed.entry.is_undecided() {
-            attempt.rpc.step_move(topic, &attempt.listed.entry, Stage::Copying, None).await?;
+        attempt.rpc.report_progress(Some(&failed.reason), args).await?;
+        if failed.status == Status::Corrupt && attempt.listed.entry.is_cancellable() {
+            attempt
+                .rpc
+                .request_next_stage(topic, &attempt.listed.entry, Stage::Copying, None)
+                .await?;
         }
         Err(failed)
     }
 }
 
 impl<L: MoverTransport> MoveAttempt<'_, L> {
-    async fn finish(&mut self) -> MoveResult<()> {
+    async fn run_remaining_stages(&mut self) -> MoveResult<()> {
         self.unfreeze().await?;
-        if self.listed.entry.is_undecided() {
+        if self.listed.entry.is_cancellable() {
             self.hand_over().await?;
         }
-        let mut target = self.rpc.accept_move(self.topic, &self.listed).await?;
+        let mut target = self.rpc.reserve_or_open_on_target(self.topic, &self.listed).await?;
         self.offset = target.cursor.next().max(self.listed.entry.end);
         if self.listed.entry.stage == Stage::Given {
             self.copy_timers(&mut target).await?;
@@ -126,29 +129,29 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         if self.listed.entry.stage == Stage::Waiting {
             self.await_timers(&mut target).await?;
         }
-        while let open @ 1.. = self.forward(&mut target).await?.transactions {
-            self.report(0, &format!("open transactions: {open}")).await?;
+        while let open @ 1.. = self.forward_late_messages(&mut target).await?.transactions {
+            self.report_progress_if_due(0, &format!("open transactions: {open}")).await?;
             self.mover.link.sleep(TAIL_POLL_MS).await;
         }
-        self.report(0, "").await?;
+        self.report_progress_if_due(0, "").await?;
         self.mover.link.sleep(LINGER_MS).await;
         // A merged queue may have received the record of a transaction that was abandoned.
-        self.forward(&mut target).await?;
+        self.forward_late_messages(&mut target).await?;
         // The source is about to drop its replicas. A queue that has moved on has other terms.
-        if target.broker == self.listed.entry.peer {
+        if target.broker == self.listed.entry.peer_broker {
             let terms = self.resolve_terms(&target).await?;
             fail_on_objections(self.profile_of(&target).await?.replica_objection(terms))?;
         }
-        self.rpc.step_move(self.topic, &self.listed.entry, Stage::Done, None).await
+        self.rpc.request_next_stage(self.topic, &self.listed.entry, Stage::Done, None).await
     }
 
-    async fn profile_of(&self, target: &MoveTarget) -> MoveResult<BrokerProfile> {
+    async fn profile_of(&self, target: &MoveTargetQueue) -> MoveResult<BrokerStorageProfile> {
         self.rpc.query_profile(&target.broker, target.shards, self.topic).await
     }
 
     /// A move without terms was planned by an older client, which may have forced it. It accepts what
     /// is true when it first runs.
-    async fn resolve_terms(&mut self, target: &MoveTarget) -> MoveResult<MoveTerms> {
+    async fn resolve_terms(&mut self, target: &MoveTargetQueue) -> MoveResult<MoveTerms> {
         let known = self.listed.entry.terms;
         if let Some(terms) = known.filter(|it| it.replicas() < u32::MAX) {
             return Ok(terms);
@@ -156,25 +159,31 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         let source =
             self.rpc.query_profile(self.rpc.source, self.listed.shards, self.topic).await?;
         let profile = self.profile_of(target).await?;
-        let strict = MoveTerms::new(source.in_sync.unwrap_or(1).max(profile.min_in_sync), 0);
+        let strict =
+            MoveTerms::new(source.in_sync_replicas.unwrap_or(1).max(profile.min_in_sync), 0);
         let queue = self.rpc.inspect_move(&self.listed, 0).await?;
         // The terms are those of all the topic's moves to this target.
-        let volume =
-            MessageVolume { bytes: source.topic_bytes(self.topic), delayed: queue.delayed };
+        let volume = MessageVolume {
+            bytes: source.topic_bytes(self.topic),
+            delayed_messages: queue.delayed,
+        };
         let arriving = BTreeMap::from([(self.topic, volume)]);
         let found = objections(&source, &profile, self.topic, &arriving, strict);
-        let terms =
-            found.iter().map(|it| it.required_terms).chain(known).fold(strict, MoveTerms::relaxed);
+        let terms = found
+            .iter()
+            .map(|it| it.required_terms)
+            .chain(known)
+            .fold(strict, MoveTerms::relaxed_by);
         self.rpc.relax_terms(self.topic, &self.listed.entry, terms).await?;
         self.listed.entry.terms = Some(terms);
         Ok(terms)
     }
 
     /// Fails unless the target meets the terms of the move at this moment.
-    async fn check_target(
+    async fn check_target_meets_terms(
         &mut self,
-        source: &BrokerProfile,
-        target: &MoveTarget,
+        source: &BrokerStorageProfile,
+        target: &MoveTargetQueue,
         uncopied: MessageVolume,
     ) -> MoveResult<()> {
         let terms = self.resolve_terms(target).await?;
@@ -189,7 +198,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
     }
 
     /// Fails unless the operator has accepted the loss of corrupt messages.
-    fn skip_corrupt(&self, count: u64, location: String) -> MoveResult<()> {
+    fn skip_corrupt_if_accepted(&self, count: u64, location: String) -> MoveResult<()> {
         let entry = &self.listed.entry;
         let (broker, queue) = &entry.name;
         let reason = format!(
@@ -202,9 +211,9 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
                 required_terms: MoveTerms::accepting(MoveRisk::Loss),
             }]);
         }
-        let mut skipped = self.mover.skipped.borrow_mut();
+        let mut skipped = self.mover.skipped_corrupt_by_move.borrow_mut();
         if skipped.entry(entry.id).or_default().insert(location, count).is_none() {
-            self.mover.losses.borrow_mut().push(reason);
+            self.mover.loss_descriptions.borrow_mut().push(reason);
         }
         Ok(())
     }
@@ -220,26 +229,26 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
 
     async fn hand_over(&mut self) -> MoveResult<()> {
         let link = &self.mover.link;
-        let mut target = self.rpc.accept_move(self.topic, &self.listed).await?;
+        let mut target = self.rpc.reserve_or_open_on_target(self.topic, &self.listed).await?;
         self.resolve_terms(&target).await?;
         // Retries and dead letters have no order. All of them are forwarded as new messages.
-        let is_copied = !names::is_per_shard(self.topic);
+        let is_copied = !names::has_one_queue_per_shard(self.topic);
         if is_copied {
             self.offset = target.cursor.next();
             self.verify_last_copied(&target).await?;
-            self.catch_up(&mut target).await?;
+            self.copy_until_nearly_caught_up(&mut target).await?;
             self.copy_state(&mut target, Import::Probe).await?;
         }
         let queue = self.rpc.inspect_move(&self.listed, 0).await?;
-        if is_copied && target.min < queue.min.min(self.offset) {
+        if is_copied && target.first_offset < queue.min.min(self.offset) {
             // What has expired on the source since it was copied must not count against limits.
             let bounds = queue.min.min(self.offset)..self.offset;
             self.rpc.import(&self.listed, &mut target, Import::Bounds, &[], bounds).await?;
         }
         let bytes = if is_copied { 0 } else { queue.bytes };
-        let uncopied = MessageVolume { bytes, delayed: queue.delayed };
+        let uncopied = MessageVolume { bytes, delayed_messages: queue.delayed };
         let source = self.rpc.query_profile(self.rpc.source, 1, self.topic).await?;
-        self.check_target(&source, &target, uncopied).await?;
+        self.check_target_meets_terms(&source, &target, uncopied).await?;
         self.enter_stage(Stage::Releasing, None).await?;
         let until_us = link.now_us().saturating_add(self.listed.release_ms.saturating_mul(1000));
         loop {
@@ -250,7 +259,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             if !queue.is_owned || link.now_us() >= until_us {
                 break;
             }
-            self.report(0, "a consumer that still has the queue").await?;
+            self.report_progress_if_due(0, "a consumer that still has the queue").await?;
             link.sleep(RELEASE_POLL_MS).await;
         }
         let freeze_us = self.listed.freeze_ms.saturating_mul(1000);
@@ -268,7 +277,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             self.verify_copy_start(&target, queue.min).await?;
         }
         // After the last import, so the replicas that are counted have all of the queue.
-        self.check_target(&source, &target, uncopied).await?;
+        self.check_target_meets_terms(&source, &target, uncopied).await?;
         self.rpc.deadline_us = None;
         // promise: one-place
         self.enter_stage(Stage::Given, Some(&target)).await
@@ -276,10 +285,10 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
 
     /// Checks that the source has the last copied message. A source that was restored, or elected
     /// although it was behind, reuses offsets for other messages.
-    async fn verify_last_copied(&self, target: &MoveTarget) -> MoveResult<()> {
+    async fn verify_last_copied(&self, target: &MoveTargetQueue) -> MoveResult<()> {
         let Some(last) = self.offset.checked_sub(1) else { return Ok(()) };
         if last < self.rpc.inspect_move(&self.listed, 0).await?.next {
-            let ExportedBatch { run, .. } =
+            let ExportedBatch { records: run, .. } =
                 self.rpc.fetch(&self.listed, last..last + 1, target.batch_bytes).await?;
             let found = records(&run).flatten().find(|it| it.header.offset.get() == last);
             if found.is_none_or(|it| fnv1a(&it.header.message_id) == target.cursor.last_id()) {
@@ -291,10 +300,10 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
 
     /// Checks that the source has no messages before the start of the copy. A target that is short
     /// of disk space lets a copy expire, and a restarted source can have expired messages again.
-    async fn verify_copy_start(&self, target: &MoveTarget, mut offset: u64) -> MoveResult<()> {
-        while offset < target.min {
+    async fn verify_copy_start(&self, target: &MoveTargetQueue, mut offset: u64) -> MoveResult<()> {
+        while offset < target.first_offset {
             let fetched = self.rpc.fetch(&self.listed, offset..offset + 1, 1).await?;
-            if !fetched.run.is_empty() {
+            if !fetched.records.is_empty() {
                 let text = format!("the copy has expired on broker {}", target.broker);
                 return Err(move_error(Status::Corrupt, text));
             }
@@ -303,7 +312,10 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         Ok(())
     }
 
-    async fn catch_up(&mut self, target: &mut MoveTarget) -> MoveResult<()> {
+    async fn copy_until_nearly_caught_up(
+        &mut self,
+        target: &mut MoveTargetQueue,
+    ) -> MoveResult<()> {
         let mut before = u64::MAX;
         loop {
             let queue = self.rpc.inspect_move(&self.listed, 0).await?;
@@ -312,7 +324,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
                 queue.next.saturating_sub(self.offset.max(queue.min)).saturating_mul(average_bytes);
             let is_behind = left > std::mem::replace(&mut before, left);
             let reason = if is_behind { "a higher move_rate: the queue grows faster" } else { "" };
-            self.report(left, reason).await?;
+            self.report_progress_if_due(left, reason).await?;
             while self.offset < queue.next {
                 let bytes = self.copy_batch(target, Import::Copy, queue.next).await?;
                 self.throttle(bytes).await?;
@@ -329,14 +341,14 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
     /// Copies some messages before `end`. Returns their bytes.
     async fn copy_batch(
         &mut self,
-        target: &mut MoveTarget,
+        target: &mut MoveTargetQueue,
         kind: Import,
         end: u64,
     ) -> MoveResult<usize> {
-        let ExportedBatch { run, next, lost } =
+        let ExportedBatch { records: run, next, skipped_corrupt_records: lost } =
             self.rpc.fetch(&self.listed, self.offset..end, target.batch_bytes).await?;
         if lost > 0 {
-            self.skip_corrupt(lost, format!("from offset {}", self.offset))?;
+            self.skip_corrupt_if_accepted(lost, format!("from offset {}", self.offset))?;
         }
         if records(&run).next().is_some() {
             self.rpc.import(&self.listed, target, kind, &run, 0..0).await?;
@@ -349,12 +361,12 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         Ok(run.len())
     }
 
-    async fn copy_state(&self, target: &mut MoveTarget, kind: Import) -> MoveResult<()> {
+    async fn copy_state(&self, target: &mut MoveTargetQueue, kind: Import) -> MoveResult<()> {
         let own = self.listed.shard();
         for shard in (own..self.listed.shards).chain(0..own) {
             let mut next = Some(StateKey::default());
             while let Some(from) = next {
-                next = self.copy_page(target, kind, shard, from).await?;
+                next = self.copy_state_page(target, kind, shard, from).await?;
             }
         }
         Ok(())
@@ -362,9 +374,9 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
 
     /// Returns where the next page begins. If the target is missing a group, the page is exported
     /// again, because that group may have been deleted.
-    async fn copy_page(
+    async fn copy_state_page(
         &self,
-        target: &mut MoveTarget,
+        target: &mut MoveTargetQueue,
         kind: Import,
         shard: u16,
         from: StateKey,
@@ -391,13 +403,16 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
 
     /// Forwards the messages that the closed queue has received. Returns a durable state that the
     /// target has caught up with.
-    async fn forward(&mut self, target: &mut MoveTarget) -> MoveResult<InspectMoveAnswerArgs> {
+    async fn forward_late_messages(
+        &mut self,
+        target: &mut MoveTargetQueue,
+    ) -> MoveResult<InspectMoveAnswerArgs> {
         loop {
             let queue = self.rpc.inspect_move(&self.listed, self.offset).await?;
             self.offset = queue.wanted_from;
             while self.offset < queue.wanted_to {
                 let bytes = self.copy_batch(target, Import::Tail, queue.wanted_to).await?;
-                if names::is_per_shard(self.topic) {
+                if names::has_one_queue_per_shard(self.topic) {
                     self.throttle(bytes).await?;
                 }
             }
@@ -407,13 +422,14 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         }
     }
 
-    async fn copy_timers(&mut self, target: &mut MoveTarget) -> MoveResult<()> {
-        let mut queue = self.forward(target).await?;
+    async fn copy_timers(&mut self, target: &mut MoveTargetQueue) -> MoveResult<()> {
+        let mut queue = self.forward_late_messages(target).await?;
         // The scan would miss the timers that the commits of these transactions set.
         while queue.delayed_transactions > 0 {
-            self.report(0, &format!("open transactions: {}", queue.transactions)).await?;
+            self.report_progress_if_due(0, &format!("open transactions: {}", queue.transactions))
+                .await?;
             self.mover.link.sleep(TAIL_POLL_MS).await;
-            queue = self.forward(target).await?;
+            queue = self.forward_late_messages(target).await?;
         }
         if queue.delayed == 0 {
             return self.enter_stage(Stage::Forwarding, None).await;
@@ -424,31 +440,31 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         let mut next = Some(copied.max(TimerKey { due_ms, position: 0 }));
         while let Some(after) = next {
             let page = self.rpc.export_timers(&self.listed, after, target.batch_bytes).await?;
-            if page.lost > 0 {
+            if page.skipped_corrupt_records > 0 {
                 // A corrupt record does not tell its queue.
                 let location =
                     format!("delayed ones of its shard, after log position {}", after.position);
-                self.skip_corrupt(page.lost, location)?;
+                self.skip_corrupt_if_accepted(page.skipped_corrupt_records, location)?;
             }
-            let run = page.run;
+            let run = page.records;
             next = page.next;
             // Not throttled: a message that falls due before the scan ends is delivered twice.
             if !run.is_empty() {
                 self.rpc.import(&self.listed, target, Import::Timers, &run, 0..0).await?;
             }
-            self.forward(target).await?;
-            self.report(0, "delayed messages that are being copied").await?;
+            self.forward_late_messages(target).await?;
+            self.report_progress_if_due(0, "delayed messages that are being copied").await?;
         }
         self.enter_stage(Stage::Waiting, None).await
     }
 
-    async fn await_timers(&mut self, target: &mut MoveTarget) -> MoveResult<()> {
+    async fn await_timers(&mut self, target: &mut MoveTargetQueue) -> MoveResult<()> {
         let cutoff_ms = self.listed.entry.cutoff_ms;
         let mut next = Some(TimerKey::MIN);
         let mut bytes = target.batch_bytes;
         while let Some(after) = next.filter(|key| key.due_ms <= cutoff_ms) {
             let run;
-            ExportedBatch { run, next, .. } =
+            ExportedBatch { records: run, next, .. } =
                 self.rpc.export_timers(&self.listed, after, bytes).await?;
             bytes = target.batch_bytes;
             if let Some(Ok(first)) = records(&run).next() {
@@ -456,17 +472,25 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
                 let position = first.header.position.get().saturating_sub(1);
                 next = Some(TimerKey { due_ms: first.header.deliver_ms.get(), position });
                 bytes = 1;
-                self.report(0, "delayed messages that are due soon (move_timer_lead)").await?;
+                self.report_progress_if_due(
+                    0,
+                    "delayed messages that are due soon (move_timer_lead)",
+                )
+                .await?;
                 self.mover.link.sleep(TAIL_POLL_MS).await;
             }
             // After this, the deliveries that the scan has seen are durable.
-            self.forward(target).await?;
+            self.forward_late_messages(target).await?;
         }
         self.enter_stage(Stage::Forwarding, None).await
     }
 
-    async fn enter_stage(&mut self, next: Stage, target: Option<&MoveTarget>) -> MoveResult<()> {
-        self.rpc.step_move(self.topic, &self.listed.entry, next, target).await?;
+    async fn enter_stage(
+        &mut self,
+        next: Stage,
+        target: Option<&MoveTargetQueue>,
+    ) -> MoveResult<()> {
+        self.rpc.request_next_stage(self.topic, &self.listed.entry, next, target).await?;
         self.listed.entry.stage = next;
         self.listed.entry.round += u32::from(next == Stage::Frozen);
         self.report_due_us = 0;
@@ -475,7 +499,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
 
     /// Reloads the move and its settings. Fails if somebody else has changed the move.
     async fn reload(&mut self) -> MoveResult<()> {
-        let state = |it: &MoveListing| (it.entry.stage, it.entry.round);
+        let state = |it: &SourceMoveState| (it.entry.stage, it.entry.round);
         let listed = self.rpc.query_move(self.topic, self.listed.entry.id).await?;
         let same = listed.filter(|it| state(it) == state(&self.listed));
         self.listed =
@@ -486,15 +510,20 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
 
     fn progress(&self, left_bytes: u64) -> ReportMoveArgs<'static> {
         let id = self.listed.entry.id;
-        let lost = self.mover.skipped.borrow().get(&id).map_or(0, |all| all.values().sum());
+        let lost = self
+            .mover
+            .skipped_corrupt_by_move
+            .borrow()
+            .get(&id)
+            .map_or(0, |all| all.values().sum());
         ReportMoveArgs { id, left_bytes, lost, ..Default::default() }
     }
 
-    async fn report(&mut self, left_bytes: u64, waits_for: &str) -> MoveResult<()> {
+    async fn report_progress_if_due(&mut self, left_bytes: u64, waits_for: &str) -> MoveResult<()> {
         if self.mover.link.now_us() < self.report_due_us {
             return Ok(());
         }
-        self.rpc.report(Some(waits_for), self.progress(left_bytes)).await?;
+        self.rpc.report_progress(Some(waits_for), self.progress(left_bytes)).await?;
         self.report_due_us = self.mover.link.now_us() + REPORT_INTERVAL_US;
         self.reload().await
     }
@@ -502,7 +531,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
     /// Waits until these bytes are within the rate limit, or the limit changes.
     async fn throttle(&mut self, bytes: usize) -> MoveResult<()> {
         let QueueMover { link, throttled_until_us: paid_us, .. } = self.mover;
-        let rate = self.listed.rate;
+        let rate = self.listed.bytes_per_second;
         let Some(cost_us) = (bytes as u64 * 1_000_000).checked_div(rate) else { return Ok(()) };
         let until_us = paid_us.get().max(link.now_us().saturating_sub(BURST_US)) + cost_us;
         paid_us.set(until_us);
@@ -510,7 +539,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             link.sleep(left_us.min(REPORT_INTERVAL_US) / 1000).await;
             if left_us > REPORT_INTERVAL_US {
                 let reloaded = self.reload().await;
-                if reloaded.is_err() || self.listed.rate != rate {
+                if reloaded.is_err() || self.listed.bytes_per_second != rate {
                     paid_us.set(link.now_us());
                     return reloaded;
                 }

@@ -31,7 +31,7 @@ pub(crate) fn query_profile<M: Memory>(
             .map_err(|error| request_error(Status::BadName, error.to_string()))?;
     }
     let profiles: Vec<_> = requested.iter().map(|name| profile_of(cx, name)).collect();
-    let owners = cx.limited_owners(&requested);
+    let owners = cx.quota_users_of_topics(&requested);
     let replication = &cx.config.replication;
     let args = wire::QueryProfileAnswerArgs {
         in_sync: 1 + replicas.slave_states(cx).iter().filter(|it| it.is_in_sync).count() as u32,
@@ -52,10 +52,10 @@ pub(crate) fn query_profile<M: Memory>(
             let args = wire::ProfiledUserArgs {
                 name: Some(fbb.create_string(&user.name)),
                 topics: Some(fbb.create_vector(own)),
-                bytes: usage.bytes,
+                bytes: usage.stored_bytes,
                 bytes_max: user.limits.stored_bytes,
-                delayed: usage.delayed,
-                delayed_max: user.limits.delayed,
+                delayed: usage.delayed_messages,
+                delayed_max: user.limits.delayed_messages,
             };
             users.push(wire::ProfiledUser::create(fbb, &args));
         }
@@ -70,7 +70,10 @@ pub(crate) fn query_profile<M: Memory>(
 fn profile_of<M: Memory>(cx: &ShardContext<M>, name: &str) -> wire::ProfiledTopicArgs<'static> {
     let Some(topic) = cx.state.registry.topic_named(name) else {
         // A move creates the topics of retries and dead letters with this broker's defaults.
-        return wire::ProfiledTopicArgs { exists: names::is_per_shard(name), ..Default::default() };
+        return wire::ProfiledTopicArgs {
+            exists: names::has_one_queue_per_shard(name),
+            ..Default::default()
+        };
     };
     let settings = &topic.settings;
     let stays =

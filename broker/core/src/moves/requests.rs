@@ -7,7 +7,7 @@ use ringmq_schema::connection::Refusal;
 use ringmq_schema::consume::{Fetch, FetchAnswer, FetchArgs, FetchQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
-use ringmq_schema::move_terms::{BrokerProfile, MoveObjection};
+use ringmq_schema::move_terms::{BrokerStorageProfile, MoveObjection};
 use ringmq_schema::moves::{self as wire, Cursor, Import, MoveTerms, Stage, StateKey};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{HOME_SHARD, shard_of_queue};
@@ -62,7 +62,7 @@ pub(super) fn fail_on_objections(
 ) -> MoveResult<()> {
     let (reasons, needs): (Vec<_>, Vec<_>) =
         objections.into_iter().map(|it| (it.reason, it.required_terms)).unzip();
-    match needs.into_iter().reduce(MoveTerms::relaxed) {
+    match needs.into_iter().reduce(MoveTerms::relaxed_by) {
         None => Ok(()),
         needs => Err(MoveError {
             status: Status::Denied,
@@ -74,16 +74,16 @@ pub(super) fn fail_on_objections(
 
 /// Records that were read on the source.
 pub(super) struct ExportedBatch<Next> {
-    pub(super) run: Vec<u8>,
+    pub(super) records: Vec<u8>,
     /// Where to continue.
     pub(super) next: Next,
     /// Number of corrupt records that were skipped.
-    pub(super) lost: u64,
+    pub(super) skipped_corrupt_records: u64,
 }
 
 pub(super) struct MoveResponse {
     pub(super) table: Vec<u8>,
-    pub(super) run: Vec<u8>,
+    pub(super) records: Vec<u8>,
 }
 
 impl MoveResponse {
@@ -102,13 +102,13 @@ pub(super) struct MoveRpc<'a, L> {
 }
 
 /// A move as the source's home shard has it.
-pub(super) struct MoveListing {
+pub(super) struct SourceMoveState {
     pub(super) entry: QueueMove,
     pub(super) topic: u32,
-    pub(super) life: u64,
+    pub(super) topic_incarnation: u64,
     pub(super) places: QueuePlaces,
     pub(super) shards: u16,
-    pub(super) rate: u64,
+    pub(super) bytes_per_second: u64,
     pub(super) max_concurrent: u32,
     pub(super) release_ms: u64,
     pub(super) freeze_ms: u64,
@@ -118,7 +118,7 @@ pub(super) struct MoveListing {
 }
 
 /// The queue on the target.
-pub(super) struct MoveTarget {
+pub(super) struct MoveTargetQueue {
     pub(super) broker: Arc<str>,
     pub(super) shards: u16,
     topic: u32,
@@ -127,7 +127,7 @@ pub(super) struct MoveTarget {
     pub(super) batch_bytes: u32,
     pub(super) cursor: Cursor,
     /// The first offset of the copy.
-    pub(super) min: u64,
+    pub(super) first_offset: u64,
 }
 
 /// Exponential backoff between the attempts of a request, and its deadline.
@@ -184,7 +184,8 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             let Ok(Some(frame)) = frame::parse(&bytes, u32::MAX) else {
                 return Err(move_error(Status::BadFrame, "the response is malformed"));
             };
-            let response = MoveResponse { table: frame.table.to_vec(), run: frame.run.to_vec() };
+            let response =
+                MoveResponse { table: frame.table.to_vec(), records: frame.records.to_vec() };
             let status = frame.header.status();
             if status == Status::Ok {
                 return Ok(response);
@@ -200,7 +201,11 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
     }
 
     /// Reads a move from the source. Returns `None` if it has ended.
-    pub(super) async fn query_move(&self, topic: &str, id: u64) -> MoveResult<Option<MoveListing>> {
+    pub(super) async fn query_move(
+        &self,
+        topic: &str,
+        id: u64,
+    ) -> MoveResult<Option<SourceMoveState>> {
         let response = self.call(self.source, HOME_SHARD, Opcode::ListMoves, &[], |fbb| {
             let topic = Some(fbb.create_string(topic));
             wire::ListMoves::create(fbb, &wire::ListMovesArgs { after: 0, topic, id })
@@ -210,13 +215,13 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         let read = || {
             let topic = all.topics()?.iter().next()?;
             let listed = topic.moves()?.iter().next()?;
-            Some(MoveListing {
+            Some(SourceMoveState {
                 entry: QueueMove::read(&listed.entry())?,
                 topic: topic.id(),
-                life: topic.life(),
+                topic_incarnation: topic.life(),
                 places: QueuePlaces::read(topic.places()).ok()?,
                 shards: all.shards().max(1),
-                rate: all.rate(),
+                bytes_per_second: all.rate(),
                 max_concurrent: all.max_moves(),
                 release_ms: all.release_ms(),
                 freeze_ms: all.freeze_ms(),
@@ -227,7 +232,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         Ok(read())
     }
 
-    pub(super) async fn report(
+    pub(super) async fn report_progress(
         &self,
         waits_for: Option<&str>,
         args: wire::ReportMoveArgs<'_>,
@@ -245,11 +250,11 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         broker: &str,
         shards: u16,
         topic: &str,
-    ) -> MoveResult<BrokerProfile> {
-        let mut profile = BrokerProfile::new(broker);
+    ) -> MoveResult<BrokerStorageProfile> {
+        let mut profile = BrokerStorageProfile::new(broker);
         for shard in 0..shards {
             let request = self.call(broker, shard, Opcode::QueryProfile, &[], |fbb| {
-                BrokerProfile::build_query(fbb, &[topic])
+                BrokerStorageProfile::build_query(fbb, &[topic])
             });
             match request.await {
                 Err(failed) if failed.status == Status::UnknownOpcode => break,
@@ -268,7 +273,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         terms: MoveTerms,
     ) -> MoveResult<()> {
         let sent = self.call(self.source, HOME_SHARD, Opcode::BeginMoves, &[], |fbb| {
-            let target = Some(fbb.create_string(&entry.peer));
+            let target = Some(fbb.create_string(&entry.peer_broker));
             let args = wire::TargetTermsArgs { target, terms: Some(&terms) };
             let terms = wire::TargetTerms::create(fbb, &args);
             let args = wire::BeginMovesArgs {
@@ -281,12 +286,12 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         sent.await.map(drop)
     }
 
-    pub(super) async fn step_move(
+    pub(super) async fn request_next_stage(
         &self,
         topic: &str,
         entry: &QueueMove,
         next: Stage,
-        to: Option<&MoveTarget>,
+        to: Option<&MoveTargetQueue>,
     ) -> MoveResult<()> {
         let QueueMove { id, stage, round, .. } = *entry;
         let (end, peer_number) = to.map_or((0, 0), |to| (to.cursor.next(), to.number));
@@ -302,21 +307,25 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
 
     /// Reserves the queue on the target, or opens it there. A queue that was handed over may have
     /// moved on.
-    pub(super) async fn accept_move(
+    pub(super) async fn reserve_or_open_on_target(
         &self,
         topic: &str,
-        listed: &MoveListing,
-    ) -> MoveResult<MoveTarget> {
-        let MoveListing { entry, places, .. } = listed;
-        let broker = match entry.is_undecided() || names::is_per_shard(topic) {
-            true => Arc::clone(&entry.peer),
+        listed: &SourceMoveState,
+    ) -> MoveResult<MoveTargetQueue> {
+        let SourceMoveState { entry, places, .. } = listed;
+        let broker = match entry.is_cancellable() || names::has_one_queue_per_shard(topic) {
+            true => Arc::clone(&entry.peer_broker),
             false => places.place(&entry.name.0, entry.name.1).host,
         };
         let response = self.call(&broker, HOME_SHARD, Opcode::AcceptMove, &[], |fbb| {
             let topic = Some(fbb.create_string(topic));
             let entry = Some(entry.write(fbb));
-            let args =
-                wire::AcceptMoveArgs { topic, life: listed.life, places: places.write(fbb), entry };
+            let args = wire::AcceptMoveArgs {
+                topic,
+                life: listed.topic_incarnation,
+                places: places.write(fbb),
+                entry,
+            };
             wire::AcceptMove::create(fbb, &args)
         });
         let response = response.await?;
@@ -326,7 +335,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         let shards = accepted.shards().max(1);
         let shard = shard_of_queue(topic, number, shards);
         let run_bytes = BATCH_BYTES_MAX.min(accepted.run_bytes_max() / 4);
-        let mut target = MoveTarget {
+        let mut target = MoveTargetQueue {
             broker,
             shards,
             topic,
@@ -334,7 +343,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             shard,
             batch_bytes: run_bytes,
             cursor: Cursor::default(),
-            min: 0,
+            first_offset: 0,
         };
         self.import(listed, &mut target, Import::Probe, &[], 0..0).await?;
         Ok(target)
@@ -344,15 +353,15 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
     /// state.
     pub(super) async fn import(
         &self,
-        listed: &MoveListing,
-        to: &mut MoveTarget,
+        listed: &SourceMoveState,
+        to: &mut MoveTargetQueue,
         kind: Import,
         bytes: &[u8],
         bounds: Range<u64>,
     ) -> MoveResult<()> {
         let Range { start: min, end } = bounds;
         let is_state = matches!(kind, Import::Probe | Import::State);
-        let MoveTarget { topic, number, .. } = &*to;
+        let MoveTargetQueue { topic, number, .. } = &*to;
         let step = to.cursor.step();
         let run = if is_state { &[] } else { bytes };
         let response = self.call(&to.broker, to.shard, Opcode::ImportRun, run, |fbb| {
@@ -372,7 +381,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         });
         let response = response.await?;
         let imported = response.read::<wire::ImportRunAnswer<'_>>()?;
-        to.min = imported.min();
+        to.first_offset = imported.min();
         // A later probe must not hide that the target has lost imports, or has those of another mover.
         if kind != Import::Probe || bytes.is_empty() {
             to.cursor = imported.cursor().copied().unwrap_or_default();
@@ -382,7 +391,7 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
 
     pub(super) async fn inspect_move(
         &self,
-        listed: &MoveListing,
+        listed: &SourceMoveState,
         offset: u64,
     ) -> MoveResult<wire::InspectMoveAnswerArgs> {
         let QueueMove { id, stage, round, .. } = listed.entry;
@@ -409,13 +418,14 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
     /// consumers do.
     pub(super) async fn fetch(
         &self,
-        listed: &MoveListing,
+        listed: &SourceMoveState,
         offsets: Range<u64>,
         max_bytes: u32,
     ) -> MoveResult<ExportedBatch<u64>> {
         let Range { start: from, end: to } = offsets;
         let response = self.call(self.source, listed.shard(), Opcode::Fetch, &[], |fbb| {
-            let queue = FetchQueue::new(listed.topic, listed.entry.number, from, 0, 0, 0);
+            let queue =
+                FetchQueue::new(listed.topic, listed.entry.local_queue_number, from, 0, 0, 0);
             let args = FetchArgs {
                 queues: Some(fbb.create_vector(&[queue])),
                 max_bytes,
@@ -438,21 +448,21 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         }
         let is_corrupt = queue.is_some_and(|it| it.status() == Status::Corrupt.code());
         Ok(ExportedBatch {
-            run: response.run,
+            records: response.records,
             next,
-            lost: if is_corrupt { next - from } else { 0 },
+            skipped_corrupt_records: if is_corrupt { next - from } else { 0 },
         })
     }
 
     pub(super) async fn export_state(
         &self,
-        listed: &MoveListing,
+        listed: &SourceMoveState,
         shard: u16,
         from: StateKey,
     ) -> MoveResult<MoveResponse> {
         let args = wire::ExportStateArgs {
             topic: listed.topic,
-            number: listed.entry.number,
+            number: listed.entry.local_queue_number,
             from: Some(&from),
         };
         self.call(self.source, shard, Opcode::ExportState, &[], |fbb| {
@@ -464,13 +474,13 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
     /// Returns delayed messages after this due time and position, and where the next ones begin.
     pub(super) async fn export_timers(
         &self,
-        listed: &MoveListing,
+        listed: &SourceMoveState,
         after: TimerKey,
         max_bytes: u32,
     ) -> MoveResult<ExportedBatch<Option<TimerKey>>> {
         let TimerKey { due_ms: after_due_ms, position: after_position } = after;
         let topic = listed.topic;
-        let number = listed.entry.number;
+        let number = listed.entry.local_queue_number;
         let args =
             wire::ExportTimersArgs { topic, number, after_due_ms, after_position, max_bytes };
         let response = self.call(self.source, listed.shard(), Opcode::ExportTimers, &[], |fbb| {
@@ -482,13 +492,13 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             .more()
             .then(|| TimerKey { due_ms: page.next_due_ms(), position: page.next_position() });
         let lost = page.unreadable().into();
-        Ok(ExportedBatch { run: response.run, next, lost })
+        Ok(ExportedBatch { records: response.records, next, skipped_corrupt_records: lost })
     }
 }
 
-impl MoveListing {
+impl SourceMoveState {
     /// The queue's shard on the source.
     pub(super) fn shard(&self) -> u16 {
-        shard_of_queue(self.topic, self.entry.number, self.shards)
+        shard_of_queue(self.topic, self.entry.local_queue_number, self.shards)
     }
 }

@@ -16,7 +16,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::limits::{BROKER_NAME_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
 use ringmq_schema::moves::{self as wire, AcceptMoveAnswer, AcceptMoveAnswerArgs, Stage};
 use ringmq_schema::names;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::places::{QueuePlace, QueuePlaces};
 use std::sync::Arc;
 
@@ -30,23 +30,24 @@ impl RegistryCoordinator {
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
         let request = parse_table::<wire::BeginMoves<'_>>(table)?;
-        let (topic, mut moves) = self.moving_topic(cx, request.topic())?;
+        let (topic, mut moves) = self.changeable_topic_and_moves(cx, request.topic())?;
         let requested = request.moves().ok_or_else(no_queues_error)?;
         let count = topic.settings.read_queues;
         if requested.is_empty() {
             // Only the terms change.
-        } else if names::is_per_shard(request.topic()) {
-            check_mergeable(cx, &topic.settings)?;
+        } else if names::has_one_queue_per_shard(request.topic()) {
+            check_retry_or_dlq_may_move(cx, &topic.settings)?;
         } else {
-            check_fixed(cx, &topic.settings)?;
+            check_topic_has_fixed_layout(cx, &topic.settings)?;
             moves.places = moves.places.with_created_count(&moves.broker, count, topic.id);
         }
         for entry in requested {
-            let QueueMove { name, peer, bytes, .. } = read_move(&entry)?;
-            let QueuePlace { generation, host, number } = moves.places.place(&name.0, name.1);
+            let QueueMove { name, peer_broker: peer, bytes, .. } = read_move(&entry)?;
+            let QueuePlace { generation, host, number_on_host: number } =
+                moves.places.place(&name.0, name.1);
             let queue = format!("queue {}/{}/{}", request.topic(), name.0, name.1);
-            let is_here =
-                moves.places.queue_name(&moves.broker, count, number).as_ref() == Some(&name);
+            let is_here = moves.places.original_queue_id(&moves.broker, count, number).as_ref()
+                == Some(&name);
             match moves.move_by_queue(number) {
                 // A retry of a request that already took effect.
                 _ if host == peer => continue,
@@ -54,9 +55,9 @@ impl RegistryCoordinator {
                     let text = format!("{queue} is not on broker {}", moves.broker);
                     return Err(request_error(Status::NotFound, text));
                 }
-                Some(known) if known.peer == peer => continue,
+                Some(known) if known.peer_broker == peer => continue,
                 Some(known) => {
-                    let text = format!("{queue} is already moving to {}", known.peer);
+                    let text = format!("{queue} is already moving to {}", known.peer_broker);
                     return Err(request_error(Status::BadRequest, text));
                 }
                 None => {}
@@ -68,8 +69,8 @@ impl RegistryCoordinator {
                 id,
                 name,
                 generation,
-                number,
-                peer,
+                local_queue_number: number,
+                peer_broker: peer,
                 stage,
                 round: 0,
                 end: 0,
@@ -80,15 +81,16 @@ impl RegistryCoordinator {
             reports.forget_terms(topic.id, &entry);
             moves.list.push(Arc::new(entry));
         }
-        if names::is_per_shard(request.topic()) && ![0, count as usize].contains(&moves.list.len())
+        if names::has_one_queue_per_shard(request.topic())
+            && ![0, count as usize].contains(&moves.list.len())
         {
             let text = format!("the {count} queues of {} only move together", request.topic());
             return Err(request_error(Status::BadRequest, text));
         }
-        check_size(&moves, 0, request.topic())?;
+        check_moved_queue_limit(&moves, 0, request.topic())?;
         for given in request.terms().into_iter().flatten() {
             let is_selected =
-                |it: &&mut Arc<QueueMove>| it.is_outgoing() && *it.peer == *given.target();
+                |it: &&mut Arc<QueueMove>| it.is_outgoing() && *it.peer_broker == *given.target();
             for entry in moves.list.iter_mut().filter(is_selected) {
                 reports.relax_terms(cx, topic.id, Arc::make_mut(entry), *given.terms());
             }
@@ -105,14 +107,15 @@ impl RegistryCoordinator {
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
         let name = parse_table::<wire::CancelMoves<'_>>(table)?.topic();
-        let (topic, mut moves) = self.moving_topic(cx, name)?;
+        let (topic, mut moves) = self.changeable_topic_and_moves(cx, name)?;
         // A queue that was merged stays closed until its topic is removed, so the others follow it.
-        if !names::is_per_shard(name) || moves.list.iter().all(|it| it.is_undecided()) {
+        if !names::has_one_queue_per_shard(name) || moves.list.iter().all(|it| it.is_cancellable())
+        {
             moves
                 .list
                 .clone()
                 .iter()
-                .filter(|it| it.is_undecided())
+                .filter(|it| it.is_cancellable())
                 .for_each(|it| moves.cancel(it));
         }
         self.persist_moves(cx, topic, moves, reply_to, out);
@@ -127,31 +130,33 @@ impl RegistryCoordinator {
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
         let request = parse_table::<wire::StepMove<'_>>(table)?;
-        let (topic, mut moves) = self.moving_topic(cx, request.topic())?;
+        let (topic, mut moves) = self.changeable_topic_and_moves(cx, request.topic())?;
         let mut entry =
-            expect_move(Some(&moves), request.id(), request.stage(), request.round())?.clone();
-        let is_merged = names::is_per_shard(request.topic());
+            move_at_expected_stage(Some(&moves), request.id(), request.stage(), request.round())?
+                .clone();
+        let is_merged = names::has_one_queue_per_shard(request.topic());
         match (entry.stage, request.next()) {
             (Stage::Copying, Stage::Copying) => {
                 moves.cancel(&entry);
                 (entry.id, entry.generation) =
-                    (new_move_id(cx, entry.number), entry.generation.saturating_add(2));
+                    (new_move_id(cx, entry.local_queue_number), entry.generation.saturating_add(2));
                 entry.round += 1;
             }
             (Stage::Releasing, Stage::Frozen) => entry.round += 1,
             (Stage::Frozen, Stage::Given) if request.peer_number() < QUEUES_PER_TOPIC_MAX => {
                 // promise: one-place
                 assert!(
-                    topic.settings.is_closed(entry.number),
+                    topic.settings.is_queue_closed_by_move(entry.local_queue_number),
                     "a queue switches only while frozen"
                 );
                 let lead_ms = cx.config.moves.timer_lead_ms;
                 entry.cutoff_ms = cx.read_delay_clock().wall_ms.saturating_add_unsigned(lead_ms);
                 entry.end = request.end();
                 if !is_merged {
-                    let host = Arc::clone(&entry.peer);
+                    let host = Arc::clone(&entry.peer_broker);
                     let number = request.peer_number();
-                    let place = QueuePlace { generation: entry.generation, host, number };
+                    let place =
+                        QueuePlace { generation: entry.generation, host, number_on_host: number };
                     moves.places = moves.places.with_place(&entry.name, &place);
                 }
             }
@@ -165,9 +170,9 @@ impl RegistryCoordinator {
                 return Err(request_error(Status::BadRequest, text));
             }
         }
-        let has_decided = !entry.is_undecided();
+        let has_decided = !entry.is_cancellable();
         entry.stage = request.next();
-        assert!(!has_decided || !entry.is_undecided(), "a queue that was given stays given");
+        assert!(!has_decided || !entry.is_cancellable(), "a queue that was given stays given");
         moves.list.retain(|it| it.id != request.id());
         if is_merged || entry.stage != Stage::Done {
             moves.list.push(Arc::new(entry));
@@ -192,18 +197,18 @@ impl RegistryCoordinator {
         let request = parse_table::<wire::AcceptMove<'_>>(table)?;
         let name = request.topic();
         let entry = read_move(&request.entry())?;
-        if entry.is_undecided() && cx.state.registry.is_drained() {
+        if entry.is_cancellable() && cx.state.registry.is_drained() {
             let text = format!("broker {} is drained, and accepts no queues", cx.config.broker);
             return Err(request_error(Status::NotWritable, text));
         }
-        if names::is_per_shard(name) && names::check_topic(name).is_ok() {
+        if names::has_one_queue_per_shard(name) && names::check_topic(name).is_ok() {
             let settings =
-                TopicSettings { name: name.to_owned(), ..cx.group_topic_settings("", true) };
+                TopicSettings { name: name.to_owned(), ..cx.retry_or_dlq_topic_settings("", true) };
             self.ensure_topic(cx, settings, out);
         }
-        let (topic, mut moves) = self.moving_topic(cx, name)?;
-        let number = match names::is_per_shard(name) {
-            true => entry.number % u32::from(cx.config.shards),
+        let (topic, mut moves) = self.changeable_topic_and_moves(cx, name)?;
+        let number = match names::has_one_queue_per_shard(name) {
+            true => entry.local_queue_number % u32::from(cx.config.shards),
             false => reserve_queue_number(cx, &topic, &mut moves, &request, entry)?,
         };
         let run_bytes_max = u32::try_from(cx.log.batch_bytes_max()).unwrap_or(u32::MAX);
@@ -214,7 +219,7 @@ impl RegistryCoordinator {
             run_bytes_max,
         };
         if topic.settings.clone().with_moves(moves.clone()) == topic.settings {
-            self.check_confirmed(name)?;
+            self.check_confirmed_by_all_shards(name)?;
             cx.respond(reply_to, out, |fbb| AcceptMoveAnswer::create(fbb, &args));
             return Ok(());
         }
@@ -228,14 +233,14 @@ impl RegistryCoordinator {
     }
 
     /// A topic that can be changed at this moment. Moving queues away also works on a full disk.
-    pub(super) fn moving_topic<M: Memory>(
+    pub(super) fn changeable_topic_and_moves<M: Memory>(
         &self,
         cx: &ShardContext<M>,
         name: &str,
     ) -> Result<(RegisteredTopic, TopicMoves), RequestError> {
         self.check_can_change_on_full_disk(cx)?;
-        cx.check_unstaged(name)?;
-        cx.check_format(DataFormat::MOVES)?;
+        cx.check_no_change_in_progress(name)?;
+        cx.check_format_writable(DataFormat::MOVES)?;
         let topic = find_topic(cx, name)?;
         Ok((topic.clone(), topic.settings.moves_or_new(&cx.config.broker)))
     }
@@ -262,8 +267,8 @@ fn reserve_queue_number<M: Memory>(
     entry: QueueMove,
 ) -> Result<u32, RequestError> {
     let RegisteredTopic { settings, origin, .. } = topic;
-    check_fixed(cx, settings)?;
-    if origin.life != request.life() {
+    check_topic_has_fixed_layout(cx, settings)?;
+    if origin.created_stamp != request.life() {
         let text = format!("topic {} was deleted and created again", settings.name);
         return Err(request_error(Status::UnknownTopic, text));
     }
@@ -276,36 +281,44 @@ fn reserve_queue_number<M: Memory>(
     );
     *moves = moves.clone().normalize();
     let place = moves.places.place(&entry.name.0, entry.name.1);
-    if !entry.is_undecided() && place.host == moves.broker {
-        return Ok(place.number);
+    if !entry.is_cancellable() && place.host == moves.broker {
+        return Ok(place.number_on_host);
     }
-    if !entry.is_undecided() || place.generation >= entry.generation {
+    if !entry.is_cancellable() || place.generation >= entry.generation {
         return Err(request_error(
             Status::Fenced,
             format!("the queue is on broker {}", place.host),
         ));
     }
     if let Some(known) = moves.move_by_id(entry.id) {
-        return Ok(known.number);
+        return Ok(known.local_queue_number);
     }
-    let number = moves.next_number;
+    let number = moves.next_local_queue_number;
     if number >= QUEUES_PER_TOPIC_MAX {
         let text =
             format!("topic {} has used all {number} queue numbers of the broker", settings.name);
         return Err(request_error(Status::TooMany, text));
     }
     check_queue_limit(cx, &TopicSettings { read_queues: number + 1, ..settings.clone() })?;
-    assert!(moves.places.queue_name(&moves.broker, 0, number).is_none(), "a number is given once");
-    moves.next_number += 1;
-    let incoming =
-        QueueMove { number, peer: place.host, stage: Stage::Incoming, terms: None, ..entry };
+    assert!(
+        moves.places.original_queue_id(&moves.broker, 0, number).is_none(),
+        "a number is given once"
+    );
+    moves.next_local_queue_number += 1;
+    let incoming = QueueMove {
+        local_queue_number: number,
+        peer_broker: place.host,
+        stage: Stage::Incoming,
+        terms: None,
+        ..entry
+    };
     moves.list.push(Arc::new(incoming));
-    check_size(moves, 0, &settings.name)?;
+    check_moved_queue_limit(moves, 0, &settings.name)?;
     Ok(number)
 }
 
 /// The move that a request names, if it still has this stage and round.
-pub(super) fn expect_move(
+pub(super) fn move_at_expected_stage(
     moves: Option<&TopicMoves>,
     id: u64,
     stage: Stage,
@@ -319,7 +332,7 @@ pub(super) fn expect_move(
 
 fn read_move(table: &wire::Move<'_>) -> Result<QueueMove, RequestError> {
     let is_name = |name: &str| (1..=BROKER_NAME_BYTES_MAX).contains(&name.len());
-    let entry = QueueMove::read(table).filter(|it| is_name(&it.peer) && is_name(&it.name.0));
+    let entry = QueueMove::read(table).filter(|it| is_name(&it.peer_broker) && is_name(&it.name.0));
     entry.ok_or_else(|| {
         request_error(Status::BadRequest, "the move has an invalid broker, queue or stage")
     })
@@ -329,16 +342,22 @@ fn read_move(table: &wire::Move<'_>) -> Result<QueueMove, RequestError> {
 /// cannot guess it.
 fn new_move_id<M: Memory>(cx: &ShardContext<M>, number: u32) -> u64 {
     let parts = [cx.state.registry.staged_version(), cx.now.mono_us, number.into()];
-    parts.into_iter().fold(mix(cx.config.log_id), |id, part| mix(id ^ part)).max(1)
+    parts.into_iter().fold(mix_bits(cx.config.log_id), |id, part| mix_bits(id ^ part)).max(1)
 }
 
-fn check_fixed<M: Memory>(cx: &ShardContext<M>, settings: &TopicSettings) -> RequestResult {
+fn check_topic_has_fixed_layout<M: Memory>(
+    cx: &ShardContext<M>,
+    settings: &TopicSettings,
+) -> RequestResult {
     let text = || format!("topic {} is not fixed on broker {}", settings.name, cx.config.broker);
     settings.layout.as_ref().map(drop).ok_or_else(|| request_error(Status::BadRequest, text()))
 }
 
 /// Retries and dead letters move last: other queues would need them.
-fn check_mergeable<M: Memory>(cx: &ShardContext<M>, settings: &TopicSettings) -> RequestResult {
+fn check_retry_or_dlq_may_move<M: Memory>(
+    cx: &ShardContext<M>,
+    settings: &TopicSettings,
+) -> RequestResult {
     let registry = &cx.state.registry;
     let has_queues = |it: &TopicSettings| it.read_queues > 0 || it.moves().next().is_some();
     let mut fixed = registry.topics().map(|it| &it.settings).filter(|it| it.layout.is_some());
@@ -351,7 +370,11 @@ fn check_mergeable<M: Memory>(cx: &ShardContext<M>, settings: &TopicSettings) ->
 }
 
 /// Checks that the places have space for the moves, and for this many new queues.
-pub(super) fn check_size(moves: &TopicMoves, added: usize, topic: &str) -> RequestResult {
+pub(super) fn check_moved_queue_limit(
+    moves: &TopicMoves,
+    added: usize,
+    topic: &str,
+) -> RequestResult {
     let is_first = |it: &&Arc<QueueMove>| moves.places.place(&it.name.0, it.name.1).generation == 0;
     let moved = moves.places.moved().count() + moves.list.iter().filter(is_first).count() + added;
     if moved <= MOVED_QUEUES_MAX {

@@ -23,7 +23,7 @@ pub use verify::{
     CorruptionClass, CorruptionImpact, LogVerifier, SegmentStats, VerificationReport,
 };
 pub use walk::{
-    LogCorruption, LogIdentity, LogWalker, ReadAtFn, UnitOrBlock, VerifyLevel, WalkEvent,
+    LogCorruption, LogIdentity, LogWalker, ReadAtFn, UnitOrRawBlock, VerifyLevel, WalkEvent,
 };
 
 use crate::peer::RegistryOp;
@@ -31,7 +31,7 @@ use crate::state::records::read_change;
 use ringmq_schema::record::{RecordKind, RecordRef};
 
 /// The id and the name of the topic that a record creates or changes.
-pub fn topic_in(record: &RecordRef<'_>) -> Option<(u32, String)> {
+pub fn topic_id_and_name_in(record: &RecordRef<'_>) -> Option<(u32, String)> {
     let payload =
         (record.header.prefix.kind == RecordKind::Topic as u8).then_some(record.payload)?;
     match read_change(payload)?.change {
@@ -42,7 +42,7 @@ pub fn topic_in(record: &RecordRef<'_>) -> Option<(u32, String)> {
 
 /// The ids and targets of the moves that have handed a queue over, according to a record of its
 /// topic.
-pub fn switched_moves_in(record: &RecordRef<'_>) -> Vec<(u64, String)> {
+pub fn handed_over_moves_in(record: &RecordRef<'_>) -> Vec<(u64, String)> {
     let payload = (record.header.prefix.kind == RecordKind::Topic as u8).then_some(record.payload);
     let Some(RegistryOp::Topic { settings, .. }) =
         payload.and_then(read_change).map(|it| it.change)
@@ -50,6 +50,6 @@ pub fn switched_moves_in(record: &RecordRef<'_>) -> Vec<(u64, String)> {
         return Vec::new();
     };
     let moves = settings.moves.iter().flat_map(|moves| &moves.list);
-    let switched = moves.filter(|it| it.is_outgoing() && !it.is_undecided());
-    switched.map(|it| (it.id, it.peer.to_string())).collect()
+    let switched = moves.filter(|it| it.is_outgoing() && !it.is_cancellable());
+    switched.map(|it| (it.id, it.peer_broker.to_string())).collect()
 }

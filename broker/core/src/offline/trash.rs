@@ -1,7 +1,7 @@
 //! Finds the trash of a shard in its log, and the records that belong to it.
 
 use crate::discard::{DiscardReason, ObjectId};
-use crate::state::records::{read_timer_end, read_transaction_end};
+use crate::state::records::{read_rollback_or_give_up, read_timer_recall};
 use crate::state::snapshot::{self, SnapshotItem};
 use crate::state::tombstones::skips_trash;
 use crate::state::trash::{TrashEntry, TrashKey};
@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct TrashScan {
     entries: BTreeMap<TrashKey, TrashEntry>,
     /// The entries that were written since the last snapshot began.
-    confirmed: BTreeSet<TrashKey>,
+    written_since_snapshot: BTreeSet<TrashKey>,
     /// Positions of delayed and half messages that are still pending, by the position that
     /// identifies them.
-    pending_messages: BTreeMap<u64, u64>,
+    delayed_and_half_positions: BTreeMap<u64, u64>,
 }
 
 impl TrashScan {
@@ -31,16 +31,17 @@ impl TrashScan {
                 None
             }
             Some(kind @ (RecordKind::Timer | RecordKind::Half)) => {
-                self.pending_messages.insert(identifying_position(record), header.position.get());
+                self.delayed_and_half_positions
+                    .insert(identifying_position(record), header.position.get());
                 let committed = (flags & FLAG_TRANSACTION != 0).then(|| header.producer_id.get());
                 committed
                     .or(header.offset.get().checked_sub(1))
                     .filter(|_| kind == RecordKind::Timer)
             }
             Some(RecordKind::TimerEnd) => {
-                read_timer_end(record.payload).map(|(key, _)| key.position)
+                read_timer_recall(record.payload).map(|(key, _)| key.position)
             }
-            Some(RecordKind::TransactionEnd) => read_transaction_end(record.payload)
+            Some(RecordKind::TransactionEnd) => read_rollback_or_give_up(record.payload)
                 .and_then(|(first, is_given_up)| (!is_given_up).then_some(first)),
             Some(RecordKind::Message) if flags & FLAG_MOVED == 0 => {
                 (flags & (FLAG_DELAYED | FLAG_TRANSACTION) != 0).then(|| header.producer_id.get())
@@ -48,20 +49,22 @@ impl TrashScan {
             _ => None,
         };
         if let Some(position) = ended {
-            self.pending_messages.remove(&position);
+            self.delayed_and_half_positions.remove(&position);
         }
     }
 
     fn apply_snapshot_item(&mut self, item: SnapshotItem) {
         match item {
-            SnapshotItem::Begin { .. } => self.confirmed.clear(),
+            SnapshotItem::Begin { .. } => self.written_since_snapshot.clear(),
             // The record that freed an entry may lie in a hole.
-            SnapshotItem::End { .. } => self.entries.retain(|key, _| self.confirmed.contains(key)),
+            SnapshotItem::End { .. } => {
+                self.entries.retain(|key, _| self.written_since_snapshot.contains(key))
+            }
             SnapshotItem::Trashed(entry) => {
-                self.confirmed.insert(entry.key);
+                self.written_since_snapshot.insert(entry.key);
                 self.entries.insert(entry.key, entry);
             }
-            SnapshotItem::Freed(key) => _ = self.entries.remove(&key),
+            SnapshotItem::TrashFreed(key) => _ = self.entries.remove(&key),
             _ => {}
         }
     }
@@ -81,13 +84,13 @@ impl TrashScan {
         let offset = header.offset.get();
         // The queue accepted messages until the conflict was durable. A topic that survives a deletion
         // without a trash still has its later ones.
-        let is_open =
-            entry.contents.reason == DiscardReason::Conflict && !skips_trash(entry.key.event);
+        let is_open = entry.contents.reason == DiscardReason::Conflict
+            && !skips_trash(entry.key.deletion_or_move_stamp);
         queue.is_some_and(|queue| match RecordKind::from_code(header.prefix.kind) {
             Some(RecordKind::Message) if is_open => offset >= queue.offsets.start,
             Some(RecordKind::Message) => queue.offsets.contains(&offset),
-            Some(RecordKind::Timer | RecordKind::Half) if queue.pending > 0 => {
-                self.pending_messages.get(&identifying_position(record))
+            Some(RecordKind::Timer | RecordKind::Half) if queue.delayed_and_half_messages > 0 => {
+                self.delayed_and_half_positions.get(&identifying_position(record))
                     == Some(&header.position.get())
             }
             _ => false,

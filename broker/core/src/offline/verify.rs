@@ -5,7 +5,7 @@
 //!   corruption between the two records; without any, the jump itself counts as corruption;
 //! - nothing is classified before the end, because the last unit may have the highest `flushed`.
 
-use crate::hole::{LogHoles, SegmentHoles};
+use crate::hole::{PunchedLogHoles, PunchedSegmentHoles};
 use crate::offline::walk::{LogCorruption, WalkEvent};
 use crate::state::snapshot::{self, SnapshotItem};
 use ringmq_schema::record::{FLAG_MOVED, RecordKind, RecordRef};
@@ -97,11 +97,11 @@ struct ExpectedQueueOffset {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DefectKind {
     /// The bytes are not what was written.
-    Bytes,
+    CorruptBytes,
     /// The bytes are intact, but the offsets are not consecutive.
-    Offsets,
+    NonConsecutiveOffsets,
     /// Segments are missing or overlap. No crash causes this, and the broker rejects such a log.
-    Files,
+    SegmentGapOrOverlap,
 }
 
 #[derive(Debug, Clone)]
@@ -120,8 +120,8 @@ pub struct LogVerifier {
     /// Queues whose last message came with a move.
     moved: BTreeSet<(u32, u32)>,
     /// Zeros up to the end of a segment that do not follow corruption.
-    free: Vec<(u64, u64)>,
-    holes: LogHoles,
+    zeroed_ranges: Vec<(u64, u64)>,
+    holes: PunchedLogHoles,
 }
 
 impl LogVerifier {
@@ -129,7 +129,9 @@ impl LogVerifier {
     pub fn handle_event(&mut self, event: &WalkEvent<'_>) {
         match *event {
             WalkEvent::Segment(file) => self.begin_segment(file.base, file.bytes),
-            WalkEvent::Corruption(corruption) => self.add_defect(corruption, DefectKind::Bytes),
+            WalkEvent::Corruption(corruption) => {
+                self.add_defect(corruption, DefectKind::CorruptBytes)
+            }
             WalkEvent::Record { position, record, in_valid_unit } => {
                 let header = record.header;
                 let message = header.prefix.kind == RecordKind::Message as u8;
@@ -162,7 +164,7 @@ impl LogVerifier {
                         }
                     }
                     self.moved.extend(is_moved.then_some(queue));
-                    self.offset(queue, header.offset.get(), in_valid_unit, position..to);
+                    self.check_next_offset(queue, header.offset.get(), in_valid_unit, position..to);
                 }
             }
             WalkEvent::Unit { header } => {
@@ -194,7 +196,7 @@ impl LogVerifier {
                 let follows_corruption =
                     self.defects.last().is_some_and(|last| last.loss.corruption.to == from);
                 if !follows_corruption {
-                    self.free.push((from, to));
+                    self.zeroed_ranges.push((from, to));
                 }
             }
         }
@@ -204,7 +206,7 @@ impl LogVerifier {
     fn collect_holes(&mut self, record: &RecordRef<'_>) {
         let kind = record.header.prefix.kind;
         if kind == RecordKind::Hole as u8 {
-            SegmentHoles::decode(record.payload)
+            PunchedSegmentHoles::decode(record.payload)
                 .into_iter()
                 .for_each(|hole| self.holes.insert(hole));
         } else if kind == RecordKind::Snapshot as u8 {
@@ -212,8 +214,8 @@ impl LogVerifier {
             let _ = snapshot::read_slice(record.payload, |item| match item {
                 SnapshotItem::Hole(hole) => self.holes.insert(hole),
                 // A queue that was empty when it moved here.
-                SnapshotItem::Queue(queue) if queue.min == queue.next => {
-                    let fresh = ExpectedQueueOffset { next: queue.next, defects_before: 0 };
+                SnapshotItem::Queue(queue) if queue.min_offset == queue.next_offset => {
+                    let fresh = ExpectedQueueOffset { next: queue.next_offset, defects_before: 0 };
                     self.queues.entry((queue.id.topic, queue.id.queue)).or_insert(fresh);
                 }
                 _ => {}
@@ -231,7 +233,7 @@ impl LogVerifier {
             };
             let from = expected.min(base);
             let to = expected.max(base);
-            self.add_defect(LogCorruption { from, to, reason }, DefectKind::Files);
+            self.add_defect(LogCorruption { from, to, reason }, DefectKind::SegmentGapOrOverlap);
         }
         self.segments.push(SegmentStats {
             base,
@@ -249,9 +251,9 @@ impl LogVerifier {
     }
 
     fn report_zeroed_ranges(&mut self) {
-        for (from, to) in std::mem::take(&mut self.free) {
+        for (from, to) in std::mem::take(&mut self.zeroed_ranges) {
             let reason = "there are zeros instead of a unit";
-            self.add_defect(LogCorruption { from, to, reason }, DefectKind::Bytes);
+            self.add_defect(LogCorruption { from, to, reason }, DefectKind::CorruptBytes);
         }
     }
 
@@ -269,7 +271,13 @@ impl LogVerifier {
 
     /// Checks that a message has the next offset of its queue, and attributes a gap to earlier
     /// corruption.
-    fn offset(&mut self, queue: (u32, u32), offset: u64, in_valid_unit: bool, range: Range<u64>) {
+    fn check_next_offset(
+        &mut self,
+        queue: (u32, u32),
+        offset: u64,
+        in_valid_unit: bool,
+        range: Range<u64>,
+    ) {
         let count = self.defects.len();
         if !in_valid_unit {
             if let Some(found) = self.defects.last_mut() {
@@ -291,7 +299,7 @@ impl LogVerifier {
         if offset > expected && since < count {
             let mut explained = false;
             for found in &mut self.defects[since..] {
-                if found.kind != DefectKind::Offsets {
+                if found.kind != DefectKind::NonConsecutiveOffsets {
                     add_affected_offsets(&mut found.loss, queue, expected, offset);
                     explained = true;
                 }
@@ -307,7 +315,7 @@ impl LogVerifier {
         };
         self.add_defect(
             LogCorruption { from: range.start, to: range.end, reason },
-            DefectKind::Offsets,
+            DefectKind::NonConsecutiveOffsets,
         );
         if let Some(found) = self.defects.last_mut() {
             add_affected_offsets(
@@ -325,25 +333,26 @@ impl LogVerifier {
     /// Classifies the defects. `flushed` is that of the walk after all segments.
     pub fn finish(mut self, flushed: u64) -> VerificationReport {
         let last_unit = self.segments.iter().filter(|s| s.units > 0).map(|s| s.end).max();
-        if self.free.iter().any(|&(from, _)| from < flushed) {
+        if self.zeroed_ranges.iter().any(|&(from, _)| from < flushed) {
             self.report_zeroed_ranges();
         }
         let holes = std::mem::take(&mut self.holes);
         let mut hole_bytes = 0;
         self.defects.retain(|LogDefect { loss, kind }| {
             let LogCorruption { from, to, .. } = loss.corruption;
-            let is_hole = *kind == DefectKind::Bytes && to <= flushed && holes.covers(from, to);
+            let is_hole =
+                *kind == DefectKind::CorruptBytes && to <= flushed && holes.covers(from, to);
             hole_bytes += if is_hole { to - from } else { 0 };
             !is_hole
         });
-        let cut = self.defects.iter().filter(|found| found.kind == DefectKind::Bytes);
+        let cut = self.defects.iter().filter(|found| found.kind == DefectKind::CorruptBytes);
         let cut = cut.map(|found| found.loss.corruption.from).filter(|&from| from >= flushed).min();
         let mut losses = Vec::with_capacity(self.defects.len());
         for mut found in self.defects {
             let limit = match found.kind {
-                DefectKind::Bytes => flushed,
-                DefectKind::Offsets => cut.unwrap_or(u64::MAX),
-                DefectKind::Files => u64::MAX,
+                DefectKind::CorruptBytes => flushed,
+                DefectKind::NonConsecutiveOffsets => cut.unwrap_or(u64::MAX),
+                DefectKind::SegmentGapOrOverlap => u64::MAX,
             };
             if found.loss.corruption.from >= limit {
                 found.loss.class = CorruptionClass::TornTail;

@@ -1,6 +1,6 @@
 //! Walks over the bytes of segments, and reports units, records and corruption as events.
 
-use crate::hole::{LogHoles, SegmentHoles};
+use crate::hole::{PunchedLogHoles, PunchedSegmentHoles};
 use crate::interface::{BLOCK_BYTES, SegmentFile};
 use crate::log::{UNIT_BYTES_MAX, check_unit};
 use crate::state::snapshot::{self, SnapshotItem};
@@ -95,7 +95,7 @@ pub enum WalkEvent<'a> {
 
 /// A valid unit, or a block at which none begins.
 #[derive(Debug, Clone, Copy)]
-pub struct UnitOrBlock<'a> {
+pub struct UnitOrRawBlock<'a> {
     /// The header, if it is a unit.
     pub header: Option<UnitHeader>,
     /// Empty for a block of zeros, and for one that cannot be read.
@@ -143,7 +143,7 @@ impl LogWalker {
     }
 
     /// Walks over one segment. Stops early if `visit` breaks.
-    pub fn segment(
+    pub fn walk_segment(
         &mut self,
         segment: SegmentFile,
         read: &mut ReadAtFn<'_>,
@@ -190,7 +190,7 @@ impl LogWalker {
                         to: at + bytes,
                         reason,
                     }))?;
-                    self.salvage(at, bytes, visit)?;
+                    self.visit_intact_records(at, bytes, visit)?;
                     at += bytes;
                 }
             }
@@ -208,29 +208,29 @@ impl LogWalker {
 
     /// Reads the piece at `at`, in a segment that ends at `end`. Adds the holes that a unit records to
     /// `holes`.
-    pub fn read_piece(
+    pub fn read_unit_or_block(
         &mut self,
         at: u64,
         end: u64,
         read: &mut ReadAtFn<'_>,
-        holes: &mut LogHoles,
-    ) -> UnitOrBlock<'_> {
+        holes: &mut PunchedLogHoles,
+    ) -> UnitOrRawBlock<'_> {
         let next = end.min(at.saturating_add(BLOCK_BYTES as u64));
         let header = match self.probe_unit(at, end, read) {
             UnitProbe::Unit(header) => header,
             UnitProbe::NoUnit { zeros: true, .. } => {
-                return UnitOrBlock { header: None, bytes: &[], next };
+                return UnitOrRawBlock { header: None, bytes: &[], next };
             }
             _ => {
                 let bytes = self.read_range(at, next - at, end, read).unwrap_or_default();
-                return UnitOrBlock { header: None, bytes, next };
+                return UnitOrRawBlock { header: None, bytes, next };
             }
         };
         let bytes = u64::from(header.unit_bytes.get());
         let is_last = self.visit_contents(at, bytes, end, &mut |event| {
             let WalkEvent::Record { record, .. } = event else { return ControlFlow::Continue(()) };
             if record.header.prefix.kind == RecordKind::Hole as u8 {
-                SegmentHoles::decode(record.payload)
+                PunchedSegmentHoles::decode(record.payload)
                     .into_iter()
                     .for_each(|hole| holes.insert(hole));
             } else if record.header.prefix.kind == RecordKind::Snapshot as u8 {
@@ -244,7 +244,7 @@ impl LogWalker {
             ControlFlow::Continue(())
         });
         let next = if is_last == ControlFlow::Continue(true) { end } else { at + bytes };
-        UnitOrBlock { header: Some(header), bytes: self.buffered(at, bytes), next }
+        UnitOrRawBlock { header: Some(header), bytes: self.buffered(at, bytes), next }
     }
 
     /// Examines what begins at `at`. A complete unit is in the window afterwards.
@@ -267,14 +267,14 @@ impl LogWalker {
         if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES as u64) || bytes > UNIT_BYTES_MAX {
             return nothing("the unit's length is impossible");
         }
-        if header.flushed.get() > at {
+        if header.flushed_position.get() > at {
             return nothing("the unit's durable end is impossible");
         }
         let owner = LogIdentity { id: header.log_id.get(), shard: header.shard.get() };
         if *self.log.get_or_insert(owner) != owner {
             return nothing("a unit of another log is here");
         }
-        self.flushed = self.flushed.max(header.flushed.get());
+        self.flushed = self.flushed.max(header.flushed_position.get());
         if header.epoch.get() < self.epoch {
             return nothing("a unit of an earlier epoch is here");
         }
@@ -349,7 +349,7 @@ impl LogWalker {
     }
 
     /// Reports the intact records in a corrupt unit, as far as their lengths are valid.
-    fn salvage(
+    fn visit_intact_records(
         &self,
         position: u64,
         bytes: u64,

@@ -26,16 +26,16 @@ impl<B: Block> PendingPops<B> {
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        let mut appended = std::mem::take(&mut cx.appended);
+        let mut appended = std::mem::take(&mut cx.appended_pop_slots);
         for slot in appended.drain(..) {
             let queue = cx.state.queues.at(slot);
             let pop = |waiter: &ConsumerWaiter| match waiter {
                 ConsumerWaiter::Pop(pop) => Some(*pop),
                 ConsumerWaiter::Fetch(_) => None,
             };
-            let waiting: Vec<u64> = queue.waiting.iter().filter_map(pop).collect();
+            let waiting: Vec<u64> = queue.waiters.iter().filter_map(pop).collect();
             for pop in waiting {
-                let Some(pending) = self.pending.get(&pop) else { continue };
+                let Some(pending) = self.pops_by_id.get(&pop) else { continue };
                 let queue = cx.state.queues.at(slot);
                 let flights = cx.state.pops.get(pending.group, queue.id);
                 // Other pops of the group may have taken the new messages.
@@ -44,7 +44,7 @@ impl<B: Block> PendingPops<B> {
                 }
             }
         }
-        cx.appended = appended;
+        cx.appended_pop_slots = appended;
     }
 }
 
@@ -56,8 +56,10 @@ pub(super) fn poppable_end<M: Memory>(
 ) -> u64 {
     let queue = cx.state.queues.at(collector.queue(queue_index).slot);
     let is_sql = matches!(collector.pending.filter, Some(MessageFilter::Sql(_)));
-    let by_index = !collector.has_lanes() && !is_sql && collector.pending.sharing_filter.is_none();
-    if collector.pending.may_wait && by_index { queue.next } else { queue.visible }
+    let by_index = !collector.may_have_ordering_lanes()
+        && !is_sql
+        && collector.pending.keep_unmatched_filter_id.is_none();
+    if collector.pending.accepts_unflushed && by_index { queue.next } else { queue.visible_end }
 }
 
 /// The records of a response and their bytes. Records evicted from the tail cache are left out and
@@ -66,7 +68,7 @@ pub(super) fn resolve_response_bytes<M: Memory>(
     cx: &ShardContext<M>,
     response: PendingPopResponse<M::Block>,
 ) -> (Vec<Popped>, Vec<BlockSlice<M::Block>>) {
-    let pairs = response.records.into_iter().zip(response.pieces);
+    let pairs = response.records.into_iter().zip(response.record_bytes);
     let found = pairs.filter_map(|(record, piece)| match piece {
         PoppedBytes::Ready(slice) => Some((record, slice)),
         PoppedBytes::Unflushed(position, bytes) => {

@@ -19,38 +19,38 @@ const HOLDER_TIMEOUT_MS: i64 = 30_000;
 pub(super) struct OrderingLane {
     pub(super) group: u32,
     pub(super) queue: QueueId,
-    pub(super) hash: u64,
+    pub(super) ordering_key_hash: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct LaneBinding {
+struct OrderingLaneBinding {
     holder: ConnectionId,
     /// The holder continues at this offset.
-    next: u64,
-    /// The binding's key in `LaneBindings::lru`.
+    next_offset: u64,
+    /// The binding's key in `OrderingLaneBindings::lru`.
     lru_key: u64,
 }
 
 /// A connection to which ordering lanes are bound.
 #[derive(Debug, Default)]
-struct LaneHolder {
+struct OrderingLaneHolder {
     /// The connection keeps its lanes until this time, by `PopTable::now_ms`.
-    until_ms: i64,
-    lanes: BTreeSet<OrderingLane>,
+    lease_until_ms: i64,
+    bound_lanes: BTreeSet<OrderingLane>,
     /// Lanes in which messages may wait behind those that the holder has in flight.
-    waiting: BTreeSet<OrderingLane>,
+    lanes_with_backlog: BTreeSet<OrderingLane>,
 }
 
 /// Sticky assignments of ordering lanes to connections.
 #[derive(Debug, Default)]
-pub(super) struct LaneBindings {
-    bound: BTreeMap<OrderingLane, LaneBinding>,
+pub(super) struct OrderingLaneBindings {
+    by_lane: BTreeMap<OrderingLane, OrderingLaneBinding>,
     /// Bound lanes, the least recently used first.
     lru: BTreeMap<u64, OrderingLane>,
-    holders: BTreeMap<ConnectionId, LaneHolder>,
+    holders: BTreeMap<ConnectionId, OrderingLaneHolder>,
 }
 
-impl LaneBindings {
+impl OrderingLaneBindings {
     /// Whether a connection may receive the first message of a lane.
     pub(super) fn is_open_to(
         &self,
@@ -58,15 +58,15 @@ impl LaneBindings {
         connection: ConnectionId,
         now_ms: i64,
     ) -> bool {
-        let other = self.bound.get(&lane).filter(|binding| binding.holder != connection);
+        let other = self.by_lane.get(&lane).filter(|binding| binding.holder != connection);
         let other = other.and_then(|binding| self.holders.get(&binding.holder));
-        other.is_none_or(|holder| holder.until_ms <= now_ms)
+        other.is_none_or(|holder| holder.lease_until_ms <= now_ms)
     }
 
     /// Where a connection continues in a lane, if the lane is bound to it.
     pub(super) fn next_offset(&self, lane: OrderingLane, connection: ConnectionId) -> Option<u64> {
-        let own = self.bound.get(&lane).filter(|binding| binding.holder == connection);
-        own.map(|binding| binding.next)
+        let own = self.by_lane.get(&lane).filter(|binding| binding.holder == connection);
+        own.map(|binding| binding.next_offset)
     }
 
     /// Binds a lane to the connection that received the message at `offset`. At most `max_bindings`
@@ -81,11 +81,12 @@ impl LaneBindings {
     ) {
         let used = self.lru.last_key_value().map_or(0, |(used, _)| used + 1);
         self.unbind(lane);
-        self.bound.insert(lane, LaneBinding { holder, next: offset + 1, lru_key: used });
+        self.by_lane
+            .insert(lane, OrderingLaneBinding { holder, next_offset: offset + 1, lru_key: used });
         self.lru.insert(used, lane);
-        self.holders.entry(holder).or_default().lanes.insert(lane);
+        self.holders.entry(holder).or_default().bound_lanes.insert(lane);
         self.keep_alive(holder, now_ms);
-        if self.bound.len() > max_bindings
+        if self.by_lane.len() > max_bindings
             && let Some((_, oldest)) = self.lru.first_key_value()
         {
             self.unbind(*oldest);
@@ -94,11 +95,11 @@ impl LaneBindings {
 
     /// Returns whether the lane was bound.
     pub(super) fn unbind(&mut self, lane: OrderingLane) -> bool {
-        let Some(binding) = self.bound.remove(&lane) else { return false };
+        let Some(binding) = self.by_lane.remove(&lane) else { return false };
         self.lru.remove(&binding.lru_key);
         if let Some(holder) = self.holders.get_mut(&binding.holder) {
-            holder.lanes.remove(&lane);
-            holder.waiting.remove(&lane);
+            holder.bound_lanes.remove(&lane);
+            holder.lanes_with_backlog.remove(&lane);
         }
         true
     }
@@ -106,50 +107,51 @@ impl LaneBindings {
     /// Ends the bindings of a connection. Returns whether it had any.
     pub(super) fn close_connection(&mut self, connection: ConnectionId) -> bool {
         let Some(holder) = self.holders.remove(&connection) else { return false };
-        holder.lanes.iter().for_each(|lane| _ = self.unbind(*lane));
-        !holder.lanes.is_empty()
+        holder.bound_lanes.iter().for_each(|lane| _ = self.unbind(*lane));
+        !holder.bound_lanes.is_empty()
     }
 
     /// Records that a connection is active at this time, which extends its bindings.
     pub(super) fn keep_alive(&mut self, connection: ConnectionId, at_ms: i64) {
         if let Some(holder) = self.holders.get_mut(&connection) {
-            holder.until_ms = at_ms.saturating_add(HOLDER_TIMEOUT_MS);
+            holder.lease_until_ms = at_ms.saturating_add(HOLDER_TIMEOUT_MS);
         }
     }
 
     /// Extends the bindings of a lane's holder, which has renewed the invisible time of a message.
     pub(super) fn renew_holder(&mut self, lane: OrderingLane, now_ms: i64) {
         if let Some(holder) = self.holder_mut(lane) {
-            holder.until_ms = holder.until_ms.max(now_ms.saturating_add(HOLDER_TIMEOUT_MS));
+            holder.lease_until_ms =
+                holder.lease_until_ms.max(now_ms.saturating_add(HOLDER_TIMEOUT_MS));
         }
     }
 
     /// The message at `offset` waits, and later ones must not overtake it. Returns whether its lane
     /// is bound.
-    pub(super) fn mark_waiting(&mut self, lane: OrderingLane, offset: u64) -> bool {
-        let Some(binding) = self.bound.get_mut(&lane) else { return false };
-        binding.next = binding.next.min(offset);
-        self.holder_mut(lane).map(|holder| holder.waiting.insert(lane)).is_some()
+    pub(super) fn mark_backlog_if_bound(&mut self, lane: OrderingLane, offset: u64) -> bool {
+        let Some(binding) = self.by_lane.get_mut(&lane) else { return false };
+        binding.next_offset = binding.next_offset.min(offset);
+        self.holder_mut(lane).map(|holder| holder.lanes_with_backlog.insert(lane)).is_some()
     }
 
     /// Records that the holder has received all messages of a lane.
-    pub(super) fn clear_waiting(&mut self, lane: OrderingLane) {
+    pub(super) fn clear_backlog(&mut self, lane: OrderingLane) {
         if let Some(holder) = self.holder_mut(lane) {
-            holder.waiting.remove(&lane);
+            holder.lanes_with_backlog.remove(&lane);
         }
     }
 
     /// The next lane of a connection in which messages may wait, from `first` on and in its queue.
-    pub(super) fn next_waiting_lane(
+    pub(super) fn next_lane_with_backlog(
         &self,
         connection: ConnectionId,
         first: OrderingLane,
     ) -> Option<OrderingLane> {
-        let last = OrderingLane { hash: u64::MAX, ..first };
-        self.holders.get(&connection)?.waiting.range(first..=last).next().copied()
+        let last = OrderingLane { ordering_key_hash: u64::MAX, ..first };
+        self.holders.get(&connection)?.lanes_with_backlog.range(first..=last).next().copied()
     }
 
-    fn holder_mut(&mut self, lane: OrderingLane) -> Option<&mut LaneHolder> {
-        self.holders.get_mut(&self.bound.get(&lane)?.holder)
+    fn holder_mut(&mut self, lane: OrderingLane) -> Option<&mut OrderingLaneHolder> {
+        self.holders.get_mut(&self.by_lane.get(&lane)?.holder)
     }
 }

@@ -12,8 +12,8 @@ use crate::filter::{MessageFilter, SqlFilter};
 use crate::interface::{Block, BlockSlice, Memory, Outbox};
 use crate::pop::PoppedBytes;
 use crate::pop::dead_letters::move_to_dead_letters;
-use crate::pop::missed::record_missed;
-use crate::pop::pending::{PendingPop, PendingPops, PopQueue};
+use crate::pop::missed::record_expired_or_lost;
+use crate::pop::pending::{PendingPop, PendingPops, PopRequestQueue};
 use crate::pop::receipts::wake_if_held_back;
 use crate::queue::locate::{IndexPageRange, LocateResult, locate, record_position};
 use crate::reads::record_slices::{LogBlock, is_intact, slice_from_cached};
@@ -34,7 +34,7 @@ const FILTER_BATCH_SIZE: usize = 64;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum RequiredRead {
     /// Pages of an index.
-    Page(IndexPageRange),
+    IndexPages(IndexPageRange),
     /// A record, by position and length.
     Record(u64, u32),
 }
@@ -43,13 +43,13 @@ pub(crate) enum RequiredRead {
 #[derive(Debug)]
 pub(crate) struct CollectedMessages<B> {
     pub(crate) records: Vec<Popped>,
-    pub(crate) pieces: Vec<PoppedBytes<B>>,
+    pub(crate) record_bytes: Vec<PoppedBytes<B>>,
     /// The first read that is needed, with the index of its queue.
-    pub(crate) need: Option<(usize, RequiredRead)>,
+    pub(crate) required_read: Option<(usize, RequiredRead)>,
     /// Stopped early because the step's budget is spent: there may be more messages.
-    pub(crate) is_cut_short: bool,
+    pub(crate) is_budget_spent: bool,
     /// Stopped early because the filter needs a turn to call functions.
-    pub(crate) needs_turn: bool,
+    pub(crate) awaits_filter_function: bool,
 }
 
 /// The working state while messages are collected for one pop.
@@ -62,7 +62,7 @@ pub(crate) struct PopCollector<'a, B> {
     pub(crate) is_fifo: bool,
     /// The ordering lane is the whole queue, and not the message group.
     pub(super) is_queue_ordered: bool,
-    nonce: u64,
+    receipt_nonce: u64,
     bytes: u64,
     is_full: bool,
     /// Maximum number of messages to collect.
@@ -73,18 +73,18 @@ pub(crate) struct PopCollector<'a, B> {
     pub(crate) dead_lettered: usize,
     pub(super) collected: CollectedMessages<B>,
     /// The window that had the last record from disk, with its position.
-    window: Option<LogBlock<B>>,
+    last_read_window: Option<LogBlock<B>>,
     /// The read that the last served queue needs.
-    last_need: Option<RequiredRead>,
+    last_required_read: Option<RequiredRead>,
 }
 
 /// The outcome of looking for a record.
 pub(crate) enum RecordLookup<B> {
     Found(BlockSlice<B>),
     /// The record expired, or is lost to corruption.
-    Gone,
+    ExpiredOrLost,
     /// The record must be read or repaired first, or cannot be read.
-    Wait,
+    NotYetReadable,
     FilteredOut,
 }
 
@@ -98,10 +98,10 @@ impl<'a, B> PopCollector<'a, B> {
     ) -> PopCollector<'a, B> {
         let collected = CollectedMessages {
             records: Vec::new(),
-            pieces: Vec::new(),
-            need: None,
-            is_cut_short: false,
-            needs_turn: false,
+            record_bytes: Vec::new(),
+            required_read: None,
+            is_budget_spent: false,
+            awaits_filter_function: false,
         };
         PopCollector {
             max_messages: pending.max_records,
@@ -110,19 +110,19 @@ impl<'a, B> PopCollector<'a, B> {
             now_ms,
             is_fifo,
             is_queue_ordered: false,
-            nonce,
+            receipt_nonce: nonce,
             bytes: 0,
             is_full: false,
             filter_work: 0,
             held_back: 0,
             dead_lettered: 0,
             collected,
-            window: None,
-            last_need: None,
+            last_read_window: None,
+            last_required_read: None,
         }
     }
 
-    pub(crate) fn queue(&self, queue_index: usize) -> PopQueue {
+    pub(crate) fn queue(&self, queue_index: usize) -> PopRequestQueue {
         self.pending.queues[queue_index]
     }
 
@@ -136,13 +136,13 @@ impl<'a, B> PopCollector<'a, B> {
     }
 
     pub(super) fn require_read(&mut self, queue_index: usize, need: RequiredRead) {
-        self.collected.need.get_or_insert((queue_index, need));
-        self.last_need = Some(need);
+        self.collected.required_read.get_or_insert((queue_index, need));
+        self.last_required_read = Some(need);
     }
 
     /// Reserves space for a message in the response, and returns whether it fits. The first one
     /// always does.
-    fn try_reserve(&mut self, piece: &PoppedBytes<B>) -> bool {
+    fn try_reserve_response_bytes(&mut self, piece: &PoppedBytes<B>) -> bool {
         let bytes = piece.len();
         self.is_full |= self.bytes > 0 && self.bytes + bytes > self.pending.max_bytes;
         self.bytes += if self.is_full { 0 } else { bytes };
@@ -166,7 +166,7 @@ impl<B: Block> PendingPops<B> {
         let order = self.queue_order(cx, pending);
         let now_ms = cx.state.pops.now_ms(now);
         let nonce = cx.state.pops.new_nonce();
-        if pending.binds_by.is_some() {
+        if pending.sticky_property.is_some() {
             self.bindings.keep_alive(pending.reply_to.connection, now_ms);
         }
         let mut collector = PopCollector::new(pending, ops, now_ms, nonce, is_fifo);
@@ -175,10 +175,10 @@ impl<B: Block> PendingPops<B> {
         collector.is_fifo |= collector.is_queue_ordered;
         let may_consume = group.is_some_and(|group| group.settings.consume_enabled);
         is_limited |= group.is_some_and(|group| group.settings.consume_rate > 0);
-        (collector.pending.resume_us, collector.pending.is_throttled) = (None, false);
+        (collector.pending.throttled_until_us, collector.pending.is_throttled) = (None, false);
         if is_limited {
             collector.max_messages =
-                collector.max_messages.min(rate_allowance(cx, collector.pending, now_ms));
+                collector.max_messages.min(messages_allowed_by_rate(cx, collector.pending, now_ms));
         }
         for queue_index in order.take_while(|_| may_consume) {
             let pop_queue = collector.queue(queue_index);
@@ -186,10 +186,10 @@ impl<B: Block> PendingPops<B> {
                 break;
             }
             let queue = cx.state.queues.at(pop_queue.slot);
-            if queue.visible < queue.next {
+            if queue.visible_end < queue.next {
                 cx.sync_target = cx.log.appended();
             }
-            if !pop_queue.failed
+            if !pop_queue.has_read_failed
                 && self.collect_redeliveries(cx, queue_index, &mut collector, out)
                 && self.collect_bound_lanes(cx, queue_index, &mut collector)
             {
@@ -197,13 +197,13 @@ impl<B: Block> PendingPops<B> {
             }
             // What this queue needs is read ahead: while others have enough messages, no pop would
             // ever wait for it.
-            if let Some(need) = collector.last_need.take()
+            if let Some(need) = collector.last_required_read.take()
                 && !prefetch(cx, need, out)
             {
                 break;
             }
         }
-        if let Some(LogBlock { start, .. }) = collector.window {
+        if let Some(LogBlock { start_position: start, .. }) = collector.last_read_window {
             read_ahead_from(cx, start, out);
         }
         if is_limited {
@@ -222,8 +222,8 @@ impl<B: Block> PendingPops<B> {
         pending: &PendingPop<M::Block>,
     ) -> impl Iterator<Item = usize> + use<M, B> {
         let count = pending.queues.len();
-        let rotation = self.rotation;
-        self.rotation = rotation.wrapping_add(1);
+        let rotation = self.round_robin_counter;
+        self.round_robin_counter = rotation.wrapping_add(1);
         let turns = (0..count).map(|turn| (rotation % count + turn) % count);
         let mut order: Vec<(u64, usize)> = turns
             .map(|queue_index| {
@@ -251,21 +251,23 @@ impl<B: Block> PendingPops<B> {
         loop {
             let Some(flights) = cx.state.pops.get(group, id) else { return false };
             let capacity = collector.remaining_capacity();
-            let is_open =
-                |flight: &InFlightMessage| self.is_lane_open(queue_index, flight.lane, collector);
-            let expired: Vec<(u64, InFlightMessage)> = match &collector.pending.sharing_filter {
-                _ if capacity == 0 => Vec::new(),
-                Some(filter) => flights
-                    .expired_for_filter(filter, collector.now_ms)
-                    .filter(|(_, it)| is_open(it))
-                    .take(FILTER_BATCH_SIZE)
-                    .collect(),
-                None => flights
-                    .expired(collector.now_ms)
-                    .filter(|(_, it)| is_open(it))
-                    .take(capacity)
-                    .collect(),
+            let is_open = |flight: &InFlightMessage| {
+                self.may_claim_lane(queue_index, flight.ordering_key_hash, collector)
             };
+            let expired: Vec<(u64, InFlightMessage)> =
+                match &collector.pending.keep_unmatched_filter_id {
+                    _ if capacity == 0 => Vec::new(),
+                    Some(filter) => flights
+                        .expired_for_filter(filter, collector.now_ms)
+                        .filter(|(_, it)| is_open(it))
+                        .take(FILTER_BATCH_SIZE)
+                        .collect(),
+                    None => flights
+                        .expired(collector.now_ms)
+                        .filter(|(_, it)| is_open(it))
+                        .take(capacity)
+                        .collect(),
+                };
             if expired.is_empty() {
                 return true;
             }
@@ -273,12 +275,13 @@ impl<B: Block> PendingPops<B> {
             for (offset, flight) in expired {
                 // The message was popped before it was durable, and the device has not finished its
                 // write.
-                if offset >= cx.state.queues.at(collector.queue(queue_index).slot).visible {
+                if offset >= cx.state.queues.at(collector.queue(queue_index).slot).visible_end {
                     return true;
                 }
                 let is_exhausted = flight.attempt >= cx.max_attempts(group);
                 let is_examined = !is_exhausted
-                    && (collector.pending.sharing_filter.is_some() || flight.is_unclaimed());
+                    && (collector.pending.keep_unmatched_filter_id.is_some()
+                        || flight.is_unclaimed());
                 let filter = filter.as_ref().filter(|_| is_examined);
                 let slice = match find_matching(cx, queue_index, offset, filter, collector) {
                     RecordLookup::Found(slice) => slice,
@@ -286,29 +289,35 @@ impl<B: Block> PendingPops<B> {
                         self.skip_unmatched(cx, queue_index, offset, flight, collector);
                         continue;
                     }
-                    RecordLookup::Gone => {
-                        record_missed(cx, queue_index, offset..offset + 1, collector);
+                    RecordLookup::ExpiredOrLost => {
+                        record_expired_or_lost(cx, queue_index, offset..offset + 1, collector);
                         apply_op(cx, queue_index, PopOp::Done { offset }, collector);
                         continue;
                     }
-                    RecordLookup::Wait => return false,
+                    RecordLookup::NotYetReadable => return false,
                 };
                 let was_left = flight.is_unclaimed();
                 let flights = cx.state.pops.get(group, id);
                 // For a message that another filter left, the message group is only known now.
-                let is_new = flight.lane == 0 && collector.has_lanes() && !is_exhausted;
-                let lane = if is_new { collector.lane_of(&slice) } else { flight.lane };
-                let flight = InFlightMessage { lane, ..flight };
+                let is_new = flight.ordering_key_hash == 0
+                    && collector.may_have_ordering_lanes()
+                    && !is_exhausted;
+                let lane = if is_new {
+                    collector.ordering_key_hash_of(&slice)
+                } else {
+                    flight.ordering_key_hash
+                };
+                let flight = InFlightMessage { ordering_key_hash: lane, ..flight };
                 let is_behind =
                     lane != 0 && flights.is_some_and(|f| f.is_lane_busy_before(lane, offset));
-                if is_behind || !self.is_lane_open(queue_index, lane, collector) {
+                if is_behind || !self.may_claim_lane(queue_index, lane, collector) {
                     self.hold_back(cx, queue_index, offset, flight, collector);
                     continue;
                 }
                 if is_exhausted {
                     collector.dead_lettered += 1;
                     if collector.dead_lettered > DEAD_LETTERS_PER_STEP {
-                        collector.collected.is_cut_short = true;
+                        collector.collected.is_budget_spent = true;
                         return false;
                     }
                     move_to_dead_letters(cx, queue_index, offset, flight, &slice, collector, out);
@@ -342,26 +351,34 @@ impl<B: Block> PendingPops<B> {
         piece: PoppedBytes<M::Block>,
         collector: &mut PopCollector<'_, M::Block>,
     ) -> bool {
-        if collector.remaining_capacity() == 0 || !collector.try_reserve(&piece) {
+        if collector.remaining_capacity() == 0 || !collector.try_reserve_response_bytes(&piece) {
             return false;
         }
-        assert!(flight.until_ms <= collector.now_ms, "an invisible message is not handed out");
+        assert!(
+            flight.invisible_until_ms <= collector.now_ms,
+            "an invisible message is not handed out"
+        );
         let until_ms = collector.now_ms.saturating_add(collector.pending.invisible_ms);
-        let nonce = collector.nonce;
+        let nonce = collector.receipt_nonce;
         let attempt = flight.attempt.saturating_add(1);
-        let flight = InFlightMessage { until_ms, nonce, attempt, lane: flight.lane };
+        let flight = InFlightMessage {
+            invisible_until_ms: until_ms,
+            receipt_nonce: nonce,
+            attempt,
+            ordering_key_hash: flight.ordering_key_hash,
+        };
         if attempt > 1 {
             cx.metrics.popped_again += 1;
             cx.attempts
                 .window_mut(collector.pending.group, collector.queue(queue_index).id.topic)
                 .record_failures(1, cx.now.mono_us);
         }
-        apply_op(cx, queue_index, PopOp::Out { offset, message: flight }, collector);
+        apply_op(cx, queue_index, PopOp::InFlight { offset, message: flight }, collector);
         self.schedule_redelivery(until_ms);
-        if flight.lane != 0 {
+        if flight.ordering_key_hash != 0 {
             self.update_binding(
                 cx,
-                collector.lane(queue_index, flight.lane),
+                collector.lane(queue_index, flight.ordering_key_hash),
                 offset,
                 &piece,
                 collector,
@@ -369,7 +386,7 @@ impl<B: Block> PendingPops<B> {
         }
         let queue = collector.queue(queue_index).id.queue;
         collector.collected.records.push(Popped::new(offset, nonce, until_ms, queue, attempt, 0));
-        collector.collected.pieces.push(piece);
+        collector.collected.record_bytes.push(piece);
         true
     }
 
@@ -384,21 +401,22 @@ impl<B: Block> PendingPops<B> {
     ) {
         let group = collector.pending.group;
         let id = collector.queue(queue_index).id;
-        if collector.pending.sharing_filter.is_none() {
+        if collector.pending.keep_unmatched_filter_id.is_none() {
             wake_if_held_back(cx, group, id);
             return apply_op(cx, queue_index, PopOp::Done { offset }, collector);
         }
-        if flight.lane != 0 {
+        if flight.ordering_key_hash != 0 {
             // A consumer that wants the message can take over its lane.
-            if self.bindings.unbind(collector.lane(queue_index, flight.lane)) {
+            if self.bindings.unbind(collector.lane(queue_index, flight.ordering_key_hash)) {
                 self.schedule_redelivery(collector.now_ms);
             }
             // The message must not hold back matching ones of its message group, and still precedes
             // other unmatched ones.
-            let flight = InFlightMessage { lane: 0, until_ms: i64::MIN, ..flight };
-            apply_op(cx, queue_index, PopOp::Out { offset, message: flight }, collector);
+            let flight =
+                InFlightMessage { ordering_key_hash: 0, invisible_until_ms: i64::MIN, ..flight };
+            apply_op(cx, queue_index, PopOp::InFlight { offset, message: flight }, collector);
         }
-        if let Some(filter) = &collector.pending.sharing_filter {
+        if let Some(filter) = &collector.pending.keep_unmatched_filter_id {
             cx.state.pops.mark_skipped(group, id, offset, filter);
         }
     }
@@ -406,7 +424,7 @@ impl<B: Block> PendingPops<B> {
 
 /// How many messages the rate limits allow a pop. If none, it records when to resume.
 #[cold]
-fn rate_allowance<M: Memory>(
+fn messages_allowed_by_rate<M: Memory>(
     cx: &mut ShardContext<M>,
     pending: &mut PendingPop<M::Block>,
     now_ms: i64,
@@ -415,9 +433,9 @@ fn rate_allowance<M: Memory>(
         Ok(allowed) => return allowed as usize,
         Err(throttled) => throttled,
     };
-    let has_ready = |pop_queue: &PopQueue| {
+    let has_ready = |pop_queue: &PopRequestQueue| {
         cx.state.pops.get(pending.group, pop_queue.id).is_some_and(|flights| {
-            flights.next_offset() < cx.state.queues.at(pop_queue.slot).visible
+            flights.next_offset() < cx.state.queues.at(pop_queue.slot).visible_end
                 || flights.next_visible_ms().is_some_and(|until_ms| until_ms <= now_ms)
         })
     };
@@ -425,7 +443,7 @@ fn rate_allowance<M: Memory>(
     if pending.is_throttled {
         cx.record_throttled(pending.group, limit);
     }
-    pending.resume_us = Some(resume_us);
+    pending.throttled_until_us = Some(resume_us);
     0
 }
 
@@ -437,7 +455,7 @@ fn prefetch<M: Memory>(
     out: &mut Outbox<M::Block>,
 ) -> bool {
     match need {
-        RequiredRead::Page(pages) => {
+        RequiredRead::IndexPages(pages) => {
             prefetch_pages(cx, pages, out);
             true
         }
@@ -476,11 +494,16 @@ pub(super) fn find_matching<M: Memory>(
     collector: &mut PopCollector<'_, M::Block>,
 ) -> RecordLookup<M::Block> {
     if filter.is_some() && collector.filter_work >= FILTER_WORK_MAX {
-        collector.collected.is_cut_short = true;
-        return RecordLookup::Wait;
+        collector.collected.is_budget_spent = true;
+        return RecordLookup::NotYetReadable;
     }
     let ShardContext {
-        log, index_pages, scratch, metrics, state: ShardState { queues, .. }, ..
+        log,
+        index_pages,
+        index_entry_buffer: scratch,
+        metrics,
+        state: ShardState { queues, .. },
+        ..
     } = cx;
     let slot = collector.queue(queue_index).slot;
     let (position, bytes) = match locate(queues, log, index_pages, scratch, slot, offset, 1) {
@@ -494,20 +517,20 @@ pub(super) fn find_matching<M: Memory>(
             (record_position(base, &entries[0]), entries[0].bytes)
         }
         LocateResult::NeedsPages(page) => {
-            collector.require_read(queue_index, RequiredRead::Page(page));
-            return RecordLookup::Wait;
+            collector.require_read(queue_index, RequiredRead::IndexPages(page));
+            return RecordLookup::NotYetReadable;
         }
-        LocateResult::Lost(_) if cx.repairs.awaits_missing_rows(cx.now) => {
-            return RecordLookup::Wait;
+        LocateResult::LostUntil(_) if cx.repairs.awaits_missing_rows(cx.now) => {
+            return RecordLookup::NotYetReadable;
         }
-        LocateResult::Lost(_) => {
+        LocateResult::LostUntil(_) => {
             metrics.corrupt_reads += 1;
-            return RecordLookup::Gone;
+            return RecordLookup::ExpiredOrLost;
         }
-        LocateResult::NotFound => return RecordLookup::Gone,
+        LocateResult::NotFound => return RecordLookup::ExpiredOrLost,
         LocateResult::Unreadable => {
-            collector.pending.queues[queue_index].failed = true;
-            return RecordLookup::Wait;
+            collector.pending.queues[queue_index].has_read_failed = true;
+            return RecordLookup::NotYetReadable;
         }
     };
     match (load_record(cx, queue_index, offset, position, bytes, collector), filter) {
@@ -515,7 +538,7 @@ pub(super) fn find_matching<M: Memory>(
             match matches_sql(cx, sql, &slice, position, bytes, collector) {
                 Some(true) => RecordLookup::Found(slice),
                 Some(false) => RecordLookup::FilteredOut,
-                None => RecordLookup::Wait,
+                None => RecordLookup::NotYetReadable,
             }
         }
         (found, _) => found,
@@ -533,11 +556,12 @@ pub(super) fn matches_sql<M: Memory>(
 ) -> Option<bool> {
     let is_from_disk = cx.log.tail.slice(position, bytes).is_none();
     let Some(verdict) = sql.try_evaluate(slice.bytes(), is_from_disk) else {
-        (collector.collected.needs_turn, collector.collected.is_cut_short) = (true, true);
+        (collector.collected.awaits_filter_function, collector.collected.is_budget_spent) =
+            (true, true);
         collector.filter_work = FILTER_WORK_MAX;
         return None;
     };
-    collector.filter_work = collector.filter_work.saturating_add(verdict.work);
+    collector.filter_work = collector.filter_work.saturating_add(verdict.work_cost);
     cx.metrics.sql_filtered_out += u64::from(!verdict.is_match);
     Some(verdict.is_match)
 }
@@ -554,18 +578,19 @@ pub(super) fn load_record<M: Memory>(
     if let Some(slice) = cx.log.tail.slice(position, bytes) {
         return RecordLookup::Found(slice);
     }
-    let from_block = slice_from_cached(collector.pending.block.as_ref(), position, bytes);
-    let found = from_block.or_else(|| cached_record(cx, position, bytes, &mut collector.window));
+    let from_block = slice_from_cached(collector.pending.last_read_block.as_ref(), position, bytes);
+    let found =
+        from_block.or_else(|| cached_record(cx, position, bytes, &mut collector.last_read_window));
     let Some(slice) = found else {
         collector.require_read(queue_index, RequiredRead::Record(position, bytes));
-        return RecordLookup::Wait;
+        return RecordLookup::NotYetReadable;
     };
     if is_intact(&slice, collector.queue(queue_index).id, offset, cx.repairs.has_replicas) {
         return RecordLookup::Found(slice);
     }
-    if cx.awaits_repair(position) {
-        return RecordLookup::Wait;
+    if cx.report_corrupt_should_wait(position) {
+        return RecordLookup::NotYetReadable;
     }
     cx.metrics.corrupt_reads += 1;
-    RecordLookup::Gone
+    RecordLookup::ExpiredOrLost
 }

@@ -44,7 +44,7 @@ pub(super) fn move_to_dead_letters<M: Memory>(
 ) {
     let group = collector.pending.group;
     let from = collector.queue(queue_index).id;
-    let op = match dead_letter_queue(cx, group, out) {
+    let op = match dead_letter_queue_or_backoff(cx, group, out) {
         Ok(to) => {
             let letter = dead_letter_record(cx, record.bytes(), from, offset, flight.attempt, to);
             // The dead letter and `PopOp::Done` go to the same log, so the message is never consumed
@@ -60,14 +60,21 @@ pub(super) fn move_to_dead_letters<M: Memory>(
             // The invisible time has expired, so a new nonce invalidates the last receipt.
             let until_ms = collector.now_ms.saturating_add(backoff_ms);
             let nonce = cx.state.pops.new_nonce();
-            PopOp::Out { offset, message: InFlightMessage { until_ms, nonce, ..flight } }
+            PopOp::InFlight {
+                offset,
+                message: InFlightMessage {
+                    invisible_until_ms: until_ms,
+                    receipt_nonce: nonce,
+                    ..flight
+                },
+            }
         }
     };
     apply_op(cx, queue_index, op, collector);
 }
 
 /// The group's dead-letter queue on this shard, or how long to wait for one, ms.
-fn dead_letter_queue<M: Memory>(
+fn dead_letter_queue_or_backoff<M: Memory>(
     cx: &mut ShardContext<M>,
     group: u32,
     out: &mut Outbox<M::Block>,
@@ -75,11 +82,11 @@ fn dead_letter_queue<M: Memory>(
     let Some(name) = cx.state.registry.group(group).map(|group| &group.name) else {
         return Err(NO_TOPIC_BACKOFF_MS);
     };
-    let settings = cx.group_topic_settings(name, true);
+    let settings = cx.retry_or_dlq_topic_settings(name, true);
     if let Some(topic) = cx.state.registry.topic_named(&settings.name).map(|topic| topic.id) {
         let queue = queue_on_shard(topic, cx.config.shard, cx.config.shards);
-        let has_space =
-            cx.check_capacity(0).is_ok() && !cx.state.registry.is_closed(QueueId { topic, queue });
+        let has_space = cx.check_capacity(0).is_ok()
+            && !cx.state.registry.is_queue_closed_by_move(QueueId { topic, queue });
         return if has_space {
             Ok(QueueId { topic, queue })
         } else {

@@ -13,10 +13,10 @@ use crate::pop::collect::{
     DEAD_LETTERS_PER_STEP, PopCollector, RecordLookup, apply_op, find_record,
 };
 use crate::pop::dead_letters::move_to_dead_letters;
-use crate::pop::missed::MissedRanges;
-use crate::pop::pending::{PendingPop, PendingPops, PopQueue};
+use crate::pop::missed::ExpiredOrLostRanges;
+use crate::pop::pending::{PendingPop, PendingPops, PopRequestQueue};
 use crate::pop::receipts::wake_if_held_back;
-use crate::pop::{READ_ROUNDS_MAX, START_FIRST, check_pop};
+use crate::pop::{READ_ROUNDS_MAX, START_FIRST, revalidate_pop};
 use crate::request::ReplyTo;
 use crate::state::in_flight::InFlightMessage;
 use crate::state::pop_ops::{PopOp, PopOpWriter};
@@ -34,9 +34,9 @@ const EXPIRED_PER_SWEEP: usize = 10_000;
 /// Schedules background dead-lettering, and the sweep for expired in-flight messages.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightSweeper {
-    is_running: bool,
-    not_before_us: u64,
-    swept_us: u64,
+    is_dead_lettering: bool,
+    backoff_until_us: u64,
+    last_sweep_us: u64,
     /// Where the next sweep for expired messages begins.
     sweep_from: Option<(u32, QueueId)>,
 }
@@ -51,10 +51,10 @@ impl<B: Block> PendingPops<B> {
         let (due_ms, _) = cx
             .state
             .pops
-            .next_exhausted(|id| cx.state.registry.is_closed(id))
-            .filter(|_| !sweeper.is_running)?;
+            .next_dead_letter_due(|id| cx.state.registry.is_queue_closed_by_move(id))
+            .filter(|_| !sweeper.is_dead_lettering)?;
         let left_ms = due_ms.saturating_sub(cx.state.pops.now_ms(cx.now)).clamp(0, 3_600_000);
-        Some((cx.now.mono_us + left_ms as u64 * 1000).max(sweeper.not_before_us))
+        Some((cx.now.mono_us + left_ms as u64 * 1000).max(sweeper.backoff_until_us))
     }
 
     /// Handles the queue whose message has waited longest to become a dead letter.
@@ -65,16 +65,17 @@ impl<B: Block> PendingPops<B> {
     ) {
         let now = cx.now;
         let sweeper = &self.sweeper;
-        if sweeper.is_running || now.mono_us < sweeper.not_before_us {
+        if sweeper.is_dead_lettering || now.mono_us < sweeper.backoff_until_us {
             return;
         }
-        let next = cx.state.pops.next_exhausted(|id| cx.state.registry.is_closed(id));
+        let next =
+            cx.state.pops.next_dead_letter_due(|id| cx.state.registry.is_queue_closed_by_move(id));
         let Some((_, (group, id))) = next.filter(|(ms, _)| *ms <= cx.state.pops.now_ms(now)) else {
             return;
         };
         let can_write = cx.epoch_is_durable && !cx.stopping && cx.check_can_write().is_ok();
         if !can_write || cx.check_capacity(0).is_err() {
-            self.sweeper.not_before_us = now.mono_us + RETRY_BACKOFF_US;
+            self.sweeper.backoff_until_us = now.mono_us + RETRY_BACKOFF_US;
             return;
         }
         let slot = cx.state.queues.slot_or_new(id);
@@ -83,28 +84,33 @@ impl<B: Block> PendingPops<B> {
             reply_to,
             group,
             topic: id.topic,
-            queues: vec![PopQueue { id, slot, start: START_FIRST, failed: false }],
+            queues: vec![PopRequestQueue {
+                id,
+                slot,
+                start_offset: START_FIRST,
+                has_read_failed: false,
+            }],
             filter: None,
-            sharing_filter: None,
-            binds_by: None,
+            keep_unmatched_filter_id: None,
+            sticky_property: None,
             max_records: 0,
             max_bytes: 0,
             invisible_ms: 0,
-            may_wait: false,
-            due_us: u64::MAX,
-            resume_us: None,
+            accepts_unflushed: false,
+            deadline_us: u64::MAX,
+            throttled_until_us: None,
             is_throttled: false,
-            block: None,
-            reading: None,
+            last_read_block: None,
+            reading_queue_index: None,
             last_read_queue: None,
-            is_read_isolated: false,
+            reads_single_record: false,
             read_rounds: 0,
             times_queued: 0,
-            is_queued: false,
+            awaits_filter_function: false,
             is_dead_lettering: true,
-            missed: MissedRanges::default(),
+            missed: ExpiredOrLostRanges::default(),
         };
-        self.sweeper.is_running = true;
+        self.sweeper.is_dead_lettering = true;
         let pop = self.next_id();
         self.dead_letter_exhausted(cx, pop, pending, out);
     }
@@ -119,7 +125,8 @@ impl<B: Block> PendingPops<B> {
     ) {
         let now = cx.now;
         let id = pending.queues[0].id;
-        if cx.stopping || pending.queues[0].failed || check_pop(cx, &pending).is_err() {
+        if cx.stopping || pending.queues[0].has_read_failed || revalidate_pop(cx, &pending).is_err()
+        {
             return self.finish_dead_lettering(cx, true);
         }
         let now_ms = cx.state.pops.now_ms(now);
@@ -127,7 +134,7 @@ impl<B: Block> PendingPops<B> {
         let nonce = cx.state.pops.new_nonce();
         let mut collector = PopCollector::new(&mut pending, &mut ops, now_ms, nonce, false);
         let is_stuck = dead_letter_batch(cx, id, &mut collector, out);
-        let need = collector.collected.need;
+        let need = collector.collected.required_read;
         let is_idle = ops.is_empty();
         if !is_idle {
             cx.log.append_state(RecordKind::Pop, &ops.finish(), false, now, out);
@@ -147,24 +154,26 @@ impl<B: Block> PendingPops<B> {
     ) {
         let now = cx.now;
         let sweeper = &mut self.sweeper;
-        sweeper.is_running = false;
-        sweeper.not_before_us = if is_stuck { now.mono_us + RETRY_BACKOFF_US } else { 0 };
+        sweeper.is_dead_lettering = false;
+        sweeper.backoff_until_us = if is_stuck { now.mono_us + RETRY_BACKOFF_US } else { 0 };
     }
 
     /// Drops in-flight messages that retention has removed. Where nobody pops any more, they would
     /// count for ever.
-    pub(super) fn sweep_expired<M: Memory<Block = B>>(
+    pub(super) fn drop_removed_by_retention<M: Memory<Block = B>>(
         &mut self,
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
         let sweeper = &mut self.sweeper;
-        if now.mono_us < sweeper.swept_us + SWEEP_INTERVAL_US || !cx.epoch_is_durable || cx.stopping
+        if now.mono_us < sweeper.last_sweep_us + SWEEP_INTERVAL_US
+            || !cx.epoch_is_durable
+            || cx.stopping
         {
             return;
         }
-        sweeper.swept_us = now.mono_us;
+        sweeper.last_sweep_us = now.mono_us;
         let first = sweeper.sweep_from.unwrap_or((0, QueueId { topic: 0, queue: 0 }));
         let mut gone = Vec::new();
         sweeper.sweep_from = None;
@@ -173,7 +182,7 @@ impl<B: Block> PendingPops<B> {
                 sweeper.sweep_from = Some((group, id));
                 break;
             }
-            let min = cx.state.queues.get(id).map_or(0, |queue| queue.min);
+            let min = cx.state.queues.get(id).map_or(0, |queue| queue.min_offset);
             let expired = flights.iter_after(None).take_while(|(offset, _)| *offset < min);
             gone.extend(expired.map(|(offset, _)| (group, id, offset)));
         }
@@ -202,20 +211,20 @@ fn dead_letter_batch<M: Memory>(
     let group = collector.pending.group;
     let Some(flights) = cx.state.pops.get(group, id) else { return false };
     let exhausted: Vec<(u64, InFlightMessage)> =
-        flights.exhausted(collector.now_ms).take(DEAD_LETTERS_PER_STEP).collect();
+        flights.expired_out_of_attempts(collector.now_ms).take(DEAD_LETTERS_PER_STEP).collect();
     // A pop may wait until one of these is done, to get the next of its message group.
     wake_if_held_back(cx, group, id);
     for (offset, flight) in exhausted {
         // The message was popped before it was durable, and the device has not finished its write.
-        if offset >= cx.state.queues.at(collector.queue(0).slot).visible {
+        if offset >= cx.state.queues.at(collector.queue(0).slot).visible_end {
             return true;
         }
         match find_record(cx, 0, offset, collector) {
             RecordLookup::Found(slice) => {
                 move_to_dead_letters(cx, 0, offset, flight, &slice, collector, out)
             }
-            RecordLookup::Gone => apply_op(cx, 0, PopOp::Done { offset }, collector),
-            RecordLookup::Wait | RecordLookup::FilteredOut => return true,
+            RecordLookup::ExpiredOrLost => apply_op(cx, 0, PopOp::Done { offset }, collector),
+            RecordLookup::NotYetReadable | RecordLookup::FilteredOut => return true,
         }
     }
     false

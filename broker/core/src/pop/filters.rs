@@ -18,37 +18,37 @@ const FILTERS_MAX: usize = 4;
 const FILTER_TIMEOUT_MS_MIN: i64 = 30_000;
 
 #[derive(Debug)]
-struct ActiveFilter {
+struct ActivePopFilter {
     /// `None`: its consumers skip no message.
     filter: Option<MessageFilter>,
     connections: BTreeSet<ConnectionId>,
-    until_us: u64,
+    expires_us: u64,
 }
 
 /// The active filters of pop consumers, by group and topic.
 #[derive(Debug, Default)]
-pub(crate) struct PopFilters(BTreeMap<(u32, u32), Vec<ActiveFilter>>);
+pub(crate) struct PopFiltersByGroupTopic(BTreeMap<(u32, u32), Vec<ActivePopFilter>>);
 
 /// How the filters of a group and topic compare after a pop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum FilterMix {
+pub(super) enum GroupFilterAgreement {
     Uniform,
     /// The filters differ, and the pop's filter is new.
-    Changed,
+    MixedWithNewFilter,
     Mixed,
 }
 
-impl PopFilters {
-    pub(super) fn register<B>(&mut self, pop: &PendingPop<B>, now_us: u64) -> FilterMix {
+impl PopFiltersByGroupTopic {
+    pub(super) fn register<B>(&mut self, pop: &PendingPop<B>, now_us: u64) -> GroupFilterAgreement {
         let key = (pop.group, pop.topic);
-        let filter = pop.filter.as_ref().filter(|_| pop.sharing_filter.is_none());
+        let filter = pop.filter.as_ref().filter(|_| pop.keep_unmatched_filter_id.is_none());
         if filter.is_none() && !self.0.contains_key(&key) {
-            return FilterMix::Uniform;
+            return GroupFilterAgreement::Uniform;
         }
         let connection = pop.reply_to.connection;
-        let until_us = pop.due_us + pop.invisible_ms.max(FILTER_TIMEOUT_MS_MIN) as u64 * 1000;
+        let until_us = pop.deadline_us + pop.invisible_ms.max(FILTER_TIMEOUT_MS_MIN) as u64 * 1000;
         let uses = self.0.entry(key).or_default();
-        let mut mix = FilterMix::Changed;
+        let mut mix = GroupFilterAgreement::MixedWithNewFilter;
         uses.retain_mut(|known| {
             match (&mut known.filter, filter) {
                 (None, None) => {}
@@ -62,20 +62,24 @@ impl PopFilters {
                 }
                 _ => {
                     known.connections.remove(&connection);
-                    return !known.connections.is_empty() && now_us < known.until_us;
+                    return !known.connections.is_empty() && now_us < known.expires_us;
                 }
             }
             known.connections.insert(connection);
-            known.until_us = known.until_us.max(until_us);
-            mix = FilterMix::Mixed;
+            known.expires_us = known.expires_us.max(until_us);
+            mix = GroupFilterAgreement::Mixed;
             true
         });
-        if mix == FilterMix::Changed {
+        if mix == GroupFilterAgreement::MixedWithNewFilter {
             uses.truncate(FILTERS_MAX - 1);
             let connections = [connection].into();
-            uses.push(ActiveFilter { filter: filter.cloned(), connections, until_us });
+            uses.push(ActivePopFilter {
+                filter: filter.cloned(),
+                connections,
+                expires_us: until_us,
+            });
         }
-        if uses.len() > 1 { mix } else { FilterMix::Uniform }
+        if uses.len() > 1 { mix } else { GroupFilterAgreement::Uniform }
     }
 
     /// The filter by which the group's lag is counted. `None`: all messages count.

@@ -10,7 +10,7 @@ use crate::pop::before_flush::poppable_end;
 use crate::pop::collect::{
     FILTER_WORK_MAX, PopCollector, RecordLookup, RequiredRead, apply_op, load_record, matches_sql,
 };
-use crate::pop::missed::record_missed;
+use crate::pop::missed::record_expired_or_lost;
 use crate::pop::pending::PendingPops;
 use crate::queue::locate::{LocateResult, locate, record_position};
 use crate::state::ShardState;
@@ -26,19 +26,19 @@ const HELD_BACK_MAX: u32 = 1_024;
 const LOG_NEXT_AFTER: u64 = 1_000;
 
 /// The next messages of a queue that may match a pop's filter, found in the index.
-struct CandidateBatch {
+struct FilterCandidateBatch {
     /// Offset, position and length of each candidate.
     found: Vec<(u64, u64, u32)>,
     /// Sorted offsets between the candidates that are left to other filters.
-    unmatched: Vec<u64>,
+    unmatched_offsets: Vec<u64>,
     /// The offset after the last one examined.
-    end: u64,
+    scanned_end_offset: u64,
     stop_reason: ScanStopReason,
 }
 
 enum ScanStopReason {
     /// The queue has no more messages.
-    End,
+    EndOfQueue,
     /// The limit of messages left to other filters is reached.
     UnmatchedLimit,
     /// The requested number of messages was found.
@@ -63,13 +63,13 @@ impl<B: Block> PendingPops<B> {
         let next = self.deliver_candidates(cx, queue_index, collector);
         collector.pending.missed.truncate_at(id.queue, next);
         // At the in-flight limit `next` did not move, and the expired messages are reported later.
-        let min = cx.state.queues.at(collector.queue(queue_index).slot).min.min(next);
+        let min = cx.state.queues.at(collector.queue(queue_index).slot).min_offset.min(next);
         if start < min {
-            record_missed(cx, queue_index, start..min, collector);
+            record_expired_or_lost(cx, queue_index, start..min, collector);
         }
-        cx.state.pops.apply(group, id, PopOp::Next { next });
+        cx.state.pops.apply(group, id, PopOp::AdvanceTo { next });
         if next >= start + LOG_NEXT_AFTER || collector.collected.records.len() > delivered {
-            collector.ops.add(id, PopOp::Next { next });
+            collector.ops.add(id, PopOp::AdvanceTo { next });
         }
     }
 
@@ -92,16 +92,20 @@ impl<B: Block> PendingPops<B> {
             if capacity == 0 {
                 return next;
             }
-            let CandidateBatch { found, unmatched, end, stop_reason } =
-                scan_candidates(cx, queue_index, next, capacity, collector);
+            let FilterCandidateBatch {
+                found,
+                unmatched_offsets: unmatched,
+                scanned_end_offset: end,
+                stop_reason,
+            } = scan_candidates(cx, queue_index, next, capacity, collector);
             let mut unmatched = unmatched.into_iter().peekable();
             if let Some((_, position, _)) = found.last() {
                 cx.state.pops.set_delivered_position(group, id, *position, cx.now);
             }
-            let visible = cx.state.queues.at(collector.queue(queue_index).slot).visible;
+            let visible = cx.state.queues.at(collector.queue(queue_index).slot).visible_end;
             for (offset, position, bytes) in found {
                 while let Some(earlier) = unmatched.next_if(|unmatched| *unmatched < offset) {
-                    self.leave_unmatched(cx, queue_index, earlier, collector);
+                    self.leave_to_other_filters(cx, queue_index, earlier, collector);
                 }
                 if offset >= visible {
                     let piece = PoppedBytes::Unflushed(position, bytes);
@@ -119,16 +123,16 @@ impl<B: Block> PendingPops<B> {
                 }
                 let slice = match load_record(cx, queue_index, offset, position, bytes, collector) {
                     RecordLookup::Found(slice) => slice,
-                    RecordLookup::Gone => {
-                        record_missed(cx, queue_index, offset..offset + 1, collector);
+                    RecordLookup::ExpiredOrLost => {
+                        record_expired_or_lost(cx, queue_index, offset..offset + 1, collector);
                         continue;
                     }
-                    RecordLookup::Wait | RecordLookup::FilteredOut => return offset,
+                    RecordLookup::NotYetReadable | RecordLookup::FilteredOut => return offset,
                 };
                 if let Some(MessageFilter::Sql(sql)) = &collector.pending.filter {
                     let sql = Rc::clone(sql);
                     if collector.filter_work >= FILTER_WORK_MAX {
-                        collector.collected.is_cut_short = true;
+                        collector.collected.is_budget_spent = true;
                         return offset;
                     }
                     let Some(matches) = matches_sql(cx, &sql, &slice, position, bytes, collector)
@@ -136,16 +140,20 @@ impl<B: Block> PendingPops<B> {
                         return offset;
                     };
                     if !matches {
-                        if collector.pending.sharing_filter.is_some() {
+                        if collector.pending.keep_unmatched_filter_id.is_some() {
                             if unmatched_capacity(cx, group, id) == 0 {
                                 return offset;
                             }
-                            self.leave_unmatched(cx, queue_index, offset, collector);
+                            self.leave_to_other_filters(cx, queue_index, offset, collector);
                         }
                         continue;
                     }
                 }
-                let lane = if collector.has_lanes() { collector.lane_of(&slice) } else { 0 };
+                let lane = if collector.may_have_ordering_lanes() {
+                    collector.ordering_key_hash_of(&slice)
+                } else {
+                    0
+                };
                 let flight = InFlightMessage::held_back(lane);
                 if lane != 0 && !self.may_deliver_in_lane(cx, queue_index, lane, collector) {
                     collector.held_back += 1;
@@ -161,21 +169,22 @@ impl<B: Block> PendingPops<B> {
                     return offset;
                 }
             }
-            unmatched.for_each(|offset| self.leave_unmatched(cx, queue_index, offset, collector));
+            unmatched
+                .for_each(|offset| self.leave_to_other_filters(cx, queue_index, offset, collector));
             next = end;
             match stop_reason {
                 ScanStopReason::Enough if collector.held_back < HELD_BACK_MAX => {}
                 ScanStopReason::Enough | ScanStopReason::BudgetSpent => {
-                    collector.collected.is_cut_short = true;
+                    collector.collected.is_budget_spent = true;
                     return next;
                 }
-                ScanStopReason::End | ScanStopReason::UnmatchedLimit => return next,
+                ScanStopReason::EndOfQueue | ScanStopReason::UnmatchedLimit => return next,
                 ScanStopReason::NeedsRead(need) => {
                     collector.require_read(queue_index, need);
                     return next;
                 }
                 ScanStopReason::Unreadable => {
-                    collector.pending.queues[queue_index].failed = true;
+                    collector.pending.queues[queue_index].has_read_failed = true;
                     return next;
                 }
             }
@@ -183,7 +192,7 @@ impl<B: Block> PendingPops<B> {
     }
 
     /// Leaves a message to other filters.
-    fn leave_unmatched<M: Memory<Block = B>>(
+    fn leave_to_other_filters<M: Memory<Block = B>>(
         &mut self,
         cx: &mut ShardContext<M>,
         queue_index: usize,
@@ -195,10 +204,10 @@ impl<B: Block> PendingPops<B> {
         apply_op(
             cx,
             queue_index,
-            PopOp::Out { offset, message: InFlightMessage::held_back(0) },
+            PopOp::InFlight { offset, message: InFlightMessage::held_back(0) },
             collector,
         );
-        if let Some(filter) = &collector.pending.sharing_filter {
+        if let Some(filter) = &collector.pending.keep_unmatched_filter_id {
             cx.state.pops.mark_skipped(group, id, offset, filter);
         }
         // Another pop may wait for this message.
@@ -220,65 +229,86 @@ fn scan_candidates<M: Memory>(
     from: u64,
     capacity: usize,
     collector: &mut PopCollector<'_, M::Block>,
-) -> CandidateBatch {
+) -> FilterCandidateBatch {
     let limit = poppable_end(cx, queue_index, collector);
-    let keeps_unmatched = collector.pending.sharing_filter.is_some();
+    let keeps_unmatched = collector.pending.keep_unmatched_filter_id.is_some();
     let unmatched_max =
         unmatched_capacity(cx, collector.pending.group, collector.queue(queue_index).id);
     let ShardContext {
-        log, index_pages, scratch, metrics, state: ShardState { queues, .. }, ..
+        log,
+        index_pages,
+        index_entry_buffer: scratch,
+        metrics,
+        state: ShardState { queues, .. },
+        ..
     } = cx;
     let slot = collector.queue(queue_index).slot;
     let queue = queues.at(slot);
     let max_entries = if collector.pending.filter.is_none() { capacity as u32 } else { u32::MAX };
     let found = Vec::new();
     let unmatched = Vec::new();
-    let end = from.max(queue.min);
-    let mut ahead = CandidateBatch { found, unmatched, end, stop_reason: ScanStopReason::End };
-    while ahead.end < limit {
+    let end = from.max(queue.min_offset);
+    let mut ahead = FilterCandidateBatch {
+        found,
+        unmatched_offsets: unmatched,
+        scanned_end_offset: end,
+        stop_reason: ScanStopReason::EndOfQueue,
+    };
+    while ahead.scanned_end_offset < limit {
         if ahead.found.len() >= capacity {
             ahead.stop_reason = ScanStopReason::Enough;
             break;
         }
-        let (base, entries) =
-            match locate(queues, log, index_pages, scratch, slot, ahead.end, max_entries) {
-                LocateResult::Found(base, entries) => (base, entries),
-                LocateResult::NeedsPages(page) => {
-                    ahead.stop_reason = ScanStopReason::NeedsRead(RequiredRead::Page(page));
-                    break;
-                }
-                LocateResult::Lost(_) if cx.repairs.awaits_missing_rows(cx.now) => break,
-                LocateResult::Lost(next) => {
-                    let end = next.min(limit);
-                    metrics.corrupt_reads += end - ahead.end;
-                    let queue = collector.queue(queue_index).id.queue;
-                    collector.pending.missed.add(queue, ahead.end..end, Status::Corrupt);
-                    ahead.end = end;
-                    continue;
-                }
-                LocateResult::Unreadable => {
-                    ahead.stop_reason = ScanStopReason::Unreadable;
-                    break;
-                }
-                LocateResult::NotFound => break,
-            };
+        let (base, entries) = match locate(
+            queues,
+            log,
+            index_pages,
+            scratch,
+            slot,
+            ahead.scanned_end_offset,
+            max_entries,
+        ) {
+            LocateResult::Found(base, entries) => (base, entries),
+            LocateResult::NeedsPages(page) => {
+                ahead.stop_reason = ScanStopReason::NeedsRead(RequiredRead::IndexPages(page));
+                break;
+            }
+            LocateResult::LostUntil(_) if cx.repairs.awaits_missing_rows(cx.now) => break,
+            LocateResult::LostUntil(next) => {
+                let end = next.min(limit);
+                metrics.corrupt_reads += end - ahead.scanned_end_offset;
+                let queue = collector.queue(queue_index).id.queue;
+                collector.pending.missed.add(queue, ahead.scanned_end_offset..end, Status::Corrupt);
+                ahead.scanned_end_offset = end;
+                continue;
+            }
+            LocateResult::Unreadable => {
+                ahead.stop_reason = ScanStopReason::Unreadable;
+                break;
+            }
+            LocateResult::NotFound => break,
+        };
         for entry in entries {
-            if ahead.end >= limit || ahead.found.len() >= capacity {
+            if ahead.scanned_end_offset >= limit || ahead.found.len() >= capacity {
                 break;
             }
             if collector.pending.filter.as_ref().is_none_or(|filter| filter.may_match(entry)) {
-                ahead.found.push((ahead.end, record_position(base, entry), entry.bytes));
+                ahead.found.push((
+                    ahead.scanned_end_offset,
+                    record_position(base, entry),
+                    entry.bytes,
+                ));
             } else if collector.filter_work >= FILTER_WORK_MAX {
                 ahead.stop_reason = ScanStopReason::BudgetSpent;
                 return ahead;
-            } else if keeps_unmatched && ahead.unmatched.len() >= unmatched_max {
+            } else if keeps_unmatched && ahead.unmatched_offsets.len() >= unmatched_max {
                 ahead.stop_reason = ScanStopReason::UnmatchedLimit;
                 return ahead;
             } else {
                 collector.filter_work += 1;
-                ahead.unmatched.extend(keeps_unmatched.then_some(ahead.end));
+                ahead.unmatched_offsets.extend(keeps_unmatched.then_some(ahead.scanned_end_offset));
             }
-            ahead.end += 1;
+            ahead.scanned_end_offset += 1;
         }
     }
     ahead

@@ -1,10 +1,10 @@
 //! Lanes: messages that one consumer at a time gets, in order. They are the message groups of a FIFO
 //! topic. In other topics they are the queues for an orderly group, and otherwise the values of the
-//! property that a pop names in `binds_by`.
+//! property that a pop names in `sticky_property`.
 //!
 //! Invariants:
 //! - the first message of a lane goes to its holder, or to anybody if it has none;
-//! - later ones go only to the holder, which has all before them, and only with `binds_by`. So a
+//! - later ones go only to the holder, which has all before them, and only with `sticky_property`. So a
 //!   consumer that settles many messages at once does not wait for itself.
 
 use crate::context::ShardContext;
@@ -12,14 +12,14 @@ use crate::interface::{Block, BlockSlice, Memory};
 use crate::pop::PoppedBytes;
 use crate::pop::bindings::OrderingLane;
 use crate::pop::collect::{PopCollector, RecordLookup, apply_op, find_matching};
-use crate::pop::missed::record_missed;
+use crate::pop::missed::record_expired_or_lost;
 use crate::pop::pending::PendingPops;
 use crate::pop::receipts::wake_if_held_back;
 use crate::state::in_flight::InFlightMessage;
 use crate::state::pop_ops::PopOp;
 use ringmq_schema::limits::LENIENT_COUNT_MAX;
 use ringmq_schema::message::Message;
-use ringmq_schema::placement::{fnv1a, mix};
+use ringmq_schema::placement::{fnv1a, mix_bits};
 use ringmq_schema::record;
 
 /// Messages of a FIFO topic that have no message group share this lane of their queue.
@@ -27,13 +27,13 @@ const LANE_OF_QUEUE: u64 = 1;
 
 impl<B: Block> PopCollector<'_, B> {
     /// Whether the pop's messages may have ordering lanes, which only their records show.
-    pub(super) fn has_lanes(&self) -> bool {
-        self.is_fifo || self.pending.binds_by.is_some()
+    pub(super) fn may_have_ordering_lanes(&self) -> bool {
+        self.is_fifo || self.pending.sticky_property.is_some()
     }
 
     /// The hash of a message's lane; 0: it has none. Two lanes with the same hash are one.
-    pub(super) fn lane_of(&self, slice: &BlockSlice<B>) -> u64 {
-        let hash = |name: &str| mix(fnv1a(name.as_bytes())).max(LANE_OF_QUEUE + 1);
+    pub(super) fn ordering_key_hash_of(&self, slice: &BlockSlice<B>) -> u64 {
+        let hash = |name: &str| mix_bits(fnv1a(name.as_bytes())).max(LANE_OF_QUEUE + 1);
         if self.is_queue_ordered {
             return LANE_OF_QUEUE;
         }
@@ -41,19 +41,23 @@ impl<B: Block> PopCollector<'_, B> {
             let group = message_of(slice).and_then(|message| message.group());
             return group.filter(|group| !group.is_empty()).map_or(LANE_OF_QUEUE, hash);
         }
-        self.bound_value(slice).map_or(0, hash)
+        self.sticky_property_value(slice).map_or(0, hash)
     }
 
     /// The value of the property that binds a message.
-    fn bound_value<'s>(&self, slice: &'s BlockSlice<B>) -> Option<&'s str> {
-        let name = self.pending.binds_by.as_deref()?;
+    fn sticky_property_value<'s>(&self, slice: &'s BlockSlice<B>) -> Option<&'s str> {
+        let name = self.pending.sticky_property.as_deref()?;
         let mut properties = message_of(slice)?.properties()?.iter().take(LENIENT_COUNT_MAX);
         Some(properties.find(|property| property.key() == name)?.value())
             .filter(|it| !it.is_empty())
     }
 
     pub(super) fn lane(&self, queue_index: usize, hash: u64) -> OrderingLane {
-        OrderingLane { group: self.pending.group, queue: self.queue(queue_index).id, hash }
+        OrderingLane {
+            group: self.pending.group,
+            queue: self.queue(queue_index).id,
+            ordering_key_hash: hash,
+        }
     }
 }
 
@@ -63,7 +67,7 @@ fn message_of<B: Block>(slice: &BlockSlice<B>) -> Option<Message<'_>> {
 
 impl<B: Block> PendingPops<B> {
     /// Whether a pop may receive the first message of a lane.
-    pub(super) fn is_lane_open(
+    pub(super) fn may_claim_lane(
         &self,
         queue_index: usize,
         hash: u64,
@@ -89,7 +93,7 @@ impl<B: Block> PendingPops<B> {
         let lane = collector.lane(queue_index, hash);
         let flights = cx.state.pops.get(lane.group, lane.queue);
         let Some(flights) = flights.filter(|flights| flights.is_lane_busy(hash)) else {
-            return self.is_lane_open(queue_index, hash, collector);
+            return self.may_claim_lane(queue_index, hash, collector);
         };
         let next = self.bindings.next_offset(lane, collector.pending.reply_to.connection);
         !collector.is_fifo && next.is_some_and(|next| flights.first_in_lane(hash, next).is_none())
@@ -104,18 +108,18 @@ impl<B: Block> PendingPops<B> {
         flight: InFlightMessage,
         collector: &mut PopCollector<'_, B>,
     ) {
-        apply_op(cx, queue_index, PopOp::Out { offset, message: flight }, collector);
-        self.offer_to_holder(cx, collector.lane(queue_index, flight.lane), offset);
+        apply_op(cx, queue_index, PopOp::InFlight { offset, message: flight }, collector);
+        self.notify_lane_holder(cx, collector.lane(queue_index, flight.ordering_key_hash), offset);
     }
 
     /// Lets the holder of a lane know that the message at `offset` waits.
-    pub(super) fn offer_to_holder<M: Memory<Block = B>>(
+    pub(super) fn notify_lane_holder<M: Memory<Block = B>>(
         &mut self,
         cx: &mut ShardContext<M>,
         lane: OrderingLane,
         offset: u64,
     ) {
-        if self.bindings.mark_waiting(lane, offset) {
+        if self.bindings.mark_backlog_if_bound(lane, offset) {
             self.schedule_redelivery(cx.state.pops.now_ms(cx.now));
             wake_if_held_back(cx, lane.group, lane.queue);
         }
@@ -130,15 +134,18 @@ impl<B: Block> PendingPops<B> {
         piece: &PoppedBytes<B>,
         collector: &PopCollector<'_, B>,
     ) {
-        if !matches!(piece, PoppedBytes::Ready(slice) if collector.bound_value(slice).is_some()) {
+        if !matches!(piece, PoppedBytes::Ready(slice) if collector.sticky_property_value(slice).is_some())
+        {
             self.bindings.unbind(lane);
             return;
         }
         let connection = collector.pending.reply_to.connection;
         self.bindings.bind(lane, connection, offset, collector.now_ms, cx.config.pop_bindings);
         let flights = cx.state.pops.get(lane.group, lane.queue);
-        if flights.is_some_and(|flights| flights.first_in_lane(lane.hash, offset + 1).is_some()) {
-            self.bindings.mark_waiting(lane, offset + 1);
+        if flights.is_some_and(|flights| {
+            flights.first_in_lane(lane.ordering_key_hash, offset + 1).is_some()
+        }) {
+            self.bindings.mark_backlog_if_bound(lane, offset + 1);
         }
     }
 
@@ -151,16 +158,16 @@ impl<B: Block> PendingPops<B> {
         collector: &mut PopCollector<'_, B>,
     ) -> bool {
         let mut from =
-            Some(0).filter(|_| !collector.is_fifo && collector.pending.binds_by.is_some());
+            Some(0).filter(|_| !collector.is_fifo && collector.pending.sticky_property.is_some());
         let connection = collector.pending.reply_to.connection;
         while let Some(hash) = from.filter(|_| collector.remaining_capacity() > 0)
             && let Some(lane) =
-                self.bindings.next_waiting_lane(connection, collector.lane(queue_index, hash))
+                self.bindings.next_lane_with_backlog(connection, collector.lane(queue_index, hash))
         {
             if !self.collect_lane(cx, queue_index, lane, collector) {
                 return false;
             }
-            from = lane.hash.checked_add(1);
+            from = lane.ordering_key_hash.checked_add(1);
         }
         true
     }
@@ -173,20 +180,26 @@ impl<B: Block> PendingPops<B> {
         lane: OrderingLane,
         collector: &mut PopCollector<'_, B>,
     ) -> bool {
-        let filter =
-            collector.pending.filter.clone().filter(|_| collector.pending.sharing_filter.is_some());
+        let filter = collector
+            .pending
+            .filter
+            .clone()
+            .filter(|_| collector.pending.keep_unmatched_filter_id.is_some());
         while let Some(next) =
             self.bindings.next_offset(lane, collector.pending.reply_to.connection)
         {
             let flights = cx.state.pops.get(lane.group, lane.queue);
-            let Some((offset, flight)) = flights.and_then(|it| it.first_in_lane(lane.hash, next))
+            let Some((offset, flight)) =
+                flights.and_then(|it| it.first_in_lane(lane.ordering_key_hash, next))
             else {
-                self.bindings.clear_waiting(lane);
+                self.bindings.clear_backlog(lane);
                 break;
             };
             // An earlier holder may still have the message. A dead letter is moved when it is the
             // first of its lane.
-            if flight.until_ms > collector.now_ms || flight.attempt >= cx.max_attempts(lane.group) {
+            if flight.invisible_until_ms > collector.now_ms
+                || flight.attempt >= cx.max_attempts(lane.group)
+            {
                 break;
             }
             match find_matching(cx, queue_index, offset, filter.as_ref(), collector) {
@@ -205,11 +218,11 @@ impl<B: Block> PendingPops<B> {
                 RecordLookup::FilteredOut => {
                     self.skip_unmatched(cx, queue_index, offset, flight, collector)
                 }
-                RecordLookup::Gone => {
-                    record_missed(cx, queue_index, offset..offset + 1, collector);
+                RecordLookup::ExpiredOrLost => {
+                    record_expired_or_lost(cx, queue_index, offset..offset + 1, collector);
                     apply_op(cx, queue_index, PopOp::Done { offset }, collector);
                 }
-                RecordLookup::Wait => return false,
+                RecordLookup::NotYetReadable => return false,
             }
         }
         true

@@ -12,9 +12,9 @@ const RANGES_MAX: usize = 256;
 
 /// Offset ranges that a pop skipped as expired or corrupt, by queue.
 #[derive(Debug, Default)]
-pub(crate) struct MissedRanges(Vec<PopMissed>);
+pub(crate) struct ExpiredOrLostRanges(Vec<PopMissed>);
 
-impl MissedRanges {
+impl ExpiredOrLostRanges {
     pub(crate) fn add(&mut self, queue: u32, offsets: Range<u64>, status: Status) {
         let Range { mut start, end } = offsets;
         let last = self.0.iter_mut().rfind(|last| last.queue() == queue);
@@ -51,7 +51,7 @@ impl MissedRanges {
 }
 
 /// Records that a group misses these messages of a queue.
-pub(super) fn record_missed<M: Memory>(
+pub(super) fn record_expired_or_lost<M: Memory>(
     cx: &ShardContext<M>,
     queue_index: usize,
     offsets: Range<u64>,
@@ -59,7 +59,7 @@ pub(super) fn record_missed<M: Memory>(
 ) {
     let pop_queue = collector.queue(queue_index);
     // Retention has removed those before `min`; the others are corrupt.
-    let min = cx.state.queues.at(pop_queue.slot).min.clamp(offsets.start, offsets.end);
+    let min = cx.state.queues.at(pop_queue.slot).min_offset.clamp(offsets.start, offsets.end);
     let queue = pop_queue.id.queue;
     let missed = &mut collector.pending.missed;
     missed.add(queue, offsets.start..min, Status::OffsetOutOfRange);
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn only_offsets_before_the_pop_position_are_reported_missed() {
-        let mut missed = MissedRanges::default();
+        let mut missed = ExpiredOrLostRanges::default();
         missed.add(0, 3..5, Status::Corrupt);
         missed.add(1, 3..9, Status::Corrupt);
         missed.add(0, 7..9, Status::Corrupt);

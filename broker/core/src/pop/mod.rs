@@ -26,20 +26,20 @@ mod missed;
 pub(crate) mod pending;
 pub(crate) mod receipts;
 
-use crate::calls::wait_queue::{FairnessKey, FunctionCaller};
+use crate::calls::wait_queue::{FairnessKey, FilteringRequestId};
 use crate::context::ShardContext;
 use crate::context::checks::unknown_topic;
 use crate::context::deferred::DeferredStep;
 use crate::context::index_reads::read_pages;
-use crate::context::record_reads::{RecordAvailability, find_record};
+use crate::context::record_reads::{RecordAvailability, find_cached_or_start_read};
 use crate::fetch::response::push_slice;
 use crate::filter::MessageFilter;
 use crate::interface::{Action, Block, BlockSlice, Memory, Outbox};
 use crate::peer::QueueId;
 use crate::pop::before_flush::resolve_response_bytes;
 use crate::pop::collect::{CollectedMessages, RequiredRead};
-use crate::pop::missed::MissedRanges;
-use crate::pop::pending::{PendingPop, PendingPops, PopConsumer, PopQueue};
+use crate::pop::missed::ExpiredOrLostRanges;
+use crate::pop::pending::{PendingPop, PendingPops, PopConsumer, PopRequestQueue};
 use crate::queue::ConsumerWaiter;
 use crate::request::{
     ReplyTo, RequestError, RequestResult, check_queue_count, parse_table, request_error,
@@ -70,7 +70,7 @@ pub(crate) struct PendingPopResponse<B> {
     reply_to: ReplyTo,
     missed: Vec<PopMissed>,
     records: Vec<Popped>,
-    pieces: Vec<PoppedBytes<B>>,
+    record_bytes: Vec<PoppedBytes<B>>,
     throttled_ms: u32,
 }
 
@@ -109,7 +109,7 @@ impl<B: Block> PendingPops<B> {
         let request = parse_table::<Pop<'_>>(table)?;
         let group = request.group();
         let topic = request.topic();
-        cx.check_group(group)?;
+        cx.check_group_exists(group)?;
         if request.end_waiting() {
             let consumer = PopConsumer { connection: reply_to.connection, group };
             self.end_long_polls(cx, Some(consumer), out);
@@ -156,40 +156,40 @@ impl<B: Block> PendingPops<B> {
         for (id, start) in requested_queues(cx, &request)? {
             match cx.check_readable(id) {
                 // The other queues are served while one moves.
-                Err(_) if cx.state.registry.is_closed(id) => continue,
+                Err(_) if cx.state.registry.is_queue_closed_by_move(id) => continue,
                 checked => checked?,
             }
-            queues.push(PopQueue {
+            queues.push(PopRequestQueue {
                 id,
                 slot: cx.state.queues.slot_or_new(id),
-                start,
-                failed: false,
+                start_offset: start,
+                has_read_failed: false,
             });
         }
         let mut pending = PendingPop {
             reply_to,
             group,
             topic,
-            missed: MissedRanges::default(),
+            missed: ExpiredOrLostRanges::default(),
             queues,
             filter,
-            sharing_filter,
-            binds_by: binds_by.map(Box::from),
+            keep_unmatched_filter_id: sharing_filter,
+            sticky_property: binds_by.map(Box::from),
             max_records: request.max_records() as usize,
             max_bytes: u64::from(request.max_bytes())
                 .min(cx.config.fetch_bytes.min(FETCH_BYTES_MAX) as u64),
             invisible_ms: i64::from(invisible_ms),
-            may_wait: request.wait_ms() > 0,
-            due_us: now.mono_us + u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000,
-            resume_us: None,
+            accepts_unflushed: request.wait_ms() > 0,
+            deadline_us: now.mono_us + u64::from(request.wait_ms().min(LONG_POLL_MS_MAX)) * 1000,
+            throttled_until_us: None,
             is_throttled: false,
-            block: None,
-            reading: None,
+            last_read_block: None,
+            reading_queue_index: None,
             last_read_queue: None,
-            is_read_isolated: false,
+            reads_single_record: false,
             read_rounds: 0,
             times_queued: 0,
-            is_queued: false,
+            awaits_filter_function: false,
             is_dead_lettering: false,
         };
         self.register_filter(&mut pending, now.mono_us);
@@ -210,38 +210,44 @@ impl<B: Block> PendingPops<B> {
         if pending.is_dead_lettering {
             return self.dead_letter_exhausted(cx, pop, pending, out);
         }
-        if let Err(error) = check_pop(cx, &pending) {
+        if let Err(error) = revalidate_pop(cx, &pending) {
             let reply_to = pending.reply_to;
             self.unregister(cx, pop, pending);
             return cx.reject(reply_to, &error, out);
         }
         let mut ops = PopOpWriter::new(pending.group, cx.state.pops.now_ms(now));
         init_start_offsets(cx, &mut pending, &mut ops, out);
-        let CollectedMessages { records, pieces, need, is_cut_short, needs_turn } =
-            self.collect(cx, &mut pending, &mut ops, out);
+        let CollectedMessages {
+            records,
+            record_bytes: pieces,
+            required_read: need,
+            is_budget_spent: is_cut_short,
+            awaits_filter_function: needs_turn,
+        } = self.collect(cx, &mut pending, &mut ops, out);
         let has_unflushed = any_unflushed(&pieces);
         // This costs nothing if the open unit is to be durable anyway.
-        let durable = has_unflushed && cx.log.is_open_durable();
+        let durable = has_unflushed && cx.log.open_unit_needs_sync();
         let end = if ops.is_empty() {
             cx.log.appended()
         } else {
             cx.log.append_state(RecordKind::Pop, &ops.finish(), durable, now, out)
         };
-        let has_expired = pending.due_us <= now.mono_us || cx.stopping;
+        let has_expired = pending.deadline_us <= now.mono_us || cx.stopping;
         // Missed messages are reported at once.
         let must_respond =
             pending.read_rounds >= READ_ROUNDS_MAX || is_cut_short || !pending.missed.is_empty();
         let may_queue = cx.may_queue_for_functions(pending.times_queued);
         match need {
             _ if needs_turn && may_queue && records.is_empty() && pending.missed.is_empty() => {
-                (pending.is_queued, pending.times_queued) = (true, pending.times_queued + 1);
+                (pending.awaits_filter_function, pending.times_queued) =
+                    (true, pending.times_queued + 1);
                 cx.function_queue.enqueue(
                     FairnessKey::Group(pending.group),
-                    FunctionCaller::Pop(pop),
-                    pending.block.take(),
+                    FilteringRequestId::Pop(pop),
+                    pending.last_read_block.take(),
                     now.mono_us,
                 );
-                self.pending.insert(pop, pending);
+                self.pops_by_id.insert(pop, pending);
             }
             Some((at, need)) if records.is_empty() && pending.max_records > 0 && !must_respond => {
                 self.read_for_pop(cx, pop, pending, at, need, out);
@@ -252,8 +258,9 @@ impl<B: Block> PendingPops<B> {
             _ => {
                 let reply_to = pending.reply_to;
                 let missed = pending.missed.take();
-                let failed = pending.queues.iter().filter(|pop_queue| pop_queue.failed).count();
-                let resume_us = pending.resume_us.filter(|_| pending.is_throttled);
+                let failed =
+                    pending.queues.iter().filter(|pop_queue| pop_queue.has_read_failed).count();
+                let resume_us = pending.throttled_until_us.filter(|_| pending.is_throttled);
                 let throttled_ms =
                     resume_us.map_or(0, |at| (at.saturating_sub(now.mono_us) / 1000 + 1) as u32);
                 let all_failed = failed > 0 && failed == pending.queues.len();
@@ -262,8 +269,13 @@ impl<B: Block> PendingPops<B> {
                     let text = "the next messages of these queues cannot be read from disk";
                     return cx.reject(reply_to, &request_error(Status::ReadFailed, text), out);
                 }
-                let response =
-                    PendingPopResponse { reply_to, missed, records, pieces, throttled_ms };
+                let response = PendingPopResponse {
+                    reply_to,
+                    missed,
+                    records,
+                    record_bytes: pieces,
+                    throttled_ms,
+                };
                 if has_unflushed {
                     if !durable {
                         cx.sync_target = end;
@@ -271,13 +283,13 @@ impl<B: Block> PendingPops<B> {
                     let number = self.next_id();
                     self.responses.insert(number, response);
                     cx.log.tail.pin();
-                    cx.deferred.push(end, true, DeferredStep::Popped(number));
+                    cx.deferred.push(end, true, DeferredStep::RespondToPop(number));
                 } else if cx.log.staged() < end {
                     // Even without changes the response depends on earlier ones, which the device
                     // may not have yet.
                     let number = self.next_id();
                     self.responses.insert(number, response);
-                    cx.deferred.push(end, false, DeferredStep::Popped(number));
+                    cx.deferred.push(end, false, DeferredStep::RespondToPop(number));
                 } else {
                     send_pop_response(cx, response, out);
                 }
@@ -318,20 +330,20 @@ impl<B: Block> PendingPops<B> {
         cx: &mut ShardContext<M>,
         pop: u64,
         mut pending: PendingPop<M::Block>,
-        at: usize,
+        queue_index: usize,
         need: RequiredRead,
         out: &mut Outbox<M::Block>,
     ) {
         pending.read_rounds += 1;
-        pending.reading = Some(at);
-        pending.block = None;
-        let alone = pending.is_read_isolated;
-        self.pending.insert(pop, pending);
+        pending.reading_queue_index = Some(queue_index);
+        pending.last_read_block = None;
+        let alone = pending.reads_single_record;
+        self.pops_by_id.insert(pop, pending);
         let waiter = ConsumerWaiter::Pop(pop);
         match need {
-            RequiredRead::Page(page) => read_pages(cx, Some(waiter), page, out),
+            RequiredRead::IndexPages(page) => read_pages(cx, Some(waiter), page, out),
             RequiredRead::Record(position, bytes) => {
-                match find_record(cx, waiter, position, bytes, alone, out) {
+                match find_cached_or_start_read(cx, waiter, position, bytes, alone, out) {
                     RecordAvailability::Reading { .. } => {}
                     RecordAvailability::Cached(start, block) => {
                         self.complete_log_read(cx, pop, start, Ok(&block), out)
@@ -348,12 +360,12 @@ fn pop_filter<M: Memory>(
     request: &Pop<'_>,
 ) -> Result<Option<MessageFilter>, RequestError> {
     let tags: Vec<u32> = request.tags().into_iter().flatten().collect();
-    cx.check_tags(tags.len())?;
+    cx.check_filter_tag_limit(tags.len())?;
     match request.sql() {
         None if tags.is_empty() => Ok(None),
         None => Ok(Some(MessageFilter::Tags(tags))),
         Some(text) if tags.is_empty() => {
-            let sql = cx.programs.get_or_parse(text)?;
+            let sql = cx.sql_filter_cache.get_or_parse(text)?;
             cx.bind_filter(MessageFilter::Sql(sql)).map(Some)
         }
         Some(_) => {
@@ -388,8 +400,11 @@ fn requested_queues<M: Memory>(
 }
 
 /// Checks again what was checked when the pop arrived.
-fn check_pop<M: Memory>(cx: &ShardContext<M>, pending: &PendingPop<M::Block>) -> RequestResult {
-    cx.check_group(pending.group)?;
+fn revalidate_pop<M: Memory>(
+    cx: &ShardContext<M>,
+    pending: &PendingPop<M::Block>,
+) -> RequestResult {
+    cx.check_group_exists(pending.group)?;
     cx.check_can_write()?;
     pending.queues.iter().try_for_each(|pop_queue| cx.check_readable(pop_queue.id))
 }
@@ -407,9 +422,9 @@ fn init_start_offsets<M: Memory>(
         }
         let queue = cx.state.queues.at(pop_queue.slot);
         let committed = cx.state.offsets.get(pending.group, pop_queue.id).committed;
-        let next = match (committed, pop_queue.start) {
+        let next = match (committed, pop_queue.start_offset) {
             (Some(committed), _) => committed,
-            (None, START_FIRST) => queue.min,
+            (None, START_FIRST) => queue.min_offset,
             (None, START_RECORDED) => {
                 cx.state.start_offsets.start_offset(pending.group, pop_queue.id).unwrap_or(0)
             }
@@ -417,23 +432,23 @@ fn init_start_offsets<M: Memory>(
             (None, START_LAST) => queue.next,
             (None, start) => u64::try_from(start).unwrap_or(queue.next),
         };
-        if committed.is_some() && next < queue.min {
+        if committed.is_some() && next < queue.min_offset {
             let queue = pop_queue.id.queue;
             let status = Status::OffsetOutOfRange;
-            pending.missed.add(queue, next..cx.state.queues.at(pop_queue.slot).min, status);
+            pending.missed.add(queue, next..cx.state.queues.at(pop_queue.slot).min_offset, status);
         }
-        let op = PopOp::Begin { next: next.clamp(queue.min, queue.next) };
+        let op = PopOp::StartAt { next: next.clamp(queue.min_offset, queue.next) };
         cx.state.pops.apply(pending.group, pop_queue.id, op);
         ops.add(pop_queue.id, op);
         let at_ms = cx.state.pops.now_ms(cx.now);
-        cx.state.pops.apply(pending.group, pop_queue.id, PopOp::Used { at_ms });
-        cx.report_start(pending.group, pop_queue.id.topic, out);
+        cx.state.pops.apply(pending.group, pop_queue.id, PopOp::LastUsed { at_ms });
+        cx.request_start_time_record(pending.group, pop_queue.id.topic, out);
     }
 }
 
 /// Lets the tail cache evict what a response pinned there.
 fn unpin_tail_cache<M: Memory>(cx: &mut ShardContext<M>, response: &PendingPopResponse<M::Block>) {
-    if any_unflushed(&response.pieces) {
+    if any_unflushed(&response.record_bytes) {
         cx.log.tail.unpin();
     }
 }
@@ -451,16 +466,16 @@ fn send_pop_response<M: Memory>(
     cx.metrics.messages_out += records.len() as u64;
     cx.metrics.bytes_out += run_bytes as u64;
     cx.metrics.popped += records.len() as u64;
-    let start = out.heads.len();
+    let start = out.response_heads.len();
     let ReplyTo { connection, correlation, opcode, .. } = reply_to;
-    cx.frames.response(&mut out.heads, opcode, correlation, run_bytes, |fbb| {
+    cx.frames.response(&mut out.response_heads, opcode, correlation, run_bytes, |fbb| {
         let records = Some(fbb.create_vector(&records));
         let missed = (!missed.is_empty()).then(|| fbb.create_vector(&missed));
         PopAnswer::create(fbb, &PopAnswerArgs { records, missed, throttled_ms })
     });
-    let first = out.slices.len();
+    let first = out.record_slices.len();
     slices.into_iter().for_each(|slice| push_slice(slice, first, out));
-    let head = start..out.heads.len();
-    let slices = first..out.slices.len();
+    let head = start..out.response_heads.len();
+    let slices = first..out.record_slices.len();
     out.actions.push(Action::Respond { connection, head, slices });
 }

@@ -6,10 +6,10 @@ use crate::hash_map::IntMap;
 use crate::interface::{Block, ConnectionId, DiskError, Memory, Now, Outbox};
 use crate::peer::QueueId;
 use crate::pop::PendingPopResponse;
-use crate::pop::bindings::LaneBindings;
+use crate::pop::bindings::OrderingLaneBindings;
 use crate::pop::expiry::InFlightSweeper;
-use crate::pop::filters::{FilterMix, PopFilters};
-use crate::pop::missed::MissedRanges;
+use crate::pop::filters::{GroupFilterAgreement, PopFiltersByGroupTopic};
+use crate::pop::missed::ExpiredOrLostRanges;
 use crate::queue::ConsumerWaiter;
 use crate::reads::record_slices::LogBlock;
 use crate::request::ReplyTo;
@@ -22,13 +22,13 @@ const REDELIVERY_BACKOFF_MS: i64 = 1_000;
 
 /// One queue of a pop request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PopQueue {
+pub(crate) struct PopRequestQueue {
     pub(crate) id: QueueId,
     pub(crate) slot: u32,
     /// The group's start offset, as given in the request.
-    pub(crate) start: i64,
+    pub(crate) start_offset: i64,
     /// The queue's next message could not be read.
-    pub(crate) failed: bool,
+    pub(crate) has_read_failed: bool,
 }
 
 /// A connection that pops for a consumer group.
@@ -45,36 +45,36 @@ pub(crate) struct PendingPop<B> {
     pub(crate) group: u32,
     pub(crate) topic: u32,
     /// Messages that the pop skipped, and has not reported yet.
-    pub(super) missed: MissedRanges,
-    pub(crate) queues: Vec<PopQueue>,
+    pub(super) missed: ExpiredOrLostRanges,
+    pub(crate) queues: Vec<PopRequestQueue>,
     pub(crate) filter: Option<MessageFilter>,
     /// Name of the filter, if unmatched messages stay available for others.
-    pub(super) sharing_filter: Option<Rc<str>>,
+    pub(super) keep_unmatched_filter_id: Option<Rc<str>>,
     /// Name of the property whose value binds messages to the connection.
-    pub(super) binds_by: Option<Box<str>>,
+    pub(super) sticky_property: Option<Box<str>>,
     pub(crate) max_records: usize,
     pub(crate) max_bytes: u64,
     pub(super) invisible_ms: i64,
     /// The pop also accepts messages that are not durable yet: its response is sent when they are.
-    pub(crate) may_wait: bool,
-    pub(crate) due_us: u64,
+    pub(crate) accepts_unflushed: bool,
+    pub(crate) deadline_us: u64,
     /// A rate limit delays the pop until this time.
-    pub(super) resume_us: Option<u64>,
-    /// The pop's queues have messages that wait for `resume_us`.
+    pub(super) throttled_until_us: Option<u64>,
+    /// The pop's queues have messages that wait for `throttled_until_us`.
     pub(super) is_throttled: bool,
     /// The block that was read last for the pop, with its position.
-    pub(crate) block: Option<LogBlock<B>>,
+    pub(crate) last_read_block: Option<LogBlock<B>>,
     /// Index of the queue for which a read is in flight.
-    pub(crate) reading: Option<usize>,
+    pub(crate) reading_queue_index: Option<usize>,
     /// Index of the queue for which something was read last. It is served first, so that the read
     /// is not in vain.
     pub(crate) last_read_queue: Option<usize>,
     /// Only the record that is needed is read, because a longer read failed.
-    pub(crate) is_read_isolated: bool,
+    pub(crate) reads_single_record: bool,
     pub(crate) read_rounds: u32,
     /// Whether the pop is queued to call filter functions, and how often it was since it last
     /// waited for messages.
-    pub(super) is_queued: bool,
+    pub(super) awaits_filter_function: bool,
     pub(super) times_queued: u8,
     /// An internal pop without a client: the shard uses it to move messages to the dead letters.
     pub(super) is_dead_lettering: bool,
@@ -83,7 +83,7 @@ pub(crate) struct PendingPop<B> {
 impl<B> PendingPop<B> {
     /// The earliest time at which a message of a queue can be redelivered to this pop.
     fn next_redelivery_ms(&self, flights: &QueuePopState) -> Option<i64> {
-        match &self.sharing_filter {
+        match &self.keep_unmatched_filter_id {
             Some(filter) => flights.next_visible_for_filter(filter),
             None => flights.next_visible_ms(),
         }
@@ -93,32 +93,32 @@ impl<B> PendingPop<B> {
 /// Pending pops, and responses that wait for their log record, by id.
 #[derive(Debug)]
 pub(crate) struct PendingPops<B> {
-    pub(crate) pending: IntMap<u64, PendingPop<B>>,
-    due: BTreeSet<(u64, u64)>,
+    pub(crate) pops_by_id: IntMap<u64, PendingPop<B>>,
+    deadlines: BTreeSet<(u64, u64)>,
     /// Pops that a rate limit holds back: when to serve them again, and their ids.
-    resumes: BTreeSet<(u64, u64)>,
+    throttle_deadlines: BTreeSet<(u64, u64)>,
     /// When to look for messages that are available again, ms since epoch.
     redelivery_check_ms: Option<i64>,
     pub(crate) responses: IntMap<u64, PendingPopResponse<B>>,
-    pub(crate) rotation: usize,
-    filters: PopFilters,
+    pub(crate) round_robin_counter: usize,
+    filters: PopFiltersByGroupTopic,
     pub(super) sweeper: InFlightSweeper,
-    pub(super) bindings: LaneBindings,
+    pub(super) bindings: OrderingLaneBindings,
     last_id: u64,
 }
 
 impl<B> Default for PendingPops<B> {
     fn default() -> PendingPops<B> {
         PendingPops {
-            pending: IntMap::default(),
-            due: BTreeSet::new(),
-            resumes: BTreeSet::new(),
+            pops_by_id: IntMap::default(),
+            deadlines: BTreeSet::new(),
+            throttle_deadlines: BTreeSet::new(),
             redelivery_check_ms: None,
             responses: IntMap::default(),
-            rotation: 0,
-            filters: PopFilters::default(),
+            round_robin_counter: 0,
+            filters: PopFiltersByGroupTopic::default(),
             sweeper: InFlightSweeper::default(),
-            bindings: LaneBindings::default(),
+            bindings: OrderingLaneBindings::default(),
             last_id: 0,
         }
     }
@@ -126,13 +126,14 @@ impl<B> Default for PendingPops<B> {
 
 impl<B> PendingPops<B> {
     pub(crate) fn len(&self) -> usize {
-        self.pending.len()
+        self.pops_by_id.len()
     }
 
     /// Pops that wait for a read.
-    pub(crate) fn readers(&self) -> impl Iterator<Item = u64> {
-        let reads = |(pop, pending): (&u64, &PendingPop<B>)| pending.reading.map(|_| *pop);
-        self.pending.iter().filter_map(reads)
+    pub(crate) fn pops_awaiting_read(&self) -> impl Iterator<Item = u64> {
+        let reads =
+            |(pop, pending): (&u64, &PendingPop<B>)| pending.reading_queue_index.map(|_| *pop);
+        self.pops_by_id.iter().filter_map(reads)
     }
 
     pub(crate) fn next_id(&mut self) -> u64 {
@@ -143,13 +144,14 @@ impl<B> PendingPops<B> {
     /// Makes the pops of a group leave messages to each other while their filters differ.
     pub(super) fn register_filter(&mut self, pop: &mut PendingPop<B>, now_us: u64) {
         let mix = self.filters.register(pop, now_us);
-        if mix != FilterMix::Uniform {
-            pop.sharing_filter = pop.filter.as_ref().map(MessageFilter::identity);
+        if mix != GroupFilterAgreement::Uniform {
+            pop.keep_unmatched_filter_id = pop.filter.as_ref().map(MessageFilter::identity);
         }
-        if mix == FilterMix::Changed {
-            for waiting in self.pending.values_mut() {
+        if mix == GroupFilterAgreement::MixedWithNewFilter {
+            for waiting in self.pops_by_id.values_mut() {
                 if waiting.group == pop.group && waiting.topic == pop.topic {
-                    waiting.sharing_filter = waiting.filter.as_ref().map(MessageFilter::identity);
+                    waiting.keep_unmatched_filter_id =
+                        waiting.filter.as_ref().map(MessageFilter::identity);
                 }
             }
         }
@@ -175,13 +177,13 @@ impl<B> PendingPops<B> {
             let left = ms.saturating_sub(now_ms).clamp(0, 3_600_000);
             now.mono_us + left as u64 * 1000
         };
-        let due = self.due.first().into_iter().chain(self.resumes.first());
+        let due = self.deadlines.first().into_iter().chain(self.throttle_deadlines.first());
         due.map(|(due, _)| *due).chain(self.redelivery_check_ms.map(at)).min()
     }
 
     /// Schedules a check for when a message will be available again, if a pop waits.
     pub(super) fn schedule_redelivery(&mut self, until_ms: i64) {
-        if !self.due.is_empty() {
+        if !self.deadlines.is_empty() {
             self.redelivery_check_ms =
                 Some(self.redelivery_check_ms.map_or(until_ms, |alarm| alarm.min(until_ms)));
         }
@@ -196,21 +198,21 @@ impl<B: Block> PendingPops<B> {
         pop: u64,
         mut pending: PendingPop<M::Block>,
     ) {
-        self.due.insert((pending.due_us, pop));
-        if let Some(resume_us) = pending.resume_us {
-            self.resumes.insert((resume_us, pop));
+        self.deadlines.insert((pending.deadline_us, pop));
+        if let Some(resume_us) = pending.throttled_until_us {
+            self.throttle_deadlines.insert((resume_us, pop));
         }
         (pending.read_rounds, pending.times_queued) = (0, 0);
-        pending.is_read_isolated = false;
-        (pending.block, pending.last_read_queue) = (None, None);
+        pending.reads_single_record = false;
+        (pending.last_read_block, pending.last_read_queue) = (None, None);
         let now_ms = cx.state.pops.now_ms(cx.now);
-        if pending.binds_by.is_some() {
-            let wait_ms = pending.due_us.saturating_sub(cx.now.mono_us) / 1000;
+        if pending.sticky_property.is_some() {
+            let wait_ms = pending.deadline_us.saturating_sub(cx.now.mono_us) / 1000;
             self.bindings.keep_alive(pending.reply_to.connection, now_ms + wait_ms as i64);
         }
         for pop_queue in &mut pending.queues {
-            pop_queue.failed = false;
-            let waiting = &mut cx.state.queues.at_mut(pop_queue.slot).waiting;
+            pop_queue.has_read_failed = false;
+            let waiting = &mut cx.state.queues.at_mut(pop_queue.slot).waiters;
             if !waiting.contains(&ConsumerWaiter::Pop(pop)) {
                 waiting.push(ConsumerWaiter::Pop(pop));
             }
@@ -226,7 +228,7 @@ impl<B: Block> PendingPops<B> {
                 self.schedule_redelivery(alarm_ms);
             }
         }
-        self.pending.insert(pop, pending);
+        self.pops_by_id.insert(pop, pending);
     }
 
     /// Ends a pop, and removes it from the waiter lists of its queues.
@@ -236,26 +238,26 @@ impl<B: Block> PendingPops<B> {
         pop: u64,
         pending: PendingPop<M::Block>,
     ) {
-        self.due.remove(&(pending.due_us, pop));
+        self.deadlines.remove(&(pending.deadline_us, pop));
         for pop_queue in pending.queues {
             cx.state
                 .queues
                 .at_mut(pop_queue.slot)
-                .waiting
+                .waiters
                 .retain(|waiting| *waiting != ConsumerWaiter::Pop(pop));
         }
     }
 
     /// Continues a pop that has its turn to call functions, or has waited for too long.
-    pub(crate) fn resume_queued<M: Memory<Block = B>>(
+    pub(crate) fn resume_after_function_wait<M: Memory<Block = B>>(
         &mut self,
         cx: &mut ShardContext<M>,
         pop: u64,
         block: Option<LogBlock<B>>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(mut pending) = self.pending.remove(&pop) else { return };
-        (pending.is_queued, pending.block) = (false, block);
+        let Some(mut pending) = self.pops_by_id.remove(&pop) else { return };
+        (pending.awaits_filter_function, pending.last_read_block) = (false, block);
         self.serve(cx, pop, pending, out);
     }
 
@@ -266,13 +268,15 @@ impl<B: Block> PendingPops<B> {
         pop: u64,
         out: &mut Outbox<M::Block>,
     ) {
-        match self.pending.remove(&pop) {
-            Some(pending) if pending.reading.is_some() || pending.is_queued => {
-                _ = self.pending.insert(pop, pending)
+        match self.pops_by_id.remove(&pop) {
+            Some(pending)
+                if pending.reading_queue_index.is_some() || pending.awaits_filter_function =>
+            {
+                _ = self.pops_by_id.insert(pop, pending)
             }
             Some(pending) => {
-                if let Some(resume_us) = pending.resume_us {
-                    self.resumes.remove(&(resume_us, pop));
+                if let Some(resume_us) = pending.throttled_until_us {
+                    self.throttle_deadlines.remove(&(resume_us, pop));
                 }
                 self.serve(cx, pop, pending, out);
             }
@@ -294,10 +298,10 @@ impl<B: Block> PendingPops<B> {
                     it.connection == pending.reply_to.connection && it.group == pending.group
                 })
         };
-        for pop in self.sorted_pops(is_selected) {
-            if let Some(pending) = self.pending.get_mut(&pop) {
-                self.due.remove(&(pending.due_us, pop));
-                pending.due_us = cx.now.mono_us;
+        for pop in self.sorted_pop_ids_where(is_selected) {
+            if let Some(pending) = self.pops_by_id.get_mut(&pop) {
+                self.deadlines.remove(&(pending.deadline_us, pop));
+                pending.deadline_us = cx.now.mono_us;
             }
             self.serve_parked(cx, pop, out);
         }
@@ -311,27 +315,29 @@ impl<B: Block> PendingPops<B> {
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        while let Some(&(due, pop)) = self.due.first() {
+        while let Some(&(due, pop)) = self.deadlines.first() {
             if due > now.mono_us {
                 break;
             }
-            self.due.pop_first();
+            self.deadlines.pop_first();
             self.serve_parked(cx, pop, out);
         }
-        while let Some(&(_, pop)) = self.resumes.first().filter(|(at, _)| *at <= now.mono_us) {
-            self.resumes.pop_first();
+        while let Some(&(_, pop)) =
+            self.throttle_deadlines.first().filter(|(at, _)| *at <= now.mono_us)
+        {
+            self.throttle_deadlines.pop_first();
             self.serve_parked(cx, pop, out);
         }
         self.step_dead_lettering(cx, out);
-        self.sweep_expired(cx, out);
+        self.drop_removed_by_retention(cx, out);
         let now_ms = cx.state.pops.now_ms(now);
         if self.redelivery_check_ms.is_none_or(|alarm| alarm > now_ms) {
             return;
         }
         self.redelivery_check_ms = None;
-        for pop in self.sorted_pops(|_| true) {
-            let Some(pending) = self.pending.get(&pop) else { continue };
-            let earliest = |pop_queue: &PopQueue| {
+        for pop in self.sorted_pop_ids_where(|_| true) {
+            let Some(pending) = self.pops_by_id.get(&pop) else { continue };
+            let earliest = |pop_queue: &PopRequestQueue| {
                 pending.next_redelivery_ms(cx.state.pops.get(pending.group, pop_queue.id)?)
             };
             match pending.queues.iter().filter_map(earliest).min() {
@@ -342,8 +348,8 @@ impl<B: Block> PendingPops<B> {
         }
     }
 
-    fn sorted_pops(&self, predicate: impl Fn(&PendingPop<B>) -> bool) -> Vec<u64> {
-        let pending = self.pending.iter().filter(|(_, pending)| predicate(pending));
+    fn sorted_pop_ids_where(&self, predicate: impl Fn(&PendingPop<B>) -> bool) -> Vec<u64> {
+        let pending = self.pops_by_id.iter().filter(|(_, pending)| predicate(pending));
         let mut pops: Vec<u64> = pending.map(|(pop, _)| *pop).collect();
         pops.sort_unstable();
         pops
@@ -357,7 +363,9 @@ impl<B: Block> PendingPops<B> {
         group: Option<u32>,
         out: &mut Outbox<M::Block>,
     ) {
-        for pop in self.sorted_pops(|pending| group.is_none_or(|group| pending.group == group)) {
+        for pop in
+            self.sorted_pop_ids_where(|pending| group.is_none_or(|group| pending.group == group))
+        {
             self.serve_parked(cx, pop, out);
         }
     }
@@ -367,8 +375,8 @@ impl<B: Block> PendingPops<B> {
         cx: &mut ShardContext<M>,
         connection: ConnectionId,
     ) {
-        for pop in self.sorted_pops(|pending| pending.reply_to.connection == connection) {
-            if let Some(pending) = self.pending.remove(&pop) {
+        for pop in self.sorted_pop_ids_where(|pending| pending.reply_to.connection == connection) {
+            if let Some(pending) = self.pops_by_id.remove(&pop) {
                 self.unregister(cx, pop, pending);
             }
         }
@@ -387,11 +395,11 @@ impl<B: Block> PendingPops<B> {
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        let Some(mut pending) = self.pending.remove(&pop) else { return };
-        let reading = pending.reading.take();
+        let Some(mut pending) = self.pops_by_id.remove(&pop) else { return };
+        let reading = pending.reading_queue_index.take();
         pending.last_read_queue = reading;
         if let Some(at) = reading.filter(|_| !is_readable) {
-            pending.queues[at].failed = true;
+            pending.queues[at].has_read_failed = true;
         }
         self.serve(cx, pop, pending, out);
         cx.log.group_commit(now, out);
@@ -407,18 +415,21 @@ impl<B: Block> PendingPops<B> {
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
-        let Some(mut pending) = self.pending.remove(&pop) else { return };
-        let reading = pending.reading.take();
+        let Some(mut pending) = self.pops_by_id.remove(&pop) else { return };
+        let reading = pending.reading_queue_index.take();
         pending.last_read_queue = reading;
-        let was_isolated = std::mem::take(&mut pending.is_read_isolated);
+        let was_isolated = std::mem::take(&mut pending.reads_single_record);
         match (result, reading) {
-            (Ok(block), _) => pending.block = Some(LogBlock { start, block: Rc::clone(block) }),
+            (Ok(block), _) => {
+                pending.last_read_block =
+                    Some(LogBlock { start_position: start, block: Rc::clone(block) })
+            }
             // Another part of the range may be the corrupt one: read only the record.
-            (Err(_), _) if !was_isolated => pending.is_read_isolated = true,
+            (Err(_), _) if !was_isolated => pending.reads_single_record = true,
             (Err(_), Some(at)) => {
                 cx.metrics.failed_reads += 1;
                 cx.reads.report_corrupt(start);
-                pending.queues[at].failed = true;
+                pending.queues[at].has_read_failed = true;
             }
             (Err(_), None) => {}
         }

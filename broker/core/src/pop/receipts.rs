@@ -68,21 +68,29 @@ impl<B: Block> PendingPops<B> {
                     Changed::new(0, 0, Status::BadReceipt.code(), 0, 0)
                 }
                 Ok(flight) => {
-                    let nonce = if keeps_receipt { flight.nonce } else { nonce };
+                    let nonce = if keeps_receipt { flight.receipt_nonce } else { nonce };
                     let flight = if request.uncounted() {
                         flight.to_released()
                     } else if is_release {
                         InFlightMessage { attempt: flight.attempt, ..flight.to_released() }
                     } else {
-                        InFlightMessage { until_ms, nonce, ..flight }
+                        InFlightMessage {
+                            invisible_until_ms: until_ms,
+                            receipt_nonce: nonce,
+                            ..flight
+                        }
                     };
-                    let op = PopOp::Out { offset: receipt.offset(), message: flight };
+                    let op = PopOp::InFlight { offset: receipt.offset(), message: flight };
                     cx.state.pops.apply(group, id, op);
                     ops.add(id, op);
                     self.schedule_redelivery(until_ms);
-                    let lane = OrderingLane { group, queue: id, hash: flight.lane };
+                    let lane = OrderingLane {
+                        group,
+                        queue: id,
+                        ordering_key_hash: flight.ordering_key_hash,
+                    };
                     match request.invisible_ms() {
-                        0 => self.offer_to_holder(cx, lane, receipt.offset()),
+                        0 => self.notify_lane_holder(cx, lane, receipt.offset()),
                         _ => self.bindings.renew_holder(lane, cx.state.pops.now_ms(now)),
                     }
                     Changed::new(nonce, until_ms, Status::Ok.code(), 0, 0)
@@ -103,7 +111,7 @@ impl<M: Memory> ShardContext<M> {
         let both = self.state.pops.get(group, id).zip(self.state.queues.get(id));
         both.is_some_and(|(flights, queue)| {
             flights.unclaimed_count() >= self.config.pop_unmatched
-                && flights.next_offset() < queue.visible
+                && flights.next_offset() < queue.visible_end
         })
     }
 
@@ -121,19 +129,19 @@ impl<M: Memory> ShardContext<M> {
             return;
         }
         let mut ops = PopOpWriter::new(group, self.state.pops.now_ms(now));
-        let op = PopOp::Begin { next };
+        let op = PopOp::StartAt { next };
         self.state.pops.apply(group, id, op);
         ops.add(id, op);
         self.log.append_state(RecordKind::Pop, &ops.finish(), false, now, out);
         if let Some(slot) = self.state.queues.slot(id) {
-            let waiting = std::mem::take(&mut self.state.queues.at_mut(slot).waiting);
+            let waiting = std::mem::take(&mut self.state.queues.at_mut(slot).waiters);
             self.wake(waiting);
         }
     }
 
     /// Skips new messages that a member of the group has read and committed. Messages that were
     /// delivered to a pop stay in flight: only a receipt settles them.
-    pub(crate) fn skip_committed(
+    pub(crate) fn advance_pops_to_committed(
         &mut self,
         group: u32,
         moved: &[CommittedOffset],
@@ -148,7 +156,7 @@ impl<M: Memory> ShardContext<M> {
                 .get(group, *queue)
                 .is_some_and(|flights| flights.next_offset() < *offset)
             {
-                let op = PopOp::Next { next: *offset };
+                let op = PopOp::AdvanceTo { next: *offset };
                 self.state.pops.apply(group, *queue, op);
                 ops.add(*queue, op);
             }
@@ -203,7 +211,7 @@ pub(crate) fn ack<M: Memory>(
 }
 
 fn check_receipts<M: Memory>(cx: &ShardContext<M>, group: u32, count: usize) -> RequestResult {
-    cx.check_group(group)?;
+    cx.check_group_exists(group)?;
     cx.check_can_write_cleanup()?;
     if count == 0 {
         return Err(request_error(Status::BadRequest, "the request names no receipts"));
@@ -222,7 +230,14 @@ fn resolve_receipt<M: Memory>(
     id: QueueId,
     receipt: &Receipt,
 ) -> Result<InFlightMessage, Status> {
-    if cx.state.registry.topic(id.topic).ok_or(Status::UnknownTopic)?.settings.is_closed(id.queue) {
+    if cx
+        .state
+        .registry
+        .topic(id.topic)
+        .ok_or(Status::UnknownTopic)?
+        .settings
+        .is_queue_closed_by_move(id.queue)
+    {
         return Err(Status::NotReady);
     }
     let flights = cx.state.pops.get(group, id);
@@ -240,7 +255,7 @@ pub(super) fn wake_if_held_back<M: Memory>(cx: &mut ShardContext<M>, group: u32,
     let all_full = cx.state.pops.in_flight() >= cx.config.pops_in_flight;
     let waits = flights.is_some_and(|flights| flights.has_blocked_messages() || is_full(flights));
     if let Some(slot) = cx.state.queues.slot(id).filter(|_| waits || all_full) {
-        let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiting);
+        let waiting = std::mem::take(&mut cx.state.queues.at_mut(slot).waiters);
         cx.wake(waiting);
     }
 }
@@ -258,5 +273,5 @@ fn log_and_respond<M: Memory, T>(
         return cx.respond(reply_to, out, build);
     }
     let end = cx.log.append_state(RecordKind::Pop, &ops.finish(), false, now, out);
-    cx.respond_at(end, false, reply_to, build);
+    cx.respond_at_log_position(end, false, reply_to, build);
 }

@@ -13,35 +13,35 @@ use ringmq_schema::zerocopy::FromBytes;
 /// The producer id and sequence number of a batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ProducerSequence {
-    producer: u64,
-    number: u32,
+    producer_id: u64,
+    sequence_number: u32,
 }
 
 /// Reads the sequence of a validated batch; `None`: its producer is not idempotent.
 #[inline(always)] // Most producers are not idempotent.
-pub(super) fn sequence_of(run: &[u8]) -> Result<Option<ProducerSequence>, RequestError> {
-    let Ok((header, _)) = RecordHeader::ref_from_prefix(run) else { return Ok(None) };
+pub(super) fn sequence_of(batch: &[u8]) -> Result<Option<ProducerSequence>, RequestError> {
+    let Ok((header, _)) = RecordHeader::ref_from_prefix(batch) else { return Ok(None) };
     let producer = header.producer_id.get();
     if producer == 0 {
         return Ok(None);
     }
-    check_sequence(run, producer, header.producer_sequence.get()).map(Some)
+    check_uniform_sequence(batch, producer, header.producer_sequence.get()).map(Some)
 }
 
 #[cold]
-fn check_sequence(
-    run: &[u8],
+fn check_uniform_sequence(
+    batch: &[u8],
     producer: u64,
     number: u32,
 ) -> Result<ProducerSequence, RequestError> {
     let is_other = |header: &RecordHeader| {
         (header.producer_id.get(), header.producer_sequence.get()) != (producer, number)
     };
-    if let Some(at) = record::records(run).flatten().position(|found| is_other(found.header)) {
+    if let Some(at) = record::records(batch).flatten().position(|found| is_other(found.header)) {
         let text = format!("record {at} of the batch has another producer id or sequence");
         return Err(request_error(Status::BadRecord, text));
     }
-    Ok(ProducerSequence { producer, number })
+    Ok(ProducerSequence { producer_id: producer, sequence_number: number })
 }
 
 impl<M: Memory> ShardContext<M> {
@@ -50,7 +50,7 @@ impl<M: Memory> ShardContext<M> {
     pub(super) fn find_duplicate(
         &mut self,
         queue: QueueId,
-        ProducerSequence { producer, number }: ProducerSequence,
+        ProducerSequence { producer_id: producer, sequence_number: number }: ProducerSequence,
         table: &[u8],
     ) -> Result<Option<StoredBatch>, RequestError> {
         match self.state.sequences.check_duplicate(queue, producer, number) {
@@ -104,7 +104,7 @@ impl<M: Memory> ShardContext<M> {
         }
         // promise: ack-is-durable. Units become durable as a whole, so the batch is durable when
         // its first byte is.
-        let end = self.deferred.end_after(batch.position, durable);
+        let end = self.deferred.next_wait_position(batch.position, durable);
         if durable {
             self.sync_target = self.sync_target.max(end);
         }
@@ -115,7 +115,7 @@ impl<M: Memory> ShardContext<M> {
         let StoredBatch { offset: base_offset, position, .. } = batch;
         let produced = PendingProduceAck { correlation, base_offset, position, records };
         self.deferred.defer_ack(
-            self.log.open_position(),
+            self.log.open_unit_position(),
             end,
             durable,
             connection,
@@ -141,7 +141,10 @@ impl<M: Memory> ShardContext<M> {
         offset: u64,
         position: u64,
     ) {
-        let Some(ProducerSequence { producer, number }) = sequence else { return };
+        let Some(ProducerSequence { producer_id: producer, sequence_number: number }) = sequence
+        else {
+            return;
+        };
         let batch = StoredBatch { sequence: number, offset, position };
         self.state.sequences.add(queue, producer, batch, self.log.clock_ms(self.now));
     }

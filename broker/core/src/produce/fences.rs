@@ -19,7 +19,7 @@ use ringmq_schema::produce::{Fence, Produce, ProduceAnswer, ProduceAnswerArgs};
 use ringmq_schema::record::RecordKind;
 use ringmq_schema::tables::has_fences;
 
-fn fences(table: &[u8]) -> Result<impl Iterator<Item = &Fence>, RequestError> {
+fn parse_fences(table: &[u8]) -> Result<impl Iterator<Item = &Fence>, RequestError> {
     let fences = parse_table::<Produce<'_>>(table)?.fences().unwrap_or_default();
     if fences.len() > FENCES_MAX {
         let count = fences.len();
@@ -37,15 +37,17 @@ impl<M: Memory> ShardContext<M> {
         if !has_fences(table) {
             return Ok(());
         }
-        let Some(at) = fences(table)?.position(|fence| self.is_outdated(queue, fence)) else {
+        let Some(at) =
+            parse_fences(table)?.position(|fence| self.is_fence_epoch_outdated(queue, fence))
+        else {
             return Ok(());
         };
         let text =
             format!("fence {at} is outdated: a later connection of its sender has taken over");
-        Err(RequestError { fence: at as u32, ..request_error(Status::Fenced, text) })
+        Err(RequestError { fence_index: at as u32, ..request_error(Status::Fenced, text) })
     }
 
-    fn is_outdated(&self, queue: QueueId, fence: &Fence) -> bool {
+    fn is_fence_epoch_outdated(&self, queue: QueueId, fence: &Fence) -> bool {
         self.state.sequences.check_duplicate(queue, fence.sender(), fence.epoch())
             == DuplicateCheck::TooOld
     }
@@ -63,9 +65,9 @@ impl<M: Memory> ShardContext<M> {
         self.check_fences(queue, table)?;
         let now = self.now;
         let mut end = None;
-        for fence in fences(table)? {
+        for fence in parse_fences(table)? {
             // The request may name a sender twice.
-            if self.is_outdated(queue, fence) {
+            if self.is_fence_epoch_outdated(queue, fence) {
                 continue;
             }
             self.check_producer_limit(queue, fence.sender())?;
@@ -84,7 +86,9 @@ impl<M: Memory> ShardContext<M> {
         let end =
             end.ok_or_else(|| request_error(Status::BadRequest, "the list of fences is empty"))?;
         let response = ProduceAnswerArgs { store_ms: now.wall_ms, ..ProduceAnswerArgs::default() };
-        self.respond_at(end, true, reply_to, |fbb| ProduceAnswer::create(fbb, &response));
+        self.respond_at_log_position(end, true, reply_to, |fbb| {
+            ProduceAnswer::create(fbb, &response)
+        });
         Ok(())
     }
 }

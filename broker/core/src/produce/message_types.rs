@@ -21,7 +21,7 @@
 use crate::peer::TopicSettings;
 use crate::produce::check_payloads;
 use crate::request::{RequestResult, request_error};
-use crate::timers::schedule::BatchDelays;
+use crate::timers::schedule::BatchDelaySummary;
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::error::Status;
 use ringmq_schema::record;
@@ -29,7 +29,7 @@ use ringmq_schema::record;
 /// Checks that a batch, which is valid otherwise, fits the type of its topic.
 pub(super) fn check_message_type(
     settings: &TopicSettings,
-    delays: &BatchDelays,
+    delays: &BatchDelaySummary,
     batch: &[u8],
 ) -> RequestResult {
     let topic_type = MessageType(settings.message_type);
@@ -67,7 +67,7 @@ pub(super) fn check_message_type(
         return Err(request_error(Status::WrongMessageType, text));
     }
     let is_fifo = MessageType(settings.message_type) == MessageType::Fifo;
-    if is_fifo && let Some(number) = first_without_group(batch) {
+    if is_fifo && let Some(number) = first_without_message_group(batch) {
         // A record that was corrupted in transit may seem to have no group.
         check_payloads(batch)?;
         let text = format!(
@@ -81,7 +81,7 @@ pub(super) fn check_message_type(
 }
 
 /// Index of the first message that has no message group or cannot be parsed.
-fn first_without_group(batch: &[u8]) -> Option<usize> {
+fn first_without_message_group(batch: &[u8]) -> Option<usize> {
     record::records(batch).flatten().position(|found| {
         let message = found.message().ok();
         message.and_then(|message| message.group()).is_none_or(str::is_empty)

@@ -6,7 +6,7 @@ mod message_types;
 
 use crate::config::FlushMode;
 use crate::context::ShardContext;
-use crate::context::append::assign_offsets;
+use crate::context::append::offset_assigner;
 use crate::context::checks::{PERM_WRITE, check_queue_open, unknown_topic};
 use crate::context::deferred::PendingProduceAck;
 use crate::context::discard::DeletionOrigin;
@@ -16,11 +16,11 @@ use crate::peer::{QueueId, TopicSettings};
 use crate::produce::deduplicate::sequence_of;
 use crate::produce::message_types::check_message_type;
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
-use crate::state::quota_usage::QuotaUsage;
+use crate::state::quota_usage::StorageQuotaUsage;
 use crate::timers::TimerScheduler;
-use crate::timers::schedule::BatchDelays;
+use crate::timers::schedule::BatchDelaySummary;
 use crate::transactions::TransactionCoordinator;
-use crate::transactions::begin::due_ms;
+use crate::transactions::begin::half_delivery_time_ms;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::limits;
@@ -39,7 +39,7 @@ impl<M: Memory> ShardContext<M> {
         records: u32,
         default_durable: bool,
         is_lenient: impl Fn() -> bool,
-    ) -> Result<(bool, BatchDelays), RequestError> {
+    ) -> Result<(bool, BatchDelaySummary), RequestError> {
         let max = limits::BATCH_BYTES_MAX.min(self.log.batch_bytes_max());
         if batch.len() > max {
             let text = format!("the batch has {} bytes, at most {max} are allowed", batch.len());
@@ -48,7 +48,7 @@ impl<M: Memory> ShardContext<M> {
         let mut count = 0u32;
         let mut durable = false;
         let mut bytes = 0;
-        let mut delays = BatchDelays::default();
+        let mut delays = BatchDelaySummary::default();
         let mut all_flags = 0;
         for found in record::records(batch) {
             let found = found.map_err(|e| request_error(Status::BadRecord, e.to_string()))?;
@@ -126,7 +126,7 @@ impl<M: Memory> ShardContext<M> {
             check_half_is_alone(count)?;
             // A half message must be durable, because its position identifies its transaction. If a
             // power loss removed it, another transaction would get the same id.
-            return Ok((true, BatchDelays::HALF));
+            return Ok((true, BatchDelaySummary::HALF));
         }
         Ok((durable, delays))
     }
@@ -143,7 +143,7 @@ struct AppendedBatch {
     base_offset: u64,
     records: u32,
     position: u64,
-    end: u64,
+    end_position: u64,
 }
 
 pub(crate) fn produce<M: Memory>(
@@ -162,12 +162,12 @@ pub(crate) fn produce<M: Memory>(
     let delay_now = cx.read_delay_clock();
     // A queue that has a slot is known to belong to this shard.
     let known = cx.state.queues.slot(id);
-    let settings = check_target(cx, id)?;
+    let settings = check_queue_writable(cx, id)?;
     if known.is_none() {
-        cx.check_shard(id)?;
+        cx.check_queue_shard(id)?;
     }
     cx.check_can_write()?;
-    cx.check_capacity(frame.run.len())?;
+    cx.check_capacity(frame.records.len())?;
     let records = request.records;
     let has = |flag| has_produce_flag(frame.table, flag);
     let durable = match request.flush {
@@ -175,28 +175,29 @@ pub(crate) fn produce<M: Memory>(
         Flush::Async => false,
         _ => cx.flush_mode(settings) == FlushMode::Sync,
     };
-    let checked = cx.validate_batch(id, frame.run, records, durable, || has(Produce::VT_LENIENT));
+    let checked =
+        cx.validate_batch(id, frame.records, records, durable, || has(Produce::VT_LENIENT));
     let (durable, delays) = match checked {
         // Fences are examined only after validation fails, which keeps them off the hot path.
-        Err(_) if records == 0 && frame.run.is_empty() && has_fences(frame.table) => {
+        Err(_) if records == 0 && frame.records.is_empty() && has_fences(frame.table) => {
             return cx.raise_fences(reply_to, id, frame.table, out);
         }
         checked => checked?,
     };
-    let is_delayed = delays.check(cx.config.delay_ms_max, delay_now)?;
-    if let Err(error) = check_message_type(settings, &delays, frame.run)
+    let is_delayed = delays.validate_and_is_delayed(cx.config.delay_ms_max, delay_now)?;
+    if let Err(error) = check_message_type(settings, &delays, frame.records)
         && (settings.latest_per_key || !has(Produce::VT_ANY_TYPE))
     {
         return Err(error);
     }
     let keys = if settings.latest_per_key {
-        let keys = cx.compaction_keys(id, settings, frame.run);
+        let keys = cx.compaction_keys(id, settings, frame.records);
         // A record that was corrupted in transit may seem to have no key.
-        keys.or_else(|error| check_payloads(frame.run).and(Err(error)))?
+        keys.or_else(|error| check_payloads(frame.records).and(Err(error)))?
     } else {
         Vec::new()
     };
-    let sequence = sequence_of(frame.run)?;
+    let sequence = sequence_of(frame.records)?;
     let is_limited = settings.send_rate > 0;
     if let Some(sequence) = sequence
         && let Some(batch) = cx.find_duplicate(id, sequence, frame.table)?
@@ -205,24 +206,36 @@ pub(crate) fn produce<M: Memory>(
         return Ok(());
     }
     if is_limited {
-        cx.admit_send(id.topic, records, reply_to.one_way || has(Produce::VT_UNATTENDED))?;
+        cx.charge_send_rate_limit(
+            id.topic,
+            records,
+            reply_to.one_way || has(Produce::VT_UNATTENDED),
+        )?;
     }
     if cx.caller.is_some() {
-        let waits = is_delayed || delays.is_half() && due_ms(frame.run).is_some();
+        let waits =
+            is_delayed || delays.is_half() && half_delivery_time_ms(frame.records).is_some();
         let delayed = if waits { records.into() } else { 0 };
-        cx.charge_quota(id.topic, QuotaUsage { bytes: frame.run.len() as u64, delayed })?;
+        cx.charge_storage_quota(
+            id.topic,
+            StorageQuotaUsage {
+                stored_bytes: frame.records.len() as u64,
+                delayed_messages: delayed,
+            },
+        )?;
     }
     if is_delayed || delays.is_half() {
         let (position, end) =
-            append_deferred(cx, timers, transactions, frame.run, durable, &delays, out)?;
+            append_delayed_or_half(cx, timers, transactions, frame.records, durable, &delays, out)?;
         cx.record_sequence(id, sequence, record::NO_OFFSET, position);
         if delays.is_half() {
-            cx.count_messages(records, frame.run.len());
+            cx.count_messages(records, frame.records.len());
             cx.acknowledge_half(reply_to, position, end);
             return Ok(());
         }
-        let stored = AppendedBatch { base_offset: record::NO_OFFSET, records, position, end };
-        finish_produce(cx, reply_to, stored, frame.run.len(), durable);
+        let stored =
+            AppendedBatch { base_offset: record::NO_OFFSET, records, position, end_position: end };
+        finish_produce(cx, reply_to, stored, frame.records.len(), durable);
         return Ok(());
     }
 
@@ -232,9 +245,10 @@ pub(crate) fn produce<M: Memory>(
     let before = queue.savepoint();
     let touched = Some((slot, base_offset + u64::from(records)));
     let mut begun = None;
-    let enter = assign_offsets(queue, &mut begun, now);
+    let enter = offset_assigner(queue, &mut begun, now);
     // This copy is the only step that verifies every payload checksum.
-    let appended = cx.log.append_checked(frame.run, durable, touched, now, out, enter);
+    let appended =
+        cx.log.append_verifying_payloads(frame.records, durable, touched, now, out, enter);
     let (position, end) = appended.map_err(|index| {
         cx.state.queues.at_mut(slot).roll_back(before);
         checksum_error(index)
@@ -242,10 +256,10 @@ pub(crate) fn produce<M: Memory>(
     cx.finish_append(slot, begun, end, durable);
     cx.record_sequence(id, sequence, base_offset, position);
     if !keys.is_empty() {
-        cx.update_compacted_keys(id.topic, position, frame.run, keys);
+        cx.update_compacted_keys(id.topic, position, frame.records, keys);
     }
-    let stored = AppendedBatch { base_offset, records, position, end };
-    finish_produce(cx, reply_to, stored, frame.run.len(), durable);
+    let stored = AppendedBatch { base_offset, records, position, end_position: end };
+    finish_produce(cx, reply_to, stored, frame.records.len(), durable);
     Ok(())
 }
 
@@ -253,13 +267,13 @@ pub(crate) fn produce<M: Memory>(
 /// and the end of the last.
 #[cold]
 #[inline(never)] // The path of other messages stays short.
-fn append_deferred<M: Memory>(
+fn append_delayed_or_half<M: Memory>(
     cx: &mut ShardContext<M>,
     timers: &mut TimerScheduler,
     transacting: &mut TransactionCoordinator,
     batch: &[u8],
     durable: bool,
-    delays: &BatchDelays,
+    delays: &BatchDelaySummary,
     out: &mut Outbox<M::Block>,
 ) -> Result<(u64, u64), RequestError> {
     if delays.is_half() {
@@ -281,26 +295,26 @@ fn finish_produce<M: Memory>(
     bytes: usize,
     durable: bool,
 ) {
-    let AppendedBatch { base_offset, records, position, end } = stored;
+    let AppendedBatch { base_offset, records, position, end_position: end } = stored;
     let now = cx.now;
     cx.count_messages(records, bytes);
     if !reply_to.one_way {
         let ReplyTo { connection, correlation, .. } = reply_to;
         let produced = PendingProduceAck { correlation, base_offset, position, records };
         // promise: ack-is-durable
-        cx.deferred.defer_ack(cx.log.open_position(), end, durable, connection, now, produced);
+        cx.deferred.defer_ack(cx.log.open_unit_position(), end, durable, connection, now, produced);
     }
 }
 
 /// Checks that the queue accepts messages; returns its topic's settings.
-fn check_target<M: Memory>(
+fn check_queue_writable<M: Memory>(
     cx: &ShardContext<M>,
     id: QueueId,
 ) -> Result<&TopicSettings, RequestError> {
     let topic = cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?;
     let settings = &topic.settings;
     if cx.restricts_sends {
-        check_restrictions(cx, id.topic, settings)?;
+        check_send_restrictions(cx, id.topic, settings)?;
     }
     if settings.permission & PERM_WRITE == 0 {
         let text =
@@ -319,7 +333,7 @@ fn check_target<M: Memory>(
 }
 
 #[cold]
-fn check_restrictions<M: Memory>(
+fn check_send_restrictions<M: Memory>(
     cx: &ShardContext<M>,
     topic: u32,
     settings: &TopicSettings,
@@ -332,7 +346,9 @@ fn check_restrictions<M: Memory>(
         );
         return Err(request_error(Status::NotWritable, text));
     }
-    if let Some(DeletionOrigin::Peer { .. }) = cx.deleters.get(&ObjectId::Topic(topic)) {
+    if let Some(DeletionOrigin::PeerTombstone { .. }) =
+        cx.pending_deletions.get(&ObjectId::Topic(topic))
+    {
         let text = format!("topic {} was deleted on another broker", settings.name);
         return Err(RequestError { retry_after_ms: 20, ..request_error(Status::NotReady, text) });
     }

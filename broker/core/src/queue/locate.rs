@@ -5,7 +5,7 @@ use crate::index::{
 };
 use crate::interface::Memory;
 use crate::log::{Log, Segment};
-use crate::queue::{CachedLocation, EntryLocation, IndexStretch, QueueTable};
+use crate::queue::{CachedRecordLocation, EntryLocation, IndexedOffsetRange, QueueTable};
 
 /// Maximum index pages in one read while a request waits for the first of them.
 pub(crate) const PAGES_MAX: u32 = 16;
@@ -14,9 +14,9 @@ pub(crate) const PAGES_MAX: u32 = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct IndexPageRange {
     /// Base of the segment.
-    pub(crate) base: u64,
+    pub(crate) segment_base: u64,
     /// The page that is needed.
-    pub(crate) page: u32,
+    pub(crate) first_page: u32,
     /// Number of pages from there on, at most [`MERGED_PAGES_MAX`]. The others are probably needed next.
     pub(crate) count: u32,
 }
@@ -28,11 +28,12 @@ impl IndexPageRange {
     /// Adds pages that begin within these or directly after them, if one read may have them all.
     /// Returns whether it did.
     pub(crate) fn try_merge(&mut self, other: &IndexPageRange) -> bool {
-        let end = (self.page + self.count).max(other.page + other.count);
-        let adjoins = other.base == self.base && other.page <= self.page + self.count;
-        let fits = adjoins && end - self.page <= MERGED_PAGES_MAX;
+        let end = (self.first_page + self.count).max(other.first_page + other.count);
+        let adjoins = other.segment_base == self.segment_base
+            && other.first_page <= self.first_page + self.count;
+        let fits = adjoins && end - self.first_page <= MERGED_PAGES_MAX;
         if fits {
-            self.count = end - self.page;
+            self.count = end - self.first_page;
         }
         fits
     }
@@ -58,7 +59,7 @@ pub(crate) enum LocateResult<'a> {
     Found(u64, &'a [IndexEntry]),
     NeedsPages(IndexPageRange),
     /// Lost to corruption; the next offset that is not lost.
-    Lost(u64),
+    LostUntil(u64),
     /// The segment's index has no entry for the offset.
     Unreadable,
     /// The queue does not have the offset.
@@ -78,7 +79,7 @@ pub(crate) fn locate<'a, M: Memory>(
 ) -> LocateResult<'a> {
     match queues.at(slot).find(offset) {
         None => LocateResult::NotFound,
-        Some(EntryLocation::Lost(next)) => LocateResult::Lost(next),
+        Some(EntryLocation::LostUntil(next)) => LocateResult::LostUntil(next),
         Some(EntryLocation::Memory(segment, entries)) => match log.segment_by_number(segment) {
             Some(segment) => LocateResult::Found(segment.base, entries),
             None => LocateResult::NotFound,
@@ -91,34 +92,39 @@ pub(crate) fn locate<'a, M: Memory>(
 }
 
 /// Finds one visible record as [`locate`] does. The queue remembers it while the number of index
-/// `changes` stays the same.
-pub(crate) fn locate_one<'a, M: Memory>(
+/// `index_generation` stays the same.
+pub(crate) fn locate_one_cached<'a, M: Memory>(
     queues: &'a mut QueueTable,
     log: &Log<M>,
     pages: &mut IndexPageCache,
     scratch: &mut Vec<IndexEntry>,
     slot: u32,
     offset: u64,
-    changes: u32,
+    index_generation: u32,
 ) -> LocateResult<'a> {
-    if queues.at(slot).cached_location(offset, changes).is_none() {
+    if queues.at(slot).cached_location(offset, index_generation).is_none() {
         let (segment, number) = match queues.at(slot).find(offset) {
             Some(EntryLocation::Memory(segment, _)) => (segment, None),
-            Some(EntryLocation::Disk(stretch, _)) => (stretch.segment, Some(stretch.number)),
-            Some(EntryLocation::Lost(next)) => return LocateResult::Lost(next),
+            Some(EntryLocation::Disk(stretch, _)) => (stretch.segment, Some(stretch.directory_row)),
+            Some(EntryLocation::LostUntil(next)) => return LocateResult::LostUntil(next),
             None => return LocateResult::NotFound,
         };
         let entry = match locate(queues, log, pages, scratch, slot, offset, 1) {
             LocateResult::Found(_, entries) => entries[0],
             LocateResult::NeedsPages(pages) => return LocateResult::NeedsPages(pages),
-            LocateResult::Lost(next) => return LocateResult::Lost(next),
+            LocateResult::LostUntil(next) => return LocateResult::LostUntil(next),
             LocateResult::Unreadable => return LocateResult::Unreadable,
             LocateResult::NotFound => return LocateResult::NotFound,
         };
-        queues.at_mut(slot).last_found =
-            Some(CachedLocation { offset, segment, number, entry, changes });
+        queues.at_mut(slot).last_found = Some(CachedRecordLocation {
+            offset,
+            segment,
+            directory_row: number,
+            entry,
+            index_generation,
+        });
     }
-    let found = queues.at(slot).cached_location(offset, changes);
+    let found = queues.at(slot).cached_location(offset, index_generation);
     let segment = found.and_then(|found| log.segment_by_number(found.segment));
     match (segment, found) {
         (Some(segment), Some(found)) => {
@@ -132,7 +138,7 @@ fn locate_in_index<'a>(
     pages: &mut IndexPageCache,
     scratch: &'a mut Vec<IndexEntry>,
     Segment { base, index, .. }: Segment,
-    stretch: IndexStretch,
+    stretch: IndexedOffsetRange,
     at: u32,
     max: u32,
 ) -> LocateResult<'a> {
@@ -153,7 +159,7 @@ fn locate_in_index<'a>(
 
 /// The position of an entry's record in the log.
 pub(crate) fn record_position(base: u64, entry: &IndexEntry) -> u64 {
-    base + u64::from(entry.place) * PLACE_BYTES
+    base + u64::from(entry.place_in_segment) * PLACE_BYTES
 }
 
 /// The page of an index that has this entry of a stretch, and the pages after it that have the
@@ -161,12 +167,12 @@ pub(crate) fn record_position(base: u64, entry: &IndexEntry) -> u64 {
 pub(crate) fn entry_pages(
     base: u64,
     index: &IndexLayout,
-    stretch: IndexStretch,
+    stretch: IndexedOffsetRange,
     at: u32,
     max: u32,
 ) -> IndexPageRange {
     let spot = index.locate_entry(stretch.first_entry + at);
     let rows = spot.row as u32 + stretch.count - at;
     let count = rows.div_ceil(IndexSection::Entries.rows_per_page()).min(max);
-    IndexPageRange { base, page: spot.page, count }
+    IndexPageRange { segment_base: base, first_page: spot.page, count }
 }

@@ -1,13 +1,13 @@
 //! The queues of a shard: where each record lies, and how far consumers may read.
 //!
-//! For a segment whose index is on disk, a queue keeps one [`IndexStretch`] in memory. For the active
+//! For a segment whose index is on disk, a queue keeps one [`IndexedOffsetRange`] in memory. For the active
 //! segment, and for sealed ones whose index is being written, it keeps the entries themselves, in
 //! chunks.
 //!
 //! Invariants:
 //! - stretches, then chunks, are sorted by offset and do not overlap; an offset between `min` and
 //!   `next` that none of them has is lost to corruption, and is never used again (promise: fifo);
-//! - `min <= visible <= next`; `visible` passes a record only after a flush did, so what a consumer
+//! - `min <= visible <= next`; `visible_end` passes a record only after a flush did, so what a consumer
 //!   saw is durable (promise: prefix).
 
 pub(crate) mod locate;
@@ -36,31 +36,31 @@ const CHUNK_ENTRIES: usize = 512;
 
 /// Records of a queue in the index of a segment, with consecutive offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct IndexStretch {
+pub(crate) struct IndexedOffsetRange {
     pub(crate) first_offset: u64,
     pub(crate) count: u32,
     /// Number of the segment in the log.
     pub(crate) segment: u32,
     /// Number of the stretch in the index's directory.
-    pub(crate) number: u32,
+    pub(crate) directory_row: u32,
     /// Its first entry in the index.
     pub(crate) first_entry: u32,
     /// Row of its first record in the order of the log.
-    pub(crate) first_row: u32,
+    pub(crate) first_log_order_row: u32,
     /// Bytes of its records.
     pub(crate) bytes: u32,
 }
 
-impl IndexStretch {
+impl IndexedOffsetRange {
     /// Builds a stretch from a row of the segment's directory.
-    pub(crate) fn from_row(segment: u32, row: &DirectoryRowSummary) -> IndexStretch {
-        IndexStretch {
+    pub(crate) fn from_row(segment: u32, row: &DirectoryRowSummary) -> IndexedOffsetRange {
+        IndexedOffsetRange {
             first_offset: row.first_offset,
             count: row.count,
             segment,
-            number: row.number,
+            directory_row: row.number,
             first_entry: row.first_entry,
-            first_row: row.first_row,
+            first_log_order_row: row.first_row,
             bytes: row.bytes,
         }
     }
@@ -115,30 +115,30 @@ pub(crate) enum EntryLocation<'a> {
     /// In memory: the segment's number, and the entries from the offset on, at least one.
     Memory(u32, &'a [IndexEntry]),
     /// In a segment's index: the stretch, and the number of the entry within it.
-    Disk(IndexStretch, u32),
+    Disk(IndexedOffsetRange, u32),
     /// Lost to corruption; the next offset that is not lost.
-    Lost(u64),
+    LostUntil(u64),
 }
 
 /// The record of a queue that was found last. A fetch of thousands of queues looks up the next
 /// record of each every time, and few have moved: finding them again would be most of its work.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct CachedLocation {
+pub(crate) struct CachedRecordLocation {
     pub(crate) offset: u64,
     pub(crate) segment: u32,
     /// Number of its stretch in the index's directory; `None`: its entry was in memory.
-    pub(crate) number: Option<u32>,
+    pub(crate) directory_row: Option<u32>,
     /// Where the record lies. Its tag and its time may be missing, because the order of the log
     /// does not have them.
     pub(crate) entry: IndexEntry,
     /// The number of index changes when it was found, without the high bits.
-    pub(crate) changes: u32,
+    pub(crate) index_generation: u32,
 }
 
 /// The state of a queue before records are added, for [`Queue::roll_back`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueSavepoint {
-    next: u64,
+    next_offset: u64,
     bytes: u64,
     last_store_ms: i64,
 }
@@ -150,19 +150,19 @@ pub(crate) struct QueueSavepoint {
 pub(crate) struct Queue {
     pub(crate) id: QueueId,
     /// First offset that can be read.
-    pub(crate) min: u64,
+    pub(crate) min_offset: u64,
     /// Offset of the next record.
     pub(crate) next: u64,
     /// High watermark: the first offset that consumers may not see.
-    pub(crate) visible: u64,
+    pub(crate) visible_end: u64,
     /// Fetches and pops that wait for messages.
-    pub(crate) waiting: Vec<ConsumerWaiter>,
+    pub(crate) waiters: Vec<ConsumerWaiter>,
     /// Bytes of its records. Expired records are subtracted by their share of the offsets.
     pub(crate) bytes: u64,
-    pub(crate) last_found: Option<CachedLocation>,
+    pub(crate) last_found: Option<CachedRecordLocation>,
     pub(crate) last_store_ms: i64,
-    pub(crate) stretches: VecDeque<IndexStretch>,
-    pub(crate) chunks: VecDeque<EntryChunk>,
+    pub(crate) indexed_ranges: VecDeque<IndexedOffsetRange>,
+    pub(crate) memory_chunks: VecDeque<EntryChunk>,
 }
 
 // Three cache lines: what every fetch reads, the record found last, and where the records are.
@@ -170,10 +170,10 @@ const _: () = assert!(size_of::<Queue>() == 192 && std::mem::offset_of!(Queue, l
 
 /// A queue's offsets and last store time, as a snapshot stores them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct QueueState {
+pub(crate) struct QueueSnapshot {
     pub(crate) id: QueueId,
-    pub(crate) min: u64,
-    pub(crate) next: u64,
+    pub(crate) min_offset: u64,
+    pub(crate) next_offset: u64,
     pub(crate) last_store_ms: i64,
 }
 
@@ -181,33 +181,51 @@ impl Queue {
     fn new(id: QueueId) -> Queue {
         Queue {
             id,
-            min: 0,
+            min_offset: 0,
             next: 0,
-            visible: 0,
+            visible_end: 0,
             bytes: 0,
             last_store_ms: 0,
-            waiting: Vec::new(),
-            stretches: VecDeque::new(),
-            chunks: VecDeque::new(),
+            waiters: Vec::new(),
+            indexed_ranges: VecDeque::new(),
+            memory_chunks: VecDeque::new(),
             last_found: None,
         }
     }
 
     /// The record found last, if it has this offset and no index was replaced since.
-    pub(crate) fn cached_location(&self, offset: u64, changes: u32) -> Option<&CachedLocation> {
-        self.last_found.as_ref().filter(|found| (found.offset, found.changes) == (offset, changes))
+    pub(crate) fn cached_location(
+        &self,
+        offset: u64,
+        index_generation: u32,
+    ) -> Option<&CachedRecordLocation> {
+        self.last_found
+            .as_ref()
+            .filter(|found| (found.offset, found.index_generation) == (offset, index_generation))
     }
 
     /// Adds the record of offset `next`, which lies in `segment`. `entry.latest_ms` is its store
     /// time. Returns whether it is the queue's first in that segment.
     #[inline(always)]
     pub(crate) fn push(&mut self, segment: u32, entry: IndexEntry) -> bool {
-        let IndexEntry { place, row, bytes, tag_hash, latest_ms } = entry;
+        let IndexEntry {
+            place_in_segment: place,
+            log_order_row: row,
+            bytes,
+            tag_hash,
+            max_store_ms: latest_ms,
+        } = entry;
         self.last_store_ms = self.last_store_ms.max(latest_ms);
         let latest_ms = self.last_store_ms;
         // A closure, so that the entry is made in registers: in memory it would stall behind the
         // messages that are being copied (`Block::put_record`).
-        let entry = || IndexEntry { place, row, bytes, tag_hash, latest_ms };
+        let entry = || IndexEntry {
+            place_in_segment: place,
+            log_order_row: row,
+            bytes,
+            tag_hash,
+            max_store_ms: latest_ms,
+        };
         let offset = self.next;
         self.next += 1;
         self.bytes += u64::from(bytes);
@@ -215,7 +233,7 @@ impl Queue {
             segment: chunk_segment,
             first_offset,
             entries: ChunkEntries::Growing(entries),
-        }) = self.chunks.back_mut()
+        }) = self.memory_chunks.back_mut()
             && *chunk_segment == segment
             && entries.len() < CHUNK_ENTRIES
             && *first_offset + entries.len() as u64 == offset
@@ -228,12 +246,12 @@ impl Queue {
 
     #[inline(never)]
     fn begin_chunk(&mut self, segment: u32, first_offset: u64, entry: IndexEntry) -> bool {
-        let is_first = self.chunks.back().is_none_or(|chunk| chunk.segment != segment);
+        let is_first = self.memory_chunks.back().is_none_or(|chunk| chunk.segment != segment);
         // The first chunk of a queue in a segment starts small. With many queues few of them fill a
         // chunk, and 12 KiB for each would be most of the shard's memory.
         let mut entries = Vec::with_capacity(if is_first { 8 } else { CHUNK_ENTRIES });
         entries.push(entry);
-        self.chunks.push_back(EntryChunk {
+        self.memory_chunks.push_back(EntryChunk {
             segment,
             first_offset,
             entries: ChunkEntries::Growing(entries),
@@ -243,22 +261,29 @@ impl Queue {
 
     /// Returns the state that [`Queue::roll_back`] restores.
     pub(crate) fn savepoint(&self) -> QueueSavepoint {
-        QueueSavepoint { next: self.next, bytes: self.bytes, last_store_ms: self.last_store_ms }
+        QueueSavepoint {
+            next_offset: self.next,
+            bytes: self.bytes,
+            last_store_ms: self.last_store_ms,
+        }
     }
 
     /// Forgets the records that were added after `savepoint`.
     pub(crate) fn roll_back(&mut self, savepoint: QueueSavepoint) {
-        QueueSavepoint { next: self.next, bytes: self.bytes, last_store_ms: self.last_store_ms } =
-            savepoint;
+        QueueSavepoint {
+            next_offset: self.next,
+            bytes: self.bytes,
+            last_store_ms: self.last_store_ms,
+        } = savepoint;
         while let Some(EntryChunk {
             first_offset, entries: ChunkEntries::Growing(entries), ..
-        }) = self.chunks.back_mut()
+        }) = self.memory_chunks.back_mut()
         {
             entries.truncate(self.next.saturating_sub(*first_offset) as usize);
             if !entries.is_empty() {
                 return;
             }
-            self.chunks.pop_back();
+            self.memory_chunks.pop_back();
         }
     }
 
@@ -269,35 +294,35 @@ impl Queue {
 
     /// Begins a queue of which nothing is known yet at this offset: earlier records have expired.
     pub(crate) fn begin_at(&mut self, offset: QueueOffset) {
-        self.min = offset.0;
+        self.min_offset = offset.0;
         self.next = offset.0;
     }
 
     /// Restores the state from a snapshot. Records after the snapshot may have been added before.
-    pub(crate) fn restore(&mut self, state: &QueueState) {
-        self.drop_before(state.min, &mut DiscardPermit::replay());
-        self.min = self.min.max(state.min);
-        self.next = self.next.max(state.next);
+    pub(crate) fn restore(&mut self, state: &QueueSnapshot) {
+        self.drop_before(state.min_offset, &mut DiscardPermit::for_replay());
+        self.min_offset = self.min_offset.max(state.min_offset);
+        self.next = self.next.max(state.next_offset);
         self.last_store_ms = self.last_store_ms.max(state.last_store_ms);
     }
 
     /// What a snapshot stores of the queue.
-    pub(crate) fn state(&self) -> QueueState {
-        QueueState {
+    pub(crate) fn state(&self) -> QueueSnapshot {
+        QueueSnapshot {
             id: self.id,
-            min: self.min,
-            next: self.next,
+            min_offset: self.min_offset,
+            next_offset: self.next,
             last_store_ms: self.last_store_ms,
         }
     }
 
     /// Adds what the index of the next segment has of this queue.
-    pub(crate) fn add_stretch(&mut self, stretch: IndexStretch) {
-        if self.stretches.is_empty() && self.chunks.is_empty() && self.next == 0 {
-            self.min = stretch.first_offset;
+    pub(crate) fn add_indexed_range(&mut self, stretch: IndexedOffsetRange) {
+        if self.indexed_ranges.is_empty() && self.memory_chunks.is_empty() && self.next == 0 {
+            self.min_offset = stretch.first_offset;
         }
         self.next = self.next.max(stretch.end());
-        self.stretches.push_back(stretch);
+        self.indexed_ranges.push_back(stretch);
     }
 
     /// Adds entries of the active segment that an index had.
@@ -307,17 +332,17 @@ impl Queue {
         first_offset: u64,
         entries: &Arc<Vec<IndexEntry>>,
     ) {
-        if self.stretches.is_empty() && self.chunks.is_empty() && self.next == 0 {
-            self.min = first_offset;
+        if self.indexed_ranges.is_empty() && self.memory_chunks.is_empty() && self.next == 0 {
+            self.min_offset = first_offset;
         }
         let entries = ChunkEntries::Sealed(Arc::clone(entries));
         let chunk = EntryChunk { segment, first_offset, entries };
         self.next = self.next.max(chunk.end());
         self.bytes += chunk.entries().iter().map(|entry| u64::from(entry.bytes)).sum::<u64>();
         if let Some(last) = chunk.entries().last() {
-            self.last_store_ms = self.last_store_ms.max(last.latest_ms);
+            self.last_store_ms = self.last_store_ms.max(last.max_store_ms);
         }
-        self.chunks.push_back(chunk);
+        self.memory_chunks.push_back(chunk);
     }
 
     /// Adds the queue's entries of a segment to the rows of that segment's index.
@@ -329,7 +354,7 @@ impl Queue {
     ) {
         let id = self.id;
         let mut end = None;
-        for chunk in self.chunks.iter_mut().filter(|chunk| chunk.segment == segment) {
+        for chunk in self.memory_chunks.iter_mut().filter(|chunk| chunk.segment == segment) {
             let first_offset = chunk.first_offset;
             let follows = end == Some(first_offset);
             end = Some(chunk.end());
@@ -347,46 +372,46 @@ impl Queue {
     }
 
     /// Skips the offsets up to `next`: they are lost, and never used again.
-    pub(crate) fn skip_to(&mut self, next: QueueOffset) {
+    pub(crate) fn skip_lost_offsets_to(&mut self, next: QueueOffset) {
         debug_assert!(next >= self.next_offset(), "offsets only grow");
         self.next = next.0;
     }
 
     /// Where the entry of an offset is; `None` outside of `min..next`.
     pub(crate) fn find(&self, offset: u64) -> Option<EntryLocation<'_>> {
-        if offset < self.min || offset >= self.next {
+        if offset < self.min_offset || offset >= self.next {
             return None;
         }
-        let next = self.chunks.partition_point(|chunk| chunk.first_offset <= offset);
-        if let Some(chunk) = next.checked_sub(1).and_then(|at| self.chunks.get(at)) {
+        let next = self.memory_chunks.partition_point(|chunk| chunk.first_offset <= offset);
+        if let Some(chunk) = next.checked_sub(1).and_then(|at| self.memory_chunks.get(at)) {
             let at = (offset - chunk.first_offset) as usize;
             if let Some(from) = chunk.entries().get(at..).filter(|from| !from.is_empty()) {
                 return Some(EntryLocation::Memory(chunk.segment, from));
             }
-            let after = self.chunks.get(next).map_or(self.next, |chunk| chunk.first_offset);
-            return Some(EntryLocation::Lost(after));
+            let after = self.memory_chunks.get(next).map_or(self.next, |chunk| chunk.first_offset);
+            return Some(EntryLocation::LostUntil(after));
         }
-        let next = self.stretches.partition_point(|stretch| stretch.first_offset <= offset);
-        if let Some(stretch) = next.checked_sub(1).and_then(|at| self.stretches.get(at))
+        let next = self.indexed_ranges.partition_point(|stretch| stretch.first_offset <= offset);
+        if let Some(stretch) = next.checked_sub(1).and_then(|at| self.indexed_ranges.get(at))
             && offset < stretch.end()
         {
             return Some(EntryLocation::Disk(*stretch, (offset - stretch.first_offset) as u32));
         }
-        let chunk = self.chunks.front().map_or(self.next, |chunk| chunk.first_offset);
-        let after = self.stretches.get(next).map_or(chunk, |stretch| stretch.first_offset);
-        Some(EntryLocation::Lost(after))
+        let chunk = self.memory_chunks.front().map_or(self.next, |chunk| chunk.first_offset);
+        let after = self.indexed_ranges.get(next).map_or(chunk, |stretch| stretch.first_offset);
+        Some(EntryLocation::LostUntil(after))
     }
 
     /// The offset ranges that the queue has, in order: segment, first offset, and the offset after
     /// the last.
     pub(crate) fn offset_ranges(&self) -> impl Iterator<Item = (u32, u64, u64)> {
-        let stretches = self.stretches.iter().map(|p| (p.segment, p.first_offset, p.end()));
-        stretches.chain(self.chunks.iter().map(|p| (p.segment, p.first_offset, p.end())))
+        let stretches = self.indexed_ranges.iter().map(|p| (p.segment, p.first_offset, p.end()));
+        stretches.chain(self.memory_chunks.iter().map(|p| (p.segment, p.first_offset, p.end())))
     }
 
     /// Whether records are missing between `min` and the end.
     pub(crate) fn has_gap(&self) -> bool {
-        let mut next = self.min;
+        let mut next = self.min_offset;
         for (_, first, end) in self.offset_ranges() {
             if first > next {
                 return true;
@@ -400,84 +425,88 @@ impl Queue {
     /// watermark if there is none. This is right for the whole queue if everything on disk was
     /// stored earlier.
     pub(crate) fn offset_at_time(&self, ms: i64) -> u64 {
-        let is_before = |entry: &IndexEntry| entry.latest_ms < ms;
-        let at = self.chunks.partition_point(|c| c.entries().last().is_some_and(is_before));
+        let is_before = |entry: &IndexEntry| entry.max_store_ms < ms;
+        let at = self.memory_chunks.partition_point(|c| c.entries().last().is_some_and(is_before));
         let found = self
-            .chunks
+            .memory_chunks
             .get(at)
             .map(|chunk| chunk.first_offset + chunk.entries().partition_point(is_before) as u64);
-        found.unwrap_or(self.visible).min(self.visible)
+        found.unwrap_or(self.visible_end).min(self.visible_end)
     }
 
     /// The index of a sealed segment is on disk: `stretches`, which it has of this queue, replace
     /// the chunks. They are sorted by offset.
-    pub(crate) fn switch_to_index(
+    pub(crate) fn switch_to_disk_index(
         &mut self,
         segment: u32,
-        stretches: impl Iterator<Item = IndexStretch>,
+        stretches: impl Iterator<Item = IndexedOffsetRange>,
     ) {
         // `last_found` may lack the number of its stretch.
         self.last_found = None;
-        while self.chunks.front().is_some_and(|chunk| chunk.segment <= segment) {
-            self.chunks.pop_front();
+        while self.memory_chunks.front().is_some_and(|chunk| chunk.segment <= segment) {
+            self.memory_chunks.pop_front();
         }
         // There is a stretch for each queue and segment. Doubling the capacity would leave a third
         // of the memory unused.
-        if self.stretches.len() == self.stretches.capacity() {
-            self.stretches.reserve_exact(self.stretches.len() / 4 + 1);
+        if self.indexed_ranges.len() == self.indexed_ranges.capacity() {
+            self.indexed_ranges.reserve_exact(self.indexed_ranges.len() / 4 + 1);
         }
-        self.stretches.extend(stretches.filter(|stretch| stretch.end() > self.min));
+        self.indexed_ranges.extend(stretches.filter(|stretch| stretch.end() > self.min_offset));
     }
 
     /// Replaces the stretches of a segment whose index was rebuilt.
-    pub(crate) fn replace_stretches(
+    pub(crate) fn replace_indexed_ranges(
         &mut self,
         segment: u32,
-        stretches: impl Iterator<Item = IndexStretch>,
+        stretches: impl Iterator<Item = IndexedOffsetRange>,
     ) {
-        let from = self.stretches.partition_point(|stretch| stretch.segment < segment);
-        let to = self.stretches.partition_point(|stretch| stretch.segment <= segment);
-        let later = self.stretches.split_off(to);
-        self.stretches.truncate(from);
-        self.stretches.extend(stretches.filter(|stretch| stretch.end() > self.min));
-        self.stretches.extend(later);
+        let from = self.indexed_ranges.partition_point(|stretch| stretch.segment < segment);
+        let to = self.indexed_ranges.partition_point(|stretch| stretch.segment <= segment);
+        let later = self.indexed_ranges.split_off(to);
+        self.indexed_ranges.truncate(from);
+        self.indexed_ranges.extend(stretches.filter(|stretch| stretch.end() > self.min_offset));
+        self.indexed_ranges.extend(later);
     }
 
     /// Whether the index of a segment has records of this queue.
     pub(crate) fn is_indexed_in(&self, segment: u32) -> bool {
-        self.stretches.binary_search_by_key(&segment, |stretch| stretch.segment).is_ok()
+        self.indexed_ranges.binary_search_by_key(&segment, |stretch| stretch.segment).is_ok()
     }
 
     /// Moves `min` to the first record: nothing was lost, so the records before it have expired.
-    pub(crate) fn begin_at_first(&mut self) {
-        self.visible = self.next;
-        self.expire(0, &mut DiscardPermit::replay());
+    pub(crate) fn advance_min_to_first_record(&mut self) {
+        self.visible_end = self.next;
+        self.expire_segments_before(0, &mut DiscardPermit::for_replay());
     }
 
     /// Removes the records of segments before `segment`. Returns whether `min` moved.
-    pub(crate) fn expire(&mut self, segment: u32, permit: &mut DiscardPermit<'_>) -> bool {
-        while self.stretches.front().is_some_and(|stretch| stretch.segment < segment) {
-            self.stretches.pop_front();
+    pub(crate) fn expire_segments_before(
+        &mut self,
+        segment: u32,
+        permit: &mut DiscardPermit<'_>,
+    ) -> bool {
+        while self.indexed_ranges.front().is_some_and(|stretch| stretch.segment < segment) {
+            self.indexed_ranges.pop_front();
         }
-        while self.chunks.front().is_some_and(|chunk| chunk.segment < segment) {
-            self.chunks.pop_front();
+        while self.memory_chunks.front().is_some_and(|chunk| chunk.segment < segment) {
+            self.memory_chunks.pop_front();
         }
-        let chunk = self.chunks.front().map_or(self.next, |chunk| chunk.first_offset);
-        let first = self.stretches.front().map_or(chunk, |stretch| stretch.first_offset);
-        // `min` also passes lost offsets before the first record that is left, but never `visible`.
-        self.drop_before(first.min(self.visible), permit)
+        let chunk = self.memory_chunks.front().map_or(self.next, |chunk| chunk.first_offset);
+        let first = self.indexed_ranges.front().map_or(chunk, |stretch| stretch.first_offset);
+        // `min` also passes lost offsets before the first record that is left, but never `visible_end`.
+        self.drop_before(first.min(self.visible_end), permit)
     }
 
     /// Moves `min` forwards, at most to the end. Returns whether it moved.
     pub(crate) fn drop_before(&mut self, offset: u64, permit: &mut DiscardPermit<'_>) -> bool {
         let min = offset.min(self.next);
-        let moved = min > self.min;
+        let moved = min > self.min_offset;
         if moved {
-            let gone = u128::from(min - self.min);
-            let all = u128::from(self.next - self.min);
+            let gone = u128::from(min - self.min_offset);
+            let all = u128::from(self.next - self.min_offset);
             self.bytes -= (u128::from(self.bytes) * gone / all) as u64;
-            permit.count(min - self.min);
-            self.min = min;
+            permit.count_discarded(min - self.min_offset);
+            self.min_offset = min;
         }
         moved
     }
@@ -488,7 +517,13 @@ mod tests {
     use super::*;
 
     fn entry(row: u32) -> IndexEntry {
-        IndexEntry { place: row, row, bytes: 8, tag_hash: 0, latest_ms: i64::from(row) }
+        IndexEntry {
+            place_in_segment: row,
+            log_order_row: row,
+            bytes: 8,
+            tag_hash: 0,
+            max_store_ms: i64::from(row),
+        }
     }
 
     fn queue() -> Queue {
@@ -506,7 +541,7 @@ mod tests {
             let Some(EntryLocation::Memory(segment, entries)) = queue.find(n) else {
                 panic!("{n}")
             };
-            assert_eq!((segment, u64::from(entries[0].row)), (n as u32 / 700, n));
+            assert_eq!((segment, u64::from(entries[0].log_order_row)), (n as u32 / 700, n));
         }
         assert_eq!(queue.find(2000), None);
     }
@@ -515,7 +550,9 @@ mod tests {
     fn rolling_back_restores_the_queue() {
         let mut queue = queue();
         let at = |queue: &Queue, n| match queue.find(n) {
-            Some(EntryLocation::Memory(segment, entries)) => Some((segment, entries[0].row)),
+            Some(EntryLocation::Memory(segment, entries)) => {
+                Some((segment, entries[0].log_order_row))
+            }
             _ => None,
         };
         let before = queue.savepoint();
@@ -540,50 +577,51 @@ mod tests {
     fn what_was_indexed_is_found_on_disk_and_what_expired_is_gone() {
         let mut queue = queue();
         (0..1500u32).for_each(|n| _ = queue.push(n / 500, entry(n)));
-        queue.visible = 1500;
-        let stretch = IndexStretch {
+        queue.visible_end = 1500;
+        let stretch = IndexedOffsetRange {
             bytes: 0,
             first_offset: 0,
             count: 500,
             segment: 0,
-            number: 3,
+            directory_row: 3,
             first_entry: 40,
-            first_row: 9,
+            first_log_order_row: 9,
         };
-        queue.switch_to_index(0, std::iter::once(stretch));
+        queue.switch_to_disk_index(0, std::iter::once(stretch));
         assert_eq!(queue.find(499), Some(EntryLocation::Disk(stretch, 499)));
         assert!(matches!(queue.find(500), Some(EntryLocation::Memory(1, _))));
-        assert!(queue.expire(1, &mut DiscardPermit::replay()));
-        assert_eq!((queue.min, queue.find(499)), (500, None));
-        assert!(queue.expire(2, &mut DiscardPermit::replay()));
-        assert_eq!(queue.min, 1000);
-        assert!(!queue.expire(2, &mut DiscardPermit::replay()));
+        assert!(queue.expire_segments_before(1, &mut DiscardPermit::for_replay()));
+        assert_eq!((queue.min_offset, queue.find(499)), (500, None));
+        assert!(queue.expire_segments_before(2, &mut DiscardPermit::for_replay()));
+        assert_eq!(queue.min_offset, 1000);
+        assert!(!queue.expire_segments_before(2, &mut DiscardPermit::for_replay()));
     }
 
     #[test]
     fn lost_offsets_are_reported_and_not_used_again() {
         let mut queue = queue();
         (0..10u32).for_each(|n| _ = queue.push(0, entry(n)));
-        queue.skip_to(QueueOffset(15));
+        queue.skip_lost_offsets_to(QueueOffset(15));
         (10..20u32).for_each(|n| _ = queue.push(0, entry(n)));
         assert_eq!(queue.next, 25);
-        assert_eq!(queue.find(12), Some(EntryLocation::Lost(15)));
+        assert_eq!(queue.find(12), Some(EntryLocation::LostUntil(15)));
         let Some(EntryLocation::Memory(0, entries)) = queue.find(15) else { panic!("15 is there") };
-        assert_eq!((entries[0].row, entries.len()), (10, 10));
-        let stretches =
-            [(0, 10, 0), (15, 10, 10)].map(|(first_offset, count, first_entry)| IndexStretch {
+        assert_eq!((entries[0].log_order_row, entries.len()), (10, 10));
+        let stretches = [(0, 10, 0), (15, 10, 10)].map(|(first_offset, count, first_entry)| {
+            IndexedOffsetRange {
                 first_offset,
                 count,
                 segment: 0,
-                number: 0,
+                directory_row: 0,
                 first_entry,
-                first_row: 0,
+                first_log_order_row: 0,
                 bytes: 0,
-            });
-        queue.switch_to_index(0, stretches.into_iter());
-        assert_eq!(queue.find(14), Some(EntryLocation::Lost(15)));
+            }
+        });
+        queue.switch_to_disk_index(0, stretches.into_iter());
+        assert_eq!(queue.find(14), Some(EntryLocation::LostUntil(15)));
         assert_eq!(queue.find(24), Some(EntryLocation::Disk(stretches[1], 9)));
-        queue.skip_to(QueueOffset(30));
-        assert_eq!(queue.find(27), Some(EntryLocation::Lost(30)));
+        queue.skip_lost_offsets_to(QueueOffset(30));
+        assert_eq!(queue.find(27), Some(EntryLocation::LostUntil(30)));
     }
 }

@@ -4,7 +4,7 @@ use crate::discard::DiscardPermit;
 use crate::hash_map::IntMap;
 use crate::index::DirectoryRowSummary;
 use crate::peer::QueueId;
-use crate::queue::{ConsumerWaiter, IndexStretch, Queue};
+use crate::queue::{ConsumerWaiter, IndexedOffsetRange, Queue};
 use std::collections::BTreeSet;
 
 /// The queues of a shard, by id and by slot, a dense index that is never reused.
@@ -14,7 +14,7 @@ pub(crate) struct QueueTable {
     by_id: IntMap<u64, u32>,
     by_topic: IntMap<u32, Vec<u32>>,
     /// By slot: the end of each queue when the shard was opened.
-    ends_at_open: Vec<u64>,
+    end_offsets_at_open: Vec<u64>,
     /// Queues that lost messages: a consumer or a group was beyond their end at open.
     truncated: BTreeSet<QueueId>,
 }
@@ -28,10 +28,10 @@ impl QueueTable {
         self.by_id.get(&key(id)).copied()
     }
 
-    /// Like [`QueueTable::slot`], but quick if the queue has the slot after `last`, as most do in a
+    /// Like [`QueueTable::slot`], but quick if the queue has the slot after `previous_slot`, as most do in a
     /// request that names many. It may return the slot of a deleted topic, which is empty.
-    pub(crate) fn slot_after(&self, last: u32, id: QueueId) -> Option<u32> {
-        let next = last.wrapping_add(1);
+    pub(crate) fn slot_with_hint(&self, previous_slot: u32, id: QueueId) -> Option<u32> {
+        let next = previous_slot.wrapping_add(1);
         match self.slots.get(next as usize) {
             Some(queue) if queue.id == id => Some(next),
             _ => self.slot(id),
@@ -78,28 +78,28 @@ impl QueueTable {
     }
 
     /// The index of a segment is on disk: these stretches, all of one queue, replace its entries.
-    pub(crate) fn switch_to_index(&mut self, segment: u32, stretches: &[DirectoryRowSummary]) {
+    pub(crate) fn switch_to_disk_index(&mut self, segment: u32, stretches: &[DirectoryRowSummary]) {
         let Some(first) = stretches.first() else { return };
         let queue = self.at_mut(first.slot);
         // The topic was deleted meanwhile.
-        if queue.chunks.is_empty() {
+        if queue.memory_chunks.is_empty() {
             return;
         }
-        let stretches = stretches.iter().map(|row| IndexStretch::from_row(segment, row));
-        queue.switch_to_index(segment, stretches);
+        let stretches = stretches.iter().map(|row| IndexedOffsetRange::from_row(segment, row));
+        queue.switch_to_disk_index(segment, stretches);
     }
 
     /// Makes all records visible after recovery, which made them durable.
     pub(crate) fn make_all_visible(&mut self) {
         for queue in &mut self.slots {
-            queue.visible = queue.next;
+            queue.visible_end = queue.next;
         }
-        self.ends_at_open = self.slots.iter().map(|queue| queue.next).collect();
+        self.end_offsets_at_open = self.slots.iter().map(|queue| queue.next).collect();
     }
 
     /// The end of a queue when the shard was opened.
     pub(crate) fn end_at_open(&self, id: QueueId) -> u64 {
-        let ended = self.slot(id).and_then(|slot| self.ends_at_open.get(slot as usize));
+        let ended = self.slot(id).and_then(|slot| self.end_offsets_at_open.get(slot as usize));
         ended.copied().unwrap_or(0)
     }
 
@@ -130,8 +130,8 @@ impl QueueTable {
         for slot in self.by_topic.remove(&topic).unwrap_or_default() {
             let queue = self.at_mut(slot);
             let id = queue.id;
-            waiting.append(&mut queue.waiting);
-            permit.count(queue.next - queue.min);
+            waiting.append(&mut queue.waiters);
+            permit.count_discarded(queue.next - queue.min_offset);
             *queue = Queue::new(id);
             self.by_id.remove(&key(id));
         }

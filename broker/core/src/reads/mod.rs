@@ -12,12 +12,12 @@ use crate::hash_map::IntMap;
 use crate::interface::Block;
 use crate::queue::ConsumerWaiter;
 use crate::queue::locate::IndexPageRange;
-use crate::reads::windows::WindowCache;
+use crate::reads::windows::LogWindowCache;
 use std::collections::BTreeMap;
 
 /// The part of the shard that began a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadOwner {
+pub(crate) enum DiskReadOwner {
     /// Fetches and pops.
     Consumers,
     Timers,
@@ -33,7 +33,7 @@ pub(crate) enum ReadOwner {
 /// Identifies a read. The runtime returns the id with the bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReadId {
-    pub(crate) owner: ReadOwner,
+    pub(crate) owner: DiskReadOwner,
     /// Each owner numbers its own reads.
     pub(crate) number: u64,
 }
@@ -42,23 +42,23 @@ pub(crate) struct ReadId {
 const NUMBER_BITS: u32 = 60;
 
 impl ReadId {
-    pub(crate) fn code(self) -> u64 {
+    pub(crate) fn encode(self) -> u64 {
         debug_assert!(self.number >> NUMBER_BITS == 0);
         (self.owner as u64) << NUMBER_BITS | self.number
     }
 
     /// `None`: no read has this code.
-    pub(crate) fn from_code(code: u64) -> Option<ReadId> {
+    pub(crate) fn decode(code: u64) -> Option<ReadId> {
         let owner = match code >> NUMBER_BITS {
-            0 => ReadOwner::Consumers,
-            1 => ReadOwner::Timers,
-            2 => ReadOwner::Lookups,
-            3 => ReadOwner::HolePunching,
-            4 => ReadOwner::IndexRebuild,
-            5 => ReadOwner::Transactions,
-            6 => ReadOwner::Replication,
-            7 => ReadOwner::Scrubbing,
-            8 => ReadOwner::Compaction,
+            0 => DiskReadOwner::Consumers,
+            1 => DiskReadOwner::Timers,
+            2 => DiskReadOwner::Lookups,
+            3 => DiskReadOwner::HolePunching,
+            4 => DiskReadOwner::IndexRebuild,
+            5 => DiskReadOwner::Transactions,
+            6 => DiskReadOwner::Replication,
+            7 => DiskReadOwner::Scrubbing,
+            8 => DiskReadOwner::Compaction,
             _ => return None,
         };
         Some(ReadId { owner, number: code & ((1 << NUMBER_BITS) - 1) })
@@ -67,16 +67,16 @@ impl ReadId {
 
 /// Reads for fetches and pops, and the windows that they read recently.
 #[derive(Debug)]
-pub(crate) struct ConsumerReads<B> {
-    pub(crate) windows: WindowCache<B>,
-    pub(crate) pages: IntMap<u64, PendingIndexRead>,
-    pub(crate) pages_in_flight: BTreeMap<IndexPageRange, u64>,
+pub(crate) struct ConsumerDiskReads<B> {
+    pub(crate) windows: LogWindowCache<B>,
+    pub(crate) index_reads_by_id: IntMap<u64, PendingIndexRead>,
+    pub(crate) read_ids_by_pages: BTreeMap<IndexPageRange, u64>,
     last_id: u64,
-    /// Positions of corrupt records that consumers hit since the last `take_corrupt`.
-    corrupt: Vec<u64>,
+    /// Positions of corrupt records that consumers hit since the last `take_corrupt_positions`.
+    corrupt_positions: Vec<u64>,
 }
 
-/// Maximum positions in [`ConsumerReads::corrupt`].
+/// Maximum positions in [`ConsumerDiskReads::corrupt_positions`].
 const CORRUPT_POSITIONS_MAX: usize = 64;
 
 /// An index read in flight, and the requests that wait for it.
@@ -85,41 +85,47 @@ pub(crate) struct PendingIndexRead {
     pub(crate) pages: IndexPageRange,
     pub(crate) waiters: Vec<ConsumerWaiter>,
     /// The number of index changes when the read began.
-    pub(crate) changes: u64,
+    pub(crate) index_generation: u64,
 }
 
-impl<B: Block> ConsumerReads<B> {
-    /// `limit` is the capacity of the window cache, in bytes.
-    pub(crate) fn new(limit: usize) -> ConsumerReads<B> {
+impl<B: Block> ConsumerDiskReads<B> {
+    /// `cache_bytes_max` is the capacity of the window cache, in bytes.
+    pub(crate) fn new(cache_bytes_max: usize) -> ConsumerDiskReads<B> {
         let pages = IntMap::default();
         let pages_in_flight = BTreeMap::new();
-        let windows = WindowCache::new(limit);
-        ConsumerReads { windows, pages, pages_in_flight, last_id: 0, corrupt: Vec::new() }
+        let windows = LogWindowCache::new(cache_bytes_max);
+        ConsumerDiskReads {
+            windows,
+            index_reads_by_id: pages,
+            read_ids_by_pages: pages_in_flight,
+            last_id: 0,
+            corrupt_positions: Vec::new(),
+        }
     }
 
     /// The record at this position was read for a consumer, and is corrupt or cannot be read.
     pub(crate) fn report_corrupt(&mut self, position: u64) {
-        if self.corrupt.len() < CORRUPT_POSITIONS_MAX {
-            self.corrupt.push(position);
+        if self.corrupt_positions.len() < CORRUPT_POSITIONS_MAX {
+            self.corrupt_positions.push(position);
         }
     }
 
     pub(crate) fn has_corrupt(&self) -> bool {
-        !self.corrupt.is_empty()
+        !self.corrupt_positions.is_empty()
     }
 
-    pub(crate) fn take_corrupt(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.corrupt)
+    pub(crate) fn take_corrupt_positions(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.corrupt_positions)
     }
 
     /// The waiters of all reads in flight. One that waits for two reads is listed twice.
     pub(crate) fn waiters(&self) -> impl Iterator<Item = &ConsumerWaiter> {
-        self.windows.waiters().chain(self.pages.values().flat_map(|read| &read.waiters))
+        self.windows.waiters().chain(self.index_reads_by_id.values().flat_map(|read| &read.waiters))
     }
 
     pub(crate) fn next_id(&mut self) -> ReadId {
         self.last_id += 1;
-        ReadId { owner: ReadOwner::Consumers, number: self.last_id }
+        ReadId { owner: DiskReadOwner::Consumers, number: self.last_id }
     }
 }
 
@@ -129,7 +135,7 @@ mod tests {
 
     #[test]
     fn a_read_id_round_trips_through_its_code() {
-        use ReadOwner::{
+        use DiskReadOwner::{
             Compaction, Consumers, HolePunching, IndexRebuild, Lookups, Replication, Scrubbing,
             Timers, Transactions,
         };
@@ -138,9 +144,9 @@ mod tests {
         for owner in consumers.into_iter().chain(others) {
             for number in [0, 1, (1 << NUMBER_BITS) - 1] {
                 let read = ReadId { owner, number };
-                assert_eq!(ReadId::from_code(read.code()), Some(read));
+                assert_eq!(ReadId::decode(read.encode()), Some(read));
             }
         }
-        assert_eq!(ReadId::from_code(u64::MAX), None);
+        assert_eq!(ReadId::decode(u64::MAX), None);
     }
 }

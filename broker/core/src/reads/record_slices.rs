@@ -9,7 +9,7 @@ use std::rc::Rc;
 #[derive(Debug)]
 pub(crate) struct LogBlock<B> {
     /// The log position of the first byte.
-    pub(crate) start: u64,
+    pub(crate) start_position: u64,
     pub(crate) block: Rc<B>,
 }
 
@@ -32,7 +32,9 @@ pub(crate) fn slice_from_cached<B: Block>(
     position: u64,
     bytes: u32,
 ) -> Option<BlockSlice<B>> {
-    cached.and_then(|LogBlock { start, block }| slice_record(*start, block, position, bytes))
+    cached.and_then(|LogBlock { start_position: start, block }| {
+        slice_record(*start, block, position, bytes)
+    })
 }
 
 /// Whether the bytes that were read are the record that the index names (promise: prefix). The

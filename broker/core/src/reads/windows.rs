@@ -62,7 +62,7 @@ fn window_start(base: u64, position: u64) -> u64 {
 
 /// A read of the log in flight, and the requests that wait for it.
 #[derive(Debug)]
-pub(crate) struct WindowRead {
+pub(crate) struct PendingWindowRead {
     pub(crate) start: u64,
     pub(crate) bytes: u32,
     /// Empty for a read-ahead that nothing waits for yet.
@@ -73,25 +73,25 @@ pub(crate) struct WindowRead {
 
 /// An LRU cache of log windows, with the reads in flight that fill it.
 #[derive(Debug)]
-pub(crate) struct WindowCache<B> {
+pub(crate) struct LogWindowCache<B> {
     /// Windows with their starts, the most recently used at the end.
     cached: VecDeque<(u64, Rc<B>)>,
     bytes: usize,
-    limit: usize,
-    reads: IntMap<u64, WindowRead>,
+    capacity_bytes: usize,
+    reads_by_id: IntMap<u64, PendingWindowRead>,
     /// Numbers of the reads of windows, by the window's start.
-    in_flight: BTreeMap<u64, u64>,
+    read_ids_by_start: BTreeMap<u64, u64>,
     read_aheads: usize,
 }
 
-impl<B: Block> WindowCache<B> {
-    pub(crate) fn new(limit: usize) -> WindowCache<B> {
-        WindowCache {
+impl<B: Block> LogWindowCache<B> {
+    pub(crate) fn new(limit: usize) -> LogWindowCache<B> {
+        LogWindowCache {
             cached: VecDeque::new(),
             bytes: 0,
-            limit,
-            reads: IntMap::default(),
-            in_flight: BTreeMap::new(),
+            capacity_bytes: limit,
+            reads_by_id: IntMap::default(),
+            read_ids_by_start: BTreeMap::new(),
             read_aheads: 0,
         }
     }
@@ -105,34 +105,40 @@ impl<B: Block> WindowCache<B> {
         (start + block.bytes().len() as u64 >= end).then_some(block)
     }
 
-    /// A record of a segment that begins at `base`, if a cached window has it. `used` is the window
+    /// A record of a segment that begins at `segment_base`, if a cached window has it. `last_used_window` is the window
     /// used last, with its position.
     pub(crate) fn cached_record(
         &mut self,
-        used: &mut Option<LogBlock<B>>,
-        base: u64,
+        last_used_window: &mut Option<LogBlock<B>>,
+        segment_base: u64,
         position: u64,
         bytes: u32,
     ) -> Option<BlockSlice<B>> {
-        if let Some(slice) = slice_from_cached(used.as_ref(), position, bytes) {
+        if let Some(slice) = slice_from_cached(last_used_window.as_ref(), position, bytes) {
             return Some(slice);
         }
-        let start = window_start(base, position);
+        let start = window_start(segment_base, position);
         let block = self.get(start, position + u64::from(bytes))?;
         let slice = slice_record(start, &block, position, bytes);
-        *used = Some(LogBlock { start, block });
+        *last_used_window = Some(LogBlock { start_position: start, block });
         slice
     }
 
     /// Whether a window is cached or being read.
     pub(crate) fn contains(&self, start: u64) -> bool {
-        self.in_flight.contains_key(&start)
+        self.read_ids_by_start.contains_key(&start)
             || self.cached.iter().any(|(cached_start, _)| *cached_start == start)
     }
 
     /// Lets `waiter` wait for a read of this window, if one is in flight that reaches `end`.
-    pub(crate) fn join_read(&mut self, waiter: ConsumerWaiter, start: u64, end: u64) -> bool {
-        let read = self.in_flight.get(&start).and_then(|read| self.reads.get_mut(read));
+    pub(crate) fn try_join_read_in_flight(
+        &mut self,
+        waiter: ConsumerWaiter,
+        start: u64,
+        end: u64,
+    ) -> bool {
+        let read =
+            self.read_ids_by_start.get(&start).and_then(|read| self.reads_by_id.get_mut(read));
         let Some(read) = read.filter(|read| start + u64::from(read.bytes) >= end) else {
             return false;
         };
@@ -143,39 +149,39 @@ impl<B: Block> WindowCache<B> {
 
     /// Whether a window is being read.
     pub(crate) fn is_in_flight(&self, start: u64) -> bool {
-        self.in_flight.contains_key(&start)
+        self.read_ids_by_start.contains_key(&start)
     }
 
     /// Whether a window of this size can be cached.
     pub(crate) fn can_cache(&self, bytes: u64) -> bool {
-        self.limit as u64 >= bytes
+        self.capacity_bytes as u64 >= bytes
     }
 
     /// Whether one more window may be read ahead.
     pub(crate) fn may_read_ahead(&self) -> bool {
-        self.limit > 0 && self.read_aheads < READ_AHEAD_MAX
+        self.capacity_bytes > 0 && self.read_aheads < READ_AHEAD_MAX
     }
 
     /// Registers a read in flight.
-    pub(crate) fn begin_read(&mut self, number: u64, read: WindowRead) {
+    pub(crate) fn begin_read(&mut self, number: u64, read: PendingWindowRead) {
         self.read_aheads += usize::from(read.waiters.is_empty());
         if !read.record_only {
-            self.in_flight.insert(read.start, number);
+            self.read_ids_by_start.insert(read.start, number);
         }
-        self.reads.insert(number, read);
+        self.reads_by_id.insert(number, read);
     }
 
     /// The waiters of all reads in flight.
     pub(crate) fn waiters(&self) -> impl Iterator<Item = &ConsumerWaiter> {
-        self.reads.values().flat_map(|read| &read.waiters)
+        self.reads_by_id.values().flat_map(|read| &read.waiters)
     }
 
     /// Unregisters a read, and returns it.
-    pub(crate) fn remove_read(&mut self, number: u64) -> Option<WindowRead> {
-        let read = self.reads.remove(&number)?;
+    pub(crate) fn remove_read(&mut self, number: u64) -> Option<PendingWindowRead> {
+        let read = self.reads_by_id.remove(&number)?;
         self.read_aheads -= usize::from(read.waiters.is_empty());
-        if self.in_flight.get(&read.start) == Some(&number) {
-            self.in_flight.remove(&read.start);
+        if self.read_ids_by_start.get(&read.start) == Some(&number) {
+            self.read_ids_by_start.remove(&read.start);
         }
         Some(read)
     }
@@ -186,7 +192,7 @@ impl<B: Block> WindowCache<B> {
         number: u64,
         result: &Result<Rc<B>, E>,
     ) -> Option<(u64, Vec<ConsumerWaiter>)> {
-        let WindowRead { start, waiters, record_only, .. } = self.remove_read(number)?;
+        let PendingWindowRead { start, waiters, record_only, .. } = self.remove_read(number)?;
         if let Ok(block) = result
             && !record_only
         {
@@ -214,7 +220,7 @@ impl<B: Block> WindowCache<B> {
         }
         self.bytes += block.bytes().len();
         self.cached.push_back((start, Rc::clone(block)));
-        while self.bytes > self.limit {
+        while self.bytes > self.capacity_bytes {
             let Some((_, oldest)) = self.cached.pop_front() else { break };
             self.bytes -= oldest.bytes().len();
         }
@@ -228,7 +234,7 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_window_is_evicted_first() {
-        let mut windows = WindowCache::new(3000);
+        let mut windows = LogWindowCache::new(3000);
         for start in [0, 1000, 2000] {
             windows.insert(start, &Rc::new(HeapBlock(vec![0; 1000])));
         }
@@ -267,17 +273,18 @@ mod tests {
 
     #[test]
     fn a_window_is_read_once_for_all_waiters() {
-        let mut windows: WindowCache<HeapBlock> = WindowCache::new(1 << 20);
-        let read = |waiters| WindowRead { start: 4096, bytes: 8192, waiters, record_only: false };
+        let mut windows: LogWindowCache<HeapBlock> = LogWindowCache::new(1 << 20);
+        let read =
+            |waiters| PendingWindowRead { start: 4096, bytes: 8192, waiters, record_only: false };
         windows.begin_read(7, read(Vec::new()));
         assert!(
             windows.contains(4096)
-                && !windows.join_read(ConsumerWaiter::Fetch(1), 4096, 12_289)
-                && !windows.join_read(ConsumerWaiter::Fetch(1), 0, 1)
+                && !windows.try_join_read_in_flight(ConsumerWaiter::Fetch(1), 4096, 12_289)
+                && !windows.try_join_read_in_flight(ConsumerWaiter::Fetch(1), 0, 1)
         );
         assert!(
-            windows.join_read(ConsumerWaiter::Fetch(1), 4096, 12_288)
-                && windows.join_read(ConsumerWaiter::Pop(2), 4096, 5000)
+            windows.try_join_read_in_flight(ConsumerWaiter::Fetch(1), 4096, 12_288)
+                && windows.try_join_read_in_flight(ConsumerWaiter::Pop(2), 4096, 5000)
         );
         assert_eq!(
             windows.remove_read(7).unwrap().waiters,
@@ -286,7 +293,7 @@ mod tests {
         assert!(windows.remove_read(7).is_none() && !windows.contains(4096));
         for number in 0..READ_AHEAD_MAX as u64 {
             assert!(windows.may_read_ahead());
-            windows.begin_read(number, WindowRead { start: number, ..read(Vec::new()) });
+            windows.begin_read(number, PendingWindowRead { start: number, ..read(Vec::new()) });
         }
         assert!(!windows.may_read_ahead());
         windows.remove_read(0);

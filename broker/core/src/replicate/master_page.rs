@@ -17,7 +17,7 @@ const HANDSHAKES_MAX: usize = 16;
 
 /// A master's replica page, with its write in flight and the handshakes that wait for it.
 #[derive(Debug)]
-pub(super) struct MasterPageWriter {
+pub(super) struct MasterReplicaPageWriter {
     file: ReplicaPageFile,
     /// A write is in flight.
     is_writing: bool,
@@ -28,19 +28,19 @@ pub(super) struct MasterPageWriter {
     /// The watermark is not written again before this time, in `Now::mono_us`.
     watermark_due_us: u64,
     /// Waiting handshakes of slaves, with their request tables.
-    handshakes: Vec<(ReplyTo, Vec<u8>)>,
+    waiting_handshakes: Vec<(ReplyTo, Vec<u8>)>,
 }
 
-impl MasterPageWriter {
+impl MasterReplicaPageWriter {
     /// Wraps the page that was read or written before the shard serves.
-    pub(super) fn new(file: ReplicaPageFile) -> MasterPageWriter {
-        MasterPageWriter {
+    pub(super) fn new(file: ReplicaPageFile) -> MasterReplicaPageWriter {
+        MasterReplicaPageWriter {
             file,
             is_writing: false,
             needs_rewrite: false,
             is_dirty: false,
             watermark_due_us: 0,
-            handshakes: Vec::new(),
+            waiting_handshakes: Vec::new(),
         }
     }
 
@@ -88,18 +88,18 @@ impl MasterPageWriter {
     fn write<B>(&mut self, out: &mut Outbox<B>) {
         self.needs_rewrite = std::mem::replace(&mut self.is_writing, true);
         if !self.needs_rewrite {
-            let (block, bytes) = self.file.next_write();
+            let (block, bytes) = self.file.next_block_to_write();
             out.actions.push(Action::WritePage { block, bytes });
         }
     }
 
     /// Defers a handshake until the page is durable. A connection has one handshake at most.
     /// Returns false if too many wait.
-    pub(super) fn defer_handshake(&mut self, reply_to: ReplyTo, table: &[u8]) -> bool {
+    pub(super) fn try_defer_handshake(&mut self, reply_to: ReplyTo, table: &[u8]) -> bool {
         self.drop_handshake(reply_to.connection);
-        let has_capacity = self.handshakes.len() < HANDSHAKES_MAX;
+        let has_capacity = self.waiting_handshakes.len() < HANDSHAKES_MAX;
         if has_capacity {
-            self.handshakes.push((reply_to, table.to_vec()));
+            self.waiting_handshakes.push((reply_to, table.to_vec()));
         }
         has_capacity
     }
@@ -124,11 +124,11 @@ impl MasterPageWriter {
             return Vec::new();
         }
         self.is_dirty &= has_failed;
-        std::mem::take(&mut self.handshakes)
+        std::mem::take(&mut self.waiting_handshakes)
     }
 
     /// Drops the waiting handshake of a connection.
     pub(super) fn drop_handshake(&mut self, connection: ConnectionId) {
-        self.handshakes.retain(|(reply_to, _)| reply_to.connection != connection);
+        self.waiting_handshakes.retain(|(reply_to, _)| reply_to.connection != connection);
     }
 }

@@ -13,12 +13,12 @@ use ringmq_schema::replicate::ReplicateEpochs;
 
 impl MasterReplication {
     /// The oldest format that limits any connected slave, with that slave's number.
-    pub(crate) fn oldest_slave(&self) -> Option<(DataFormat, u32)> {
+    pub(crate) fn slave_with_oldest_format(&self) -> Option<(DataFormat, u32)> {
         self.slaves.iter().map(|(replica, slave)| (slave.max_format, *replica)).min()
     }
 
-    pub(crate) fn has_slave_under_pressure(&self) -> bool {
-        self.slaves.values().any(|slave| slave.is_under_pressure)
+    pub(crate) fn has_slave_low_on_disk(&self) -> bool {
+        self.slaves.values().any(|slave| slave.is_low_on_disk)
     }
 
     /// For each slave that reports its settings: its number, its own retention, and the checksum of
@@ -43,9 +43,9 @@ impl ConnectedSlave {
         &mut self,
         cx: &ShardContext<M>,
     ) -> Option<Vec<u8>> {
-        let settings = &cx.config.replication.settings;
-        let sent = std::mem::replace(&mut self.sent_settings, settings.number);
-        (sent != settings.number && cx.config.shard == HOME_SHARD).then(|| settings.to_bytes())
+        let settings = &cx.config.replication.replica_set_settings;
+        let sent = std::mem::replace(&mut self.sent_settings_version, settings.version);
+        (sent != settings.version && cx.config.shard == HOME_SHARD).then(|| settings.to_bytes())
     }
 }
 

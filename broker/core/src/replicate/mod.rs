@@ -35,12 +35,12 @@ use crate::interface::{ConnectionId, DiskError, Memory, Now, Outbox};
 use crate::log::epochs::{Epoch, EpochHistory};
 use crate::log::replica_page::ReplicaPageFile;
 use crate::position::LogPosition;
-use crate::replicate::master_page::MasterPageWriter;
+use crate::replicate::master_page::MasterReplicaPageWriter;
 use crate::replicate::members::InSyncTracker;
 use crate::replicate::metadata::slave_too_old_error;
-use crate::replicate::repair_reads::RepairReads;
+use crate::replicate::repair_reads::RepairReadsForReplicas;
 use crate::replicate::slave::{ConnectedSlave, SlaveSyncState};
-use crate::replicate::view::{ShardView, SlaveView};
+use crate::replicate::view::{ShardReplicationView, SlaveView};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::SendStatus;
@@ -65,23 +65,23 @@ const STOP_TIMEOUT_US: u64 = 2_000_000;
 /// A master's side of replication for one shard: its slaves, its epochs and its replica page.
 #[derive(Debug)]
 pub(crate) struct MasterReplication {
-    page: MasterPageWriter,
+    replica_page: MasterReplicaPageWriter,
     epochs: EpochHistory,
     /// A slave is not in sync before it has the first unit of the epoch, which ends here.
-    epoch_end: LogPosition,
+    epoch_record_end: LogPosition,
     /// Connected slaves, by replica number.
     slaves: BTreeMap<u32, ConnectedSlave>,
     /// The in-sync set that the controller sent last, if there is a controller.
-    members: Option<InSyncTracker>,
+    controller_in_sync_set: Option<InSyncTracker>,
     /// The state of the slaves, for the controller.
     views: Vec<SlaveView>,
     /// Grows when the views change.
     views_version: u64,
     /// Until this time, the watermark is held back if too few replicas are in sync.
     grace_until_us: u64,
-    next_read: u64,
-    repair_reads: RepairReads,
-    stopping_us: Option<u64>,
+    next_read_id: u64,
+    repair_reads: RepairReadsForReplicas,
+    stopping_since_us: Option<u64>,
     /// Whether the master had its lease at the last step.
     had_lease: bool,
 }
@@ -117,17 +117,17 @@ impl MasterReplication {
         epochs.begin(epoch);
         let epochs = epochs.clone();
         MasterReplication {
-            page: MasterPageWriter::new(page),
+            replica_page: MasterReplicaPageWriter::new(page),
             epochs,
-            epoch_end: LogPosition::MAX,
+            epoch_record_end: LogPosition::MAX,
             slaves: BTreeMap::new(),
-            members: None,
+            controller_in_sync_set: None,
             views: Vec::new(),
             views_version: 0,
             grace_until_us: 0,
-            next_read: 0,
-            repair_reads: RepairReads::default(),
-            stopping_us: None,
+            next_read_id: 0,
+            repair_reads: RepairReadsForReplicas::default(),
+            stopping_since_us: None,
             had_lease: true,
         }
     }
@@ -139,7 +139,8 @@ impl MasterReplication {
 
     /// Initializes the in-sync set from the election result, if this master was elected.
     pub(crate) fn init_in_sync_set(&mut self, settings: &ReplicationConfig, now: Now) {
-        self.members = settings.elected.as_ref().map(|e| InSyncTracker::at_start(&e.in_sync, now));
+        self.controller_in_sync_set =
+            settings.elected.as_ref().map(|e| InSyncTracker::at_start(&e.in_sync, now));
     }
 
     /// Starts the grace period for slaves to connect, when the shard begins to serve.
@@ -151,8 +152,8 @@ impl MasterReplication {
     }
 
     /// Whether the log was ever replicated.
-    pub(crate) fn is_replicated(&self) -> bool {
-        self.page.exists()
+    pub(crate) fn was_ever_replicated(&self) -> bool {
+        self.replica_page.exists()
     }
 
     /// Whether a replica may be offline. Only a controller knows which there are.
@@ -160,29 +161,31 @@ impl MasterReplication {
         // The connection of a slave that is frozen or cut off stays open.
         let online =
             self.slaves.values().filter(|slave| !slave.has_timed_out(now, settings)).count();
-        let others = self.page.get().roster.len().checked_sub(1);
+        let others = self.replica_page.get().replica_numbers.len().checked_sub(1);
         others.is_none_or(|others| online < others)
     }
 
     /// Sets where the first record of the epoch ends.
     pub(crate) fn set_epoch_record_end(&mut self, end: LogPosition) {
-        self.epoch_end = end;
+        self.epoch_record_end = end;
     }
 
     /// Applies the in-sync set that the controller sent.
     pub(crate) fn update_in_sync<M: Memory>(
         &mut self,
         cx: &ShardContext<M>,
-        told: &InSyncSet,
+        from_controller: &InSyncSet,
         out: &mut Outbox<M::Block>,
     ) {
         let before = self.in_sync_count();
-        let members = self.members.get_or_insert_with(|| InSyncTracker::at_start(told, cx.now));
-        members.update(told, cx.now);
-        if !self.page.get().has_controller {
+        let members = self
+            .controller_in_sync_set
+            .get_or_insert_with(|| InSyncTracker::at_start(from_controller, cx.now));
+        members.update(from_controller, cx.now);
+        if !self.replica_page.get().has_controller {
             // From here on this replica becomes master only by election.
-            self.page.get_mut().has_controller = true;
-            self.store_page(cx, out);
+            self.replica_page.get_mut().has_controller = true;
+            self.store_replica_page(cx, out);
         }
         self.update_sync_states(cx);
         if self.in_sync_count() < before && self.is_under_replicated(&cx.config.replication) {
@@ -191,51 +194,56 @@ impl MasterReplication {
     }
 
     /// Persists the controller's list of replicas.
-    pub(crate) fn update_roster<M: Memory>(
+    pub(crate) fn persist_replica_list<M: Memory>(
         &mut self,
         cx: &ShardContext<M>,
         roster: &[u32],
         out: &mut Outbox<M::Block>,
     ) {
-        if self.page.get().roster != roster {
-            self.page.get_mut().roster = roster.to_vec();
-            self.store_page(cx, out);
+        if self.replica_page.get().replica_numbers != roster {
+            self.replica_page.get_mut().replica_numbers = roster.to_vec();
+            self.store_replica_page(cx, out);
         }
     }
 
     /// Whether this master may respond: without contact to its in-sync slaves, another broker may
     /// be master by now.
     pub(crate) fn has_lease(&self, settings: &ReplicationConfig, now: Now) -> bool {
-        self.members.as_ref().is_none_or(|members| members.is_lease_valid(now, settings))
+        self.controller_in_sync_set
+            .as_ref()
+            .is_none_or(|members| members.is_lease_valid(now, settings))
     }
 
     /// The master's state for the controller.
-    pub(crate) fn controller_view<M: Memory>(&self, cx: &ShardContext<M>) -> ShardView {
+    pub(crate) fn controller_view<M: Memory>(&self, cx: &ShardContext<M>) -> ShardReplicationView {
         // No slave joins the in-sync set before a restart of this broker would wait for its
         // election.
-        let knows_controller = self.page.is_durable();
+        let knows_controller = self.replica_page.is_durable();
         let settings = &cx.config.replication;
-        ShardView {
+        ShardReplicationView {
             // Before its first unit is durable, the epoch may still be lost in a power failure.
             is_open: self.is_epoch_durable(cx),
             is_master: true,
-            end: cx.log.progress().flushed().0,
+            log_end: cx.log.progress().flushed().0,
             epoch: cx.log.epoch(),
             watermark: cx.replicated_end().0,
-            promised_epoch: self.page.get().promised_epoch,
-            replica_id: self.page.get().replica_id,
+            promised_epoch: self.replica_page.get().promised_epoch,
+            replica_id: self.replica_page.get().replica_id,
             in_sync_version: self
-                .members
+                .controller_in_sync_set
                 .as_ref()
                 .filter(|_| knows_controller)
                 .map_or(0, |m| m.version),
             slaves: self.views.clone(),
             is_lease_expired: !self.has_lease(settings, cx.now),
-            is_lease_presumed: self.members.as_ref().is_some_and(InSyncTracker::is_lease_presumed),
-            roster: self.page.get().roster.clone(),
-            is_full: disk_full_reason(cx, 0).is_some(),
+            is_lease_presumed: self
+                .controller_in_sync_set
+                .as_ref()
+                .is_some_and(InSyncTracker::is_lease_presumed),
+            known_replicas: self.replica_page.get().replica_numbers.clone(),
+            is_disk_full: disk_full_reason(cx, 0).is_some(),
             min_in_sync: if settings.is_sync_master { settings.min_in_sync } else { 0 },
-            ..ShardView::default()
+            ..ShardReplicationView::default()
         }
     }
 
@@ -245,17 +253,17 @@ impl MasterReplication {
     }
 
     fn is_epoch_durable<M: Memory>(&self, cx: &ShardContext<M>) -> bool {
-        cx.log.progress().flushed() >= self.epoch_end
+        cx.log.progress().flushed() >= self.epoch_record_end
     }
 
-    fn store_page<M: Memory>(&mut self, cx: &ShardContext<M>, out: &mut Outbox<M::Block>) {
-        self.page.get_mut().sync_replication = cx.config.replication.is_sync_master;
-        self.page.store(out);
+    fn store_replica_page<M: Memory>(&mut self, cx: &ShardContext<M>, out: &mut Outbox<M::Block>) {
+        self.replica_page.get_mut().sync_replication = cx.config.replication.is_sync_master;
+        self.replica_page.store(out);
     }
 
     /// Number of in-sync replicas, the master included.
     fn in_sync_count(&self) -> u32 {
-        if let Some(members) = &self.members {
+        if let Some(members) = &self.controller_in_sync_set {
             return 1 + members.approved_count();
         }
         1 + self.slaves.values().filter(|slave| slave.sync_state == SlaveSyncState::InSync).count()
@@ -268,7 +276,10 @@ impl MasterReplication {
 
     /// Up to where all in-sync replicas have the log. The watermark stops here.
     pub(crate) fn watermark_limit<M: Memory>(&self, cx: &ShardContext<M>) -> LogPosition {
-        if self.slaves.is_empty() && self.grace_until_us == 0 && self.members.is_none() {
+        if self.slaves.is_empty()
+            && self.grace_until_us == 0
+            && self.controller_in_sync_set.is_none()
+        {
             return LogPosition::MAX;
         }
         let watermark = cx.log.progress().watermark();
@@ -278,7 +289,8 @@ impl MasterReplication {
         }
         let waited_for =
             self.slaves.values().filter(|slave| slave.sync_state != SlaveSyncState::OutOfSync);
-        let members = self.members.as_ref().and_then(InSyncTracker::flushed);
+        let members =
+            self.controller_in_sync_set.as_ref().and_then(InSyncTracker::min_flushed_position);
         let ends = waited_for.map(|slave| slave.flushed).chain(members);
         ends.map(|flushed| flushed.max(watermark)).min().unwrap_or(LogPosition::MAX)
     }
@@ -337,11 +349,11 @@ impl MasterReplication {
 
     /// The replication status of each connected slave.
     pub(crate) fn slave_states<M: Memory>(&self, cx: &ShardContext<M>) -> Vec<SlaveState> {
-        let staged = cx.log.staged_to();
+        let staged = cx.log.first_unstaged_position();
         let state = |(replica, slave): (&u32, &ConnectedSlave)| SlaveState {
             replica: *replica,
             address: slave.address.clone(),
-            is_in_sync: match &self.members {
+            is_in_sync: match &self.controller_in_sync_set {
                 Some(members) => members.is_approved(*replica),
                 None => slave.sync_state == SlaveSyncState::InSync,
             },
@@ -354,7 +366,10 @@ impl MasterReplication {
     /// When the next step is due, in `Now::mono_us`.
     pub(crate) fn next_wake(&self, settings: &ReplicationConfig, now: Now) -> Option<u64> {
         let heartbeats = self.slaves.values().filter_map(|slave| slave.next_deadline(settings));
-        let members = self.members.as_ref().and_then(|members| members.next_wake(now, settings));
+        let members = self
+            .controller_in_sync_set
+            .as_ref()
+            .and_then(|members| members.next_wake(now, settings));
         heartbeats
             .chain(members)
             .chain(Some(self.grace_until_us).filter(|until| *until > now.mono_us))
@@ -378,7 +393,7 @@ impl MasterReplication {
         }
         if request.log_id() == 0 {
             self.check_slave_admission(cx, &request, reply_to.connection)?;
-            let in_set = self.is_replicated();
+            let in_set = self.was_ever_replicated();
             cx.respond(reply_to, out, |fbb| {
                 let args = ReplicateEpochsAnswerArgs { log_id, in_set, ..Default::default() };
                 ReplicateEpochsAnswer::create(fbb, &args)
@@ -398,22 +413,22 @@ impl MasterReplication {
             return Err(request_error(Status::EpochMismatch, text));
         }
         self.check_slave_admission(cx, &request, reply_to.connection)?;
-        if !self.page.is_durable() {
-            if !self.page.defer_handshake(reply_to, table) {
+        if !self.replica_page.is_durable() {
+            if !self.replica_page.try_defer_handshake(reply_to, table) {
                 let text = "other slaves already wait for the replica page of this master";
                 return Err(RequestError {
                     retry_after_ms: 1000,
                     ..request_error(Status::Busy, text)
                 });
             }
-            if !self.page.is_writing() {
-                self.store_page(cx, out);
+            if !self.replica_page.is_writing() {
+                self.store_replica_page(cx, out);
             }
             return Ok(());
         }
         let epochs = EpochHistory::from_wire(request.epochs().iter().flatten().copied());
         let first = LogPosition(cx.log.start_position());
-        let end = cx.log.closed_to();
+        let end = cx.log.closed_units_end();
         let common = self.epochs.common_prefix_end(end, &epochs, LogPosition(request.end()));
         let common = common.filter(|common| *common >= first);
         let from = common.unwrap_or(first);
@@ -421,13 +436,13 @@ impl MasterReplication {
         assert!(from <= end.max(first), "a slave continues within the master's log");
         let mut slave = ConnectedSlave::new(from, cx.now);
         slave.connection = reply_to.connection;
-        (slave.id, slave.max_format) = (request.replica_id(), max_format);
+        (slave.replica_id, slave.max_format) = (request.replica_id(), max_format);
         slave.settings = metadata::parse_slave_settings(&request);
         slave.address = request.address().unwrap_or_default().to_owned();
         self.slaves.insert(request.replica(), slave);
         let epochs = self.epochs.to_wire().collect::<Vec<_>>();
         let waits = cx.config.replication.is_sync_master;
-        let end = send::send_end(cx).max(from).0;
+        let end = send::replicable_log_end(cx).max(from).0;
         let from = from.0;
         cx.respond(reply_to, out, |fbb| {
             let epochs = Some(fbb.create_vector(&epochs));
@@ -445,7 +460,7 @@ impl MasterReplication {
         result: Result<(), DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
-        for (reply_to, table) in self.page.complete_write(result.is_err(), out) {
+        for (reply_to, table) in self.replica_page.complete_write(result.is_err(), out) {
             let handled = match &result {
                 Ok(()) => self.handle_handshake(cx, reply_to, &table, out),
                 Err(error) => {
@@ -472,11 +487,11 @@ impl MasterReplication {
         let replica = request.replica();
         let before = self.slaves.get(&replica);
         let is_other = |slave: &&ConnectedSlave| {
-            slave.id != request.replica_id()
+            slave.replica_id != request.replica_id()
                 && slave.connection != connection
                 && !slave.has_timed_out(cx.now, &cx.config.replication)
         };
-        if replica == cx.config.replication.replica || before.filter(is_other).is_some() {
+        if replica == cx.config.replication.replica_number || before.filter(is_other).is_some() {
             let text = format!(
                 "another broker of replica set {} has the ID {replica}: give this one its own \
                  --broker-id",
@@ -508,13 +523,13 @@ impl MasterReplication {
             return Err(request_error(Status::EpochMismatch, text));
         };
         let flushed = LogPosition(request.flushed());
-        let end = cx.log.closed_to();
+        let end = cx.log.closed_units_end();
         if flushed > end {
             let text = format!("the slave's log ends at {flushed}, the master's at {end}");
             return Err(request_error(Status::EpochMismatch, text));
         }
         slave.record_ack(flushed, request.sent_us(), cx.now);
-        slave.is_under_pressure = request.under_pressure();
+        slave.is_low_on_disk = request.under_pressure();
         slave.credits.push_back(reply_to);
         self.update_sync_states(cx);
         Ok(())
@@ -527,9 +542,9 @@ impl MasterReplication {
         let mut member_timed_out = false;
         for slave in self.slaves.values_mut() {
             member_timed_out |=
-                slave.update_sync_state(watermark, self.epoch_end, cx.now, settings);
+                slave.update_sync_state(watermark, self.epoch_record_end, cx.now, settings);
         }
-        if let Some(members) = &mut self.members {
+        if let Some(members) = &mut self.controller_in_sync_set {
             self.slaves
                 .iter()
                 .for_each(|(replica, slave)| members.record_progress(*replica, slave));
@@ -549,11 +564,13 @@ impl MasterReplication {
     fn current_views<M: Memory>(&self, cx: &ShardContext<M>) -> Vec<SlaveView> {
         let in_sync = self.slaves.iter().map(|(replica, slave)| SlaveView {
             replica: *replica,
-            id: slave.id,
+            id: slave.replica_id,
             is_caught_up: slave.sync_state == SlaveSyncState::InSync,
         });
-        let stale =
-            self.members.iter().flat_map(|m| m.stale_members(cx.now, &cx.config.replication));
+        let stale = self
+            .controller_in_sync_set
+            .iter()
+            .flat_map(|m| m.stale_members(cx.now, &cx.config.replication));
         let stale: Vec<u32> = stale.collect();
         let in_sync = in_sync.filter(|view| view.is_caught_up && !stale.contains(&view.replica));
         let out_of_sync =
@@ -568,8 +585,8 @@ impl MasterReplication {
         connection: ConnectionId,
     ) {
         let before = self.in_sync_count();
-        self.page.drop_handshake(connection);
-        let members = &mut self.members;
+        self.replica_page.drop_handshake(connection);
+        let members = &mut self.controller_in_sync_set;
         self.slaves.retain(|replica, slave| {
             let is_closed = slave.connection == connection;
             members
@@ -585,14 +602,19 @@ impl MasterReplication {
 
     /// Sends slaves what is new.
     pub(crate) fn step<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
-        if self.slaves.is_empty() && self.members.is_none() {
+        if self.slaves.is_empty() && self.controller_in_sync_set.is_none() {
             return;
         }
         self.update_sync_states(cx);
         // Without a controller or an in-sync slave, the watermark is not persisted: an operator who
         // promotes another replica gives up what only this one has.
-        if self.members.is_some() || self.in_sync_count() > 1 {
-            self.page.checkpoint_watermark(cx.replicated_end(), cx.stopping, cx.now.mono_us, out);
+        if self.controller_in_sync_set.is_some() || self.in_sync_count() > 1 {
+            self.replica_page.checkpoint_watermark(
+                cx.replicated_end(),
+                cx.stopping,
+                cx.now.mono_us,
+                out,
+            );
         }
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
         cx.metrics.leases_lost += u64::from(self.had_lease && !has_lease);
@@ -601,7 +623,7 @@ impl MasterReplication {
             *lacks_lease = !has_lease;
         }
         for slave in self.slaves.values_mut() {
-            slave.send(cx, &mut self.next_read, out);
+            slave.send(cx, &mut self.next_read_id, out);
         }
     }
 
@@ -619,33 +641,35 @@ impl MasterReplication {
             }
             return;
         }
-        if let Some(slave) = self.slaves.values_mut().find(|slave| slave.read == Some(read)) {
+        if let Some(slave) =
+            self.slaves.values_mut().find(|slave| slave.pending_read_id == Some(read))
+        {
             slave.complete_read(cx, result, out);
-            slave.send(cx, &mut self.next_read, out);
+            slave.send(cx, &mut self.next_read_id, out);
         }
     }
 
     /// Serves another replica's request for a range of the log as it is on the disk.
-    pub(crate) fn read_range<M: Memory>(
+    pub(crate) fn serve_repair_read<M: Memory>(
         &mut self,
         cx: &ShardContext<M>,
         reply_to: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
-        self.next_read += 1;
+        self.next_read_id += 1;
         let segment_at = |position: LogPosition| cx.log.segment_of(position.0);
         let end = cx.log.progress().written();
-        self.repair_reads.start_read(self.next_read, reply_to, table, segment_at, end, out)
+        self.repair_reads.start_read(self.next_read_id, reply_to, table, segment_at, end, out)
     }
 
     /// Whether a stopping shard should still wait for in-sync slaves to catch up, or for the
     /// replica page.
     pub(crate) fn should_delay_stop<M: Memory>(&mut self, cx: &ShardContext<M>) -> bool {
         let is_missing = cx.log.progress().watermark() < cx.log.progress().flushed();
-        let since = *self.stopping_us.get_or_insert(cx.now.mono_us);
+        let since = *self.stopping_since_us.get_or_insert(cx.now.mono_us);
         let has_lease = self.has_lease(&cx.config.replication, cx.now);
-        (is_missing && has_lease || self.page.is_writing())
+        (is_missing && has_lease || self.replica_page.is_writing())
             && cx.now.mono_us < since + STOP_TIMEOUT_US
     }
 }

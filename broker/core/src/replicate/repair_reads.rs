@@ -3,7 +3,7 @@
 use crate::interface::{Action, BLOCK_BYTES, Block, BlockSlice, DiskError, Outbox};
 use crate::log::Segment;
 use crate::position::LogPosition;
-use crate::reads::{ReadId, ReadOwner};
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
@@ -17,9 +17,9 @@ const RANGES_MAX: usize = 8;
 
 /// Repair reads in flight, by read number: the requester and the position.
 #[derive(Debug, Default)]
-pub(crate) struct RepairReads(BTreeMap<u64, (ReplyTo, LogPosition)>);
+pub(crate) struct RepairReadsForReplicas(BTreeMap<u64, (ReplyTo, LogPosition)>);
 
-impl RepairReads {
+impl RepairReadsForReplicas {
     /// Validates a request, and starts the read with this number. `segment_at` finds the segment of
     /// a position, and the log ends at `end`.
     pub(crate) fn start_read<B>(
@@ -50,7 +50,7 @@ impl RepairReads {
             return Err(RequestError { retry_after_ms: 10, ..request_error(Status::Busy, text) });
         }
         self.0.insert(number, (reply_to, position));
-        let read = ReadId { owner: ReadOwner::Replication, number }.code();
+        let read = ReadId { owner: DiskReadOwner::Replication, number }.encode();
         out.actions.push(Action::Read { read, position: position.0, bytes });
         Ok(())
     }
@@ -72,15 +72,15 @@ impl RepairReads {
             }
         };
         let range = 0..block.bytes().len() as u32;
-        let head = out.heads.len();
-        let slice = out.slices.len();
+        let head = out.response_heads.len();
+        let slice = out.record_slices.len();
         let ReplyTo { connection, correlation, opcode, .. } = reply_to;
-        frames.response(&mut out.heads, opcode, correlation, range.len(), |fbb| {
+        frames.response(&mut out.response_heads, opcode, correlation, range.len(), |fbb| {
             ReplicateReadAnswer::create(fbb, &ReplicateReadAnswerArgs { position: position.0 })
         });
-        out.slices.push(BlockSlice { block, range });
-        let head = head..out.heads.len();
-        let slices = slice..out.slices.len();
+        out.record_slices.push(BlockSlice { block, range });
+        let head = head..out.response_heads.len();
+        let slices = slice..out.record_slices.len();
         out.actions.push(Action::Respond { connection, head, slices });
         Some(Ok(()))
     }

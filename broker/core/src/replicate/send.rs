@@ -5,7 +5,7 @@ use crate::interface::{Action, BLOCK_BYTES, Block, BlockSlice, DiskError, Memory
 use crate::log::salvage::intact_records;
 use crate::log::{Segment, check_unit, header_matches};
 use crate::position::LogPosition;
-use crate::reads::{ReadId, ReadOwner};
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::replicate::metadata::slave_too_old_error;
 use crate::replicate::slave::ConnectedSlave;
 use crate::request::ReplyTo;
@@ -22,23 +22,23 @@ const READ_BACKOFF_US: u64 = 1_000_000;
 struct ReplicationChunk<B> {
     slices: Vec<BlockSlice<B>>,
     /// Length of a hole, or of a corrupt range. The slices have the latter if a part of it is intact.
-    gap: u64,
+    hole_or_corrupt_bytes: u64,
     /// Where the log continues after this chunk.
-    next: LogPosition,
+    next_position: LogPosition,
 }
 
 impl<B> ReplicationChunk<B> {
     fn empty(at: LogPosition) -> ReplicationChunk<B> {
-        ReplicationChunk { slices: Vec::new(), gap: 0, next: at }
+        ReplicationChunk { slices: Vec::new(), hole_or_corrupt_bytes: 0, next_position: at }
     }
 }
 
 /// Up to where slaves get the log. They write a unit while the master does.
-pub(super) fn send_end<M: Memory>(cx: &ShardContext<M>) -> LogPosition {
+pub(super) fn replicable_log_end<M: Memory>(cx: &ShardContext<M>) -> LogPosition {
     // A restart must find the epoch of whatever a slave has.
     match cx.epoch_is_durable && cx.log.failure().is_none() {
-        true => cx.log.closed_to(),
-        false => cx.log.staged_to(),
+        true => cx.log.closed_units_end(),
+        false => cx.log.first_unstaged_position(),
     }
 }
 
@@ -50,9 +50,12 @@ impl ConnectedSlave {
         next_read: &mut u64,
         out: &mut Outbox<M::Block>,
     ) {
-        while !self.credits.is_empty() && self.read.is_none() && self.cursor < send_end(cx) {
-            let chunk =
-                chunk_from_cache(cx, self.cursor).or_else(|| chunk_for_hole(cx, self.cursor));
+        while !self.credits.is_empty()
+            && self.pending_read_id.is_none()
+            && self.send_position < replicable_log_end(cx)
+        {
+            let chunk = chunk_from_cache(cx, self.send_position)
+                .or_else(|| chunk_for_hole(cx, self.send_position));
             let Some(chunk) = chunk else {
                 self.start_read(cx, next_read, out);
                 break;
@@ -60,7 +63,7 @@ impl ConnectedSlave {
             self.send_chunk(cx, chunk, out);
         }
         if cx.now.mono_us >= self.sent_us + cx.config.replication.heartbeat_ms * 1000 {
-            self.send_chunk(cx, ReplicationChunk::empty(self.cursor), out);
+            self.send_chunk(cx, ReplicationChunk::empty(self.send_position), out);
         }
     }
 
@@ -75,43 +78,43 @@ impl ConnectedSlave {
             return cx.reject(reply_to, &slave_too_old_error(cx), out);
         }
         let ReplyTo { connection, correlation, opcode, .. } = reply_to;
-        assert!(chunk.next >= self.cursor, "a slave gets the log in order");
+        assert!(chunk.next_position >= self.send_position, "a slave gets the log in order");
         assert!(
-            chunk.slices.is_empty() || self.cursor < send_end(cx),
+            chunk.slices.is_empty() || self.send_position < replicable_log_end(cx),
             "only closed units are sent"
         );
-        let segment = cx.log.segment_of(self.cursor.0);
+        let segment = cx.log.segment_of(self.send_position.0);
         let args = ReplicateFetchAnswerArgs {
-            position: self.cursor.0,
+            position: self.send_position.0,
             segment: segment.map_or(0, |segment| segment.base),
             segment_bytes: segment.map_or(0, |segment| segment.bytes),
-            gap_bytes: chunk.gap,
+            gap_bytes: chunk.hole_or_corrupt_bytes,
             first: cx.log.start_position(),
-            end: send_end(cx).max(self.cursor).0,
+            end: replicable_log_end(cx).max(self.send_position).0,
             watermark: cx.replicated_end().0,
             sent_us: cx.now.mono_us,
             format: self.take_format_update(cx),
             settings: None,
-            functions_from: cx.functions_from.0,
+            functions_from: cx.functions_confirmed_from.0,
         };
         let settings = self.take_settings_update(cx);
         let run = chunk.slices.iter().map(|slice| slice.range.len()).sum();
-        let head = out.heads.len();
-        let slices = out.slices.len();
-        cx.frames.response(&mut out.heads, opcode, correlation, run, |fbb| {
+        let head = out.response_heads.len();
+        let slices = out.record_slices.len();
+        cx.frames.response(&mut out.response_heads, opcode, correlation, run, |fbb| {
             let settings = settings.map(|bytes| fbb.create_vector(&bytes));
             ReplicateFetchAnswer::create(fbb, &ReplicateFetchAnswerArgs { settings, ..args })
         });
-        out.slices.extend(chunk.slices);
-        let head = head..out.heads.len();
-        let slices = slices..out.slices.len();
+        out.record_slices.extend(chunk.slices);
+        let head = head..out.response_heads.len();
+        let slices = slices..out.record_slices.len();
         out.actions.push(Action::Respond { connection, head, slices });
         cx.metrics.replicated_bytes += run as u64;
-        if chunk.next > self.cursor {
-            self.is_after_unit = chunk.gap == 0;
+        if chunk.next_position > self.send_position {
+            self.is_after_unit = chunk.hole_or_corrupt_bytes == 0;
         }
-        self.cursor = chunk.next;
-        self.record_response(self.cursor >= cx.log.progress().staged(), cx.now);
+        self.send_position = chunk.next_position;
+        self.record_response(self.send_position >= cx.log.progress().staged(), cx.now);
     }
 
     fn start_read<M: Memory>(
@@ -120,20 +123,25 @@ impl ConnectedSlave {
         next_read: &mut u64,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(segment) = cx.log.segment_of(self.cursor.0) else { return };
-        if cx.now.mono_us < self.retry_us || self.cursor >= cx.log.progress().written() {
+        let Some(segment) = cx.log.segment_of(self.send_position.0) else { return };
+        if cx.now.mono_us < self.read_retry_us || self.send_position >= cx.log.progress().written()
+        {
             return;
         }
         let end = segment.range().end.min(cx.log.progress().written());
-        let bytes = self.read_bytes.max(RESPONSE_BYTES_MAX).min(end - self.cursor) as u32;
+        let bytes = self.read_bytes.max(RESPONSE_BYTES_MAX).min(end - self.send_position) as u32;
         *next_read += 1;
-        let read = ReadId { owner: ReadOwner::Replication, number: *next_read };
-        self.read = Some(read.number);
-        out.actions.push(Action::Read { read: read.code(), position: self.cursor.0, bytes });
+        let read = ReadId { owner: DiskReadOwner::Replication, number: *next_read };
+        self.pending_read_id = Some(read.number);
+        out.actions.push(Action::Read {
+            read: read.encode(),
+            position: self.send_position.0,
+            bytes,
+        });
     }
 
     /// Whether a unit must begin at the cursor, where these bytes were read.
-    fn expects_unit<M: Memory>(
+    fn must_unit_begin_at_cursor<M: Memory>(
         &self,
         cx: &ShardContext<M>,
         segment: Segment,
@@ -141,11 +149,11 @@ impl ConnectedSlave {
     ) -> bool {
         // Where a hole covers the last unit of a segment, the unused rest looks like corruption.
         let has_no_hole = cx.state.holes.get(segment.base).is_none();
-        let follows_unit = self.is_after_unit || self.cursor.0 == segment.base;
-        let is_known = cx.repairs.is_awaited(self.cursor.0, cx.now);
-        let has_header = unit_bytes(cx, self.cursor, bytes).is_some();
+        let follows_unit = self.is_after_unit || self.send_position.0 == segment.base;
+        let is_known = cx.repairs.is_repair_awaited(self.send_position.0, cx.now);
+        let has_header = unit_length_at(cx, self.send_position, bytes).is_some();
         (has_header || is_known || has_no_hole && follows_unit)
-            && hole_end(cx, self.cursor).is_none()
+            && hole_end(cx, self.send_position).is_none()
     }
 
     /// Sends the units that were read, or schedules another read.
@@ -155,17 +163,21 @@ impl ConnectedSlave {
         result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
-        self.read = None;
-        let Some(segment) = cx.log.segment_of(self.cursor.0) else { return };
+        self.pending_read_id = None;
+        let Some(segment) = cx.log.segment_of(self.send_position.0) else { return };
         let Ok(block) = result else {
-            self.retry_us = cx.now.mono_us + READ_BACKOFF_US;
+            self.read_retry_us = cx.now.mono_us + READ_BACKOFF_US;
             return;
         };
-        let is_unit = self.expects_unit(cx, segment, block.bytes());
-        match chunk_from_block(cx, segment, self.cursor, block) {
+        let is_unit = self.must_unit_begin_at_cursor(cx, segment, block.bytes());
+        match chunk_from_block(cx, segment, self.send_position, block) {
             // promise: repair. A slave would take the gap for a hole, and never get the range.
-            Ok(chunk) if chunk.gap > 0 && is_unit && cx.awaits_repair(self.cursor.0) => {
-                self.retry_us = cx.now.mono_us + READ_BACKOFF_US;
+            Ok(chunk)
+                if chunk.hole_or_corrupt_bytes > 0
+                    && is_unit
+                    && cx.report_corrupt_should_wait(self.send_position.0) =>
+            {
+                self.read_retry_us = cx.now.mono_us + READ_BACKOFF_US;
             }
             Ok(chunk) => {
                 self.read_bytes = 0;
@@ -181,7 +193,7 @@ fn chunk_from_cache<M: Memory>(
     cx: &ShardContext<M>,
     cursor: LogPosition,
 ) -> Option<ReplicationChunk<M::Block>> {
-    let end = cx.log.segment_of(cursor.0)?.range().end.min(send_end(cx));
+    let end = cx.log.segment_of(cursor.0)?.range().end.min(replicable_log_end(cx));
     let mut chunk = ReplicationChunk::empty(cursor);
     let mut bytes = 0;
     for (position, block, next) in cx.log.tail.units_from(cursor.0) {
@@ -189,12 +201,12 @@ fn chunk_from_cache<M: Memory>(
         let next = LogPosition(next);
         let length = block.bytes().len() as u64;
         let is_full = bytes > 0 && bytes + length > RESPONSE_BYTES_MAX;
-        if position != chunk.next || position + length > end || is_full {
+        if position != chunk.next_position || position + length > end || is_full {
             break;
         }
         chunk.slices.push(BlockSlice { block: Rc::clone(block), range: 0..length as u32 });
         bytes += length;
-        chunk.next = next;
+        chunk.next_position = next;
     }
     (bytes > 0).then_some(chunk)
 }
@@ -204,19 +216,24 @@ fn chunk_for_hole<M: Memory>(
     cursor: LogPosition,
 ) -> Option<ReplicationChunk<M::Block>> {
     let next = hole_end(cx, cursor)?;
-    Some(ReplicationChunk { slices: Vec::new(), gap: next - cursor, next })
+    Some(ReplicationChunk {
+        slices: Vec::new(),
+        hole_or_corrupt_bytes: next - cursor,
+        next_position: next,
+    })
 }
 
 /// The end of the hole that has this position.
 fn hole_end<M: Memory>(cx: &ShardContext<M>, position: LogPosition) -> Option<LogPosition> {
     // A slave that may not get the hole's record must get what is still there.
-    let segment = cx.log.segment_of(position.0).filter(|s| cx.next_hole != Some(s.base))?;
+    let segment =
+        cx.log.segment_of(position.0).filter(|s| cx.pending_hole_segment != Some(s.base))?;
     let (from, bytes) = cx.state.holes.get(segment.base)?.range_at(position.0)?;
     Some(LogPosition(from) + bytes)
 }
 
 /// The length of the unit whose header begins `bytes`, if it belongs at this position.
-fn unit_bytes<M: Memory>(
+fn unit_length_at<M: Memory>(
     cx: &ShardContext<M>,
     position: LogPosition,
     bytes: &[u8],
@@ -235,7 +252,7 @@ fn chunk_from_block<M: Memory>(
     block: Rc<M::Block>,
 ) -> Result<ReplicationChunk<M::Block>, u64> {
     let bytes = block.bytes();
-    let unit_at = |at: usize| unit_bytes(cx, cursor + at as u64, &bytes[at..]);
+    let unit_at = |at: usize| unit_length_at(cx, cursor + at as u64, &bytes[at..]);
     let mut at = 0;
     let mut next = cursor;
     while at < bytes.len()
@@ -261,7 +278,7 @@ fn chunk_from_block<M: Memory>(
     }
     if at > 0 {
         let slices = vec![BlockSlice { block, range: 0..at as u32 }];
-        return Ok(ReplicationChunk { slices, gap: 0, next });
+        return Ok(ReplicationChunk { slices, hole_or_corrupt_bytes: 0, next_position: next });
     }
     let starts = (BLOCK_BYTES..bytes.len()).step_by(BLOCK_BYTES);
     let after = starts.into_iter().find(|at| unit_at(*at).is_some()).unwrap_or(bytes.len());
@@ -271,5 +288,9 @@ fn chunk_from_block<M: Memory>(
         unit_at(0).is_some() || intact_records(cursor.0, &bytes[..after]).next().is_some();
     let slices =
         if is_sent { vec![BlockSlice { block, range: 0..after as u32 }] } else { Vec::new() };
-    Ok(ReplicationChunk { slices, gap: after as u64, next: cursor + after as u64 })
+    Ok(ReplicationChunk {
+        slices,
+        hole_or_corrupt_bytes: after as u64,
+        next_position: cursor + after as u64,
+    })
 }

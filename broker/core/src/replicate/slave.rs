@@ -24,24 +24,24 @@ pub(super) enum SlaveSyncState {
 pub(super) struct ConnectedSlave {
     pub(super) connection: ConnectionId,
     /// The slave's replica id.
-    pub(super) id: u64,
+    pub(super) replica_id: u64,
     pub(super) address: String,
     /// The newest format that the slave can read.
     pub(super) max_format: DataFormat,
     /// The slave's disk is nearly full.
-    pub(super) is_under_pressure: bool,
+    pub(super) is_low_on_disk: bool,
     /// The format that was last sent to the slave.
     pub(super) sent_format: DataFormat,
     /// The slave's own retention settings, and the checksum of its overrides. Unknown before 0.3.0.
     pub(super) settings: Option<(RetentionLimits, u32)>,
     /// Version of the settings that were last sent to the slave.
-    pub(super) sent_settings: u64,
+    pub(super) sent_settings_version: u64,
     pub(super) sync_state: SlaveSyncState,
     /// Fetch requests that wait for data; each allows one response.
     pub(super) credits: VecDeque<ReplyTo>,
     /// The next position to send.
-    pub(super) cursor: LogPosition,
-    /// `cursor` is the end of a unit that was sent. A log that was truncated may end within one.
+    pub(super) send_position: LogPosition,
+    /// `send_position` is the end of a unit that was sent. A log that was truncated may end within one.
     pub(super) is_after_unit: bool,
     /// The slave's log is durable up to here.
     pub(super) flushed: LogPosition,
@@ -55,10 +55,10 @@ pub(super) struct ConnectedSlave {
     /// The last time at which the slave was caught up.
     pub(super) caught_up_us: Option<u64>,
     /// Number of the disk read in flight for the slave.
-    pub(super) read: Option<u64>,
+    pub(super) pending_read_id: Option<u64>,
     pub(super) read_bytes: u64,
     /// When a failed read is retried.
-    pub(super) retry_us: u64,
+    pub(super) read_retry_us: u64,
 }
 
 impl ConnectedSlave {
@@ -66,16 +66,16 @@ impl ConnectedSlave {
     pub(super) fn new(cursor: LogPosition, now: Now) -> ConnectedSlave {
         ConnectedSlave {
             connection: ConnectionId::MAX,
-            id: 0,
+            replica_id: 0,
             address: String::new(),
             max_format: DataFormat::FIRST,
-            is_under_pressure: false,
+            is_low_on_disk: false,
             sent_format: DataFormat::FIRST,
             settings: None,
-            sent_settings: 0,
+            sent_settings_version: 0,
             sync_state: SlaveSyncState::OutOfSync,
             credits: VecDeque::new(),
-            cursor,
+            send_position: cursor,
             is_after_unit: false,
             // What the slave has may not be durable yet.
             flushed: LogPosition::ZERO,
@@ -84,9 +84,9 @@ impl ConnectedSlave {
             sent_us: now.mono_us,
             caught_up_sends: VecDeque::new(),
             caught_up_us: None,
-            read: None,
+            pending_read_id: None,
             read_bytes: 0,
-            retry_us: 0,
+            read_retry_us: 0,
         }
     }
 
@@ -96,13 +96,13 @@ impl ConnectedSlave {
     }
 
     pub(super) fn has_timed_out(&self, now: Now, settings: &ReplicationConfig) -> bool {
-        now.mono_us > self.last_contact_us + settings.silence_ms * 1000
+        now.mono_us > self.last_contact_us + settings.slave_silence_ms_max * 1000
     }
 
-    /// Records that a response was sent. `is_complete`: it reached the end of the log.
-    pub(super) fn record_response(&mut self, is_complete: bool, now: Now) {
+    /// Records that a response was sent. `reached_log_end`: it reached the end of the log.
+    pub(super) fn record_response(&mut self, reached_log_end: bool, now: Now) {
         self.sent_us = now.mono_us;
-        if is_complete && self.caught_up_sends.back() != Some(&now.mono_us) {
+        if reached_log_end && self.caught_up_sends.back() != Some(&now.mono_us) {
             self.caught_up_sends.push_back(now.mono_us);
         }
     }
@@ -124,7 +124,7 @@ impl ConnectedSlave {
         let heartbeat =
             (!self.credits.is_empty()).then(|| self.sent_us + settings.heartbeat_ms * 1000);
         let timeout = (self.sync_state != SlaveSyncState::OutOfSync)
-            .then(|| self.last_contact_us + settings.silence_ms * 1000 + 1);
+            .then(|| self.last_contact_us + settings.slave_silence_ms_max * 1000 + 1);
         heartbeat.into_iter().chain(timeout).min()
     }
 
@@ -137,7 +137,7 @@ impl ConnectedSlave {
         now: Now,
         settings: &ReplicationConfig,
     ) -> bool {
-        let lag_us = settings.lag_ms * 1000;
+        let lag_us = settings.slave_lag_ms_max * 1000;
         let keeps_up = self.caught_up_us.is_some() && self.behind_us(now.mono_us) <= lag_us;
         let timed_out = self.has_timed_out(now, settings);
         if timed_out || !keeps_up {
@@ -184,8 +184,14 @@ mod tests {
         assert_eq!(update(&mut slave, 12_288, 4), SlaveSyncState::Joining);
         slave.record_ack(LogPosition(12_288), 3000, at(5));
         assert_eq!(update(&mut slave, 12_288, 5), SlaveSyncState::InSync);
-        assert_eq!(update(&mut slave, 12_288, 5 + settings.silence_ms), SlaveSyncState::InSync);
-        assert_eq!(update(&mut slave, 12_288, 6 + settings.silence_ms), SlaveSyncState::OutOfSync);
+        assert_eq!(
+            update(&mut slave, 12_288, 5 + settings.slave_silence_ms_max),
+            SlaveSyncState::InSync
+        );
+        assert_eq!(
+            update(&mut slave, 12_288, 6 + settings.slave_silence_ms_max),
+            SlaveSyncState::OutOfSync
+        );
     }
 
     #[test]
@@ -196,7 +202,7 @@ mod tests {
         slave.record_ack(LogPosition(4096), 1000, at(2));
         slave.update_sync_state(LogPosition(4096), LogPosition(4096), at(2), &settings);
         assert_eq!(slave.sync_state, SlaveSyncState::InSync);
-        let late = 2 + settings.lag_ms;
+        let late = 2 + settings.slave_lag_ms_max;
         slave.record_ack(LogPosition(8192), 1000, at(late));
         slave.update_sync_state(LogPosition(8192), LogPosition(4096), at(late), &settings);
         assert_eq!(slave.sync_state, SlaveSyncState::OutOfSync);

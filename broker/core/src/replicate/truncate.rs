@@ -31,7 +31,7 @@ pub(crate) fn finish_truncation(
             let mut at = from;
             while at < end {
                 let bytes = WIPE_BYTES.min(end - at);
-                files.wipe(at.0, bytes)?;
+                files.write_zeros(at.0, bytes)?;
                 at += bytes;
             }
             removed_bytes += end - from;

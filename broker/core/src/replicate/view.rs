@@ -15,16 +15,16 @@ pub struct SlaveView {
 
 /// The replication state of one shard, for elections and the controller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ShardView {
+pub struct ShardReplicationView {
     /// The shard has been opened.
     pub is_open: bool,
     /// The shard is the master.
     pub is_master: bool,
     /// End of the log; 0: the log is empty.
-    pub end: u64,
+    pub log_end: u64,
     /// Epoch of the last unit; 0: the log is empty.
     pub epoch: u32,
-    /// Up to here, all in-sync replicas had the log. It is beyond `end` if this disk has lost a
+    /// Up to here, all in-sync replicas had the log. It is beyond `log_end` if this disk has lost a
     /// part of it.
     pub watermark: u64,
     /// The highest epoch that the replica has promised.
@@ -41,7 +41,7 @@ pub struct ShardView {
     /// A master whose in-sync slaves have not all acknowledged something since its start.
     pub is_lease_presumed: bool,
     /// The disk has failed, or has not completed a write for as long as a lease lasts.
-    pub is_stuck: bool,
+    pub is_disk_stuck: bool,
     /// Identity of the disk.
     pub replica_id: u64,
     /// When the replica last may have acknowledged something to a master, in `Now::mono_us`.
@@ -55,9 +55,9 @@ pub struct ShardView {
     /// A slave that has received nothing from a master for two heartbeat intervals.
     pub is_master_silent: bool,
     /// The disk has no space for messages.
-    pub is_full: bool,
+    pub is_disk_full: bool,
     /// The minimum number of in-sync replicas of a `sync_master`; otherwise 0.
     pub min_in_sync: u32,
     /// The numbers of all replicas that the controller knew, from the replica page.
-    pub roster: Vec<u32>,
+    pub known_replicas: Vec<u32>,
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 /// A reply that is not confirmed.
 #[derive(Debug)]
-struct PendingReply {
+struct UnconfirmedReply {
     sequence: u64,
     /// The reply was sent in a response, which may have been lost.
     is_sent: bool,
@@ -14,7 +14,7 @@ struct PendingReply {
 
 #[derive(Debug, Default)]
 struct ReplyInbox {
-    replies: VecDeque<PendingReply>,
+    replies: VecDeque<UnconfirmedReply>,
     /// Number of the request that polls this inbox.
     polled_by: Option<u64>,
     /// When the inbox expires, if no request polls it.
@@ -26,7 +26,7 @@ struct ReplyInbox {
 pub(super) struct InboxTable {
     by_name: BTreeMap<Arc<str>, ReplyInbox>,
     /// Inboxes that no request polls, by expiry time.
-    idle: BTreeSet<(u64, Arc<str>)>,
+    idle_by_expiry: BTreeSet<(u64, Arc<str>)>,
     replies: usize,
     bytes: usize,
 }
@@ -50,28 +50,28 @@ impl InboxTable {
     }
 
     pub(super) fn next_expiry(&self) -> Option<u64> {
-        self.idle.first().map(|(expires, _)| *expires)
+        self.idle_by_expiry.first().map(|(expires, _)| *expires)
     }
 
     /// Attaches a poll to the inbox, which is created if necessary, and confirms its replies up to
-    /// `received`. Returns the poll that it replaces.
+    /// `confirmed_sequence`. Returns the poll that it replaces.
     pub(super) fn attach_poll(
         &mut self,
         name: &str,
-        number: u64,
-        received: u64,
+        poll_id: u64,
+        confirmed_sequence: u64,
     ) -> (Arc<str>, Option<u64>) {
         let known = self.by_name.get_key_value(name).map(|(name, _)| Arc::clone(name));
         let name = known.unwrap_or_else(|| name.into());
         let inbox = self.by_name.entry(Arc::clone(&name)).or_default();
-        let earlier = inbox.polled_by.replace(number);
+        let earlier = inbox.polled_by.replace(poll_id);
         if earlier.is_none() {
-            self.idle.remove(&(inbox.expires_us, Arc::clone(&name)));
+            self.idle_by_expiry.remove(&(inbox.expires_us, Arc::clone(&name)));
         }
         let replies = &mut self.replies;
         let bytes = &mut self.bytes;
         inbox.replies.retain(|reply| {
-            let is_confirmed = reply.is_sent && reply.sequence <= received;
+            let is_confirmed = reply.is_sent && reply.sequence <= confirmed_sequence;
             if is_confirmed {
                 *replies -= 1;
                 *bytes -= reply.record.len();
@@ -82,12 +82,12 @@ impl InboxTable {
     }
 
     /// Marks these inboxes idle, except those that another request polls.
-    pub(super) fn mark_idle(&mut self, names: &[Arc<str>], number: u64, expires_us: u64) {
+    pub(super) fn mark_idle(&mut self, names: &[Arc<str>], poll_id: u64, expires_us: u64) {
         for name in names {
             let Some(inbox) = self.by_name.get_mut(name) else { continue };
-            if inbox.polled_by == Some(number) {
+            if inbox.polled_by == Some(poll_id) {
                 (inbox.polled_by, inbox.expires_us) = (None, expires_us);
-                self.idle.insert((expires_us, Arc::clone(name)));
+                self.idle_by_expiry.insert((expires_us, Arc::clone(name)));
             }
         }
     }
@@ -101,7 +101,7 @@ impl InboxTable {
         let inbox = self.by_name.get_mut(name)?;
         self.replies += 1;
         self.bytes += record.len();
-        inbox.replies.push_back(PendingReply { sequence: number, is_sent: false, record });
+        inbox.replies.push_back(UnconfirmedReply { sequence: number, is_sent: false, record });
         inbox.polled_by
     }
 
@@ -135,10 +135,10 @@ impl InboxTable {
     }
 
     /// Removes expired inboxes. Returns how many of their replies were never sent.
-    pub(super) fn expire(&mut self, now_us: u64) -> u64 {
+    pub(super) fn expire_and_count_unsent(&mut self, now_us: u64) -> u64 {
         let mut dropped = 0;
         while self.next_expiry().is_some_and(|expires| expires <= now_us)
-            && let Some((_, name)) = self.idle.pop_first()
+            && let Some((_, name)) = self.idle_by_expiry.pop_first()
         {
             let replies = self.by_name.remove(&name).map(|inbox| inbox.replies).unwrap_or_default();
             for reply in replies {

@@ -37,7 +37,7 @@ struct PendingReplyPoll {
     reply_to: ReplyTo,
     inboxes: Vec<Arc<str>>,
     max_bytes: usize,
-    due_us: u64,
+    deadline_us: u64,
 }
 
 /// Routes replies to their requesters: the inboxes of a shard, and the long polls on them.
@@ -46,8 +46,8 @@ pub(crate) struct ReplyRouter {
     inboxes: InboxTable,
     /// Pending polls, by number.
     polls: BTreeMap<u64, PendingReplyPoll>,
-    due: BTreeSet<(u64, u64)>,
-    next: u64,
+    poll_deadlines: BTreeSet<(u64, u64)>,
+    next_number: u64,
 }
 
 impl ReplyRouter {
@@ -62,7 +62,7 @@ impl ReplyRouter {
 
     /// When something is due, in `Now::mono_us`.
     pub(crate) fn next_wake(&self) -> Option<u64> {
-        let due = self.due.first().map(|(due, _)| *due);
+        let due = self.poll_deadlines.first().map(|(due, _)| *due);
         due.into_iter().chain(self.inboxes.next_expiry()).min()
     }
 
@@ -76,7 +76,7 @@ impl ReplyRouter {
     ) -> RequestResult {
         let request = parse_table::<AwaitReplies<'_>>(table)?;
         let names: BTreeSet<&str> = request.inboxes().into_iter().flatten().collect();
-        check_names(&names)?;
+        check_inbox_names(&names)?;
         let new = names.iter().filter(|name| !self.inboxes.contains(name)).count();
         if self.inboxes.len() + new > cx.config.inboxes {
             let text = format!(
@@ -88,8 +88,8 @@ impl ReplyRouter {
             return Err(request_error(Status::TooMany, text));
         }
         cx.metrics.replies_dropped += u64::from(request.unwanted());
-        self.next += 1;
-        let number = self.next;
+        self.next_number += 1;
+        let number = self.next_number;
         let mut inboxes = Vec::with_capacity(names.len());
         for name in names {
             let (name, earlier) = self.inboxes.attach_poll(name, number, request.received());
@@ -102,8 +102,9 @@ impl ReplyRouter {
         let due_us = cx.now.mono_us + wait_us;
         let max_bytes = (request.max_bytes() as usize).min(cx.config.fetch_bytes);
         let is_ready = wait_us == 0 || self.inboxes.have_replies(&inboxes);
-        self.polls.insert(number, PendingReplyPoll { reply_to, inboxes, max_bytes, due_us });
-        self.due.insert((due_us, number));
+        self.polls
+            .insert(number, PendingReplyPoll { reply_to, inboxes, max_bytes, deadline_us: due_us });
+        self.poll_deadlines.insert((due_us, number));
         if is_ready {
             self.complete_poll(cx, number, out);
         }
@@ -120,14 +121,16 @@ impl ReplyRouter {
     ) -> RequestResult {
         let request = parse_table::<Reply<'_>>(frame.table)?;
         let name = request.inbox().unwrap_or_default();
-        cx.validate_batch(QueueId { topic: 0, queue: 0 }, frame.run, 1, false, || false)?;
-        check_payloads(frame.run)?;
+        cx.validate_batch(QueueId { topic: 0, queue: 0 }, frame.records, 1, false, || false)?;
+        check_payloads(frame.records)?;
         if !self.inboxes.contains(name) {
             return Err(self.unknown_inbox_error(cx, name));
         }
         let replies = self.inboxes.reply_count();
         let bytes = self.inboxes.bytes();
-        if replies >= cx.config.waiting_replies || bytes + frame.run.len() > cx.config.reply_bytes {
+        if replies >= cx.config.waiting_replies
+            || bytes + frame.records.len() > cx.config.reply_bytes
+        {
             let text = format!(
                 "{replies} replies with {bytes} bytes wait for their requesters; the limits are {} \
                  (max_waiting_replies) and {} bytes (max_reply_bytes)",
@@ -135,12 +138,16 @@ impl ReplyRouter {
             );
             return Err(RequestError { retry_after_ms: 100, ..request_error(Status::Busy, text) });
         }
-        self.next += 1;
+        self.next_number += 1;
         // Reply numbers also grow across restarts: a requester confirms by number.
         let number =
-            crate::id_base::sequence_base(cx.log.epoch(), cx.opened_at.wall_ms) + self.next;
-        let awaited =
-            self.inboxes.push_reply(name, number, stamp_and_seal(frame.run, cx.now.wall_ms));
+            crate::id_base::first_receipt_and_version(cx.log.epoch(), cx.opened_at.wall_ms)
+                + self.next_number;
+        let awaited = self.inboxes.push_reply(
+            name,
+            number,
+            with_store_time_and_checksum(frame.records, cx.now.wall_ms),
+        );
         cx.metrics.replies += 1;
         cx.respond_ok(reply_to, out);
         if let Some(awaited) = awaited {
@@ -169,17 +176,17 @@ impl ReplyRouter {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(poll) = self.remove_poll(cx, number) else { return };
-        let start = out.heads.len();
+        let start = out.response_heads.len();
         let replies = self.inboxes.next_batch(&poll.inboxes, poll.max_bytes);
         let last = replies.last().map_or(0, |reply| reply.0);
         let bytes = replies.iter();
         let run_bytes = bytes.map(|(_, record)| record.len()).sum();
         let ReplyTo { opcode, correlation, connection, .. } = poll.reply_to;
-        cx.frames.response(&mut out.heads, opcode, correlation, run_bytes, |fbb| {
+        cx.frames.response(&mut out.response_heads, opcode, correlation, run_bytes, |fbb| {
             AwaitRepliesAnswer::create(fbb, &AwaitRepliesAnswerArgs { last })
         });
         for (_, record) in replies {
-            out.heads.extend_from_slice(record);
+            out.response_heads.extend_from_slice(record);
         }
         push_response(connection, start, out);
     }
@@ -191,7 +198,7 @@ impl ReplyRouter {
         number: u64,
     ) -> Option<PendingReplyPoll> {
         let poll = self.polls.remove(&number)?;
-        self.due.remove(&(poll.due_us, number));
+        self.poll_deadlines.remove(&(poll.deadline_us, number));
         let expires_us = cx.now.mono_us + cx.config.inbox_expiry_ms * 1000;
         self.inboxes.mark_idle(&poll.inboxes, number, expires_us);
         Some(poll)
@@ -199,12 +206,12 @@ impl ReplyRouter {
 
     /// Responds to polls that have timed out, and removes expired inboxes.
     pub(crate) fn tick<M: Memory>(&mut self, cx: &mut ShardContext<M>, out: &mut Outbox<M::Block>) {
-        while let Some(&(due, number)) = self.due.first()
+        while let Some(&(due, number)) = self.poll_deadlines.first()
             && due <= cx.now.mono_us
         {
             self.complete_poll(cx, number, out);
         }
-        cx.metrics.replies_dropped += self.inboxes.expire(cx.now.mono_us);
+        cx.metrics.replies_dropped += self.inboxes.expire_and_count_unsent(cx.now.mono_us);
     }
 
     /// Responds to all polls, because the shard stops.
@@ -213,7 +220,7 @@ impl ReplyRouter {
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        while let Some(&(_, number)) = self.due.first() {
+        while let Some(&(_, number)) = self.poll_deadlines.first() {
             self.complete_poll(cx, number, out);
         }
     }
@@ -233,7 +240,7 @@ impl ReplyRouter {
     }
 }
 
-fn check_names(names: &BTreeSet<&str>) -> RequestResult {
+fn check_inbox_names(names: &BTreeSet<&str>) -> RequestResult {
     if names.is_empty() || names.len() > INBOXES_MAX {
         let text =
             format!("the request names {} inboxes; 1 to {INBOXES_MAX} are allowed", names.len());
@@ -252,11 +259,11 @@ fn check_names(names: &BTreeSet<&str>) -> RequestResult {
 }
 
 /// The record as a requester gets it: with its arrival time, and the checksum of its header.
-fn stamp_and_seal(run: &[u8], store_ms: i64) -> Box<[u8]> {
+fn with_store_time_and_checksum(run: &[u8], store_ms: i64) -> Box<[u8]> {
     let mut record: Box<[u8]> = run.into();
     if let Ok((header, _)) = RecordHeader::mut_from_prefix(&mut record) {
         header.store_ms = store_ms.into();
-        header.seal();
+        header.update_checksum();
     }
     record
 }

@@ -4,26 +4,26 @@
 //! from it. The epochs on the replica page tell which units belong here.
 
 use crate::config::ShardConfig;
-use crate::hole::LogHoles;
+use crate::hole::PunchedLogHoles;
 use crate::interface::{
-    AwaitedRepair, CorruptRange, CorruptionEvent, DiskError, LogFiles, OtherReplicas,
+    CorruptRange, CorruptionEvent, DiskError, LogFiles, StartupRepairNeed, StartupRepairReplicas,
 };
 use crate::log::Segment;
 use crate::log::epochs::EpochHistory;
 use crate::log::recovery::RecoveredLog;
 use crate::position::LogPosition;
 use crate::scrub::corruption::TrackedCorruption;
-use crate::scrub::repair::{NOT_INTACT, RangeRepair, RepairAction};
+use crate::scrub::repair::{CorruptRangeRepair, NOT_INTACT, RepairAction};
 use crate::scrub::scan::{SegmentScrub, ShardLogId};
 
 /// Repairs the corrupt ranges that any replica has intact. Returns how many bytes were written.
 pub(crate) fn repair_log(
     config: &ShardConfig,
     recovered: &RecoveredLog,
-    holes: &LogHoles,
+    holes: &PunchedLogHoles,
     epochs: &EpochHistory,
     files: &mut dyn LogFiles,
-    others: &mut dyn OtherReplicas,
+    others: &mut dyn StartupRepairReplicas,
 ) -> Result<u64, DiskError> {
     let log = ShardLogId { id: config.log_id, shard: u32::from(config.shard) };
     let is_corrupt =
@@ -39,8 +39,11 @@ pub(crate) fn repair_log(
         let addresses = others.addresses();
         let mut failures = Vec::new();
         for corruption in std::mem::take(&mut remaining) {
-            let mut repair =
-                RangeRepair::new(log, rely_on_epochs(corruption, epochs), addresses.clone());
+            let mut repair = CorruptRangeRepair::new(
+                log,
+                waive_next_unit_check(corruption, epochs),
+                addresses.clone(),
+            );
             let result = match addresses.is_empty() {
                 true => Err("no other replica is known".to_owned()),
                 false => run_repair(&mut repair, epochs, files, others, &mut bytes)?,
@@ -48,8 +51,8 @@ pub(crate) fn repair_log(
             let CorruptRange { from, to, .. } = repair.corruption.range;
             match result {
                 Ok(()) => {
-                    let from = repair.from;
-                    let replica = repair.replica().to_owned();
+                    let from = repair.original_start;
+                    let replica = repair.current_replica_address().to_owned();
                     others.report(CorruptionEvent::Repaired {
                         from,
                         to,
@@ -63,7 +66,7 @@ pub(crate) fn repair_log(
                 }
             }
         }
-        if remaining.is_empty() || !others.wait_for_retry(AwaitedRepair::Range)? {
+        if remaining.is_empty() || !others.wait_for_retry(StartupRepairNeed::CorruptRange)? {
             failures.into_iter().for_each(|finding| others.report(finding));
             return Ok(bytes);
         }
@@ -75,7 +78,7 @@ fn locate_corruption(
     log: ShardLogId,
     segment: Segment,
     end: u64,
-    holes: &LogHoles,
+    holes: &PunchedLogHoles,
     files: &mut dyn LogFiles,
 ) -> Vec<TrackedCorruption> {
     let hole_at = |position| {
@@ -98,19 +101,22 @@ fn locate_corruption(
 
 /// Where the epochs are known, a replica need not have the unit after the range: its log may end or
 /// diverge there.
-fn rely_on_epochs(mut corruption: TrackedCorruption, epochs: &EpochHistory) -> TrackedCorruption {
+fn waive_next_unit_check(
+    mut corruption: TrackedCorruption,
+    epochs: &EpochHistory,
+) -> TrackedCorruption {
     if epochs.at(LogPosition(corruption.range.from)).is_some() {
-        corruption.after = None;
+        corruption.next_intact_unit = None;
     }
     corruption
 }
 
 /// Runs a repair against one replica after the other. The inner error says why none could help.
 fn run_repair(
-    repair: &mut RangeRepair,
+    repair: &mut CorruptRangeRepair,
     epochs: &EpochHistory,
     files: &mut dyn LogFiles,
-    others: &mut dyn OtherReplicas,
+    others: &mut dyn StartupRepairReplicas,
     repaired_bytes: &mut u64,
 ) -> Result<Result<(), String>, DiskError> {
     let mut next = repair.begin();
@@ -118,7 +124,7 @@ fn run_repair(
         let from = repair.corruption.range.from;
         next = match next {
             RepairAction::Fetch { position, bytes } => {
-                let result = others.read(repair.replica(), position, bytes);
+                let result = others.read(repair.current_replica_address(), position, bytes);
                 repair.handle_response(result.as_deref().map_err(String::clone))
             }
             RepairAction::Write { bytes } => {
@@ -142,7 +148,7 @@ fn run_repair(
                 repair.merge_local(read.is_ok().then_some(&own))
             }
             RepairAction::Hole { .. } => repair.try_next_replica(NOT_INTACT),
-            RepairAction::End(result) => return Ok(result),
+            RepairAction::Finished(result) => return Ok(result),
         };
     }
 }

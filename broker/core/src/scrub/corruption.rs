@@ -18,17 +18,17 @@ pub(super) struct TrackedCorruption {
     /// The range is not a hole: this is the master, or a part of a unit of this log is there.
     pub(super) is_confirmed: bool,
     /// Number and id of the epoch of the last intact unit before the range.
-    pub(super) epoch: EpochKey,
+    pub(super) preceding_epoch: EpochKey,
     /// The next intact unit after the range; `None`: it reaches to the end of its segment, or to a
     /// hole.
-    pub(super) after: Option<UnitHeader>,
+    pub(super) next_intact_unit: Option<UnitHeader>,
     /// Recovery built the tables without the records of this range.
     pub(super) needs_replay: bool,
     is_located: bool,
     is_reported: bool,
     /// A failed repair of this range has been reported.
     is_failure_reported: bool,
-    due_us: u64,
+    repair_due_us: u64,
     backoff_us: u64,
 }
 
@@ -43,13 +43,13 @@ impl TrackedCorruption {
         TrackedCorruption {
             range,
             is_confirmed,
-            epoch,
-            after,
+            preceding_epoch: epoch,
+            next_intact_unit: after,
             needs_replay: false,
             is_located: true,
             is_reported: false,
             is_failure_reported: false,
-            due_us: 0,
+            repair_due_us: 0,
             backoff_us: 0,
         }
     }
@@ -96,7 +96,7 @@ impl CorruptionTracker {
                 corruption.is_confirmed |= known.is_confirmed && known.is_located;
                 corruption.is_reported |= known.is_reported;
                 corruption.is_failure_reported |= known.is_failure_reported;
-                corruption.due_us = corruption.due_us.max(known.due_us);
+                corruption.repair_due_us = corruption.repair_due_us.max(known.repair_due_us);
                 corruption.backoff_us = corruption.backoff_us.max(known.backoff_us);
             }
             all.push(corruption);
@@ -138,27 +138,31 @@ impl CorruptionTracker {
 
     /// The first range that is to be repaired now.
     pub(super) fn first_due(&self, now: Now) -> Option<&TrackedCorruption> {
-        self.0.iter().find(|corruption| corruption.is_located && corruption.due_us <= now.mono_us)
+        self.0
+            .iter()
+            .find(|corruption| corruption.is_located && corruption.repair_due_us <= now.mono_us)
     }
 
     /// Whether a range is to be repaired now that was not tried before.
-    pub(super) fn has_untried(&self, now: Now) -> bool {
+    pub(super) fn has_untried_repair_due(&self, now: Now) -> bool {
         let is_new =
             |corruption: &TrackedCorruption| corruption.is_located && corruption.backoff_us == 0;
-        self.0.iter().any(|corruption| is_new(corruption) && corruption.due_us <= now.mono_us)
+        self.0
+            .iter()
+            .any(|corruption| is_new(corruption) && corruption.repair_due_us <= now.mono_us)
     }
 
     /// Postpones all repairs, because no replica is available.
     pub(super) fn postpone_all(&mut self, now: Now) {
         for corruption in &mut self.0 {
-            corruption.due_us = corruption.due_us.max(now.mono_us + RETRY_US);
+            corruption.repair_due_us = corruption.repair_due_us.max(now.mono_us + RETRY_US);
         }
     }
 
     /// When the next range is to be repaired, in `Now::mono_us`.
     pub(super) fn next_due(&self) -> Option<u64> {
         let located = self.0.iter().filter(|corruption| corruption.is_located);
-        located.map(|corruption| corruption.due_us).min()
+        located.map(|corruption| corruption.repair_due_us).min()
     }
 
     fn starting_at(&mut self, from: u64) -> Option<&mut TrackedCorruption> {
@@ -175,9 +179,9 @@ impl CorruptionTracker {
 
     /// The range that begins at `from` is intact up to `to`, in epoch `epoch`. Returns whether all
     /// of it is.
-    pub(super) fn shorten(&mut self, from: u64, to: u64, epoch: EpochKey) -> bool {
+    pub(super) fn mark_repaired_up_to(&mut self, from: u64, to: u64, epoch: EpochKey) -> bool {
         let Some(corruption) = self.starting_at(from) else { return true };
-        (corruption.range.from, corruption.epoch) = (to, epoch);
+        (corruption.range.from, corruption.preceding_epoch) = (to, epoch);
         let is_repaired = to >= corruption.range.to;
         self.0.retain(|corruption| corruption.range.from < corruption.range.to);
         is_repaired
@@ -185,7 +189,7 @@ impl CorruptionTracker {
 
     /// The range that begins at `from` cannot be repaired now. While it `is_awaited`, the backoff
     /// stays short.
-    pub(super) fn postpone(
+    pub(super) fn postpone_repair(
         &mut self,
         from: u64,
         reason: String,
@@ -195,7 +199,7 @@ impl CorruptionTracker {
         let corruption = self.starting_at(from)?;
         let max_us = if is_awaited { RETRY_US } else { RETRY_US_MAX };
         corruption.backoff_us = (2 * corruption.backoff_us).clamp(RETRY_US, max_us);
-        corruption.due_us = now.mono_us + corruption.backoff_us;
+        corruption.repair_due_us = now.mono_us + corruption.backoff_us;
         let is_new = corruption.is_confirmed
             && !std::mem::replace(&mut corruption.is_failure_reported, true);
         let CorruptRange { from, to, .. } = corruption.range;

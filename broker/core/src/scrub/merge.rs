@@ -25,7 +25,8 @@ pub(super) fn merge_copies(
     other: &[u8],
     fits: impl Fn(&UnitHeader, EpochKey) -> bool,
 ) -> Option<(usize, EpochKey)> {
-    let intact: BTreeSet<usize> = intact_records(from, own).map(|found| found.at).collect();
+    let intact: BTreeSet<usize> =
+        intact_records(from, own).map(|found| found.byte_offset).collect();
     let mut records = intact_records(from, other).peekable();
     let mut gained = None;
     let mut unit = 0..0;
@@ -45,9 +46,9 @@ pub(super) fn merge_copies(
                 taken.extend(ours.is_none().then_some(at..at + UNIT_HEADER_BYTES));
             }
         }
-        while let Some(found) = records.next_if(|found| found.at < at + BLOCK_BYTES) {
-            if found.header.epoch.get() == epoch.number && !intact.contains(&found.at) {
-                taken.push(found.at..found.at + found.bytes.len());
+        while let Some(found) = records.next_if(|found| found.byte_offset < at + BLOCK_BYTES) {
+            if found.header.epoch.get() == epoch.number && !intact.contains(&found.byte_offset) {
+                taken.push(found.byte_offset..found.byte_offset + found.bytes.len());
             }
         }
         for part in taken {

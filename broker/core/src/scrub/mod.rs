@@ -39,10 +39,10 @@ use crate::interface::{
     Action, Block as _, CorruptRange, CorruptionEvent, DiskError, Memory, Outbox,
 };
 use crate::log::Segment;
-use crate::reads::{ReadId, ReadOwner};
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::replicate::MasterReplication;
 use crate::scrub::corruption::CorruptionTracker;
-use crate::scrub::repair::{RangeRepair, RepairAction};
+use crate::scrub::repair::{CorruptRangeRepair, RepairAction};
 use crate::scrub::scan::{SegmentScrub, ShardLogId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -67,7 +67,7 @@ enum ScrubActivity {
     Idle,
     /// A segment is being scanned; the flag is set while a read is in flight.
     Scan(Box<SegmentScrub>, bool),
-    Repair(Box<RangeRepair>),
+    Repair(Box<CorruptRangeRepair>),
 }
 
 /// Scans the log of a shard for corruption in the background, and repairs it from other replicas.
@@ -78,17 +78,17 @@ pub(crate) struct Scrubber {
     /// Ranges that the master of this slave does not have either: begin and end.
     holes: BTreeMap<u64, u64>,
     /// Positions in segments that are to be scanned immediately.
-    urgent: BTreeSet<u64>,
+    urgent_scan_positions: BTreeSet<u64>,
     /// The last segment that was scanned because a consumer hit corruption, and when.
-    last_triggered: Option<(u64, u64)>,
+    last_reader_triggered_scan: Option<(u64, u64)>,
     /// Whether the segment that is read now is urgent.
     is_urgent: bool,
     /// The next segment of the round begins here or later.
-    next: u64,
+    next_scan_position: u64,
     round_us: u64,
     due_us: u64,
-    waits: u32,
-    read: u64,
+    busy_backoffs: u32,
+    current_read_id: u64,
     scrubbed_bytes: u64,
     repaired_bytes: u64,
 }
@@ -104,28 +104,28 @@ impl Scrubber {
 
     /// Schedules urgent scans of the segments with these ranges, which may turn out to be intact.
     pub(crate) fn schedule_scans(&mut self, ranges: &[CorruptRange]) {
-        self.urgent.extend(ranges.iter().map(|range| range.from));
+        self.urgent_scan_positions.extend(ranges.iter().map(|range| range.from));
     }
 
     /// Schedules urgent scans where readers hit corruption.
-    fn collect_reader_reports<M: Memory>(&mut self, cx: &mut ShardContext<M>) {
+    fn schedule_reported_scans<M: Memory>(&mut self, cx: &mut ShardContext<M>) {
         let now_us = cx.now.mono_us;
         let delay_us = if cx.repairs.has_replicas {
             REPLICATED_RESCAN_INTERVAL_US
         } else {
             RESCAN_INTERVAL_US
         };
-        for position in cx.reads.take_corrupt() {
+        for position in cx.reads.take_corrupt_positions() {
             let Some(Segment { base, .. }) = cx.log.segment_of(position) else { continue };
             let is_known = self.corruptions.contains(position)
                 || self.is_urgent
                     && matches!(&self.activity, ScrubActivity::Scan(scan, _) if scan.segment.base == base)
-                || self.last_triggered.is_some_and(|(last_base, at_us)| {
+                || self.last_reader_triggered_scan.is_some_and(|(last_base, at_us)| {
                     last_base == base && now_us < at_us + delay_us
                 });
             if !is_known {
-                self.last_triggered = Some((base, now_us));
-                self.urgent.insert(base);
+                self.last_reader_triggered_scan = Some((base, now_us));
+                self.urgent_scan_positions.insert(base);
                 self.due_us = self.due_us.min(now_us);
             }
         }
@@ -143,7 +143,7 @@ impl Scrubber {
         match &self.activity {
             ScrubActivity::Scan(_, true) | ScrubActivity::Repair(_) => None,
             ScrubActivity::Scan(_, false) => Some(self.due_us),
-            ScrubActivity::Idle if !self.urgent.is_empty() => Some(self.due_us),
+            ScrubActivity::Idle if !self.urgent_scan_positions.is_empty() => Some(self.due_us),
             ScrubActivity::Idle if cx.config.scrub_rate == 0 => repair,
             ScrubActivity::Idle => repair.into_iter().chain([self.due_us]).min(),
         }
@@ -151,7 +151,7 @@ impl Scrubber {
 
     /// Whether an urgent scan is running or pending, after corruption was hit or repaired.
     pub(crate) fn has_urgent_scan(&self) -> bool {
-        !self.urgent.is_empty()
+        !self.urgent_scan_positions.is_empty()
             || self.is_urgent && matches!(self.activity, ScrubActivity::Scan(..))
     }
 
@@ -179,25 +179,25 @@ impl Scrubber {
         replicas: &MasterReplication,
         out: &mut Outbox<M::Block>,
     ) {
-        self.collect_reader_reports(cx);
+        self.schedule_reported_scans(cx);
         let now = cx.now;
         if self.next_wake(cx).is_none_or(|due| due > now.mono_us) {
             return;
         }
         let first = cx.log.start_position();
         self.corruptions.forget_before(first);
-        cx.repairs.remove_range(0..first);
+        cx.repairs.end_waits_in_range(0..first);
         self.holes.retain(|_, end| *end > first);
         self.preempt_scan(cx, replicas);
         if let ScrubActivity::Idle = self.activity
-            && self.urgent.is_empty()
+            && self.urgent_scan_positions.is_empty()
             && let Some(corruption) = self.corruptions.first_due(now).cloned()
         {
             let others = repair_sources(cx, replicas);
             if others.is_empty() {
                 self.corruptions.postpone_all(now);
             } else {
-                let mut repair = RangeRepair::new(log_identity(cx), corruption, others);
+                let mut repair = CorruptRangeRepair::new(log_identity(cx), corruption, others);
                 repair.may_have_holes = cx.role.is_slave();
                 repair.epochs = (!cx.role.is_slave()).then(|| replicas.epochs().clone());
                 let next = repair.begin();
@@ -214,10 +214,10 @@ impl Scrubber {
     /// Aborts a background scan for urgent work. The segment is scanned again later.
     fn preempt_scan<M: Memory>(&mut self, cx: &ShardContext<M>, replicas: &MasterReplication) {
         let ScrubActivity::Scan(scan, false) = &self.activity else { return };
-        let has_untried =
-            self.corruptions.has_untried(cx.now) && !repair_sources(cx, replicas).is_empty();
-        if !self.is_urgent && (has_untried || !self.urgent.is_empty()) {
-            self.next = scan.segment.base;
+        let has_untried = self.corruptions.has_untried_repair_due(cx.now)
+            && !repair_sources(cx, replicas).is_empty();
+        if !self.is_urgent && (has_untried || !self.urgent_scan_positions.is_empty()) {
+            self.next_scan_position = scan.segment.base;
             self.activity = ScrubActivity::Idle;
         }
     }
@@ -232,25 +232,25 @@ impl Scrubber {
     /// Starts to scan the next segment, urgent ones first.
     fn start_next_scan<M: Memory>(&mut self, cx: &ShardContext<M>) {
         let now_us = cx.now.mono_us;
-        while let Some(position) = self.urgent.pop_first() {
+        while let Some(position) = self.urgent_scan_positions.pop_first() {
             let Some(segment) = cx.log.segment_of(position) else { continue };
-            self.urgent.retain(|other| *other >= segment.end());
+            self.urgent_scan_positions.retain(|other| *other >= segment.end());
             return self.begin_scan(cx, segment, true);
         }
         if cx.config.scrub_rate == 0 || now_us < self.due_us {
             return;
         }
-        let next = cx.log.segment_of(self.next.max(cx.log.start_position()));
+        let next = cx.log.segment_of(self.next_scan_position.max(cx.log.start_position()));
         let Some(segment) = next.filter(|segment| is_sealed(cx, segment)) else {
             // The round is over.
-            (self.next, self.due_us) =
+            (self.next_scan_position, self.due_us) =
                 (0, (self.round_us + ROUND_MIN_US).max(now_us + IDLE_CHECK_US));
             return;
         };
-        if self.next == 0 {
+        if self.next_scan_position == 0 {
             self.round_us = now_us;
         }
-        self.next = segment.end();
+        self.next_scan_position = segment.end();
         self.begin_scan(cx, segment, false);
     }
 
@@ -267,23 +267,24 @@ impl Scrubber {
         if !self.is_urgent && cx.config.scrub_rate == 0 {
             // Scrubbing was switched off meanwhile, and resumes with this segment when it is on
             // again.
-            (self.next, self.activity) = (scan.segment.base, ScrubActivity::Idle);
+            (self.next_scan_position, self.activity) = (scan.segment.base, ScrubActivity::Idle);
             return;
         }
         let is_busy = cx.reads.waiters().next().is_some();
-        if !self.is_urgent && self.waits < BUSY_WAITS_MAX && is_busy {
-            (self.waits, self.due_us) = (self.waits + 1, now_us + BUSY_BACKOFF_US);
+        if !self.is_urgent && self.busy_backoffs < BUSY_WAITS_MAX && is_busy {
+            (self.busy_backoffs, self.due_us) = (self.busy_backoffs + 1, now_us + BUSY_BACKOFF_US);
             return;
         }
-        self.waits = 0;
+        self.busy_backoffs = 0;
         let Some((position, bytes)) =
-            scan.next_read(&|position| hole_at(cx, &self.holes, position))
+            scan.next_read(&|position| hole_end_at(cx, &self.holes, position))
         else {
             return self.end_scan(cx, out);
         };
         *is_reading = true;
-        self.read += 1;
-        let read = ReadId { owner: ReadOwner::Scrubbing, number: self.read }.code();
+        self.current_read_id += 1;
+        let read =
+            ReadId { owner: DiskReadOwner::Scrubbing, number: self.current_read_id }.encode();
         out.actions.push(Action::Read { read, position, bytes });
         let settings = &cx.config;
         let delay_us = match self.is_urgent {
@@ -323,7 +324,7 @@ impl Scrubber {
         result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
-        if read != self.read {
+        if read != self.current_read_id {
             return;
         }
         if let ScrubActivity::Repair(repair) = &mut self.activity
@@ -344,7 +345,7 @@ impl Scrubber {
         match result {
             Ok(block) => {
                 self.scrubbed_bytes += block.bytes().len() as u64;
-                scan.verify(block.bytes(), &|position| hole_at(cx, &self.holes, position));
+                scan.verify(block.bytes(), &|position| hole_end_at(cx, &self.holes, position));
             }
             Err(_) => scan.handle_read_error(),
         }
@@ -378,15 +379,15 @@ impl Scrubber {
             return None;
         }
         let (next, overwritten) = match repair.complete_write(result) {
-            Err(reason) => (RepairAction::End(Err(reason)), None),
+            Err(reason) => (RepairAction::Finished(Err(reason)), None),
             Ok((units, to, epoch)) => {
                 let from = repair.corruption.range.from;
-                cx.repairs.remove_range(from..to);
+                cx.repairs.end_waits_in_range(from..to);
                 reindex::reindex_repaired(cx, from, units);
                 let end = to.max(from + units.len() as u64);
                 if to > from {
                     self.repaired_bytes += units.len() as u64;
-                    self.corruptions.shorten(from, to, epoch);
+                    self.corruptions.mark_repaired_up_to(from, to, epoch);
                 }
                 repair.has_written = true;
                 (repair.advance(to, epoch), Some(from..end))
@@ -407,7 +408,7 @@ impl Scrubber {
             let from = repair.corruption.range.from;
             match next {
                 RepairAction::Fetch { position, bytes } => {
-                    let address = repair.replica().to_owned();
+                    let address = repair.current_replica_address().to_owned();
                     out.actions.push(Action::ReadFromReplica { address, position, bytes });
                     return;
                 }
@@ -415,8 +416,10 @@ impl Scrubber {
                     next = repair.merge_local(None);
                 }
                 RepairAction::ReadLocal { position, bytes } => {
-                    self.read += 1;
-                    let read = ReadId { owner: ReadOwner::Scrubbing, number: self.read }.code();
+                    self.current_read_id += 1;
+                    let read =
+                        ReadId { owner: DiskReadOwner::Scrubbing, number: self.current_read_id }
+                            .encode();
                     out.actions.push(Action::Read { read, position, bytes });
                     return;
                 }
@@ -429,11 +432,11 @@ impl Scrubber {
                 }
                 RepairAction::Hole { to } => {
                     self.holes.insert(from, to);
-                    let epoch = repair.corruption.epoch;
-                    self.corruptions.shorten(from, to, epoch);
+                    let epoch = repair.corruption.preceding_epoch;
+                    self.corruptions.mark_repaired_up_to(from, to, epoch);
                     next = repair.advance(to, epoch);
                 }
-                RepairAction::End(result) => return self.end_repair(result, cx, out),
+                RepairAction::Finished(result) => return self.end_repair(result, cx, out),
             }
         }
     }
@@ -445,26 +448,29 @@ impl Scrubber {
         out: &mut Outbox<M::Block>,
     ) {
         let ScrubActivity::Repair(repair) = std::mem::take(&mut self.activity) else { return };
-        let from = repair.from;
+        let from = repair.original_start;
         let left = repair.corruption.range.from;
         let now = cx.now;
         let finding = match result {
-            Err(reason) => {
-                self.corruptions.postpone(left, reason, now, cx.repairs.is_awaited(left, now))
-            }
+            Err(reason) => self.corruptions.postpone_repair(
+                left,
+                reason,
+                now,
+                cx.repairs.is_repair_awaited(left, now),
+            ),
             // A range that turned out to be a hole is not reported.
             Ok(()) if !repair.corruption.is_confirmed => None,
             Ok(()) => {
                 let to = repair.corruption.range.to;
                 let was_replayed = repair.corruption.needs_replay;
-                let replica = repair.replica().to_owned();
+                let replica = repair.current_replica_address().to_owned();
                 Some(CorruptionEvent::Repaired { from, to, replica, needs_replay: was_replayed })
             }
         };
         let has_progressed = left > from || repair.has_written;
         if repair.corruption.is_confirmed && has_progressed {
             // The segment is scanned again, so that its index becomes complete.
-            self.urgent.insert(from);
+            self.urgent_scan_positions.insert(from);
         }
         out.actions.extend(finding.map(Action::Report));
         // A slave knows by itself when its tables are outdated.
@@ -500,7 +506,7 @@ fn repair_sources<M: Memory>(cx: &ShardContext<M>, replicas: &MasterReplication)
 }
 
 /// End of the hole that has a position. `found`: holes that the tables may not have yet.
-fn hole_at<M: Memory>(
+fn hole_end_at<M: Memory>(
     cx: &ShardContext<M>,
     found: &BTreeMap<u64, u64>,
     position: u64,

@@ -27,7 +27,7 @@ fn is_missing_from_index<M: Memory>(cx: &ShardContext<M>, header: &RecordHeader)
             let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
             let location =
                 cx.state.queues.get(id).and_then(|queue| queue.find(header.offset.get()));
-            matches!(location, Some(EntryLocation::Lost(_)))
+            matches!(location, Some(EntryLocation::LostUntil(_)))
         }
         // Timers are in no queue, so they are assumed to be missing.
         Some(RecordKind::Timer) => true,

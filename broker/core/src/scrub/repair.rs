@@ -31,14 +31,14 @@ type RepairedUnits<'a> = (&'a [u8], u64, EpochKey);
 pub(super) enum RepairAction {
     /// Request this range from the replica.
     Fetch { position: u64, bytes: u32 },
-    /// Write this many bytes of [`RangeRepair::received`] over the beginning of the range.
+    /// Write this many bytes of [`CorruptRangeRepair::received`] over the beginning of the range.
     Write { bytes: usize },
-    /// Read this range of the local log, for [`RangeRepair::merge_local`].
+    /// Read this range of the local log, for [`CorruptRangeRepair::merge_local`].
     ReadLocal { position: u64, bytes: u32 },
     /// The master has no units from the beginning of the range up to this position: it is a hole.
     Hole { to: u64 },
     /// The repair is complete, or no replica can help. The error has the reason.
-    End(Result<(), String>),
+    Finished(Result<(), String>),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,14 +54,14 @@ enum RepairPhase {
 
 /// The state machine that repairs one corrupt range from other replicas.
 #[derive(Debug)]
-pub(super) struct RangeRepair {
+pub(super) struct CorruptRangeRepair {
     log: ShardLogId,
     /// The range that is left; it begins at the next missing unit.
     pub(super) corruption: TrackedCorruption,
     /// The original start of the range.
-    pub(super) from: u64,
+    pub(super) original_start: u64,
     /// Addresses of the replicas left to try; the current one is last.
-    replicas: Vec<String>,
+    replicas_to_try: Vec<String>,
     phase: RepairPhase,
     /// What the replica has from the beginning of the range on.
     pub(super) received: Vec<u8>,
@@ -72,46 +72,46 @@ pub(super) struct RangeRepair {
     /// The epoch history, if this is a serving master.
     pub(super) epochs: Option<EpochHistory>,
     /// The replica has not sent the unit after the range, so only `epochs` tell which units belong here.
-    is_unconfirmed: bool,
+    is_next_unit_unverified: bool,
     /// Maximum bytes of the next request. A replica rejects a range that goes beyond its log.
     request_bytes: u64,
 }
 
-impl RangeRepair {
+impl CorruptRangeRepair {
     /// Prepares a repair. `replicas` must not be empty.
     pub(super) fn new(
         log: ShardLogId,
         corruption: TrackedCorruption,
         replicas: Vec<String>,
-    ) -> RangeRepair {
+    ) -> CorruptRangeRepair {
         let from = corruption.range.from;
         let phase = RepairPhase::CompareNextUnit;
         let received = Vec::new();
-        RangeRepair {
+        CorruptRangeRepair {
             log,
             corruption,
-            from,
-            replicas,
+            original_start: from,
+            replicas_to_try: replicas,
             phase,
             received,
             may_have_holes: false,
             has_written: false,
             epochs: None,
-            is_unconfirmed: false,
+            is_next_unit_unverified: false,
             request_bytes: REQUEST_BYTES_MAX,
         }
     }
 
     /// Address of the current replica.
-    pub(super) fn replica(&self) -> &str {
-        self.replicas.last().map_or("", String::as_str)
+    pub(super) fn current_replica_address(&self) -> &str {
+        self.replicas_to_try.last().map_or("", String::as_str)
     }
 
     /// The first request to a replica.
     pub(super) fn begin(&mut self) -> RepairAction {
         self.received.clear();
-        (self.is_unconfirmed, self.request_bytes) = (false, REQUEST_BYTES_MAX);
-        if self.corruption.after.is_some() {
+        (self.is_next_unit_unverified, self.request_bytes) = (false, REQUEST_BYTES_MAX);
+        if self.corruption.next_intact_unit.is_some() {
             self.phase = RepairPhase::CompareNextUnit;
             return RepairAction::Fetch {
                 position: self.corruption.range.to,
@@ -130,10 +130,10 @@ impl RangeRepair {
 
     /// Drops the current replica, and tries the next one or fails.
     pub(super) fn try_next_replica(&mut self, reason: &str) -> RepairAction {
-        let replica = self.replicas.pop().unwrap_or_default();
+        let replica = self.replicas_to_try.pop().unwrap_or_default();
         let replica = if replica.is_empty() { "the master" } else { &replica };
-        match self.replicas.is_empty() {
-            true => RepairAction::End(Err(format!("{replica} {reason}"))),
+        match self.replicas_to_try.is_empty() {
+            true => RepairAction::Finished(Err(format!("{replica} {reason}"))),
             false => self.begin(),
         }
     }
@@ -145,8 +145,10 @@ impl RangeRepair {
             Err(reason) => return self.handle_failed_request(&reason),
         };
         if self.phase == RepairPhase::CompareNextUnit {
-            let is_same =
-                self.corruption.after.is_some_and(|after| bytes.starts_with(after.as_bytes()));
+            let is_same = self
+                .corruption
+                .next_intact_unit
+                .is_some_and(|after| bytes.starts_with(after.as_bytes()));
             if !is_same && bytes.iter().any(|byte| *byte != 0) {
                 return self.try_next_replica("has a different log after this range");
             }
@@ -171,7 +173,7 @@ impl RangeRepair {
         if !may_have_less {
             return self.try_next_replica(&format!("does not send it: {reason}"));
         }
-        self.is_unconfirmed |= self.phase == RepairPhase::CompareNextUnit;
+        self.is_next_unit_unverified |= self.phase == RepairPhase::CompareNextUnit;
         (self.phase, self.request_bytes) = (RepairPhase::FetchUnits, BLOCK);
         self.next_request()
     }
@@ -180,7 +182,7 @@ impl RangeRepair {
         let from = self.corruption.range.from;
         let to = self.corruption.range.to;
         let mut at = 0;
-        let mut epoch = self.corruption.epoch;
+        let mut epoch = self.corruption.preceding_epoch;
         let mut is_full = false;
         let is_short = loop {
             let position = from + at as u64;
@@ -189,7 +191,7 @@ impl RangeRepair {
             }
             match inspect_unit(self.log, position, to, epoch.number, &self.received[at..]) {
                 UnitInspection::Intact(header, is_last)
-                    if self.unit_fits(&header, epoch, is_last) =>
+                    if self.unit_epoch_fits_range(&header, epoch, is_last) =>
                 {
                     epoch = EpochKey::of(&header);
                     at += header.unit_bytes.get() as usize;
@@ -209,8 +211,8 @@ impl RangeRepair {
         }
         match is_short {
             true => self.next_request(),
-            false if self.is_unconfirmed => self.try_next_replica(NOT_INTACT),
-            false if self.may_merge() => {
+            false if self.is_next_unit_unverified => self.try_next_replica(NOT_INTACT),
+            false if self.may_merge_corrupt_copies() => {
                 RepairAction::ReadLocal { position: from, bytes: self.received.len() as u32 }
             }
             false if self.corruption.is_confirmed => self.skip_zeros(),
@@ -219,11 +221,19 @@ impl RangeRepair {
     }
 
     /// Whether what the replica sent is corrupt, and not a hole.
-    fn may_merge(&self) -> bool {
+    fn may_merge_corrupt_copies(&self) -> bool {
         let from = self.corruption.range.from;
         let to = self.corruption.range.to;
-        let found = inspect_unit(self.log, from, to, self.corruption.epoch.number, &self.received);
-        let UnitInspection::Invalid { is_ours, .. } = found else { return false };
+        let found = inspect_unit(
+            self.log,
+            from,
+            to,
+            self.corruption.preceding_epoch.number,
+            &self.received,
+        );
+        let UnitInspection::Invalid { belongs_to_this_log: is_ours, .. } = found else {
+            return false;
+        };
         // A power failure may bring back some blocks of a hole, and so the header of a unit.
         let length =
             UnitHeader::read(&self.received).filter(|_| is_ours).map(|unit| unit.unit_bytes.get());
@@ -241,16 +251,16 @@ impl RangeRepair {
         };
         let from = self.corruption.range.from;
         let to = self.corruption.range.to;
-        let epoch = self.corruption.epoch;
+        let epoch = self.corruption.preceding_epoch;
         let mut merged = own.to_vec();
         let fits = |header: &UnitHeader, epoch| {
             let end = header.position.get() + u64::from(header.unit_bytes.get());
-            end <= to && self.unit_fits(header, epoch, false)
+            end <= to && self.unit_epoch_fits_range(header, epoch, false)
         };
         let gained = merge_copies(self.log, from, epoch, &mut merged, &self.received, fits);
         let is_intact = matches!(
             inspect_unit(self.log, from, to, epoch.number, &merged),
-            UnitInspection::Intact(header, is_last) if self.unit_fits(&header, epoch, is_last)
+            UnitInspection::Intact(header, is_last) if self.unit_epoch_fits_range(&header, epoch, is_last)
         );
         match gained {
             _ if is_intact => {
@@ -278,13 +288,14 @@ impl RangeRepair {
 
     /// Whether an intact unit belongs between the units around the range. `epoch` is that of the
     /// unit before it.
-    fn unit_fits(&self, header: &UnitHeader, epoch: EpochKey, is_last: bool) -> bool {
+    fn unit_epoch_fits_range(&self, header: &UnitHeader, epoch: EpochKey, is_last: bool) -> bool {
         let own = EpochKey::of(header);
-        let after = self.corruption.after.as_ref().map(EpochKey::of);
+        let after = self.corruption.next_intact_unit.as_ref().map(EpochKey::of);
         let is_after = own.number > epoch.number || own == epoch;
         let is_before = after.is_none_or(|after| own.number < after.number || own == after);
         let written_by = || self.epochs.as_ref()?.at(LogPosition(header.position.get()));
-        let is_ours = !self.is_unconfirmed || written_by().is_some_and(|it| it.key() == own);
+        let is_ours =
+            !self.is_next_unit_unverified || written_by().is_some_and(|it| it.key() == own);
         is_ours && is_after && is_before && !(is_last && after.is_some())
     }
 
@@ -314,10 +325,10 @@ impl RangeRepair {
         }
         let bytes = ((to - self.corruption.range.from) as usize).min(self.received.len());
         self.received.drain(..bytes);
-        (self.corruption.range.from, self.corruption.epoch, self.phase) =
+        (self.corruption.range.from, self.corruption.preceding_epoch, self.phase) =
             (to, epoch, RepairPhase::FetchUnits);
         match (to >= self.corruption.range.to, self.received.is_empty()) {
-            (true, _) => RepairAction::End(Ok(())),
+            (true, _) => RepairAction::Finished(Ok(())),
             (false, true) => self.next_request(),
             (false, false) => self.accept_units(),
         }

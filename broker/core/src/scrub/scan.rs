@@ -26,8 +26,8 @@ pub(super) enum UnitInspection {
     Intact(UnitHeader, bool),
     /// A unit of this length may begin here, but more bytes are needed.
     NeedsBytes(u64),
-    /// No intact unit. `is_ours`: a unit of this log belongs there.
-    Invalid { reason: &'static str, is_ours: bool },
+    /// No intact unit. `belongs_to_this_log`: a unit of this log belongs there.
+    Invalid { reason: &'static str, belongs_to_this_log: bool },
 }
 
 /// Checks for a unit at `position`. A unit must end at `end` at the latest.
@@ -38,7 +38,7 @@ pub(super) fn inspect_unit(
     epoch: u32,
     bytes: &[u8],
 ) -> UnitInspection {
-    let nothing = |reason| UnitInspection::Invalid { reason, is_ours: false };
+    let nothing = |reason| UnitInspection::Invalid { reason, belongs_to_this_log: false };
     let Some(&header) = UnitHeader::read(bytes) else {
         return nothing("no write unit begins here");
     };
@@ -52,7 +52,7 @@ pub(super) fn inspect_unit(
     match bytes.get(..length as usize).map(|unit| check_unit(unit, true)) {
         None => UnitInspection::NeedsBytes(length),
         Some(Ok(is_last)) => UnitInspection::Intact(header, is_last),
-        Some(Err(reason)) => UnitInspection::Invalid { reason, is_ours: true },
+        Some(Err(reason)) => UnitInspection::Invalid { reason, belongs_to_this_log: true },
     }
 }
 
@@ -61,7 +61,7 @@ pub(super) fn inspect_unit(
 struct OpenCorruptRange {
     from: u64,
     reason: &'static str,
-    is_ours: bool,
+    belongs_to_this_log: bool,
 }
 
 /// A scan of one segment for corrupt ranges.
@@ -73,7 +73,7 @@ pub(super) struct SegmentScrub {
     pub(super) end: u64,
     position: u64,
     /// Bytes of the next read.
-    bytes: u64,
+    next_read_bytes: u64,
     epoch: EpochKey,
     open_range: Option<OpenCorruptRange>,
     pub(super) found: Vec<TrackedCorruption>,
@@ -87,7 +87,7 @@ impl SegmentScrub {
             segment,
             end: end.min(segment.end()),
             position: segment.base,
-            bytes: READ_BYTES,
+            next_read_bytes: READ_BYTES,
             epoch: EpochKey::default(),
             open_range: None,
             found: Vec::new(),
@@ -104,25 +104,25 @@ impl SegmentScrub {
             self.close_corrupt_range(self.end, None);
             return None;
         }
-        Some((self.position, self.bytes.min(self.end - self.position) as u32))
+        Some((self.position, self.next_read_bytes.min(self.end - self.position) as u32))
     }
 
     /// Handles a failed read. The unreadable blocks are then located one by one.
     pub(super) fn handle_read_error(&mut self) {
-        if self.bytes > BLOCK {
-            self.bytes = BLOCK;
+        if self.next_read_bytes > BLOCK {
+            self.next_read_bytes = BLOCK;
             return;
         }
         self.mark_corrupt("the disk does not return it", true);
         self.position += BLOCK;
-        self.bytes = READ_BYTES;
+        self.next_read_bytes = READ_BYTES;
     }
 
     /// Verifies the bytes that were read.
     pub(super) fn verify(&mut self, bytes: &[u8], hole_at: HoleEndFn<'_>) {
         let start = self.position;
-        let was_block = self.bytes == BLOCK;
-        self.bytes = READ_BYTES;
+        let was_block = self.next_read_bytes == BLOCK;
+        self.next_read_bytes = READ_BYTES;
         while self.position < start + bytes.len() as u64 {
             let rest = &bytes[(self.position - start) as usize..];
             match inspect_unit(self.log, self.position, self.end, self.epoch.number, rest) {
@@ -132,7 +132,7 @@ impl SegmentScrub {
                     self.position += BLOCK;
                 }
                 UnitInspection::NeedsBytes(length) => {
-                    self.bytes = length.max(READ_BYTES);
+                    self.next_read_bytes = length.max(READ_BYTES);
                     return;
                 }
                 UnitInspection::Intact(header, is_last) => {
@@ -143,28 +143,36 @@ impl SegmentScrub {
                         self.position = self.end;
                     }
                 }
-                UnitInspection::Invalid { reason, is_ours } => match hole_at(self.position) {
-                    Some(end) => {
-                        self.close_corrupt_range(self.position, None);
-                        self.position = end;
+                UnitInspection::Invalid { reason, belongs_to_this_log: is_ours } => {
+                    match hole_at(self.position) {
+                        Some(end) => {
+                            self.close_corrupt_range(self.position, None);
+                            self.position = end;
+                        }
+                        None => {
+                            self.mark_corrupt(reason, is_ours);
+                            self.position += BLOCK;
+                        }
                     }
-                    None => {
-                        self.mark_corrupt(reason, is_ours);
-                        self.position += BLOCK;
-                    }
-                },
+                }
             }
         }
     }
 
     fn mark_corrupt(&mut self, reason: &'static str, is_ours: bool) {
         let from = self.position;
-        let bad = self.open_range.get_or_insert(OpenCorruptRange { from, reason, is_ours });
-        bad.is_ours |= is_ours;
+        let bad = self.open_range.get_or_insert(OpenCorruptRange {
+            from,
+            reason,
+            belongs_to_this_log: is_ours,
+        });
+        bad.belongs_to_this_log |= is_ours;
     }
 
     fn close_corrupt_range(&mut self, to: u64, after: Option<UnitHeader>) {
-        if let Some(OpenCorruptRange { from, reason, is_ours }) = self.open_range.take() {
+        if let Some(OpenCorruptRange { from, reason, belongs_to_this_log: is_ours }) =
+            self.open_range.take()
+        {
             let range = CorruptRange { from, to, reason };
             self.found.push(TrackedCorruption::located(range, is_ours, self.epoch, after));
         }

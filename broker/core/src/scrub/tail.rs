@@ -5,7 +5,7 @@
 
 use crate::config::ShardConfig;
 use crate::interface::{
-    AwaitedRepair, BLOCK_BYTES, CorruptionEvent, DiskError, LogFiles, OtherReplicas,
+    BLOCK_BYTES, CorruptionEvent, DiskError, LogFiles, StartupRepairNeed, StartupRepairReplicas,
 };
 use crate::log::epochs::{Epoch, EpochHistory};
 use crate::log::error::OpenError;
@@ -19,22 +19,26 @@ use ringmq_schema::record::UnitHeader;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
-/// Fetches the units of the last epoch that lie after the recovered end. If it `waits`, offline
+/// Fetches the units of the last epoch that lie after the recovered end. If it `waits_for_offline_slaves`, offline
 /// slaves are waited for until one has helped. Returns how many bytes were written.
 pub(crate) fn repair_tail(
     config: &ShardConfig,
     recovered: &RecoveredLog,
     epochs: &EpochHistory,
-    waits: bool,
+    waits_for_offline_slaves: bool,
     files: &mut dyn LogFiles,
-    others: &mut dyn OtherReplicas,
+    others: &mut dyn StartupRepairReplicas,
 ) -> Result<u64, DiskError> {
     // A replica may have any other epoch from another master.
     let Some(epoch) = last_epoch(recovered, epochs) else { return Ok(0) };
     let log = ShardLogId { id: config.log_id, shard: u32::from(config.shard) };
     loop {
-        let mut tail =
-            TailRepair { log, epoch, replicas: others.addresses(), source: String::new() };
+        let mut tail = TailRepair {
+            log,
+            epoch,
+            online_replicas: others.addresses(),
+            last_source_replica: String::new(),
+        };
         let from = recovered.end;
         let mut end = recovered.end;
         let mut bytes = 0;
@@ -49,22 +53,25 @@ pub(crate) fn repair_tail(
             others.report(CorruptionEvent::Repaired {
                 from,
                 to: end,
-                replica: tail.source,
+                replica: tail.last_source_replica,
                 needs_replay: false,
             });
         }
-        if bytes > 0 || !waits || !others.wait_for_retry(AwaitedRepair::LastWrite)? {
+        if bytes > 0
+            || !waits_for_offline_slaves
+            || !others.wait_for_retry(StartupRepairNeed::TornLastWrite)?
+        {
             return Ok(bytes);
         }
     }
 }
 
 /// Fails if an online replica continues this log, with units that [`repair_tail`] cannot restore.
-pub(crate) fn check_not_behind(
+pub(crate) fn check_not_behind_replicas(
     config: &ShardConfig,
     recovered: &RecoveredLog,
     epochs: &EpochHistory,
-    others: &mut dyn OtherReplicas,
+    others: &mut dyn StartupRepairReplicas,
 ) -> Result<(), OpenError> {
     let end = recovered.end;
     let shard = u32::from(config.shard);
@@ -85,7 +92,7 @@ pub(crate) fn check_not_behind(
     for replica in replicas {
         let block = others.read(&replica, end, BLOCK_BYTES as u32).unwrap_or_default();
         if UnitHeader::read(&block).is_some_and(is_newer) {
-            return Err(OpenError::Behind { replica, end });
+            return Err(OpenError::BehindReplica { replica, end });
         }
     }
     Ok(())
@@ -104,9 +111,9 @@ struct TailRepair {
     log: ShardLogId,
     epoch: Epoch,
     /// Replicas that are online, and whose logs have not ended.
-    replicas: Vec<String>,
+    online_replicas: Vec<String>,
     /// The last replica that supplied data.
-    source: String,
+    last_source_replica: String,
 }
 
 impl TailRepair {
@@ -117,7 +124,7 @@ impl TailRepair {
         position: u64,
         end: u64,
         files: &mut dyn LogFiles,
-        others: &mut dyn OtherReplicas,
+        others: &mut dyn StartupRepairReplicas,
     ) -> Option<(Vec<u8>, bool)> {
         let log = self.log;
         let epoch = self.epoch;
@@ -129,7 +136,7 @@ impl TailRepair {
             unit
         };
         let mut blocks = vec![own(BLOCK)];
-        self.replicas.retain(|replica| {
+        self.online_replicas.retain(|replica| {
             read_from_replica(others, replica, position, BLOCK)
                 .map(|block| blocks.push(block))
                 .is_some()
@@ -147,12 +154,12 @@ impl TailRepair {
             _ => None,
         };
         let mut unit = own(length);
-        for replica in &self.replicas {
+        for replica in &self.online_replicas {
             if check_intact(&unit).is_some() {
                 break;
             }
             let Some(copy) = read_from_replica(others, replica, position, length) else { continue };
-            self.source.clone_from(replica);
+            self.last_source_replica.clone_from(replica);
             if check_intact(&copy).is_some() {
                 unit = copy;
             } else {
@@ -169,7 +176,7 @@ impl TailRepair {
 
 /// A range of a replica's log, in as many requests as it takes.
 fn read_from_replica(
-    others: &mut dyn OtherReplicas,
+    others: &mut dyn StartupRepairReplicas,
     replica: &str,
     position: u64,
     bytes: u64,

@@ -2,7 +2,7 @@
 //! epoch.
 
 use crate::context::deferred::DeferredStep;
-use crate::groups::commit::{log_owner, wake_queue};
+use crate::groups::commit::{append_ownership_record, wake_queue};
 use crate::interface::{Action, Memory, Outbox};
 use crate::peer::{FullRegistry, PeerMessage, QueueId, QueueOwnership, RegistryChange, RegistryOp};
 use crate::route::TopicRoutes;
@@ -14,10 +14,14 @@ use std::sync::Arc;
 impl<M: Memory> Shard<M> {
     /// Applies a topic or group change that has become durable on this shard, and notifies the home
     /// shard.
-    pub(crate) fn apply_change(&mut self, version: u64, out: &mut Outbox<M::Block>) {
-        let Some(change) = self.cx.state.registry.unstage() else { return };
+    pub(crate) fn apply_durable_registry_change(
+        &mut self,
+        version: u64,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let Some(change) = self.cx.state.registry.pop_durable_change() else { return };
         assert_eq!(change.version, version, "changes become durable in order");
-        let moves = self.closed_queues_before(&change);
+        let moves = self.closed_queues_before_change(&change);
         let appended = self.cx.log.appended();
         let (state, mut permit) = self.cx.discard_for_change(&change, out);
         let woken = state.change_registry(&change, &mut permit);
@@ -43,12 +47,12 @@ impl<M: Memory> Shard<M> {
                 self.pending_pops.finish_all(&mut self.cx, Some(*id), out);
                 self.groups.on_group_deleted(&mut self.cx, *id, out);
             }
-            RegistryOp::GroupStart(start) => self.lags.on_start_changed(&self.cx, start),
-            RegistryOp::Drained(_) => self.changes.announce_topics(&self.cx, out),
-            RegistryOp::Settings(settings) if self.changes.home.is_some() => {
+            RegistryOp::GroupStart(start) => self.lags.on_group_start_changed(&self.cx, start),
+            RegistryOp::BrokerDrained(_) => self.changes.announce_topics_to_namesrv(&self.cx, out),
+            RegistryOp::ReplicaSetSettings(settings) if self.changes.home.is_some() => {
                 out.actions.push(Action::Settings(Arc::clone(settings)));
             }
-            RegistryOp::Settings(_)
+            RegistryOp::ReplicaSetSettings(_)
             | RegistryOp::DeletedElsewhere { .. }
             | RegistryOp::Function { .. }
             | RegistryOp::User { .. } => {}
@@ -58,16 +62,16 @@ impl<M: Memory> Shard<M> {
 
     /// If a change affects a topic with moves, returns the topic and its closed queues before the
     /// change.
-    fn closed_queues_before(&self, change: &RegistryChange) -> Option<(u32, BTreeSet<u32>)> {
+    fn closed_queues_before_change(&self, change: &RegistryChange) -> Option<(u32, BTreeSet<u32>)> {
         match &change.change {
             RegistryOp::Topic { id, settings } if settings.moves.is_some() => {
-                Some((*id, self.closed_queues(*id)))
+                Some((*id, self.queues_closed_by_moves(*id)))
             }
             _ => None,
         }
     }
 
-    fn closed_queues(&self, topic: u32) -> BTreeSet<u32> {
+    fn queues_closed_by_moves(&self, topic: u32) -> BTreeSet<u32> {
         self.cx.state.registry.moves(topic).iter().flat_map(|moves| moves.closed_queues()).collect()
     }
 
@@ -78,10 +82,10 @@ impl<M: Memory> Shard<M> {
         before: &BTreeSet<u32>,
         out: &mut Outbox<M::Block>,
     ) {
-        for queue in before.symmetric_difference(&self.closed_queues(topic)).copied() {
+        for queue in before.symmetric_difference(&self.queues_closed_by_moves(topic)).copied() {
             let cx = &mut self.cx;
             let id = QueueId { topic, queue };
-            if cx.check_shard(id).is_err() {
+            if cx.check_queue_shard(id).is_err() {
                 continue;
             }
             wake_queue(cx, id);
@@ -96,7 +100,7 @@ impl<M: Memory> Shard<M> {
                 let Some(group) = cx.state.registry.group(lock.group) else { continue };
                 cx.send_to_shard(
                     shard_of_group(&group.name, cx.config.shards),
-                    PeerMessage::Owned(lock),
+                    PeerMessage::RecoveredOwnership(lock),
                     out,
                 );
             }
@@ -106,7 +110,7 @@ impl<M: Memory> Shard<M> {
     /// Ends long polls after a user has lost a permission. They were authorized on arrival, and are
     /// authorized again when their clients retry.
     pub(crate) fn end_revoked_polls(&mut self, out: &mut Outbox<M::Block>) {
-        if self.cx.state.registry.take_revoked() {
+        if self.cx.state.registry.take_permission_revoked() {
             self.fetches.complete_all(&mut self.cx, out);
             self.pending_pops.end_long_polls(&mut self.cx, None, out);
         }
@@ -122,7 +126,7 @@ impl<M: Memory> Shard<M> {
         let missing: Vec<RegistryChange> =
             self.cx.state.registry.missing_changes(full_registry).cloned().collect();
         let moves: Vec<_> =
-            missing.iter().filter_map(|change| self.closed_queues_before(change)).collect();
+            missing.iter().filter_map(|change| self.closed_queues_before_change(change)).collect();
         for change in &missing {
             let (state, mut permit) = self.cx.discard_for_change(change, out);
             state.forget_queues_moved_by(&change.change, &mut permit);
@@ -141,8 +145,8 @@ impl<M: Memory> Shard<M> {
                 RegistryOp::TopicDeleted { .. }
                 | RegistryOp::GroupDeleted { .. }
                 | RegistryOp::DeletedElsewhere { .. }
-                | RegistryOp::Drained(_)
-                | RegistryOp::Settings(_)
+                | RegistryOp::BrokerDrained(_)
+                | RegistryOp::ReplicaSetSettings(_)
                 | RegistryOp::Function { .. }
                 | RegistryOp::GroupStart(_)
                 | RegistryOp::User { .. } => {}
@@ -167,7 +171,7 @@ impl<M: Memory> Shard<M> {
         let QueueOwnership { group, queue, .. } = ownership;
         // The new generation takes effect as soon as it is appended: from here on commits of the
         // old owner fail.
-        if !self.cx.state.offsets.set_owner(&ownership) {
+        if !self.cx.state.offsets.set_owner_if_newer(&ownership) {
             let progress = self.cx.state.offsets.get(group, queue);
             let known = QueueOwnership {
                 group,
@@ -177,12 +181,13 @@ impl<M: Memory> Shard<M> {
             };
             // promise: one-owner. The known generation may not be durable yet. If it were reported
             // now and then lost in a power failure, another member could get the same generation.
-            let step = DeferredStep::Assigned { to: from, ownership: known, accepted: false };
+            let step =
+                DeferredStep::OwnershipDurable { to: from, ownership: known, accepted: false };
             self.cx.deferred.push(self.cx.log.appended(), true, step);
             self.run_deferred_steps(out);
             return;
         }
-        log_owner(&mut self.cx, ownership, from, out);
+        append_ownership_record(&mut self.cx, ownership, from, out);
     }
 
     /// Handles a change of a topic's route, reported by the name servers.

@@ -2,7 +2,7 @@
 //! queries every shard, and joins the pages by connection id.
 
 use crate::clients::list::{
-    ClientListEntry, ClientVisibility, ListBuilder, encode_string, write_subscription,
+    ClientVisibility, ConnectionOrClientEntry, ListBuilder, encode_string, write_subscription,
 };
 use crate::groups::members::GroupMemberState;
 use crate::groups::subscriptions::TopicSubscription;
@@ -21,21 +21,21 @@ use ringmq_schema::limits::LIST_CLIENTS_MAX;
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The remaining capacity of a `ListClients` response.
-struct PageBudget {
-    entries: usize,
-    bytes: usize,
+struct ResponsePageBudget {
+    entries_left: usize,
+    bytes_left: usize,
     is_full: bool,
 }
 
-impl PageBudget {
+impl ResponsePageBudget {
     fn try_reserve(&mut self, bytes: usize) -> bool {
-        let is_first = self.bytes == PAGE_BYTES_MAX;
-        self.is_full = self.entries == 0 || bytes > self.bytes && !is_first;
+        let is_first = self.bytes_left == PAGE_BYTES_MAX;
+        self.is_full = self.entries_left == 0 || bytes > self.bytes_left && !is_first;
         if !self.is_full {
-            self.entries -= 1;
+            self.entries_left -= 1;
             // Every entry counts as at least one byte, because `is_first` is derived from the
             // remaining bytes.
-            self.bytes = self.bytes.saturating_sub(bytes.max(1));
+            self.bytes_left = self.bytes_left.saturating_sub(bytes.max(1));
         }
         !self.is_full
     }
@@ -61,7 +61,11 @@ impl<M: Memory> Shard<M> {
             },
         );
         let entries = (request.max() as usize).clamp(1, LIST_CLIENTS_MAX);
-        let mut page = PageBudget { entries, bytes: PAGE_BYTES_MAX, is_full: false };
+        let mut page = ResponsePageBudget {
+            entries_left: entries,
+            bytes_left: PAGE_BYTES_MAX,
+            is_full: false,
+        };
         // The caller's ACL rules are cloned, because building the response borrows the context.
         let reader = cx.caller.clone().filter(|_| !cx.may_list(AclResource::Cluster));
         let rules = reader.as_ref().and_then(|it| cx.user_of(it)).map(|user| user.rules.clone());
@@ -69,11 +73,13 @@ impl<M: Memory> Shard<M> {
             let known = rules.as_ref().zip(reader.as_ref());
             known.is_some_and(|(rules, it)| rule::allows(rules, Action::List, resource, it.address))
         };
-        let visibility =
-            ClientVisibility { user: reader.as_ref().map(|it| &*it.user), is_allowed: &may_list };
+        let visibility = ClientVisibility {
+            restricted_to_user: reader.as_ref().map(|it| &*it.user),
+            is_allowed: &may_list,
+        };
         let connected =
             clients.entries_after(connection, client).filter(|it| it.is_visible(&visibility));
-        let connected: Vec<ClientListEntry<'_>> =
+        let connected: Vec<ConnectionOrClientEntry<'_>> =
             connected.take_while(|entry| page.try_reserve(entry.bytes())).collect();
         let mut members = Vec::new();
         if !page.is_full {
@@ -84,7 +90,7 @@ impl<M: Memory> Shard<M> {
             members.extend(found.take_while(|(.., state)| page.try_reserve(state.listed_bytes())));
         }
         if let Some(last) = connected.last() {
-            (connection, client) = (last.connection, last.client());
+            (connection, client) = (last.connection, last.client_id());
         }
         if let Some((id, last, _)) = members.last() {
             (group, member) = (*id, *last);
@@ -92,32 +98,41 @@ impl<M: Memory> Shard<M> {
         let check_back_groups = transacting.polling_groups();
         let now_us = cx.now.mono_us;
         let registry = &cx.state.registry;
-        let start = out.heads.len();
-        cx.frames.response(&mut out.heads, reply_to.opcode, reply_to.correlation, 0, |fbb| {
-            let encoded: Vec<_> = connected
-                .iter()
-                .map(|entry| {
-                    let check_back_groups =
-                        check_back_groups.get(&entry.connection).copied().unwrap_or_default();
-                    entry.encode(fbb, check_back_groups, &visibility, now_us)
-                })
-                .collect();
-            let connected = Some(fbb.create_vector(&encoded));
-            let encoded: Vec<_> = members
-                .iter()
-                .map(|(group, member, state)| write_member(fbb, registry, *group, *member, state))
-                .collect();
-            let members = Some(fbb.create_vector(&encoded));
-            let next = page.is_full.then(|| {
-                let client = Some(fbb.create_string(client));
-                let id = encode_member_id(member);
-                let member_high = id.high();
-                let member_low = id.low();
-                let args = wire::PlaceArgs { connection, client, group, member_high, member_low };
-                wire::Place::create(fbb, &args)
-            });
-            ListClientsAnswer::create(fbb, &ListClientsAnswerArgs { connected, members, next })
-        });
+        let start = out.response_heads.len();
+        cx.frames.response(
+            &mut out.response_heads,
+            reply_to.opcode,
+            reply_to.correlation,
+            0,
+            |fbb| {
+                let encoded: Vec<_> = connected
+                    .iter()
+                    .map(|entry| {
+                        let check_back_groups =
+                            check_back_groups.get(&entry.connection).copied().unwrap_or_default();
+                        entry.encode(fbb, check_back_groups, &visibility, now_us)
+                    })
+                    .collect();
+                let connected = Some(fbb.create_vector(&encoded));
+                let encoded: Vec<_> = members
+                    .iter()
+                    .map(|(group, member, state)| {
+                        write_member(fbb, registry, *group, *member, state)
+                    })
+                    .collect();
+                let members = Some(fbb.create_vector(&encoded));
+                let next = page.is_full.then(|| {
+                    let client = Some(fbb.create_string(client));
+                    let id = encode_member_id(member);
+                    let member_high = id.high();
+                    let member_low = id.low();
+                    let args =
+                        wire::PlaceArgs { connection, client, group, member_high, member_low };
+                    wire::Place::create(fbb, &args)
+                });
+                ListClientsAnswer::create(fbb, &ListClientsAnswerArgs { connected, members, next })
+            },
+        );
         push_response(reply_to.connection, start, out);
         Ok(())
     }
@@ -138,7 +153,7 @@ fn write_member(
             write_subscription(fbb, "", topic, expression, *kind)
         })
         .collect();
-    let by_topic = state.queues.chunk_by(|(a, _), (b, _)| a.topic == b.topic);
+    let by_topic = state.assigned_queues.chunk_by(|(a, _), (b, _)| a.topic == b.topic);
     let held: Vec<_> = by_topic
         .map(|queues| {
             let topic = queues.first().and_then(|(queue, _)| registry.topic(queue.topic));

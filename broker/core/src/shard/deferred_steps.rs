@@ -12,20 +12,24 @@ impl<M: Memory> Shard<M> {
         if self.cx.log.failure().is_some() {
             return;
         }
-        let reached = self.reached_positions();
-        while let Some(step) = self.cx.deferred.next_due(&reached, out) {
+        let reached = self.acknowledgeable_positions();
+        while let Some(step) = self.cx.deferred.ack_due_and_pop_step(&reached, out) {
             match step {
                 DeferredStep::Respond(reply_to, bytes) => {
-                    let start = out.heads.len();
-                    out.heads.extend_from_slice(&bytes);
+                    let start = out.response_heads.len();
+                    out.response_heads.extend_from_slice(&bytes);
                     push_response(reply_to.connection, start, out);
                 }
-                DeferredStep::Popped(number) => {
+                DeferredStep::RespondToPop(number) => {
                     self.pending_pops.complete_response(&mut self.cx, number, out)
                 }
-                DeferredStep::Registry { version } => self.apply_change(version, out),
-                DeferredStep::WholeRegistry(registry) => self.restore_registry(&registry, out),
-                DeferredStep::Assigned { to, ownership, accepted } => {
+                DeferredStep::RegistryChangeDurable { version } => {
+                    self.apply_durable_registry_change(version, out)
+                }
+                DeferredStep::FullRegistryDurable(registry) => {
+                    self.restore_registry(&registry, out)
+                }
+                DeferredStep::OwnershipDurable { to, ownership, accepted } => {
                     let message = PeerMessage::Assigned { ownership, accepted };
                     self.cx.send_to_shard(to, message, out);
                 }
@@ -33,10 +37,12 @@ impl<M: Memory> Shard<M> {
                 DeferredStep::GroupStarted(group) => {
                     self.groups.on_group_start_durable(&mut self.cx, group, out)
                 }
-                DeferredStep::Trashed(number) => self.cx.report_deletion(number, false, out),
-                DeferredStep::Epoch => self.handle_epoch_durable(out),
-                DeferredStep::Hole(base) => self.maintenance.punch_hole(&mut self.cx, base, out),
-                DeferredStep::Snapshot { begin } => {
+                DeferredStep::TrashDurable(number) => self.cx.report_deletion(number, false, out),
+                DeferredStep::EpochDurable => self.handle_epoch_durable(out),
+                DeferredStep::HoleRecordDurable(base) => {
+                    self.maintenance.punch_hole(&mut self.cx, base, out)
+                }
+                DeferredStep::SnapshotDurable { begin } => {
                     self.maintenance.complete_snapshot(&mut self.cx, begin, out)
                 }
             }
@@ -45,7 +51,7 @@ impl<M: Memory> Shard<M> {
 
     /// The log positions up to which responses are due. A `sync_master` waits for its slaves for
     /// every message.
-    fn reached_positions(&self) -> AckPositions {
+    fn acknowledgeable_positions(&self) -> AckPositions {
         let log = &self.cx.log;
         let settings = &self.cx.config.replication;
         let staged = log.staged();
@@ -62,7 +68,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// The shard failed: every request that waits for the log is rejected, none is acknowledged.
-    pub(super) fn reject_waiting(&mut self, out: &mut Outbox<M::Block>) {
+    pub(super) fn reject_requests_awaiting_log(&mut self, out: &mut Outbox<M::Block>) {
         let waiting = std::mem::take(&mut self.cx.deferred);
         let Err(rejection) = self.cx.check_can_write() else { return };
         // A request's record may have reached the disk or a slave.
@@ -73,7 +79,7 @@ impl<M: Memory> Shard<M> {
                 AbortedRequest::Request(reply_to) => {
                     self.cx.reject(reply_to, &unknown_outcome, out)
                 }
-                AbortedRequest::Popped(number) => {
+                AbortedRequest::Pop(number) => {
                     self.pending_pops.fail_response(&mut self.cx, number, &rejection, out);
                 }
             }

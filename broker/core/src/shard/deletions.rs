@@ -5,9 +5,9 @@
 use crate::context::ShardContext;
 use crate::context::deferred::DeferredStep;
 use crate::context::discard::DeletionOrigin;
-use crate::discard::{DeletionMessage, DiscardReason, ObjectId};
+use crate::discard::{DiscardReason, InterShardDeletionMessage, ObjectId};
 use crate::interface::{Memory, Outbox};
-use crate::lookup::{QueueTimeSearch, SearchPurpose};
+use crate::lookup::{InternalTimeSearchPurpose, QueueTimeSearch};
 use crate::peer::{PeerMessage, QueueId};
 use crate::shard::Shard;
 use crate::state::ShardState;
@@ -19,49 +19,59 @@ use std::collections::BTreeMap;
 impl<M: Memory> Shard<M> {
     pub(super) fn handle_deletion_step(
         &mut self,
-        step: DeletionMessage,
+        step: InterShardDeletionMessage,
         out: &mut Outbox<M::Block>,
     ) {
         let cx = &mut self.cx;
         match step {
-            DeletionMessage::Requested { is_group, name, object, user } => {
+            InterShardDeletionMessage::UserDeleted { is_group, name, object, user } => {
                 cx.empty_trash(|it| it.belongs_to(is_group, &name), user.as_ref(), out);
-                cx.deleters.extend(object.map(|object| (object, DeletionOrigin::User(user))));
+                cx.pending_deletions
+                    .extend(object.map(|object| (object, DeletionOrigin::UserRequest(user))));
             }
-            DeletionMessage::Erased { name, stamp } => {
+            InterShardDeletionMessage::ErasedByPeer { name, stamp } => {
                 let is_older = |it: &TrashEntry| match it.contents.reason {
-                    DiscardReason::Deleted => stamp_ms(it.key.event) <= erased_until_ms(stamp),
+                    DiscardReason::Deleted => {
+                        stamp_ms(it.key.deletion_or_move_stamp) <= erased_until_ms(stamp)
+                    }
                     reason => reason != DiscardReason::Conflict,
                 };
                 cx.empty_trash(|it| it.belongs_to(false, &name) && is_older(it), None, out);
             }
-            DeletionMessage::Check { number: deletion_id, objects, stamp } => {
+            InterShardDeletionMessage::StopSendsAndFindNewer {
+                number: deletion_id,
+                objects,
+                stamp,
+            } => {
                 let has_newer =
                     objects.iter().any(|it| has_activity_after(&cx.state, *it, stamp_ms(stamp)));
-                let deleter = DeletionOrigin::Peer {
+                let deleter = DeletionOrigin::PeerTombstone {
                     number: deletion_id,
                     stamp,
                     reason: DiscardReason::Deleted,
                 };
-                cx.deleters.extend(objects.into_iter().map(|object| (object, deleter.clone())));
+                cx.pending_deletions
+                    .extend(objects.into_iter().map(|object| (object, deleter.clone())));
                 cx.report_deletion(deletion_id, has_newer, out);
             }
-            DeletionMessage::TrashAll { number: deletion_id, reason } => {
+            InterShardDeletionMessage::TrashAll { number: deletion_id, reason } => {
                 let appended = cx.log.appended();
-                for (object, stamp) in cx.deletion_objects(deletion_id) {
+                for (object, stamp) in cx.objects_of_peer_deletion(deletion_id) {
                     let is_doubtful = skips_trash(stamp)
                         && has_activity_after(&cx.state, object, erased_until_ms(stamp));
                     let reason = if is_doubtful { DiscardReason::Conflict } else { reason };
-                    cx.deleters.insert(
+                    cx.pending_deletions.insert(
                         object,
-                        DeletionOrigin::Peer { number: deletion_id, stamp, reason },
+                        DeletionOrigin::PeerTombstone { number: deletion_id, stamp, reason },
                     );
                     cx.trash_deleted_object(object, out);
                 }
                 cx.report_when_durable(deletion_id, appended, out);
             }
-            DeletionMessage::TrashOlder { number: deletion_id } => {
-                let [(ObjectId::Topic(topic), stamp)] = cx.deletion_objects(deletion_id)[..] else {
+            InterShardDeletionMessage::TrashOlder { number: deletion_id } => {
+                let [(ObjectId::Topic(topic), stamp)] =
+                    cx.objects_of_peer_deletion(deletion_id)[..]
+                else {
                     return;
                 };
                 let queues = &cx.state.queues;
@@ -71,17 +81,17 @@ impl<M: Memory> Shard<M> {
                     ids.flat_map(|id| limits.map(|ms| QueueTimeSearch::new(id, ms + 1))).collect();
                 self.lookups.search_past_end_offsets(
                     cx,
-                    SearchPurpose::Deletion(deletion_id),
+                    InternalTimeSearchPurpose::DeletionBoundary(deletion_id),
                     times,
                     out,
                 );
             }
-            DeletionMessage::Resume { number: deletion_id } => {
-                for (object, _) in cx.deletion_objects(deletion_id) {
-                    cx.deleters.remove(&object);
+            InterShardDeletionMessage::ResumeSends { number: deletion_id } => {
+                for (object, _) in cx.objects_of_peer_deletion(deletion_id) {
+                    cx.pending_deletions.remove(&object);
                 }
             }
-            DeletionMessage::Done { number: deletion_id, has_newer } => {
+            InterShardDeletionMessage::Done { number: deletion_id, has_newer } => {
                 self.changes.handle_deletion_ack(cx, deletion_id, has_newer, out);
             }
         }
@@ -91,9 +101,11 @@ impl<M: Memory> Shard<M> {
 
 impl<M: Memory> ShardContext<M> {
     /// The objects of a peer's deletion, each with its stamp.
-    fn deletion_objects(&self, target_id: u64) -> Vec<(ObjectId, u64)> {
-        let found = self.deleters.iter().filter_map(|(object, deleter)| match *deleter {
-            DeletionOrigin::Peer { number: deletion_id, stamp, .. } if deletion_id == target_id => {
+    fn objects_of_peer_deletion(&self, target_id: u64) -> Vec<(ObjectId, u64)> {
+        let found = self.pending_deletions.iter().filter_map(|(object, deleter)| match *deleter {
+            DeletionOrigin::PeerTombstone { number: deletion_id, stamp, .. }
+                if deletion_id == target_id =>
+            {
                 Some((*object, stamp))
             }
             _ => None,
@@ -103,13 +115,14 @@ impl<M: Memory> ShardContext<M> {
 
     /// Purges the old messages of a topic that survives a deletion. `ends` has two offsets per
     /// queue: the end of what may be erased, and of what is older than the deletion.
-    pub(super) fn purge_older(
+    pub(super) fn purge_older_than_deletion(
         &mut self,
         deletion_id: u64,
         ends: &[(QueueId, u64)],
         out: &mut Outbox<M::Block>,
     ) {
-        let [(ObjectId::Topic(topic), stamp)] = self.deletion_objects(deletion_id)[..] else {
+        let [(ObjectId::Topic(topic), stamp)] = self.objects_of_peer_deletion(deletion_id)[..]
+        else {
             return;
         };
         let appended = self.log.appended();
@@ -122,11 +135,11 @@ impl<M: Memory> ShardContext<M> {
                 BTreeMap::from_iter(chosen.map(|(id, end)| (id.queue, *end)))
             });
             if skips_trash(stamp) {
-                self.purge(topic, &erasable, DiscardReason::Deleted, None, out);
+                self.purge_queues(topic, &erasable, DiscardReason::Deleted, None, out);
             }
             let reason =
                 if skips_trash(stamp) { DiscardReason::Conflict } else { DiscardReason::Deleted };
-            self.purge(topic, &older, reason, Some(stamp), out);
+            self.purge_queues(topic, &older, reason, Some(stamp), out);
         }
         self.report_when_durable(deletion_id, appended, out);
     }
@@ -135,7 +148,7 @@ impl<M: Memory> ShardContext<M> {
     fn report_when_durable(&mut self, deletion_id: u64, since: u64, out: &mut Outbox<M::Block>) {
         match self.log.appended() {
             end if end == since => self.report_deletion(deletion_id, false, out),
-            end => self.deferred.push(end, true, DeferredStep::Trashed(deletion_id)),
+            end => self.deferred.push(end, true, DeferredStep::TrashDurable(deletion_id)),
         }
     }
 
@@ -145,7 +158,7 @@ impl<M: Memory> ShardContext<M> {
         has_newer: bool,
         out: &mut Outbox<M::Block>,
     ) {
-        let done = DeletionMessage::Done { number: deletion_id, has_newer };
+        let done = InterShardDeletionMessage::Done { number: deletion_id, has_newer };
         self.send_to_shard(HOME_SHARD, PeerMessage::Deletion(Box::new(done)), out);
     }
 }
@@ -158,9 +171,9 @@ fn has_activity_after(state: &ShardState, object: ObjectId, at_ms: i64) -> bool 
         ObjectId::Topic(topic) => {
             let mut queues = state.queues.slots_of(topic).iter().map(|slot| state.queues.at(*slot));
             let mut halves = state.transactions.open_after(None);
-            queues.any(|queue| queue.min < queue.next && queue.last_store_ms > at_ms)
+            queues.any(|queue| queue.min_offset < queue.next && queue.last_store_ms > at_ms)
                 || halves.any(|(_, half)| half.queue.topic == topic && half.begun_ms > at_ms)
-                || state.delayed.newest_ms(topic).is_some_and(|ms| ms > at_ms || ran_later)
+                || state.delayed.last_sent_ms(topic).is_some_and(|ms| ms > at_ms || ran_later)
         }
         ObjectId::Group(group) => {
             // No topic has the id 0.

@@ -15,13 +15,13 @@ use ringmq_schema::opcode::Opcode;
 impl<M: Memory> Shard<M> {
     #[cold]
     #[inline(never)]
-    pub(super) fn handle_catch_up(
+    pub(super) fn handle_metadata_sync_status(
         &mut self,
         progress: MetadataSyncStatus,
         out: &mut Outbox<M::Block>,
     ) {
         let has_started = self.cx.catch_up.is_starting && !progress.is_starting;
-        self.cx.update_catch_up(progress);
+        self.cx.apply_metadata_sync_status(progress);
         if has_started {
             self.step_timers(out);
         }
@@ -45,7 +45,7 @@ impl<M: Memory> Shard<M> {
             "stopping"
         } else if !cx.epoch_is_durable && cx.log.failure().is_none() {
             "starting"
-        } else if !cx.epoch_is_durable && is_consuming && self.replicas.is_replicated() {
+        } else if !cx.epoch_is_durable && is_consuming && self.replicas.was_ever_replicated() {
             // promise: prefix. Only the first unit of the epoch shows that the slaves have the rest.
             "unreadable, because its disk failed before its slaves confirmed its log: restart the \
              broker, or fail over"
@@ -71,7 +71,7 @@ impl<M: Memory> Shard<M> {
         cx.check_slaves_support(DataFormat::NEWEST)?;
         cx.raise_format(DataFormat::NEWEST, out);
         for shard in 0..cx.config.shards {
-            cx.send_to_shard(shard, PeerMessage::Finalized, out);
+            cx.send_to_shard(shard, PeerMessage::UpgradeFinalized, out);
         }
         cx.respond_ok(reply_to, out);
         Ok(())

@@ -4,7 +4,7 @@ use crate::config::{HostStats, ShardMetrics};
 use crate::context::checks::disk_full_reason;
 use crate::groups::lag::GroupLag;
 use crate::interface::{Memory, Outbox};
-use crate::replicate::view::ShardView;
+use crate::replicate::view::ShardReplicationView;
 use crate::report::ShardStatusReport;
 use crate::request::{ReplyTo, RequestResult};
 use crate::shard::Shard;
@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 impl<M: Memory> Shard<M> {
     /// Sets the host metrics, which only the runtime knows.
-    pub fn set_host(&mut self, host: HostStats) {
+    pub fn set_host_stats(&mut self, host: HostStats) {
         self.cx.metrics.host = host;
     }
 
     /// The replication state needed to report to the controller.
-    pub fn replica_view(&self) -> ShardView {
+    pub fn replica_view(&self) -> ShardReplicationView {
         self.replicas.controller_view(&self.cx)
     }
 
@@ -39,22 +39,25 @@ impl<M: Memory> Shard<M> {
     pub fn metrics(&self) -> ShardMetrics {
         let log = self.cx.log.stats;
         let slaves = self.replicas.slave_states(&self.cx);
-        let totals =
-            self.changes.home.as_ref().map(|_| self.move_reports.totals(&self.cx.state.registry));
+        let totals = self
+            .changes
+            .home
+            .as_ref()
+            .map(|_| self.move_reports.moves_failing_and_bytes_left(&self.cx.state.registry));
         let (moves, moves_failing, move_left_bytes) = totals.unwrap_or_default();
         let mut metrics = ShardMetrics {
             moves,
             moves_failing,
             trashed: self.cx.trash_counts(),
             move_left_bytes,
-            is_replicated: self.replicas.is_replicated(),
+            is_replicated: self.replicas.was_ever_replicated(),
             watermark: self.cx.log.watermark(),
             slaves: slaves.len() as u32,
             in_sync: 1 + slaves.iter().filter(|slave| slave.is_in_sync).count() as u32,
             replica_lag_bytes: slaves.iter().map(|slave| slave.behind_bytes).max().unwrap_or(0),
             replica_lag_ms: slaves.iter().map(|slave| slave.behind_ms).max().unwrap_or(0),
             drained: self.cx.state.registry.is_drained(),
-            ignores_peers: self.cx.ignores_peers(None),
+            ignores_peers: self.cx.has_given_up_on_metadata_sync(None),
             backlog: self.unconsumed_messages(),
             dead_letters_unhandled: self.lags.unhandled_dead_letters(),
             epoch: self.cx.log.epoch(),
@@ -64,7 +67,7 @@ impl<M: Memory> Shard<M> {
             units: log.units,
             unit_bytes: log.unit_bytes,
             padding_bytes: log.padding_bytes,
-            log_bytes: self.cx.log.bytes().saturating_sub(self.cx.state.holes.bytes()),
+            log_bytes: self.cx.log.bytes().saturating_sub(self.cx.state.holes.freed_bytes()),
             syncs: log.syncs,
             staged_bytes: log.staged_bytes,
             queues: self.cx.state.queues.len() as u64,
@@ -110,7 +113,7 @@ impl<M: Memory> Shard<M> {
     }
 
     /// The lag of consumer groups, from the last complete scan.
-    pub fn lags(&self) -> Arc<[GroupLag]> {
+    pub fn group_lags(&self) -> Arc<[GroupLag]> {
         self.lags.latest()
     }
 

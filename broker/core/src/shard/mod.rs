@@ -21,14 +21,16 @@ mod settings;
 mod stalled;
 mod tail_readers;
 
-use crate::groups::dead_letters::{discard_dead_letters, list_handled, retry_dead_letter};
+use crate::groups::dead_letters::{
+    discard_dead_letters, list_handled_dead_letters, retry_dead_letter,
+};
 pub use crate::groups::lag::GroupLag;
 use crate::moves::export::{export_state, inspect_move};
-use crate::moves::import::import_run;
+use crate::moves::import::import_moved_records;
 use crate::moves::list::MoveReports;
 use crate::moves::profile::query_profile;
 use crate::topics::purge::purge_queue;
-pub use open::check_segment;
+pub use open::check_segment_identity;
 
 use crate::clients::ClientRegistry;
 use crate::config::ShardConfig;
@@ -44,7 +46,7 @@ use crate::groups::progress::list_progress;
 use crate::groups::retry::retry_later;
 use crate::groups::start_offsets::store_start_offsets;
 use crate::interface::{Action, ConnectionId, CorruptRange, DiskError, Input, Memory, Now, Outbox};
-use crate::lookup::{ActiveLookups, SearchPurpose};
+use crate::lookup::{ActiveLookups, InternalTimeSearchPurpose};
 use crate::maintenance::LogMaintenance;
 use crate::pop::pending::PendingPops;
 use crate::pop::receipts::ack;
@@ -56,11 +58,11 @@ use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::scrub::Scrubber;
 use crate::timers::TimerScheduler;
 use crate::topics::admin::query_queues;
-use crate::topics::changes::{HomeShardState, RegistryCoordinator};
-use crate::topics::storage_stats::list_stored;
+use crate::topics::changes::{HomeShardRegistrySync, RegistryCoordinator};
+use crate::topics::storage_stats::list_topic_storage_stats;
 use crate::topics::trash::{empty_trash, list_trash};
 use crate::transactions::TransactionCoordinator;
-use crate::users::admin::{find_access_key, list_users};
+use crate::users::admin::{find_user_by_access_key, list_users};
 use ringmq_access::{Caller, User};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
@@ -106,7 +108,7 @@ impl<M: Memory> Shard<M> {
         match input {
             Input::Request { connection, frame } => self.handle_request(connection, frame, out),
             Input::LateRequest { connection, frame, waited_us } => {
-                self.handle_queued_request(connection, frame, waited_us, out);
+                self.handle_or_shed_queued_request(connection, frame, waited_us, out);
             }
             Input::GuardedRequest { connection, frame, waited_us, caller } => {
                 self.authorize_and_handle(connection, frame, waited_us, caller, out);
@@ -143,7 +145,7 @@ impl<M: Memory> Shard<M> {
             | Input::Synced { result: Err(error), .. }
             | Input::DiskFailed { error } => self.fail(&error, out),
             Input::Read { read, result } | Input::IndexRead { read, result } => {
-                if let Some(read) = ReadId::from_code(read) {
+                if let Some(read) = ReadId::decode(read) {
                     self.complete_read(read, result, out);
                 }
             }
@@ -163,8 +165,8 @@ impl<M: Memory> Shard<M> {
             Input::Routes(routes) => self.update_routes(routes, out),
             Input::DiskHasSpace(has_space) => self.cx.disk_has_space = has_space,
             Input::SpareMemory(spare) => self.cx.log.resize_tail_cache(spare, now),
-            Input::FunctionsConfirmed(is_confirmed) => self.cx.confirm_functions(is_confirmed),
-            Input::CatchUp(progress) => self.handle_catch_up(progress, out),
+            Input::FunctionsConfirmed(is_confirmed) => self.cx.set_deploys_confirmed(is_confirmed),
+            Input::CatchUp(progress) => self.handle_metadata_sync_status(progress, out),
             Input::CanTransfer(can_transfer) => self.cx.can_transfer = can_transfer,
             Input::Settings(settings) => {
                 self.cx.config.apply_live_settings(&settings);
@@ -200,7 +202,7 @@ impl<M: Memory> Shard<M> {
                 self.handle_log_progress(out);
             }
             Input::Roster(roster) => {
-                self.replicas.update_roster(&self.cx, roster, out);
+                self.replicas.persist_replica_list(&self.cx, roster, out);
                 self.refresh_slave_status();
             }
             Input::PageWritten { result } => {
@@ -228,7 +230,7 @@ impl<M: Memory> Shard<M> {
     #[inline(never)] // So that crates share one instance.
     pub fn next_wake(&self) -> Option<u64> {
         let log = self.cx.log.next_wake();
-        let own_messages = (!self.cx.loopback.is_empty()).then_some(0);
+        let own_messages = (!self.cx.messages_to_self.is_empty()).then_some(0);
         let fetches = self.fetches.next_due();
         let groups = self.groups.next_wake();
         let group_starts = self.groups.pending_starts.next_wake();
@@ -261,12 +263,12 @@ impl<M: Memory> Shard<M> {
         self.cx.epoch_is_durable
             && !self.cx.stopping
             && self.cx.log.failure().is_none()
-            && self.changes.home.as_ref().is_none_or(HomeShardState::are_shards_synced)
+            && self.changes.home.as_ref().is_none_or(HomeShardRegistrySync::are_shards_synced)
     }
 
     /// Whether more than `backlog_bytes` wait for the device. The runtime stops reading from
     /// connections until this is false again.
-    pub fn is_congested(&self) -> bool {
+    pub fn is_write_backlog_full(&self) -> bool {
         // A failed shard writes no more, but its requests must be read: it rejects writes and still
         // serves what is durable.
         self.cx.log.failure().is_none()
@@ -324,7 +326,9 @@ impl<M: Memory> Shard<M> {
             return self.cx.reject(ReplyTo::from_frame(connection, &frame), &rejection, out);
         }
         let needs_user = match frame.header.opcode() {
-            Some(Opcode::Produce) => self.cx.state.registry.accounts().is_limited(&caller.user),
+            Some(Opcode::Produce) => {
+                self.cx.state.registry.accounts().has_storage_quota(&caller.user)
+            }
             // Other frequent requests also avoid the cost of cloning the caller.
             Some(Opcode::Fetch | Opcode::Pop | Opcode::Ack | Opcode::CommitOffsets) => false,
             _ => true,
@@ -332,7 +336,7 @@ impl<M: Memory> Shard<M> {
         self.cx.caller = (needs_user && !caller.is_server()).then(|| caller.clone());
         match waited_us {
             0 => self.handle_request(connection, frame, out),
-            _ => self.handle_queued_request(connection, frame, waited_us, out),
+            _ => self.handle_or_shed_queued_request(connection, frame, waited_us, out),
         }
         self.cx.caller = None;
     }
@@ -359,7 +363,7 @@ impl<M: Memory> Shard<M> {
                 return self.replicas.handle_fetch(&self.cx, reply_to, frame.table);
             }
             Opcode::ReplicateRead => {
-                return self.replicas.read_range(&self.cx, reply_to, frame.table, out);
+                return self.replicas.serve_repair_read(&self.cx, reply_to, frame.table, out);
             }
             _ => {}
         }
@@ -461,7 +465,9 @@ impl<M: Memory> Shard<M> {
             Opcode::GroupHeartbeat => {
                 self.groups.handle_heartbeat(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::BeginGroup => self.groups.begin_group(&mut self.cx, reply_to, frame.table, out),
+            Opcode::BeginGroup => {
+                self.groups.handle_begin_group(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::ShareGroup => {
                 self.groups.handle_share_group(&mut self.cx, reply_to, frame.table, out)
             }
@@ -476,7 +482,9 @@ impl<M: Memory> Shard<M> {
             Opcode::DiscardLetters => {
                 discard_dead_letters(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::ListHandled => list_handled(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ListHandled => {
+                list_handled_dead_letters(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::PurgeQueue => purge_queue(&mut self.cx, reply_to, frame.table, out),
             Opcode::ListTrash => list_trash(&mut self.cx, reply_to, frame.table, out),
             Opcode::EmptyTrash => empty_trash(&mut self.cx, reply_to, frame.table, out),
@@ -503,7 +511,9 @@ impl<M: Memory> Shard<M> {
                 self.changes.list_topics(&mut self.cx, reply_to, frame.table, out)
             }
             Opcode::QueryQueues => query_queues(&mut self.cx, reply_to, frame.table, out),
-            Opcode::ListStored => list_stored(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ListStored => {
+                list_topic_storage_stats(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::CreateGroup => {
                 self.changes.create_group(&mut self.cx, reply_to, frame.table, out)
             }
@@ -528,14 +538,16 @@ impl<M: Memory> Shard<M> {
                 self.changes.drain_broker(&mut self.cx, reply_to, frame.table, out)
             }
             Opcode::ChangeAccess => {
-                self.changes.change_access(&mut self.cx, reply_to, frame.table, out)
+                self.changes.serve_user_or_acl_change(&mut self.cx, reply_to, frame.table, out)
             }
             Opcode::ChangeFunction => {
                 self.changes.change_function(&mut self.cx, reply_to, frame.table, out)
             }
             Opcode::ListFunctions => list_functions(&mut self.cx, reply_to, frame.table, out),
             Opcode::ListUsers => list_users(&mut self.cx, reply_to, frame.table, out),
-            Opcode::FindAccessKey => find_access_key(&mut self.cx, reply_to, frame.table, out),
+            Opcode::FindAccessKey => {
+                find_user_by_access_key(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::BeginMoves => self.changes.begin_moves(
                 &mut self.cx,
                 &mut self.move_reports,
@@ -556,7 +568,9 @@ impl<M: Memory> Shard<M> {
             Opcode::ReportMove => {
                 self.move_reports.handle_report(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::GrowTopic => self.changes.grow_topic(&mut self.cx, reply_to, frame.table, out),
+            Opcode::GrowTopic => {
+                self.changes.multiply_topic_queues(&mut self.cx, reply_to, frame.table, out)
+            }
             Opcode::QueryProfile => {
                 query_profile(&mut self.cx, &self.replicas, reply_to, frame.table, out)
             }
@@ -567,7 +581,7 @@ impl<M: Memory> Shard<M> {
             }
             Opcode::ImportRun => {
                 self.replicas.check_min_in_sync(&self.cx.config)?;
-                import_run(&mut self.cx, &mut self.timers, reply_to, frame, out)
+                import_moved_records(&mut self.cx, &mut self.timers, reply_to, frame, out)
             }
             Opcode::QueryShard => self.query_shard(reply_to, out),
             other => {
@@ -598,25 +612,25 @@ impl<M: Memory> Shard<M> {
     fn tick(&mut self, out: &mut Outbox<M::Block>) {
         let now = self.cx.now;
         self.end_revoked_polls(out);
-        self.step_calls(out);
-        self.fetches.expire(&mut self.cx, out);
+        self.step_function_calls(out);
+        self.fetches.serve_due_fetches(&mut self.cx, out);
         self.fetches.serve_stalled(&mut self.cx, out);
         self.pending_pops.tick(&mut self.cx, out);
         self.replies.tick(&mut self.cx, out);
         self.groups.tick(&mut self.cx, out);
-        self.changes.expire_changes(&mut self.cx, out);
+        self.changes.time_out_unconfirmed_changes(&mut self.cx, out);
         self.reconcile_settings(out);
         // Without a lease, another master may have been elected, which will truncate these
         // messages. Their producers get no response, or learn that this broker is no longer master,
         // and resend them.
         if self.replicas.has_lease(&self.cx.config.replication, self.cx.now) {
-            self.cx.expire_produces(out);
+            self.cx.ack_timed_out_produces(out);
         }
         self.cx.log.retry_segment(now, out);
-        self.cx.log.write_mark_if_idle(false, now, out);
+        self.cx.log.write_flush_mark_if_idle(false, now, out);
         self.lags.step(&mut self.cx, &mut self.timers, out);
         self.cx.step_quota_scan(out);
-        self.cx.has_slave_under_pressure = self.replicas.has_slave_under_pressure();
+        self.cx.has_slave_under_pressure = self.replicas.has_slave_low_on_disk();
         if self.cx.repairs.has_waits(now) {
             self.refresh_slave_status();
         }
@@ -629,34 +643,39 @@ impl<M: Memory> Shard<M> {
         let now = self.cx.now;
         let mut woken = self.cx.take_woken();
         let limit = self.replicas.watermark_limit(&self.cx);
-        if let ReplicationRole::Master { slaves_from, read_replica: reads_at, .. } =
-            &mut self.cx.role
+        if let ReplicationRole::Master {
+            unreplicated_from: slaves_from,
+            read_replica: reads_at,
+            ..
+        } = &mut self.cx.role
         {
             *slaves_from = self.replicas.min_slave_position().0;
             *reads_at = self.replicas.preferred_read_slave(&self.cx.config.replication, now);
         }
         let queues = &mut self.cx.state.queues;
-        self.cx.log.advance_durable(limit, |slot, offset| {
+        self.cx.log.advance_flushed_and_watermark(limit, |slot, offset| {
             let queue = queues.at_mut(slot);
-            queue.visible = offset.min(queue.next).max(queue.visible);
-            woken.append(&mut queue.waiting);
+            queue.visible_end = offset.min(queue.next).max(queue.visible_end);
+            woken.append(&mut queue.waiters);
         });
-        self.cx.open_ring_if_needed(out);
+        self.cx.open_staging_ring_if_needed(out);
         self.run_deferred_steps(out);
         let appended = self.cx.log.appended();
         loop {
             self.handle_own_messages(out);
             for (purpose, ends) in self.lookups.take_found_offsets() {
                 match purpose {
-                    SearchPurpose::Group(pending) => {
+                    InternalTimeSearchPurpose::GroupStartOffsets(pending) => {
                         store_start_offsets(&mut self.cx, pending, &ends, out)
                     }
-                    SearchPurpose::Deletion(number) => self.cx.purge_older(number, &ends, out),
+                    InternalTimeSearchPurpose::DeletionBoundary(number) => {
+                        self.cx.purge_older_than_deletion(number, &ends, out)
+                    }
                 }
             }
             self.groups.step_group_starts(&mut self.cx, out);
             self.groups.reconcile_all(&mut self.cx, out);
-            if self.cx.loopback.is_empty() {
+            if self.cx.messages_to_self.is_empty() {
                 break;
             }
         }
@@ -674,7 +693,7 @@ impl<M: Memory> Shard<M> {
         self.maintenance.step(&mut self.cx, &mut self.timers, &self.changes, out);
         self.fail_stale_index_reads(out);
         if self.cx.log.tail.needs_reader_check() {
-            self.check_tail_readers();
+            self.update_tail_cache_demand();
         }
         self.replicas.step(&mut self.cx, out);
         let needs_sync = self.cx.sync_target > self.cx.log.flushed() || self.cx.stopping;
@@ -708,14 +727,16 @@ impl<M: Memory> Shard<M> {
         let failed = self.cx.log.failure().is_some();
         if !failed {
             self.cx.log.group_commit(now, out);
-            if !self.cx.log.is_fully_flushed() || self.cx.log.write_mark_if_idle(true, now, out) {
+            if !self.cx.log.is_fully_flushed()
+                || self.cx.log.write_flush_mark_if_idle(true, now, out)
+            {
                 return;
             }
             // Wait for the slaves, so that another replica can become master at once.
             if self.replicas.should_delay_stop(&self.cx) {
                 return;
             }
-            if !self.maintenance.finish_indexes(&mut self.cx, &mut self.timers, out) {
+            if !self.maintenance.write_indexes_at_shutdown(&mut self.cx, &mut self.timers, out) {
                 return;
             }
         }
@@ -729,7 +750,7 @@ impl<M: Memory> Shard<M> {
     /// rejected, and all pops end.
     fn fail(&mut self, error: &DiskError, out: &mut Outbox<M::Block>) {
         self.cx.log.fail(error.to_string());
-        self.reject_waiting(out);
+        self.reject_requests_awaiting_log(out);
         self.pending_pops.finish_all(&mut self.cx, None, out);
         if self.cx.stopping {
             self.finish_stop(out);

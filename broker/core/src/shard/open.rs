@@ -9,16 +9,16 @@ use crate::context::deferred::{DeferredStep, DeferredSteps};
 use crate::context::indexes::IndexMaintenance;
 use crate::context::repairs::RepairWaits;
 use crate::context::role::ReplicationRole;
-use crate::context::{DelayClock, ShardContext};
+use crate::context::{DelayedDeliveryClock, ShardContext};
 use crate::fetch::pending::PendingFetches;
 use crate::filter::SqlFilterCache;
 use crate::groups::heartbeat::GroupCoordinator;
 use crate::groups::lag::LagTracker;
 use crate::index::IndexPageCache;
 use crate::interface::{
-    BLOCK_BYTES, CorruptRange, LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox,
+    BLOCK_BYTES, CorruptRange, LogFiles, Memory, NoReplicas, Now, Outbox, StartupRepairReplicas,
 };
-use crate::leave_reason::LastDepartures;
+use crate::leave_reason::LastDepartureByGroup;
 use crate::log::epochs::Epoch;
 use crate::log::error::OpenError;
 use crate::log::recovery::{self, RecoveredLog, TornTailPolicy, check_first_block};
@@ -26,27 +26,27 @@ use crate::log::replica_page::{PendingTruncation, ReplicaPageFile};
 use crate::log::{Log, ResumePoint};
 use crate::lookup::ActiveLookups;
 use crate::maintenance::LogMaintenance;
-use crate::maintenance::early_roll::reclaim_cost_bytes;
+use crate::maintenance::early_roll::two_snapshots_bytes;
 use crate::maintenance::retention::RetentionScanner;
 use crate::maintenance::snapshots::SnapshotWriter;
 use crate::moves::list::MoveReports;
 use crate::peer::PeerMessage;
 use crate::pop::pending::PendingPops;
 use crate::position::LogPosition;
-use crate::reads::ConsumerReads;
+use crate::reads::ConsumerDiskReads;
 use crate::replicate::MasterReplication;
 use crate::replicate::truncate::finish_truncation;
 use crate::replies::ReplyRouter;
 use crate::scrub::Scrubber;
 use crate::scrub::at_start::repair_log;
-use crate::scrub::tail::{check_not_behind, repair_tail};
+use crate::scrub::tail::{check_not_behind_replicas, repair_tail};
 use crate::shard::Shard;
 use crate::state::records::CommittedOffset;
 use crate::state::replay::LogReplayer;
 use crate::state::sealing::SegmentSealer;
 use crate::state::{ShardState, records as state};
 use crate::timers::TimerScheduler;
-use crate::topics::changes::{HomeShardState, RegistryCoordinator};
+use crate::topics::changes::{HomeShardRegistrySync, RegistryCoordinator};
 use crate::transactions::TransactionCoordinator;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::limits::QUEUES_PER_REQUEST_MAX;
@@ -62,12 +62,16 @@ const INDEX_CACHE_BYTES_MIN: usize = 512 << 10;
 
 /// Checks the first block of a segment, before any file of a data directory is opened for use.
 /// Rejects a file of another log or of a newer version.
-pub fn check_segment(config: &ShardConfig, base: u64, first_block: &[u8]) -> Result<(), OpenError> {
+pub fn check_segment_identity(
+    config: &ShardConfig,
+    base: u64,
+    first_block: &[u8],
+) -> Result<(), OpenError> {
     check_first_block(config.log_id, u32::from(config.shard), base, first_block)
 }
 
 /// The recovered state from which a shard is assembled, besides its log.
-pub(crate) struct ShardParts {
+pub(crate) struct RecoveredShardParts {
     pub(crate) state: ShardState,
     pub(crate) timers: TimerScheduler,
     pub(crate) sealing: SegmentSealer,
@@ -76,7 +80,7 @@ pub(crate) struct ShardParts {
     /// See [`LogReplayer::last_ms`].
     pub(crate) last_ms: Option<i64>,
     /// Start position and length of the last snapshot.
-    pub(crate) snapshot: (u64, u64),
+    pub(crate) snapshot_start_and_len: (u64, u64),
     pub(crate) replicas: MasterReplication,
     pub(crate) corrupt_ranges: Vec<CorruptRange>,
     pub(crate) metrics: ShardMetrics,
@@ -104,7 +108,7 @@ fn replay_log(
 fn replay_and_repair_log(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
-    other_replicas: &mut dyn OtherReplicas,
+    other_replicas: &mut dyn StartupRepairReplicas,
     page: &ReplicaPageFile,
     now: Now,
 ) -> Result<(LogReplayer, RecoveredLog, u64), OpenError> {
@@ -148,7 +152,7 @@ fn replay_and_repair_log(
         && config.replication.is_sync_master
         && !config.replication.skips_unrepaired
     {
-        check_not_behind(config, &recovered, &page.page.epochs, other_replicas)?;
+        check_not_behind_replicas(config, &recovered, &page.page.epochs, other_replicas)?;
     }
     recovery::remove_clean_stop_index(config, files, &recovered.segments)?;
     recovered.torn_bytes = torn_bytes.max(recovered.torn_bytes);
@@ -177,20 +181,22 @@ impl<M: Memory> Shard<M> {
         config: ShardConfig,
         memory: M,
         files: &mut dyn LogFiles,
-        other_replicas: &mut dyn OtherReplicas,
+        other_replicas: &mut dyn StartupRepairReplicas,
         now: Now,
         out: &mut Outbox<M::Block>,
     ) -> Result<Shard<M>, OpenError> {
         check_config(&config)?;
         let mut page = ReplicaPageFile::open(files, config.log_id, config.replication.replica_id)?;
-        let unreplayed_bytes = recovery::replay_ring(&config, files)?;
+        let unreplayed_bytes = recovery::replay_staging_ring(&config, files)?;
         match page.page.truncation {
             PendingTruncation::None => {}
             // This replica was promoted meanwhile. Everything that all replicas had lies before the
             // truncation point.
             PendingTruncation::Truncate(_) => _ = finish_truncation(&mut page, files)?,
             PendingTruncation::Resync(_) => {
-                return Err(OpenError::Unfinished { what: "replicate its log from the start" });
+                return Err(OpenError::IncompleteReplica {
+                    what: "replicate its log from the start",
+                });
             }
         }
         let is_home = config.shard == HOME_SHARD;
@@ -211,9 +217,9 @@ impl<M: Memory> Shard<M> {
         let elected = config.replication.elected.as_ref();
         let epoch = elected.map_or(epoch, |elected| elected.epoch.max(epoch));
         let LogReplayer { mut state, rows, sealing: touched, indexes, .. } = tables;
-        state.begin_serving();
+        state.finish_replay();
         state.compacted.mark_reappended(end);
-        state.pops.open(epoch, now);
+        state.pops.init_clock_and_nonces(epoch, now);
         for (number, pages) in indexes {
             segments[number as usize].index = Some(pages);
         }
@@ -261,20 +267,21 @@ impl<M: Memory> Shard<M> {
         }
         let mut replicas = MasterReplication::new(page, new_epoch);
         replicas.init_in_sync_set(&config.replication, now);
-        let parts = ShardParts {
+        let parts = RecoveredShardParts {
             state,
             timers,
             sealing: touched,
             unconfirmed_holes: tables.unconfirmed_holes,
             last_ms: tables.last_ms,
-            snapshot: (snapshot, tables.snapshot_bytes),
+            snapshot_start_and_len: (snapshot, tables.snapshot_bytes),
             replicas,
             corrupt_ranges,
             metrics,
         };
-        let home = is_home.then(|| HomeShardState::new(config.shards, &parts.state.registry));
+        let home =
+            is_home.then(|| HomeShardRegistrySync::new(config.shards, &parts.state.registry));
         let mut shard = Shard::assemble(config, memory, epoch, resume, parts, home, now);
-        shard.transactions.schedule_recovered(&shard.cx);
+        shard.transactions.schedule_startup_check_backs(&shard.cx);
         shard.begin_epoch(&rewound, out);
         Ok(shard)
     }
@@ -285,11 +292,11 @@ impl<M: Memory> Shard<M> {
         memory: M,
         epoch: u32,
         resume: ResumePoint,
-        parts: ShardParts,
-        home: Option<HomeShardState>,
+        parts: RecoveredShardParts,
+        home: Option<HomeShardRegistrySync>,
         now: Now,
     ) -> Shard<M> {
-        let ShardParts {
+        let RecoveredShardParts {
             mut state,
             timers,
             sealing,
@@ -300,20 +307,20 @@ impl<M: Memory> Shard<M> {
             metrics,
             ..
         } = parts;
-        let (snapshot, snapshot_bytes) = parts.snapshot;
+        let (snapshot, snapshot_bytes) = parts.snapshot_start_and_len;
         let end = resume.end;
         let mut log = Log::new(&config, memory, epoch, resume, now);
         let active = log.active_segment();
         let hold_ms = config.clock_hold_ms;
-        state.clock_jumps.open(last_ms, now);
+        state.clock_jumps.init_reference_time(last_ms, now);
         let retention =
             RetentionScanner::new(&mut state.segment_topics, active, last_ms, hold_ms, now);
         let snapshots = SnapshotWriter::new(snapshot, snapshot_bytes, end);
-        log.set_reserve(reclaim_cost_bytes(&snapshots));
+        log.set_disk_full_reserve(two_snapshots_bytes(&snapshots));
         log.set_clock(retention.clock());
         let maintenance = LogMaintenance::new(retention, unconfirmed_holes, snapshots);
         let repairs =
-            RepairWaits::new(&config.replication, replicas.is_replicated(), &corrupt_ranges);
+            RepairWaits::new(&config.replication, replicas.was_ever_replicated(), &corrupt_ranges);
         let mut shard = Shard {
             maintenance,
             fetches: PendingFetches::default(),
@@ -333,30 +340,30 @@ impl<M: Memory> Shard<M> {
             corrupt_ranges,
             stopped: false,
             cx: ShardContext {
-                runner: Rc::new(RefCell::new(FunctionRunner::new(config.functions))),
+                function_runner: Rc::new(RefCell::new(FunctionRunner::new(config.functions))),
                 function_queue: FunctionWaitQueue::default(),
                 function_share: FunctionTimeShare::default(),
-                functions_from: LogPosition::MAX,
+                functions_confirmed_from: LogPosition::MAX,
                 catch_up: Default::default(),
                 now,
                 log,
                 indexes: IndexMaintenance::new(state.holes.iter().map(|hole| hole.base)),
-                deleters: BTreeMap::new(),
+                pending_deletions: BTreeMap::new(),
                 restricts_sends: state.registry.is_drained(),
                 state,
                 index_pages: IndexPageCache::new(
                     config.index_cache_bytes.max(INDEX_CACHE_BYTES_MIN),
                 ),
-                scratch: Vec::new(),
+                index_entry_buffer: Vec::new(),
                 sealing,
-                reads: ConsumerReads::new(config.read_cache_bytes),
+                reads: ConsumerDiskReads::new(config.read_cache_bytes),
                 repairs,
-                programs: SqlFilterCache::default(),
-                delay_clock: DelayClock::default(),
+                sql_filter_cache: SqlFilterCache::default(),
+                delay_clock: DelayedDeliveryClock::default(),
                 deferred: DeferredSteps::default(),
-                woken: Vec::new(),
-                appended: Vec::new(),
-                loopback: VecDeque::new(),
+                woken_waiters: Vec::new(),
+                appended_pop_slots: Vec::new(),
+                messages_to_self: VecDeque::new(),
                 frames: FrameBuilder::new(),
                 metrics,
                 opened_at: now,
@@ -366,14 +373,14 @@ impl<M: Memory> Shard<M> {
                 sync_target: 0,
                 stopping: false,
                 format: config.format,
-                oldest_slave: None,
+                lowest_slave_format: None,
                 has_slave_under_pressure: false,
-                next_hole: None,
+                pending_hole_segment: None,
                 role: ReplicationRole::STANDALONE,
                 caller: None,
                 quota_usage: Default::default(),
                 attempts: Default::default(),
-                departures: LastDepartures::default(),
+                departures: LastDepartureByGroup::default(),
                 config,
             },
         };
@@ -384,21 +391,21 @@ impl<M: Memory> Shard<M> {
         shard
     }
 
-    fn begin_epoch(&mut self, rewound: &[CommittedOffset], out: &mut Outbox<M::Block>) {
+    fn begin_epoch(&mut self, rewound_offsets: &[CommittedOffset], out: &mut Outbox<M::Block>) {
         let now = self.cx.now;
         let mut end = self.cx.log.append_state(RecordKind::Epoch, &[], true, now, out);
-        for offsets in rewound.chunks(QUEUES_PER_REQUEST_MAX) {
+        for offsets in rewound_offsets.chunks(QUEUES_PER_REQUEST_MAX) {
             let payload = state::write_offsets(offsets);
             end = self.cx.log.append_state(RecordKind::Offsets, &payload, true, now, out);
         }
         self.replicas.set_epoch_record_end(LogPosition(end));
-        self.cx.deferred.push(end, true, DeferredStep::Epoch);
+        self.cx.deferred.push(end, true, DeferredStep::EpochDurable);
         self.cx.log.group_commit(now, out);
         let owners: Vec<_> = self.cx.state.offsets.owners().collect();
         for ownership in owners {
             let Some(group) = self.cx.state.registry.group(ownership.group) else { continue };
             let to = shard_of_group(&group.name, self.cx.config.shards);
-            self.cx.send_to_shard(to, PeerMessage::Owned(ownership), out);
+            self.cx.send_to_shard(to, PeerMessage::RecoveredOwnership(ownership), out);
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Dispatches messages between the shards of a broker to the subsystems.
 
-use crate::context::deferred::PendingStartReport;
+use crate::context::deferred::PendingGroupStartReport;
 use crate::groups::start_offsets::handle_start_step;
 use crate::interface::{Memory, Outbox};
 use crate::peer::PeerMessage;
 use crate::shard::Shard;
-use crate::state::quota_usage::QuotaUsage;
+use crate::state::quota_usage::StorageQuotaUsage;
 use crate::topics::changes::{handle_full_registry, handle_registry_change};
 use crate::transactions::check_backs::PendingCheckBack;
 
@@ -39,56 +39,71 @@ impl<M: Memory> Shard<M> {
             PeerMessage::GroupStarted(start) => {
                 self.changes.handle_group_started(&mut self.cx, start, out)
             }
-            PeerMessage::AdoptGroup { name, life } => {
-                self.changes.adopt_group(&mut self.cx, name, life, out)
+            PeerMessage::AdoptGroup { name, created_stamp: life } => {
+                self.changes.create_group_unless_deleted(&mut self.cx, name, life, out)
             }
             PeerMessage::EnsureGroupTopic { group, dead_letters } => {
-                self.changes.ensure_group_topic(&mut self.cx, group, dead_letters, out);
+                self.changes.ensure_retry_or_dlq_topic(&mut self.cx, group, dead_letters, out);
             }
             PeerMessage::CheckBack { transaction, group, checks, record } => {
                 let cx = &mut self.cx;
-                let check_back = PendingCheckBack { transaction, group, checks, record };
+                let check_back = PendingCheckBack {
+                    transaction,
+                    producer_group: group,
+                    check_count: checks,
+                    half_record: record,
+                };
                 self.transactions.enqueue_check_back(cx, &self.clients, check_back, out);
             }
             PeerMessage::CheckedBack { position, checks } => {
-                self.transactions.record_check_back(&mut self.cx, position, checks);
+                self.transactions.count_delivered_check_back(&mut self.cx, position, checks);
             }
             PeerMessage::EnsureGivenUpTopic => {
-                self.changes.ensure_abandoned_topic(&mut self.cx, out);
+                self.changes.ensure_abandoned_txn_topic(&mut self.cx, out);
             }
             PeerMessage::Assign(ownership) => self.assign_queue(from, ownership, out),
             PeerMessage::Assigned { ownership, accepted } => {
-                self.groups.on_assigned(&self.cx, &ownership, accepted);
+                self.groups.on_ownership_recorded(&self.cx, &ownership, accepted);
             }
-            PeerMessage::StartOffsets { number, group, topics, write } => {
+            PeerMessage::StartOffsets { request_id: number, group, topics, write } => {
                 handle_start_step(
                     &mut self.cx,
                     &mut self.lookups,
-                    PendingStartReport { to: from, number, group },
+                    PendingGroupStartReport { group_shard: from, number, group },
                     &topics,
                     write,
                     out,
                 );
             }
-            PeerMessage::StartOffsetsDone { number, group, consumed } => {
+            PeerMessage::StartOffsetsDone {
+                request_id: number,
+                group,
+                has_commits_by_topic: consumed,
+            } => {
                 self.groups.on_start_report(from, number, group, &consumed);
             }
-            PeerMessage::Consumed(pairs) => self.lags.add_consumed_topics(&pairs),
+            PeerMessage::ConsumedGroupTopics(pairs) => self.lags.add_consumed_topics(&pairs),
             PeerMessage::TopicSizes(sizes) => self.maintenance.update_topic_sizes(from, &sizes),
             PeerMessage::QuotaUsage { user, bytes, delayed } => {
-                self.cx.quota_usage.update(user, from, QuotaUsage { bytes, delayed });
+                self.cx.quota_usage.update(
+                    user,
+                    from,
+                    StorageQuotaUsage { stored_bytes: bytes, delayed_messages: delayed },
+                );
             }
-            PeerMessage::Finalized => {
+            PeerMessage::UpgradeFinalized => {
                 self.cx.config.format_max = crate::format::DataFormat::NEWEST;
-                self.cx.expect_starts();
+                self.cx.await_repeated_start_reports();
             }
-            PeerMessage::Owned(ownership) => self.groups.restore_owner(&mut self.cx, &ownership),
+            PeerMessage::RecoveredOwnership(ownership) => {
+                self.groups.restore_owner(&mut self.cx, &ownership)
+            }
         }
     }
 
     /// Handles the peer messages that this shard has sent to itself.
     pub(super) fn handle_own_messages(&mut self, out: &mut Outbox<M::Block>) {
-        while let Some(message) = self.cx.loopback.pop_front() {
+        while let Some(message) = self.cx.messages_to_self.pop_front() {
             self.handle_peer_message(self.cx.config.shard, message, out);
         }
     }

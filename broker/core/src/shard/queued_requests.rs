@@ -17,7 +17,7 @@ const RETRY_AFTER_MS: u32 = 50;
 impl<M: Memory> Shard<M> {
     /// Handles a request, or rejects it if it was queued for too long.
     #[cold]
-    pub(super) fn handle_queued_request(
+    pub(super) fn handle_or_shed_queued_request(
         &mut self,
         connection: ConnectionId,
         frame: Frame<'_>,

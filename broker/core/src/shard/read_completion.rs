@@ -1,10 +1,10 @@
 //! Dispatches completed disk reads to the subsystem that started them, and serves woken fetches and
 //! pops.
 
-use crate::context::index_reads::{self, PageReadOutcome};
+use crate::context::index_reads::{self, IndexPageReadOutcome};
 use crate::interface::{DiskError, Memory, Outbox};
 use crate::queue::ConsumerWaiter;
-use crate::reads::{ReadId, ReadOwner};
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::shard::Shard;
 use std::rc::Rc;
 
@@ -18,22 +18,28 @@ impl<M: Memory> Shard<M> {
     ) {
         let Shard { cx, lookups, timers, transactions, maintenance, replicas, scrubber, .. } = self;
         match owner {
-            ReadOwner::Consumers => {
+            DiskReadOwner::Consumers => {
                 self.complete_consumer_read(number, &result, out);
                 self.fetches.serve_granted(&mut self.cx, out);
             }
-            ReadOwner::Lookups => lookups.complete_read(cx, number, result, out),
-            ReadOwner::Timers => {
+            DiskReadOwner::Lookups => lookups.complete_read(cx, number, result, out),
+            DiskReadOwner::Timers => {
                 if timers.complete_read(cx, number, result, out) {
                     self.step_timers(out);
                 }
             }
-            ReadOwner::IndexRebuild => maintenance.complete_rebuild_read(cx, number, result, out),
-            ReadOwner::Transactions => transactions.complete_read(cx, timers, number, result, out),
-            ReadOwner::Replication => replicas.complete_read(cx, number, result, out),
-            ReadOwner::Scrubbing => scrubber.complete_read(cx, replicas, number, result, out),
-            ReadOwner::Compaction => maintenance.complete_compaction_read(cx, number, result, out),
-            ReadOwner::HolePunching => {
+            DiskReadOwner::IndexRebuild => {
+                maintenance.complete_rebuild_read(cx, number, result, out)
+            }
+            DiskReadOwner::Transactions => {
+                transactions.complete_read(cx, timers, number, result, out)
+            }
+            DiskReadOwner::Replication => replicas.complete_read(cx, number, result, out),
+            DiskReadOwner::Scrubbing => scrubber.complete_read(cx, replicas, number, result, out),
+            DiskReadOwner::Compaction => {
+                maintenance.complete_compaction_read(cx, number, result, out)
+            }
+            DiskReadOwner::HolePunching => {
                 maintenance.complete_punch_read(cx, timers, number, result, out)
             }
         }
@@ -47,7 +53,7 @@ impl<M: Memory> Shard<M> {
         out: &mut Outbox<M::Block>,
     ) {
         let Shard { cx, fetches, pending_pops, .. } = self;
-        if let Some(PageReadOutcome { base, waiters, has_failed: is_bad }) =
+        if let Some(IndexPageReadOutcome { segment_base: base, waiters, has_failed: is_bad }) =
             index_reads::complete_page_read(cx, read, result)
         {
             for waiter in waiters {
@@ -87,10 +93,10 @@ impl<M: Memory> Shard<M> {
             }
         }
         // Keep the allocation for the next time.
-        if self.cx.woken.is_empty() {
+        if self.cx.woken_waiters.is_empty() {
             let mut woken = woken;
             woken.clear();
-            self.cx.woken = woken;
+            self.cx.woken_waiters = woken;
         }
     }
 

@@ -10,7 +10,7 @@ use crate::format::DataFormat;
 use crate::interface::{Memory, Outbox};
 use crate::peer::{DefinitionOrigin, RegistryOp};
 use crate::request::{ReplyTo, RequestError, RequestResult, push_frame, request_error};
-use crate::settings::{SettingsChange, SharedSettings};
+use crate::settings::{ReplicaSetSettings, SettingOverridesRequest};
 use crate::shard::Shard;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -18,21 +18,25 @@ use std::sync::Arc;
 
 impl<M: Memory> Shard<M> {
     /// The settings of the replica set that the log has, if any.
-    pub fn shared_settings(&self) -> Option<Arc<SharedSettings>> {
-        self.cx.state.registry.settings().cloned()
+    pub fn replica_set_settings(&self) -> Option<Arc<ReplicaSetSettings>> {
+        self.cx.state.registry.replica_set_settings().cloned()
     }
 
     /// Handles an operator's request to change setting overrides.
-    pub(super) fn change_settings(&mut self, change: SettingsChange, out: &mut Outbox<M::Block>) {
-        let SettingsChange { connection, correlation, .. } = change;
+    pub(super) fn change_settings(
+        &mut self,
+        change: SettingOverridesRequest,
+        out: &mut Outbox<M::Block>,
+    ) {
+        let SettingOverridesRequest { connection, correlation, .. } = change;
         let opcode = Opcode::ChangeConfig.code();
-        let one_way = change.response.is_empty();
+        let one_way = change.success_frame.is_empty();
         let reply_to = ReplyTo { connection, correlation, opcode, one_way };
-        if let Err(rejection) = self.check_settings_change() {
+        if let Err(rejection) = self.check_can_change_settings() {
             return self.cx.reject(reply_to, &rejection, out);
         }
         if change.dry_run {
-            return push_frame(reply_to.connection, &change.response, out);
+            return push_frame(reply_to.connection, &change.success_frame, out);
         }
         let mut next = self.newest_settings().clone();
         for (name, value) in change.overrides {
@@ -42,7 +46,7 @@ impl<M: Memory> Shard<M> {
             };
         }
         self.write_settings(next, Some(reply_to), out);
-        self.changes.set_response(change.response);
+        self.changes.set_response(change.success_frame);
     }
 
     /// Refreshes the slave status and compares settings, since a slave may have connected.
@@ -54,8 +58,8 @@ impl<M: Memory> Shard<M> {
 
     /// Copies the status of the slaves into the context.
     pub(super) fn refresh_slave_status(&mut self) {
-        self.cx.oldest_slave = self.replicas.oldest_slave();
-        self.cx.repairs.has_replicas = self.replicas.is_replicated();
+        self.cx.lowest_slave_format = self.replicas.slave_with_oldest_format();
+        self.cx.repairs.has_replicas = self.replicas.was_ever_replicated();
         let is_replica_missing =
             self.replicas.may_have_offline_replica(&self.cx.config.replication, self.cx.now);
         self.cx.repairs.set_replica_offline(is_replica_missing, self.cx.now);
@@ -63,34 +67,34 @@ impl<M: Memory> Shard<M> {
 
     /// Writes the settings if a failover would change them. If it cannot, the next tick tries again.
     pub(super) fn reconcile_settings(&mut self, out: &mut Outbox<M::Block>) {
-        if !self.needs_settings_check || self.check_settings_change().is_err() {
+        if !self.needs_settings_check || self.check_can_change_settings().is_err() {
             return;
         }
         self.needs_settings_check = false;
         let newest = self.newest_settings();
         let local = &self.cx.config.replication;
-        let logged = self.cx.state.registry.staged_settings().map_or(0, |logged| logged.number);
+        let logged = self.cx.state.registry.staged_settings().map_or(0, |logged| logged.version);
         let mut next = newest.clone();
-        let mut is_needed = newest.number > logged;
-        let mut retains_longer = next.masters.contains_key(&local.replica);
+        let mut is_needed = newest.version > logged;
+        let mut retains_longer = next.retention_by_master.contains_key(&local.replica_number);
         for (replica, retention, overrides) in self.replicas.slaves_settings() {
             // A former master whose configured retention was shortened no longer holds back
             // deletion.
-            if let Some(promised) = next.masters.get_mut(&replica) {
+            if let Some(promised) = next.retention_by_master.get_mut(&replica) {
                 *promised = promised.min_each(retention);
             }
             retains_longer |= local.retention.min_each(retention) != local.retention;
-            is_needed |= logged == 0 && overrides != newest.checksum();
+            is_needed |= logged == 0 && overrides != newest.overrides_checksum();
         }
         if retains_longer {
-            next.masters.insert(local.replica, local.retention);
+            next.retention_by_master.insert(local.replica_number, local.retention);
         }
         if is_needed || next != *newest {
             self.write_settings(next, None, out);
         }
     }
 
-    fn check_settings_change(&self) -> RequestResult {
+    fn check_can_change_settings(&self) -> RequestResult {
         let cx = &self.cx;
         if cx.stopping || !self.replicas.has_lease(&cx.config.replication, cx.now) {
             let text = "this master is stopping, or has lost contact with its slaves";
@@ -100,25 +104,25 @@ impl<M: Memory> Shard<M> {
             });
         }
         self.changes.check_can_change_on_full_disk(cx)?;
-        cx.check_format(DataFormat::V0_3)
+        cx.check_format_writable(DataFormat::V0_3)
     }
 
     /// The base for the next settings record: the last logged settings, or the runtime's if those
     /// are newer.
-    fn newest_settings(&self) -> &SharedSettings {
-        let known = &self.cx.config.replication.settings;
+    fn newest_settings(&self) -> &ReplicaSetSettings {
+        let known = &self.cx.config.replication.replica_set_settings;
         let logged = self.cx.state.registry.staged_settings();
-        logged.filter(|logged| logged.number >= known.number).unwrap_or(known)
+        logged.filter(|logged| logged.version >= known.version).unwrap_or(known)
     }
 
     fn write_settings(
         &mut self,
-        mut next: SharedSettings,
+        mut next: ReplicaSetSettings,
         reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) {
-        next.number = next.number.saturating_add(1);
-        let change = RegistryOp::Settings(Arc::new(next));
+        next.version = next.version.saturating_add(1);
+        let change = RegistryOp::ReplicaSetSettings(Arc::new(next));
         self.changes.submit_change(
             &mut self.cx,
             DefinitionOrigin::default(),

@@ -4,7 +4,7 @@
 //! - a deletion is remembered like any other change, so that no other broker brings the user back;
 //! - there are at most [`ACCOUNTS_MAX`] names: the oldest deletions are forgotten first.
 
-use crate::peer::{DefinitionOrigin, RegistryChange, RegistryEntries, RegistryOp};
+use crate::peer::{DefinitionOrigin, RegistryChange, RegistryFieldEntries, RegistryOp};
 use ringmq_access::{PermissionCache, User, UserDefinition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -21,15 +21,15 @@ pub(crate) struct UserAccount {
     pub(crate) origin: DefinitionOrigin,
     /// `None`: the user was deleted.
     pub(crate) user: Option<Arc<User>>,
-    entries: RegistryEntries,
+    entries: RegistryFieldEntries,
     /// Cached authorization decisions. Every change of the user resets them.
     acl_cache: PermissionCache,
 }
 
 impl UserAccount {
     pub(crate) fn definition(&self) -> UserDefinition {
-        let entries = self.entries.all.clone();
-        UserDefinition { changed: self.origin.changed, user: self.user.clone(), entries }
+        let entries = self.entries.fields.clone();
+        UserDefinition { change_stamp: self.origin.changed_stamp, user: self.user.clone(), entries }
     }
 
     /// The user and its cached authorization decisions, unless it was deleted.
@@ -45,15 +45,15 @@ pub(crate) struct UserAccounts {
     /// Names of users by their access keys.
     names_by_access_key: BTreeMap<String, String>,
     /// Users with a limit on stored bytes or delayed messages.
-    limited: BTreeSet<Arc<str>>,
+    users_with_storage_quota: BTreeSet<Arc<str>>,
     /// A user has lost a permission that pending requests may depend on.
-    has_revoked: bool,
+    was_permission_revoked: bool,
 }
 
 impl UserAccounts {
     /// Whether a user has lost a permission since the last call.
-    pub(crate) fn take_revoked(&mut self) -> bool {
-        std::mem::take(&mut self.has_revoked)
+    pub(crate) fn take_permission_revoked(&mut self) -> bool {
+        std::mem::take(&mut self.was_permission_revoked)
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&UserAccount> {
@@ -61,14 +61,14 @@ impl UserAccounts {
     }
 
     /// Whether the user has a limit on stored bytes or delayed messages.
-    pub(crate) fn is_limited(&self, name: &str) -> bool {
-        self.limited.contains(name)
+    pub(crate) fn has_storage_quota(&self, name: &str) -> bool {
+        self.users_with_storage_quota.contains(name)
     }
 
     /// The next user after `name` with a limit on stored bytes or delayed messages.
-    pub(crate) fn limited_after(&self, name: Option<&str>) -> Option<Arc<str>> {
+    pub(crate) fn next_user_with_quota(&self, name: Option<&str>) -> Option<Arc<str>> {
         let after = (name.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-        self.limited.range::<str, _>(after).next().cloned()
+        self.users_with_storage_quota.range::<str, _>(after).next().cloned()
     }
 
     /// The user with this access key.
@@ -82,19 +82,27 @@ impl UserAccounts {
     }
 
     /// Applies a change, unless a newer one is known.
-    pub(crate) fn put(&mut self, change: &RegistryChange, name: &str, user: &Option<Arc<User>>) {
+    pub(crate) fn apply_if_newer(
+        &mut self,
+        change: &RegistryChange,
+        name: &str,
+        user: &Option<Arc<User>>,
+    ) {
         if self.by_name.get(name).is_some_and(|account| account.version > change.version) {
             return;
         }
         if let Some(earlier) = self.by_name.get(name).and_then(|account| account.user.as_ref()) {
-            self.has_revoked |= user.as_ref().is_none_or(|user| user.may_have_lost_rights(earlier));
+            self.was_permission_revoked |=
+                user.as_ref().is_none_or(|user| user.may_have_lost_rights(earlier));
         }
         let RegistryChange { version, origin, .. } = *change;
         let acl_cache = PermissionCache::new(user.as_ref().map_or(&[], |user| &user.rules));
-        self.limited.remove(name);
-        if user.as_ref().is_some_and(|user| user.limits.stored_bytes > 0 || user.limits.delayed > 0)
+        self.users_with_storage_quota.remove(name);
+        if user
+            .as_ref()
+            .is_some_and(|user| user.limits.stored_bytes > 0 || user.limits.delayed_messages > 0)
         {
-            self.limited.insert(name.into());
+            self.users_with_storage_quota.insert(name.into());
         }
         self.names_by_access_key.retain(|_, owner| owner != name);
         for key in user.iter().flat_map(|user| &user.access_keys) {

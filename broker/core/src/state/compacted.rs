@@ -15,7 +15,7 @@ pub(crate) type CompactionKey = [u8; 16];
 
 /// The newest message of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct LatestRecord {
+pub(crate) struct LatestRecordOfKey {
     pub(crate) key: CompactionKey,
     /// Length of the record.
     pub(crate) bytes: u32,
@@ -32,9 +32,9 @@ pub(crate) struct CompactionIndex {
 #[derive(Debug, Default)]
 struct TopicKeyIndex {
     /// Where the newest message of each key begins.
-    positions: BTreeMap<CompactionKey, u64>,
+    position_by_key: BTreeMap<CompactionKey, u64>,
     /// The newest message of each key, by log position.
-    newest: BTreeMap<u64, LatestRecord>,
+    newest_by_position: BTreeMap<u64, LatestRecordOfKey>,
     /// Total bytes of the messages in `newest`.
     bytes: u64,
 }
@@ -49,8 +49,9 @@ pub(crate) fn compaction_key(queue: u32, record: &RecordRef<'_>) -> Option<Compa
 
 impl CompactionIndex {
     /// Records a message as the newest of its key, unless a later one is known.
-    pub(crate) fn put(&mut self, topic: u32, position: u64, newest: LatestRecord) {
-        let TopicKeyIndex { positions, newest: all, bytes } = self.topics.entry(topic).or_default();
+    pub(crate) fn put(&mut self, topic: u32, position: u64, newest: LatestRecordOfKey) {
+        let TopicKeyIndex { position_by_key: positions, newest_by_position: all, bytes } =
+            self.topics.entry(topic).or_default();
         let last = positions.entry(newest.key).or_insert(position);
         if *last > position {
             return;
@@ -62,29 +63,29 @@ impl CompactionIndex {
     }
 
     /// The entry at this position, if that message is the newest of its key.
-    pub(crate) fn at_position(&self, topic: u32, position: u64) -> Option<LatestRecord> {
-        self.topics.get(&topic)?.newest.get(&position).copied()
+    pub(crate) fn at_position(&self, topic: u32, position: u64) -> Option<LatestRecordOfKey> {
+        self.topics.get(&topic)?.newest_by_position.get(&position).copied()
     }
 
     pub(crate) fn contains_key(&self, topic: u32, key: &CompactionKey) -> bool {
-        self.topics.get(&topic).is_some_and(|keys| keys.positions.contains_key(key))
+        self.topics.get(&topic).is_some_and(|keys| keys.position_by_key.contains_key(key))
     }
 
     /// Removes the entry at this position: its message is an old tombstone, or is lost.
     pub(crate) fn remove(&mut self, topic: u32, position: u64) {
         let Some(keys) = self.topics.get_mut(&topic) else { return };
-        if let Some(newest) = keys.newest.remove(&position) {
-            keys.positions.remove(&newest.key);
+        if let Some(newest) = keys.newest_by_position.remove(&position) {
+            keys.position_by_key.remove(&newest.key);
             keys.bytes -= u64::from(newest.bytes);
         }
-        if keys.newest.is_empty() {
+        if keys.newest_by_position.is_empty() {
             self.topics.remove(&topic);
         }
     }
 
     /// Number of keys of all topics.
     pub(crate) fn len(&self) -> usize {
-        self.topics.values().map(|keys| keys.newest.len()).sum()
+        self.topics.values().map(|keys| keys.newest_by_position.len()).sum()
     }
 
     /// Bytes of the newest messages of a topic.
@@ -97,10 +98,10 @@ impl CompactionIndex {
         &self,
         topic: u32,
         range: Range<u64>,
-    ) -> impl Iterator<Item = (u64, LatestRecord)> + '_ {
+    ) -> impl Iterator<Item = (u64, LatestRecordOfKey)> + '_ {
         let keys = self.topics.get(&topic).into_iter();
         keys.flat_map(move |keys| {
-            keys.newest.range(range.clone()).map(|(at, newest)| (*at, *newest))
+            keys.newest_by_position.range(range.clone()).map(|(at, newest)| (*at, *newest))
         })
     }
 
@@ -110,10 +111,12 @@ impl CompactionIndex {
         &self,
         (topic, position): (u32, u64),
         end: u64,
-    ) -> impl Iterator<Item = (u32, u64, LatestRecord)> + '_ {
+    ) -> impl Iterator<Item = (u32, u64, LatestRecordOfKey)> + '_ {
         self.topics.range(topic..).flat_map(move |(id, keys)| {
             let from = if *id == topic { position + 1 } else { 0 };
-            keys.newest.range(from.min(end)..end).map(|(at, newest)| (*id, *at, *newest))
+            keys.newest_by_position
+                .range(from.min(end)..end)
+                .map(|(at, newest)| (*id, *at, *newest))
         })
     }
 
@@ -150,8 +153,8 @@ impl CompactionIndex {
 mod tests {
     use super::*;
 
-    fn newest(key: u8, bytes: u32) -> LatestRecord {
-        LatestRecord { key: [key; 16], bytes }
+    fn newest(key: u8, bytes: u32) -> LatestRecordOfKey {
+        LatestRecordOfKey { key: [key; 16], bytes }
     }
 
     #[test]

@@ -10,19 +10,19 @@ use std::collections::BTreeMap;
 
 /// Number of pending delayed messages in each queue.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(crate) struct DelayedCounts {
+pub(crate) struct DelayedMessageCounts {
     /// The count, and when the last message was sent; 0 if restored from a snapshot.
-    queues: BTreeMap<QueueId, (u64, i64)>,
+    count_and_last_sent_ms: BTreeMap<QueueId, (u64, i64)>,
     total: u64,
     /// Number of delayed messages that belonged to topics that were deleted since the shard was
     /// opened.
-    discarded: u64,
+    discarded_by_deletion: u64,
 }
 
-impl DelayedCounts {
+impl DelayedMessageCounts {
     /// Number of pending delayed messages of a queue.
     pub(crate) fn count(&self, queue: QueueId) -> u64 {
-        self.queues.get(&queue).map_or(0, |(count, _)| *count)
+        self.count_and_last_sent_ms.get(&queue).map_or(0, |(count, _)| *count)
     }
 
     /// Number of pending delayed messages of all queues.
@@ -33,35 +33,35 @@ impl DelayedCounts {
     /// Number of delayed messages that belonged to topics that were deleted since the shard was
     /// opened.
     pub(crate) fn discarded(&self) -> u64 {
-        self.discarded
+        self.discarded_by_deletion
     }
 
     /// When the last delayed message was sent to a topic; `None`: none is pending.
-    pub(crate) fn newest_ms(&self, topic: u32) -> Option<i64> {
+    pub(crate) fn last_sent_ms(&self, topic: u32) -> Option<i64> {
         let queues = QueueId { topic, queue: 0 }..=QueueId { topic, queue: u32::MAX };
-        self.queues.range(queues).map(|(_, (_, sent_ms))| *sent_ms).max()
+        self.count_and_last_sent_ms.range(queues).map(|(_, (_, sent_ms))| *sent_ms).max()
     }
 
     /// Counts a new delayed message.
     pub(crate) fn increment(&mut self, queue: QueueId, sent_ms: i64) {
-        let entry = self.queues.entry(queue).or_default();
+        let entry = self.count_and_last_sent_ms.entry(queue).or_default();
         *entry = (entry.0 + 1, sent_ms);
         self.total += 1;
     }
 
     /// Subtracts a delayed message that was delivered or recalled.
     pub(crate) fn decrement(&mut self, queue: QueueId) {
-        let Some((count, _)) = self.queues.get_mut(&queue) else { return };
+        let Some((count, _)) = self.count_and_last_sent_ms.get_mut(&queue) else { return };
         *count -= 1;
         self.total -= 1;
         if *count == 0 {
-            self.queues.remove(&queue);
+            self.count_and_last_sent_ms.remove(&queue);
         }
     }
 
     /// The counts of all queues from this one on, in order.
     pub(crate) fn iter_from(&self, first: QueueId) -> impl Iterator<Item = (QueueId, u64)> + '_ {
-        self.queues.range(first..).map(|(queue, (count, _))| (*queue, *count))
+        self.count_and_last_sent_ms.range(first..).map(|(queue, (count, _))| (*queue, *count))
     }
 
     /// Clears a range of queues, before a snapshot slice restores all their counts.
@@ -72,16 +72,16 @@ impl DelayedCounts {
     /// Restores a queue's count from a snapshot slice.
     pub(crate) fn restore(&mut self, queue: QueueId, count: u64) {
         if count > 0 {
-            let before = self.queues.insert(queue, (count, 0));
+            let before = self.count_and_last_sent_ms.insert(queue, (count, 0));
             self.total = self.total + count - before.map_or(0, |(count, _)| count);
         }
     }
 
     /// Drops the count of a moved queue, whose delayed messages another broker delivers.
     pub(crate) fn forget_queue(&mut self, queue: QueueId) {
-        let (count, _) = self.queues.remove(&queue).unwrap_or_default();
+        let (count, _) = self.count_and_last_sent_ms.remove(&queue).unwrap_or_default();
         self.total -= count;
-        self.discarded += count;
+        self.discarded_by_deletion += count;
     }
 
     pub(crate) fn forget_topic(&mut self, topic: u32) {
@@ -91,12 +91,12 @@ impl DelayedCounts {
     pub(crate) fn forget_topics_if(&mut self, is_deleted: impl Fn(u32) -> bool) {
         let before = self.total;
         self.forget_queues_if(|queue| is_deleted(queue.topic));
-        self.discarded += before - self.total;
+        self.discarded_by_deletion += before - self.total;
     }
 
     fn forget_queues_if(&mut self, is_deleted: impl Fn(QueueId) -> bool) {
         let total = &mut self.total;
-        self.queues.retain(|queue, (count, _)| {
+        self.count_and_last_sent_ms.retain(|queue, (count, _)| {
             let gone = is_deleted(*queue);
             *total -= if gone { *count } else { 0 };
             !gone
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn a_slice_replaces_the_counts_of_its_range_and_none_falls_below_zero() {
         let queue = |topic, queue| QueueId { topic, queue };
-        let mut delayed = DelayedCounts::default();
+        let mut delayed = DelayedMessageCounts::default();
         for id in [queue(1, 0), queue(1, 0), queue(2, 5), queue(3, 0)] {
             delayed.increment(id, 0);
         }

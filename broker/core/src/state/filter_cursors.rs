@@ -9,7 +9,7 @@
 //!   listed to be examined;
 //! - nothing of this is logged: after a restart, everything is examined again.
 
-use crate::state::offset_maps::{DueKey, DueSet};
+use crate::state::offset_maps::{OffsetsByVisibleTime, VisibleTimeAndOffset};
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::rc::Rc;
@@ -19,32 +19,36 @@ use std::rc::Rc;
 const FILTERS_MAX: usize = 16;
 /// The smallest key of a delivered message, which becomes available when its invisible time
 /// expires.
-const FIRST_DELIVERED_KEY: DueKey = (i64::MIN + 1, 0);
+const FIRST_DELIVERED_KEY: VisibleTimeAndOffset = (i64::MIN + 1, 0);
 
 /// How far one filter has examined the available messages of a queue.
 #[derive(Debug, Clone)]
-struct FilterCursor {
+struct PopFilterCursor {
     /// The filter's name.
     filter: Rc<str>,
     /// The last key examined among unclaimed messages, and among those whose invisible time
     /// expired.
-    examined_to: [Option<DueKey>; 2],
+    examined_to: [Option<VisibleTimeAndOffset>; 2],
     /// Messages behind the cursor that were unavailable when it passed them.
-    to_revisit: BTreeSet<DueKey>,
+    to_revisit: BTreeSet<VisibleTimeAndOffset>,
 }
 
 /// The cursors of a group's filters in one queue, most recently used last.
 #[derive(Debug, Clone, Default)]
-pub(super) struct FilterCursors(Vec<FilterCursor>);
+pub(super) struct PopFilterCursors(Vec<PopFilterCursor>);
 
-fn cursor_index(due: DueKey) -> usize {
+fn cursor_index(due: VisibleTimeAndOffset) -> usize {
     usize::from(due >= FIRST_DELIVERED_KEY)
 }
 
-impl FilterCursor {
+impl PopFilterCursor {
     /// Messages to be examined that are available at this time, sorted.
-    fn unexamined<'a>(&'a self, due: &'a DueSet, now_ms: i64) -> impl Iterator<Item = DueKey> + 'a {
-        let after = |kind: usize, first: DueKey| match self.examined_to[kind] {
+    fn unexamined<'a>(
+        &'a self,
+        due: &'a OffsetsByVisibleTime,
+        now_ms: i64,
+    ) -> impl Iterator<Item = VisibleTimeAndOffset> + 'a {
+        let after = |kind: usize, first: VisibleTimeAndOffset| match self.examined_to[kind] {
             Some(to) => Excluded(to),
             None => Included(first),
         };
@@ -55,8 +59,8 @@ impl FilterCursor {
     }
 }
 
-impl FilterCursors {
-    fn find(&self, filter: &Rc<str>) -> Option<&FilterCursor> {
+impl PopFilterCursors {
+    fn find(&self, filter: &Rc<str>) -> Option<&PopFilterCursor> {
         self.0.iter().find(|cursor| cursor.filter == *filter)
     }
 
@@ -64,9 +68,9 @@ impl FilterCursors {
     pub(super) fn unexamined<'a>(
         &'a self,
         filter: &Rc<str>,
-        due: &'a DueSet,
+        due: &'a OffsetsByVisibleTime,
         now_ms: i64,
-    ) -> Box<dyn Iterator<Item = DueKey> + 'a> {
+    ) -> Box<dyn Iterator<Item = VisibleTimeAndOffset> + 'a> {
         match self.find(filter) {
             Some(cursor) => Box::new(cursor.unexamined(due, now_ms)),
             None => Box::new(due.range(..=(now_ms, u64::MAX))),
@@ -74,7 +78,11 @@ impl FilterCursors {
     }
 
     /// When there will be a message that a filter has to examine.
-    pub(super) fn earliest_ms(&self, filter: &Rc<str>, due: &DueSet) -> Option<i64> {
+    pub(super) fn next_unexamined_visible_ms(
+        &self,
+        filter: &Rc<str>,
+        due: &OffsetsByVisibleTime,
+    ) -> Option<i64> {
         let earliest = match self.find(filter) {
             Some(cursor) => cursor.unexamined(due, i64::MAX).next(),
             None => due.first(),
@@ -83,11 +91,16 @@ impl FilterCursors {
     }
 
     /// Records that an available message does not match a filter.
-    pub(super) fn mark_skipped(&mut self, filter: &Rc<str>, key: DueKey, due: &DueSet) {
+    pub(super) fn mark_skipped(
+        &mut self,
+        filter: &Rc<str>,
+        key: VisibleTimeAndOffset,
+        due: &OffsetsByVisibleTime,
+    ) {
         let at = self.0.iter().position(|cursor| cursor.filter == *filter);
         let mut cursor = match at {
             Some(at) => self.0.remove(at),
-            None => FilterCursor {
+            None => PopFilterCursor {
                 filter: Rc::clone(filter),
                 examined_to: [None; 2],
                 to_revisit: BTreeSet::new(),
@@ -108,7 +121,7 @@ impl FilterCursors {
     }
 
     /// Schedules a newly available message for the filters whose cursors have passed it.
-    pub(super) fn mark_available(&mut self, key: DueKey) {
+    pub(super) fn mark_available(&mut self, key: VisibleTimeAndOffset) {
         for cursor in &mut self.0 {
             if cursor.examined_to[cursor_index(key)].is_some_and(|to| key <= to) {
                 cursor.to_revisit.insert(key);
@@ -117,7 +130,7 @@ impl FilterCursors {
     }
 
     /// Removes a message that is no longer available from all cursors.
-    pub(super) fn mark_unavailable(&mut self, key: DueKey) {
+    pub(super) fn mark_unavailable(&mut self, key: VisibleTimeAndOffset) {
         for cursor in &mut self.0 {
             cursor.to_revisit.remove(&key);
         }

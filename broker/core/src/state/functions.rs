@@ -4,7 +4,7 @@
 //! [`DELETIONS_MAX`], the oldest ones are forgotten.
 
 use crate::peer::{FunctionModule, RegistryChange, RegistryOp};
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -13,18 +13,18 @@ const DELETIONS_MAX: usize = 1_000;
 /// The last change of each filter function, by name.
 #[derive(Debug, Default)]
 pub(crate) struct FunctionRegistry {
-    changes: BTreeMap<String, RegistryChange>,
+    last_change_by_name: BTreeMap<String, RegistryChange>,
     digest: u64,
 }
 
 impl FunctionRegistry {
     pub(crate) fn last_change(&self, name: &str) -> Option<&RegistryChange> {
-        self.changes.get(name)
+        self.last_change_by_name.get(name)
     }
 
     /// The last change of every function, including deletions, sorted by name.
     pub(crate) fn changes(&self) -> impl Iterator<Item = &RegistryChange> {
-        self.changes.values()
+        self.last_change_by_name.values()
     }
 
     /// The changes after a version, in order.
@@ -40,7 +40,9 @@ impl FunctionRegistry {
 
     /// The functions that exist, sorted by name.
     pub(crate) fn modules(&self) -> impl Iterator<Item = (&str, &Arc<FunctionModule>)> {
-        self.changes.iter().filter_map(|(name, change)| Some((&**name, module_of(change)?)))
+        self.last_change_by_name
+            .iter()
+            .filter_map(|(name, change)| Some((&**name, module_of(change)?)))
     }
 
     /// A digest that changes whenever a function's code does. A counter would repeat when a slave
@@ -50,19 +52,20 @@ impl FunctionRegistry {
     }
 
     /// Applies a change, unless a newer one is known.
-    pub(crate) fn put(&mut self, name: &str, change: &RegistryChange) {
+    pub(crate) fn apply_if_newer(&mut self, name: &str, change: &RegistryChange) {
         if self.last_change(name).is_some_and(|known| known.version > change.version) {
             return;
         }
-        self.changes.insert(name.to_owned(), change.clone());
-        let deleted = self.changes.iter().filter(|(_, change)| module_of(change).is_none());
+        self.last_change_by_name.insert(name.to_owned(), change.clone());
+        let deleted =
+            self.last_change_by_name.iter().filter(|(_, change)| module_of(change).is_none());
         if deleted.clone().count() > DELETIONS_MAX
             && let Some((oldest, _)) = deleted.min_by_key(|(_, change)| change.version)
         {
-            self.changes.remove(&oldest.clone());
+            self.last_change_by_name.remove(&oldest.clone());
         }
         let bytes = self.modules().flat_map(|(name, module)| name.bytes().chain(module.sha256));
-        self.digest = bytes.fold(0, |digest, byte| mix(digest ^ u64::from(byte)));
+        self.digest = bytes.fold(0, |digest, byte| mix_bits(digest ^ u64::from(byte)));
     }
 }
 

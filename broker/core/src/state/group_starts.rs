@@ -5,33 +5,34 @@
 //! - each start is a change of its own, so its cost does not depend on the group's other topics;
 //! - a start is forgotten with its group or its topic.
 
-use crate::peer::{DefinitionOrigin, GroupStart, RegistryChange, RegistryOp};
+use crate::peer::{DefinitionOrigin, GroupStartTime, RegistryChange, RegistryOp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The last start record of each group in each topic.
 #[derive(Debug, Default)]
-pub(crate) struct GroupStarts {
-    by_version: BTreeMap<u64, Arc<GroupStart>>,
-    versions: BTreeMap<String, BTreeMap<u32, u64>>,
+pub(crate) struct GroupStartTimes {
+    by_version: BTreeMap<u64, Arc<GroupStartTime>>,
+    version_by_topic_and_group: BTreeMap<String, BTreeMap<u32, u64>>,
 }
 
-impl GroupStarts {
+impl GroupStartTimes {
     pub(crate) fn version(&self, group: u32, topic: &str) -> Option<u64> {
-        self.versions.get(topic)?.get(&group).copied()
+        self.version_by_topic_and_group.get(topic)?.get(&group).copied()
     }
 
-    pub(crate) fn get(&self, group: u32, topic: &str) -> Option<&GroupStart> {
+    pub(crate) fn get(&self, group: u32, topic: &str) -> Option<&GroupStartTime> {
         self.by_version.get(&self.version(group, topic)?).map(Arc::as_ref)
     }
 
     /// When the group started in the topic; `None`: the group is not known to consume the topic.
     pub(crate) fn started_at_ms(&self, group: u32, topic: &str) -> Option<i64> {
-        self.get(group, topic)?.at_ms
+        self.get(group, topic)?.consume_from_ms
     }
 
-    pub(crate) fn iter_topic(&self, topic: &str) -> impl Iterator<Item = &GroupStart> {
-        let versions = self.versions.get(topic).into_iter().flat_map(BTreeMap::values);
+    pub(crate) fn iter_topic(&self, topic: &str) -> impl Iterator<Item = &GroupStartTime> {
+        let versions =
+            self.version_by_topic_and_group.get(topic).into_iter().flat_map(BTreeMap::values);
         versions.filter_map(|version| self.by_version.get(version).map(Arc::as_ref))
     }
 
@@ -46,30 +47,30 @@ impl GroupStarts {
     }
 
     /// Applies a change, unless a newer one is known.
-    pub(crate) fn put(&mut self, version: u64, start: &Arc<GroupStart>) {
+    pub(crate) fn apply_if_newer(&mut self, version: u64, start: &Arc<GroupStartTime>) {
         if self.version(start.group, &start.topic) > Some(version) {
             return;
         }
         // A master that has lost changes to corruption reuses their versions.
         if let Some(lost) = self.by_version.insert(version, Arc::clone(start))
-            && let Some(groups) = self.versions.get_mut(&lost.topic)
+            && let Some(groups) = self.version_by_topic_and_group.get_mut(&lost.topic)
         {
             groups.remove(&lost.group);
         }
-        let groups = self.versions.entry(start.topic.clone()).or_default();
+        let groups = self.version_by_topic_and_group.entry(start.topic.clone()).or_default();
         if let Some(replaced) = groups.insert(start.group, version) {
             self.by_version.remove(&replaced);
         }
     }
 
     pub(crate) fn forget_topic(&mut self, topic: &str) {
-        for version in self.versions.remove(topic).unwrap_or_default().values() {
+        for version in self.version_by_topic_and_group.remove(topic).unwrap_or_default().values() {
             self.by_version.remove(version);
         }
     }
 
     pub(crate) fn forget_group(&mut self, group: u32) {
-        self.versions.retain(|_, groups| {
+        self.version_by_topic_and_group.retain(|_, groups| {
             if let Some(version) = groups.remove(&group) {
                 self.by_version.remove(&version);
             }

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - a message below `next` is in flight, or permanently done;
 //! - in a lane (a message group of a FIFO topic) only the first message in flight is available to
-//!   all: the others wait for it, or go to the consumer that has it (`crate::pop::lanes`);
+//!   all: the others wait for it, or go to the consumer that has it (`crate::pop::offsets_by_ordering_key`);
 //! - nonces grow, so the receipt of an earlier delivery never matches a later one;
 //! - time only moves forward, also across restarts, even if the wall clock is set back: no message
 //!   is redelivered early, and none stays invisible for too long.
@@ -15,8 +15,8 @@
 use crate::id_base;
 use crate::interface::Now;
 use crate::peer::QueueId;
-use crate::state::filter_cursors::FilterCursors;
-use crate::state::offset_maps::{DueSet, OffsetMap};
+use crate::state::filter_cursors::PopFilterCursors;
+use crate::state::offset_maps::{BitmaskOffsetMap, OffsetsByVisibleTime};
 use crate::state::pop_ops::PopOp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -25,12 +25,12 @@ use std::rc::Rc;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct InFlightMessage {
     /// End of the invisible time, by [`PopTable::now_ms`].
-    pub(crate) until_ms: i64,
+    pub(crate) invisible_until_ms: i64,
     /// Nonce of the last delivery; 0: no receipt is valid, because the message was never delivered
     /// or was released.
-    pub(crate) nonce: u64,
+    pub(crate) receipt_nonce: u64,
     /// Hash of its message group; 0: unordered.
-    pub(crate) lane: u64,
+    pub(crate) ordering_key_hash: u64,
     /// Number of deliveries so far.
     pub(crate) attempt: u16,
 }
@@ -38,7 +38,12 @@ pub(crate) struct InFlightMessage {
 impl InFlightMessage {
     /// A FIFO message that waits for an earlier one of its message group.
     pub(crate) fn held_back(lane: u64) -> InFlightMessage {
-        InFlightMessage { until_ms: i64::MIN, nonce: 0, lane, attempt: 0 }
+        InFlightMessage {
+            invisible_until_ms: i64::MIN,
+            receipt_nonce: 0,
+            ordering_key_hash: lane,
+            attempt: 0,
+        }
     }
 
     /// The message as it was before its last delivery. It is available at once, ahead of all
@@ -46,13 +51,13 @@ impl InFlightMessage {
     /// invalid, so that one delivery cannot be released twice.
     pub(crate) fn to_released(self) -> InFlightMessage {
         let attempt = self.attempt.saturating_sub(1);
-        InFlightMessage { attempt, ..InFlightMessage::held_back(self.lane) }
+        InFlightMessage { attempt, ..InFlightMessage::held_back(self.ordering_key_hash) }
     }
 
     /// Whether the message is available to all consumers, because a filter skipped it or it was
     /// released.
     pub(crate) fn is_unclaimed(&self) -> bool {
-        self.until_ms == i64::MIN && self.lane == 0
+        self.invisible_until_ms == i64::MIN && self.ordering_key_hash == 0
     }
 }
 
@@ -64,17 +69,17 @@ pub(crate) struct QueuePopState {
     /// is served first, and is not logged.
     delivered_position: u64,
     last_used_ms: i64,
-    messages: OffsetMap<InFlightMessage>,
+    messages: BitmaskOffsetMap<InFlightMessage>,
     /// Deliverable messages, by the time at which they become visible.
-    due: DueSet,
+    by_visible_time: OffsetsByVisibleTime,
     /// The group's maximum deliveries of one message; 0: unknown.
     attempts_max: u16,
-    /// The messages in `due` that were delivered `attempts_max` times.
-    exhausted: BTreeSet<(i64, u64)>,
-    lanes: BTreeMap<u64, BTreeSet<u64>>,
+    /// The messages in `by_visible_time` that were delivered `attempts_max` times.
+    out_of_attempts: BTreeSet<(i64, u64)>,
+    offsets_by_ordering_key: BTreeMap<u64, BTreeSet<u64>>,
     /// Number of [unclaimed](InFlightMessage::is_unclaimed) messages.
-    unclaimed: usize,
-    filter_cursors: FilterCursors,
+    left_for_other_filters: usize,
+    filter_cursors: PopFilterCursors,
 }
 
 impl PartialEq for QueuePopState {
@@ -116,31 +121,31 @@ impl QueuePopState {
 
     /// Number of messages that are left for other filters.
     pub(crate) fn unclaimed_count(&self) -> usize {
-        self.unclaimed
+        self.left_for_other_filters
     }
 
     /// Number of messages that members have, or had.
     pub(crate) fn claimed_count(&self) -> usize {
-        self.messages.len() - self.unclaimed
+        self.messages.len() - self.left_for_other_filters
     }
 
     /// Number of messages that can be redelivered, or wait for another of their lane. Its cost
     /// grows with the messages in flight.
-    pub(crate) fn waiting_count(&self, now_ms: i64) -> usize {
+    pub(crate) fn visible_or_blocked_count(&self, now_ms: i64) -> usize {
         match self.has_blocked_messages() {
-            true => self.messages.count(|message| message.until_ms <= now_ms),
-            false => self.due.range(..=(now_ms, u64::MAX)).count(),
+            true => self.messages.count(|message| message.invisible_until_ms <= now_ms),
+            false => self.by_visible_time.range(..=(now_ms, u64::MAX)).count(),
         }
     }
 
     /// When the next message becomes visible.
     pub(crate) fn next_visible_ms(&self) -> Option<i64> {
-        self.due.first().map(|(until_ms, _)| until_ms)
+        self.by_visible_time.first().map(|(until_ms, _)| until_ms)
     }
 
     /// Messages whose invisible time has expired, earliest first.
     pub(crate) fn expired(&self, now_ms: i64) -> impl Iterator<Item = (u64, InFlightMessage)> + '_ {
-        let expired = self.due.range(..=(now_ms, u64::MAX));
+        let expired = self.by_visible_time.range(..=(now_ms, u64::MAX));
         expired.filter_map(|(_, offset)| Some((offset, *self.messages.get(&offset)?)))
     }
 
@@ -150,34 +155,35 @@ impl QueuePopState {
         filter: &Rc<str>,
         now_ms: i64,
     ) -> impl Iterator<Item = (u64, InFlightMessage)> + '_ {
-        let found = self.filter_cursors.unexamined(filter, &self.due, now_ms);
+        let found = self.filter_cursors.unexamined(filter, &self.by_visible_time, now_ms);
         found.filter_map(|(_, offset)| Some((offset, *self.messages.get(&offset)?)))
     }
 
     /// When the next message that this filter has not skipped becomes visible.
     pub(crate) fn next_visible_for_filter(&self, filter: &Rc<str>) -> Option<i64> {
-        self.filter_cursors.earliest_ms(filter, &self.due)
+        self.filter_cursors.next_unexamined_visible_ms(filter, &self.by_visible_time)
     }
 
     /// Expired messages that have no delivery attempts left.
-    pub(crate) fn exhausted(
+    pub(crate) fn expired_out_of_attempts(
         &self,
         now_ms: i64,
     ) -> impl Iterator<Item = (u64, InFlightMessage)> + '_ {
-        let exhausted = self.exhausted.range(..=(now_ms, u64::MAX));
+        let exhausted = self.out_of_attempts.range(..=(now_ms, u64::MAX));
         exhausted.filter_map(|(_, offset)| Some((*offset, *self.messages.get(offset)?)))
     }
 
     /// The earliest end of invisible time among messages with no attempts left.
     fn next_exhausted_ms(&self) -> Option<i64> {
-        self.exhausted.first().map(|(until_ms, _)| *until_ms)
+        self.out_of_attempts.first().map(|(until_ms, _)| *until_ms)
     }
 
     fn set_attempts_max(&mut self, attempts_max: u16) {
         self.attempts_max = attempts_max;
         let is_exhausted =
             |offset: &u64| self.messages.get(offset).is_some_and(|f| self.is_exhausted(f));
-        self.exhausted = self.due.range(..).filter(|(_, offset)| is_exhausted(offset)).collect();
+        self.out_of_attempts =
+            self.by_visible_time.range(..).filter(|(_, offset)| is_exhausted(offset)).collect();
     }
 
     fn is_exhausted(&self, message: &InFlightMessage) -> bool {
@@ -186,29 +192,32 @@ impl QueuePopState {
 
     /// Whether a message of this lane is in flight.
     pub(crate) fn is_lane_busy(&self, lane: u64) -> bool {
-        lane != 0 && self.lanes.contains_key(&lane)
+        lane != 0 && self.offsets_by_ordering_key.contains_key(&lane)
     }
 
     /// Whether a message of this lane is in flight that comes before `offset`.
     pub(crate) fn is_lane_busy_before(&self, lane: u64, offset: u64) -> bool {
-        let first = self.lanes.get(&lane).and_then(|lane| lane.first());
+        let first = self.offsets_by_ordering_key.get(&lane).and_then(|lane| lane.first());
         first.is_some_and(|first| *first < offset)
     }
 
     /// The first message of a lane that is in flight, from this offset on.
     pub(crate) fn first_in_lane(&self, lane: u64, from: u64) -> Option<(u64, InFlightMessage)> {
-        let offset = *self.lanes.get(&lane)?.range(from..).next()?;
+        let offset = *self.offsets_by_ordering_key.get(&lane)?.range(from..).next()?;
         Some((offset, *self.messages.get(&offset)?))
     }
 
     /// Whether a message waits for another of its lane.
     pub(crate) fn has_blocked_messages(&self) -> bool {
-        self.due.len() < self.messages.len()
+        self.by_visible_time.len() < self.messages.len()
     }
 
     /// The message that a receipt names, if the receipt is still valid.
     pub(crate) fn find_by_receipt(&self, offset: u64, nonce: u64) -> Option<InFlightMessage> {
-        self.messages.get(&offset).filter(|message| nonce != 0 && message.nonce == nonce).copied()
+        self.messages
+            .get(&offset)
+            .filter(|message| nonce != 0 && message.receipt_nonce == nonce)
+            .copied()
     }
 
     /// Messages in flight after an offset, or all, sorted by offset.
@@ -223,7 +232,7 @@ impl QueuePopState {
     /// Changes the state. The log has this op, or gets it in the same step.
     pub(crate) fn apply(&mut self, op: PopOp) {
         match op {
-            PopOp::Begin { next } => {
+            PopOp::StartAt { next } => {
                 let QueuePopState { attempts_max, last_used_ms: used_ms, .. } = *self;
                 *self = QueuePopState {
                     next,
@@ -232,10 +241,10 @@ impl QueuePopState {
                     ..QueuePopState::default()
                 };
             }
-            PopOp::Next { next } => self.next = self.next.max(next),
-            PopOp::Out { offset, message } => self.insert(offset, message),
+            PopOp::AdvanceTo { next } => self.next = self.next.max(next),
+            PopOp::InFlight { offset, message } => self.insert(offset, message),
             PopOp::Done { offset } => self.remove(offset),
-            PopOp::Used { at_ms } => self.last_used_ms = self.last_used_ms.max(at_ms),
+            PopOp::LastUsed { at_ms } => self.last_used_ms = self.last_used_ms.max(at_ms),
         }
     }
 
@@ -245,9 +254,9 @@ impl QueuePopState {
         }
         self.next = self.next.max(offset + 1);
         self.messages.insert(offset, message);
-        self.unclaimed += usize::from(message.is_unclaimed());
-        if message.lane != 0 {
-            let lane = self.lanes.entry(message.lane).or_default();
+        self.left_for_other_filters += usize::from(message.is_unclaimed());
+        if message.ordering_key_hash != 0 {
+            let lane = self.offsets_by_ordering_key.entry(message.ordering_key_hash).or_default();
             let first = lane.first().copied();
             lane.insert(offset);
             match first.filter(|first| *first < offset) {
@@ -260,13 +269,15 @@ impl QueuePopState {
 
     fn remove(&mut self, offset: u64) {
         let Some(message) = self.messages.remove(&offset) else { return };
-        self.unclaimed -= usize::from(message.is_unclaimed());
+        self.left_for_other_filters -= usize::from(message.is_unclaimed());
         self.unschedule(offset, &message);
-        let Some(lane) = self.lanes.get_mut(&message.lane) else { return };
+        let Some(lane) = self.offsets_by_ordering_key.get_mut(&message.ordering_key_hash) else {
+            return;
+        };
         lane.remove(&offset);
         let first = lane.first().copied();
         match first {
-            None => _ = self.lanes.remove(&message.lane),
+            None => _ = self.offsets_by_ordering_key.remove(&message.ordering_key_hash),
             Some(first) => {
                 if let Some(message) = self.messages.get(&first).copied() {
                     self.schedule(first, &message);
@@ -277,17 +288,17 @@ impl QueuePopState {
 
     /// Makes a message deliverable once its invisible time ends.
     fn schedule(&mut self, offset: u64, message: &InFlightMessage) {
-        self.due.insert((message.until_ms, offset));
-        self.filter_cursors.mark_available((message.until_ms, offset));
+        self.by_visible_time.insert((message.invisible_until_ms, offset));
+        self.filter_cursors.mark_available((message.invisible_until_ms, offset));
         if self.is_exhausted(message) {
-            self.exhausted.insert((message.until_ms, offset));
+            self.out_of_attempts.insert((message.invisible_until_ms, offset));
         }
     }
 
     fn unschedule(&mut self, offset: u64, message: &InFlightMessage) {
-        self.due.remove(&(message.until_ms, offset));
-        self.filter_cursors.mark_unavailable((message.until_ms, offset));
-        self.exhausted.remove(&(message.until_ms, offset));
+        self.by_visible_time.remove(&(message.invisible_until_ms, offset));
+        self.filter_cursors.mark_unavailable((message.invisible_until_ms, offset));
+        self.out_of_attempts.remove(&(message.invisible_until_ms, offset));
     }
 
     fn unschedule_offset(&mut self, offset: u64) {
@@ -306,14 +317,14 @@ pub(crate) struct PopTable {
     attempts_max: BTreeMap<u32, u16>,
     /// For each group and queue, the earliest end of invisible time among messages with no attempts
     /// left.
-    exhausted: BTreeSet<(i64, (u32, QueueId))>,
+    dead_letter_schedule: BTreeSet<(i64, (u32, QueueId))>,
     /// Nonce of the last delivery.
-    nonce: u64,
+    last_receipt_nonce: u64,
     in_flight: usize,
     /// Number of in-flight messages that are left for other filters.
-    unclaimed: usize,
+    left_for_other_filters: usize,
     /// The latest time in the log.
-    clock_ms: i64,
+    latest_logged_ms: i64,
     /// When the shard was opened, by the monotonic clock, and the time for pops at that moment.
     opened_us: u64,
     opened_ms: i64,
@@ -321,10 +332,10 @@ pub(crate) struct PopTable {
 
 impl PopTable {
     /// Initializes the pop clock and the nonces for a new epoch.
-    pub(crate) fn open(&mut self, epoch: u32, now: Now) {
+    pub(crate) fn init_clock_and_nonces(&mut self, epoch: u32, now: Now) {
         self.opened_us = now.mono_us;
-        self.opened_ms = now.wall_ms.max(self.clock_ms);
-        self.nonce = id_base::sequence_base(epoch, self.opened_ms);
+        self.opened_ms = now.wall_ms.max(self.latest_logged_ms);
+        self.last_receipt_nonce = id_base::first_receipt_and_version(epoch, self.opened_ms);
     }
 
     /// The time for pops, ms since epoch: it begins with the wall clock when the shard is opened,
@@ -335,23 +346,23 @@ impl PopTable {
 
     /// The latest time seen in the log.
     pub(crate) fn logged_ms(&self) -> i64 {
-        self.clock_ms
+        self.latest_logged_ms
     }
 
     /// Advances the logged time to that of a record.
     pub(crate) fn observe_time(&mut self, at_ms: i64) {
-        self.clock_ms = self.clock_ms.max(at_ms);
+        self.latest_logged_ms = self.latest_logged_ms.max(at_ms);
     }
 
     /// Returns the nonce of a new delivery.
     pub(crate) fn new_nonce(&mut self) -> u64 {
-        self.nonce += 1;
-        self.nonce
+        self.last_receipt_nonce += 1;
+        self.last_receipt_nonce
     }
 
     /// Number of messages that are left for other filters, of all groups and queues.
     pub(crate) fn unclaimed_count(&self) -> usize {
-        self.unclaimed
+        self.left_for_other_filters
     }
 
     /// Records that an available message does not match a filter, and is left to other consumers.
@@ -364,7 +375,11 @@ impl PopTable {
     ) {
         let Some(state) = self.queues.get_mut(&(group, queue)) else { return };
         if let Some(message) = state.messages.get(&offset) {
-            state.filter_cursors.mark_skipped(filter, (message.until_ms, offset), &state.due);
+            state.filter_cursors.mark_skipped(
+                filter,
+                (message.invisible_until_ms, offset),
+                &state.by_visible_time,
+            );
         }
     }
 
@@ -384,13 +399,17 @@ impl PopTable {
             QueuePopState { attempts_max, ..QueuePopState::default() }
         });
         let exhausted_ms = state.next_exhausted_ms();
-        (self.in_flight, self.unclaimed) =
-            (self.in_flight - state.len(), self.unclaimed - state.unclaimed);
+        (self.in_flight, self.left_for_other_filters) = (
+            self.in_flight - state.len(),
+            self.left_for_other_filters - state.left_for_other_filters,
+        );
         state.apply(op);
-        (self.in_flight, self.unclaimed) =
-            (self.in_flight + state.len(), self.unclaimed + state.unclaimed);
+        (self.in_flight, self.left_for_other_filters) = (
+            self.in_flight + state.len(),
+            self.left_for_other_filters + state.left_for_other_filters,
+        );
         update_exhausted_index(
-            &mut self.exhausted,
+            &mut self.dead_letter_schedule,
             (group, queue),
             exhausted_ms,
             state.next_exhausted_ms(),
@@ -407,7 +426,7 @@ impl PopTable {
             let exhausted_ms = state.next_exhausted_ms();
             state.set_attempts_max(attempts_max);
             update_exhausted_index(
-                &mut self.exhausted,
+                &mut self.dead_letter_schedule,
                 *key,
                 exhausted_ms,
                 state.next_exhausted_ms(),
@@ -417,11 +436,11 @@ impl PopTable {
 
     /// The earliest end of invisible time among messages with no attempts left, with its group and
     /// queue.
-    pub(crate) fn next_exhausted(
+    pub(crate) fn next_dead_letter_due(
         &self,
         is_closed: impl Fn(QueueId) -> bool,
     ) -> Option<(i64, (u32, QueueId))> {
-        self.exhausted.iter().find(|(_, (_, queue))| !is_closed(*queue)).copied()
+        self.dead_letter_schedule.iter().find(|(_, (_, queue))| !is_closed(*queue)).copied()
     }
 
     /// Records the log position of the last new message that was delivered.
@@ -457,13 +476,13 @@ impl PopTable {
     }
 
     pub(super) fn forget_if(&mut self, should_remove: impl Fn(u32, QueueId) -> bool) {
-        self.exhausted.retain(|(_, (group, queue))| !should_remove(*group, *queue));
+        self.dead_letter_schedule.retain(|(_, (group, queue))| !should_remove(*group, *queue));
         let in_flight = &mut self.in_flight;
-        let unclaimed = &mut self.unclaimed;
+        let unclaimed = &mut self.left_for_other_filters;
         self.queues.retain(|(group, queue), state| {
             let gone = should_remove(*group, *queue);
             *in_flight -= if gone { state.len() } else { 0 };
-            *unclaimed -= if gone { state.unclaimed } else { 0 };
+            *unclaimed -= if gone { state.left_for_other_filters } else { 0 };
             !gone
         });
     }

@@ -33,8 +33,9 @@ impl LogReplayer {
         corrupt_ranges: &[CorruptRange],
     ) -> BTreeSet<u64> {
         let queues = &self.state.queues;
-        let gaps: BTreeSet<(u32, u32)> =
-            (0..queues.slot_count()).flat_map(|slot| offset_gaps(queues.at(slot))).collect();
+        let gaps: BTreeSet<(u32, u32)> = (0..queues.slot_count())
+            .flat_map(|slot| segments_around_offset_gaps(queues.at(slot)))
+            .collect();
         let is_explained = |segment: &&Segment| {
             self.state.holes.get(segment.base).is_some()
                 || corrupt_ranges
@@ -54,7 +55,7 @@ impl LogReplayer {
 }
 
 /// Pairs of segments between which offsets of this queue are missing.
-fn offset_gaps(queue: &Queue) -> Vec<(u32, u32)> {
+fn segments_around_offset_gaps(queue: &Queue) -> Vec<(u32, u32)> {
     let mut found = Vec::new();
     let mut last: Option<(u32, u64)> = None;
     for (segment, first, end) in queue.offset_ranges() {

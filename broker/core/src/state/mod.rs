@@ -38,23 +38,23 @@ pub(crate) mod trash;
 use crate::clock_jumps::{ClockJump, ClockJumpHistory};
 use crate::discard::DiscardPermit;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
-use crate::hole::{LogHoles, SegmentHoles};
-use crate::peer::{GroupStart, QueueId, RegistryChange, RegistryOp};
+use crate::hole::{PunchedLogHoles, PunchedSegmentHoles};
+use crate::peer::{GroupStartTime, QueueId, RegistryChange, RegistryOp};
 use crate::queue::{ConsumerWaiter, QueueTable};
 use crate::reader::ByteReader;
-use crate::state::compacted::{CompactionIndex, LatestRecord, compaction_key};
-use crate::state::delayed::DelayedCounts;
+use crate::state::compacted::{CompactionIndex, LatestRecordOfKey, compaction_key};
+use crate::state::delayed::DelayedMessageCounts;
 use crate::state::in_flight::PopTable;
 use crate::state::offsets::ConsumerOffsets;
 use crate::state::records::{CommittedOffset, StartOffsetEntry};
 use crate::state::registry::{MetadataRegistry, RegisteredTopic};
 use crate::state::removals::{MessageRemoval, RemovalTable};
-use crate::state::segment_topics::SegmentTopics;
+use crate::state::segment_topics::SegmentRetentionTable;
 use crate::state::sequences::{ProducerSequences, StoredBatch};
 use crate::state::snapshot::SnapshotItem;
-use crate::state::start_offsets::StartOffsets;
+use crate::state::start_offsets::GroupStartOffsets;
 use crate::state::timer_key::TimerKey;
-use crate::state::timer_marks::TimerMarks;
+use crate::state::timer_marks::TimerDeliveryMarks;
 use crate::state::transactions::{
     HalfMessage, ResolvedTransaction, TransactionOutcome, TransactionTable,
 };
@@ -72,24 +72,24 @@ pub(crate) struct ShardState {
     pub(crate) registry: MetadataRegistry,
     pub(crate) offsets: ConsumerOffsets,
     /// Start offsets of consumer groups.
-    pub(crate) start_offsets: StartOffsets,
+    pub(crate) start_offsets: GroupStartOffsets,
     /// Messages that groups have popped.
     pub(crate) pops: PopTable,
     /// Purged messages and handled dead letters.
     pub(crate) removals: RemovalTable,
     /// Which delayed messages were delivered, recalled or copied to the end of the log.
-    pub(crate) timer_marks: TimerMarks,
+    pub(crate) timer_marks: TimerDeliveryMarks,
     /// Number of pending delayed messages, by queue.
-    pub(crate) delayed: DelayedCounts,
+    pub(crate) delayed: DelayedMessageCounts,
     pub(crate) transactions: TransactionTable,
     pub(crate) sequences: ProducerSequences,
     /// The newest message of each key, for compacted topics.
     pub(crate) compacted: CompactionIndex,
     /// Parts of segments whose space was released.
-    pub(crate) holes: LogHoles,
+    pub(crate) holes: PunchedLogHoles,
     pub(crate) clock_jumps: ClockJumpHistory,
     /// Bytes and age of each topic's messages in sealed segments.
-    pub(crate) segment_topics: SegmentTopics,
+    pub(crate) segment_topics: SegmentRetentionTable,
     pub(crate) trash: Trash,
     /// Epoch of the last change of topics or groups.
     last_change_epoch: u32,
@@ -106,11 +106,11 @@ struct DeletedSinceSnapshot {
 
 /// Facts about the log that are needed to apply a record.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ApplyContext<'a> {
+pub(crate) struct RecordReplayContext<'a> {
     /// Bounds of the log's segments: base and end.
-    pub(crate) segments: &'a BTreeMap<u64, u64>,
+    pub(crate) segment_ends_by_base: &'a BTreeMap<u64, u64>,
     /// The log has corrupt ranges, so earlier records may be missing.
-    pub(crate) is_corrupt: bool,
+    pub(crate) log_has_corruption: bool,
 }
 
 impl ShardState {
@@ -120,17 +120,17 @@ impl ShardState {
             queues: QueueTable::default(),
             registry,
             offsets: ConsumerOffsets::default(),
-            start_offsets: StartOffsets::default(),
+            start_offsets: GroupStartOffsets::default(),
             pops: PopTable::default(),
             removals: RemovalTable::default(),
-            timer_marks: TimerMarks::default(),
-            delayed: DelayedCounts::default(),
+            timer_marks: TimerDeliveryMarks::default(),
+            delayed: DelayedMessageCounts::default(),
             transactions: TransactionTable::default(),
             sequences: ProducerSequences::default(),
             compacted: CompactionIndex::default(),
-            holes: LogHoles::default(),
+            holes: PunchedLogHoles::default(),
             clock_jumps: ClockJumpHistory::default(),
-            segment_topics: SegmentTopics::default(),
+            segment_topics: SegmentRetentionTable::default(),
             trash: Trash::default(),
             last_change_epoch: 0,
             deleted: DeletedSinceSnapshot::default(),
@@ -144,7 +144,7 @@ impl ShardState {
     }
 
     /// Ends replay: no more slices of a snapshot follow.
-    pub(crate) fn begin_serving(&mut self) {
+    pub(crate) fn finish_replay(&mut self) {
         self.deleted = DeletedSinceSnapshot::default();
     }
 
@@ -153,7 +153,7 @@ impl ShardState {
         &mut self,
         kind: RecordKind,
         record: &RecordRef<'_>,
-        log: ApplyContext<'_>,
+        log: RecordReplayContext<'_>,
     ) -> Result<(), &'static str> {
         let header = record.header;
         let payload = record.payload;
@@ -161,7 +161,11 @@ impl ShardState {
             RecordKind::Epoch => {}
             RecordKind::Topic | RecordKind::Group => {
                 let change = records::read_change(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
-                return self.apply_change(&change, header.epoch.get(), log.is_corrupt);
+                return self.replay_registry_change(
+                    &change,
+                    header.epoch.get(),
+                    log.log_has_corruption,
+                );
             }
             RecordKind::Offsets => {
                 let at_ms = header.store_ms.get();
@@ -177,11 +181,11 @@ impl ShardState {
                 // Accept an owner of an unknown topic too: the ownership may arrive before the
                 // topic does.
                 if !self.deleted.topics.contains(&owner.queue.topic) {
-                    self.offsets.set_owner(&owner);
+                    self.offsets.set_owner_if_newer(&owner);
                 }
             }
             RecordKind::Begin => {
-                records::read_start_entries(payload, |start| self.apply_start(start))
+                records::read_start_entries(payload, |start| self.apply_start_offset(start))
                     .ok_or(WRITTEN_BY_NEWER_VERSION)?;
             }
             RecordKind::Pop => {
@@ -196,13 +200,14 @@ impl ShardState {
             }
             RecordKind::Removal => {
                 let all = MessageRemoval::read_all(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
-                all.into_iter()
-                    .for_each(|removal| self.apply_removal(removal, &mut DiscardPermit::replay()));
+                all.into_iter().for_each(|removal| {
+                    self.apply_removal(removal, &mut DiscardPermit::for_replay())
+                });
             }
             RecordKind::Timer => self.apply_timer(header, log),
             RecordKind::TimerEnd => {
                 let (key, queue) =
-                    records::read_timer_end(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
+                    records::read_timer_recall(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
                 self.recall_timer(key, queue);
             }
             RecordKind::Half => {
@@ -217,14 +222,14 @@ impl ShardState {
             }
             RecordKind::TransactionEnd => {
                 let (first, is_given_up) =
-                    records::read_transaction_end(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
+                    records::read_rollback_or_give_up(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
                 match is_given_up {
                     true => self.transactions.give_up(first),
                     false => self.roll_back_transaction(first, header.store_ms.get()),
                 }
             }
             RecordKind::Hole => {
-                let hole = SegmentHoles::decode(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
+                let hole = PunchedSegmentHoles::decode(payload).ok_or(WRITTEN_BY_NEWER_VERSION)?;
                 self.holes.insert(hole);
             }
             RecordKind::Leap => {
@@ -237,7 +242,7 @@ impl ShardState {
         Ok(())
     }
 
-    fn apply_change(
+    fn replay_registry_change(
         &mut self,
         change: &RegistryChange,
         epoch: u32,
@@ -254,8 +259,8 @@ impl ShardState {
         if change.version <= self.registry.version() {
             return Ok(());
         }
-        self.registry.skip_to(change.version - 1);
-        self.change_registry(change, &mut DiscardPermit::replay());
+        self.registry.skip_lost_changes_to(change.version - 1);
+        self.change_registry(change, &mut DiscardPermit::for_replay());
         match change.change {
             RegistryOp::TopicDeleted { id } => {
                 self.deleted.topics.insert(id);
@@ -264,13 +269,13 @@ impl ShardState {
                 self.deleted.groups.insert(id);
             }
             RegistryOp::GroupStart(ref start) => {
-                self.clear_offsets(start, &mut DiscardPermit::replay())
+                self.clear_offsets(start, &mut DiscardPermit::for_replay())
             }
             RegistryOp::Topic { .. }
             | RegistryOp::Group { .. }
             | RegistryOp::DeletedElsewhere { .. }
-            | RegistryOp::Drained(_)
-            | RegistryOp::Settings(_)
+            | RegistryOp::BrokerDrained(_)
+            | RegistryOp::ReplicaSetSettings(_)
             | RegistryOp::Function { .. }
             | RegistryOp::User { .. } => {}
         }
@@ -278,10 +283,10 @@ impl ShardState {
     }
 
     /// Applies the record of a delayed message that was stored, or copied to the end of the log.
-    fn apply_timer(&mut self, header: &RecordHeader, log: ApplyContext<'_>) {
+    fn apply_timer(&mut self, header: &RecordHeader, log: RecordReplayContext<'_>) {
         let due_ms = header.deliver_ms.get();
         if let Some(position) = header.offset.get().checked_sub(1) {
-            let within = log.segments.range(..=position).next_back();
+            let within = log.segment_ends_by_base.range(..=position).next_back();
             let base = within.filter(|(_, end)| position < **end).map(|(base, _)| *base);
             self.timer_marks.mark_relocated(base, TimerKey { due_ms, position });
         } else {
@@ -297,7 +302,7 @@ impl ShardState {
             }
         }
         let key = TimerKey { due_ms, position: header.position.get() };
-        self.timer_marks.register(key, header.prefix.length.get());
+        self.timer_marks.register_if_straggler(key, header.prefix.length.get());
     }
 
     /// Restores an item of a snapshot, unless its topic or group was deleted since.
@@ -307,9 +312,11 @@ impl ShardState {
             SnapshotItem::Begin { .. } | SnapshotItem::End { .. } => {}
             SnapshotItem::Hole(hole) => self.holes.insert(hole),
             SnapshotItem::ClockJumps(all) => self.clock_jumps.restore(all),
-            SnapshotItem::Recalled(key) => self.timer_marks.recall(key),
-            SnapshotItem::Fired(key) => self.timer_marks.restore_fired(key),
-            SnapshotItem::Relocated(base, key) => self.timer_marks.mark_relocated(Some(base), key),
+            SnapshotItem::TimerRecalled(key) => self.timer_marks.recall(key),
+            SnapshotItem::TimersFiredThrough(key) => self.timer_marks.restore_fired(key),
+            SnapshotItem::TimersRelocated(base, key) => {
+                self.timer_marks.mark_relocated(Some(base), key)
+            }
             SnapshotItem::Straggler(key, bytes) => self.timer_marks.restore_straggler(key, bytes),
             SnapshotItem::DelayedRange(first, last) => self.delayed.clear_range(first, last),
             SnapshotItem::DelayedCount(queue, count) => self.delayed.restore(queue, count),
@@ -332,19 +339,19 @@ impl ShardState {
                     self.offsets.restore(group, queue, progress);
                 }
             }
-            SnapshotItem::StartOffset(start) => self.apply_start(start),
+            SnapshotItem::StartOffset(start) => self.apply_start_offset(start),
             SnapshotItem::Pop(group, queue, op) => {
                 if !deleted.contains(group, queue) {
                     self.pops.apply(group, queue, op);
                 }
             }
             SnapshotItem::Removal(removal) => {
-                self.apply_removal(removal, &mut DiscardPermit::replay())
+                self.apply_removal(removal, &mut DiscardPermit::for_replay())
             }
             SnapshotItem::Trashed(entry) => self.trash.insert(entry),
-            SnapshotItem::Freed(key) => _ = self.trash.remove(key),
+            SnapshotItem::TrashFreed(key) => _ = self.trash.remove(key),
             SnapshotItem::PopTime(at_ms) => self.pops.observe_time(at_ms),
-            SnapshotItem::Half(first, half) => {
+            SnapshotItem::OpenTransaction(first, half) => {
                 if !deleted.topics.contains(&half.queue.topic) {
                     self.transactions.begin(first, half);
                 }
@@ -377,7 +384,7 @@ impl ShardState {
     }
 
     /// Records a group's start, unless the group or the topic was deleted.
-    fn apply_start(&mut self, start: StartOffsetEntry) {
+    fn apply_start_offset(&mut self, start: StartOffsetEntry) {
         let is_deleted = match start {
             StartOffsetEntry::Queue { group, queue, .. } => self.deleted.contains(group, queue),
             StartOffsetEntry::Topic { group, at_ms, .. } => {
@@ -447,7 +454,7 @@ impl ShardState {
             && let Some(key) = compaction_key(queue, record)
         {
             let bytes = record.header.prefix.length.get();
-            self.compacted.put(topic, position, LatestRecord { key, bytes });
+            self.compacted.put(topic, position, LatestRecordOfKey { key, bytes });
         }
     }
 
@@ -492,7 +499,10 @@ impl ShardState {
     }
 
     /// Counts of a topic's delayed and half messages, by queue. A queue may appear more than once.
-    pub(crate) fn pending_counts(&self, topic: u32) -> impl Iterator<Item = (QueueId, u64)> {
+    pub(crate) fn delayed_and_half_counts(
+        &self,
+        topic: u32,
+    ) -> impl Iterator<Item = (QueueId, u64)> {
         let is_of_topic = move |(id, _): &(QueueId, u64)| id.topic == topic;
         let delayed = self.delayed.iter_from(QueueId { topic, queue: 0 }).take_while(is_of_topic);
         let halves = self.transactions.open_after(None).map(|(_, half)| (half.queue, 1));
@@ -509,10 +519,10 @@ impl ShardState {
         self.segment_topics.expire_through(topic, segment);
         for slot in self.queues.slots_of(topic).to_vec() {
             let queue = self.queues.at_mut(slot);
-            let min = queue.min;
-            queue.expire(segment + 1, permit);
-            assert!(queue.min >= min, "the first offset never moves back");
-            assert!(queue.min <= queue.visible.max(min), "only visible messages expire");
+            let min = queue.min_offset;
+            queue.expire_segments_before(segment + 1, permit);
+            assert!(queue.min_offset >= min, "the first offset never moves back");
+            assert!(queue.min_offset <= queue.visible_end.max(min), "only visible messages expire");
         }
     }
 
@@ -523,7 +533,7 @@ impl ShardState {
         topic: u32,
         permit: &mut DiscardPermit<'_>,
     ) -> Vec<ConsumerWaiter> {
-        permit.count(self.pending_counts(topic).map(|(_, count)| count).sum());
+        permit.count_discarded(self.delayed_and_half_counts(topic).map(|(_, count)| count).sum());
         self.offsets.forget_topic(topic);
         self.start_offsets.forget_topic(topic);
         self.pops.forget_topic(topic);
@@ -537,10 +547,11 @@ impl ShardState {
     }
 
     /// Removes a group's progress in a topic, if this change deletes its offsets.
-    pub(crate) fn clear_offsets(&mut self, start: &GroupStart, _: &mut DiscardPermit<'_>) {
-        if start.cleared_topic != 0 {
-            let is_cleared =
-                |group, queue: QueueId| group == start.group && queue.topic == start.cleared_topic;
+    pub(crate) fn clear_offsets(&mut self, start: &GroupStartTime, _: &mut DiscardPermit<'_>) {
+        if start.offsets_cleared_topic != 0 {
+            let is_cleared = |group, queue: QueueId| {
+                group == start.group && queue.topic == start.offsets_cleared_topic
+            };
             self.offsets.forget_unowned(is_cleared);
             self.pops.forget_if(is_cleared);
             self.start_offsets.forget_start(start);

@@ -53,7 +53,7 @@ impl ShardState {
         let moved =
             self.registry.topics().filter_map(|it| Some((it.id, it.settings.moves.clone()?)));
         for (topic, moves) in moved.collect::<Vec<_>>() {
-            self.forget_moved_queues(topic, &moves, None, &mut DiscardPermit::replay());
+            self.forget_moved_queues(topic, &moves, None, &mut DiscardPermit::for_replay());
         }
     }
 
@@ -85,7 +85,7 @@ impl ShardState {
         for id in moved {
             let Some(slot) = self.queues.slot(id) else { continue };
             let queue = self.queues.at_mut(slot);
-            queue.visible = queue.next;
+            queue.visible_end = queue.next;
             let before = queue.next;
             self.apply_removal(MessageRemoval::Purged { queue: id, before }, permit);
         }

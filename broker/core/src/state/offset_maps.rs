@@ -10,11 +10,11 @@ use std::collections::btree_map::Entry;
 use std::ops::{Bound, RangeBounds};
 
 /// Sort key of a deliverable message: the end of its invisible time, and its offset.
-pub(super) type DueKey = (i64, u64);
+pub(super) type VisibleTimeAndOffset = (i64, u64);
 
 /// A map from offsets to values that stores a value once for neighbouring offsets.
 #[derive(Debug, Clone)]
-pub(super) struct OffsetMap<V> {
+pub(super) struct BitmaskOffsetMap<V> {
     /// By first offset: each value with the mask of its offsets.
     words: BTreeMap<u64, Vec<(u64, V)>>,
     len: usize,
@@ -22,9 +22,9 @@ pub(super) struct OffsetMap<V> {
 
 /// A set of offsets, sorted by a time that neighbours share.
 #[derive(Debug, Default, Clone)]
-pub(super) struct DueSet {
+pub(super) struct OffsetsByVisibleTime {
     /// Bit masks, by time and first offset.
-    words: BTreeMap<DueKey, u64>,
+    words: BTreeMap<VisibleTimeAndOffset, u64>,
     len: usize,
 }
 
@@ -46,13 +46,13 @@ fn value_in<V>(word: &[(u64, V)], offset: u64) -> Option<&V> {
     word.iter().find(|(mask, _)| mask & word_and_bit(offset).1 != 0).map(|(_, value)| value)
 }
 
-impl<V> Default for OffsetMap<V> {
+impl<V> Default for BitmaskOffsetMap<V> {
     fn default() -> Self {
-        OffsetMap { words: BTreeMap::new(), len: 0 }
+        BitmaskOffsetMap { words: BTreeMap::new(), len: 0 }
     }
 }
 
-impl<V: Copy + PartialEq> OffsetMap<V> {
+impl<V: Copy + PartialEq> BitmaskOffsetMap<V> {
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -109,24 +109,24 @@ impl<V: Copy + PartialEq> OffsetMap<V> {
     }
 }
 
-impl DueSet {
+impl OffsetsByVisibleTime {
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn first(&self) -> Option<DueKey> {
+    pub(super) fn first(&self) -> Option<VisibleTimeAndOffset> {
         let ((ms, first), mask) = self.words.first_key_value()?;
         Some((*ms, mask_offsets(*first, *mask).next()?))
     }
 
-    pub(super) fn insert(&mut self, (ms, offset): DueKey) {
+    pub(super) fn insert(&mut self, (ms, offset): VisibleTimeAndOffset) {
         let (first, bit) = word_and_bit(offset);
         let mask = self.words.entry((ms, first)).or_default();
         self.len += usize::from(*mask & bit == 0);
         *mask |= bit;
     }
 
-    pub(super) fn remove(&mut self, &(ms, offset): &DueKey) {
+    pub(super) fn remove(&mut self, &(ms, offset): &VisibleTimeAndOffset) {
         let (first, bit) = word_and_bit(offset);
         let Entry::Occupied(mut mask) = self.words.entry((ms, first)) else { return };
         self.len -= usize::from(mask.get() & bit != 0);
@@ -137,8 +137,11 @@ impl DueSet {
     }
 
     /// The keys within a range, sorted.
-    pub(super) fn range(&self, range: impl RangeBounds<DueKey>) -> impl Iterator<Item = DueKey> {
-        let from = (range.start_bound().cloned(), Bound::<DueKey>::Unbounded);
+    pub(super) fn range(
+        &self,
+        range: impl RangeBounds<VisibleTimeAndOffset>,
+    ) -> impl Iterator<Item = VisibleTimeAndOffset> {
+        let from = (range.start_bound().cloned(), Bound::<VisibleTimeAndOffset>::Unbounded);
         let start = match from.0 {
             Bound::Included((ms, offset)) | Bound::Excluded((ms, offset)) => {
                 (ms, word_and_bit(offset).0)
@@ -155,16 +158,16 @@ impl DueSet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmq_schema::placement::mix;
+    use ringmq_schema::placement::mix_bits;
     use std::collections::BTreeSet;
 
     #[test]
     fn random_changes_agree_with_the_standard_collections() {
-        let mut map = OffsetMap::default();
+        let mut map = BitmaskOffsetMap::default();
         let mut map_model = BTreeMap::new();
-        let mut set = DueSet::default();
+        let mut set = OffsetsByVisibleTime::default();
         let mut set_model = BTreeSet::new();
-        let draw = |seed: u64| ((mix(seed) >> 32) as i64 % 3, u64::MAX - mix(seed) % 150);
+        let draw = |seed: u64| ((mix_bits(seed) >> 32) as i64 % 3, u64::MAX - mix_bits(seed) % 150);
         for step in 0..6000 {
             let due @ (ms, offset) = draw(step);
             assert_eq!(map.get(&offset), map_model.get(&offset));

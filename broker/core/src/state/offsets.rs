@@ -16,16 +16,16 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) struct ConsumerProgress {
     pub(crate) committed: Option<u64>,
     /// How often the message at the committed offset was delivered and not consumed.
-    pub(crate) attempts: u16,
+    pub(crate) failed_attempts: u16,
     pub(crate) committed_ms: i64,
     /// The member that owns the queue; 0: none.
     pub(crate) owner: GroupMemberId,
     pub(crate) generation: u32,
     /// First offset that was not sent to the owner. It is not in the log: the owner's next fetch
     /// supplies it.
-    pub(crate) fetched: Option<u64>,
+    pub(crate) next_fetch_offset: Option<u64>,
     /// No consumer has continued at the offset of the last reset yet. It is not in the log.
-    pub(crate) is_reset: bool,
+    pub(crate) is_reset_pending: bool,
 }
 
 /// Committed offsets and queue owners, by group and queue.
@@ -70,7 +70,7 @@ impl ConsumerOffsets {
         };
         let is_owner = progress.owner == member && progress.generation == generation;
         if is_owner || generation == 0 && (progress.owner == 0 || progress.owner == member) {
-            progress.fetched = Some(offset);
+            progress.next_fetch_offset = Some(offset);
         }
         // A reader that is not a member may read everything.
         is_owner || generation == 0
@@ -87,7 +87,7 @@ impl ConsumerOffsets {
         if let Some(progress) = self.entries.get_mut(&(group, queue))
             && (progress.owner == member || progress.owner == 0)
         {
-            progress.fetched = Some(offset);
+            progress.next_fetch_offset = Some(offset);
         }
     }
 
@@ -101,29 +101,29 @@ impl ConsumerOffsets {
     /// Moves a committed offset forwards, or records another attempt at the message there. Returns
     /// `false` if that was known already.
     pub(crate) fn commit(&mut self, commit: CommittedOffset, now_ms: i64) -> bool {
-        let CommittedOffset { group, queue, offset, attempts } = commit;
+        let CommittedOffset { group, queue, offset, failed_attempts: attempts } = commit;
         let progress = self.entries.entry((group, queue)).or_default();
-        (progress.committed_ms, progress.is_reset) = (now_ms, false);
-        let known = progress.committed.map(|committed| (committed, progress.attempts));
+        (progress.committed_ms, progress.is_reset_pending) = (now_ms, false);
+        let known = progress.committed.map(|committed| (committed, progress.failed_attempts));
         if known.is_some_and(|known| known >= (offset, attempts)) {
             return false;
         }
-        (progress.committed, progress.attempts) = (Some(offset), attempts);
+        (progress.committed, progress.failed_attempts) = (Some(offset), attempts);
         true
     }
 
     /// Sets a committed offset, forwards or backwards.
     pub(crate) fn reset(&mut self, to: CommittedOffset, now_ms: i64) {
         let progress = self.entries.entry((to.group, to.queue)).or_default();
-        (progress.committed, progress.attempts) = (Some(to.offset), to.attempts);
+        (progress.committed, progress.failed_attempts) = (Some(to.offset), to.failed_attempts);
         progress.committed_ms = now_ms;
-        progress.fetched = None;
+        progress.next_fetch_offset = None;
     }
 
     /// Sets whether non-member consumers have yet to pick up an offset reset.
     pub(crate) fn set_reset_pending(&mut self, group: u32, queue: QueueId, is_pending: bool) {
         if let Some(progress) = self.entries.get_mut(&(group, queue)) {
-            progress.is_reset = is_pending;
+            progress.is_reset_pending = is_pending;
         }
     }
 
@@ -137,12 +137,12 @@ impl ConsumerOffsets {
         for ((group, queue), progress) in &mut self.entries {
             let end = end(*queue);
             if progress.committed.is_some_and(|committed| committed > end) {
-                (progress.committed, progress.attempts) = (Some(end), 0);
+                (progress.committed, progress.failed_attempts) = (Some(end), 0);
                 rewound.push(CommittedOffset {
                     group: *group,
                     queue: *queue,
                     offset: end,
-                    attempts: 0,
+                    failed_attempts: 0,
                 });
             }
         }
@@ -150,14 +150,14 @@ impl ConsumerOffsets {
     }
 
     /// Sets the owner if the generation is newer than the known one.
-    pub(crate) fn set_owner(&mut self, owner: &QueueOwnership) -> bool {
+    pub(crate) fn set_owner_if_newer(&mut self, owner: &QueueOwnership) -> bool {
         let progress = self.entries.entry((owner.group, owner.queue)).or_default();
         if owner.generation <= progress.generation {
             return false;
         }
         progress.owner = owner.member;
         progress.generation = owner.generation;
-        progress.fetched = None;
+        progress.next_fetch_offset = None;
         true
     }
 
@@ -225,21 +225,26 @@ mod tests {
         let mut offsets = ConsumerOffsets::default();
         assert!(offsets.may_consume(1, QUEUE, 7, 0), "nobody owns it");
         let owner = QueueOwnership { group: 1, queue: QUEUE, member: 7, generation: 3 };
-        assert!(offsets.set_owner(&owner));
-        assert!(!offsets.set_owner(&owner), "the same generation once");
+        assert!(offsets.set_owner_if_newer(&owner));
+        assert!(!offsets.set_owner_if_newer(&owner), "the same generation once");
         assert!(offsets.may_consume(1, QUEUE, 7, 3));
         for (member, generation) in [(7, 2), (7, 4), (8, 3), (7, 0), (0, 0)] {
             assert!(!offsets.may_consume(1, QUEUE, member, generation));
         }
-        let at = |offset, attempts| CommittedOffset { group: 1, queue: QUEUE, offset, attempts };
+        let at = |offset, attempts| CommittedOffset {
+            group: 1,
+            queue: QUEUE,
+            offset,
+            failed_attempts: attempts,
+        };
         assert!(offsets.commit(at(5, 0), 0));
         assert!(!offsets.commit(at(4, 0), 0) && !offsets.commit(at(4, 9), 0));
         assert_eq!(offsets.get(1, QUEUE).committed, Some(5));
         assert!(offsets.commit(at(5, 2), 0));
         assert!(!offsets.commit(at(5, 1), 0) && !offsets.commit(at(5, 2), 0));
-        assert_eq!(offsets.get(1, QUEUE).attempts, 2);
+        assert_eq!(offsets.get(1, QUEUE).failed_attempts, 2);
         assert!(offsets.commit(at(6, 0), 0));
-        assert_eq!(offsets.get(1, QUEUE).attempts, 0, "those of another message");
+        assert_eq!(offsets.get(1, QUEUE).failed_attempts, 0, "those of another message");
         offsets.reset(at(2, 0), 0);
         assert_eq!(offsets.get(1, QUEUE).committed, Some(2));
     }

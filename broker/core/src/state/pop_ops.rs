@@ -23,25 +23,25 @@ const RUN_LENGTH_MAX: u32 = 1 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PopOp {
     /// The group starts at `next`, with nothing in flight.
-    Begin { next: u64 },
+    StartAt { next: u64 },
     /// Messages below `next` are done unless they are in flight.
-    Next { next: u64 },
+    AdvanceTo { next: u64 },
     /// The message is in flight, with this state.
-    Out { offset: u64, message: InFlightMessage },
+    InFlight { offset: u64, message: InFlightMessage },
     /// The message is acknowledged or otherwise finished.
     Done { offset: u64 },
     /// The group used the queue at this time. A reader gets it before the queue's other ops. Only a copy of
     /// older state writes it: otherwise it is the time of the record.
-    Used { at_ms: i64 },
+    LastUsed { at_ms: i64 },
 }
 
 /// Consecutive offsets with the same change, to which more may be added.
 #[derive(Debug, Clone, Copy)]
-struct OffsetRun {
+struct SameOpOffsetRun {
     first: u64,
     count: u32,
     /// `None`: the messages are done.
-    message: Option<InFlightMessage>,
+    in_flight_state: Option<InFlightMessage>,
 }
 
 /// Writes the payload of a `Pop` record.
@@ -50,17 +50,17 @@ pub(crate) struct PopOpWriter {
     bytes: Vec<u8>,
     group: u32,
     queue: Option<QueueId>,
-    run: Option<OffsetRun>,
+    open_run: Option<SameOpOffsetRun>,
     now_ms: i64,
     /// The last timestamp written to `bytes`.
-    time_ms: i64,
+    last_written_ms: i64,
 }
 
 impl PopOpWriter {
     pub(crate) fn new(group: u32, now_ms: i64) -> PopOpWriter {
         let mut bytes = vec![VERSION, 7];
         bytes.extend_from_slice(&now_ms.to_le_bytes());
-        PopOpWriter { bytes, group, queue: None, run: None, now_ms, time_ms: now_ms }
+        PopOpWriter { bytes, group, queue: None, open_run: None, now_ms, last_written_ms: now_ms }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -81,7 +81,7 @@ impl PopOpWriter {
     }
 
     pub(crate) fn add(&mut self, queue: QueueId, op: PopOp) {
-        if let PopOp::Used { at_ms } = op {
+        if let PopOp::LastUsed { at_ms } = op {
             self.set_time(at_ms);
         }
         if self.queue != Some(queue) {
@@ -93,18 +93,18 @@ impl PopOpWriter {
             self.put_u32(queue.queue);
         }
         match op {
-            PopOp::Begin { next } => self.put_tagged(2, next),
-            PopOp::Next { next } => self.put_tagged(3, next),
-            PopOp::Out { offset, message } if message.lane != 0 => {
+            PopOp::StartAt { next } => self.put_tagged(2, next),
+            PopOp::AdvanceTo { next } => self.put_tagged(3, next),
+            PopOp::InFlight { offset, message } if message.ordering_key_hash != 0 => {
                 self.flush_run();
                 self.bytes.push(5);
                 self.put_u64(offset);
                 self.put_in_flight(&message);
-                self.put_u64(message.lane);
+                self.put_u64(message.ordering_key_hash);
             }
-            PopOp::Out { offset, message } => self.extend_run(offset, Some(message)),
+            PopOp::InFlight { offset, message } => self.extend_run(offset, Some(message)),
             PopOp::Done { offset } => self.extend_run(offset, None),
-            PopOp::Used { .. } => {}
+            PopOp::LastUsed { .. } => {}
         }
     }
 
@@ -115,16 +115,16 @@ impl PopOpWriter {
     }
 
     fn set_time(&mut self, at_ms: i64) {
-        if self.time_ms != at_ms {
+        if self.last_written_ms != at_ms {
             self.put_tagged(7, at_ms as u64);
-            self.time_ms = at_ms;
+            self.last_written_ms = at_ms;
             self.queue = None;
         }
     }
 
     fn extend_run(&mut self, offset: u64, message: Option<InFlightMessage>) {
-        if let Some(run) = &mut self.run
-            && run.message == message
+        if let Some(run) = &mut self.open_run
+            && run.in_flight_state == message
             && run.first + u64::from(run.count) == offset
             && run.count < RUN_LENGTH_MAX
         {
@@ -132,11 +132,14 @@ impl PopOpWriter {
             return;
         }
         self.flush_run();
-        self.run = Some(OffsetRun { first: offset, count: 1, message });
+        self.open_run = Some(SameOpOffsetRun { first: offset, count: 1, in_flight_state: message });
     }
 
     fn flush_run(&mut self) {
-        let Some(OffsetRun { first, count, message }) = self.run.take() else { return };
+        let Some(SameOpOffsetRun { first, count, in_flight_state: message }) = self.open_run.take()
+        else {
+            return;
+        };
         self.bytes.push(if message.is_some() { 4 } else { 6 });
         self.put_u64(first);
         self.put_u32(count);
@@ -152,8 +155,8 @@ impl PopOpWriter {
     }
 
     fn put_in_flight(&mut self, message: &InFlightMessage) {
-        self.bytes.extend_from_slice(&message.until_ms.to_le_bytes());
-        self.put_u64(message.nonce);
+        self.bytes.extend_from_slice(&message.invisible_until_ms.to_le_bytes());
+        self.put_u64(message.receipt_nonce);
         self.bytes.extend_from_slice(&message.attempt.to_le_bytes());
     }
 
@@ -184,7 +187,7 @@ pub(crate) fn read_pop_ops(
             let group = reader.u32()?;
             let queue = QueueId { topic: reader.u32()?, queue: reader.u32()? };
             current_queue = Some((group, queue));
-            visit(group, queue, PopOp::Used { at_ms: written_ms });
+            visit(group, queue, PopOp::LastUsed { at_ms: written_ms });
             continue;
         }
         if tag == 7 {
@@ -193,8 +196,8 @@ pub(crate) fn read_pop_ops(
         }
         let (group, queue) = current_queue?;
         match tag {
-            2 => visit(group, queue, PopOp::Begin { next: reader.u64()? }),
-            3 => visit(group, queue, PopOp::Next { next: reader.u64()? }),
+            2 => visit(group, queue, PopOp::StartAt { next: reader.u64()? }),
+            3 => visit(group, queue, PopOp::AdvanceTo { next: reader.u64()? }),
             4 | 6 => {
                 let first = reader.u64()?;
                 let count = reader.u32()?;
@@ -204,7 +207,7 @@ pub(crate) fn read_pop_ops(
                 }
                 for offset in first..first + u64::from(count) {
                     let op = match message {
-                        Some(message) => PopOp::Out { offset, message },
+                        Some(message) => PopOp::InFlight { offset, message },
                         None => PopOp::Done { offset },
                     };
                     visit(group, queue, op);
@@ -213,8 +216,8 @@ pub(crate) fn read_pop_ops(
             5 => {
                 let offset = reader.u64()?;
                 let message = read_in_flight(&mut reader)?;
-                let message = InFlightMessage { lane: reader.u64()?, ..message };
-                visit(group, queue, PopOp::Out { offset, message });
+                let message = InFlightMessage { ordering_key_hash: reader.u64()?, ..message };
+                visit(group, queue, PopOp::InFlight { offset, message });
             }
             _ => return None,
         }
@@ -226,5 +229,10 @@ fn read_in_flight(reader: &mut ByteReader<'_>) -> Option<InFlightMessage> {
     let until_ms = reader.u64()? as i64;
     let nonce = reader.u64()?;
     let attempt = u16::from_le_bytes(reader.take(2)?.try_into().ok()?);
-    Some(InFlightMessage { until_ms, nonce, lane: 0, attempt })
+    Some(InFlightMessage {
+        invisible_until_ms: until_ms,
+        receipt_nonce: nonce,
+        ordering_key_hash: 0,
+        attempt,
+    })
 }

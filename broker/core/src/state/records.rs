@@ -30,7 +30,7 @@ pub(crate) struct CommittedOffset {
     pub(crate) queue: QueueId,
     pub(crate) offset: u64,
     /// How often the message at `offset` was delivered without being consumed.
-    pub(crate) attempts: u16,
+    pub(crate) failed_attempts: u16,
 }
 
 /// Version of `Offsets` records that have attempts.
@@ -45,7 +45,7 @@ pub(crate) fn write_offsets(entries: &[CommittedOffset]) -> Vec<u8> {
         out.extend_from_slice(&entry.queue.topic.to_le_bytes());
         out.extend_from_slice(&entry.queue.queue.to_le_bytes());
         out.extend_from_slice(&entry.offset.to_le_bytes());
-        out.extend_from_slice(&entry.attempts.to_le_bytes());
+        out.extend_from_slice(&entry.failed_attempts.to_le_bytes());
     }
     out
 }
@@ -62,7 +62,7 @@ pub(super) fn read_offsets(payload: &[u8], mut visit: impl FnMut(CommittedOffset
             group: reader.u32()?,
             queue: QueueId { topic: reader.u32()?, queue: reader.u32()? },
             offset: reader.u64()?,
-            attempts: if version == VERSION { 0 } else { reader.u16()? },
+            failed_attempts: if version == VERSION { 0 } else { reader.u16()? },
         });
     }
     Some(())
@@ -72,7 +72,7 @@ pub(super) fn read_offsets(payload: &[u8], mut visit: impl FnMut(CommittedOffset
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StartOffsetEntry {
     /// The queue's end offset when the group started in its topic.
-    Queue { group: u32, queue: QueueId, end: u64 },
+    Queue { group: u32, queue: QueueId, end_offset_at_start: u64 },
     /// The time at which the group started in a topic.
     Topic { group: u32, topic_hash: u64, at_ms: i64 },
 }
@@ -80,7 +80,7 @@ pub(crate) enum StartOffsetEntry {
 /// Adds an entry to the payload of a `Begin` record or to a slice of a snapshot.
 pub(crate) fn write_start_entry(entry: &StartOffsetEntry, out: &mut Vec<u8>) {
     match entry {
-        StartOffsetEntry::Queue { group, queue, end } => {
+        StartOffsetEntry::Queue { group, queue, end_offset_at_start: end } => {
             out.push(1);
             out.extend_from_slice(&group.to_le_bytes());
             out.extend_from_slice(&queue.topic.to_le_bytes());
@@ -102,7 +102,7 @@ pub(crate) fn read_start_entry(reader: &mut ByteReader<'_>) -> Option<StartOffse
         1 => StartOffsetEntry::Queue {
             group: reader.u32()?,
             queue: QueueId { topic: reader.u32()?, queue: reader.u32()? },
-            end: reader.u64()?,
+            end_offset_at_start: reader.u64()?,
         },
         2 => StartOffsetEntry::Topic {
             group: reader.u32()?,
@@ -157,7 +157,7 @@ pub(crate) fn read_owner(payload: &[u8]) -> Option<QueueOwnership> {
 }
 
 /// Encodes the payload of a `TimerEnd` record: `i64 due, u64 position, u32 topic, u32 queue`.
-pub(crate) fn write_timer_end(due_ms: i64, position: u64, queue: QueueId) -> Vec<u8> {
+pub(crate) fn write_timer_recall(due_ms: i64, position: u64, queue: QueueId) -> Vec<u8> {
     let mut out = vec![VERSION];
     out.extend_from_slice(&due_ms.to_le_bytes());
     out.extend_from_slice(&position.to_le_bytes());
@@ -166,8 +166,8 @@ pub(crate) fn write_timer_end(due_ms: i64, position: u64, queue: QueueId) -> Vec
     out
 }
 
-/// Reads what [`write_timer_end`] wrote.
-pub(crate) fn read_timer_end(payload: &[u8]) -> Option<(TimerKey, QueueId)> {
+/// Reads what [`write_timer_recall`] wrote.
+pub(crate) fn read_timer_recall(payload: &[u8]) -> Option<(TimerKey, QueueId)> {
     let mut reader = ByteReader(payload);
     reader.check_version()?;
     let key = TimerKey { due_ms: reader.u64()? as i64, position: reader.u64()? };
@@ -180,15 +180,15 @@ pub(crate) fn read_timer_end(payload: &[u8]) -> Option<(TimerKey, QueueId)> {
 
 /// Encodes the payload of a `TransactionEnd` record: a rollback, or (`is_given_up`) the end of
 /// check-backs. `transaction_id` is the original position of the half message.
-pub(crate) fn write_transaction_end(transaction_id: u64, is_given_up: bool) -> Vec<u8> {
+pub(crate) fn write_rollback_or_give_up(transaction_id: u64, is_given_up: bool) -> Vec<u8> {
     let mut out = vec![VERSION];
     out.extend_from_slice(&transaction_id.to_le_bytes());
     out.push(u8::from(is_given_up));
     out
 }
 
-/// Reads what [`write_transaction_end`] wrote.
-pub(crate) fn read_transaction_end(payload: &[u8]) -> Option<(u64, bool)> {
+/// Reads what [`write_rollback_or_give_up`] wrote.
+pub(crate) fn read_rollback_or_give_up(payload: &[u8]) -> Option<(u64, bool)> {
     let mut reader = ByteReader(payload);
     reader.check_version()?;
     Some((reader.u64()?, reader.u8()? != 0))
@@ -271,7 +271,7 @@ mod tests {
     fn start_entries_round_trip() {
         let queue = QueueId { topic: 1, queue: 2 };
         let entries = [
-            StartOffsetEntry::Queue { group: 9, queue, end: 77 },
+            StartOffsetEntry::Queue { group: 9, queue, end_offset_at_start: 77 },
             StartOffsetEntry::Topic { group: 9, topic_hash: u64::MAX, at_ms: -5 },
         ];
         let bytes = write_start_entries(&entries);
@@ -284,7 +284,7 @@ mod tests {
     #[test]
     fn offsets_and_owners_round_trip() {
         let queue = QueueId { topic: 1, queue: 2 };
-        let entries = [CommittedOffset { group: 9, queue, offset: 77, attempts: 3 }; 3];
+        let entries = [CommittedOffset { group: 9, queue, offset: 77, failed_attempts: 3 }; 3];
         let mut read = Vec::new();
         read_offsets(&write_offsets(&entries), |entry| read.push(entry)).unwrap();
         assert_eq!(read, entries);
@@ -292,15 +292,15 @@ mod tests {
         let old = [&[1, 9, 0, 0, 0][..], &write_offsets(&entries)[5..21]].concat();
         read.clear();
         read_offsets(&old, |entry| read.push(entry)).unwrap();
-        assert_eq!(read, [CommittedOffset { attempts: 0, ..entries[0] }]);
+        assert_eq!(read, [CommittedOffset { failed_attempts: 0, ..entries[0] }]);
         let owner = QueueOwnership { group: 9, queue, member: 1 << 100, generation: 4 };
         let bytes = write_owner(&owner);
         assert_eq!(read_owner(&bytes), Some(owner));
         assert_eq!(read_owner(&bytes[..bytes.len() - 1]), None);
-        let bytes = write_timer_end(-5, 4104, queue);
+        let bytes = write_timer_recall(-5, 4104, queue);
         let key = TimerKey { due_ms: -5, position: 4104 };
-        assert_eq!(read_timer_end(&bytes), Some((key, queue)));
-        assert_eq!(read_timer_end(&bytes[..bytes.len() - 1]), None);
-        assert_eq!(read_timer_end(&bytes[..17]), Some((key, QueueId { topic: 0, queue: 0 })));
+        assert_eq!(read_timer_recall(&bytes), Some((key, queue)));
+        assert_eq!(read_timer_recall(&bytes[..bytes.len() - 1]), None);
+        assert_eq!(read_timer_recall(&bytes[..17]), Some((key, QueueId { topic: 0, queue: 0 })));
     }
 }

@@ -10,15 +10,15 @@
 
 mod repair;
 
-use crate::definition::ObjectDefinition;
+use crate::definition::TopicOrGroupDefinition;
 use crate::peer::{
-    DefinitionOrigin, GroupSettings, GroupStart, QueueId, RegistryChange, RegistryEntries,
+    DefinitionOrigin, GroupSettings, GroupStartTime, QueueId, RegistryChange, RegistryFieldEntries,
     RegistryOp, TopicSettings,
 };
-use crate::settings::SharedSettings;
+use crate::settings::ReplicaSetSettings;
 use crate::state::accounts::UserAccounts;
 use crate::state::functions::FunctionRegistry;
-use crate::state::group_starts::GroupStarts;
+use crate::state::group_starts::GroupStartTimes;
 use crate::state::tombstones::Tombstones;
 use crate::topic_moves::TopicMoves;
 use ringmq_schema::places::QueuePlaces;
@@ -35,7 +35,7 @@ pub(crate) struct RegisteredTopic {
     pub(crate) version: u64,
     pub(crate) origin: DefinitionOrigin,
     pub(crate) settings: TopicSettings,
-    pub(crate) entries: RegistryEntries,
+    pub(crate) entries: RegistryFieldEntries,
 }
 
 impl RegisteredTopic {
@@ -50,11 +50,11 @@ impl RegisteredTopic {
         }
     }
 
-    pub(crate) fn definition(&self) -> ObjectDefinition<TopicSettings> {
-        ObjectDefinition {
+    pub(crate) fn definition(&self) -> TopicOrGroupDefinition<TopicSettings> {
+        TopicOrGroupDefinition {
             origin: self.origin,
             settings: self.settings.clone(),
-            entries: self.entries.all.clone(),
+            entries: self.entries.fields.clone(),
         }
     }
 }
@@ -67,7 +67,7 @@ pub(crate) struct RegisteredGroup {
     pub(crate) origin: DefinitionOrigin,
     pub(crate) name: String,
     pub(crate) settings: GroupSettings,
-    pub(crate) entries: RegistryEntries,
+    pub(crate) entries: RegistryFieldEntries,
 }
 
 impl RegisteredGroup {
@@ -89,11 +89,11 @@ impl RegisteredGroup {
         }
     }
 
-    pub(crate) fn definition(&self) -> ObjectDefinition<GroupSettings> {
-        ObjectDefinition {
+    pub(crate) fn definition(&self) -> TopicOrGroupDefinition<GroupSettings> {
+        TopicOrGroupDefinition {
             origin: self.origin,
             settings: self.settings.clone(),
-            entries: self.entries.all.clone(),
+            entries: self.entries.fields.clone(),
         }
     }
 }
@@ -102,12 +102,12 @@ impl RegisteredGroup {
 #[derive(Debug, Default)]
 pub(crate) struct MetadataRegistry {
     version: u64,
-    last_topic: u32,
-    last_group: u32,
+    last_topic_id: u32,
+    last_group_id: u32,
     /// Ids assigned by this incarnation of the broker are above this one.
     id_base: u32,
     /// Changes that were appended but are not durable yet, in order.
-    staged: VecDeque<RegistryChange>,
+    not_yet_durable: VecDeque<RegistryChange>,
     topics: BTreeMap<u32, RegisteredTopic>,
     topic_ids: BTreeMap<String, u32>,
     /// The version of each topic's last change, with its id.
@@ -115,9 +115,9 @@ pub(crate) struct MetadataRegistry {
     /// Total number of queues of all topics.
     queue_count: u64,
     /// Topics with queues that are being closed.
-    closing: BTreeSet<u32>,
+    topics_closing_queues: BTreeSet<u32>,
     /// Topics with queue moves in progress.
-    moving: BTreeSet<u32>,
+    topics_moving_queues: BTreeSet<u32>,
     groups: BTreeMap<u32, RegisteredGroup>,
     group_ids: BTreeMap<String, u32>,
     /// All changes after the snapshot that was replayed, for shards that are behind. Only on the
@@ -127,10 +127,10 @@ pub(crate) struct MetadataRegistry {
     /// 0: there was none.
     drained: (u64, bool),
     /// The settings of the replica set, and the version of their last change.
-    settings: Option<(u64, Arc<SharedSettings>)>,
+    settings: Option<(u64, Arc<ReplicaSetSettings>)>,
     accounts: UserAccounts,
     functions: FunctionRegistry,
-    starts: GroupStarts,
+    starts: GroupStartTimes,
     /// Tombstones of topics and groups. Only on the home shard.
     tombstones: Tombstones,
     /// See [`MetadataRegistry::begin_restoring`].
@@ -194,14 +194,14 @@ impl MetadataRegistry {
 
     /// The version and the last assigned topic and group ids. A snapshot begins with them.
     pub(crate) fn snapshot_header(&self) -> (u64, u32, u32) {
-        (self.version, self.last_topic, self.last_group)
+        (self.version, self.last_topic_id, self.last_group_id)
     }
 
     /// Restores the header of a snapshot; its topics and groups follow.
     pub(crate) fn restore_header(&mut self, version: u64, last_topic: u32, last_group: u32) {
         self.version = version;
-        self.last_topic = self.last_topic.max(last_topic);
-        self.last_group = self.last_group.max(last_group);
+        self.last_topic_id = self.last_topic_id.max(last_topic);
+        self.last_group_id = self.last_group_id.max(last_group);
         if let Some(history) = &mut self.history {
             history.clear();
         }
@@ -223,21 +223,21 @@ impl MetadataRegistry {
                 self.group_ids.insert(name.clone(), *id);
                 self.groups.insert(*id, RegisteredGroup::new(change, *id, name, settings));
             }
-            RegistryOp::Drained(is_drained) if self.drained.0 < version => {
+            RegistryOp::BrokerDrained(is_drained) if self.drained.0 < version => {
                 self.drained = (version, *is_drained);
             }
-            RegistryOp::Settings(new) if self.settings().is_some_and(|s| s.number > new.number) => {
-            }
-            RegistryOp::Settings(new) => self.settings = Some((version, Arc::clone(new))),
+            RegistryOp::ReplicaSetSettings(new)
+                if self.replica_set_settings().is_some_and(|s| s.version > new.version) => {}
+            RegistryOp::ReplicaSetSettings(new) => self.settings = Some((version, Arc::clone(new))),
             RegistryOp::DeletedElsewhere { is_group, name } => {
                 self.add_tombstone(change, *is_group, name)
             }
-            RegistryOp::User { name, user } => self.accounts.put(change, name, user),
-            RegistryOp::Function { name, .. } => self.functions.put(name, change),
-            RegistryOp::GroupStart(start) => self.starts.put(version, start),
+            RegistryOp::User { name, user } => self.accounts.apply_if_newer(change, name, user),
+            RegistryOp::Function { name, .. } => self.functions.apply_if_newer(name, change),
+            RegistryOp::GroupStart(start) => self.starts.apply_if_newer(version, start),
             RegistryOp::TopicDeleted { .. }
             | RegistryOp::GroupDeleted { .. }
-            | RegistryOp::Drained(_) => {}
+            | RegistryOp::BrokerDrained(_) => {}
         }
     }
 
@@ -246,14 +246,14 @@ impl MetadataRegistry {
         &self.accounts
     }
 
-    /// See [`UserAccounts::take_revoked`].
-    pub(crate) fn take_revoked(&mut self) -> bool {
-        self.accounts.take_revoked()
+    /// See [`UserAccounts::take_permission_revoked`].
+    pub(crate) fn take_permission_revoked(&mut self) -> bool {
+        self.accounts.take_permission_revoked()
     }
 
     /// Whether a change of any user is appended but not yet durable.
     pub(crate) fn has_staged_user(&self) -> bool {
-        self.staged.iter().any(|staged| matches!(staged.change, RegistryOp::User { .. }))
+        self.not_yet_durable.iter().any(|staged| matches!(staged.change, RegistryOp::User { .. }))
     }
 
     /// Filter functions.
@@ -263,16 +263,18 @@ impl MetadataRegistry {
 
     /// Whether a change of any function is appended but not yet durable.
     pub(crate) fn has_staged_function(&self) -> bool {
-        self.staged.iter().any(|staged| matches!(staged.change, RegistryOp::Function { .. }))
+        self.not_yet_durable
+            .iter()
+            .any(|staged| matches!(staged.change, RegistryOp::Function { .. }))
     }
 
-    pub(crate) fn group_starts(&self) -> &GroupStarts {
+    pub(crate) fn group_starts(&self) -> &GroupStartTimes {
         &self.starts
     }
 
     /// The group starts that are not durable yet, in order.
-    pub(crate) fn staged_starts(&self) -> impl Iterator<Item = &GroupStart> {
-        self.staged.iter().filter_map(|staged| match &staged.change {
+    pub(crate) fn staged_starts(&self) -> impl Iterator<Item = &GroupStartTime> {
+        self.not_yet_durable.iter().filter_map(|staged| match &staged.change {
             RegistryOp::GroupStart(start) => Some(&**start),
             _ => None,
         })
@@ -284,25 +286,27 @@ impl MetadataRegistry {
     }
 
     /// The settings of the replica set, if the log has any.
-    pub(crate) fn settings(&self) -> Option<&Arc<SharedSettings>> {
+    pub(crate) fn replica_set_settings(&self) -> Option<&Arc<ReplicaSetSettings>> {
         self.settings.as_ref().map(|(_, settings)| settings)
     }
 
     /// The settings of the replica set, including changes that are not yet durable.
-    pub(crate) fn staged_settings(&self) -> Option<&Arc<SharedSettings>> {
-        let staged = self.staged.iter().rev().find_map(|staged| match &staged.change {
-            RegistryOp::Settings(settings) => Some(settings),
+    pub(crate) fn staged_settings(&self) -> Option<&Arc<ReplicaSetSettings>> {
+        let staged = self.not_yet_durable.iter().rev().find_map(|staged| match &staged.change {
+            RegistryOp::ReplicaSetSettings(settings) => Some(settings),
             _ => None,
         });
-        staged.or(self.settings())
+        staged.or(self.replica_set_settings())
     }
 
     /// The last changes of the broker as a whole: whether it is drained, and its settings.
-    pub(crate) fn broker_changes(&self) -> impl Iterator<Item = RegistryChange> {
+    pub(crate) fn drain_and_settings_changes(&self) -> impl Iterator<Item = RegistryChange> {
         let (version, is_drained) = self.drained;
-        let drained = (version > 0).then_some((version, RegistryOp::Drained(is_drained)));
-        let settings =
-            self.settings.clone().map(|(at, settings)| (at, RegistryOp::Settings(settings)));
+        let drained = (version > 0).then_some((version, RegistryOp::BrokerDrained(is_drained)));
+        let settings = self
+            .settings
+            .clone()
+            .map(|(at, settings)| (at, RegistryOp::ReplicaSetSettings(settings)));
         let origin = DefinitionOrigin::default();
         let all = drained.into_iter().chain(settings);
         all.map(move |(version, change)| RegistryChange::new(version, origin, change))
@@ -316,12 +320,12 @@ impl MetadataRegistry {
 
     fn put_topic(&mut self, topic: RegisteredTopic) {
         match topic.settings.moves().next() {
-            None => self.moving.remove(&topic.id),
-            Some(_) => self.moving.insert(topic.id),
+            None => self.topics_moving_queues.remove(&topic.id),
+            Some(_) => self.topics_moving_queues.insert(topic.id),
         };
-        match topic.settings.closes_from {
-            0 => self.closing.remove(&topic.id),
-            _ => self.closing.insert(topic.id),
+        match topic.settings.first_closing_queue {
+            0 => self.topics_closing_queues.remove(&topic.id),
+            _ => self.topics_closing_queues.insert(topic.id),
         };
         self.topic_ids.insert(topic.settings.name.clone(), topic.id);
         if let Some(earlier) = self.topics.get(&topic.id) {
@@ -334,21 +338,21 @@ impl MetadataRegistry {
     }
 
     /// Topics with queues that are being closed.
-    pub(crate) fn closing_topics(&self) -> impl Iterator<Item = &RegisteredTopic> {
-        self.closing.iter().filter_map(|id| self.topics.get(id))
+    pub(crate) fn topics_with_closing_queues(&self) -> impl Iterator<Item = &RegisteredTopic> {
+        self.topics_closing_queues.iter().filter_map(|id| self.topics.get(id))
     }
 
     /// Topics with queue moves in progress.
     pub(crate) fn moving_topics(&self) -> impl Iterator<Item = &RegisteredTopic> {
-        self.moving.iter().filter_map(|id| self.topics.get(id))
+        self.topics_moving_queues.iter().filter_map(|id| self.topics.get(id))
     }
 
     pub(crate) fn moves(&self, topic: u32) -> Option<&Arc<TopicMoves>> {
         self.topic(topic)?.settings.moves.as_ref()
     }
 
-    /// See [`TopicSettings::is_closed`].
-    pub(crate) fn is_closed(&self, id: QueueId) -> bool {
+    /// See [`TopicSettings::is_queue_closed_by_move`].
+    pub(crate) fn is_queue_closed_by_move(&self, id: QueueId) -> bool {
         self.moves(id.topic).is_some_and(|moves| moves.is_closed(id.queue))
     }
 
@@ -363,15 +367,16 @@ impl MetadataRegistry {
 
     /// The broker in a queue's name, if queues of its topic have moved, and its id there.
     pub(crate) fn queue_name(&self, id: QueueId) -> (Option<Arc<str>>, u32) {
-        let name = self.topic(id.topic).and_then(|topic| topic.settings.moved_name(id.queue));
+        let name = self.topic(id.topic).and_then(|topic| topic.settings.moved_queue_name(id.queue));
         name.map_or((None, id.queue), |(broker, queue)| (Some(broker), queue))
     }
 
     /// Whether this broker must deliver a delayed message: its topic exists, and no move has handed
     /// it over.
-    pub(crate) fn should_deliver(&self, timer: &RecordHeader) -> bool {
-        let is_handed_over =
-            |moves: &TopicMoves| moves.has_handed_over(timer.queue.get(), timer.deliver_ms.get());
+    pub(crate) fn should_deliver_timer(&self, timer: &RecordHeader) -> bool {
+        let is_handed_over = |moves: &TopicMoves| {
+            moves.has_handed_over_timer(timer.queue.get(), timer.deliver_ms.get())
+        };
         self.topic(timer.topic.get())
             .is_some_and(|it| !it.settings.moves.as_deref().is_some_and(is_handed_over))
     }
@@ -379,7 +384,7 @@ impl MetadataRegistry {
     /// Records a tombstone for other brokers. A deletion without a stamp is skipped, because its
     /// expiry is unknown.
     fn add_tombstone(&mut self, change: &RegistryChange, is_group: bool, name: &str) {
-        if self.history.is_some() && change.origin.changed > 0 {
+        if self.history.is_some() && change.origin.changed_stamp > 0 {
             self.tombstones.add(change.version, is_group, name, change.origin);
         }
     }
@@ -478,21 +483,21 @@ impl MetadataRegistry {
 
     /// Skips the changes up to `version`, which are lost to corruption. Their content is unknown,
     /// and their ids are not reused.
-    pub(crate) fn skip_to(&mut self, version: u64) {
+    pub(crate) fn skip_lost_changes_to(&mut self, version: u64) {
         let lost = version.saturating_sub(self.version) as u32;
         if lost > 0 {
             // Each lost change assigned at most one id, in an earlier incarnation of the broker.
-            let last = self.last_topic.max(self.id_base).saturating_add(lost);
-            self.lost_topic_ids.push(self.last_topic + 1..=last);
-            self.last_topic = last;
-            self.last_group = self.last_group.max(self.id_base).saturating_add(lost);
+            let last = self.last_topic_id.max(self.id_base).saturating_add(lost);
+            self.lost_topic_ids.push(self.last_topic_id + 1..=last);
+            self.last_topic_id = last;
+            self.last_group_id = self.last_group_id.max(self.id_base).saturating_add(lost);
         }
         self.version = self.version.max(version);
     }
 
     /// Whether any change is not yet durable.
     pub(crate) fn has_staged(&self) -> bool {
-        !self.staged.is_empty() || self.is_restoring
+        !self.not_yet_durable.is_empty() || self.is_restoring
     }
 
     /// Returns a change with the next version. Only for the home shard.
@@ -506,35 +511,35 @@ impl MetadataRegistry {
 
     /// Version of the last change that was appended.
     pub(crate) fn staged_version(&self) -> u64 {
-        self.version + self.staged.len() as u64
+        self.version + self.not_yet_durable.len() as u64
     }
 
     /// Keeps a change until it is durable.
     pub(crate) fn stage(&mut self, change: RegistryChange) {
         assert_eq!(change.version, self.staged_version() + 1, "changes are taken in order");
         match &change.change {
-            RegistryOp::Topic { id, .. } => self.last_topic = self.last_topic.max(*id),
-            RegistryOp::Group { id, .. } => self.last_group = self.last_group.max(*id),
+            RegistryOp::Topic { id, .. } => self.last_topic_id = self.last_topic_id.max(*id),
+            RegistryOp::Group { id, .. } => self.last_group_id = self.last_group_id.max(*id),
             RegistryOp::TopicDeleted { .. }
             | RegistryOp::GroupDeleted { .. }
             | RegistryOp::DeletedElsewhere { .. }
-            | RegistryOp::Drained(_)
-            | RegistryOp::Settings(_)
+            | RegistryOp::BrokerDrained(_)
+            | RegistryOp::ReplicaSetSettings(_)
             | RegistryOp::Function { .. }
             | RegistryOp::GroupStart(_)
             | RegistryOp::User { .. } => {}
         }
-        self.staged.push_back(change);
+        self.not_yet_durable.push_back(change);
     }
 
     /// Removes and returns the staged change that has become durable.
-    pub(crate) fn unstage(&mut self) -> Option<RegistryChange> {
-        self.staged.pop_front()
+    pub(crate) fn pop_durable_change(&mut self) -> Option<RegistryChange> {
+        self.not_yet_durable.pop_front()
     }
 
     /// Names of the topics that are being created.
-    pub(crate) fn staged_topics(&self) -> impl Iterator<Item = &str> {
-        self.staged.iter().filter_map(|staged| match &staged.change {
+    pub(crate) fn topics_being_created(&self) -> impl Iterator<Item = &str> {
+        self.not_yet_durable.iter().filter_map(|staged| match &staged.change {
             RegistryOp::Topic { id, settings } if self.topic(*id).is_none() => {
                 Some(&*settings.name)
             }
@@ -543,19 +548,19 @@ impl MetadataRegistry {
     }
 
     /// Names of the groups that are being created.
-    pub(crate) fn staged_groups(&self) -> impl Iterator<Item = &str> {
-        self.staged.iter().filter_map(|staged| match &staged.change {
+    pub(crate) fn groups_being_created(&self) -> impl Iterator<Item = &str> {
+        self.not_yet_durable.iter().filter_map(|staged| match &staged.change {
             RegistryOp::Group { id, name, .. } if self.group(*id).is_none() => Some(&**name),
             _ => None,
         })
     }
 
     /// Whether a change of this topic or group is still in progress.
-    pub(crate) fn is_staged(&self, name: &str) -> bool {
-        if self.tombstones.in_progress.contains(name) {
+    pub(crate) fn is_change_in_progress(&self, name: &str) -> bool {
+        if self.tombstones.names_being_deleted.contains(name) {
             return true;
         }
-        self.staged.iter().any(|staged| match &staged.change {
+        self.not_yet_durable.iter().any(|staged| match &staged.change {
             RegistryOp::Topic { settings, .. } => settings.name == name,
             RegistryOp::Group { name: group, .. } => group == name,
             RegistryOp::TopicDeleted { id } => {
@@ -565,8 +570,8 @@ impl MetadataRegistry {
                 self.groups.get(id).is_some_and(|group| group.name == name)
             }
             RegistryOp::DeletedElsewhere { name: deleted, .. } => deleted == name,
-            RegistryOp::Drained(_)
-            | RegistryOp::Settings(_)
+            RegistryOp::BrokerDrained(_)
+            | RegistryOp::ReplicaSetSettings(_)
             | RegistryOp::Function { .. }
             | RegistryOp::GroupStart(_)
             | RegistryOp::User { .. } => false,
@@ -576,13 +581,13 @@ impl MetadataRegistry {
     /// Whether a topic with this id existed and was deleted. If its creation may be lost to
     /// corruption, that is not known here, and its messages are kept.
     pub(crate) fn is_deleted(&self, topic: u32) -> bool {
-        topic <= self.last_topic
+        topic <= self.last_topic_id
             && !self.topics.contains_key(&topic)
             && !self.lost_topic_ids.iter().any(|lost| lost.contains(&topic))
     }
 
     /// Removes a topic that is known to be deleted from the ids lost to corruption.
-    fn remove_lost_id(&mut self, topic: u32) {
+    fn unmark_lost_topic_id(&mut self, topic: u32) {
         let Some(at) = self.lost_topic_ids.iter().position(|lost| lost.contains(&topic)) else {
             return;
         };
@@ -596,11 +601,11 @@ impl MetadataRegistry {
     }
 
     pub(crate) fn next_topic_id(&self) -> u32 {
-        self.last_topic.max(self.id_base) + 1
+        self.last_topic_id.max(self.id_base) + 1
     }
 
     pub(crate) fn next_group_id(&self) -> u32 {
-        self.last_group.max(self.id_base) + 1
+        self.last_group_id.max(self.id_base) + 1
     }
 
     /// Changes above `version`, for a shard that is behind.
@@ -618,7 +623,7 @@ impl MetadataRegistry {
         self.version = version;
         match &change.change {
             RegistryOp::Topic { id, settings } => {
-                self.last_topic = self.last_topic.max(*id);
+                self.last_topic_id = self.last_topic_id.max(*id);
                 self.put_topic(RegisteredTopic::new(change, *id, settings));
             }
             RegistryOp::TopicDeleted { id } => {
@@ -626,15 +631,15 @@ impl MetadataRegistry {
                     self.topic_ids.remove(&topic.settings.name);
                     self.topic_versions.remove(&(topic.version, *id));
                     self.queue_count -= queue_count(&topic.settings);
-                    self.closing.remove(id);
-                    self.moving.remove(id);
+                    self.topics_closing_queues.remove(id);
+                    self.topics_moving_queues.remove(id);
                     self.starts.forget_topic(&topic.settings.name);
                     self.add_tombstone(change, false, &topic.settings.name);
                 }
-                self.remove_lost_id(*id);
+                self.unmark_lost_topic_id(*id);
             }
             RegistryOp::Group { id, name, settings } => {
-                self.last_group = self.last_group.max(*id);
+                self.last_group_id = self.last_group_id.max(*id);
                 self.group_ids.insert(name.clone(), *id);
                 self.groups.insert(*id, RegisteredGroup::new(change, *id, name, settings));
             }
@@ -651,11 +656,11 @@ impl MetadataRegistry {
                 }
                 self.add_tombstone(change, *is_group, name);
             }
-            RegistryOp::Drained(is_drained) => self.drained = (version, *is_drained),
-            RegistryOp::Settings(new) => self.settings = Some((version, Arc::clone(new))),
-            RegistryOp::User { name, user } => self.accounts.put(change, name, user),
-            RegistryOp::Function { name, .. } => self.functions.put(name, change),
-            RegistryOp::GroupStart(start) => self.starts.put(version, start),
+            RegistryOp::BrokerDrained(is_drained) => self.drained = (version, *is_drained),
+            RegistryOp::ReplicaSetSettings(new) => self.settings = Some((version, Arc::clone(new))),
+            RegistryOp::User { name, user } => self.accounts.apply_if_newer(change, name, user),
+            RegistryOp::Function { name, .. } => self.functions.apply_if_newer(name, change),
+            RegistryOp::GroupStart(start) => self.starts.apply_if_newer(version, start),
         }
         if let Some(history) = &mut self.history {
             history.push(change.clone());

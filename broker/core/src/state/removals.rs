@@ -26,30 +26,31 @@ pub(crate) enum MessageRemoval {
     /// Messages before this offset cannot be read.
     Purged { queue: QueueId, before: u64 },
     /// Dead letters in `from..to` are handled.
-    Handled { queue: QueueId, from: u64, to: u64 },
+    DeadLettersHandled { queue: QueueId, from: u64, to: u64 },
 }
 
 /// The purges and the handled dead letters of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct RemovalTable {
-    purged: BTreeMap<QueueId, u64>,
+    purged_before_offset: BTreeMap<QueueId, u64>,
     /// The first offset of each range, by its queue and its end.
-    handled: BTreeMap<(QueueId, u64), u64>,
+    handled_dead_letters: BTreeMap<(QueueId, u64), u64>,
     /// End of the log after the last purge; `None`: not known yet. Space is freed only when the
     /// watermark has passed it, because a failover can undo the purge until then.
-    pub(crate) purged_at: Option<u64>,
+    pub(crate) last_purge_log_end: Option<u64>,
 }
 
 impl MessageRemoval {
     pub(crate) fn queue(self) -> QueueId {
-        let (MessageRemoval::Purged { queue, .. } | MessageRemoval::Handled { queue, .. }) = self;
+        let (MessageRemoval::Purged { queue, .. }
+        | MessageRemoval::DeadLettersHandled { queue, .. }) = self;
         queue
     }
 
     pub(crate) fn write(self, out: &mut Vec<u8>) {
         let (kind, from, to) = match self {
             MessageRemoval::Purged { before, .. } => (1, 0, before),
-            MessageRemoval::Handled { from, to, .. } => (2, from, to),
+            MessageRemoval::DeadLettersHandled { from, to, .. } => (2, from, to),
         };
         out.push(kind);
         out.extend_from_slice(&self.queue().topic.to_le_bytes());
@@ -67,7 +68,7 @@ impl MessageRemoval {
         let to = reader.u64()?;
         match kind {
             1 => Some(MessageRemoval::Purged { queue, before: to }),
-            2 if from < to => Some(MessageRemoval::Handled { queue, from, to }),
+            2 if from < to => Some(MessageRemoval::DeadLettersHandled { queue, from, to }),
             _ => None,
         }
     }
@@ -95,55 +96,57 @@ impl RemovalTable {
     pub(crate) fn apply(&mut self, removal: MessageRemoval) {
         match removal {
             MessageRemoval::Purged { queue, before } => {
-                let known = self.purged.entry(queue).or_default();
+                let known = self.purged_before_offset.entry(queue).or_default();
                 *known = before.max(*known);
-                self.purged_at = None;
+                self.last_purge_log_end = None;
             }
-            MessageRemoval::Handled { queue, mut from, mut to } => {
+            MessageRemoval::DeadLettersHandled { queue, mut from, mut to } => {
                 while let Some((&(range_queue, end), &first)) =
-                    self.handled.range((queue, from)..).next()
+                    self.handled_dead_letters.range((queue, from)..).next()
                     && range_queue == queue
                     && first <= to
                 {
-                    self.handled.remove(&(queue, end));
+                    self.handled_dead_letters.remove(&(queue, end));
                     (from, to) = (from.min(first), to.max(end));
                 }
-                self.handled.insert((queue, to), from);
+                self.handled_dead_letters.insert((queue, to), from);
             }
         }
     }
 
     /// Whether a queue of this topic was ever purged.
     pub(crate) fn was_purged(&self, topic: u32) -> bool {
-        let next = self.purged.range(QueueId { topic, queue: 0 }..).next();
+        let next = self.purged_before_offset.range(QueueId { topic, queue: 0 }..).next();
         next.is_some_and(|(queue, _)| queue.topic == topic)
     }
 
     /// The handled dead letters of a queue, without ranges that end at or before `after`.
-    pub(crate) fn handled_ranges(
+    pub(crate) fn handled_dead_letter_ranges(
         &self,
         id: QueueId,
         after: u64,
     ) -> impl Iterator<Item = Range<u64>> {
-        let later = self.handled.range((Excluded((id, after)), Unbounded));
+        let later = self.handled_dead_letters.range((Excluded((id, after)), Unbounded));
         later.take_while(move |((queue, _), _)| *queue == id).map(|((_, to), from)| *from..*to)
     }
 
     /// Number of dead letters at these offsets that can be read and are not handled.
-    pub(crate) fn unhandled_count(&self, queue: &Queue, offsets: Range<u64>) -> u64 {
-        let from = offsets.start.max(queue.min);
-        let to = offsets.end.min(queue.visible);
+    pub(crate) fn unhandled_dead_letter_count(&self, queue: &Queue, offsets: Range<u64>) -> u64 {
+        let from = offsets.start.max(queue.min_offset);
+        let to = offsets.end.min(queue.visible_end);
         if from >= to {
             return 0;
         }
-        let within = self.handled_ranges(queue.id, from).take_while(|handled| handled.start < to);
+        let within = self
+            .handled_dead_letter_ranges(queue.id, from)
+            .take_while(|handled| handled.start < to);
         to - from - within.map(|it| it.end.min(to) - it.start.max(from)).sum::<u64>()
     }
 
     /// Forgets handled dead letters that have expired.
     pub(crate) fn forget_expired(&mut self, queue: &Queue) {
-        let expired = (queue.id, 0)..=(queue.id, queue.min);
-        self.handled.extract_if(expired, |_, _| true).for_each(drop);
+        let expired = (queue.id, 0)..=(queue.id, queue.min_offset);
+        self.handled_dead_letters.extract_if(expired, |_, _| true).for_each(drop);
     }
 
     /// All entries after this one: the purges, then the handled dead letters.
@@ -154,25 +157,33 @@ impl RemovalTable {
         let (purged, handled) = match last {
             None => (Some(Unbounded), Unbounded),
             Some(MessageRemoval::Purged { queue, .. }) => (Some(Excluded(queue)), Unbounded),
-            Some(MessageRemoval::Handled { queue, to, .. }) => (None, Excluded((queue, to))),
+            Some(MessageRemoval::DeadLettersHandled { queue, to, .. }) => {
+                (None, Excluded((queue, to)))
+            }
         };
-        let purged = purged.into_iter().flat_map(|first| self.purged.range((first, Unbounded)));
-        let handled = self.handled.range((handled, Unbounded));
-        purged
-            .map(|(&queue, &before)| MessageRemoval::Purged { queue, before })
-            .chain(handled.map(|(&(queue, to), &from)| MessageRemoval::Handled { queue, from, to }))
+        let purged = purged
+            .into_iter()
+            .flat_map(|first| self.purged_before_offset.range((first, Unbounded)));
+        let handled = self.handled_dead_letters.range((handled, Unbounded));
+        purged.map(|(&queue, &before)| MessageRemoval::Purged { queue, before }).chain(
+            handled.map(|(&(queue, to), &from)| MessageRemoval::DeadLettersHandled {
+                queue,
+                from,
+                to,
+            }),
+        )
     }
 
     pub(crate) fn forget_topic(&mut self, topic: u32) {
-        self.purged.retain(|queue, _| queue.topic != topic);
-        self.handled.retain(|(queue, _), _| queue.topic != topic);
+        self.purged_before_offset.retain(|queue, _| queue.topic != topic);
+        self.handled_dead_letters.retain(|(queue, _), _| queue.topic != topic);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ringmq_schema::placement::mix;
+    use ringmq_schema::placement::mix_bits;
     use std::collections::BTreeSet;
 
     #[test]
@@ -181,11 +192,11 @@ mod tests {
             let mut removals = RemovalTable::default();
             let mut model = BTreeSet::new();
             for step in 0..seed % 30 {
-                let random = mix(seed << 8 | step);
+                let random = mix_bits(seed << 8 | step);
                 let queue = QueueId { topic: 1, queue: (random % 2) as u32 };
                 let from = (random >> 8) % 60;
                 let to = from + 1 + (random >> 16) % 5;
-                removals.apply(MessageRemoval::Handled { queue, from, to });
+                removals.apply(MessageRemoval::DeadLettersHandled { queue, from, to });
                 removals.apply(MessageRemoval::Purged { queue, before: from });
                 model.extend((from..to).map(|offset| (queue, offset)));
             }
@@ -193,7 +204,7 @@ mod tests {
             let mut found = Vec::new();
             for (at, removal) in all.iter().enumerate() {
                 assert!(removals.iter_after(Some(*removal)).eq(all[at + 1..].iter().copied()));
-                if let MessageRemoval::Handled { queue, from, to } = *removal {
+                if let MessageRemoval::DeadLettersHandled { queue, from, to } = *removal {
                     assert!(!model.contains(&(queue, to)), "seed {seed}: ranges adjoin");
                     found.extend((from..to).map(|offset| (queue, offset)));
                 }

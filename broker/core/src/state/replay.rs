@@ -6,7 +6,7 @@
 use crate::config::ShardConfig;
 use crate::discard::DiscardPermit;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
-use crate::hole::SegmentHoles;
+use crate::hole::PunchedSegmentHoles;
 use crate::id_base;
 use crate::index::{
     IndexCoverage, IndexDirectoryReader, IndexEntry, IndexError, IndexHeader, IndexLayout,
@@ -18,13 +18,13 @@ use crate::log::recovery::ReplayVisitor;
 use crate::log::{RecordPlacement, Segment, index_record};
 use crate::peer::QueueId;
 use crate::position::QueueOffset;
-use crate::queue::IndexStretch;
+use crate::queue::IndexedOffsetRange;
 use crate::state::registry::MetadataRegistry;
 use crate::state::sealing::SegmentSealer;
 use crate::state::segment_topics::StoreTimeBounds;
 use crate::state::snapshot::{self, SnapshotItem};
 use crate::state::timer_key::TimerKey;
-use crate::state::{ApplyContext, ShardState};
+use crate::state::{RecordReplayContext, ShardState};
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::record::{
     FLAG_DELAYED, FLAG_MOVED, FLAG_TRANSACTION, HEADER_BYTES, RecordKind, RecordRef,
@@ -48,7 +48,7 @@ pub(crate) struct LogReplayer {
     /// The messages of the current segment are known up to this position, from its index.
     indexed_until: u64,
     /// State records are applied: a snapshot has begun, or the log is read from position 0.
-    has_state: bool,
+    applies_state_records: bool,
     /// The log still starts at position 0.
     starts_at_zero: bool,
     is_corrupt: bool,
@@ -88,7 +88,7 @@ impl LogReplayer {
             sealing: SegmentSealer::default(),
             indexes: Vec::new(),
             indexed_until: 0,
-            has_state: false,
+            applies_state_records: false,
             starts_at_zero: false,
             is_corrupt: false,
             snapshot_min_offsets: BTreeMap::new(),
@@ -108,7 +108,7 @@ impl LogReplayer {
     /// Tracks the time of a record. Messages carry the raw wall clock, which may have been days
     /// ahead; other records carry the time that the shard trusted. So a message that is much later
     /// than the previous record is ignored.
-    fn observe_time(&mut self, kind: RecordKind, at_ms: i64) {
+    fn track_plausible_time(&mut self, kind: RecordKind, at_ms: i64) {
         let shows_wall_clock = matches!(kind, RecordKind::Message | RecordKind::Timer);
         let is_jump = self
             .last_ms
@@ -133,7 +133,7 @@ impl LogReplayer {
         let is_deleted = |topic: &u32| self.state.registry.is_deleted(*topic);
         let topics: BTreeSet<u32> = self.state.queues.topics().filter(is_deleted).collect();
         for topic in topics {
-            self.state.forget_topic(topic, &mut DiscardPermit::replay());
+            self.state.forget_topic(topic, &mut DiscardPermit::for_replay());
         }
         self.state.forget_all_moved_queues();
         self.state.segment_topics.forget_topics_if(|topic| self.state.registry.is_deleted(topic));
@@ -152,14 +152,14 @@ impl LogReplayer {
             // their records have expired.
             if segments.front().is_some_and(|first| first.base > 0) {
                 let slots = 0..self.state.queues.slot_count();
-                slots.for_each(|slot| self.state.queues.at_mut(slot).begin_at_first());
+                slots.for_each(|slot| self.state.queues.at_mut(slot).advance_min_to_first_record());
             }
             return corrupt;
         }
         // Records missing at the beginning of a queue may be lost, not expired.
         for (slot, first) in &self.snapshot_min_offsets {
             let queue = self.state.queues.at_mut(*slot);
-            queue.min = queue.min.min(*first);
+            queue.min_offset = queue.min_offset.min(*first);
         }
         let replayed = corrupt.iter().filter(|range| range.to > snapshot);
         let max_lost =
@@ -176,12 +176,12 @@ impl LogReplayer {
         for slot in 0..self.state.queues.slot_count() {
             if !self.last_epochs.contains_key(&slot) {
                 let queue = self.state.queues.at_mut(slot);
-                queue.skip_to(queue.next_offset() + max_lost);
+                queue.skip_lost_offsets_to(queue.next_offset() + max_lost);
             }
         }
         // What was purged is not lost.
         for removal in self.state.removals.iter_after(None).collect::<Vec<_>>() {
-            self.state.apply_removal(removal, &mut DiscardPermit::replay());
+            self.state.apply_removal(removal, &mut DiscardPermit::for_replay());
         }
         corrupt
     }
@@ -194,23 +194,26 @@ impl LogReplayer {
             let Some(segment) = segments.iter().find(|segment| segment.base == hole.base) else {
                 continue;
             };
-            for topic in &hole.topics {
+            for topic in &hole.expired_topics {
                 self.state.segment_topics.expire_through(*topic, segment.number);
                 for slot in self.state.queues.slots_of(*topic).to_vec() {
                     let queue = self.state.queues.at_mut(slot);
-                    queue.visible = queue.next;
-                    queue.expire(segment.number + 1, &mut DiscardPermit::replay());
+                    queue.visible_end = queue.next;
+                    queue.expire_segments_before(
+                        segment.number + 1,
+                        &mut DiscardPermit::for_replay(),
+                    );
                 }
             }
             self.state.holes.insert(hole.clone());
         }
     }
 
-    fn apply_slice(&mut self, payload: &[u8]) -> Result<(), &'static str> {
+    fn apply_snapshot_slice(&mut self, payload: &[u8]) -> Result<(), &'static str> {
         let LogReplayer {
             state,
             snapshot_min_offsets,
-            has_state,
+            applies_state_records: has_state,
             snapshot_bytes,
             has_snapshot,
             ..
@@ -221,7 +224,8 @@ impl LogReplayer {
                 SnapshotItem::Begin { .. } => (*has_state, *snapshot_bytes) = (true, 0),
                 SnapshotItem::End { .. } => *has_snapshot = true,
                 SnapshotItem::Queue(queue) if !state.is_topic_deleted(queue.id.topic) => {
-                    snapshot_min_offsets.insert(state.queues.slot_or_new(queue.id), queue.min);
+                    snapshot_min_offsets
+                        .insert(state.queues.slot_or_new(queue.id), queue.min_offset);
                 }
                 _ => {}
             }
@@ -254,7 +258,7 @@ impl LogReplayer {
         let Some(put) = self.add_row(slot, record) else { return Ok(()) };
         let queue = self.state.queues.at_mut(slot);
         let offset = QueueOffset(header.offset.get());
-        if queue.next == 0 && queue.chunks.is_empty() && queue.stretches.is_empty() {
+        if queue.next == 0 && queue.memory_chunks.is_empty() && queue.indexed_ranges.is_empty() {
             // Earlier records have expired. They may be lost only if the log is corrupt and still
             // starts at position 0.
             let is_lost = self.is_corrupt && self.starts_at_zero;
@@ -264,28 +268,28 @@ impl LogReplayer {
         match offset.0.checked_sub(queue.next) {
             None => return Err("its queue offset was given before"),
             Some(0) => {}
-            Some(_) if self.is_corrupt => queue.skip_to(offset),
+            Some(_) if self.is_corrupt => queue.skip_lost_offsets_to(offset),
             // An index has no rows of topics that were deleted when it was written. A rebuilt index
             // also lacks records that were lost or had expired.
-            Some(_) if self.has_index => queue.skip_to(offset),
+            Some(_) if self.has_index => queue.skip_lost_offsets_to(offset),
             // The master that began this epoch had lost records to corruption. They are intact
             // here, because this log is a replica or was repaired.
             Some(_) if last_epoch.is_none_or(|last_epoch| last_epoch < epoch) => {
-                queue.skip_to(offset)
+                queue.skip_lost_offsets_to(offset)
             }
             Some(_) => return Err("its queue offset does not follow the one before"),
         }
         let bytes = header.prefix.length.get();
         let tag_hash = header.tag_hash.get();
         let entry = IndexEntry {
-            place: put.place,
-            row: put.row,
+            place_in_segment: put.place_in_segment,
+            log_order_row: put.log_order_row,
             bytes,
             tag_hash,
-            latest_ms: header.store_ms.get(),
+            max_store_ms: header.store_ms.get(),
         };
         if queue.push(segment.number, entry) {
-            self.sealing.touch(segment.number, slot);
+            self.sealing.note_queue_in_segment(segment.number, slot);
         }
         Ok(())
     }
@@ -306,7 +310,7 @@ impl ReplayVisitor for LogReplayer {
         };
         self.segment_bounds.insert(segment.base, segment.end());
         self.starts_at_zero |= segment.base == 0;
-        self.has_state |= self.starts_at_zero;
+        self.applies_state_records |= self.starts_at_zero;
         // If anything is wrong with an index, the segment itself is read instead.
         let indexed_until = self.read_index(segment, files).ok();
         self.has_index |= indexed_until.is_some();
@@ -327,7 +331,7 @@ impl ReplayVisitor for LogReplayer {
         // The time and the positions in a moved message are those of another log.
         let is_own = header.flags.get() & FLAG_MOVED == 0;
         if is_own {
-            self.observe_time(kind, header.store_ms.get());
+            self.track_plausible_time(kind, header.store_ms.get());
         }
         if applies_state {
             self.state.record_sequence(kind, header);
@@ -360,17 +364,19 @@ impl ReplayVisitor for LogReplayer {
         self.add_row(crate::index::NO_QUEUE, record);
         match kind {
             _ if !applies_state => Ok(()),
-            RecordKind::Snapshot => self.apply_slice(record.payload),
+            RecordKind::Snapshot => self.apply_snapshot_slice(record.payload),
             // A record of state that lies before the snapshot's beginning, in the same unit.
-            _ if !self.has_state => Ok(()),
+            _ if !self.applies_state_records => Ok(()),
             kind => {
                 if kind == RecordKind::Hole
-                    && let Some(hole) = SegmentHoles::decode(record.payload)
+                    && let Some(hole) = PunchedSegmentHoles::decode(record.payload)
                 {
                     self.unconfirmed_holes.insert(hole.base);
                 }
-                let log =
-                    ApplyContext { segments: &self.segment_bounds, is_corrupt: self.is_corrupt };
+                let log = RecordReplayContext {
+                    segment_ends_by_base: &self.segment_bounds,
+                    log_has_corruption: self.is_corrupt,
+                };
                 self.state.apply(kind, record, log)
             }
         }
@@ -388,7 +394,7 @@ impl ReplayVisitor for LogReplayer {
         let mut rows = std::mem::take(&mut self.rows);
         rows.end = segment.end();
         rows.epoch = epoch;
-        for slot in self.sealing.take_slots(segment.number) {
+        for slot in self.sealing.take_queue_slots_of(segment.number) {
             self.state.queues.at_mut(slot).collect_index_rows(slot, segment.number, &mut rows);
         }
         // Sync the log first: an index must not outlive the records that it describes.
@@ -399,7 +405,7 @@ impl ReplayVisitor for LogReplayer {
         if files.write_index(segment.base, &rows.encode()).is_ok() {
             let indexed = rows.summary();
             for row in indexed.stretches.chunk_by(|a, b| a.slot == b.slot) {
-                self.state.queues.switch_to_index(segment.number, row);
+                self.state.queues.switch_to_disk_index(segment.number, row);
             }
             self.state.segment_topics.insert(
                 segment.number,
@@ -407,7 +413,7 @@ impl ReplayVisitor for LogReplayer {
                 &indexed.topics,
                 |_| false,
             );
-            self.indexes.push((segment.number, indexed.pages));
+            self.indexes.push((segment.number, indexed.layout));
         } else {
             let topics = rows.summary().topics;
             self.state.segment_topics.insert(
@@ -455,7 +461,7 @@ impl LogReplayer {
         }
         read(0, &mut page)?;
         let header = IndexHeader::read(&page, segment.base)?;
-        header.check_owner(self.log_id, self.shard)?;
+        header.check_log_and_shard(self.log_id, self.shard)?;
         header.check_length(bytes)?;
         if header.bytes != segment.bytes || header.end > segment.end() {
             return Err(missing);
@@ -485,14 +491,14 @@ impl LogReplayer {
         for (number, stretch) in found {
             let slot = self.state.queues.slot_or_new(stretch.id);
             let queue = self.state.queues.at_mut(slot);
-            queue.add_stretch(IndexStretch {
+            queue.add_indexed_range(IndexedOffsetRange {
                 bytes: u32::try_from(stretch.bytes).unwrap_or(u32::MAX),
                 first_offset: stretch.first_offset,
                 count: stretch.count,
                 segment: segment.number,
-                number,
+                directory_row: number,
                 first_entry: stretch.first_entry,
-                first_row: stretch.first_row,
+                first_log_order_row: stretch.first_row,
             });
             queue.bytes += stretch.bytes;
             queue.last_store_ms = queue.last_store_ms.max(stretch.last_ms);
@@ -514,7 +520,7 @@ impl LogReplayer {
         for QueueIndexRows { id, first_offset, entries, .. } in &rows.queues {
             let slot = self.state.queues.slot_or_new(*id);
             if slots.last() != Some(&slot) {
-                self.sealing.touch(segment.number, slot);
+                self.sealing.note_queue_in_segment(segment.number, slot);
             }
             slots.push(slot);
             let queue = self.state.queues.at_mut(slot);
@@ -527,7 +533,7 @@ impl LogReplayer {
             self.last_epochs.insert(slot, 0);
         }
         self.rows = rows;
-        for row in self.rows.order.iter_mut() {
+        for row in self.rows.log_order.iter_mut() {
             row.queue = slots.get(row.queue as usize).copied().unwrap_or(crate::index::NO_QUEUE);
         }
         self.rows.queues.clear();

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Size and newest store time of one topic's messages in one sealed segment.
 #[derive(Debug, Clone, Copy)]
-struct TopicSegment {
+struct TopicShareOfSegment {
     segment: u32,
     pub(crate) bytes: u64,
     newest_ms: i64,
@@ -15,7 +15,7 @@ struct TopicSegment {
 /// The sealed segments with messages of one topic, oldest first.
 #[derive(Debug, Default)]
 struct TopicSegmentList {
-    segments: VecDeque<TopicSegment>,
+    segments: VecDeque<TopicShareOfSegment>,
     pub(crate) bytes: u64,
 }
 
@@ -31,20 +31,20 @@ pub(crate) struct StoreTimeBounds {
 
 /// The unexpired topics and bytes of a segment.
 #[derive(Debug, Default)]
-struct SegmentUsage {
-    topics: usize,
+struct SegmentLiveUsage {
+    live_topics: usize,
     pub(crate) bytes: u64,
-    span: StoreTimeBounds,
+    store_times: StoreTimeBounds,
 }
 
 /// A topic's retention time and size, with the current time to check them against.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RetentionPolicy {
     /// Retention time; 0: forever.
-    pub(crate) ms: u64,
+    pub(crate) retention_ms: u64,
     /// Messages expire once newer segments hold this many bytes; 0: there is no limit by size.
-    pub(crate) bytes: u64,
-    /// Wall-clock time, see [`GuardedClock`](crate::clock::GuardedClock).
+    pub(crate) retention_bytes: u64,
+    /// Wall-clock time, see [`JumpGuardedWallClock`](crate::clock::JumpGuardedWallClock).
     pub(crate) wall_ms: i64,
     pub(crate) now_us: u64,
 }
@@ -52,19 +52,27 @@ pub(crate) struct RetentionPolicy {
 impl RetentionPolicy {
     /// This policy with its retention time extended by `ms`.
     pub(crate) fn extended_by(self, ms: u64) -> RetentionPolicy {
-        RetentionPolicy { ms: if self.ms == 0 { 0 } else { self.ms.saturating_add(ms) }, ..self }
+        RetentionPolicy {
+            retention_ms: if self.retention_ms == 0 {
+                0
+            } else {
+                self.retention_ms.saturating_add(ms)
+            },
+            ..self
+        }
     }
 
     /// Whether messages have expired. The newest was stored at wall-clock time `newest_ms`, within
     /// `span`.
     pub(crate) fn is_too_old(&self, newest_ms: i64, span: StoreTimeBounds) -> bool {
-        let is_too_old = |since_us: u64| self.now_us.saturating_sub(since_us) / 1000 > self.ms;
+        let is_too_old =
+            |since_us: u64| self.now_us.saturating_sub(since_us) / 1000 > self.retention_ms;
         let by_wall_clock = || {
-            let keep_ms = i64::try_from(self.ms).unwrap_or(i64::MAX);
+            let keep_ms = i64::try_from(self.retention_ms).unwrap_or(i64::MAX);
             newest_ms < self.wall_ms.saturating_sub(keep_ms)
         };
         // A wrong clock may have given the messages a store time far in the future or past.
-        self.ms > 0
+        self.retention_ms > 0
             && (is_too_old(span.latest_us)
                 || by_wall_clock() && span.earliest_us.is_none_or(is_too_old))
     }
@@ -72,12 +80,12 @@ impl RetentionPolicy {
 
 /// The unexpired messages of each topic in sealed segments: their size and age.
 #[derive(Debug, Default)]
-pub(crate) struct SegmentTopics {
+pub(crate) struct SegmentRetentionTable {
     topics: BTreeMap<u32, TopicSegmentList>,
-    usage: BTreeMap<u32, SegmentUsage>,
+    usage_by_segment: BTreeMap<u32, SegmentLiveUsage>,
 }
 
-impl SegmentTopics {
+impl SegmentRetentionTable {
     /// Adds a newly indexed segment, ignoring messages of deleted topics.
     pub(crate) fn insert(
         &mut self,
@@ -86,16 +94,17 @@ impl SegmentTopics {
         topics: &[TopicTotalsRow],
         is_deleted: impl Fn(u32) -> bool,
     ) {
-        let mut usage = SegmentUsage { span, ..SegmentUsage::default() };
+        let mut usage = SegmentLiveUsage { store_times: span, ..SegmentLiveUsage::default() };
         for rows in topics.iter().filter(|rows| !is_deleted(rows.topic)) {
-            usage.topics += 1;
+            usage.live_topics += 1;
             usage.bytes += rows.bytes;
             let parts = self.topics.entry(rows.topic).or_default();
             parts.bytes += rows.bytes;
-            let part = TopicSegment { segment, bytes: rows.bytes, newest_ms: rows.newest_ms };
+            let part =
+                TopicShareOfSegment { segment, bytes: rows.bytes, newest_ms: rows.newest_ms };
             parts.segments.push_back(part);
         }
-        self.usage.insert(segment, usage);
+        self.usage_by_segment.insert(segment, usage);
     }
 
     /// Adds the recovered messages of a repaired and reindexed segment. `is_readable`: whether
@@ -106,16 +115,16 @@ impl SegmentTopics {
         topics: &[TopicTotalsRow],
         is_readable: impl Fn(u32) -> bool,
     ) {
-        let Some(usage) = self.usage.get_mut(&segment) else { return };
+        let Some(usage) = self.usage_by_segment.get_mut(&segment) else { return };
         for rows in topics.iter().filter(|rows| is_readable(rows.topic)) {
             let parts = self.topics.entry(rows.topic).or_default();
             let at = match parts.segments.binary_search_by_key(&segment, |part| part.segment) {
                 Ok(at) => at,
                 Err(at) => {
-                    usage.topics += 1;
+                    usage.live_topics += 1;
                     parts
                         .segments
-                        .insert(at, TopicSegment { segment, bytes: 0, newest_ms: i64::MIN });
+                        .insert(at, TopicShareOfSegment { segment, bytes: 0, newest_ms: i64::MIN });
                     at
                 }
             };
@@ -141,13 +150,13 @@ impl SegmentTopics {
 
     /// Removes a deleted segment.
     pub(crate) fn remove_segment(&mut self, segment: u32) {
-        self.usage.remove(&segment);
+        self.usage_by_segment.remove(&segment);
     }
 
     /// Sets `now` as the upper bound of the store times in all sealed segments.
-    pub(crate) fn bound_store_times(&mut self, now: Now) {
-        for usage in self.usage.values_mut() {
-            usage.span.latest_us = now.mono_us;
+    pub(crate) fn set_latest_store_times(&mut self, now: Now) {
+        for usage in self.usage_by_segment.values_mut() {
+            usage.store_times.latest_us = now.mono_us;
         }
     }
 
@@ -173,8 +182,8 @@ impl SegmentTopics {
     }
 
     fn release_usage(&mut self, segment: u32, bytes: u64) {
-        if let Some(usage) = self.usage.get_mut(&segment) {
-            usage.topics -= 1;
+        if let Some(usage) = self.usage_by_segment.get_mut(&segment) {
+            usage.live_topics -= 1;
             usage.bytes -= bytes;
         }
     }
@@ -208,10 +217,13 @@ impl SegmentTopics {
     ) -> Option<u32> {
         let parts = self.topics.get(&topic)?;
         let front = parts.segments.front()?;
-        let span =
-            self.usage.get(&front.segment).map_or(StoreTimeBounds::default(), |usage| usage.span);
+        let span = self
+            .usage_by_segment
+            .get(&front.segment)
+            .map_or(StoreTimeBounds::default(), |usage| usage.store_times);
         let is_old = policy.is_too_old(corrected_ms(front.segment, front.newest_ms), span);
-        let is_over_size = policy.bytes > 0 && parts.bytes - front.bytes >= policy.bytes;
+        let is_over_size =
+            policy.retention_bytes > 0 && parts.bytes - front.bytes >= policy.retention_bytes;
         (is_old || is_over_size).then_some(front.segment)
     }
 
@@ -227,7 +239,7 @@ impl SegmentTopics {
 
     /// Whether the topics of a segment are known.
     pub(crate) fn is_indexed(&self, segment: u32) -> bool {
-        self.usage.contains_key(&segment)
+        self.usage_by_segment.contains_key(&segment)
     }
 
     /// Whether a segment is indexed and no topic owns anything in it.
@@ -237,12 +249,12 @@ impl SegmentTopics {
 
     /// How many topics own messages in a segment; `None`: it is not indexed.
     pub(crate) fn live_topic_count(&self, segment: u32) -> Option<usize> {
-        self.usage.get(&segment).map(|usage| usage.topics)
+        self.usage_by_segment.get(&segment).map(|usage| usage.live_topics)
     }
 
     /// Bytes of the messages in a segment that topics own.
     pub(crate) fn live_bytes(&self, segment: u32) -> u64 {
-        self.usage.get(&segment).map_or(0, |usage| usage.bytes)
+        self.usage_by_segment.get(&segment).map_or(0, |usage| usage.bytes)
     }
 
     /// Whether a topic still needs its messages in a segment.
@@ -276,12 +288,12 @@ mod tests {
 
     /// A policy at this wall-clock time, one second after the process started.
     fn retention(ms: u64, bytes: u64, wall_ms: i64) -> RetentionPolicy {
-        RetentionPolicy { ms, bytes, wall_ms, now_us: 1_000_000 }
+        RetentionPolicy { retention_ms: ms, retention_bytes: bytes, wall_ms, now_us: 1_000_000 }
     }
 
     #[test]
     fn each_topic_expires_by_its_own_time_and_bytes() {
-        let mut segments = SegmentTopics::default();
+        let mut segments = SegmentRetentionTable::default();
         let span = StoreTimeBounds { earliest_us: None, latest_us: 1_000_000 };
         for n in 0..4 {
             segments.insert(

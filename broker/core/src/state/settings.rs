@@ -6,14 +6,14 @@
 //! ```
 
 use crate::reader::ByteReader;
-use crate::settings::{RetentionLimits, SharedSettings};
+use crate::settings::{ReplicaSetSettings, RetentionLimits};
 
-impl SharedSettings {
+impl ReplicaSetSettings {
     /// Encodes the settings in the format that the module describes.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut out = self.number.to_le_bytes().to_vec();
-        out.extend_from_slice(&(self.masters.len() as u32).to_le_bytes());
-        for (replica, retention) in &self.masters {
+        let mut out = self.version.to_le_bytes().to_vec();
+        out.extend_from_slice(&(self.retention_by_master.len() as u32).to_le_bytes());
+        for (replica, retention) in &self.retention_by_master {
             out.extend_from_slice(&replica.to_le_bytes());
             out.extend(retention.0.iter().flat_map(|limit| limit.to_le_bytes()));
         }
@@ -24,14 +24,15 @@ impl SharedSettings {
         out
     }
 
-    /// Reads what [`SharedSettings::to_bytes`] wrote.
-    pub fn from_bytes(bytes: &[u8]) -> Option<SharedSettings> {
+    /// Reads what [`ReplicaSetSettings::to_bytes`] wrote.
+    pub fn from_bytes(bytes: &[u8]) -> Option<ReplicaSetSettings> {
         let mut reader = ByteReader(bytes);
-        let mut settings = SharedSettings { number: reader.u64()?, ..SharedSettings::default() };
+        let mut settings =
+            ReplicaSetSettings { version: reader.u64()?, ..ReplicaSetSettings::default() };
         for _ in 0..reader.u32()? {
             let replica = reader.u32()?;
             let retention = RetentionLimits([reader.u64()?, reader.u64()?, reader.u64()?]);
-            settings.masters.insert(replica, retention);
+            settings.retention_by_master.insert(replica, retention);
         }
         while !reader.0.is_empty() {
             settings.overrides.insert(read_text(&mut reader)?, read_text(&mut reader)?);

@@ -33,11 +33,11 @@
 //! [`RecordKind::Snapshot`]: ringmq_schema::record::RecordKind::Snapshot
 
 use crate::clock_jumps::{ClockJump, ClockJumpHistory};
-use crate::hole::SegmentHoles;
+use crate::hole::PunchedSegmentHoles;
 use crate::peer::{QueueId, RegistryChange};
-use crate::queue::QueueState;
+use crate::queue::QueueSnapshot;
 use crate::reader::ByteReader;
-use crate::state::compacted::LatestRecord;
+use crate::state::compacted::LatestRecordOfKey;
 use crate::state::offsets::ConsumerProgress;
 use crate::state::pop_ops::{self, PopOp, PopOpWriter};
 use crate::state::records as state;
@@ -67,19 +67,19 @@ pub(crate) enum SnapshotItem {
         queue: QueueId,
         progress: ConsumerProgress,
     },
-    Queue(QueueState),
+    Queue(QueueSnapshot),
     End {
         begin: u64,
     },
-    Hole(SegmentHoles),
+    Hole(PunchedSegmentHoles),
     /// A delayed message that was recalled.
-    Recalled(TimerKey),
+    TimerRecalled(TimerKey),
     /// Delayed messages up to this key were delivered.
-    Fired(TimerKey),
+    TimersFiredThrough(TimerKey),
     /// Delayed messages of the segment with this base, up to this key, were copied to the end of
     /// the log.
-    Relocated(u64, TimerKey),
-    /// A delayed message that is still pending although it lies below `Fired`, and the length of
+    TimersRelocated(u64, TimerKey),
+    /// A delayed message that is still pending although it lies below `TimersFiredThrough`, and the length of
     /// its record.
     Straggler(TimerKey, u32),
     /// The queues from the first to the last have no delayed messages except those that follow.
@@ -93,7 +93,7 @@ pub(crate) enum SnapshotItem {
     /// An entry of the trash.
     Trashed(TrashEntry),
     /// An entry leaves the trash.
-    Freed(TrashKey),
+    TrashFreed(TrashKey),
     /// Jumps of the wall clock.
     ClockJumps(Vec<ClockJump>),
     /// What a group has popped from a queue.
@@ -101,13 +101,13 @@ pub(crate) enum SnapshotItem {
     /// When the record or slice of the pops was written, ms since epoch.
     PopTime(i64),
     /// An open transaction, by the first position of its half message.
-    Half(u64, HalfMessage),
+    OpenTransaction(u64, HalfMessage),
     /// A transaction that was committed or rolled back.
     Resolved(u64, ResolvedTransaction),
     /// An idempotent producer's recent batches in a queue.
     Producer(QueueId, u64, ProducerHistory),
     /// The newest message of a key: its topic and position.
-    CompactedKey(u32, u64, LatestRecord),
+    CompactedKey(u32, u64, LatestRecordOfKey),
 }
 
 /// Builds the payload of one snapshot record.
@@ -145,7 +145,7 @@ impl SnapshotSlice {
         SnapshotSlice::new(9)
     }
 
-    pub(crate) fn add_hole(&mut self, hole: &SegmentHoles) {
+    pub(crate) fn add_hole(&mut self, hole: &PunchedSegmentHoles) {
         let hole = hole.encode();
         self.0.extend_from_slice(&(hole.len() as u32).to_le_bytes());
         self.0.extend_from_slice(&hole);
@@ -198,7 +198,12 @@ impl SnapshotSlice {
         SnapshotSlice::new(15)
     }
 
-    pub(crate) fn add_compacted_key(&mut self, topic: u32, position: u64, newest: &LatestRecord) {
+    pub(crate) fn add_compacted_key(
+        &mut self,
+        topic: u32,
+        position: u64,
+        newest: &LatestRecordOfKey,
+    ) {
         self.0.extend_from_slice(&topic.to_le_bytes());
         self.0.extend_from_slice(&position.to_le_bytes());
         self.0.extend_from_slice(&newest.key);
@@ -296,8 +301,14 @@ impl SnapshotSlice {
     }
 
     pub(crate) fn add_offset(&mut self, group: u32, queue: QueueId, progress: &ConsumerProgress) {
-        let ConsumerProgress { committed, attempts, committed_ms, owner, generation, .. } =
-            progress;
+        let ConsumerProgress {
+            committed,
+            failed_attempts: attempts,
+            committed_ms,
+            owner,
+            generation,
+            ..
+        } = progress;
         let committed = committed.map_or(-1, |offset| offset as i64);
         self.0.extend_from_slice(&group.to_le_bytes());
         self.0.extend_from_slice(&queue.topic.to_le_bytes());
@@ -329,11 +340,11 @@ impl SnapshotSlice {
         self.0.extend_from_slice(&queue.queue.to_le_bytes());
     }
 
-    pub(crate) fn add_queue(&mut self, queue: &QueueState) {
+    pub(crate) fn add_queue(&mut self, queue: &QueueSnapshot) {
         self.0.extend_from_slice(&queue.id.topic.to_le_bytes());
         self.0.extend_from_slice(&queue.id.queue.to_le_bytes());
-        self.0.extend_from_slice(&queue.min.to_le_bytes());
-        self.0.extend_from_slice(&queue.next.to_le_bytes());
+        self.0.extend_from_slice(&queue.min_offset.to_le_bytes());
+        self.0.extend_from_slice(&queue.next_offset.to_le_bytes());
         self.0.extend_from_slice(&queue.last_store_ms.to_le_bytes());
     }
 }
@@ -352,13 +363,13 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
             last_topic: reader.u32()?,
             last_group: reader.u32()?,
         }),
-        7 => visit(SnapshotItem::Hole(SegmentHoles::decode(reader.take(reader.0.len())?)?)),
+        7 => visit(SnapshotItem::Hole(PunchedSegmentHoles::decode(reader.take(reader.0.len())?)?)),
         11 => visit(SnapshotItem::ClockJumps(ClockJump::decode_all(&mut reader)?)),
         6 => visit(SnapshotItem::End { begin: reader.u64()? }),
         21 => {
-            visit(SnapshotItem::Fired(read_timer_key(&mut reader)?));
+            visit(SnapshotItem::TimersFiredThrough(read_timer_key(&mut reader)?));
             while !reader.0.is_empty() {
-                visit(SnapshotItem::Relocated(reader.u64()?, read_timer_key(&mut reader)?));
+                visit(SnapshotItem::TimersRelocated(reader.u64()?, read_timer_key(&mut reader)?));
             }
         }
         23 => {
@@ -388,12 +399,12 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
                     8 => read_offset(&mut reader, true)?,
                     9 => {
                         let bytes = reader.u32()? as usize;
-                        SnapshotItem::Hole(SegmentHoles::decode(reader.take(bytes)?)?)
+                        SnapshotItem::Hole(PunchedSegmentHoles::decode(reader.take(bytes)?)?)
                     }
                     10 => SnapshotItem::StartOffset(state::read_start_entry(&mut reader)?),
                     12 => {
                         let (transaction_id, half) = read_half(&mut reader)?;
-                        SnapshotItem::Half(transaction_id, half)
+                        SnapshotItem::OpenTransaction(transaction_id, half)
                     }
                     13 => {
                         let (transaction_id, end) = state::read_resolved_transaction(&mut reader)?;
@@ -407,8 +418,8 @@ pub(crate) fn read_slice(payload: &[u8], mut visit: impl FnMut(SnapshotItem)) ->
                     15 => read_compacted_key(&mut reader)?,
                     16 => SnapshotItem::Removal(MessageRemoval::read(&mut reader)?),
                     17 => SnapshotItem::Trashed(TrashEntry::read(&mut reader)?),
-                    18 => SnapshotItem::Freed(TrashKey::read(&mut reader)?),
-                    20 => SnapshotItem::Recalled(read_timer_key(&mut reader)?),
+                    18 => SnapshotItem::TrashFreed(TrashKey::read(&mut reader)?),
+                    20 => SnapshotItem::TimerRecalled(read_timer_key(&mut reader)?),
                     22 => SnapshotItem::Straggler(read_timer_key(&mut reader)?, reader.u32()?),
                     _ => read_queue(&mut reader)?,
                 });
@@ -430,7 +441,7 @@ fn read_timer_key(reader: &mut ByteReader<'_>) -> Option<TimerKey> {
 fn read_compacted_key(reader: &mut ByteReader<'_>) -> Option<SnapshotItem> {
     let topic = reader.u32()?;
     let position = reader.u64()?;
-    let newest = LatestRecord { key: reader.take(16)?.try_into().ok()?, bytes: reader.u32()? };
+    let newest = LatestRecordOfKey { key: reader.take(16)?.try_into().ok()?, bytes: reader.u32()? };
     Some(SnapshotItem::CompactedKey(topic, position, newest))
 }
 
@@ -444,7 +455,7 @@ fn read_offset(reader: &mut ByteReader<'_>, with_attempts: bool) -> Option<Snaps
     let attempts = if with_attempts { reader.u16()? } else { 0 };
     let progress = ConsumerProgress {
         committed,
-        attempts,
+        failed_attempts: attempts,
         committed_ms,
         owner,
         generation,
@@ -460,7 +471,12 @@ fn read_queue(reader: &mut ByteReader<'_>) -> Option<SnapshotItem> {
     if min > next {
         return None;
     }
-    Some(SnapshotItem::Queue(QueueState { id, min, next, last_store_ms: reader.u64()? as i64 }))
+    Some(SnapshotItem::Queue(QueueSnapshot {
+        id,
+        min_offset: min,
+        next_offset: next,
+        last_store_ms: reader.u64()? as i64,
+    }))
 }
 
 #[cfg(test)]
@@ -480,13 +496,13 @@ mod tests {
         let queue = QueueId { topic: 7, queue: 3 };
         let progress = ConsumerProgress {
             committed: Some(9),
-            attempts: 3,
+            failed_attempts: 3,
             committed_ms: 5,
             owner: 1 << 100,
             generation: 4,
             ..ConsumerProgress::default()
         };
-        let state = QueueState { id: queue, min: 1, next: 9, last_store_ms: -1 };
+        let state = QueueSnapshot { id: queue, min_offset: 1, next_offset: 9, last_store_ms: -1 };
         let name = "g".to_owned();
         let settings = GroupSettings::default();
         let origin = DefinitionOrigin::default();
@@ -507,15 +523,18 @@ mod tests {
         // As older releases wrote them, without attempts.
         let mut old = SnapshotSlice(offsets.0[..2 + 48].to_vec());
         old.0[1] = 4;
-        let progress = ConsumerProgress { attempts: 0, ..progress };
+        let progress = ConsumerProgress { failed_attempts: 0, ..progress };
         assert_eq!(
             decode_items(&old),
             Some(vec![SnapshotItem::Offset { group: 2, queue, progress }])
         );
         assert_eq!(decode_items(&queues), Some(vec![SnapshotItem::Queue(state); 3]));
         let mut holes = SnapshotSlice::holes();
-        let hole =
-            |base| SegmentHoles { base, ranges: vec![(base + 4096, 8192)], topics: [7].into() };
+        let hole = |base| PunchedSegmentHoles {
+            base,
+            freed_ranges: vec![(base + 4096, 8192)],
+            expired_topics: [7].into(),
+        };
         holes.add_hole(&hole(0));
         holes.add_hole(&hole(1 << 20));
         let expected = vec![SnapshotItem::Hole(hole(0)), SnapshotItem::Hole(hole(1 << 20))];
@@ -542,14 +561,18 @@ mod tests {
             stragglers.add_straggler(key, 200);
         }
         let fired = SnapshotSlice::fired_timers(second, [(4096, first)].into_iter());
-        let expected = vec![SnapshotItem::Recalled(first), SnapshotItem::Recalled(second)];
+        let expected =
+            vec![SnapshotItem::TimerRecalled(first), SnapshotItem::TimerRecalled(second)];
         assert_eq!(decode_items(&recalled), Some(expected));
         let expected =
             vec![SnapshotItem::Straggler(first, 200), SnapshotItem::Straggler(second, 200)];
         assert_eq!(decode_items(&stragglers), Some(expected));
         assert_eq!(
             decode_items(&fired),
-            Some(vec![SnapshotItem::Fired(second), SnapshotItem::Relocated(4096, first)])
+            Some(vec![
+                SnapshotItem::TimersFiredThrough(second),
+                SnapshotItem::TimersRelocated(4096, first)
+            ])
         );
         let mut delayed = SnapshotSlice::delayed_counts(queue, QueueId { topic: 9, queue: 0 });
         delayed.add_delayed(queue, 12);
@@ -559,7 +582,7 @@ mod tests {
             Some(vec![range, SnapshotItem::DelayedCount(queue, 12)])
         );
         let mut compacted = SnapshotSlice::compacted_keys();
-        let newest = LatestRecord { key: [9; 16], bytes: 200 };
+        let newest = LatestRecordOfKey { key: [9; 16], bytes: 200 };
         compacted.add_compacted_key(7, 4104, &newest);
         assert_eq!(
             decode_items(&compacted),

@@ -1,7 +1,7 @@
 //! The key that identifies and orders a pending timer.
 //!
 //! A shard delivers timers strictly in key order. So one mark records which were delivered
-//! ([`TimerMarks`](super::timer_marks::TimerMarks)), and a delivery writes nothing but the message.
+//! ([`TimerDeliveryMarks`](super::timer_marks::TimerDeliveryMarks)), and a delivery writes nothing but the message.
 
 /// Identifies a delayed message. Keys sort in delivery order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

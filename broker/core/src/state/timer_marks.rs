@@ -2,7 +2,7 @@
 //! mark covers all but a few.
 //!
 //! Invariants:
-//! - `fired` only rises, with each delivery. A timer at or below it is finished, unless it is in
+//! - `fired_through` only rises, with each delivery. A timer at or below it is finished, unless it is in
 //!   `stragglers`;
 //! - `stragglers` holds the pending timers that were set below the mark, because the clock had been
 //!   set back or because they were already due;
@@ -14,40 +14,42 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The delivery mark of a shard's timers, and the exceptions to it.
 #[derive(Debug, Clone)]
-pub(crate) struct TimerMarks {
-    fired: TimerKey,
-    /// Pending timers at or below `fired`, with the lengths of their records.
-    stragglers: BTreeMap<TimerKey, u32>,
+pub(crate) struct TimerDeliveryMarks {
+    fired_through: TimerKey,
+    /// Pending timers at or below `fired_through`, with the lengths of their records.
+    pending_below_mark: BTreeMap<TimerKey, u32>,
     recalled: BTreeSet<TimerKey>,
     /// By segment: the last timer that was copied to the end of the log.
-    relocated: BTreeMap<u64, TimerKey>,
+    last_relocated_by_segment: BTreeMap<u64, TimerKey>,
 }
 
-impl Default for TimerMarks {
+impl Default for TimerDeliveryMarks {
     fn default() -> Self {
-        TimerMarks {
-            fired: TimerKey::MIN,
-            stragglers: BTreeMap::new(),
+        TimerDeliveryMarks {
+            fired_through: TimerKey::MIN,
+            pending_below_mark: BTreeMap::new(),
             recalled: BTreeSet::new(),
-            relocated: BTreeMap::new(),
+            last_relocated_by_segment: BTreeMap::new(),
         }
     }
 }
 
-impl TimerMarks {
+impl TimerDeliveryMarks {
     /// The delivery mark: all timers up to this key are finished, except stragglers.
     pub(crate) fn last_fired(&self) -> TimerKey {
-        self.fired
+        self.fired_through
     }
 
     /// The key up to which a segment's timers are finished, except stragglers.
     pub(crate) fn finished_through(&self, base: u64) -> TimerKey {
-        self.relocated.get(&base).map_or(self.fired, |relocated| self.fired.max(*relocated))
+        self.last_relocated_by_segment
+            .get(&base)
+            .map_or(self.fired_through, |relocated| self.fired_through.max(*relocated))
     }
 
     /// Segments with relocated timers, each with the last relocated key.
     pub(crate) fn relocated(&self) -> impl Iterator<Item = (u64, TimerKey)> + '_ {
-        self.relocated.iter().map(|(base, key)| (*base, *key))
+        self.last_relocated_by_segment.iter().map(|(base, key)| (*base, *key))
     }
 
     /// Pending timers below the delivery mark, after a key.
@@ -55,19 +57,19 @@ impl TimerMarks {
         &self,
         after: Option<TimerKey>,
     ) -> impl Iterator<Item = (TimerKey, u32)> + '_ {
-        range_after(after, |bounds| self.stragglers.range(bounds))
+        range_after(after, |bounds| self.pending_below_mark.range(bounds))
             .map(|(key, bytes)| (*key, *bytes))
     }
 
     /// Whether a pending timer below the delivery mark is due at this time.
     pub(crate) fn has_straggler_at(&self, due_ms: i64) -> bool {
         let at = |position| TimerKey { due_ms, position };
-        self.stragglers.range(at(0)..=at(u64::MAX)).next().is_some()
+        self.pending_below_mark.range(at(0)..=at(u64::MAX)).next().is_some()
     }
 
     /// Number of pending timers below the delivery mark.
     pub(crate) fn straggler_count(&self) -> usize {
-        self.stragglers.len()
+        self.pending_below_mark.len()
     }
 
     /// Recalled timers that delivery has not passed yet, after a key.
@@ -86,38 +88,43 @@ impl TimerMarks {
 
     /// Whether a timer that was set in a segment is pending.
     pub(crate) fn is_pending(&self, base: u64, key: TimerKey) -> bool {
-        (key > self.finished_through(base) || self.stragglers.contains_key(&key))
+        (key > self.finished_through(base) || self.pending_below_mark.contains_key(&key))
             && !self.is_recalled(key)
     }
 
     /// Registers a new timer. Returns whether it is a straggler: at or below the delivery mark.
-    pub(crate) fn register(&mut self, key: TimerKey, bytes: u32) -> bool {
-        let is_straggler = key <= self.fired;
+    pub(crate) fn register_if_straggler(&mut self, key: TimerKey, bytes: u32) -> bool {
+        let is_straggler = key <= self.fired_through;
         if is_straggler {
-            self.stragglers.insert(key, bytes);
+            self.pending_below_mark.insert(key, bytes);
         }
         is_straggler
     }
 
     /// Marks a timer as delivered.
     pub(crate) fn fire(&mut self, key: TimerKey) {
-        if self.stragglers.remove(&key).is_none() {
-            self.fired = self.fired.max(key);
-            self.drop_recalled();
+        if self.pending_below_mark.remove(&key).is_none() {
+            self.fired_through = self.fired_through.max(key);
+            self.prune_passed_recalls();
         }
     }
 
     /// Skips a timer. This is not logged: the mark advances with the next delivery, so it is the
     /// same after a restart.
     pub(crate) fn skip(&mut self, key: TimerKey) {
-        if self.stragglers.remove(&key).is_some() {
+        if self.pending_below_mark.remove(&key).is_some() {
             self.recalled.remove(&key);
         }
     }
 
     /// Forgets recalled timers that delivery has passed.
-    fn drop_recalled(&mut self) {
-        let TimerMarks { fired, stragglers, recalled, .. } = self;
+    fn prune_passed_recalls(&mut self) {
+        let TimerDeliveryMarks {
+            fired_through: fired,
+            pending_below_mark: stragglers,
+            recalled,
+            ..
+        } = self;
         if recalled.first().is_some_and(|first| first <= fired) {
             recalled.retain(|key| key > fired || stragglers.contains_key(key));
         }
@@ -131,43 +138,43 @@ impl TimerMarks {
     /// Marks a timer as copied to the end of the log. Except for stragglers, a segment's timers are
     /// copied in key order.
     pub(crate) fn mark_relocated(&mut self, base: Option<u64>, key: TimerKey) {
-        if self.stragglers.remove(&key).is_none()
+        if self.pending_below_mark.remove(&key).is_none()
             && let Some(base) = base
         {
-            let relocated = self.relocated.entry(base).or_insert(key);
+            let relocated = self.last_relocated_by_segment.entry(base).or_insert(key);
             *relocated = (*relocated).max(key);
         }
     }
 
     /// Restores the delivery mark from a snapshot.
     pub(crate) fn restore_fired(&mut self, key: TimerKey) {
-        self.fired = self.fired.max(key);
+        self.fired_through = self.fired_through.max(key);
     }
 
     /// Restores a pending timer below the delivery mark from a snapshot.
     pub(crate) fn restore_straggler(&mut self, key: TimerKey, bytes: u32) {
-        self.stragglers.insert(key, bytes);
+        self.pending_below_mark.insert(key, bytes);
     }
 
     /// Drops the marks of a deleted segment.
     pub(crate) fn forget_segment(&mut self, base: u64, end: u64) {
-        self.relocated.remove(&base);
+        self.last_relocated_by_segment.remove(&base);
         let is_in = |key: &TimerKey| (base..end).contains(&key.position);
         self.recalled.retain(|key| !is_in(key));
-        self.stragglers.retain(|key, _| !is_in(key));
+        self.pending_below_mark.retain(|key, _| !is_in(key));
     }
 
     /// Drops the stragglers of a segment with a hole, which has no pending timers.
     pub(crate) fn drop_stragglers(&mut self, base: u64, end: u64) {
-        self.stragglers.retain(|key, _| !(base..end).contains(&key.position));
+        self.pending_below_mark.retain(|key, _| !(base..end).contains(&key.position));
     }
 
     /// Drops finished and deleted timers after replay. The log begins at `start`.
     pub(crate) fn finish_replay(&mut self, start: u64) {
-        self.relocated.retain(|base, _| *base >= start);
-        self.stragglers.retain(|key, _| key.position >= start);
+        self.last_relocated_by_segment.retain(|base, _| *base >= start);
+        self.pending_below_mark.retain(|key, _| key.position >= start);
         self.recalled.retain(|key| key.position >= start);
-        self.drop_recalled();
+        self.prune_passed_recalls();
     }
 }
 
@@ -189,8 +196,11 @@ mod tests {
 
     #[test]
     fn one_mark_covers_all_finished_timers() {
-        let mut marks = TimerMarks::default();
-        assert!(!marks.register(key(50, 8), 200) && !marks.register(key(40, 16), 200));
+        let mut marks = TimerDeliveryMarks::default();
+        assert!(
+            !marks.register_if_straggler(key(50, 8), 200)
+                && !marks.register_if_straggler(key(40, 16), 200)
+        );
         marks.fire(key(40, 16));
         assert!(marks.is_pending(0, key(50, 8)) && !marks.is_pending(0, key(40, 16)));
         assert!(marks.is_pending(0, key(40, 24)), "the same time, but later in the log");
@@ -204,12 +214,15 @@ mod tests {
 
     #[test]
     fn a_timer_set_below_the_mark_is_tracked_individually() {
-        let mut marks = TimerMarks::default();
+        let mut marks = TimerDeliveryMarks::default();
         marks.fire(key(100, 8));
-        assert!(marks.register(key(60, 16), 200) && marks.register(key(50, 24), 200));
+        assert!(
+            marks.register_if_straggler(key(60, 16), 200)
+                && marks.register_if_straggler(key(50, 24), 200)
+        );
         marks.fire(key(50, 24));
         assert_eq!(marks.last_fired(), key(100, 8));
-        assert!(marks.register(key(55, 32), 200));
+        assert!(marks.register_if_straggler(key(55, 32), 200));
         marks.recall(key(55, 32));
         marks.fire(key(110, 40));
         assert!(!marks.is_pending(0, key(55, 32)), "it is still known to be recalled");
@@ -222,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_relocated_timer_finishes_earlier_ones_in_its_segment_only() {
-        let mut marks = TimerMarks::default();
+        let mut marks = TimerDeliveryMarks::default();
         marks.mark_relocated(Some(0), key(70, 8));
         marks.mark_relocated(Some(0), key(80, 16));
         assert!(!marks.is_pending(0, key(75, 24)) && marks.is_pending(0, key(90, 32)));

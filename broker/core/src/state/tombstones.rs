@@ -2,7 +2,7 @@
 //! back.
 //!
 //! Invariants:
-//! - a tombstone is for one incarnation (`life`) of a name: a topic or group created later under
+//! - a tombstone is for one incarnation (`created_stamp`) of a name: a topic or group created later under
 //!   the same name is another incarnation and stays;
 //! - a *range tombstone* also covers all earlier incarnations, which offline brokers may have
 //!   created on their own. Older releases treat it as the tombstone of an incarnation that they do
@@ -32,15 +32,16 @@ const CLOCK_SKEW_MS_MAX: i64 = 60_000;
 const RANGE_MASK: u64 = (1 << STAMP_BITS) - 1;
 
 /// The incarnation for a range tombstone: the last one before the millisecond of a command's stamp.
-pub(crate) fn last_incarnation_before(command: u64) -> u64 {
-    (command & !RANGE_MASK).saturating_sub(1)
+pub(crate) fn last_incarnation_before(command_stamp: u64) -> u64 {
+    (command_stamp & !RANGE_MASK).saturating_sub(1)
 }
 
 /// Whether a tombstone deletes an incarnation. For a range tombstone, the client's and the broker's
 /// clocks must agree on that.
-pub(crate) fn tombstone_covers(tombstone: DefinitionOrigin, life: u64) -> bool {
-    life == tombstone.life
-        || tombstone.life & RANGE_MASK == RANGE_MASK && life < tombstone.life.min(tombstone.changed)
+pub(crate) fn tombstone_covers(tombstone: DefinitionOrigin, incarnation: u64) -> bool {
+    incarnation == tombstone.created_stamp
+        || tombstone.created_stamp & RANGE_MASK == RANGE_MASK
+            && incarnation < tombstone.created_stamp.min(tombstone.changed_stamp)
 }
 
 /// The stamp of a deletion. It uses the wall clock, as the store times of messages do.
@@ -74,9 +75,9 @@ struct Tombstone {
 pub(crate) struct Tombstones {
     by_version: BTreeMap<u64, Tombstone>,
     /// Versions of the first and the latest tombstone of each incarnation.
-    by_incarnation: BTreeMap<(bool, String, u64), (u64, u64)>,
+    versions_by_incarnation: BTreeMap<(bool, String, u64), (u64, u64)>,
     /// Names to which the shards are applying a peer's tombstone. They are not in the log.
-    pub(crate) in_progress: BTreeSet<String>,
+    pub(crate) names_being_deleted: BTreeSet<String>,
 }
 
 impl Tombstones {
@@ -88,13 +89,14 @@ impl Tombstones {
         name: &str,
         origin: DefinitionOrigin,
     ) {
-        let life = (is_group, name.to_owned(), origin.life);
-        let (first, latest) = self.by_incarnation.entry(life).or_insert((version, version));
+        let incarnation = (is_group, name.to_owned(), origin.created_stamp);
+        let (first, latest) =
+            self.versions_by_incarnation.entry(incarnation).or_insert((version, version));
         // A snapshot may bring the first tombstone after a record has brought a later one.
         let replaced = match self.by_version.get(latest) {
             None => None,
             Some(_) if version < *first => Some(std::mem::replace(first, version)),
-            Some(known) if origin.changed > known.origin.changed => {
+            Some(known) if origin.changed_stamp > known.origin.changed_stamp => {
                 Some(std::mem::replace(latest, version))
             }
             Some(_) => return,
@@ -111,14 +113,14 @@ impl Tombstones {
     }
 
     /// Whether this incarnation of the name was deleted.
-    pub(crate) fn is_deleted(&self, is_group: bool, name: &str, life: u64) -> bool {
-        self.find_covering(is_group, name, life).is_some()
+    pub(crate) fn is_deleted(&self, is_group: bool, name: &str, incarnation: u64) -> bool {
+        self.find_covering(is_group, name, incarnation).is_some()
     }
 
     /// Whether this incarnation of a topic directly follows a deleted one, as it does when a topic
     /// survives a deletion.
-    pub(crate) fn is_survivor(&self, topic: &str, life: u64) -> bool {
-        self.is_deleted(false, topic, life.wrapping_sub(1))
+    pub(crate) fn has_survived_deletion(&self, topic: &str, incarnation: u64) -> bool {
+        self.is_deleted(false, topic, incarnation.wrapping_sub(1))
     }
 
     /// The first tombstone that covers this incarnation.
@@ -126,31 +128,43 @@ impl Tombstones {
         &self,
         is_group: bool,
         name: &str,
-        life: u64,
+        incarnation: u64,
     ) -> Option<DefinitionOrigin> {
-        let later = (is_group, name.to_owned(), life)..=(is_group, name.to_owned(), u64::MAX);
-        let tombstones =
-            self.by_incarnation.range(later).filter_map(|(_, (_, at))| self.by_version.get(at));
+        let later =
+            (is_group, name.to_owned(), incarnation)..=(is_group, name.to_owned(), u64::MAX);
+        let tombstones = self
+            .versions_by_incarnation
+            .range(later)
+            .filter_map(|(_, (_, at))| self.by_version.get(at));
         tombstones
             .map(|tombstone| tombstone.origin)
-            .find(|tombstone| tombstone_covers(*tombstone, life))
+            .find(|tombstone| tombstone_covers(*tombstone, incarnation))
     }
 
     /// The stamp of the latest tombstone for exactly this incarnation.
-    pub(crate) fn stamp(&self, is_group: bool, name: &str, life: u64) -> Option<u64> {
-        let (_, latest) = self.by_incarnation.get(&(is_group, name.to_owned(), life))?;
-        Some(self.by_version.get(latest)?.origin.changed)
+    pub(crate) fn latest_deletion_stamp(
+        &self,
+        is_group: bool,
+        name: &str,
+        incarnation: u64,
+    ) -> Option<u64> {
+        let (_, latest) =
+            self.versions_by_incarnation.get(&(is_group, name.to_owned(), incarnation))?;
+        Some(self.by_version.get(latest)?.origin.changed_stamp)
     }
 
     /// The newest deleted incarnation of this name.
     pub(crate) fn last_deleted_incarnation(&self, is_group: bool, name: &str) -> Option<u64> {
         let of_name = (is_group, name.to_owned(), 0)..=(is_group, name.to_owned(), u64::MAX);
-        self.by_incarnation.range(of_name).next_back().map(|((_, _, life), _)| *life)
+        self.versions_by_incarnation
+            .range(of_name)
+            .next_back()
+            .map(|((_, _, incarnation), _)| *incarnation)
     }
 
     /// Forgets deletions with an older stamp than this.
     pub(crate) fn expire_before(&mut self, stamp: u64) {
-        let is_old = |tombstone: &Tombstone| tombstone.origin.changed < stamp;
+        let is_old = |tombstone: &Tombstone| tombstone.origin.changed_stamp < stamp;
         let old = self.by_version.iter().filter(|(_, tombstone)| is_old(tombstone));
         for version in old.map(|(version, _)| *version).collect::<Vec<_>>() {
             self.remove(version);
@@ -159,9 +173,13 @@ impl Tombstones {
 
     fn remove(&mut self, version: u64) {
         if let Some(tombstone) = self.by_version.remove(&version) {
-            let life = (tombstone.is_group, tombstone.name, tombstone.origin.life);
-            if self.by_incarnation.get(&life).is_some_and(|(_, latest)| *latest == version) {
-                self.by_incarnation.remove(&life);
+            let incarnation = (tombstone.is_group, tombstone.name, tombstone.origin.created_stamp);
+            if self
+                .versions_by_incarnation
+                .get(&incarnation)
+                .is_some_and(|(_, latest)| *latest == version)
+            {
+                self.versions_by_incarnation.remove(&incarnation);
             }
         }
     }
@@ -189,14 +207,17 @@ mod tests {
     #[test]
     fn a_tombstone_covers_one_incarnation_until_it_expires() {
         let mut tombstones = Tombstones::default();
-        let origin =
-            |life, changed| DefinitionOrigin { life, changed, ..DefinitionOrigin::default() };
+        let origin = |incarnation, changed| DefinitionOrigin {
+            created_stamp: incarnation,
+            changed_stamp: changed,
+            ..DefinitionOrigin::default()
+        };
         tombstones.add(5, false, "t", origin(10, 20));
         tombstones.add(6, false, "t", origin(30, 40));
         tombstones.add(7, false, "t", origin(30, 50));
         tombstones.add(8, false, "t", origin(30, 60));
         tombstones.add(9, false, "t", origin(30, 55));
-        assert_eq!(tombstones.stamp(false, "t", 30), Some(60));
+        assert_eq!(tombstones.latest_deletion_stamp(false, "t", 30), Some(60));
         assert!(tombstones.is_deleted(false, "t", 10) && !tombstones.is_deleted(false, "t", 11));
         assert!(!tombstones.is_deleted(true, "t", 10), "a group is no topic");
         assert_eq!(

@@ -207,13 +207,13 @@ impl TransactionTable {
         self.given_up = self.open.values().filter(|half| half.is_given_up).count();
     }
 
-    /// Records that the log up to `end` resolves or relocates a half message of this segment.
-    pub(crate) fn record_release(&mut self, base: u64, end: u64) {
-        self.release_positions.insert(base, end);
+    /// Records that the log up to `record_end` resolves or relocates a half message of this segment.
+    pub(crate) fn record_half_released(&mut self, segment_base: u64, record_end: u64) {
+        self.release_positions.insert(segment_base, record_end);
     }
 
     /// Whether no half message of a segment is needed any more, and that is durable.
-    pub(crate) fn is_segment_clear(&self, base: u64, end: u64, flushed: u64) -> bool {
+    pub(crate) fn is_segment_free_of_halves(&self, base: u64, end: u64, flushed: u64) -> bool {
         self.release_positions.get(&base).is_none_or(|settled| *settled <= flushed)
             && self.open_in_range(base, end).next().is_none()
     }
@@ -264,13 +264,13 @@ mod tests {
     fn a_segment_is_clear_once_the_relocation_is_durable() {
         let mut table = TransactionTable::default();
         table.begin(4160, half(4160));
-        assert!(!table.is_segment_clear(4096, 8192, u64::MAX));
+        assert!(!table.is_segment_free_of_halves(4096, 8192, u64::MAX));
         table.relocate(4160, 20_000);
-        table.record_release(4096, 20_200);
-        assert!(!table.is_segment_clear(4096, 8192, 20_199));
+        table.record_half_released(4096, 20_200);
+        assert!(!table.is_segment_free_of_halves(4096, 8192, 20_199));
         assert!(
-            table.is_segment_clear(4096, 8192, 20_200)
-                && !table.is_segment_clear(16_384, 32_768, 0)
+            table.is_segment_free_of_halves(4096, 8192, 20_200)
+                && !table.is_segment_free_of_halves(16_384, 32_768, 0)
         );
     }
 

@@ -16,7 +16,9 @@
 //! - an entry replaces the one with its key, so a step that is repeated after a crash adds nothing;
 //! - an entry fits into a slice of a snapshot; what is larger has several parts.
 
-use crate::discard::{DiscardReason, DiscardedMessages, DiscardedOffset, DiscardedQueue, ObjectId};
+use crate::discard::{
+    DiscardReason, DiscardedCommittedOffset, DiscardedMessages, DiscardedQueue, ObjectId,
+};
 use crate::reader::ByteReader;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -30,7 +32,7 @@ pub(crate) const PART_ROWS_MAX: usize = 64;
 pub(crate) struct TrashKey {
     pub(crate) object: ObjectId,
     /// The stamp of the deletion, or the version of the change that moved the queues away.
-    pub(crate) event: u64,
+    pub(crate) deletion_or_move_stamp: u64,
     pub(crate) part: u32,
 }
 
@@ -41,11 +43,11 @@ pub struct TrashEntry {
     /// What was discarded.
     pub contents: DiscardedMessages,
     /// When it was discarded, ms since epoch.
-    pub at_ms: i64,
+    pub discarded_ms: i64,
     /// The entry is kept this long if that exceeds `deletion_grace`.
     pub(crate) keep_ms: u64,
     /// Positions of the segments that are neither deleted nor punched.
-    pub pinned: Range<u64>,
+    pub pinned_log_range: Range<u64>,
     /// False while the format or a full disk keeps the entry out of the log.
     pub(crate) is_logged: bool,
 }
@@ -55,21 +57,24 @@ pub struct TrashEntry {
 pub(crate) struct Trash {
     entries: BTreeMap<TrashKey, TrashEntry>,
     /// How many entries pin each range. Most share theirs with others.
-    pins: BTreeMap<(u64, u64), usize>,
+    pin_counts_by_log_range: BTreeMap<(u64, u64), usize>,
 }
 
 impl Trash {
     pub(crate) fn insert(&mut self, entry: TrashEntry) {
         self.remove(entry.key);
-        *self.pins.entry((entry.pinned.start, entry.pinned.end)).or_default() += 1;
+        *self
+            .pin_counts_by_log_range
+            .entry((entry.pinned_log_range.start, entry.pinned_log_range.end))
+            .or_default() += 1;
         self.entries.insert(entry.key, entry);
     }
 
     pub(crate) fn remove(&mut self, key: TrashKey) -> Option<TrashEntry> {
         let entry = self.entries.remove(&key)?;
-        let range = (entry.pinned.start, entry.pinned.end);
-        if let Some(count @ 2..) = self.pins.remove(&range) {
-            self.pins.insert(range, count - 1);
+        let range = (entry.pinned_log_range.start, entry.pinned_log_range.end);
+        if let Some(count @ 2..) = self.pin_counts_by_log_range.remove(&range) {
+            self.pin_counts_by_log_range.insert(range, count - 1);
         }
         Some(entry)
     }
@@ -84,8 +89,8 @@ impl Trash {
     }
 
     /// Whether the segment with this base must stay as it is.
-    pub(crate) fn is_pinned(&self, base: u64) -> bool {
-        self.pins.range(..=(base, u64::MAX)).any(|((_, end), _)| base < *end)
+    pub(crate) fn is_segment_pinned(&self, base: u64) -> bool {
+        self.pin_counts_by_log_range.range(..=(base, u64::MAX)).any(|((_, end), _)| base < *end)
     }
 }
 
@@ -94,7 +99,7 @@ impl TrashKey {
         let (ObjectId::Topic(id) | ObjectId::Group(id)) = self.object;
         out.push(u8::from(self.object.is_group()));
         out.extend_from_slice(&id.to_le_bytes());
-        out.extend_from_slice(&self.event.to_le_bytes());
+        out.extend_from_slice(&self.deletion_or_move_stamp.to_le_bytes());
         out.extend_from_slice(&self.part.to_le_bytes());
     }
 
@@ -104,7 +109,7 @@ impl TrashKey {
             1 => ObjectId::Group(reader.u32()?),
             _ => return None,
         };
-        Some(TrashKey { object, event: reader.u64()?, part: reader.u32()? })
+        Some(TrashKey { object, deletion_or_move_stamp: reader.u64()?, part: reader.u32()? })
     }
 }
 
@@ -115,7 +120,7 @@ impl TrashEntry {
 
     /// When the entry is freed, ms since epoch; `i64::MAX`: never.
     pub(crate) fn deadline_ms(&self, grace_ms: u64) -> i64 {
-        self.at_ms.saturating_add_unsigned(self.keep_ms.max(grace_ms))
+        self.discarded_ms.saturating_add_unsigned(self.keep_ms.max(grace_ms))
     }
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
@@ -123,20 +128,26 @@ impl TrashEntry {
         assert!(queues.len().max(offsets.len()) <= PART_ROWS_MAX, "it was split into parts");
         self.key.write(out);
         out.push(*reason as u8);
-        for number in [self.at_ms as u64, self.keep_ms, self.pinned.start, self.pinned.end] {
+        for number in [
+            self.discarded_ms as u64,
+            self.keep_ms,
+            self.pinned_log_range.start,
+            self.pinned_log_range.end,
+        ] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         write_name(name, out);
         out.extend_from_slice(&(queues.len() as u32).to_le_bytes());
         for queue in queues {
             out.extend_from_slice(&queue.queue.to_le_bytes());
-            for number in [queue.offsets.start, queue.offsets.end, queue.pending] {
+            for number in [queue.offsets.start, queue.offsets.end, queue.delayed_and_half_messages]
+            {
                 out.extend_from_slice(&number.to_le_bytes());
             }
         }
         out.extend_from_slice(&(offsets.len() as u32).to_le_bytes());
         for offset in offsets {
-            write_name(&offset.name, out);
+            write_name(&offset.group_or_topic_name, out);
             out.extend_from_slice(&offset.queue.to_le_bytes());
             out.extend_from_slice(&offset.offset.to_le_bytes());
         }
@@ -153,14 +164,25 @@ impl TrashEntry {
             Some(DiscardedQueue {
                 queue: row.u32()?,
                 offsets: read_range(row)?,
-                pending: row.u64()?,
+                delayed_and_half_messages: row.u64()?,
             })
         })?;
         let offsets = read_rows(reader, |row| {
-            Some(DiscardedOffset { name: read_name(row)?, queue: row.u32()?, offset: row.u64()? })
+            Some(DiscardedCommittedOffset {
+                group_or_topic_name: read_name(row)?,
+                queue: row.u32()?,
+                offset: row.u64()?,
+            })
         })?;
         let contents = DiscardedMessages { object: key.object, name, reason, queues, offsets };
-        Some(TrashEntry { key, contents, at_ms, keep_ms, pinned, is_logged: true })
+        Some(TrashEntry {
+            key,
+            contents,
+            discarded_ms: at_ms,
+            keep_ms,
+            pinned_log_range: pinned,
+            is_logged: true,
+        })
     }
 }
 

@@ -8,7 +8,7 @@
 use crate::interface::BLOCK_BYTES;
 use crate::log::Segment;
 use crate::state::timer_key::TimerKey;
-use crate::state::timer_marks::TimerMarks;
+use crate::state::timer_marks::TimerDeliveryMarks;
 use crate::timers::sources::TimerLocation;
 use ringmq_schema::record::{self, HEADER_BYTES, RecordHeader, RecordKind};
 use ringmq_schema::zerocopy::FromBytes;
@@ -26,18 +26,18 @@ const READ_ATTEMPTS_MAX: u8 = 20;
 
 /// Timer records that are being read from the log, in delivery order.
 #[derive(Debug, Default)]
-pub(crate) struct TimerBatch {
-    records: BTreeMap<TimerKey, StagedTimer>,
+pub(crate) struct TimerReadBatch {
+    records: BTreeMap<TimerKey, TimerRecordRead>,
     bytes: usize,
     /// Records were added since the last plan of reads.
-    has_unplanned: bool,
+    has_unplanned_reads: bool,
 }
 
 /// One timer of a batch, and the state of reading its record.
 #[derive(Debug)]
-pub(crate) struct StagedTimer {
+pub(crate) struct TimerRecordRead {
     /// Base of the record's segment.
-    pub(crate) base: u64,
+    pub(crate) segment_base: u64,
     /// Number of bytes of the record to read.
     pub(crate) bytes: u32,
     failed_reads: u8,
@@ -63,30 +63,35 @@ pub(crate) struct TimerReadRange {
     pub(crate) keys: Vec<TimerKey>,
 }
 
-impl StagedTimer {
+impl TimerRecordRead {
     /// Whether the disk has no intact record.
     pub(super) fn is_corrupt(&self) -> bool {
         matches!(self.state, TimerReadState::Corrupt | TimerReadState::Failed)
     }
 }
 
-impl TimerBatch {
+impl TimerReadBatch {
     /// Schedules corrupt records to be read again, since they may have been repaired.
     pub(super) fn reread_corrupt(&mut self) {
         for staged in self.records.values_mut().filter(|staged| staged.is_corrupt()) {
             staged.state = TimerReadState::Unread;
-            self.has_unplanned = true;
+            self.has_unplanned_reads = true;
             staged.failed_reads = staged.failed_reads.min(READ_ATTEMPTS_MAX - 1);
         }
     }
 
     pub(crate) fn add(&mut self, timer: TimerLocation) {
-        let TimerLocation { key, bytes, base } = timer;
+        let TimerLocation { key, bytes, segment_base: base } = timer;
         self.bytes += bytes as usize;
-        self.has_unplanned = true;
+        self.has_unplanned_reads = true;
         self.records.insert(
             key,
-            StagedTimer { base, bytes, failed_reads: 0, state: TimerReadState::Unread },
+            TimerRecordRead {
+                segment_base: base,
+                bytes,
+                failed_reads: 0,
+                state: TimerReadState::Unread,
+            },
         );
     }
 
@@ -95,8 +100,8 @@ impl TimerBatch {
     }
 
     /// Whether there may be something to read.
-    pub(super) fn has_unplanned(&self) -> bool {
-        self.has_unplanned
+    pub(super) fn has_unplanned_reads(&self) -> bool {
+        self.has_unplanned_reads
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -117,15 +122,15 @@ impl TimerBatch {
     }
 
     /// Number of timers above the delivery mark. `marks` counts the others.
-    pub(crate) fn count_above_mark(&self, marks: &TimerMarks) -> usize {
+    pub(crate) fn count_above_delivery_mark(&self, marks: &TimerDeliveryMarks) -> usize {
         self.records.keys().filter(|key| **key > marks.last_fired()).count()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (TimerKey, &StagedTimer)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (TimerKey, &TimerRecordRead)> {
         self.records.iter().map(|(key, staged)| (*key, staged))
     }
 
-    pub(crate) fn first(&self) -> Option<(TimerKey, &StagedTimer)> {
+    pub(crate) fn first(&self) -> Option<(TimerKey, &TimerRecordRead)> {
         self.records.first_key_value().map(|(key, staged)| (*key, staged))
     }
 
@@ -133,7 +138,7 @@ impl TimerBatch {
         self.records.last_key_value().map(|(key, _)| *key)
     }
 
-    pub(super) fn pop_first(&mut self) -> Option<(TimerKey, StagedTimer)> {
+    pub(super) fn pop_first(&mut self) -> Option<(TimerKey, TimerRecordRead)> {
         let (key, staged) = self.records.pop_first()?;
         self.bytes -= staged.bytes as usize;
         Some((key, staged))
@@ -142,7 +147,7 @@ impl TimerBatch {
     /// Moves some records to another batch, with what was read of them.
     pub(crate) fn transfer_to(
         &mut self,
-        to: &mut TimerBatch,
+        to: &mut TimerReadBatch,
         is_wanted: impl Fn(TimerKey) -> bool,
     ) {
         for (key, mut staged) in self.records.extract_if(.., |key, _| is_wanted(*key)) {
@@ -153,7 +158,7 @@ impl TimerBatch {
             }
             self.bytes -= staged.bytes as usize;
             to.bytes += staged.bytes as usize;
-            to.has_unplanned = true;
+            to.has_unplanned_reads = true;
             to.records.insert(key, staged);
         }
     }
@@ -165,7 +170,7 @@ impl TimerBatch {
         retry: bool,
         segment: impl Fn(TimerKey, u32) -> Option<Segment>,
     ) -> Vec<TimerReadRange> {
-        self.has_unplanned = false;
+        self.has_unplanned_reads = false;
         let mut wanted: Vec<(TimerKey, u32, bool)> = self
             .records
             .iter()

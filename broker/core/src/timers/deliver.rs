@@ -3,7 +3,7 @@
 use crate::config::FlushMode;
 use crate::config::LATENESS_BOUNDS_MS;
 use crate::context::ShardContext;
-use crate::context::append::assign_offsets;
+use crate::context::append::offset_assigner;
 use crate::interface::{Memory, Now, Outbox};
 use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
@@ -31,32 +31,34 @@ impl TimerScheduler {
         self.read_pages(cx, TimerReadPurpose::Delivery, out);
         // A timer that is due before a staged one is staged even if the batch is full: it must be
         // delivered first.
-        let fits = |staged: &super::TimerBatch, key: TimerKey| {
+        let fits = |staged: &super::TimerReadBatch, key: TimerKey| {
             key.due_ms <= horizon
                 && (staged.len() < STAGED_MAX && staged.bytes() < STAGED_BYTES_MAX
                     || staged.last().is_some_and(|last| key < last))
         };
         while let Some(NextTimer::Known(key)) = self.sources.head()
-            && fits(&self.staged, key)
+            && fits(&self.prefetched, key)
         {
             let Some(timer) = self.sources.pull() else { break };
-            let is_finished = timer.key <= cx.state.timer_marks.finished_through(timer.base);
+            let is_finished =
+                timer.key <= cx.state.timer_marks.finished_through(timer.segment_base);
             let is_relocating =
                 self.relocation.as_ref().is_some_and(|m| m.batch.contains(timer.key));
-            if !is_finished && !is_relocating && !self.staged.contains(timer.key) {
-                self.staged.add(timer);
+            if !is_finished && !is_relocating && !self.prefetched.contains(timer.key) {
+                self.prefetched.add(timer);
             }
         }
         for (key, bytes) in cx.state.timer_marks.stragglers(None) {
-            if !fits(&self.staged, key) {
+            if !fits(&self.prefetched, key) {
                 break;
             }
             let is_relocating =
                 self.relocation.as_ref().is_some_and(|moving| moving.batch.contains(key));
             let segment = cx.log.segment_of(key.position);
-            if let Some(segment) = segment.filter(|_| !self.staged.contains(key) && !is_relocating)
+            if let Some(segment) =
+                segment.filter(|_| !self.prefetched.contains(key) && !is_relocating)
             {
-                self.staged.add(TimerLocation { key, bytes, base: segment.base });
+                self.prefetched.add(TimerLocation { key, bytes, segment_base: segment.base });
             }
         }
         self.read_pages(cx, TimerReadPurpose::Delivery, out);
@@ -72,15 +74,18 @@ impl TimerScheduler {
     ) -> bool {
         let mut count = 0;
         let mut bytes = 0;
-        while let Some((key, staged)) = self.staged.first() {
+        while let Some((key, staged)) = self.prefetched.first() {
             // promise: never-early
-            if key.due_ms > cx.delay_clock.wall_ms || !self.is_next(key) || !may_deliver(cx) {
+            if key.due_ms > cx.delay_clock.wall_ms
+                || !self.is_next_to_deliver(key)
+                || !may_deliver(cx)
+            {
                 return false;
             }
             if count >= STEP_MESSAGES_MAX || bytes >= STEP_BYTES_MAX {
                 return true;
             }
-            let base = staged.base;
+            let base = staged.segment_base;
             let length = staged.bytes;
             let is_corrupt = staged.is_corrupt();
             let loaded = staged_record(cx, key, staged);
@@ -97,8 +102,9 @@ impl TimerScheduler {
                 }
             };
             (count, bytes) = (count + 1, bytes + length as usize);
-            self.staged.pop_first();
-            match record.and_then(|record| append_due(cx, key, record.as_slice(), out)) {
+            self.prefetched.pop_first();
+            match record.and_then(|record| append_timer_as_message(cx, key, record.as_slice(), out))
+            {
                 Some(end) => {
                     self.sources.record_finished(base, end);
                 }
@@ -109,7 +115,7 @@ impl TimerScheduler {
     }
 
     /// Whether no earlier timer is still waiting to be staged or relocated.
-    fn is_next(&self, key: TimerKey) -> bool {
+    fn is_next_to_deliver(&self, key: TimerKey) -> bool {
         let head = self.sources.head().map(NextTimer::key);
         let moving = self.relocation.as_ref().and_then(|moving| moving.batch.first());
         head.is_none_or(|head| head >= key) && moving.is_none_or(|(first, _)| first > key)
@@ -122,13 +128,13 @@ fn may_deliver<M: Memory>(cx: &ShardContext<M>) -> bool {
     cx.disk_has_space
         && !cx.catch_up.is_starting
         && cx.log.no_space_reason(0).is_none()
-        && cx.log.unindexed_segments() < cx.config.unindexed_segments
+        && cx.log.unindexed_segment_count() < cx.config.unindexed_segments
         && cx.log.backlog_bytes() <= cx.config.backlog_bytes
 }
 
 /// Appends a timer as a message. Returns where its record ends; `None`: its topic was deleted, or
 /// another broker delivers it.
-fn append_due<M: Memory>(
+fn append_timer_as_message<M: Memory>(
     cx: &mut ShardContext<M>,
     key: TimerKey,
     record: &[u8],
@@ -139,7 +145,7 @@ fn append_due<M: Memory>(
     let now = cx.now;
     let (header, _) = RecordHeader::ref_from_prefix(record)
         .ok()
-        .filter(|(it, _)| cx.state.registry.should_deliver(it))?;
+        .filter(|(it, _)| cx.state.registry.should_deliver_timer(it))?;
     let id = QueueId { topic: header.topic.get(), queue: header.queue.get() };
     let flush = cx.flush_mode(&cx.state.registry.topic(id.topic)?.settings);
     let durable = match header.flags.get() & FLAG_FLUSH_MASK {
@@ -151,7 +157,7 @@ fn append_due<M: Memory>(
     let queue = cx.state.queues.at_mut(slot);
     let touched = Some((slot, queue.next + 1));
     let mut begun = None;
-    let mut enter = assign_offsets(queue, &mut begun, now);
+    let mut enter = offset_assigner(queue, &mut begun, now);
     let (position, end) =
         cx.log.append(record, durable, touched, now, out, move |header, segment, put| {
             header.prefix.kind = RecordKind::Message as u8;

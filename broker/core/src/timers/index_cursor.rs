@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - at most two pages are in memory, and one is being read;
-//! - timers that are not known yet come after `floor`, so nothing is delivered ahead of a page that
+//! - timers that are not known yet come after `lower_bound_key`, so nothing is delivered ahead of a page that
 //!   is still missing.
 
 use crate::index::{
@@ -18,14 +18,14 @@ const PREFETCH_ROWS: u32 = 64;
 /// Reads the pending timers of one sealed segment from its index, in delivery order.
 #[derive(Debug)]
 pub(crate) struct TimerIndexCursor {
-    base: u64,
-    pages: IndexLayout,
+    segment_base: u64,
+    index_layout: IndexLayout,
     state: TimerCursorState,
     page: Option<TimerIndexPage>,
     prefetched: Option<TimerIndexPage>,
     requested_page: Option<u32>,
     /// All remaining timers come after this key.
-    floor: TimerKey,
+    lower_bound_key: TimerKey,
 }
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ enum TimerCursorState {
     /// Searching for the first pending row.
     Seeking(TimerSearch),
     /// The next timer is in this row.
-    At(u32),
+    AtRow(u32),
     /// The index is being rebuilt.
     Invalidated,
 }
@@ -50,7 +50,7 @@ pub(crate) enum NextSegmentTimer {
     /// The timer's key and the length of its record.
     Known(TimerKey, u32),
     /// Not known yet, but it comes after this key.
-    After(TimerKey),
+    UnknownButAfter(TimerKey),
     /// Nothing is left.
     End,
 }
@@ -61,19 +61,19 @@ impl TimerIndexCursor {
         let state =
             TimerCursorState::Seeking(TimerSearch::new(base, &pages, after.due_ms, after.position));
         TimerIndexCursor {
-            base,
-            pages,
+            segment_base: base,
+            index_layout: pages,
             state,
             page: None,
             prefetched: None,
             requested_page: None,
-            floor: after,
+            lower_bound_key: after,
         }
     }
 
     /// Another reader of the same index, for the timers after a key.
     pub(super) fn fork(&self, after: TimerKey) -> TimerIndexCursor {
-        let mut view = TimerIndexCursor::new(self.base, self.pages, after);
+        let mut view = TimerIndexCursor::new(self.segment_base, self.index_layout, after);
         if matches!(self.state, TimerCursorState::Invalidated) {
             view.state = TimerCursorState::Invalidated;
         }
@@ -93,37 +93,39 @@ impl TimerIndexCursor {
     /// How many rows are left; all of them while that is not known.
     pub(crate) fn remaining(&self) -> u32 {
         match self.state {
-            TimerCursorState::At(row) => self.pages.timer_rows - row,
-            TimerCursorState::Seeking(_) | TimerCursorState::Invalidated => self.pages.timer_rows,
+            TimerCursorState::AtRow(row) => self.index_layout.timer_rows - row,
+            TimerCursorState::Seeking(_) | TimerCursorState::Invalidated => {
+                self.index_layout.timer_rows
+            }
         }
     }
 
     pub(crate) fn peek(&self) -> NextSegmentTimer {
-        let TimerCursorState::At(number) = self.state else {
-            return NextSegmentTimer::After(self.floor);
+        let TimerCursorState::AtRow(number) = self.state else {
+            return NextSegmentTimer::UnknownButAfter(self.lower_bound_key);
         };
-        if number >= self.pages.timer_rows {
+        if number >= self.index_layout.timer_rows {
             return NextSegmentTimer::End;
         }
-        let spot = self.pages.locate_timer_row(number);
+        let spot = self.index_layout.locate_timer_row(number);
         let page = self.page.as_ref().filter(|page| page.number == spot.page);
         match page.and_then(|page| decode_row::<TimerRow>(&page.payload, spot.row)) {
             Some(row) => NextSegmentTimer::Known(self.key(&row), row.bytes),
-            None => NextSegmentTimer::After(self.floor),
+            None => NextSegmentTimer::UnknownButAfter(self.lower_bound_key),
         }
     }
 
     fn key(&self, row: &TimerRow) -> TimerKey {
-        let position = self.base + u64::from(row.place) * PLACE_BYTES;
+        let position = self.segment_base + u64::from(row.place_in_segment) * PLACE_BYTES;
         TimerKey { due_ms: row.due_ms, position }
     }
 
     /// Advances past the next timer, which must be known.
     pub(crate) fn advance(&mut self, key: TimerKey) {
-        let TimerCursorState::At(number) = &mut self.state else { return };
+        let TimerCursorState::AtRow(number) = &mut self.state else { return };
         *number += 1;
-        self.floor = self.floor.max(key);
-        let page = self.pages.locate_timer_row(*number).page;
+        self.lower_bound_key = self.lower_bound_key.max(key);
+        let page = self.index_layout.locate_timer_row(*number).page;
         if self.page.as_ref().is_some_and(|cached| cached.number != page) {
             self.page = self.prefetched.take();
         }
@@ -148,22 +150,22 @@ impl TimerIndexCursor {
                 TimeSearchStep::NeedsPage(page) | TimeSearchStep::Corrupt(page) => {
                     return Some(page);
                 }
-                TimeSearchStep::Done(row) => self.state = TimerCursorState::At(row),
+                TimeSearchStep::Done(row) => self.state = TimerCursorState::AtRow(row),
             }
         }
-        let TimerCursorState::At(number) = self.state else { return None };
-        if number >= self.pages.timer_rows {
+        let TimerCursorState::AtRow(number) = self.state else { return None };
+        if number >= self.index_layout.timer_rows {
             self.page = None;
             return None;
         }
-        let spot = self.pages.locate_timer_row(number);
+        let spot = self.index_layout.locate_timer_row(number);
         if self.page.as_ref().is_none_or(|page| page.number != spot.page) {
             return Some(spot.page);
         }
         let per_page = IndexSection::Timers.rows_per_page();
         let is_near = spot.row as u32 + PREFETCH_ROWS >= per_page;
         let next = spot.page + 1;
-        let last = self.pages.locate_timer_row(self.pages.timer_rows - 1).page;
+        let last = self.index_layout.locate_timer_row(self.index_layout.timer_rows - 1).page;
         (is_near && next <= last && self.prefetched.is_none()).then_some(next)
     }
 
@@ -178,7 +180,7 @@ impl TimerIndexCursor {
             return true;
         }
         self.requested_page = None;
-        let payload = bytes.and_then(|bytes| check_page(self.base, number, bytes));
+        let payload = bytes.and_then(|bytes| check_page(self.segment_base, number, bytes));
         let Some(payload) = payload else {
             self.invalidate();
             return false;
@@ -189,7 +191,7 @@ impl TimerIndexCursor {
         let is_ahead = self
             .page
             .as_ref()
-            .is_some_and(|cached| self.is_on_page(cached) && cached.number < number);
+            .is_some_and(|cached| self.is_next_timer_on_page(cached) && cached.number < number);
         if is_ahead {
             self.prefetched = Some(page);
         } else {
@@ -199,9 +201,10 @@ impl TimerIndexCursor {
     }
 
     /// Whether the next timer lies on this page.
-    fn is_on_page(&self, page: &TimerIndexPage) -> bool {
-        let TimerCursorState::At(row) = self.state else { return false };
-        row < self.pages.timer_rows && self.pages.locate_timer_row(row).page == page.number
+    fn is_next_timer_on_page(&self, page: &TimerIndexPage) -> bool {
+        let TimerCursorState::AtRow(row) = self.state else { return false };
+        row < self.index_layout.timer_rows
+            && self.index_layout.locate_timer_row(row).page == page.number
     }
 }
 
@@ -218,10 +221,10 @@ mod tests {
 
     /// The index of a segment with this many timers, all due at the same time, and their keys.
     fn build_index(timers: u32) -> (Vec<u8>, IndexLayout, Vec<TimerKey>) {
-        let row = |n: u32| TimerRow { due_ms: 5_000, place: 100 + n * 16, bytes: 128 };
+        let row = |n: u32| TimerRow { due_ms: 5_000, place_in_segment: 100 + n * 16, bytes: 128 };
         let records = (0..timers).map(row);
-        let records = records.map(|TimerRow { place, bytes, .. }| LogOrderRow {
-            place,
+        let records = records.map(|TimerRow { place_in_segment: place, bytes, .. }| LogOrderRow {
+            place_in_segment: place,
             bytes,
             queue: NO_QUEUE,
         });
@@ -229,13 +232,15 @@ mod tests {
             base: BASE,
             bytes: 1 << 20,
             end: BASE + (1 << 20),
-            order: records.collect(),
+            log_order: records.collect(),
             timers: (0..timers).map(row).collect(),
-            timers_ms: 1,
+            newest_timer_store_ms: 1,
             ..SegmentIndexRows::default()
         };
-        let key =
-            |n| TimerKey { due_ms: 5_000, position: BASE + u64::from(row(n).place) * PLACE_BYTES };
+        let key = |n| TimerKey {
+            due_ms: 5_000,
+            position: BASE + u64::from(row(n).place_in_segment) * PLACE_BYTES,
+        };
         let file = rows.encode();
         let pages = IndexHeader::from_file(&file).unwrap().layout();
         (file, pages, (0..timers).map(key).collect())
@@ -267,7 +272,7 @@ mod tests {
                             cursor.advance(key);
                         }
                         NextSegmentTimer::End => break,
-                        NextSegmentTimer::After(_) => {
+                        NextSegmentTimer::UnknownButAfter(_) => {
                             panic!("{finished} of {timers} are over: nothing is asked for")
                         }
                     }

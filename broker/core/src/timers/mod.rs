@@ -29,12 +29,12 @@ use crate::index::{IndexLayout, PLACE_BYTES, TimerRow};
 use crate::interface::{Memory, Now, Outbox};
 use crate::log::Segment;
 use crate::state::timer_key::TimerKey;
-use crate::state::timer_marks::TimerMarks;
-use crate::timers::batch::TimerBatch;
+use crate::state::timer_marks::TimerDeliveryMarks;
+use crate::timers::batch::TimerReadBatch;
 use crate::timers::read::PendingTimerRead;
-use crate::timers::relocation::{DeclinedRelocations, TimerRelocation};
-use crate::timers::requests::TimerJob;
-use crate::timers::sources::{NextTimer, TimerSources};
+use crate::timers::relocation::{SegmentsNotWorthRelocating, TimerRelocation};
+use crate::timers::requests::TimerRequestJob;
+use crate::timers::sources::{MergedSegmentTimers, NextTimer};
 
 /// Records are read this many ms before they are due: a busy disk responds within tens of ms.
 pub(crate) const PREFETCH_MS: i64 = 200;
@@ -48,21 +48,21 @@ const WAKE_MS_MAX: i64 = 3_600_000;
 /// Schedules and delivers the delayed messages of a shard.
 #[derive(Debug, Default)]
 pub(crate) struct TimerScheduler {
-    pub(crate) sources: TimerSources,
+    pub(crate) sources: MergedSegmentTimers,
     /// The next timers, in the order in which they are due.
-    staged: TimerBatch,
+    prefetched: TimerReadBatch,
     relocation: Option<TimerRelocation>,
-    relocation_attempts: DeclinedRelocations,
+    declined_relocations: SegmentsNotWorthRelocating,
     /// End position of the last relocated timer.
     relocated_end: u64,
-    jobs: IntMap<u64, TimerJob>,
+    jobs: IntMap<u64, TimerRequestJob>,
     reads: IntMap<u64, PendingTimerRead>,
     /// Id of the last read or job.
     last_id: u64,
     /// When records that could not be read are tried again.
-    retry_us: Option<u64>,
+    read_retry_us: Option<u64>,
     /// When records that wait for their repair are read again.
-    reread_us: Option<u64>,
+    reread_after_repair_us: Option<u64>,
     wake_us: Option<u64>,
 }
 
@@ -70,15 +70,15 @@ impl TimerScheduler {
     /// Continues after recovery. `rows` are the timers of segments without an index, by base;
     /// `indexes` are those of the other segments.
     pub(crate) fn open(
-        marks: &TimerMarks,
+        marks: &TimerDeliveryMarks,
         rows: Vec<(u64, Vec<TimerRow>)>,
         indexes: impl Iterator<Item = (u64, IndexLayout)>,
     ) -> TimerScheduler {
-        let mut sources = TimerSources::default();
+        let mut sources = MergedSegmentTimers::default();
         for (base, rows) in rows {
             let finished = marks.finished_through(base);
             for row in rows {
-                let position = base + u64::from(row.place) * PLACE_BYTES;
+                let position = base + u64::from(row.place_in_segment) * PLACE_BYTES;
                 let key = TimerKey { due_ms: row.due_ms, position };
                 if key > finished {
                     sources.insert(base, key, row.bytes);
@@ -97,12 +97,12 @@ impl TimerScheduler {
     }
 
     /// How many delayed messages are pending.
-    pub(crate) fn pending_count(&self, marks: &TimerMarks) -> u64 {
+    pub(crate) fn pending_count(&self, marks: &TimerDeliveryMarks) -> u64 {
         let relocation = self
             .relocation
             .as_ref()
-            .map_or(0, |relocation| relocation.batch.count_above_mark(marks));
-        let in_batches = self.staged.count_above_mark(marks) + relocation;
+            .map_or(0, |relocation| relocation.batch.count_above_delivery_mark(marks));
+        let in_batches = self.prefetched.count_above_delivery_mark(marks) + relocation;
         let all = self.sources.remaining() + in_batches + marks.straggler_count();
         all.saturating_sub(marks.recalled_count()) as u64
     }
@@ -119,8 +119,9 @@ impl TimerScheduler {
     }
 
     /// Whether no timer is left, not even one that cannot be read.
-    pub(crate) fn is_empty(&self, marks: &TimerMarks) -> bool {
-        let in_batches = self.staged.len() + self.relocation.as_ref().map_or(0, |m| m.batch.len());
+    pub(crate) fn is_empty(&self, marks: &TimerDeliveryMarks) -> bool {
+        let in_batches =
+            self.prefetched.len() + self.relocation.as_ref().map_or(0, |m| m.batch.len());
         in_batches == 0 && marks.straggler_count() == 0 && self.sources.remaining() == 0
     }
 
@@ -137,10 +138,10 @@ impl TimerScheduler {
 
 impl<M: Memory> ShardContext<M> {
     /// The current time, with the wall-clock time used for delayed messages: see
-    /// [`DelayClock`](crate::context::DelayClock).
+    /// [`DelayedDeliveryClock`](crate::context::DelayedDeliveryClock).
     pub(crate) fn read_delay_clock(&mut self) -> Now {
         let now = self.now;
-        Now { wall_ms: self.delay_clock.read(self.config.delay_hold_ms, now), ..now }
+        Now { wall_ms: self.delay_clock.trusted_wall_ms(self.config.delay_hold_ms, now), ..now }
     }
 }
 
@@ -158,7 +159,7 @@ impl TimerScheduler {
             return false;
         }
         cx.read_delay_clock();
-        self.sources.drop_stale();
+        self.sources.free_some_replaced_rows();
         self.reread_if_due(now);
         let before = cx.log.appended();
         self.prefetch(cx, out);
@@ -171,14 +172,15 @@ impl TimerScheduler {
             self.prefetch(cx, out);
             cx.log.group_commit(now, out);
         }
-        let wake = if self.sources.has_stale() || has_more {
+        let wake = if self.sources.has_replaced_rows() || has_more {
             Some(0)
         } else if is_relocating {
             Some(now.mono_us + relocation::STEP_INTERVAL_US)
         } else {
             self.next_due(cx)
         };
-        self.wake_us = wake.into_iter().chain(self.retry_us).chain(self.reread_us).min();
+        self.wake_us =
+            wake.into_iter().chain(self.read_retry_us).chain(self.reread_after_repair_us).min();
         has_relocated
     }
 
@@ -190,13 +192,13 @@ impl TimerScheduler {
             now.mono_us + left as u64 * 1000
         };
         let ahead = |key: TimerKey| key.due_ms.saturating_sub(PREFETCH_MS);
-        let staged = self.staged.first().map(|(key, _)| key.due_ms);
+        let staged = self.prefetched.first().map(|(key, _)| key.due_ms);
         let head = match self.sources.head() {
             Some(NextTimer::Known(key)) => Some(ahead(key)),
-            Some(NextTimer::After(_)) | None => None,
+            Some(NextTimer::UnknownButAfter(_)) | None => None,
         };
         let straggler =
-            cx.state.timer_marks.stragglers(None).find(|(key, _)| !self.staged.contains(*key));
+            cx.state.timer_marks.stragglers(None).find(|(key, _)| !self.prefetched.contains(*key));
         let straggler = straggler.map(|(key, _)| ahead(key));
         // A timer that is due but not delivered waits for a read, the disk or space. The end of
         // each of these causes a step.
@@ -221,15 +223,15 @@ impl TimerScheduler {
     }
 
     /// Whether a segment has no pending timers, and that is durable.
-    pub(crate) fn is_segment_clear<M: Memory>(
+    pub(crate) fn is_segment_free_of_timers<M: Memory>(
         &self,
         cx: &ShardContext<M>,
         segment: &Segment,
     ) -> bool {
         let range = segment.base..segment.end();
-        let is_in = |batch: &TimerBatch| batch.keys().any(|key| range.contains(&key.position));
-        self.sources.is_clear(segment.base, cx.log.flushed())
-            && !is_in(&self.staged)
+        let is_in = |batch: &TimerReadBatch| batch.keys().any(|key| range.contains(&key.position));
+        self.sources.is_segment_durably_empty(segment.base, cx.log.flushed())
+            && !is_in(&self.prefetched)
             && !self.relocation.as_ref().is_some_and(|relocation| is_in(&relocation.batch))
             && !cx.state.timer_marks.stragglers(None).any(|(key, _)| range.contains(&key.position))
     }
@@ -240,7 +242,10 @@ impl TimerScheduler {
         cx: &mut ShardContext<M>,
         segment: &Segment,
     ) {
-        assert!(self.is_segment_clear(cx, segment), "no segment with a pending timer is deleted");
+        assert!(
+            self.is_segment_free_of_timers(cx, segment),
+            "no segment with a pending timer is deleted"
+        );
         self.forget_segment(cx, segment);
     }
 
@@ -253,6 +258,6 @@ impl TimerScheduler {
     ) {
         cx.state.timer_marks.forget_segment(segment.base, segment.end());
         self.sources.forget_segment(segment.base);
-        self.relocation_attempts.forget_segment(segment.base);
+        self.declined_relocations.forget_segment(segment.base);
     }
 }

@@ -3,11 +3,11 @@
 use crate::context::ShardContext;
 use crate::index::PAGE_BYTES;
 use crate::interface::{Action, Block, BlockSlice, DiskError, Memory, Now, Outbox};
-use crate::reads::{ReadId, ReadOwner};
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::state::timer_key::TimerKey;
 use crate::timers::TimerScheduler;
-use crate::timers::batch::{TimerBatch, TimerReadState, is_valid_timer};
-use crate::timers::sources::TimerSources;
+use crate::timers::batch::{TimerReadBatch, TimerReadState, is_valid_timer};
+use crate::timers::sources::MergedSegmentTimers;
 use std::rc::Rc;
 
 /// Backoff before a failed read is retried.
@@ -18,7 +18,7 @@ const RETRY_BACKOFF_US: u64 = 200_000;
 pub(crate) enum TimerReadPurpose {
     Delivery,
     Relocation,
-    Job(u64),
+    ClientRequest(u64),
 }
 
 /// A disk read in flight: an index page, or timer records.
@@ -40,14 +40,14 @@ pub(crate) enum PendingTimerRead {
 
 /// The bytes of a timer's record, in the tail cache or read from disk.
 pub(crate) enum TimerRecordBytes<B> {
-    Tail(BlockSlice<B>),
+    TailCache(BlockSlice<B>),
     Disk(Rc<[u8]>),
 }
 
 impl<B: Block> TimerRecordBytes<B> {
     pub(crate) fn as_slice(&self) -> &[u8] {
         match self {
-            TimerRecordBytes::Tail(slice) => {
+            TimerRecordBytes::TailCache(slice) => {
                 &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize]
             }
             TimerRecordBytes::Disk(bytes) => bytes,
@@ -67,7 +67,7 @@ pub(crate) enum RecordAvailability<B> {
 impl TimerScheduler {
     /// Registers a new read and returns its id.
     fn register_read(&mut self, pending: PendingTimerRead) -> ReadId {
-        let read = ReadId { owner: ReadOwner::Timers, number: self.next_id() };
+        let read = ReadId { owner: DiskReadOwner::Timers, number: self.next_id() };
         self.reads.insert(read.number, pending);
         read
     }
@@ -79,36 +79,39 @@ impl TimerScheduler {
         cx: &mut ShardContext<M>,
         key: TimerKey,
     ) -> bool {
-        let waits = !cx.state.timer_marks.is_recalled(key) && cx.awaits_repair(key.position);
+        let waits =
+            !cx.state.timer_marks.is_recalled(key) && cx.report_corrupt_should_wait(key.position);
         if waits {
-            self.reread_us.get_or_insert(cx.now.mono_us + RETRY_BACKOFF_US);
+            self.reread_after_repair_us.get_or_insert(cx.now.mono_us + RETRY_BACKOFF_US);
         }
         waits
     }
 
     /// Schedules another read of the timers that wait for repair, once the backoff has passed.
     pub(super) fn reread_if_due(&mut self, now: Now) {
-        if self.reread_us.take_if(|due| *due <= now.mono_us).is_some() {
-            self.retry_us = Some(now.mono_us);
-            self.staged.reread_corrupt();
+        if self.reread_after_repair_us.take_if(|due| *due <= now.mono_us).is_some() {
+            self.read_retry_us = Some(now.mono_us);
+            self.prefetched.reread_corrupt();
             self.relocation.iter_mut().for_each(|relocation| relocation.batch.reread_corrupt());
         }
     }
 
-    fn batch_for(&mut self, purpose: TimerReadPurpose) -> Option<&mut TimerBatch> {
+    fn batch_for(&mut self, purpose: TimerReadPurpose) -> Option<&mut TimerReadBatch> {
         match purpose {
-            TimerReadPurpose::Delivery => Some(&mut self.staged),
+            TimerReadPurpose::Delivery => Some(&mut self.prefetched),
             TimerReadPurpose::Relocation => {
                 self.relocation.as_mut().map(|relocation| &mut relocation.batch)
             }
-            TimerReadPurpose::Job(job_id) => self.jobs.get_mut(&job_id).map(|job| &mut job.batch),
+            TimerReadPurpose::ClientRequest(job_id) => {
+                self.jobs.get_mut(&job_id).map(|job| &mut job.batch)
+            }
         }
     }
 
-    fn sources_for(&mut self, purpose: TimerReadPurpose) -> Option<&mut TimerSources> {
+    fn sources_for(&mut self, purpose: TimerReadPurpose) -> Option<&mut MergedSegmentTimers> {
         match purpose {
             TimerReadPurpose::Delivery | TimerReadPurpose::Relocation => Some(&mut self.sources),
-            TimerReadPurpose::Job(job_id) => {
+            TimerReadPurpose::ClientRequest(job_id) => {
                 self.jobs.get_mut(&job_id).and_then(|job| job.sources())
             }
         }
@@ -146,14 +149,14 @@ impl TimerScheduler {
         let now = cx.now;
         let log = &cx.log;
         let retry = purpose != TimerReadPurpose::Delivery
-            || self.retry_us.take_if(|due| *due <= now.mono_us).is_some();
+            || self.read_retry_us.take_if(|due| *due <= now.mono_us).is_some();
         let Some(batch) = self.batch_for(purpose) else { return };
         // The first record may have been in memory when it was staged, and evicted since.
         let first = batch.first().map(|(key, staged)| (key, staged.bytes, &staged.state));
         let is_stuck = first.is_some_and(|(key, bytes, state)| {
             matches!(state, TimerReadState::Unread) && log.tail.slice(key.position, bytes).is_none()
         });
-        if !batch.has_unplanned() && !retry && !is_stuck {
+        if !batch.has_unplanned_reads() && !retry && !is_stuck {
             return;
         }
         let ranges = batch.plan_reads(retry, |key, bytes| {
@@ -168,7 +171,7 @@ impl TimerScheduler {
             let read = self.register_read(PendingTimerRead::Records { purpose, start, keys });
             cx.metrics.read_bytes += u64::from(range.bytes);
             out.actions.push(Action::Read {
-                read: read.code(),
+                read: read.encode(),
                 position: start,
                 bytes: range.bytes,
             });
@@ -203,12 +206,12 @@ impl TimerScheduler {
                 let batch = self.batch_for(purpose);
                 let retry = batch.is_some_and(|batch| batch.complete_read(start, &keys, bytes));
                 if retry && purpose == TimerReadPurpose::Delivery {
-                    self.retry_us = Some(now.mono_us + RETRY_BACKOFF_US);
+                    self.read_retry_us = Some(now.mono_us + RETRY_BACKOFF_US);
                 }
                 purpose
             }
         };
-        let TimerReadPurpose::Job(job_id) = purpose else { return true };
+        let TimerReadPurpose::ClientRequest(job_id) = purpose else { return true };
         self.run_job(cx, job_id, out);
         false
     }
@@ -218,7 +221,7 @@ impl TimerScheduler {
 pub(super) fn staged_record<M: Memory>(
     cx: &ShardContext<M>,
     key: TimerKey,
-    staged: &super::batch::StagedTimer,
+    staged: &super::batch::TimerRecordRead,
 ) -> RecordAvailability<M::Block> {
     match &staged.state {
         TimerReadState::Loaded(bytes) => {
@@ -228,7 +231,7 @@ pub(super) fn staged_record<M: Memory>(
         TimerReadState::Unread | TimerReadState::Reading => {
             match cx.log.tail.slice(key.position, staged.bytes) {
                 Some(slice) => {
-                    let bytes = TimerRecordBytes::Tail(slice);
+                    let bytes = TimerRecordBytes::TailCache(slice);
                     // Memory is not corrupt, but a client may have named a wrong position.
                     if is_valid_timer(key, bytes.as_slice()) {
                         RecordAvailability::Ready(bytes)

@@ -15,10 +15,10 @@ use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_
 use crate::state::records as state;
 use crate::state::timer_key::TimerKey;
 use crate::timers::TimerScheduler;
-use crate::timers::batch::{TimerBatch, TimerReadState};
+use crate::timers::batch::{TimerReadBatch, TimerReadState};
 use crate::timers::read::{RecordAvailability, TimerReadPurpose, staged_record};
-use crate::timers::requests::{TimerJob, TimerJobKind, TimerJobProgress};
-use crate::timers::sources::{NextTimer, TimerLocation, TimerSources};
+use crate::timers::requests::{TimerJobKind, TimerJobProgress, TimerRequestJob};
+use crate::timers::sources::{MergedSegmentTimers, NextTimer, TimerLocation};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::LIST_TIMERS_MAX;
 use ringmq_schema::moves::Stage;
@@ -36,26 +36,26 @@ pub(crate) struct RecallTarget {
     queue: QueueId,
     message_id: [u8; 16],
     /// Its queue has moved, so the handle's position and queue number may be another broker's.
-    has_moved: bool,
+    has_queue_moved: bool,
 }
 
 impl RecallTarget {
     fn matches<M: Memory>(&self, cx: &ShardContext<M>, header: &RecordHeader) -> bool {
         header.topic.get() == self.queue.topic
-            && (self.has_moved || header.queue.get() == self.queue.queue)
-            && cx.state.registry.should_deliver(header)
+            && (self.has_queue_moved || header.queue.get() == self.queue.queue)
+            && cx.state.registry.should_deliver_timer(header)
             && header.message_id == self.message_id
     }
 }
 
 /// A search for a message to recall that is no longer at its handle's position.
 #[derive(Debug)]
-pub(crate) struct RecallSearch {
+pub(crate) struct RelocatedRecallSearch {
     target: RecallTarget,
     due_ms: i64,
-    pub(super) view: TimerSources,
-    pulled: usize,
-    last_pulled: Option<TimerKey>,
+    pub(super) timers_to_scan: MergedSegmentTimers,
+    scanned_count: usize,
+    last_scanned: Option<TimerKey>,
 }
 
 fn not_pending_error() -> RequestError {
@@ -103,14 +103,17 @@ impl TimerScheduler {
         message_id[8..].copy_from_slice(&request.id_low().to_be_bytes());
         let segment = cx.log.segment_of(position);
         let base = segment.map_or(0, |segment| segment.base);
-        let target = RecallTarget { base, queue: id, message_id, has_moved };
+        let target = RecallTarget { base, queue: id, message_id, has_queue_moved: has_moved };
         let is_here = !has_moved && segment.is_some() && cx.state.timer_marks.is_pending(base, key);
         let (batch, kind) = if is_here {
-            (single_header_batch(key, base), TimerJobKind::Recall(target))
+            (read_batch_for_one_header(key, base), TimerJobKind::Recall(target))
         } else {
-            (TimerBatch::default(), TimerJobKind::Search(self.start_search(cx, target, key)?))
+            (
+                TimerReadBatch::default(),
+                TimerJobKind::SearchForRecall(self.start_search(cx, target, key)?),
+            )
         };
-        self.begin_job(cx, TimerJob { reply_to, batch, kind }, out);
+        self.begin_job(cx, TimerRequestJob { reply_to, batch, kind }, out);
         Ok(())
     }
 
@@ -121,11 +124,12 @@ impl TimerScheduler {
         cx: &ShardContext<M>,
         target: RecallTarget,
         key: TimerKey,
-    ) -> Result<Box<RecallSearch>, RequestError> {
+    ) -> Result<Box<RelocatedRecallSearch>, RequestError> {
         let due_ms = key.due_ms;
         let marks = &cx.state.timer_marks;
         let is_gone = cx.log.segment_of(key.position).is_none();
-        let was_moved = target.has_moved || is_gone || key <= marks.finished_through(target.base);
+        let was_moved =
+            target.has_queue_moved || is_gone || key <= marks.finished_through(target.base);
         // Timers that are due before the last one delivered are finished, except those below the
         // mark that are pending.
         let may_be_pending = due_ms >= marks.last_fired().due_ms || marks.has_straggler_at(due_ms);
@@ -133,10 +137,16 @@ impl TimerScheduler {
             return Err(not_pending_error());
         }
         let relocating = self.relocation.iter().flat_map(|relocating| relocating.batch.timers());
-        let extra = self.staged.timers().chain(relocating).chain(marks.stragglers(None));
+        let extra = self.prefetched.timers().chain(relocating).chain(marks.stragglers(None));
         let max = LIST_TIMERS_MAX + marks.recalled_count();
-        let view = self.sources.view(key, max, |base| marks.finished_through(base), extra);
-        Ok(Box::new(RecallSearch { target, due_ms, view, pulled: 0, last_pulled: None }))
+        let view = self.sources.fork_after(key, max, |base| marks.finished_through(base), extra);
+        Ok(Box::new(RelocatedRecallSearch {
+            target,
+            due_ms,
+            timers_to_scan: view,
+            scanned_count: 0,
+            last_scanned: None,
+        }))
     }
 
     /// Continues a search. When the message is found, the job recalls it.
@@ -147,62 +157,64 @@ impl TimerScheduler {
         out: &mut Outbox<M::Block>,
     ) -> TimerJobProgress {
         loop {
-            self.read_pages(cx, TimerReadPurpose::Job(job_id), out);
-            let is_exhausted = match self.pull_for_search(cx, job_id) {
+            self.read_pages(cx, TimerReadPurpose::ClientRequest(job_id), out);
+            let is_exhausted = match self.pull_search_candidates(cx, job_id) {
                 Ok(is_exhausted) => is_exhausted,
                 Err(rejection) => return TimerJobProgress::Rejected(rejection),
             };
-            self.read_records(cx, TimerReadPurpose::Job(job_id), out);
+            self.read_records(cx, TimerReadPurpose::ClientRequest(job_id), out);
             if let Some((key, target)) = self.find_recall_target(cx, job_id) {
                 let Some(job) = self.jobs.get_mut(&job_id) else { return TimerJobProgress::Done };
                 (job.batch, job.kind) =
-                    (single_header_batch(key, target.base), TimerJobKind::Recall(target));
+                    (read_batch_for_one_header(key, target.base), TimerJobKind::Recall(target));
                 return self.run_recall(cx, job_id, &target, out);
             }
             let Some(job) = self.jobs.get(&job_id) else { return TimerJobProgress::Done };
-            let TimerJobKind::Search(search) = &job.kind else { return TimerJobProgress::Done };
-            let is_at_limit = search.pulled >= LIST_TIMERS_MAX;
+            let TimerJobKind::SearchForRecall(search) = &job.kind else {
+                return TimerJobProgress::Done;
+            };
+            let is_at_limit = search.scanned_count >= LIST_TIMERS_MAX;
             match job.batch.len() {
                 0 if is_exhausted => return TimerJobProgress::Rejected(not_pending_error()),
                 0 if is_at_limit => return TimerJobProgress::Rejected(search_limit_error()),
-                0 if search.view.needs_read()
-                    || matches!(search.view.head(), Some(NextTimer::Known(_))) => {}
+                0 if search.timers_to_scan.needs_read()
+                    || matches!(search.timers_to_scan.head(), Some(NextTimer::Known(_))) => {}
                 _ => return TimerJobProgress::Pending,
             }
         }
     }
 
     /// Pulls more timers with the target's due time. Returns whether there are no more.
-    fn pull_for_search<M: Memory>(
+    fn pull_search_candidates<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         job_id: u64,
     ) -> Result<bool, RequestError> {
         let Some(job) = self.jobs.get_mut(&job_id) else { return Ok(true) };
-        let TimerJobKind::Search(search) = &mut job.kind else { return Ok(true) };
-        while search.pulled < LIST_TIMERS_MAX
+        let TimerJobKind::SearchForRecall(search) = &mut job.kind else { return Ok(true) };
+        while search.scanned_count < LIST_TIMERS_MAX
             && job.batch.len() < BATCH_MAX
-            && let Some(NextTimer::Known(key)) = search.view.head()
+            && let Some(NextTimer::Known(key)) = search.timers_to_scan.head()
             && key.due_ms <= search.due_ms
-            && let Some(timer) = search.view.pull()
+            && let Some(timer) = search.timers_to_scan.pull()
         {
-            let is_duplicate = search.last_pulled.replace(timer.key) == Some(timer.key);
+            let is_duplicate = search.last_scanned.replace(timer.key) == Some(timer.key);
             let segment = cx.log.segment_of(timer.key.position);
             let Some(segment) = segment.filter(|_| !is_duplicate) else { continue };
-            let is_readable = timer.key.position < cx.log.open_position();
+            let is_readable = timer.key.position < cx.log.open_unit_position();
             if is_readable && cx.state.timer_marks.is_pending(segment.base, timer.key) {
-                search.pulled += 1;
+                search.scanned_count += 1;
                 let bytes = HEADER_BYTES as u32;
                 let base = segment.base;
-                job.batch.add(TimerLocation { bytes, base, ..timer });
+                job.batch.add(TimerLocation { bytes, segment_base: base, ..timer });
             }
         }
-        if search.view.awaits_index_rebuild() {
+        if search.timers_to_scan.awaits_index_rebuild() {
             let text = "the index of a segment is corrupt and is being rebuilt";
             let rejection = request_error(Status::ReadFailed, text);
             return Err(RequestError { retry_after_ms: 1000, ..rejection });
         }
-        Ok(search.view.head().is_none_or(|head| head.key().due_ms > search.due_ms))
+        Ok(search.timers_to_scan.head().is_none_or(|head| head.key().due_ms > search.due_ms))
     }
 
     /// Compares the headers that were read. Returns the message that was searched for.
@@ -213,7 +225,7 @@ impl TimerScheduler {
     ) -> Option<(TimerKey, RecallTarget)> {
         loop {
             let (key, staged) = self.jobs.get(&job_id)?.batch.first()?;
-            let base = staged.base;
+            let base = staged.segment_base;
             let record = match staged_record(cx, key, staged) {
                 RecordAvailability::Pending => return None,
                 RecordAvailability::Ready(record) => Some(record),
@@ -221,7 +233,7 @@ impl TimerScheduler {
             };
             let job = self.jobs.get_mut(&job_id)?;
             job.batch.pop_first();
-            let TimerJobKind::Search(search) = &job.kind else { return None };
+            let TimerJobKind::SearchForRecall(search) = &job.kind else { return None };
             let header = record.as_ref().and_then(|record| {
                 RecordHeader::ref_from_prefix(record.as_slice()).ok().map(|(header, _)| header)
             });
@@ -250,10 +262,11 @@ impl TimerScheduler {
                 Err(rejection) => return TimerJobProgress::Rejected(rejection),
             };
             let Some(job) = self.jobs.get_mut(&job_id) else { return TimerJobProgress::Done };
-            (job.batch, job.kind) = (TimerBatch::default(), TimerJobKind::Search(search));
+            (job.batch, job.kind) =
+                (TimerReadBatch::default(), TimerJobKind::SearchForRecall(search));
             return self.run_search(cx, job_id, out);
         }
-        self.read_records(cx, TimerReadPurpose::Job(job_id), out);
+        self.read_records(cx, TimerReadPurpose::ClientRequest(job_id), out);
         let Some(job) = self.jobs.get(&job_id) else { return TimerJobProgress::Done };
         let Some((_, staged)) = job.batch.first() else { return TimerJobProgress::Done };
         let reply_to = job.reply_to;
@@ -285,7 +298,7 @@ impl TimerScheduler {
                 ..request_error(Status::NotReady, text)
             });
         }
-        let payload = state::write_timer_end(key.due_ms, key.position, id);
+        let payload = state::write_timer_recall(key.due_ms, key.position, id);
         let end = cx.log.append_state(RecordKind::TimerEnd, &payload, true, now, out);
         cx.state.recall_timer(key, id);
         self.sources.record_finished(target.base, end);
@@ -298,8 +311,8 @@ impl TimerScheduler {
     }
 }
 
-fn single_header_batch(key: TimerKey, base: u64) -> TimerBatch {
-    let mut batch = TimerBatch::default();
-    batch.add(TimerLocation { key, bytes: HEADER_BYTES as u32, base });
+fn read_batch_for_one_header(key: TimerKey, base: u64) -> TimerReadBatch {
+    let mut batch = TimerReadBatch::default();
+    batch.add(TimerLocation { key, bytes: HEADER_BYTES as u32, segment_base: base });
     batch
 }

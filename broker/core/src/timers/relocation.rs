@@ -13,10 +13,10 @@
 use crate::context::ShardContext;
 use crate::interface::{Memory, Outbox};
 use crate::log::Segment;
-use crate::log::preallocate::ReservePriority;
+use crate::log::preallocate::DiskFullWritePriority;
 use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
-use crate::timers::batch::TimerBatch;
+use crate::timers::batch::TimerReadBatch;
 use crate::timers::deliver::patch_timer_header;
 use crate::timers::read::{RecordAvailability, TimerReadPurpose, staged_record};
 use crate::timers::sources::{NextTimer, TimerLocation};
@@ -40,17 +40,17 @@ const RECORDS_PER_TIMER_MIN: usize = 4;
 #[derive(Debug)]
 pub(crate) struct TimerRelocation {
     segment: Segment,
-    pub(crate) batch: TimerBatch,
+    pub(crate) batch: TimerReadBatch,
     /// The segment is emptied only if most of its first timers are of deleted topics.
-    is_sampling: bool,
+    is_sampling_for_orphans: bool,
 }
 
 /// Segments where sampling decided against relocation, each with the number of timers of deleted
 /// topics at that time.
 #[derive(Debug, Default)]
-pub(crate) struct DeclinedRelocations(BTreeMap<u64, u64>);
+pub(crate) struct SegmentsNotWorthRelocating(BTreeMap<u64, u64>);
 
-impl DeclinedRelocations {
+impl SegmentsNotWorthRelocating {
     pub(crate) fn forget_segment(&mut self, base: u64) {
         self.0.remove(&base);
     }
@@ -67,8 +67,11 @@ impl TimerScheduler {
         if let Some(is_sampling) =
             self.plan_relocation(cx, &segment, self.pending_count(&cx.state.timer_marks))
         {
-            self.relocation =
-                Some(TimerRelocation { segment, batch: TimerBatch::default(), is_sampling });
+            self.relocation = Some(TimerRelocation {
+                segment,
+                batch: TimerReadBatch::default(),
+                is_sampling_for_orphans: is_sampling,
+            });
         }
     }
 
@@ -83,7 +86,7 @@ impl TimerScheduler {
         // If no timer is left, the segment only waits for that to become durable.
         let has_timers = self.sources.head_in(segment.base).is_some()
             || stragglers_in(cx, *segment).next().is_some();
-        if self.relocation.is_some() || !has_timers || is_scanned_by_move(cx) {
+        if self.relocation.is_some() || !has_timers || is_move_scanning_timers(cx) {
             return None;
         }
         if self.is_worth_relocating(cx, segment, pending) {
@@ -100,7 +103,7 @@ impl TimerScheduler {
     ) -> bool {
         let now = cx.now;
         let keep_ms = i64::try_from(cx.config.retention_ms).unwrap_or(i64::MAX);
-        let newest_ms = segment.index.map_or(i64::MAX, |pages| pages.timers_ms);
+        let newest_ms = segment.index.map_or(i64::MAX, |pages| pages.newest_timer_store_ms);
         let is_old = keep_ms > 0 && newest_ms < now.wall_ms.saturating_sub(keep_ms);
         let is_first = cx.log.first_sealed().is_some_and(|first| first.base == segment.base);
         // The first segment keeps all others from being deleted.
@@ -115,12 +118,13 @@ impl TimerScheduler {
         let mut frees_enough = |segment: &Segment| {
             let left = self.sources.remaining_in(segment.base) as u128;
             to_copy += (left * u128::from(live)).div_ceil(u128::from(pending));
-            records += segment.index.map_or(0, |pages| u128::from(pages.records));
+            records += segment.index.map_or(0, |pages| u128::from(pages.record_count));
             to_copy * RECORDS_PER_TIMER_MIN as u128 <= records
         };
         if is_first {
             // Expired segments after the first one are deleted with it.
-            let mut expired = cx.log.sealed_segments().take_while(|other| cx.has_expired(other));
+            let mut expired =
+                cx.log.sealed_segments().take_while(|other| cx.has_segment_expired(other));
             return expired.any(|segment| frees_enough(&segment));
         }
         frees_enough(segment)
@@ -134,13 +138,13 @@ impl TimerScheduler {
         pending: u64,
     ) -> bool {
         let orphaned = pending.saturating_sub(cx.state.delayed.total());
-        let tried = self.relocation_attempts.0.get(&segment.base);
+        let tried = self.declined_relocations.0.get(&segment.base);
         segment.index.is_some() && orphaned > 0 && tried != Some(&cx.state.delayed.discarded())
     }
 
     /// Whether most of the timers that were read are of deleted topics; `None`: they were not all
     /// read yet.
-    fn are_mostly_orphaned<M: Memory>(
+    fn are_mostly_of_deleted_topics<M: Memory>(
         &self,
         cx: &ShardContext<M>,
         TimerRelocation { segment, batch, .. }: &TimerRelocation,
@@ -158,7 +162,8 @@ impl TimerScheduler {
             let header = record.as_ref().and_then(|record| {
                 RecordHeader::ref_from_prefix(record.as_slice()).ok().map(|(header, _)| header)
             });
-            orphaned += usize::from(header.is_none_or(|it| !cx.state.registry.should_deliver(it)));
+            orphaned +=
+                usize::from(header.is_none_or(|it| !cx.state.registry.should_deliver_timer(it)));
         }
         Some(orphaned * RECORDS_PER_TIMER_MIN >= batch.len() * (RECORDS_PER_TIMER_MIN - 1))
     }
@@ -166,19 +171,22 @@ impl TimerScheduler {
     /// Ends sampling once it can be decided, and cancels the relocation if too many timers are
     /// live. Returns whether the relocation proceeds.
     fn finish_sampling<M: Memory>(&mut self, cx: &mut ShardContext<M>) -> bool {
-        let Some(relocation) = self.relocation.take_if(|relocation| relocation.is_sampling) else {
+        let Some(relocation) =
+            self.relocation.take_if(|relocation| relocation.is_sampling_for_orphans)
+        else {
             return true;
         };
-        match self.are_mostly_orphaned(cx, &relocation) {
+        match self.are_mostly_of_deleted_topics(cx, &relocation) {
             Some(false) => {
                 let forgotten = cx.state.delayed.discarded();
-                self.relocation_attempts.0.insert(relocation.segment.base, forgotten);
+                self.declined_relocations.0.insert(relocation.segment.base, forgotten);
                 self.attach_index(cx, relocation.segment.number);
                 false
             }
             is_orphaned => {
                 let is_sampling = is_orphaned.is_none();
-                self.relocation = Some(TimerRelocation { is_sampling, ..relocation });
+                self.relocation =
+                    Some(TimerRelocation { is_sampling_for_orphans: is_sampling, ..relocation });
                 !is_sampling
             }
         }
@@ -201,8 +209,9 @@ impl TimerScheduler {
         if !self.finish_sampling(cx) {
             return false;
         }
-        let has_capacity = cx.log.no_reserve_reason(ReservePriority::FreesSpace).is_none()
-            && cx.log.backlog_bytes() <= cx.config.backlog_bytes;
+        let has_capacity =
+            cx.log.reserve_exhausted_reason(DiskFullWritePriority::FreesSpace).is_none()
+                && cx.log.backlog_bytes() <= cx.config.backlog_bytes;
         while has_capacity
             && let Some((key, staged)) =
                 self.relocation.as_ref().and_then(|relocation| relocation.batch.first())
@@ -222,7 +231,7 @@ impl TimerScheduler {
             // copy is registered.
             cx.state.timer_marks.mark_relocated(Some(segment.base), key);
             if let Some(record) = record.filter(|_| !is_recalled) {
-                self.append_copy(cx, segment.base, key, record.as_slice(), out);
+                self.append_relocated_timer(cx, segment.base, key, record.as_slice(), out);
             }
             if let Some(relocation) = &mut self.relocation {
                 relocation.batch.pop_first();
@@ -246,14 +255,14 @@ impl TimerScheduler {
         let Some(mut relocation) = self.relocation.take() else { return };
         let batch = &mut relocation.batch;
         let has_capacity =
-            |batch: &TimerBatch| batch.len() < BATCH_MAX && batch.bytes() < BATCH_BYTES_MAX;
+            |batch: &TimerReadBatch| batch.len() < BATCH_MAX && batch.bytes() < BATCH_BYTES_MAX;
         if batch.len() == 0 {
-            let is_far = |key: TimerKey| key.due_ms > horizon && !self.staged.contains(key);
+            let is_far = |key: TimerKey| key.due_ms > horizon && !self.prefetched.contains(key);
             for (key, bytes) in stragglers_in(cx, segment).filter(|(key, _)| is_far(*key)) {
                 if !has_capacity(batch) {
                     break;
                 }
-                batch.add(TimerLocation { key, bytes, base: segment.base });
+                batch.add(TimerLocation { key, bytes, segment_base: segment.base });
             }
         }
         // One key records the progress of the other timers, so those below the delivery mark get a
@@ -268,7 +277,7 @@ impl TimerScheduler {
         {
             let Some(timer) = self.sources.pull_from(segment.base) else { break };
             let is_finished = timer.key <= cx.state.timer_marks.finished_through(segment.base);
-            if !is_finished && !self.staged.contains(timer.key) {
+            if !is_finished && !self.prefetched.contains(timer.key) {
                 batch.add(timer);
             }
         }
@@ -277,12 +286,12 @@ impl TimerScheduler {
         if batch.len() > before {
             let range = segment.base..segment.end();
             let must_relocate = |key: TimerKey| key > fired && range.contains(&key.position);
-            self.staged.transfer_to(batch, must_relocate);
+            self.prefetched.transfer_to(batch, must_relocate);
         }
         self.relocation = Some(relocation);
     }
 
-    fn append_copy<M: Memory>(
+    fn append_relocated_timer<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         base: u64,
@@ -294,7 +303,7 @@ impl TimerScheduler {
         let Ok((header, _)) = RecordHeader::ref_from_prefix(record) else { return };
 
         let bytes = header.prefix.length.get();
-        if !cx.state.registry.should_deliver(header) {
+        if !cx.state.registry.should_deliver_timer(header) {
             return;
         }
         let (position, end) = cx.log.append(record, true, None, now, out, |header, _, _| {
@@ -316,10 +325,12 @@ fn stragglers_in<M: Memory>(
 }
 
 /// Whether a queue move is scanning the timers. It could miss one that changes its position.
-fn is_scanned_by_move<M: Memory>(cx: &ShardContext<M>) -> bool {
+fn is_move_scanning_timers<M: Memory>(cx: &ShardContext<M>) -> bool {
     cx.state.registry.moving_topics().any(|topic| {
         let mut scans =
             topic.settings.moves().filter(|it| matches!(it.stage, Stage::Given | Stage::Waiting));
-        scans.any(|it| cx.state.delayed.count(QueueId { topic: topic.id, queue: it.number }) > 0)
+        scans.any(|it| {
+            cx.state.delayed.count(QueueId { topic: topic.id, queue: it.local_queue_number }) > 0
+        })
     })
 }

@@ -12,10 +12,10 @@ use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
 use crate::state::timer_key::TimerKey;
 use crate::timers::TimerScheduler;
-use crate::timers::batch::TimerBatch;
+use crate::timers::batch::TimerReadBatch;
 use crate::timers::read::{RecordAvailability, TimerReadPurpose, staged_record};
-use crate::timers::recall::{RecallSearch, RecallTarget};
-use crate::timers::sources::{NextTimer, TimerLocation, TimerSources};
+use crate::timers::recall::{RecallTarget, RelocatedRecallSearch};
+use crate::timers::sources::{MergedSegmentTimers, NextTimer, TimerLocation};
 use ringmq_access::{AclResource, Caller};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::{BATCH_BYTES_MAX, LIST_TIMERS_MAX};
@@ -26,9 +26,9 @@ use ringmq_schema::zerocopy::FromBytes;
 
 /// A recall, list or export request in progress.
 #[derive(Debug)]
-pub(crate) struct TimerJob {
+pub(crate) struct TimerRequestJob {
     pub(crate) reply_to: ReplyTo,
-    pub(crate) batch: TimerBatch,
+    pub(crate) batch: TimerReadBatch,
     pub(crate) kind: TimerJobKind,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct TimerJob {
 pub(crate) enum TimerJobKind {
     Recall(RecallTarget),
     /// Looks for the message that is to be recalled.
-    Search(Box<RecallSearch>),
+    SearchForRecall(Box<RelocatedRecallSearch>),
     List(Box<TimerListing>),
 }
 
@@ -45,13 +45,13 @@ struct TimerQuery {
     topic: u32,
     after: TimerKey,
     /// Number of results wanted, before the limit applies.
-    requested: usize,
+    requested_count: usize,
 }
 
 /// A scan of pending timers for `ListTimers` or `ExportTimers`.
 #[derive(Debug)]
 pub(crate) struct TimerListing {
-    view: TimerSources,
+    timers_to_scan: MergedSegmentTimers,
     topic: u32,
     /// If set, only topics that this user may see are listed.
     caller: Option<Caller>,
@@ -62,12 +62,12 @@ pub(crate) struct TimerListing {
     last_pulled: Option<TimerKey>,
     last_examined: TimerKey,
     unreadable: u32,
-    export: Option<TimerExport>,
+    export: Option<TimerExportForMove>,
 }
 
 /// A listing for a queue move: it collects the complete records of one queue, and omits none.
 #[derive(Debug)]
-struct TimerExport {
+struct TimerExportForMove {
     queue: u32,
     records: Vec<u8>,
     /// Bytes that may still be read.
@@ -76,12 +76,12 @@ struct TimerExport {
     is_incomplete: bool,
 }
 
-impl TimerJob {
-    pub(crate) fn sources(&mut self) -> Option<&mut TimerSources> {
+impl TimerRequestJob {
+    pub(crate) fn sources(&mut self) -> Option<&mut MergedSegmentTimers> {
         match &mut self.kind {
             TimerJobKind::Recall(_) => None,
-            TimerJobKind::Search(search) => Some(&mut search.view),
-            TimerJobKind::List(list) => Some(&mut list.view),
+            TimerJobKind::SearchForRecall(search) => Some(&mut search.timers_to_scan),
+            TimerJobKind::List(list) => Some(&mut list.timers_to_scan),
         }
     }
 }
@@ -115,7 +115,8 @@ impl TimerScheduler {
             return Err(unknown_topic(request.topic()));
         }
         let after = TimerKey { due_ms: request.after_due_ms(), position: request.after_position() };
-        let query = TimerQuery { topic: request.topic(), after, requested: request.max() as usize };
+        let query =
+            TimerQuery { topic: request.topic(), after, requested_count: request.max() as usize };
         self.begin_list(cx, reply_to, query, None, out)
     }
 
@@ -132,13 +133,13 @@ impl TimerScheduler {
         }
         let after = TimerKey { due_ms: request.after_due_ms(), position: request.after_position() };
         let bytes_left = (request.max_bytes() as usize).min(BATCH_BYTES_MAX);
-        let export = TimerExport {
+        let export = TimerExportForMove {
             queue: request.number(),
             records: Vec::new(),
             bytes_left,
             is_incomplete: false,
         };
-        let query = TimerQuery { topic: request.topic(), after, requested: LIST_TIMERS_MAX };
+        let query = TimerQuery { topic: request.topic(), after, requested_count: LIST_TIMERS_MAX };
         self.begin_list(cx, reply_to, query, Some(export), out)
     }
 
@@ -147,24 +148,24 @@ impl TimerScheduler {
         cx: &mut ShardContext<M>,
         reply_to: ReplyTo,
         query: TimerQuery,
-        export: Option<TimerExport>,
+        export: Option<TimerExportForMove>,
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
-        let TimerQuery { topic, after, requested } = query;
+        let TimerQuery { topic, after, requested_count: requested } = query;
         self.check_job_limit(cx)?;
         let relocating = self.relocation.iter().flat_map(|relocating| relocating.batch.timers());
         let extra =
-            self.staged.timers().chain(relocating).chain(cx.state.timer_marks.stragglers(None));
+            self.prefetched.timers().chain(relocating).chain(cx.state.timer_marks.stragglers(None));
         // Read extra rows, because up to `recalled_count()` of them may have been recalled.
         let max = LIST_TIMERS_MAX + cx.state.timer_marks.recalled_count();
-        let view = self.sources.view(
+        let view = self.sources.fork_after(
             after,
             max,
             |base| cx.state.timer_marks.finished_through(base),
             extra,
         );
         let list = TimerListing {
-            view,
+            timers_to_scan: view,
             topic,
             export,
             caller: cx.caller.clone().filter(|_| !cx.may_list(AclResource::AllTopics)),
@@ -176,14 +177,18 @@ impl TimerScheduler {
             unreadable: 0,
         };
         let kind = TimerJobKind::List(Box::new(list));
-        self.begin_job(cx, TimerJob { reply_to, batch: TimerBatch::default(), kind }, out);
+        self.begin_job(
+            cx,
+            TimerRequestJob { reply_to, batch: TimerReadBatch::default(), kind },
+            out,
+        );
         Ok(())
     }
 
     pub(super) fn begin_job<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
-        job: TimerJob,
+        job: TimerRequestJob,
         out: &mut Outbox<M::Block>,
     ) {
         let job_id = self.next_id();
@@ -204,7 +209,7 @@ impl TimerScheduler {
                 let wanted = *wanted;
                 self.run_recall(cx, job_id, &wanted, out)
             }
-            TimerJobKind::Search(_) => self.run_search(cx, job_id, out),
+            TimerJobKind::SearchForRecall(_) => self.run_search(cx, job_id, out),
             TimerJobKind::List(_) => self.run_list(cx, job_id, out),
         };
         if matches!(progress, TimerJobProgress::Pending) {
@@ -223,22 +228,22 @@ impl TimerScheduler {
         out: &mut Outbox<M::Block>,
     ) -> TimerJobProgress {
         loop {
-            self.read_pages(cx, TimerReadPurpose::Job(job_id), out);
+            self.read_pages(cx, TimerReadPurpose::ClientRequest(job_id), out);
             if let Some(progress) = self.pull_for_list(cx, job_id) {
                 return progress;
             }
-            self.read_records(cx, TimerReadPurpose::Job(job_id), out);
-            let is_full = self.examine_headers(cx, job_id);
+            self.read_records(cx, TimerReadPurpose::ClientRequest(job_id), out);
+            let is_full = self.list_read_timers_until_full(cx, job_id);
             let Some(job) = self.jobs.get(&job_id) else { return TimerJobProgress::Done };
             let TimerJobKind::List(list) = &job.kind else { return TimerJobProgress::Done };
             let is_at_limit = is_full || list.pulled >= LIST_TIMERS_MAX;
             // The view has no more timers than fit in a response. The client requests the rest.
-            let is_exhausted = !is_at_limit && list.view.head().is_none();
+            let is_exhausted = !is_at_limit && list.timers_to_scan.head().is_none();
             if is_full || job.batch.len() == 0 && (is_exhausted || is_at_limit) {
                 self.send_list_response(cx, job_id, !(is_exhausted && job.batch.len() == 0), out);
                 return TimerJobProgress::Done;
             }
-            if job.batch.len() > 0 || !list.view.needs_read() {
+            if job.batch.len() > 0 || !list.timers_to_scan.needs_read() {
                 return TimerJobProgress::Pending;
             }
         }
@@ -253,8 +258,8 @@ impl TimerScheduler {
         let Some(job) = self.jobs.get_mut(&job_id) else { return Some(TimerJobProgress::Done) };
         let TimerJobKind::List(list) = &mut job.kind else { return Some(TimerJobProgress::Done) };
         while list.pulled < LIST_TIMERS_MAX
-            && let Some(NextTimer::Known(_)) = list.view.head()
-            && let Some(timer) = list.view.pull()
+            && let Some(NextTimer::Known(_)) = list.timers_to_scan.head()
+            && let Some(timer) = list.timers_to_scan.pull()
         {
             if let Some(export) = &mut list.export {
                 if list.pulled > 0 && timer.bytes as usize > export.bytes_left {
@@ -269,14 +274,14 @@ impl TimerScheduler {
             let is_duplicate = list.last_pulled.replace(timer.key) == Some(timer.key);
             let segment = cx.log.segment_of(timer.key.position);
             let Some(segment) = segment.filter(|_| !is_duplicate) else { continue };
-            let is_readable = timer.key.position < cx.log.open_position();
+            let is_readable = timer.key.position < cx.log.open_unit_position();
             if is_readable && cx.state.timer_marks.is_pending(segment.base, timer.key) {
                 list.pulled += usize::from(list.export.is_none());
                 let bytes = if list.export.is_some() { timer.bytes } else { HEADER_BYTES as u32 };
                 job.batch.add(TimerLocation { bytes, ..timer });
             }
         }
-        list.view.awaits_index_rebuild().then(|| {
+        list.timers_to_scan.awaits_index_rebuild().then(|| {
             let text = "the index of a segment is corrupt and is being rebuilt";
             TimerJobProgress::Rejected(RequestError {
                 retry_after_ms: 1000,
@@ -286,11 +291,15 @@ impl TimerScheduler {
     }
 
     /// Examines the headers that were read. Returns whether the list is full.
-    fn examine_headers<M: Memory>(&mut self, cx: &mut ShardContext<M>, job_id: u64) -> bool {
+    fn list_read_timers_until_full<M: Memory>(
+        &mut self,
+        cx: &mut ShardContext<M>,
+        job_id: u64,
+    ) -> bool {
         loop {
             let Some(job) = self.jobs.get(&job_id) else { return true };
             let Some((key, staged)) = job.batch.first() else { return false };
-            let is_finished = !cx.state.timer_marks.is_pending(staged.base, key);
+            let is_finished = !cx.state.timer_marks.is_pending(staged.segment_base, key);
             let is_corrupt = staged.is_corrupt();
             let has_failed = matches!(staged.state, TimerReadState::Failed);
             let record = match staged_record(cx, key, staged) {
@@ -312,12 +321,12 @@ impl TimerScheduler {
                     list.unreadable += 1;
                     if let Some(export) = &mut list.export {
                         export.is_incomplete |=
-                            has_failed || is_corrupt && cx.awaits_repair(key.position);
+                            has_failed || is_corrupt && cx.report_corrupt_should_wait(key.position);
                     }
                 }
                 Some(header) if list.topic != 0 && header.topic.get() != list.topic => {}
                 Some(header) if !cx.may_list_topic(list.caller.as_ref(), header.topic.get()) => {}
-                Some(header) if is_handed_over(cx, header) => {}
+                Some(header) if is_handed_to_other_broker(cx, header) => {}
                 Some(header) => match (&mut list.export, &record) {
                     (None, _) => list.found.push(to_pending_timer(key, header)),
                     (Some(export), Some(record))
@@ -416,8 +425,9 @@ impl TimerScheduler {
     }
 }
 
-fn is_handed_over<M: Memory>(cx: &ShardContext<M>, timer: &RecordHeader) -> bool {
-    cx.state.registry.topic(timer.topic.get()).is_some() && !cx.state.registry.should_deliver(timer)
+fn is_handed_to_other_broker<M: Memory>(cx: &ShardContext<M>, timer: &RecordHeader) -> bool {
+    cx.state.registry.topic(timer.topic.get()).is_some()
+        && !cx.state.registry.should_deliver_timer(timer)
 }
 
 fn to_pending_timer(key: TimerKey, header: &RecordHeader) -> PendingTimer {

@@ -12,7 +12,7 @@ use ringmq_schema::record;
 
 /// How many records of a batch are delayed, and their earliest and latest due times.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct BatchDelays {
+pub(crate) struct BatchDelaySummary {
     immediate: u32,
     delayed: u32,
     earliest_ms: i64,
@@ -20,10 +20,10 @@ pub(crate) struct BatchDelays {
     is_half: bool,
 }
 
-impl BatchDelays {
+impl BatchDelaySummary {
     /// The value for a half message, whose delivery time field has another meaning.
-    pub(crate) const HALF: BatchDelays =
-        BatchDelays { immediate: 0, delayed: 0, earliest_ms: 0, latest_ms: 0, is_half: true };
+    pub(crate) const HALF: BatchDelaySummary =
+        BatchDelaySummary { immediate: 0, delayed: 0, earliest_ms: 0, latest_ms: 0, is_half: true };
 
     /// Counts a record by its delivery time; 0: it is not delayed.
     pub(crate) fn count_record(&mut self, deliver_ms: i64) {
@@ -54,7 +54,11 @@ impl BatchDelays {
 
     /// Whether the batch must be delayed. It is rejected if only some of its messages are delayed,
     /// or if one is delayed for too long.
-    pub(crate) fn check(&self, delay_ms_max: u64, now: Now) -> Result<bool, RequestError> {
+    pub(crate) fn validate_and_is_delayed(
+        &self,
+        delay_ms_max: u64,
+        now: Now,
+    ) -> Result<bool, RequestError> {
         if self.delayed == 0 {
             return Ok(false);
         }
@@ -84,7 +88,7 @@ impl BatchDelays {
 impl<M: Memory> ShardContext<M> {
     /// Rejects a batch that may be due before timers that were already delivered, if too many of
     /// those are pending.
-    pub(crate) fn check_straggler_limit(&self, delays: &BatchDelays) -> RequestResult {
+    pub(crate) fn check_straggler_limit(&self, delays: &BatchDelaySummary) -> RequestResult {
         let marks = &self.state.timer_marks;
         let max = self.config.timers_behind;
         let is_straggler = delays.earliest_ms < marks.last_fired().due_ms;
@@ -114,7 +118,7 @@ impl TimerScheduler {
             patch_timer_header(header, 0, now)
         });
         for found in record::records(batch).flatten() {
-            let position = first + found.at as u64;
+            let position = first + found.byte_offset as u64;
             let key = TimerKey { due_ms: found.header.deliver_ms.get(), position };
             self.schedule_timer(cx, key, found.header.prefix.length.get());
             let topic = found.header.topic.get();
@@ -126,7 +130,7 @@ impl TimerScheduler {
 
     /// Appends the half message of a transaction as a delayed message, which commits it. Returns
     /// the end of the record.
-    pub(crate) fn append_committed<M: Memory>(
+    pub(crate) fn commit_half_as_timer<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         transaction_id: u64,
@@ -154,7 +158,7 @@ impl TimerScheduler {
         key: TimerKey,
         bytes: u32,
     ) {
-        if cx.state.timer_marks.register(key, bytes) {
+        if cx.state.timer_marks.register_if_straggler(key, bytes) {
             return;
         }
         let segment = cx.log.segment_of(key.position).expect("it was appended there");

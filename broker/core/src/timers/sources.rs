@@ -1,7 +1,7 @@
 //! Merges the pending timers of all segments, from memory or their indexes, in delivery order.
 //!
 //! Invariants:
-//! - [`TimerSources::pull`] returns timers in the order of their keys, except for those that are set
+//! - [`MergedSegmentTimers::pull`] returns timers in the order of their keys, except for those that are set
 //!   meanwhile;
 //! - while the next timer of a segment is not known, later timers of the other segments wait;
 //! - of a segment with an index, one or two pages are in memory (promise: bounded).
@@ -16,25 +16,25 @@ const STALE_ROWS_PER_STEP: usize = 1000;
 
 /// The pending timers of all segments, merged in delivery order.
 #[derive(Debug, Default)]
-pub(crate) struct TimerSources {
+pub(crate) struct MergedSegmentTimers {
     segments: BTreeMap<u64, SegmentTimers>,
     /// For each source that has timers left: its next key or, if that is not known, one before it.
     heads: BTreeSet<(TimerKey, u64)>,
     /// Segments whose index may have to be read.
-    needs_read: BTreeSet<u64>,
+    segments_needing_index_read: BTreeSet<u64>,
     /// Rows that an index has replaced.
-    stale: Vec<BTreeMap<TimerKey, u32>>,
+    replaced_rows_to_free: Vec<BTreeMap<TimerKey, u32>>,
 }
 
 /// The pending timers of one segment.
 #[derive(Debug, Default)]
 struct SegmentTimers {
     /// The timers with their record lengths. `None`: they are read from the index.
-    memory: Option<BTreeMap<TimerKey, u32>>,
+    in_memory_timers: Option<BTreeMap<TimerKey, u32>>,
     cursor: Option<TimerIndexCursor>,
     head: Option<TimerKey>,
     /// End of the last log record that finished one of the segment's timers.
-    finished_at: u64,
+    last_finish_position: u64,
 }
 
 /// The next timer in delivery order.
@@ -43,14 +43,14 @@ pub(crate) enum NextTimer {
     /// The key of the next timer.
     Known(TimerKey),
     /// Not known before a page is read, but it comes after this key.
-    After(TimerKey),
+    UnknownButAfter(TimerKey),
 }
 
 impl NextTimer {
     /// A lower bound of the keys of all remaining timers.
     pub(crate) fn key(self) -> TimerKey {
         match self {
-            NextTimer::Known(key) | NextTimer::After(key) => key,
+            NextTimer::Known(key) | NextTimer::UnknownButAfter(key) => key,
         }
     }
 }
@@ -61,12 +61,12 @@ pub(crate) struct TimerLocation {
     pub(crate) key: TimerKey,
     pub(crate) bytes: u32,
     /// Base of the record's segment.
-    pub(crate) base: u64,
+    pub(crate) segment_base: u64,
 }
 
 impl SegmentTimers {
     fn peek(&self) -> NextSegmentTimer {
-        if let Some(memory) = &self.memory {
+        if let Some(memory) = &self.in_memory_timers {
             return memory.first_key_value().map_or(NextSegmentTimer::End, |(key, bytes)| {
                 NextSegmentTimer::Known(*key, *bytes)
             });
@@ -75,7 +75,7 @@ impl SegmentTimers {
     }
 
     fn remaining(&self) -> usize {
-        match (&self.memory, &self.cursor) {
+        match (&self.in_memory_timers, &self.cursor) {
             (Some(memory), _) => memory.len(),
             (None, Some(cursor)) => cursor.remaining() as usize,
             (None, None) => 0,
@@ -83,11 +83,11 @@ impl SegmentTimers {
     }
 }
 
-impl TimerSources {
+impl MergedSegmentTimers {
     /// Adds a timer of a segment without an index.
     pub(crate) fn insert(&mut self, base: u64, key: TimerKey, bytes: u32) {
         let source = self.segments.entry(base).or_default();
-        source.memory.get_or_insert_default().insert(key, bytes);
+        source.in_memory_timers.get_or_insert_default().insert(key, bytes);
         if source.head.is_none_or(|head| key < head) {
             self.refresh_head(base);
         }
@@ -100,9 +100,9 @@ impl TimerSources {
         let source = self.segments.entry(base).or_default();
         source.cursor = has_more.then(|| TimerIndexCursor::new(base, pages, finished));
         if !has_more {
-            self.stale.extend(source.memory.take());
+            self.replaced_rows_to_free.extend(source.in_memory_timers.take());
         }
-        self.needs_read.insert(base);
+        self.segments_needing_index_read.insert(base);
         self.refresh_head(base);
     }
 
@@ -119,9 +119,9 @@ impl TimerSources {
     pub(crate) fn forget_segment(&mut self, base: u64) {
         if let Some(source) = self.segments.remove(&base) {
             self.heads.retain(|(_, head_base)| *head_base != base);
-            self.stale.extend(source.memory);
+            self.replaced_rows_to_free.extend(source.in_memory_timers);
         }
-        self.needs_read.remove(&base);
+        self.segments_needing_index_read.remove(&base);
     }
 
     /// The next timer of all segments.
@@ -139,7 +139,9 @@ impl TimerSources {
     fn resolve_head(&self, key: TimerKey, base: u64) -> NextTimer {
         match self.segments[&base].peek() {
             NextSegmentTimer::Known(key, _) => NextTimer::Known(key),
-            NextSegmentTimer::After(_) | NextSegmentTimer::End => NextTimer::After(key),
+            NextSegmentTimer::UnknownButAfter(_) | NextSegmentTimer::End => {
+                NextTimer::UnknownButAfter(key)
+            }
         }
     }
 
@@ -154,28 +156,28 @@ impl TimerSources {
     pub(super) fn pull_from(&mut self, base: u64) -> Option<TimerLocation> {
         let source = self.segments.get_mut(&base)?;
         let NextSegmentTimer::Known(key, bytes) = source.peek() else { return None };
-        match (&mut source.memory, &mut source.cursor) {
+        match (&mut source.in_memory_timers, &mut source.cursor) {
             (Some(memory), _) => drop(memory.pop_first()),
             (None, Some(cursor)) => {
                 cursor.advance(key);
-                self.needs_read.insert(base);
+                self.segments_needing_index_read.insert(base);
             }
             (None, None) => return None,
         }
         self.refresh_head(base);
-        Some(TimerLocation { key, bytes, base })
+        Some(TimerLocation { key, bytes, segment_base: base })
     }
 
     /// The pages to be read now, with their segments.
     pub(crate) fn request_pages(&mut self) -> Vec<(u64, u32)> {
         let mut pages = Vec::new();
-        for base in std::mem::take(&mut self.needs_read) {
+        for base in std::mem::take(&mut self.segments_needing_index_read) {
             let Some(source) = self.segments.get_mut(&base) else { continue };
             let Some(cursor) = source.cursor.as_mut() else { continue };
             pages.extend(cursor.request_page().map(|page| (base, page)));
             // From here on the index is used instead of memory.
             if matches!(cursor.peek(), NextSegmentTimer::Known(..) | NextSegmentTimer::End) {
-                self.stale.extend(source.memory.take());
+                self.replaced_rows_to_free.extend(source.in_memory_timers.take());
             }
             self.refresh_head(base);
         }
@@ -187,7 +189,7 @@ impl TimerSources {
         let source = self.segments.get_mut(&base);
         let Some(cursor) = source.and_then(|source| source.cursor.as_mut()) else { return true };
         let is_valid = cursor.accept_page(page, bytes);
-        self.needs_read.insert(base);
+        self.segments_needing_index_read.insert(base);
         self.refresh_head(base);
         is_valid
     }
@@ -198,7 +200,7 @@ impl TimerSources {
         let source = self.segments.get_mut(&base);
         if let Some(cursor) = source.and_then(|source| source.cursor.as_mut()) {
             cursor.discard_stale_page(page);
-            self.needs_read.insert(base);
+            self.segments_needing_index_read.insert(base);
         }
         true
     }
@@ -206,14 +208,14 @@ impl TimerSources {
     /// Records that the log up to `end` finishes a timer of this segment.
     pub(crate) fn record_finished(&mut self, base: u64, end: u64) {
         let source = self.segments.entry(base).or_default();
-        source.finished_at = source.finished_at.max(end);
+        source.last_finish_position = source.last_finish_position.max(end);
     }
 
     /// Whether a segment has no timers left here, and that is durable once everything below
     /// `flushed` is.
-    pub(super) fn is_clear(&self, base: u64, flushed: u64) -> bool {
+    pub(super) fn is_segment_durably_empty(&self, base: u64, flushed: u64) -> bool {
         let source = self.segments.get(&base);
-        source.is_none_or(|source| source.head.is_none() && source.finished_at <= flushed)
+        source.is_none_or(|source| source.head.is_none() && source.last_finish_position <= flushed)
     }
 
     /// How many timers a segment has left. The number is too high until its index cursor is
@@ -228,21 +230,21 @@ impl TimerSources {
     }
 
     /// Whether there are rows to drop.
-    pub(super) fn has_stale(&self) -> bool {
-        !self.stale.is_empty()
+    pub(super) fn has_replaced_rows(&self) -> bool {
+        !self.replaced_rows_to_free.is_empty()
     }
 
     /// Whether a page may have to be read.
     pub(super) fn needs_read(&self) -> bool {
-        !self.needs_read.is_empty()
+        !self.segments_needing_index_read.is_empty()
     }
 
     /// Drops some of the rows that an index has replaced.
-    pub(super) fn drop_stale(&mut self) {
-        let Some(rows) = self.stale.last_mut() else { return };
+    pub(super) fn free_some_replaced_rows(&mut self) {
+        let Some(rows) = self.replaced_rows_to_free.last_mut() else { return };
         for _ in 0..STALE_ROWS_PER_STEP {
             if rows.pop_first().is_none() {
-                self.stale.pop();
+                self.replaced_rows_to_free.pop();
                 return;
             }
         }
@@ -251,30 +253,30 @@ impl TimerSources {
     /// An independent view of the timers after a key, of which at most `max` are needed. `finished`
     /// returns the key up to which a segment's timers are finished. `extra` are timers that were
     /// already pulled, or are pending below the delivery mark.
-    pub(super) fn view(
+    pub(super) fn fork_after(
         &self,
         after: TimerKey,
         max: usize,
         finished: impl Fn(u64) -> TimerKey,
         extra: impl Iterator<Item = (TimerKey, u32)>,
-    ) -> TimerSources {
+    ) -> MergedSegmentTimers {
         use std::ops::Bound::{Excluded, Unbounded};
-        let mut view = TimerSources::default();
+        let mut view = MergedSegmentTimers::default();
         for (base, source) in &self.segments {
             let copy = view.segments.entry(*base).or_default();
-            if let Some(memory) = &source.memory {
+            if let Some(memory) = &source.in_memory_timers {
                 let rows = memory.range((Excluded(after), Unbounded)).take(max);
-                copy.memory = Some(rows.map(|(key, bytes)| (*key, *bytes)).collect());
+                copy.in_memory_timers = Some(rows.map(|(key, bytes)| (*key, *bytes)).collect());
             } else if let Some(cursor) = &source.cursor {
                 copy.cursor = Some(cursor.fork(after.max(finished(*base))));
-                view.needs_read.insert(*base);
+                view.segments_needing_index_read.insert(*base);
             }
             view.refresh_head(*base);
         }
         // No segment begins at this position.
         let base = u64::MAX;
         let copy = view.segments.entry(base).or_default();
-        copy.memory = Some(extra.filter(|(key, _)| *key > after).collect());
+        copy.in_memory_timers = Some(extra.filter(|(key, _)| *key > after).collect());
         view.refresh_head(base);
         view
     }
@@ -283,7 +285,7 @@ impl TimerSources {
     pub(crate) fn awaits_index_rebuild(&self) -> bool {
         let first = self.heads.first().and_then(|(_, base)| self.segments.get(base));
         first.is_some_and(|source| {
-            source.memory.is_none()
+            source.in_memory_timers.is_none()
                 && source.cursor.as_ref().is_some_and(TimerIndexCursor::is_invalidated)
         })
     }
@@ -292,7 +294,7 @@ impl TimerSources {
     fn refresh_head(&mut self, base: u64) {
         let Some(source) = self.segments.get_mut(&base) else { return };
         let head = match source.peek() {
-            NextSegmentTimer::Known(key, _) | NextSegmentTimer::After(key) => Some(key),
+            NextSegmentTimer::Known(key, _) | NextSegmentTimer::UnknownButAfter(key) => Some(key),
             NextSegmentTimer::End => None,
         };
         if head == source.head {

@@ -17,7 +17,7 @@ use ringmq_schema::admin::{
     ListTopicsAnswer, ListTopicsAnswerArgs, QueryQueues, QueryQueuesAnswer, QueryQueuesAnswerArgs,
     QueueStat, TopicAnswer, TopicAnswerArgs, TopicArgs,
 };
-use ringmq_schema::compacted::{read_permission, write_permission};
+use ringmq_schema::compacted::{decode_permission, encode_permission};
 use ringmq_schema::entries::EntryScope;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
@@ -54,12 +54,12 @@ pub(super) fn write_topic(
         version,
         read_queues: settings.read_queues,
         write_queues: settings.write_queues,
-        permission: write_permission(settings.permission, settings.latest_per_key) | fixed,
+        permission: encode_permission(settings.permission, settings.latest_per_key) | fixed,
         message_type: admin::MessageType(settings.message_type),
         retention_ms: settings.retention_ms,
         retention_bytes: settings.retention_bytes,
         flush: settings.flush,
-        closes_from: settings.closes_from,
+        closes_from: settings.first_closing_queue,
         latest_per_key: settings.latest_per_key,
         max_send_rate: Some(settings.send_rate).filter(|rate| *rate > 0),
         max_consume_rate: Some(settings.consume_rate).filter(|rate| *rate > 0),
@@ -94,7 +94,7 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Requ
     }
     let message_type = topic.message_type().0;
     let flush = topic.flush();
-    let permission = read_permission(topic);
+    let permission = decode_permission(topic);
     if message_type > admin::MessageType::ENUM_MAX || permission & !6 != 0 || flush > 2 {
         let text = format!("topic {name}: unknown permission, message type or flush mode");
         return Err(request_error(Status::BadRequest, text));
@@ -108,7 +108,7 @@ pub(super) fn read_topic(topic: &admin::Topic<'_>) -> Result<TopicSettings, Requ
         retention_ms: topic.retention_ms(),
         retention_bytes: topic.retention_bytes(),
         flush,
-        closes_from,
+        first_closing_queue: closes_from,
         latest_per_key: topic.latest_per_key(),
         layout,
         moves: None,
@@ -152,7 +152,11 @@ fn describe_differences(found: &TopicSettings, requested: &TopicSettings) -> Str
     };
     let compaction = |settings: &TopicSettings| if settings.latest_per_key { "on" } else { "off" };
     let all = [
-        ("read queues", found.open_queues().to_string(), requested.open_queues().to_string()),
+        (
+            "read queues",
+            found.non_closing_queue_count().to_string(),
+            requested.non_closing_queue_count().to_string(),
+        ),
         ("write queues", found.write_queues.to_string(), requested.write_queues.to_string()),
         ("message type", type_name(found), type_name(requested)),
         ("permission", permission(found).to_owned(), permission(requested).to_owned()),
@@ -181,7 +185,7 @@ impl RegistryCoordinator {
         let stamp = request.change();
         let shared = request.shared();
         self.check_can_change(cx)?;
-        cx.check_unstaged(&settings.name)?;
+        cx.check_no_change_in_progress(&settings.name)?;
         if let Some(layout) = settings.layout {
             return self.set_fixed_layout(cx, reply_to, &settings.name, layout, out);
         }
@@ -195,14 +199,14 @@ impl RegistryCoordinator {
                 return Err(request_error(Status::TopicExists, text));
             }
             let RegisteredTopic { id, version, .. } = *topic;
-            if shared && !topic.origin.everywhere {
+            if shared && !topic.origin.is_cluster_wide {
                 // So far the topic was on some brokers only. From here on it belongs on all.
                 let current = topic.definition();
                 let stamp = cx.command_stamp(stamp, &current);
                 let spread = current.to_cluster_wide(stamp, &cx.config);
                 return self.define_topic(cx, id, spread, Some(reply_to), out);
             }
-            self.check_confirmed(&settings.name)?;
+            self.check_confirmed_by_all_shards(&settings.name)?;
             cx.respond_with_topic(reply_to, id, version, &settings, out);
             return Ok(());
         }
@@ -214,13 +218,17 @@ impl RegistryCoordinator {
         cx.check_topic_fits(&settings)?;
         cx.check_topic_limit(&settings.name)?;
         let id = cx.state.registry.next_topic_id();
-        let life = cx.new_incarnation(false, &settings.name, stamp);
+        let life = cx.new_creation_stamp(false, &settings.name, stamp);
         // Without a stamp, no setting takes part in a merge.
         let changed = if shared && request.provisional() { 0 } else { life };
-        let origin =
-            DefinitionOrigin { life, changed, everywhere: shared, has_local_settings: !shared };
+        let origin = DefinitionOrigin {
+            created_stamp: life,
+            changed_stamp: changed,
+            is_cluster_wide: shared,
+            has_local_settings: !shared,
+        };
         let change = RegistryOp::Topic { id, settings };
-        cx.check_format(change.required_format())?;
+        cx.check_format_writable(change.required_format())?;
         self.submit_change(cx, origin, change, Some(reply_to), out);
         Ok(())
     }
@@ -238,7 +246,7 @@ impl RegistryCoordinator {
         let stamp = request.change();
         let shared = request.shared();
         self.check_can_change_on_full_disk(cx)?;
-        cx.check_unstaged(&settings.name)?;
+        cx.check_no_change_in_progress(&settings.name)?;
         if let Some(layout) = settings.layout {
             return self.set_fixed_layout(cx, reply_to, &settings.name, layout, out);
         }
@@ -276,14 +284,14 @@ impl RegistryCoordinator {
         let alteration = DefinitionUpdate {
             settings,
             fields: merged_fields(&request)?,
-            is_whole: request.named().is_none(),
+            is_whole_object_update: request.named().is_none(),
             scope: if shared { EntryScope::Cluster } else { EntryScope::Broker },
             stamp: cx.command_stamp(stamp, &current),
         };
         let mut altered = current.with_update(alteration, &cx.config);
-        if !cx.may_write(DataFormat::METADATA) {
+        if !cx.may_write_format(DataFormat::METADATA) {
             // After a restart, the other brokers take this command for a change of all fields.
-            altered.renew_overrides();
+            altered.restamp_broker_overrides();
         }
         self.define_topic(cx, id, altered, Some(reply_to), out)
     }
@@ -302,7 +310,7 @@ impl RegistryCoordinator {
             find_topic(cx, name)?.clone();
         match &current.layout {
             Some(known) if *known == layout => {
-                self.check_confirmed(name)?;
+                self.check_confirmed_by_all_shards(name)?;
                 cx.respond_with_topic(reply_to, id, version, &current, out);
             }
             Some(known) => {
@@ -310,7 +318,7 @@ impl RegistryCoordinator {
                 return Err(request_error(Status::TopicExists, text));
             }
             None => {
-                cx.check_format(DataFormat::V0_3)?;
+                cx.check_format_writable(DataFormat::V0_3)?;
                 let settings = current.clone().with_layout(layout, &cx.config.broker);
                 check_group_topic_change(&current, &settings)?;
                 check_queue_limit(cx, &settings)?;
@@ -335,7 +343,7 @@ impl RegistryCoordinator {
     ) -> RequestResult {
         let request = parse_table::<DeleteTopic<'_>>(table)?;
         self.check_can_change_on_full_disk(cx)?;
-        cx.check_unstaged(request.name())?;
+        cx.check_no_change_in_progress(request.name())?;
         let found = find_topic(cx, request.name()).map(drop);
         let deletion = DeletionRequest {
             is_group: false,
@@ -343,7 +351,7 @@ impl RegistryCoordinator {
             no_trash: request.no_trash(),
             client_stamp: request.change(),
         };
-        self.delete_for_user(cx, deletion, reply_to, out);
+        self.delete_on_user_request(cx, deletion, reply_to, out);
         found
     }
 
@@ -401,7 +409,7 @@ impl RegistryCoordinator {
             self.submit_change(
                 cx,
                 DefinitionOrigin::default(),
-                RegistryOp::Drained(drained),
+                RegistryOp::BrokerDrained(drained),
                 Some(reply_to),
                 out,
             );
@@ -415,7 +423,7 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn check_topic_fits(&self, settings: &TopicSettings) -> RequestResult {
         let max = self.config.topics;
         let registry = &self.state.registry;
-        let staged = registry.staged_topics().filter(|it| *it != settings.name).count();
+        let staged = registry.topics_being_created().filter(|it| *it != settings.name).count();
         if registry.topics().len() + staged >= max {
             let text = format!("there are {max} topics, the most allowed (max_topics)");
             return Err(request_error(Status::TooMany, text));
@@ -472,11 +480,13 @@ pub(crate) fn query_queues<M: Memory>(
     let settings = &cx.state.registry.topic(topic).ok_or_else(|| unknown_topic(topic))?.settings;
     let shards = cx.config.shards;
     // A route can name a queue a moment before it opens here, and after it has left.
-    let moving = settings.moves().map(|it| it.number + 1).max().unwrap_or(0);
+    let moving = settings.moves().map(|it| it.local_queue_number + 1).max().unwrap_or(0);
     let stats: Vec<QueueStat> = (0..settings.read_queues.max(settings.write_queues).max(moving))
         .filter(|queue| shard_of_queue(topic, *queue, shards) == cx.config.shard)
         .map(|queue| match cx.state.queues.get(crate::peer::QueueId { topic, queue }) {
-            Some(q) => QueueStat::new(queue, 0, q.min, q.visible, q.last_store_ms, q.bytes),
+            Some(q) => {
+                QueueStat::new(queue, 0, q.min_offset, q.visible_end, q.last_store_ms, q.bytes)
+            }
             None => QueueStat::new(queue, 0, 0, 0, 0, 0),
         })
         .collect();

@@ -14,12 +14,12 @@
 use crate::context::ShardContext;
 use crate::context::checks::PERM_WRITE;
 use crate::context::deferred::DeferredStep;
-use crate::definition::ObjectDefinition;
+use crate::definition::TopicOrGroupDefinition;
 use crate::format::DataFormat;
 use crate::interface::{Action, Memory, Outbox};
 use crate::peer::{
-    DefinitionOrigin, FullRegistry, GroupSettings, PeerMessage, RegistryChange, RegistryEntries,
-    RegistryOp, TopicSettings,
+    DefinitionOrigin, FullRegistry, GroupSettings, PeerMessage, RegistryChange,
+    RegistryFieldEntries, RegistryOp, TopicSettings,
 };
 use crate::request::{ReplyTo, RequestError, RequestResult, push_frame, request_error};
 use crate::route::{TopicChange, UserChange};
@@ -27,7 +27,7 @@ use crate::state::records as state;
 use crate::state::registry::MetadataRegistry;
 use crate::state::snapshot::SnapshotSlice;
 use crate::topics::closing::EmptyQueueReports;
-use crate::topics::deletions::PeerDeletions;
+use crate::topics::deletions::PeerBrokerDeletions;
 use ringmq_access::UserDefinition;
 use ringmq_schema::entries::{ENTRIES_BYTES_MAX, FieldEntries};
 use ringmq_schema::error::Status;
@@ -38,7 +38,7 @@ use std::sync::Arc;
 
 /// The home shard's tracking of registry changes on all shards.
 #[derive(Debug)]
-pub(crate) struct HomeShardState {
+pub(crate) struct HomeShardRegistrySync {
     /// Durable version of each shard; `None`: it has not reported since the start.
     durable_versions: Vec<Option<u64>>,
     /// Last version that each shard has or was sent.
@@ -46,22 +46,22 @@ pub(crate) struct HomeShardState {
     /// Version at start. A shard that first confirms a lower one gets all topics and groups.
     startup_version: u64,
     /// Digest of all topics and groups at start.
-    digest: u64,
+    startup_digest: u64,
     is_synced: bool,
     /// Version and digest of each other shard, until a home shard with an empty log has chosen one.
-    reports: Option<BTreeMap<u16, (u64, u64)>>,
+    startup_reports: Option<BTreeMap<u16, (u64, u64)>>,
     /// Groups that were requested before all shards were in sync.
     deferred_groups: BTreeSet<String>,
-    pending: BTreeMap<u64, PendingRegistryChange>,
+    pending_by_version: BTreeMap<u64, PendingRegistryChange>,
     pub(crate) emptied: EmptyQueueReports,
-    pub(super) deletions: PeerDeletions,
+    pub(super) deletions: PeerBrokerDeletions,
 }
 
 /// Makes registry changes on the home shard, and propagates them to the other shards.
 #[derive(Debug)]
 pub(crate) struct RegistryCoordinator {
     /// `Some` only on the home shard.
-    pub(crate) home: Option<HomeShardState>,
+    pub(crate) home: Option<HomeShardRegistrySync>,
 }
 
 #[derive(Debug)]
@@ -81,28 +81,28 @@ const SLICE_BYTES: usize = 16 << 10;
 /// still proceeds.
 pub(super) const CONFIRM_TIMEOUT_US: u64 = 5_000_000;
 
-impl HomeShardState {
-    pub(crate) fn new(shards: u16, registry: &MetadataRegistry) -> HomeShardState {
-        HomeShardState {
+impl HomeShardRegistrySync {
+    pub(crate) fn new(shards: u16, registry: &MetadataRegistry) -> HomeShardRegistrySync {
+        HomeShardRegistrySync {
             durable_versions: vec![None; usize::from(shards)],
             sent_versions: vec![0; usize::from(shards)],
             startup_version: registry.version(),
-            digest: registry.digest(),
+            startup_digest: registry.digest(),
             is_synced: false,
-            reports: (registry.version() == 0).then(BTreeMap::new),
+            startup_reports: (registry.version() == 0).then(BTreeMap::new),
             deferred_groups: BTreeSet::new(),
-            pending: BTreeMap::new(),
+            pending_by_version: BTreeMap::new(),
             emptied: EmptyQueueReports::new(),
-            deletions: PeerDeletions::default(),
+            deletions: PeerBrokerDeletions::default(),
         }
     }
 
     /// The state for a slave, which makes no changes and queries no other shard.
-    pub(crate) fn for_slave(shards: u16) -> HomeShardState {
-        HomeShardState {
+    pub(crate) fn for_slave(shards: u16) -> HomeShardRegistrySync {
+        HomeShardRegistrySync {
             is_synced: true,
-            reports: None,
-            ..HomeShardState::new(shards, &MetadataRegistry::default())
+            startup_reports: None,
+            ..HomeShardRegistrySync::new(shards, &MetadataRegistry::default())
         }
     }
 
@@ -118,7 +118,7 @@ impl HomeShardState {
     }
 
     /// Keeps a group's name until the group can be created; at most `max` names.
-    pub(crate) fn defer_group(&mut self, name: String, max: usize) {
+    pub(crate) fn defer_group_creation(&mut self, name: String, max: usize) {
         if self.deferred_groups.len() < max {
             self.deferred_groups.insert(name);
         }
@@ -163,12 +163,12 @@ impl RegistryCoordinator {
 
     /// Checks that every shard has this topic or group, which exists here: the client will use it
     /// on all of them.
-    pub(crate) fn check_confirmed(&self, name: &str) -> RequestResult {
+    pub(crate) fn check_confirmed_by_all_shards(&self, name: &str) -> RequestResult {
         let concerns = |pending: &PendingRegistryChange| {
             pending.group.as_deref() == Some(name)
                 || pending.topic.as_ref().is_some_and(|topic| topic.settings.name == name)
         };
-        let pending = self.home.as_ref().map(|home| &home.pending);
+        let pending = self.home.as_ref().map(|home| &home.pending_by_version);
         if pending.is_some_and(|pending| pending.values().any(concerns)) {
             return Err(change_in_progress_error(name));
         }
@@ -190,7 +190,7 @@ impl RegistryCoordinator {
             RegistryOp::Group { id, .. } => cx.state.registry.group(*id).map(|it| &it.entries),
             _ => None,
         };
-        let entries = entries.map(|it| it.all.clone()).unwrap_or_default();
+        let entries = entries.map(|it| it.fields.clone()).unwrap_or_default();
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
     }
 
@@ -199,13 +199,13 @@ impl RegistryCoordinator {
         &mut self,
         cx: &mut ShardContext<M>,
         id: u32,
-        definition: ObjectDefinition<TopicSettings>,
+        definition: TopicOrGroupDefinition<TopicSettings>,
         reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
-        let ObjectDefinition { origin, settings, entries } = definition;
+        let TopicOrGroupDefinition { origin, settings, entries } = definition;
         let change = RegistryOp::Topic { id, settings };
-        cx.check_format(change.required_format())?;
+        cx.check_format_writable(change.required_format())?;
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
         Ok(())
     }
@@ -216,13 +216,13 @@ impl RegistryCoordinator {
         cx: &mut ShardContext<M>,
         id: u32,
         name: &str,
-        definition: ObjectDefinition<GroupSettings>,
+        definition: TopicOrGroupDefinition<GroupSettings>,
         reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
-        let ObjectDefinition { origin, settings, entries } = definition;
+        let TopicOrGroupDefinition { origin, settings, entries } = definition;
         let change = RegistryOp::Group { id, name: name.to_owned(), settings };
-        cx.check_format(change.required_format())?;
+        cx.check_format_writable(change.required_format())?;
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
         Ok(())
     }
@@ -236,10 +236,14 @@ impl RegistryCoordinator {
         reply_to: Option<ReplyTo>,
         out: &mut Outbox<M::Block>,
     ) -> RequestResult {
-        let UserDefinition { changed, user, entries } = definition;
-        let origin = DefinitionOrigin { changed, everywhere: true, ..DefinitionOrigin::default() };
+        let UserDefinition { change_stamp: changed, user, entries } = definition;
+        let origin = DefinitionOrigin {
+            changed_stamp: changed,
+            is_cluster_wide: true,
+            ..DefinitionOrigin::default()
+        };
         let change = RegistryOp::User { name: name.to_owned(), user };
-        cx.check_format(change.required_format())?;
+        cx.check_format_writable(change.required_format())?;
         self.submit_with_entries(cx, origin, change, entries, reply_to, out);
         Ok(())
     }
@@ -256,13 +260,13 @@ impl RegistryCoordinator {
         let now = cx.now;
         if entries.to_bytes().len() > ENTRIES_BYTES_MAX {
             // The entries that the whole object implies supersede all of these.
-            origin.changed = origin.changed.max(entries.max_stamp()).saturating_add(1);
+            origin.changed_stamp = origin.changed_stamp.max(entries.max_stamp()).saturating_add(1);
             entries = FieldEntries::default();
         }
-        let are_stored = !entries.is_empty() && cx.may_write(DataFormat::METADATA);
+        let are_stored = !entries.is_empty() && cx.may_write_format(DataFormat::METADATA);
         let mut change = cx.state.registry.next_change(origin, change);
-        change.entries = RegistryEntries { all: entries, are_stored };
-        let topic = topic_change(cx, &change);
+        change.entries = RegistryFieldEntries { fields: entries, are_persisted: are_stored };
+        let topic = topic_change_for_namesrv(cx, &change);
         let group = match &change.change {
             RegistryOp::Group { name, .. } => Some(name.clone()),
             _ => None,
@@ -277,14 +281,16 @@ impl RegistryCoordinator {
             since_us: now.mono_us,
         };
         if let Some(home) = &mut self.home {
-            home.pending.insert(change.version, pending);
+            home.pending_by_version.insert(change.version, pending);
         }
         append_change(cx, change, out);
     }
 
     /// Sets the response frame of the change that was just submitted.
     pub(crate) fn set_response(&mut self, frame: Vec<u8>) {
-        if let Some(mut last) = self.home.as_mut().and_then(|home| home.pending.last_entry()) {
+        if let Some(mut last) =
+            self.home.as_mut().and_then(|home| home.pending_by_version.last_entry())
+        {
             last.get_mut().response = Some(frame);
         }
     }
@@ -298,7 +304,7 @@ impl RegistryCoordinator {
         digest: u64,
         out: &mut Outbox<M::Block>,
     ) {
-        if let Some(reports) = self.home.as_mut().and_then(|home| home.reports.as_mut()) {
+        if let Some(reports) = self.home.as_mut().and_then(|home| home.startup_reports.as_mut()) {
             reports.insert(from, (version, digest));
             if reports.len() + 1 == usize::from(cx.config.shards) {
                 match reports.iter().map(|(shard, (version, _))| (*version, *shard)).max() {
@@ -315,7 +321,7 @@ impl RegistryCoordinator {
             self.skip_lost_changes(cx, version, out);
         }
         let Some(home) = &self.home else { return };
-        if (version, digest) == (home.startup_version, home.digest) {
+        if (version, digest) == (home.startup_version, home.startup_digest) {
             return self.handle_registry_ack(cx, from, version, out);
         }
         let full_registry = Arc::new(cx.state.registry.full_copy());
@@ -331,10 +337,10 @@ impl RegistryCoordinator {
         out: &mut Outbox<M::Block>,
     ) {
         let Some(home) = &mut self.home else { return };
-        let Some(reports) = home.reports.take() else { return };
+        let Some(reports) = home.startup_reports.take() else { return };
         home.startup_version = cx.state.registry.version();
-        home.digest = cx.state.registry.digest();
-        if let Some(settings) = cx.state.registry.settings() {
+        home.startup_digest = cx.state.registry.digest();
+        if let Some(settings) = cx.state.registry.replica_set_settings() {
             out.actions.push(Action::Settings(Arc::clone(settings)));
         }
         for (shard, (version, digest)) in reports {
@@ -354,7 +360,7 @@ impl RegistryCoordinator {
         if cx.log.failure().is_some() {
             return;
         }
-        cx.state.registry.skip_to(version);
+        cx.state.registry.skip_lost_changes_to(version);
         let (version, last_topic, last_group) = cx.state.registry.snapshot_header();
         let head = SnapshotSlice::registry(version, last_topic, last_group);
         cx.log.append_state(RecordKind::Snapshot, head.payload(), true, now, out);
@@ -423,12 +429,12 @@ impl RegistryCoordinator {
     }
 
     /// Sends every topic to the name servers.
-    pub(crate) fn announce_topics<M: Memory>(
+    pub(crate) fn announce_topics_to_namesrv<M: Memory>(
         &self,
         cx: &ShardContext<M>,
         out: &mut Outbox<M::Block>,
     ) {
-        if !self.home.as_ref().is_some_and(HomeShardState::are_shards_synced) {
+        if !self.home.as_ref().is_some_and(HomeShardRegistrySync::are_shards_synced) {
             return;
         }
         for topic in cx.state.registry.topics() {
@@ -448,12 +454,12 @@ impl RegistryCoordinator {
         let Some(min_version) = home.min_durable_version() else { return };
         if !home.is_synced && min_version >= home.startup_version {
             home.is_synced = true;
-            self.announce_topics(cx, out);
-            announce_users(cx, out);
+            self.announce_topics_to_namesrv(cx, out);
+            announce_users_to_namesrv(cx, out);
         }
         let Some(home) = &mut self.home else { return };
         let mut completed = Vec::new();
-        while let Some(entry) = home.pending.first_entry() {
+        while let Some(entry) = home.pending_by_version.first_entry() {
             if *entry.key() > min_version {
                 break;
             }
@@ -485,7 +491,7 @@ impl RegistryCoordinator {
     }
 
     /// Fails requests whose change was not confirmed by all shards in time.
-    pub(crate) fn expire_changes<M: Memory>(
+    pub(crate) fn time_out_unconfirmed_changes<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         out: &mut Outbox<M::Block>,
@@ -497,7 +503,7 @@ impl RegistryCoordinator {
             now.mono_us > pending.since_us + CONFIRM_TIMEOUT_US
         };
         let timed_out: Vec<ReplyTo> = home
-            .pending
+            .pending_by_version
             .values_mut()
             .filter(is_timed_out)
             .filter_map(|p| p.reply_to.take())
@@ -512,8 +518,8 @@ impl RegistryCoordinator {
 
 impl<M: Memory> ShardContext<M> {
     /// Checks that no change of this topic or group is in progress.
-    pub(crate) fn check_unstaged(&self, name: &str) -> RequestResult {
-        if !self.state.registry.is_staged(name) {
+    pub(crate) fn check_no_change_in_progress(&self, name: &str) -> RequestResult {
+        if !self.state.registry.is_change_in_progress(name) {
             return Ok(());
         }
         Err(change_in_progress_error(name))
@@ -526,7 +532,7 @@ fn change_in_progress_error(name: &str) -> RequestError {
 }
 
 /// Sends every user to the name servers.
-fn announce_users<M: Memory>(cx: &ShardContext<M>, out: &mut Outbox<M::Block>) {
+fn announce_users_to_namesrv<M: Memory>(cx: &ShardContext<M>, out: &mut Outbox<M::Block>) {
     let changes = cx.state.registry.accounts().changes_after_name("");
     out.actions.extend(changes.filter_map(|change| user_change(&change)).map(Action::User));
 }
@@ -535,14 +541,17 @@ fn user_change(change: &RegistryChange) -> Option<UserChange> {
     let RegistryOp::User { name, user } = &change.change else { return None };
     Some(UserChange {
         name: name.clone(),
-        changed: change.origin.changed,
+        changed_stamp: change.origin.changed_stamp,
         user: user.clone(),
-        entries: change.entries.all.clone(),
+        entries: change.entries.fields.clone(),
     })
 }
 
 /// Returns what the name servers have to learn of a change before it is made.
-fn topic_change<M: Memory>(cx: &ShardContext<M>, change: &RegistryChange) -> Option<TopicChange> {
+fn topic_change_for_namesrv<M: Memory>(
+    cx: &ShardContext<M>,
+    change: &RegistryChange,
+) -> Option<TopicChange> {
     let version = change.version;
     match &change.change {
         RegistryOp::Topic { id, settings } => Some(TopicChange {
@@ -572,18 +581,18 @@ fn append_change<M: Memory>(
         RegistryOp::Group { .. }
         | RegistryOp::GroupDeleted { .. }
         | RegistryOp::DeletedElsewhere { .. }
-        | RegistryOp::Drained(_)
-        | RegistryOp::Settings(_)
+        | RegistryOp::BrokerDrained(_)
+        | RegistryOp::ReplicaSetSettings(_)
         | RegistryOp::Function { .. }
         | RegistryOp::GroupStart(_)
         | RegistryOp::User { .. } => RecordKind::Group,
     };
     cx.raise_format(change.required_format(), out);
     let end = cx.log.append_state(kind, &state::write_change(&change), true, now, out);
-    cx.deferred.push(end, true, DeferredStep::Registry { version: change.version });
+    cx.deferred.push(end, true, DeferredStep::RegistryChangeDurable { version: change.version });
     if let RegistryOp::GroupStart(start) = &change.change {
         // Offsets change in the order of the log, so replay gives the same.
-        cx.discard_offsets(start, out);
+        cx.clear_offsets_if_requested(start, out);
     }
     cx.state.registry.stage(change);
 }
@@ -618,8 +627,8 @@ pub(crate) fn handle_full_registry<M: Memory>(
     }
     let head = SnapshotSlice::registry(
         full_registry.version,
-        full_registry.last_topic,
-        full_registry.last_group,
+        full_registry.last_topic_id,
+        full_registry.last_group_id,
     );
     let mut slices = vec![head];
     let mut slice = SnapshotSlice::changes();
@@ -651,7 +660,7 @@ pub(crate) fn handle_full_registry<M: Memory>(
     }
     // No snapshot may begin after these records and before they take effect: it would lack them.
     cx.state.registry.begin_restoring();
-    cx.deferred.push(end, true, DeferredStep::WholeRegistry(full_registry));
+    cx.deferred.push(end, true, DeferredStep::FullRegistryDurable(full_registry));
 }
 
 /// Settings as clients see them: a drained broker accepts only messages of fixed and compacted

@@ -21,9 +21,9 @@ impl<M: Memory> ShardContext<M> {
         let empty: Vec<(u32, u64)> = self
             .state
             .registry
-            .closing_topics()
+            .topics_with_closing_queues()
             .filter(|topic| {
-                self.may_expire(topic.id)
+                self.may_apply_retention(topic.id)
                     && are_closing_queues_empty(self, topic.id, &topic.settings)
             })
             .map(|topic| (topic.id, topic.version))
@@ -60,12 +60,12 @@ impl RegistryCoordinator {
         let shards = home.emptied.entry((id, version)).or_default();
         shards.insert(from);
         if shards.len() < usize::from(cx.config.shards)
-            || cx.state.registry.is_staged(&settings.name)
+            || cx.state.registry.is_change_in_progress(&settings.name)
             || self.check_can_change_on_full_disk(cx).is_err()
         {
             return;
         }
-        settings.read_queues = std::mem::take(&mut settings.closes_from);
+        settings.read_queues = std::mem::take(&mut settings.first_closing_queue);
         self.submit_change(cx, origin, RegistryOp::Topic { id, settings }, None, out);
     }
 }
@@ -77,12 +77,12 @@ fn are_closing_queues_empty<M: Memory>(
     topic: u32,
     settings: &TopicSettings,
 ) -> bool {
-    let closing = settings.closes_from..settings.read_queues;
+    let closing = settings.first_closing_queue..settings.read_queues;
     let mut queues =
         closing.clone().filter_map(|queue| cx.state.queues.get(QueueId { topic, queue }));
-    queues.all(|queue| queue.min == queue.next)
+    queues.all(|queue| queue.min_offset == queue.next)
         && !cx
             .state
-            .pending_counts(topic)
+            .delayed_and_half_counts(topic)
             .any(|(id, count)| count > 0 && closing.contains(&id.queue))
 }

@@ -17,7 +17,7 @@
 //! - for a function, the newest change wins, including a deletion.
 
 use crate::context::ShardContext;
-use crate::definition::{MergeableSettings, ObjectDefinition};
+use crate::definition::{MergeableSettings, TopicOrGroupDefinition};
 use crate::format::DataFormat;
 use crate::interface::{Memory, Outbox};
 use crate::peer::{
@@ -40,7 +40,7 @@ use ringmq_schema::entries::FieldEntries;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::FUNCTION_BYTES_MAX;
 use ringmq_schema::names;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::places::QueuePlaces;
 use std::sync::Arc;
 
@@ -70,16 +70,16 @@ impl MergeOutcome {
 }
 
 impl<M: Memory> ShardContext<M> {
-    /// Returns the stamp of a change, above `known`: the one that the client gave if it is
+    /// Returns the stamp of a change, above `must_exceed`: the one that the client gave if it is
     /// plausible, otherwise a new one.
-    pub(crate) fn change_stamp(&mut self, client_stamp: u64, known: u64) -> u64 {
+    pub(crate) fn change_stamp(&mut self, client_stamp: u64, must_exceed: u64) -> u64 {
         let now = self.now;
         let ms = u64::try_from(self.log.clock_ms(now)).unwrap_or(0);
-        let noise =
-            mix(self.config.log_id ^ self.state.registry.staged_version()) >> (64 - STAMP_BITS);
+        let noise = mix_bits(self.config.log_id ^ self.state.registry.staged_version())
+            >> (64 - STAMP_BITS);
         let is_plausible = client_stamp > 0 && client_stamp >> STAMP_BITS <= ms + STAMP_SKEW_MAX_MS;
         let stamp = if is_plausible { client_stamp } else { ms << STAMP_BITS | noise };
-        stamp.max(known.saturating_add(1))
+        stamp.max(must_exceed.saturating_add(1))
     }
 
     /// Returns the stamp of a command that alters a definition: above all its stamps, unless
@@ -87,16 +87,24 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn command_stamp<S: MergeableSettings>(
         &mut self,
         client_stamp: u64,
-        current: &ObjectDefinition<S>,
+        current: &TopicOrGroupDefinition<S>,
     ) -> u64 {
-        if current.entries.has_command(client_stamp) {
+        if current.entries.has_entry_with_stamp(client_stamp) {
             return client_stamp;
         }
-        self.change_stamp(client_stamp, current.origin.changed.max(current.entries.max_stamp()))
+        self.change_stamp(
+            client_stamp,
+            current.origin.changed_stamp.max(current.entries.max_stamp()),
+        )
     }
 
     /// Returns the creation stamp of a new topic or group, which identifies its incarnation.
-    pub(crate) fn new_incarnation(&mut self, is_group: bool, name: &str, client_stamp: u64) -> u64 {
+    pub(crate) fn new_creation_stamp(
+        &mut self,
+        is_group: bool,
+        name: &str,
+        client_stamp: u64,
+    ) -> u64 {
         let known = self.state.registry.tombstones().last_deleted_incarnation(is_group, name);
         self.change_stamp(client_stamp, known.unwrap_or(0))
     }
@@ -120,8 +128,8 @@ impl RegistryCoordinator {
         let found = changes.len();
         let fits = changes.iter().take_while(|change| {
             bytes += state::write_change(change).len();
-            if !change.entries.are_stored {
-                bytes += change.entries.all.to_bytes().len();
+            if !change.entries.are_persisted {
+                bytes += change.entries.fields.to_bytes().len();
             }
             bytes <= PAGE_BYTES_MAX
         });
@@ -129,8 +137,8 @@ impl RegistryCoordinator {
         changes.truncate(fits.count().max(1));
         let more = changes.len() == PAGE_DEFINITIONS_MAX || changes.len() < found;
         let version = changes.last().filter(|_| more).map_or(last, |change| change.version);
-        let functions_confirmed = cx.has_confirmed_functions();
-        let retired = cx.catch_up.is_retired && cx.has_all_starts();
+        let functions_confirmed = cx.has_all_function_deploys();
+        let retired = cx.catch_up.is_retired && cx.are_all_start_times_stored();
         cx.respond(reply_to, out, |fbb| {
             let list: Vec<_> = changes.iter().map(|change| write_definition(fbb, change)).collect();
             let definitions = Some(fbb.create_vector(&list));
@@ -187,16 +195,16 @@ impl RegistryCoordinator {
         out: &mut Outbox<M::Block>,
     ) -> MergeOutcome {
         let origin = DefinitionOrigin {
-            life: definition.life(),
-            changed: definition.changed(),
-            everywhere: definition.everywhere(),
+            created_stamp: definition.life(),
+            changed_stamp: definition.changed(),
+            is_cluster_wide: definition.everywhere(),
             has_local_settings: definition.own(),
         };
         let Some(entries) = FieldEntries::read(definition.entries()) else {
             return MergeOutcome::Unchanged;
         };
         if let Some(name) = definition.deleted_user() {
-            self.merge_user(cx, name, None, origin.changed, entries, out)
+            self.merge_user(cx, name, None, origin.changed_stamp, entries, out)
         } else if let Some(bytes) = definition.user() {
             // Ignore a user that this release does not understand.
             User::from_bytes(bytes.bytes()).map_or(MergeOutcome::Unchanged, |user| {
@@ -204,7 +212,7 @@ impl RegistryCoordinator {
                     cx,
                     &user.name.clone(),
                     Some(Arc::new(user)),
-                    origin.changed,
+                    origin.changed_stamp,
                     entries,
                     out,
                 )
@@ -227,7 +235,7 @@ impl RegistryCoordinator {
                 out,
             )
         } else if let Some(start) = definition.group_start() {
-            self.merge_peer_start(cx, &start, origin.life, out)
+            self.merge_peer_start(cx, &start, origin.created_stamp, out)
         } else if let Some(name) = definition.deleted_topic() {
             self.merge_tombstone(cx, false, name, origin, out)
         } else if let Some(name) = definition.deleted_group() {
@@ -238,7 +246,7 @@ impl RegistryCoordinator {
             // Ignore a topic that this release would not create.
             match (read_topic(&topic), QueuePlaces::read(topic.places())) {
                 (Ok(settings), Ok(places)) if names::check_topic(&settings.name).is_ok() => {
-                    ObjectDefinition::from_peer(origin, settings, entries)
+                    TopicOrGroupDefinition::from_peer(origin, settings, entries)
                         .map_or(MergeOutcome::Unchanged, |theirs| {
                             self.merge_topic(cx, theirs, &places, &incoming, out)
                         })
@@ -249,7 +257,7 @@ impl RegistryCoordinator {
             let settings = GroupSettings::decode(group.settings(), cx.config.delay_ms_max);
             match settings {
                 Ok(settings) if names::check_group(group.name()).is_ok() => {
-                    ObjectDefinition::from_peer(origin, settings, entries)
+                    TopicOrGroupDefinition::from_peer(origin, settings, entries)
                         .map_or(MergeOutcome::Unchanged, |theirs| {
                             self.merge_group(cx, group.name(), theirs, out)
                         })
@@ -264,7 +272,7 @@ impl RegistryCoordinator {
     fn merge_topic<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
-        mut theirs: ObjectDefinition<TopicSettings>,
+        mut theirs: TopicOrGroupDefinition<TopicSettings>,
         places: &QueuePlaces,
         incoming: &[Arc<QueueMove>],
         out: &mut Outbox<M::Block>,
@@ -273,15 +281,15 @@ impl RegistryCoordinator {
         while let Some(tombstone) = cx.state.registry.tombstones().find_covering(
             false,
             &theirs.settings.name,
-            theirs.origin.life,
+            theirs.origin.created_stamp,
         ) {
-            if !theirs.is_altered_after(tombstone.changed) {
+            if !theirs.is_altered_after(tombstone.changed_stamp) {
                 return MergeOutcome::Unchanged;
             }
             theirs = theirs.into_surviving_topic(tombstone);
         }
         let name = &theirs.settings.name;
-        if cx.state.registry.is_staged(name) {
+        if cx.state.registry.is_change_in_progress(name) {
             return MergeOutcome::Deferred;
         }
         let Some(topic) = cx.state.registry.topic_named(name) else {
@@ -289,16 +297,16 @@ impl RegistryCoordinator {
         };
         // An earlier incarnation may have been deleted. If not, its broker sends the places again
         // with this incarnation.
-        let is_current =
-            theirs.origin.life >= topic.origin.life && theirs.settings.layout.is_some();
+        let is_current = theirs.origin.created_stamp >= topic.origin.created_stamp
+            && theirs.settings.layout.is_some();
         let places = if is_current { places } else { &QueuePlaces::default() };
         let id = topic.id;
         let current = topic.definition();
         let mut ours = current.clone();
         // A topic that survived a deletion must not compact the messages of a non-compacted
         // successor.
-        if theirs.origin.life > ours.origin.life
-            && cx.state.registry.tombstones().is_survivor(name, ours.origin.life)
+        if theirs.origin.created_stamp > ours.origin.created_stamp
+            && cx.state.registry.tombstones().has_survived_deletion(name, ours.origin.created_stamp)
         {
             ours.settings.latest_per_key &= theirs.settings.latest_per_key;
         }
@@ -321,7 +329,7 @@ impl RegistryCoordinator {
                 return MergeOutcome::Unchanged;
             }
             // Another broker may know that the queue was handed over.
-            if !cx.may_expire(id) {
+            if !cx.may_apply_retention(id) {
                 return MergeOutcome::Declined;
             }
             merged.settings = merged.settings.with_moves(moves);
@@ -332,26 +340,26 @@ impl RegistryCoordinator {
     fn adopt_new_topic<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
-        mut theirs: ObjectDefinition<TopicSettings>,
+        mut theirs: TopicOrGroupDefinition<TopicSettings>,
         places: &QueuePlaces,
         out: &mut Outbox<M::Block>,
     ) -> MergeOutcome {
         let has_shared = !theirs.origin.has_local_settings || !theirs.entries.is_empty();
         let belongs_here =
-            theirs.settings.layout.is_some() || theirs.origin.everywhere && has_shared;
+            theirs.settings.layout.is_some() || theirs.origin.is_cluster_wide && has_shared;
         if !belongs_here || names::check_new_topic(&theirs.settings.name).is_err() {
             return MergeOutcome::Unchanged;
         }
         let id = cx.state.registry.next_topic_id();
         if let Some(layout) = theirs.settings.layout.take() {
-            let empty = TopicSettings { read_queues: 0, closes_from: 0, ..theirs.settings };
+            let empty = TopicSettings { read_queues: 0, first_closing_queue: 0, ..theirs.settings };
             theirs.settings =
                 with_merged_places(cx, id, empty.with_layout(layout, &cx.config.broker), places);
         }
         let mut ours = theirs.derive_settings(&cx.config);
         // The other broker's surplus queues have no messages here.
-        if ours.settings.closes_from > 0 {
-            ours.settings.read_queues = std::mem::take(&mut ours.settings.closes_from);
+        if ours.settings.first_closing_queue > 0 {
+            ours.settings.read_queues = std::mem::take(&mut ours.settings.first_closing_queue);
         }
         if cx.state.registry.is_drained() || cx.check_topic_fits(&ours.settings).is_err() {
             return MergeOutcome::Declined;
@@ -387,9 +395,9 @@ impl RegistryCoordinator {
         // Gateways and older servers accept a user only with a higher stamp. An older broker drops
         // the fields that it does not know, so its user may always differ.
         let is_outdated =
-            |it: &UserDefinition| it.changed == merged.changed && it.user != merged.user;
+            |it: &UserDefinition| it.change_stamp == merged.change_stamp && it.user != merged.user;
         if is_outdated(&ours) || !theirs.entries.is_empty() && is_outdated(&theirs) {
-            merged.changed = merged.changed.saturating_add(1);
+            merged.change_stamp = merged.change_stamp.saturating_add(1);
         }
         if merged == ours {
             return MergeOutcome::Unchanged;
@@ -409,10 +417,11 @@ impl RegistryCoordinator {
     ) -> MergeOutcome {
         let functions = cx.state.registry.functions();
         // Two deploys can get the same stamp on different brokers. Then the hash decides.
-        let theirs = (origin.changed, module.as_ref().map(|it| it.sha256));
+        let theirs = (origin.changed_stamp, module.as_ref().map(|it| it.sha256));
         let hash = functions.module(name).map(|it| it.sha256);
-        let is_known =
-            functions.last_change(name).is_some_and(|ours| (ours.origin.changed, hash) >= theirs);
+        let is_known = functions
+            .last_change(name)
+            .is_some_and(|ours| (ours.origin.changed_stamp, hash) >= theirs);
         // The broker's functions are confirmed once nothing is deferred, and then every shard calls
         // the version that it has.
         if is_known && self.is_propagating(functions.last_change(name)) {
@@ -422,7 +431,7 @@ impl RegistryCoordinator {
             return MergeOutcome::Unchanged;
         }
         if cx.state.registry.has_staged_function()
-            || cx.check_format(DataFormat::FUNCTIONS).is_err()
+            || cx.check_format_writable(DataFormat::FUNCTIONS).is_err()
             || module.as_ref().is_some_and(|it| cx.check_capacity(it.wasm.len()).is_err())
         {
             return MergeOutcome::Deferred;
@@ -438,7 +447,7 @@ impl RegistryCoordinator {
     }
 
     /// Creates a missing group. Returns false at the limit of groups, or while nothing can be changed.
-    pub(crate) fn add_group<M: Memory>(
+    pub(crate) fn try_create_group<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         name: String,
@@ -458,17 +467,17 @@ impl RegistryCoordinator {
         &mut self,
         cx: &mut ShardContext<M>,
         name: &str,
-        theirs: ObjectDefinition<GroupSettings>,
+        theirs: TopicOrGroupDefinition<GroupSettings>,
         out: &mut Outbox<M::Block>,
     ) -> MergeOutcome {
-        if cx.state.registry.tombstones().is_deleted(true, name, theirs.origin.life) {
+        if cx.state.registry.tombstones().is_deleted(true, name, theirs.origin.created_stamp) {
             return MergeOutcome::Unchanged;
         }
-        if cx.state.registry.is_staged(name) {
+        if cx.state.registry.is_change_in_progress(name) {
             return MergeOutcome::Deferred;
         }
         let Some(group) = cx.state.registry.group_named(name) else {
-            if !theirs.origin.everywhere {
+            if !theirs.origin.is_cluster_wide {
                 return MergeOutcome::Unchanged;
             }
             if cx.check_group_fits(name).is_err() {
@@ -483,7 +492,7 @@ impl RegistryCoordinator {
         let id = group.id;
         let ours = group.definition();
         let merged = ours.merged(&theirs, &cx.config);
-        if merged == ours || !merged.settings.fits_max_delay(cx.config.delay_ms_max) {
+        if merged == ours || !merged.settings.backoff_fits_max_delay(cx.config.delay_ms_max) {
             return MergeOutcome::Unchanged;
         }
         MergeOutcome::from_result(self.define_group(cx, id, name, merged, None, out))
@@ -500,7 +509,7 @@ fn with_merged_places<M: Memory>(
     moves.places = moves.places.merged(theirs);
     // After a restore, only the source of a move may know that this broker was its target.
     let arrived = moves.places.moved().filter(|(_, place)| place.host == moves.broker);
-    if let Some(first) = arrived.map(|(_, place)| place.number).min() {
+    if let Some(first) = arrived.map(|(_, place)| place.number_on_host).min() {
         moves.places =
             moves.places.with_created_count(&moves.broker, settings.read_queues.min(first), id);
     }
@@ -512,9 +521,14 @@ fn write_definition(
     record: &RegistryChange,
 ) -> WIPOffset<admin::Definition<'static>> {
     let RegistryChange { version, origin, change, entries } = record;
-    let DefinitionOrigin { life, changed, everywhere, has_local_settings: own } = *origin;
+    let DefinitionOrigin {
+        created_stamp: life,
+        changed_stamp: changed,
+        is_cluster_wide: everywhere,
+        has_local_settings: own,
+    } = *origin;
     let mut args = DefinitionArgs { life, changed, everywhere, own, ..DefinitionArgs::default() };
-    args.entries = entries.all.write(fbb);
+    args.entries = entries.fields.write(fbb);
     match change {
         RegistryOp::Topic { id, settings } => {
             args.topic = Some(write_topic(fbb, *id, *version, settings));
@@ -547,8 +561,8 @@ fn write_definition(
         // only.
         RegistryOp::TopicDeleted { .. }
         | RegistryOp::GroupDeleted { .. }
-        | RegistryOp::Drained(_)
-        | RegistryOp::Settings(_) => {}
+        | RegistryOp::BrokerDrained(_)
+        | RegistryOp::ReplicaSetSettings(_) => {}
     }
     admin::Definition::create(fbb, &args)
 }

@@ -2,7 +2,7 @@
 //!
 //! A user's request deletes everything. A peer's tombstone names incarnations and the time of the
 //! command, and covers only what is older:
-//! 1. `Check`: every shard stops sends to the topic, and reports whether it has newer data;
+//! 1. `StopSendsAndFindNewer`: every shard stops sends to the topic, and reports whether it has newer data;
 //! 2. `TrashAll` or `TrashOlder`: every shard makes its trash entries durable;
 //! 3. the object is deleted, or survives as the next incarnation, which merges with any successor.
 //!
@@ -12,8 +12,8 @@
 //! - a tombstone keeps its stamp on every broker, and precedes the survivor in what peers read.
 
 use crate::context::ShardContext;
-use crate::definition::{MergeableSettings, ObjectDefinition};
-use crate::discard::{DeletionMessage, DiscardReason, ObjectId};
+use crate::definition::{MergeableSettings, TopicOrGroupDefinition};
+use crate::discard::{DiscardReason, InterShardDeletionMessage, ObjectId};
 use crate::format::DataFormat;
 use crate::interface::{Memory, Outbox};
 use crate::peer::{DefinitionOrigin, PeerMessage, RegistryOp, TopicSettings};
@@ -42,21 +42,21 @@ pub(crate) struct DeletionRequest<'a> {
 
 /// The peers' tombstones that the shards are applying, by deletion id.
 #[derive(Debug, Default)]
-pub(crate) struct PeerDeletions {
-    in_progress: BTreeMap<u64, PeerDeletion>,
+pub(crate) struct PeerBrokerDeletions {
+    in_progress: BTreeMap<u64, PeerBrokerDeletion>,
     last_id: u64,
 }
 
 #[derive(Debug)]
-struct PeerDeletion {
+struct PeerBrokerDeletion {
     /// The topic, or the group and then its retry topic.
     targets: Vec<DeletionTarget>,
     tombstone: DefinitionOrigin,
     /// Number of shards that have not finished the current step.
     pending_shards: u16,
-    has_newer: bool,
+    has_activity_after_deletion: bool,
     /// Whether the object survives the deletion; `None` during the check.
-    survives: Option<bool>,
+    object_survives: Option<bool>,
     since_us: u64,
 }
 
@@ -96,7 +96,11 @@ impl<M: Memory> ShardContext<M> {
         [group].into_iter().chain(topic(names::retry_topic(name))).collect()
     }
 
-    fn broadcast_deletion(&mut self, message: &DeletionMessage, out: &mut Outbox<M::Block>) {
+    fn broadcast_deletion(
+        &mut self,
+        message: &InterShardDeletionMessage,
+        out: &mut Outbox<M::Block>,
+    ) {
         for shard in 0..self.config.shards {
             self.send_to_shard(shard, PeerMessage::Deletion(Box::new(message.clone())), out);
         }
@@ -106,7 +110,7 @@ impl<M: Memory> ShardContext<M> {
 impl RegistryCoordinator {
     /// Deletes a topic or group for a user, and responds if it exists. Its trash is emptied in any
     /// case, because a peer's tombstone can outrun the request.
-    pub(crate) fn delete_for_user<M: Memory>(
+    pub(crate) fn delete_on_user_request<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         request: DeletionRequest<'_>,
@@ -120,9 +124,9 @@ impl RegistryCoordinator {
             [(is_group, name.to_owned())].into_iter().chain(retries).enumerate()
         {
             let object = targets.get(at).map(|target| target.object);
-            let user = cx.requester();
+            let user = cx.requesting_user();
             cx.broadcast_deletion(
-                &DeletionMessage::Requested { is_group, name, object, user },
+                &InterShardDeletionMessage::UserDeleted { is_group, name, object, user },
                 out,
             );
         }
@@ -132,7 +136,11 @@ impl RegistryCoordinator {
         }
         self.delete_targets(cx, &targets, stamp, None, out);
         let life = last_incarnation_before(cx.change_stamp(client_stamp, 0));
-        let range = DefinitionOrigin { life, changed: stamp, ..DefinitionOrigin::default() };
+        let range = DefinitionOrigin {
+            created_stamp: life,
+            changed_stamp: stamp,
+            ..DefinitionOrigin::default()
+        };
         let name = name.to_owned();
         self.submit_change(
             cx,
@@ -156,7 +164,7 @@ impl RegistryCoordinator {
                 ObjectId::Topic(id) => RegistryOp::TopicDeleted { id },
                 ObjectId::Group(id) => RegistryOp::GroupDeleted { id },
             };
-            let origin = DefinitionOrigin { changed: stamp, ..target.origin };
+            let origin = DefinitionOrigin { changed_stamp: stamp, ..target.origin };
             self.submit_change(
                 cx,
                 origin,
@@ -177,25 +185,37 @@ impl RegistryCoordinator {
         out: &mut Outbox<M::Block>,
     ) -> MergeOutcome {
         let check_name = if is_group { names::check_group } else { names::check_topic };
-        if check_name(name).is_err() || origin.changed <= cx.tombstone_cutoff() {
+        if check_name(name).is_err() || origin.changed_stamp <= cx.tombstone_cutoff() {
             return MergeOutcome::Unchanged;
         }
         let registry = &cx.state.registry;
-        if registry.is_staged(name) || is_group && registry.is_staged(&names::retry_topic(name)) {
+        if registry.is_change_in_progress(name)
+            || is_group && registry.is_change_in_progress(&names::retry_topic(name))
+        {
             return MergeOutcome::Deferred;
         }
-        let known = registry.tombstones().stamp(is_group, name, origin.life).unwrap_or(0);
-        if origin.changed > known && skips_trash(origin.changed) && !is_group {
+        let known = registry
+            .tombstones()
+            .latest_deletion_stamp(is_group, name, origin.created_stamp)
+            .unwrap_or(0);
+        if origin.changed_stamp > known && skips_trash(origin.changed_stamp) && !is_group {
             cx.broadcast_deletion(
-                &DeletionMessage::Erased { name: name.to_owned(), stamp: origin.changed },
+                &InterShardDeletionMessage::ErasedByPeer {
+                    name: name.to_owned(),
+                    stamp: origin.changed_stamp,
+                },
                 out,
             );
         }
         let targets = cx.deletion_targets(is_group, name);
-        let tombstone = DefinitionOrigin { changed: origin.changed.max(known), ..origin };
-        if targets.first().is_some_and(|target| tombstone_covers(tombstone, target.origin.life)) {
+        let tombstone =
+            DefinitionOrigin { changed_stamp: origin.changed_stamp.max(known), ..origin };
+        if targets
+            .first()
+            .is_some_and(|target| tombstone_covers(tombstone, target.origin.created_stamp))
+        {
             self.begin_deletion(cx, targets, tombstone, out);
-        } else if origin.changed > known {
+        } else if origin.changed_stamp > known {
             let name = name.to_owned();
             self.submit_change(
                 cx,
@@ -221,19 +241,23 @@ impl RegistryCoordinator {
         home.deletions.last_id += 1;
         let deletion_id = home.deletions.last_id;
         for target in &targets {
-            cx.state.registry.tombstones_mut().in_progress.insert(target.name.clone());
+            cx.state.registry.tombstones_mut().names_being_deleted.insert(target.name.clone());
         }
         let objects = targets.iter().map(|target| target.object).collect();
         cx.broadcast_deletion(
-            &DeletionMessage::Check { number: deletion_id, objects, stamp: tombstone.changed },
+            &InterShardDeletionMessage::StopSendsAndFindNewer {
+                number: deletion_id,
+                objects,
+                stamp: tombstone.changed_stamp,
+            },
             out,
         );
-        let deletion = PeerDeletion {
+        let deletion = PeerBrokerDeletion {
             targets,
             tombstone,
             pending_shards: cx.config.shards,
-            has_newer: false,
-            survives: None,
+            has_activity_after_deletion: false,
+            object_survives: None,
             since_us: cx.now.mono_us,
         };
         home.deletions.in_progress.insert(deletion_id, deletion);
@@ -249,12 +273,12 @@ impl RegistryCoordinator {
     ) {
         let Some(home) = &mut self.home else { return };
         let Some(deletion) = home.deletions.in_progress.get_mut(&deletion_id) else { return };
-        deletion.has_newer |= has_newer;
+        deletion.has_activity_after_deletion |= has_newer;
         deletion.pending_shards -= 1;
         if deletion.pending_shards > 0 {
             return;
         }
-        if deletion.survives.is_none()
+        if deletion.object_survives.is_none()
             && let Some(next) = deletion.decide_survival(cx, deletion_id)
         {
             deletion.pending_shards = cx.config.shards;
@@ -285,25 +309,32 @@ impl RegistryCoordinator {
     ) {
         let ended =
             self.home.as_mut().and_then(|home| home.deletions.in_progress.remove(&deletion_id));
-        let Some(PeerDeletion { targets, tombstone, pending_shards, survives, .. }) = ended else {
+        let Some(PeerBrokerDeletion {
+            targets,
+            tombstone,
+            pending_shards,
+            object_survives: survives,
+            ..
+        }) = ended
+        else {
             return;
         };
         for target in &targets {
-            cx.state.registry.tombstones_mut().in_progress.remove(&target.name);
+            cx.state.registry.tombstones_mut().names_being_deleted.remove(&target.name);
         }
         match survives
             .filter(|_| pending_shards == 0 && !cx.stopping && cx.check_can_write_cleanup().is_ok())
         {
-            Some(false) => return self.delete_for_peer(cx, &targets, tombstone, out),
+            Some(false) => return self.delete_on_peer_tombstone(cx, &targets, tombstone, out),
             Some(true) => self.keep_as_survivor(cx, &targets[0], tombstone, out),
             None => {}
         }
-        cx.broadcast_deletion(&DeletionMessage::Resume { number: deletion_id }, out);
+        cx.broadcast_deletion(&InterShardDeletionMessage::ResumeSends { number: deletion_id }, out);
     }
 
     /// Deletes the targets of a peer's tombstone. A compacted topic or one with moved queues is
     /// deleted entirely, but later alterations survive in a new, empty topic.
-    fn delete_for_peer<M: Memory>(
+    fn delete_on_peer_tombstone<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         targets: &[DeletionTarget],
@@ -315,10 +346,10 @@ impl RegistryCoordinator {
             ObjectId::Group(_) => None,
         };
         let next = topic
-            .filter(|it| it.is_altered_after(tombstone.changed))
+            .filter(|it| it.is_altered_after(tombstone.changed_stamp))
             .map(|it| it.into_surviving_topic(tombstone));
         let Some(next) = next else {
-            return self.delete_targets(cx, targets, tombstone.changed, None, out);
+            return self.delete_targets(cx, targets, tombstone.changed_stamp, None, out);
         };
         // In one write, so that no crash leaves only the deletion.
         cx.log.ensure_unit_space(
@@ -326,7 +357,7 @@ impl RegistryCoordinator {
             cx.now,
             out,
         );
-        self.delete_targets(cx, targets, tombstone.changed, None, out);
+        self.delete_targets(cx, targets, tombstone.changed_stamp, None, out);
         let id = cx.state.registry.next_topic_id();
         // The log has had these settings, so their format is allowed.
         _ = self.define_topic(cx, id, next, None, out);
@@ -357,74 +388,88 @@ impl RegistryCoordinator {
     }
 }
 
-impl PeerDeletion {
+impl PeerBrokerDeletion {
     /// Decides whether the object survives, once all shards have checked. Returns their next step,
     /// if any.
     fn decide_survival<M: Memory>(
         &mut self,
         cx: &ShardContext<M>,
         deletion_id: u64,
-    ) -> Option<DeletionMessage> {
+    ) -> Option<InterShardDeletionMessage> {
         let registry = &cx.state.registry;
         let (topic, is_altered) = match self.targets[0].object {
             ObjectId::Topic(id) => {
                 let topic = registry.topic(id)?;
-                (Some(&topic.settings), topic.definition().is_altered_after(self.tombstone.changed))
+                (
+                    Some(&topic.settings),
+                    topic.definition().is_altered_after(self.tombstone.changed_stamp),
+                )
             }
-            ObjectId::Group(id) => {
-                (None, registry.group(id)?.definition().is_altered_after(self.tombstone.changed))
-            }
+            ObjectId::Group(id) => (
+                None,
+                registry.group(id)?.definition().is_altered_after(self.tombstone.changed_stamp),
+            ),
         };
         // Compaction rewrites old keys as new messages, and moved queues need the layout.
         let can_survive = topic.is_none_or(|it| !it.latest_per_key && it.moves.is_none());
-        let survives = can_survive && (self.has_newer || is_altered);
-        self.survives = Some(survives);
+        let survives = can_survive && (self.has_activity_after_deletion || is_altered);
+        self.object_survives = Some(survives);
         if survives {
-            let purges = topic.is_some() && cx.may_write(DataFormat::REMOVALS);
-            return purges.then_some(DeletionMessage::TrashOlder { number: deletion_id });
+            let purges = topic.is_some() && cx.may_write_format(DataFormat::REMOVALS);
+            return purges.then_some(InterShardDeletionMessage::TrashOlder { number: deletion_id });
         }
-        let reason = if self.has_newer { DiscardReason::Conflict } else { DiscardReason::Deleted };
-        Some(DeletionMessage::TrashAll { number: deletion_id, reason })
+        let reason = if self.has_activity_after_deletion {
+            DiscardReason::Conflict
+        } else {
+            DiscardReason::Deleted
+        };
+        Some(InterShardDeletionMessage::TrashAll { number: deletion_id, reason })
     }
 }
 
-impl<S: MergeableSettings> ObjectDefinition<S> {
+impl<S: MergeableSettings> TopicOrGroupDefinition<S> {
     /// The last stamp that a deletion covers. It includes the creation, whatever the client's clock said.
     fn last_covered_stamp(&self, stamp: u64) -> u64 {
-        stamp.max(self.origin.life) | ((1 << STAMP_BITS) - 1)
+        stamp.max(self.origin.created_stamp) | ((1 << STAMP_BITS) - 1)
     }
 
     pub(super) fn is_altered_after(&self, stamp: u64) -> bool {
-        self.origin.changed.max(self.entries.max_stamp()) > self.last_covered_stamp(stamp)
+        self.origin.changed_stamp.max(self.entries.max_stamp()) > self.last_covered_stamp(stamp)
     }
 
     /// The incarnation that survives a deletion, whose settings from before the deletion yield to
     /// those of a successor.
-    fn into_survivor(self, tombstone: DefinitionOrigin) -> ObjectDefinition<S> {
-        let covered = self.last_covered_stamp(tombstone.changed);
-        let mut entries = self.all_entries().demoted(covered);
+    fn into_survivor(self, tombstone: DefinitionOrigin) -> TopicOrGroupDefinition<S> {
+        let covered = self.last_covered_stamp(tombstone.changed_stamp);
+        let mut entries = self.all_entries().demoted_by_deletion(covered);
         if self.entries.is_empty() {
             // A whole object does not say which fields a later alter named.
-            entries =
-                entries.iter().map(|it| FieldEntry { is_strong: false, ..it.clone() }).collect();
+            entries = entries
+                .iter()
+                .map(|it| FieldEntry { supersedes_older: false, ..it.clone() })
+                .collect();
         }
         let origin = DefinitionOrigin {
-            life: tombstone.life.wrapping_add(1),
-            changed: if self.origin.changed > covered { self.origin.changed } else { 0 },
-            everywhere: false,
+            created_stamp: tombstone.created_stamp.wrapping_add(1),
+            changed_stamp: if self.origin.changed_stamp > covered {
+                self.origin.changed_stamp
+            } else {
+                0
+            },
+            is_cluster_wide: false,
             ..self.origin
         };
-        ObjectDefinition { origin, entries, settings: self.settings }
+        TopicOrGroupDefinition { origin, entries, settings: self.settings }
     }
 }
 
-impl ObjectDefinition<TopicSettings> {
+impl TopicOrGroupDefinition<TopicSettings> {
     /// The incarnation of a topic that survives a deletion. It loses its layout, which names queues
     /// that the deletion has removed.
     pub(super) fn into_surviving_topic(
         self,
         tombstone: DefinitionOrigin,
-    ) -> ObjectDefinition<TopicSettings> {
+    ) -> TopicOrGroupDefinition<TopicSettings> {
         let mut next = self.into_survivor(tombstone);
         next.settings.layout = None;
         next.settings.moves = None;

@@ -21,9 +21,9 @@ use ringmq_schema::names;
 use ringmq_schema::produce::Flush;
 
 impl MergeableSettings for TopicSettings {
-    const CRITICAL: &[u8] = &[field::RETENTION, field::RETENTION_BYTES, field::FLUSH];
+    const DATA_LOSS_FIELDS: &[u8] = &[field::RETENTION, field::RETENTION_BYTES, field::FLUSH];
 
-    fn values(&self) -> Vec<(u8, Vec<u8>)> {
+    fn encoded_fields(&self) -> Vec<(u8, Vec<u8>)> {
         let merges = |field| match field {
             field::RETENTION | field::RETENTION_BYTES => true,
             field::QUEUES if self.layout.is_some() => false,
@@ -43,7 +43,8 @@ impl MergeableSettings for TopicSettings {
                 self.write_queues = checked(number as u32)?;
                 let closes_from = open.max(self.write_queues);
                 self.read_queues = self.read_queues.max(open);
-                self.closes_from = if closes_from < self.read_queues { closes_from } else { 0 };
+                self.first_closing_queue =
+                    if closes_from < self.read_queues { closes_from } else { 0 };
             }
             field::PERMISSION => {
                 self.permission = code.filter(|it| it & !(PERM_READ | PERM_WRITE) == 0)?
@@ -70,7 +71,7 @@ impl MergeableSettings for TopicSettings {
         })
     }
 
-    fn safety(field: u8, value: &[u8], config: &ShardConfig) -> u64 {
+    fn safety_rank(field: u8, value: &[u8], config: &ShardConfig) -> u64 {
         let number = decode_u64(value).unwrap_or(0);
         // In a topic, 0 is the broker's default. In the broker's settings, it means no limit.
         let limit = |default| [number, default].into_iter().find(|it| *it > 0).unwrap_or(u64::MAX);
@@ -130,24 +131,24 @@ impl TopicSettings {
             requested.read_queues = given.read_queues;
             // A request that repeats the current queue counts does not mention the queues that are
             // being closed.
-            if given.closes_from > 0 || given.read_queues != self.read_queues {
-                requested.closes_from = given.closes_from;
+            if given.first_closing_queue > 0 || given.read_queues != self.read_queues {
+                requested.first_closing_queue = given.first_closing_queue;
             }
         }
-        if requested.write_queues > requested.closes_from {
-            requested.closes_from = 0;
+        if requested.write_queues > requested.first_closing_queue {
+            requested.first_closing_queue = 0;
         }
         Ok(requested)
     }
 
     /// Number of read queues that are not being closed.
-    pub(super) fn open_queues(&self) -> u32 {
-        if self.closes_from > 0 { self.closes_from } else { self.read_queues }
+    pub(super) fn non_closing_queue_count(&self) -> u32 {
+        if self.first_closing_queue > 0 { self.first_closing_queue } else { self.read_queues }
     }
 
     fn numeric_fields(&self) -> [(u8, u64); 8] {
         [
-            (field::QUEUES, pack_queue_counts(self.open_queues(), self.write_queues)),
+            (field::QUEUES, pack_queue_counts(self.non_closing_queue_count(), self.write_queues)),
             (field::PERMISSION, self.permission.into()),
             (field::MESSAGE_TYPE, self.message_type.into()),
             (field::RETENTION, self.retention_ms),

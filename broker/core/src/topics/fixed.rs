@@ -21,7 +21,11 @@ impl TopicSettings {
         TopicSettings {
             write_queues,
             read_queues: self.read_queues.max(write_queues),
-            closes_from: if self.closes_from < write_queues { 0 } else { self.closes_from },
+            first_closing_queue: if self.first_closing_queue < write_queues {
+                0
+            } else {
+                self.first_closing_queue
+            },
             layout: Some(layout),
             ..self
         }
@@ -45,9 +49,9 @@ impl TopicSettings {
     fn recount_queues(mut self) -> TopicSettings {
         if let (Some(layout), Some(TopicMoves { broker, places, .. })) =
             (&self.layout, self.moves.as_deref())
-            && places.created_count(broker).is_some()
+            && places.created_queue_count(broker).is_some()
         {
-            (self.read_queues, self.write_queues, self.closes_from) = (0, 0, 0);
+            (self.read_queues, self.write_queues, self.first_closing_queue) = (0, 0, 0);
             for (number, (first, id)) in places.hosted_queues(broker, 0) {
                 self.read_queues = number + 1;
                 if id < layout.queue_count_on(&first) {
@@ -60,10 +64,18 @@ impl TopicSettings {
 
     /// These settings with the queues and the layout of `current`.
     pub(super) fn with_queues_of(self, current: &TopicSettings) -> TopicSettings {
-        let TopicSettings { read_queues, write_queues, closes_from, .. } = *current;
+        let TopicSettings { read_queues, write_queues, first_closing_queue: closes_from, .. } =
+            *current;
         let layout = current.layout.clone();
         let moves = current.moves.clone();
-        TopicSettings { read_queues, write_queues, closes_from, layout, moves, ..self }
+        TopicSettings {
+            read_queues,
+            write_queues,
+            first_closing_queue: closes_from,
+            layout,
+            moves,
+            ..self
+        }
     }
 }
 

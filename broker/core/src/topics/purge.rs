@@ -19,7 +19,7 @@ pub(crate) fn purge_queue<M: Memory>(
     let request = parse_table::<PurgeQueue<'_>>(table)?;
     let id = QueueId { topic: request.topic(), queue: request.queue() };
     let before = request.before();
-    let settings = &cx.topic_of(id)?.settings;
+    let settings = &cx.topic_of_served_queue(id)?.settings;
     if settings.latest_per_key {
         let text = format!(
             "{} is a compacted topic, which cannot be purged: send tombstones, or delete it",
@@ -27,7 +27,8 @@ pub(crate) fn purge_queue<M: Memory>(
         );
         return Err(request_error(Status::BadRequest, text));
     }
-    let (min, end) = cx.state.queues.get(id).map_or((0, 0), |queue| (queue.min, queue.visible));
+    let (min, end) =
+        cx.state.queues.get(id).map_or((0, 0), |queue| (queue.min_offset, queue.visible_end));
     if before > end {
         let text =
             format!("queue {} of {} ends at {end}, not at {before}", id.queue, settings.name);
@@ -35,7 +36,7 @@ pub(crate) fn purge_queue<M: Memory>(
     }
     let args = RemovedAnswerArgs { messages: before.saturating_sub(min) };
     cx.check_can_write_cleanup()?;
-    cx.check_format(DataFormat::REMOVALS)?;
+    cx.check_format_writable(DataFormat::REMOVALS)?;
     if before == 0 {
         // A dry run: the client only checks that it could purge.
         cx.respond(reply_to, out, |fbb| RemovedAnswer::create(fbb, &args));
@@ -43,7 +44,8 @@ pub(crate) fn purge_queue<M: Memory>(
     }
     // Append the record even if nothing is left to purge: an earlier request may not be durable
     // yet.
-    let end = cx.purge(id.topic, &[(id.queue, before)].into(), DiscardReason::Command, None, out);
-    cx.respond_at(end, true, reply_to, |fbb| RemovedAnswer::create(fbb, &args));
+    let end =
+        cx.purge_queues(id.topic, &[(id.queue, before)].into(), DiscardReason::Command, None, out);
+    cx.respond_at_log_position(end, true, reply_to, |fbb| RemovedAnswer::create(fbb, &args));
     Ok(())
 }

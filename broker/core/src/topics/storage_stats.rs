@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 /// topic without queues here counts as one.
 const QUEUES_MAX: usize = 4000;
 
-pub(crate) fn list_stored<M: Memory>(
+pub(crate) fn list_topic_storage_stats<M: Memory>(
     cx: &mut ShardContext<M>,
     reply_to: ReplyTo,
     table: &[u8],
@@ -78,14 +78,14 @@ fn topic_storage_stats<M: Memory>(
     stats.pending += half_counts.get(&topic.id).unwrap_or(&0);
     for slot in cx.state.queues.slots_of(topic.id) {
         let queue = cx.state.queues.at(*slot);
-        if topic.settings.is_closed(queue.id.queue) {
+        if topic.settings.is_queue_closed_by_move(queue.id.queue) {
             continue;
         }
-        stats.messages += queue.visible.saturating_sub(queue.min);
-        stats.handled += queue.visible.saturating_sub(queue.min)
-            - cx.state.removals.unhandled_count(queue, 0..u64::MAX);
+        stats.messages += queue.visible_end.saturating_sub(queue.min_offset);
+        stats.handled += queue.visible_end.saturating_sub(queue.min_offset)
+            - cx.state.removals.unhandled_dead_letter_count(queue, 0..u64::MAX);
         stats.bytes += queue.bytes;
-        stats.stored += queue.visible;
+        stats.stored += queue.visible_end;
         stats.last_store_ms = stats.last_store_ms.max(queue.last_store_ms);
     }
     stats

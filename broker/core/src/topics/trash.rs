@@ -37,7 +37,8 @@ pub(crate) fn list_trash<M: Memory>(
     let has_survivors =
         cx.config.shard == HOME_SHARD && request.skip() == 0 && request.name().is_none();
     let topics = cx.state.registry.topics().take_while(|_| has_survivors);
-    let survivors = topics.filter(|it| is_survivor(cx, it) && is_listed(false, &it.settings.name));
+    let survivors =
+        topics.filter(|it| has_survived_deletion(cx, it) && is_listed(false, &it.settings.name));
     let survivors: Vec<_> =
         survivors.take(SURVIVORS_MAX).map(|it| it.settings.name.clone()).collect();
     let grace_ms = cx.config.deletion_grace_ms;
@@ -64,18 +65,18 @@ pub(crate) fn empty_trash<M: Memory>(
     let request = parse_table::<wire::EmptyTrash<'_>>(table)?;
     cx.check_can_write()?;
     let is_named = |it: &TrashEntry| it.belongs_to(request.is_group(), request.name());
-    let messages = cx.empty_trash(is_named, cx.requester().as_ref(), out);
+    let messages = cx.empty_trash(is_named, cx.requesting_user().as_ref(), out);
     let args = wire::RemovedAnswerArgs { messages };
     cx.respond_when_durable(reply_to, |fbb| wire::RemovedAnswer::create(fbb, &args));
     Ok(())
 }
 
 /// Whether a topic outlived a deletion, and nobody has created it again since.
-fn is_survivor<M: Memory>(cx: &ShardContext<M>, topic: &RegisteredTopic) -> bool {
+fn has_survived_deletion<M: Memory>(cx: &ShardContext<M>, topic: &RegisteredTopic) -> bool {
     let name = &topic.settings.name;
-    !topic.origin.everywhere
+    !topic.origin.is_cluster_wide
         && names::check_new_topic(name).is_ok()
-        && cx.state.registry.tombstones().is_survivor(name, topic.origin.life)
+        && cx.state.registry.tombstones().has_survived_deletion(name, topic.origin.created_stamp)
 }
 
 fn write_trash_entry<'a>(
@@ -87,9 +88,9 @@ fn write_trash_entry<'a>(
         name: Some(fbb.create_string(&entry.contents.name)),
         is_group: entry.contents.object.is_group(),
         reason: Some(fbb.create_string(entry.contents.reason.label())),
-        messages: entry.contents.messages(),
+        messages: entry.contents.message_count(),
         offsets: entry.contents.offsets.len() as u64,
-        trashed_ms: entry.at_ms,
+        trashed_ms: entry.discarded_ms,
         expires_ms: entry.deadline_ms(grace_ms),
         is_logged: entry.is_logged,
     };

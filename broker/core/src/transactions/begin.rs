@@ -5,7 +5,7 @@ use crate::format::DataFormat;
 use crate::interface::{Memory, Outbox};
 use crate::request::{ReplyTo, RequestError, RequestResult, request_error};
 use crate::state::transactions::HalfMessage;
-use crate::timers::schedule::BatchDelays;
+use crate::timers::schedule::BatchDelaySummary;
 use crate::transactions::TransactionCoordinator;
 use ringmq_schema::error::Status;
 use ringmq_schema::names;
@@ -21,12 +21,12 @@ impl TransactionCoordinator {
         out: &mut Outbox<M::Block>,
     ) -> Result<(u64, u64), RequestError> {
         check_new_transaction(cx, batch)?;
-        if let Some(due_ms) = due_ms(batch) {
-            let mut delays = BatchDelays::default();
+        if let Some(due_ms) = half_delivery_time_ms(batch) {
+            let mut delays = BatchDelaySummary::default();
             delays.count_record(due_ms);
-            delays.check(cx.config.delay_ms_max, cx.read_delay_clock())?;
+            delays.validate_and_is_delayed(cx.config.delay_ms_max, cx.read_delay_clock())?;
             // An older broker would deliver it at its commit.
-            cx.check_format(DataFormat::STAGING)?;
+            cx.check_format_writable(DataFormat::STAGING)?;
             cx.raise_format(DataFormat::STAGING, out);
         }
         let now = cx.now;
@@ -45,7 +45,7 @@ impl TransactionCoordinator {
             header.store_ms = begun_ms.into();
         });
         for found in record::records(batch).flatten() {
-            let id = position + found.at as u64;
+            let id = position + found.byte_offset as u64;
             let mut half = HalfMessage { begun_ms, ..HalfMessage::from_record(&found, id) };
             let after_ms = match half.check_after_ms {
                 0 => cx.config.transaction_check_ms,
@@ -68,7 +68,7 @@ impl<M: Memory> ShardContext<M> {
     /// reported too early.
     pub(crate) fn acknowledge_half(&mut self, reply_to: ReplyTo, position: u64, end: u64) {
         let store_ms = self.now.wall_ms;
-        self.respond_at(end, true, reply_to, |fbb| {
+        self.respond_at_log_position(end, true, reply_to, |fbb| {
             let args = ProduceAnswerArgs {
                 base_offset: NO_OFFSET,
                 records: 1,
@@ -82,7 +82,7 @@ impl<M: Memory> ShardContext<M> {
 }
 
 /// The delivery time of a delayed half message. An unparsable value yields -1, and so is rejected.
-pub(crate) fn due_ms(half: &[u8]) -> Option<i64> {
+pub(crate) fn half_delivery_time_ms(half: &[u8]) -> Option<i64> {
     let found = record::read_at(half, 0).ok()?.1?;
     let read = || -> Option<i64> {
         let properties = found.message().ok()?.properties()?;
@@ -134,6 +134,6 @@ pub(super) fn relocate_half<M: Memory>(
     let (position, end) = cx.log.append(record, true, None, cx.now, out, patch);
     cx.state.transactions.relocate(id, position);
     if let Some(base) = base {
-        cx.state.transactions.record_release(base, end);
+        cx.state.transactions.record_half_released(base, end);
     }
 }

@@ -48,9 +48,9 @@ const RETRY_BACKOFF_US: u64 = 1_000_000;
 #[derive(Debug, Clone)]
 pub(crate) struct PendingCheckBack {
     pub(crate) transaction: u64,
-    pub(crate) group: Arc<str>,
-    pub(crate) checks: u32,
-    pub(crate) record: Arc<[u8]>,
+    pub(crate) producer_group: Arc<str>,
+    pub(crate) check_count: u32,
+    pub(crate) half_record: Arc<[u8]>,
 }
 
 /// A producer's long poll for check-backs.
@@ -72,7 +72,7 @@ struct CheckBackRecipient {
 impl CheckBackPoll {
     fn recipient_for(&self, group: &str, clients: &ClientRegistry) -> Option<CheckBackRecipient> {
         if self.groups.is_empty() {
-            let client = clients.producer_of(self.reply_to.connection, group)?;
+            let client = clients.producer_client_id(self.reply_to.connection, group)?;
             return Some(CheckBackRecipient { group_index: 0, client: Some(client.into()) });
         }
         let at = self.groups.iter().position(|known| **known == *group)?;
@@ -86,9 +86,9 @@ pub(super) struct CheckBackSchedule {
     /// Due time in `Now::mono_us`, and transaction id.
     due: BTreeSet<(u64, u64)>,
     /// Number of check-backs delivered, by transaction id.
-    counts: BTreeMap<u64, u32>,
+    delivered_by_transaction: BTreeMap<u64, u32>,
     /// On the home shard: check-backs that no producer has received yet.
-    pending: VecDeque<PendingCheckBack>,
+    undelivered: VecDeque<PendingCheckBack>,
     pending_bytes: usize,
     polls: VecDeque<CheckBackPoll>,
 }
@@ -115,7 +115,7 @@ impl CheckBackSchedule {
     }
 
     pub(super) fn delivered_count(&self, transaction_id: u64) -> u32 {
-        self.counts.get(&transaction_id).copied().unwrap_or(0)
+        self.delivered_by_transaction.get(&transaction_id).copied().unwrap_or(0)
     }
 
     pub(super) fn close_connection(&mut self, connection: ConnectionId) {
@@ -130,16 +130,16 @@ impl CheckBackSchedule {
     ) -> Vec<(CheckBackRecipient, PendingCheckBack)> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let CheckBackSchedule { pending, pending_bytes, .. } = self;
+        let CheckBackSchedule { undelivered: pending, pending_bytes, .. } = self;
         pending.retain(|check_back| {
             let fits = batch.is_empty()
                 || batch.len() < RESPONSE_MESSAGES_MAX
-                    && bytes + check_back.record.len() <= RESPONSE_BYTES_MAX;
+                    && bytes + check_back.half_record.len() <= RESPONSE_BYTES_MAX;
             let recipient =
-                fits.then(|| producer.recipient_for(&check_back.group, clients)).flatten();
+                fits.then(|| producer.recipient_for(&check_back.producer_group, clients)).flatten();
             let Some(recipient) = recipient else { return true };
-            bytes += check_back.record.len();
-            *pending_bytes -= check_back.record.len();
+            bytes += check_back.half_record.len();
+            *pending_bytes -= check_back.half_record.len();
             batch.push((recipient, check_back.clone()));
             false
         });
@@ -173,7 +173,7 @@ impl TransactionCoordinator {
                 .half_message(transaction_id)
                 .is_some_and(|half| !half.is_given_up);
             if !is_open {
-                self.check_backs.counts.remove(&transaction_id);
+                self.check_backs.delivered_by_transaction.remove(&transaction_id);
                 continue;
             }
             if transaction_id >= cx.log.flushed() {
@@ -248,16 +248,17 @@ impl TransactionCoordinator {
         out: &mut Outbox<M::Block>,
     ) {
         let schedule = &mut self.check_backs;
-        schedule.pending.retain(|queued| queued.transaction != check_back.transaction);
-        schedule.pending.push_back(check_back);
-        schedule.pending_bytes = schedule.pending.iter().map(|q| q.record.len()).sum();
-        while schedule.pending.len() > PENDING_MAX
-            || schedule.pending_bytes > PENDING_BYTES_MAX && schedule.pending.len() > 1
+        schedule.undelivered.retain(|queued| queued.transaction != check_back.transaction);
+        schedule.undelivered.push_back(check_back);
+        schedule.pending_bytes = schedule.undelivered.iter().map(|q| q.half_record.len()).sum();
+        while schedule.undelivered.len() > PENDING_MAX
+            || schedule.pending_bytes > PENDING_BYTES_MAX && schedule.undelivered.len() > 1
         {
-            let oldest = schedule.pending.pop_front();
-            schedule.pending_bytes -= oldest.map_or(0, |check_back| check_back.record.len());
+            let oldest = schedule.undelivered.pop_front();
+            schedule.pending_bytes -= oldest.map_or(0, |check_back| check_back.half_record.len());
         }
-        let Some(group) = schedule.pending.back().map(|check_back| Arc::clone(&check_back.group))
+        let Some(group) =
+            schedule.undelivered.back().map(|check_back| Arc::clone(&check_back.producer_group))
         else {
             return;
         };
@@ -278,10 +279,12 @@ impl TransactionCoordinator {
         connection: ConnectionId,
         out: &mut Outbox<M::Block>,
     ) {
-        let CheckBackSchedule { polls, pending, .. } = &self.check_backs;
+        let CheckBackSchedule { polls, undelivered: pending, .. } = &self.check_backs;
         let has_pending = |producer: &CheckBackPoll| {
             producer.reply_to.connection == connection
-                && pending.iter().any(|q| producer.recipient_for(&q.group, clients).is_some())
+                && pending
+                    .iter()
+                    .any(|q| producer.recipient_for(&q.producer_group, clients).is_some())
         };
         if let Some(at) = polls.iter().position(has_pending)
             && let Some(producer) = self.check_backs.polls.remove(at)
@@ -339,14 +342,14 @@ impl TransactionCoordinator {
 
     /// Counts a check-back that a producer received. Undelivered ones do not count, since all
     /// producers may be offline.
-    pub(crate) fn record_check_back<M: Memory>(
+    pub(crate) fn count_delivered_check_back<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         transaction_id: u64,
         checks: u32,
     ) {
         if cx.state.transactions.half_message(transaction_id).is_some() {
-            self.check_backs.counts.insert(transaction_id, checks);
+            self.check_backs.delivered_by_transaction.insert(transaction_id, checks);
             cx.metrics.transaction_checks += 1;
         }
     }
@@ -406,10 +409,10 @@ impl TransactionCoordinator {
         }
         let slot = cx.state.queues.slot_or_new(to);
         cx.append_messages(slot, &dead_letter, 1, true, out);
-        let payload = records::write_transaction_end(transaction_id, true);
+        let payload = records::write_rollback_or_give_up(transaction_id, true);
         cx.log.append_state(RecordKind::TransactionEnd, &payload, true, cx.now, out);
         cx.state.transactions.give_up(transaction_id);
-        self.check_backs.counts.remove(&transaction_id);
+        self.check_backs.delivered_by_transaction.remove(&transaction_id);
         cx.metrics.transactions_abandoned += 1;
     }
 }
@@ -423,8 +426,10 @@ fn deliver_check_backs<M: Memory>(
 ) {
     for (_, check_back) in batch {
         let stored_id = StoredId::from_number(check_back.transaction, cx.config.shards);
-        let message =
-            PeerMessage::CheckedBack { position: stored_id.position, checks: check_back.checks };
+        let message = PeerMessage::CheckedBack {
+            position: stored_id.position,
+            checks: check_back.check_count,
+        };
         cx.send_to_shard(stored_id.shard, message, out);
     }
     respond_with_check_backs(cx, reply_to, batch, out);
@@ -443,14 +448,18 @@ fn respond_with_check_backs<M: Memory>(
             CheckedTransaction::new(
                 check_back.transaction,
                 recipient.group_index,
-                check_back.checks,
+                check_back.check_count,
             )
         })
         .collect();
-    let records: Vec<u8> =
-        batch.iter().flat_map(|(_, check_back)| to_message_record(&check_back.record)).collect();
-    let topics: Vec<Arc<str>> =
-        batch.iter().map(|(_, check_back)| cx.topic_name(topic_of(&check_back.record))).collect();
+    let records: Vec<u8> = batch
+        .iter()
+        .flat_map(|(_, check_back)| to_message_record(&check_back.half_record))
+        .collect();
+    let topics: Vec<Arc<str>> = batch
+        .iter()
+        .map(|(_, check_back)| cx.topic_name(topic_of(&check_back.half_record)))
+        .collect();
     cx.respond_with_records(reply_to, &records, out, |fbb| {
         let transactions = Some(fbb.create_vector(&transactions));
         let topics: Vec<_> = topics.iter().map(|topic| fbb.create_string(topic)).collect();

@@ -34,11 +34,17 @@ impl TransactionCoordinator {
             // No ACL rule applies to a deleted topic.
             let half = cx.state.transactions.half_message(transaction_id);
             let is_readable =
-                |topic| cx.topic(topic).is_some() || cx.may_list(AclResource::AllTopics);
+                |topic| cx.topic_name(topic).is_some() || cx.may_list(AclResource::AllTopics);
             if !half.is_some_and(|half| is_readable(half.queue.topic)) {
                 return Err(request_error(Status::NotFound, "no such transaction is open"));
             }
-            self.load_half(cx, timers, transaction_id, HalfReadPurpose::Show(reply_to), out);
+            self.load_half(
+                cx,
+                timers,
+                transaction_id,
+                HalfReadPurpose::ReturnToInspector(reply_to),
+                out,
+            );
             return Ok(());
         }
         let max = (request.max() as usize).clamp(1, LIST_TRANSACTIONS_MAX);

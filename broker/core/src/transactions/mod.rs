@@ -22,7 +22,7 @@ use crate::context::ShardContext;
 use crate::hash_map::IntMap;
 use crate::interface::{Action, BLOCK_BYTES, Block, ConnectionId, DiskError, Memory, Outbox};
 use crate::log::Segment;
-use crate::reads::{ReadId, ReadOwner};
+use crate::reads::{DiskReadOwner, ReadId};
 use crate::request::ReplyTo;
 use crate::timers::TimerScheduler;
 use crate::transactions::check_backs::CheckBackSchedule;
@@ -49,7 +49,7 @@ struct HalfMessageRead {
     /// Where the half message lay when the read began.
     position: u64,
     /// Block-aligned log position at which the read starts.
-    start: u64,
+    aligned_read_start: u64,
     purpose: HalfReadPurpose,
 }
 
@@ -59,7 +59,7 @@ enum HalfReadPurpose {
     /// To commit it, and then the listed transactions as long as their half messages are in memory.
     Commit(ReplyTo, Vec<u64>),
     /// To return it to a client that inspects the transaction.
-    Show(ReplyTo),
+    ReturnToInspector(ReplyTo),
     /// To check back with its producers.
     CheckBack,
     /// To give up after the last check-back.
@@ -77,7 +77,7 @@ impl TransactionCoordinator {
 
     /// Schedules check-backs for the transactions that are open at startup. Producers get the usual
     /// time to reconnect.
-    pub(crate) fn schedule_recovered<M: Memory>(&mut self, cx: &ShardContext<M>) {
+    pub(crate) fn schedule_startup_check_backs<M: Memory>(&mut self, cx: &ShardContext<M>) {
         for (id, half) in cx.state.transactions.open_after(None) {
             if !half.is_given_up {
                 // A message may ask for more time than usual. If the clock was set back since, it gets
@@ -138,12 +138,14 @@ impl TransactionCoordinator {
         let start = position - position % block;
         let end = (position + u64::from(bytes)).next_multiple_of(block).min(segment.end());
         self.last_read_id += 1;
-        let read = ReadId { owner: ReadOwner::Transactions, number: self.last_read_id };
-        self.reads
-            .insert(read.number, HalfMessageRead { transaction_id: id, position, start, purpose });
+        let read = ReadId { owner: DiskReadOwner::Transactions, number: self.last_read_id };
+        self.reads.insert(
+            read.number,
+            HalfMessageRead { transaction_id: id, position, aligned_read_start: start, purpose },
+        );
         let bytes = (end - start) as u32;
         cx.metrics.read_bytes += u64::from(bytes);
-        out.actions.push(Action::Read { read: read.code(), position: start, bytes });
+        out.actions.push(Action::Read { read: read.encode(), position: start, bytes });
     }
 
     /// Handles a completed or failed read of a half message.
@@ -155,8 +157,12 @@ impl TransactionCoordinator {
         result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
     ) {
-        let Some(HalfMessageRead { transaction_id: id, position, start, purpose }) =
-            self.reads.remove(&read)
+        let Some(HalfMessageRead {
+            transaction_id: id,
+            position,
+            aligned_read_start: start,
+            purpose,
+        }) = self.reads.remove(&read)
         else {
             return;
         };
@@ -192,10 +198,10 @@ impl TransactionCoordinator {
         out: &mut Outbox<M::Block>,
     ) {
         match purpose {
-            HalfReadPurpose::Show(reply_to) => {
+            HalfReadPurpose::ReturnToInspector(reply_to) => {
                 self.respond_with_half(cx, id, reply_to, record, out)
             }
-            _ if !can_step(cx) => TransactionCoordinator::reject_on_stop(cx, purpose, out),
+            _ if !can_step(cx) => TransactionCoordinator::reject_commit_on_stop(cx, purpose, out),
             HalfReadPurpose::Commit(reply_to, following) => {
                 resolve::commit(cx, timers, id, record, &following, reply_to, out)
             }
@@ -209,8 +215,8 @@ impl TransactionCoordinator {
     pub(crate) fn close_connection(&mut self, connection: ConnectionId) {
         // A commit is still carried out; its producer retries.
         for read in self.reads.values_mut() {
-            if let HalfReadPurpose::Commit(reply_to, _) | HalfReadPurpose::Show(reply_to) =
-                &mut read.purpose
+            if let HalfReadPurpose::Commit(reply_to, _)
+            | HalfReadPurpose::ReturnToInspector(reply_to) = &mut read.purpose
                 && reply_to.connection == connection
             {
                 *reply_to = ReplyTo::NOBODY;
@@ -228,9 +234,9 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// Whether no half message of a segment is needed any more.
-    pub(crate) fn is_clear_of_halves(&self, segment: &Segment) -> bool {
+    pub(crate) fn is_free_of_half_messages(&self, segment: &Segment) -> bool {
         let Segment { base, .. } = *segment;
-        self.state.transactions.is_segment_clear(base, segment.end(), self.log.flushed())
+        self.state.transactions.is_segment_free_of_halves(base, segment.end(), self.log.flushed())
     }
 }
 
@@ -243,7 +249,7 @@ fn to_message_record(record: &[u8]) -> Vec<u8> {
     let mut shown = record.to_vec();
     if let Ok((header, _)) = RecordHeader::mut_from_prefix(&mut shown) {
         header.prefix.kind = RecordKind::Message as u8;
-        header.seal();
+        header.update_checksum();
     }
     shown
 }

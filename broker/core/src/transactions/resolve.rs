@@ -1,7 +1,7 @@
 //! Commits and rolls back transactions.
 
 use crate::context::ShardContext;
-use crate::context::append::assign_offsets;
+use crate::context::append::offset_assigner;
 use crate::context::checks::unknown_topic;
 use crate::interface::{Memory, Outbox};
 use crate::peer::QueueId;
@@ -9,7 +9,7 @@ use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_
 use crate::state::records;
 use crate::state::transactions::{HalfMessage, ResolvedTransaction, TransactionOutcome};
 use crate::timers::TimerScheduler;
-use crate::transactions::begin::due_ms;
+use crate::transactions::begin::half_delivery_time_ms;
 use crate::transactions::{HalfReadPurpose, TransactionCoordinator};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::FOLLOWING_COMMITS_MAX;
@@ -56,7 +56,8 @@ impl TransactionCoordinator {
                 }
                 let following =
                     request.following().into_iter().flatten().take(FOLLOWING_COMMITS_MAX);
-                let following = following.map_while(|one| find_open(cx, one)).collect();
+                let following =
+                    following.map_while(|one| find_open_transaction_id(cx, one)).collect();
                 self.load_half(
                     cx,
                     timers,
@@ -86,7 +87,7 @@ impl TransactionCoordinator {
         purpose: HalfReadPurpose,
         out: &mut Outbox<M::Block>,
     ) {
-        if let HalfReadPurpose::Show(reply_to) = purpose {
+        if let HalfReadPurpose::ReturnToInspector(reply_to) = purpose {
             let error = request_error(Status::NotFound, "no such transaction is open");
             return cx.reject(reply_to, &error, out);
         }
@@ -100,7 +101,7 @@ impl TransactionCoordinator {
 
     /// Rejects a commit because the shard failed or began to stop while the half message was read.
     /// Nothing is appended.
-    pub(super) fn reject_on_stop<M: Memory>(
+    pub(super) fn reject_commit_on_stop<M: Memory>(
         cx: &mut ShardContext<M>,
         purpose: HalfReadPurpose,
         out: &mut Outbox<M::Block>,
@@ -149,7 +150,7 @@ impl TransactionCoordinator {
         out: &mut Outbox<M::Block>,
     ) {
         match purpose {
-            HalfReadPurpose::Commit(reply_to, _) | HalfReadPurpose::Show(reply_to) => {
+            HalfReadPurpose::Commit(reply_to, _) | HalfReadPurpose::ReturnToInspector(reply_to) => {
                 cx.reject(reply_to, rejection, out)
             }
             HalfReadPurpose::CheckBack | HalfReadPurpose::GiveUp => {
@@ -185,7 +186,10 @@ pub(super) fn local_transaction_id<M: Memory>(
 }
 
 /// The shard-local id of a transaction, if it is open and has this message.
-fn find_open<M: Memory>(cx: &ShardContext<M>, reference: &TransactionRef) -> Option<u64> {
+fn find_open_transaction_id<M: Memory>(
+    cx: &ShardContext<M>,
+    reference: &TransactionRef,
+) -> Option<u64> {
     let transaction_id = local_transaction_id(cx, reference.transaction()).ok()?;
     let half = cx.state.transactions.half_message(transaction_id)?;
     let id = u128::from(reference.id_high()) << 64 | u128::from(reference.id_low());
@@ -231,11 +235,11 @@ fn respond_with_outcome<M: Memory>(
     let (broker, queue) = cx.state.registry.queue_name(resolved.queue);
     // In a queue that has moved, the message gets its offset when it is forwarded.
     let offset_of = |end: &ResolvedTransaction| {
-        if cx.state.registry.is_closed(end.queue) { NO_OFFSET } else { end.offset }
+        if cx.state.registry.is_queue_closed_by_move(end.queue) { NO_OFFSET } else { end.offset }
     };
     let offset = offset_of(&resolved);
     let following: Vec<u64> = following.iter().map(offset_of).collect();
-    cx.respond_at(end, true, reply_to, |fbb| {
+    cx.respond_at_log_position(end, true, reply_to, |fbb| {
         let outcome = match resolved.outcome {
             TransactionOutcome::Committed => Wanted::Committed,
             TransactionOutcome::RolledBack => Wanted::RolledBack,
@@ -297,15 +301,15 @@ fn commit_one<M: Memory>(
         "a transaction has one outcome"
     );
     let now_ms = cx.read_delay_clock().wall_ms;
-    let (offset, end) = match due_ms(record) {
+    let (offset, end) = match half_delivery_time_ms(record) {
         // promise: never-early
         Some(due_ms) if due_ms > now_ms => (
             NO_OFFSET,
-            timers.append_committed(cx, transaction_id, half.queue, record, due_ms, out),
+            timers.commit_half_as_timer(cx, transaction_id, half.queue, record, due_ms, out),
         ),
         due_ms => append_to_queue(cx, transaction_id, half.queue, record, due_ms.unwrap_or(0), out),
     };
-    release_half(cx, half, end);
+    release_half_segment_pin(cx, half, end);
     cx.state.commit_transaction(transaction_id, half.queue, offset, cx.now.wall_ms);
     cx.metrics.transactions_committed += 1;
     end
@@ -325,7 +329,7 @@ fn append_to_queue<M: Memory>(
     let offset = queue.next;
     let touched = Some((slot, offset + 1));
     let mut begun = None;
-    let mut enter = assign_offsets(queue, &mut begun, cx.now);
+    let mut enter = offset_assigner(queue, &mut begun, cx.now);
     let (position, end) =
         cx.log.append(record, true, touched, cx.now, out, |header, segment, put| {
             header.prefix.kind = RecordKind::Message as u8;
@@ -350,17 +354,17 @@ fn roll_back<M: Memory>(
         cx.state.transactions.resolution(transaction_id).is_none(),
         "a transaction has one outcome"
     );
-    let payload = records::write_transaction_end(transaction_id, false);
+    let payload = records::write_rollback_or_give_up(transaction_id, false);
     let end = cx.log.append_state(RecordKind::TransactionEnd, &payload, true, cx.now, out);
-    release_half(cx, half, end);
+    release_half_segment_pin(cx, half, end);
     cx.state.roll_back_transaction(transaction_id, cx.now.wall_ms);
     cx.metrics.transactions_rolled_back += 1;
     end
 }
 
 /// Releases a half message: its segment may be deleted once the log is durable up to `end`.
-fn release_half<M: Memory>(cx: &mut ShardContext<M>, half: &HalfMessage, end: u64) {
+fn release_half_segment_pin<M: Memory>(cx: &mut ShardContext<M>, half: &HalfMessage, end: u64) {
     if let Some(segment) = cx.log.segment_of(half.position) {
-        cx.state.transactions.record_release(segment.base, end);
+        cx.state.transactions.record_half_released(segment.base, end);
     }
 }

@@ -23,7 +23,7 @@ use ringmq_schema::error::Status;
 use std::sync::Arc;
 
 impl RegistryCoordinator {
-    pub(crate) fn change_access<M: Memory>(
+    pub(crate) fn serve_user_or_acl_change<M: Memory>(
         &mut self,
         cx: &mut ShardContext<M>,
         reply_to: ReplyTo,
@@ -51,8 +51,8 @@ impl RegistryCoordinator {
         };
         let definition = user_definition(cx, name);
         let client_stamp = request.change();
-        if client_stamp > 0 && definition.changed == client_stamp
-            || definition.entries.has_command(client_stamp)
+        if client_stamp > 0 && definition.change_stamp == client_stamp
+            || definition.entries.has_entry_with_stamp(client_stamp)
         {
             // Another broker has relayed this change already.
             cx.respond_ok(reply_to, out);
@@ -66,7 +66,7 @@ impl RegistryCoordinator {
             let text = format!("user {name} exists: `ringmq user alter` changes it");
             return Err(request_error(Status::BadRequest, text));
         }
-        let stamp = cx.change_stamp(client_stamp, definition.changed);
+        let stamp = cx.change_stamp(client_stamp, definition.change_stamp);
         let accounts = cx.state.registry.accounts();
         let next = match (current, user) {
             (None, Some(user)) => {
@@ -74,7 +74,7 @@ impl RegistryCoordinator {
                 // Access keys are changed only by separate requests.
                 user.access_keys.clear();
                 // Brokers may raise the stamp differently, and this must exceed none of them.
-                user.created = client_stamp.min(stamp);
+                user.creation_stamp = client_stamp.min(stamp);
                 UserDefinition::without_entries(Some(Arc::new(user)), stamp)
             }
             (Some(current), Some(_)) => {
@@ -113,8 +113,8 @@ impl RegistryCoordinator {
         let current = authenticated_user(cx)?;
         let name = current.name.clone();
         let keys = ScramKeys::read(keys)
-            .filter(|keys| !keys.are_costly())
-            .ok_or_else(|| bad_user_error(&UserError::Keys(name.clone())))?;
+            .filter(|keys| !keys.has_excessive_iterations())
+            .ok_or_else(|| bad_user_error(&UserError::InvalidScramKeys(name.clone())))?;
         if keys == current.keys {
             // Another broker has relayed this change already.
             cx.respond_ok(reply_to, out);
@@ -124,10 +124,10 @@ impl RegistryCoordinator {
         // were set at once on different brokers.
         let definition = user_definition(cx, &name);
         // Where entries are not stored, a restart gives the password the stamp of the whole user.
-        let last = if cx.may_write(DataFormat::METADATA) {
+        let last = if cx.may_write_format(DataFormat::METADATA) {
             definition.password_stamp()
         } else {
-            definition.changed
+            definition.change_stamp
         };
         let stamp = last.saturating_add(1 + u64::from(keys.salt_byte()));
         let next =
@@ -147,7 +147,7 @@ fn apply_edit(
     edit: &UserEdit,
     stamp: u64,
 ) -> Result<UserDefinition, RequestError> {
-    definition.edited(edit, stamp).ok_or_else(|| bad_user_error(&UserError::Malformed))
+    definition.with_edit(edit, stamp).ok_or_else(|| bad_user_error(&UserError::Malformed))
 }
 
 fn authenticated_user<M: Memory>(cx: &ShardContext<M>) -> Result<&User, RequestError> {
@@ -186,7 +186,7 @@ fn access_key_edit(
 }
 
 /// Tells a server which user has an access key.
-pub(crate) fn find_access_key<M: Memory>(
+pub(crate) fn find_user_by_access_key<M: Memory>(
     cx: &mut ShardContext<M>,
     reply_to: ReplyTo,
     table: &[u8],
@@ -205,7 +205,7 @@ pub(crate) fn find_access_key<M: Memory>(
 
 fn bad_user_error(error: &UserError) -> RequestError {
     let status = match error {
-        UserError::Name(_) => Status::BadName,
+        UserError::InvalidName(_) => Status::BadName,
         UserError::TooManyRules(..) => Status::TooMany,
         _ => Status::BadRequest,
     };

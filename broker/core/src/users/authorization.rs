@@ -20,11 +20,11 @@ use ringmq_schema::stored_id::StoredId;
 use ringmq_schema::trace;
 
 impl<M: Memory> ResourceNames for ShardContext<M> {
-    fn topic(&self, id: u32) -> Option<&str> {
+    fn topic_name(&self, id: u32) -> Option<&str> {
         self.state.registry.topic(id).map(|topic| topic.settings.name.as_str())
     }
 
-    fn group(&self, id: u32) -> Option<&str> {
+    fn group_name(&self, id: u32) -> Option<&str> {
         self.state.registry.group(id).map(|group| group.name.as_str())
     }
 
@@ -33,7 +33,7 @@ impl<M: Memory> ResourceNames for ShardContext<M> {
         let transactions = &self.state.transactions;
         let open = transactions.half_message(position).map(|half| half.queue.topic);
         let topic = open.or_else(|| transactions.resolution(position).map(|end| end.queue.topic));
-        self.topic(topic.filter(|_| shard == self.config.shard)?)
+        self.topic_name(topic.filter(|_| shard == self.config.shard)?)
     }
 }
 
@@ -84,7 +84,8 @@ impl<M: Memory> ShardContext<M> {
         resource: AclResource<'_>,
     ) -> bool {
         caller.is_none_or(|caller| {
-            self.user_of(caller).is_some_and(|user| user.may(action, resource, caller.address))
+            self.user_of(caller)
+                .is_some_and(|user| user.is_allowed(action, resource, caller.address))
         })
     }
 
@@ -96,15 +97,16 @@ impl<M: Memory> ShardContext<M> {
     /// Whether a caller may list what belongs to a topic. A deleted topic needs the permission for
     /// all topics.
     pub(crate) fn may_list_topic(&self, caller: Option<&Caller>, topic: u32) -> bool {
-        let resource = self.topic(topic).map_or(AclResource::AllTopics, AclResource::for_topic);
+        let resource =
+            self.topic_name(topic).map_or(AclResource::AllTopics, AclResource::for_topic);
         self.is_allowed(caller, Action::List, resource)
     }
 
     /// Whether a look-up may return this message to the caller.
     pub(crate) fn may_read(&self, caller: &Caller, record: &RecordRef<'_>) -> bool {
-        let Some(topic) = self.topic(record.header.topic.get()) else { return false };
+        let Some(topic) = self.topic_name(record.header.topic.get()) else { return false };
         let Some(user) = self.user_of(caller) else { return false };
-        authorization::require(
+        authorization::require_permission(
             user,
             Action::Subscribe,
             AclResource::for_topic(topic),
@@ -120,7 +122,7 @@ fn is_trace_visible(user: &User, caller: &Caller, report: &RecordRef<'_>) -> Opt
     report.check_payload().ok()?;
     let message = report.message().ok()?;
     let property = |key| Some(message.properties()?.iter().find(|it| it.key() == key)?.value());
-    let sees = |resource| user.may(Action::Get, resource, caller.address);
+    let sees = |resource| user.is_allowed(Action::Get, resource, caller.address);
     let (topic, _) = property(trace::QUEUE_PROPERTY)?.split_once('/')?;
     let is_send = trace::SEND_TAGS.contains(&message.tag()?);
     Some(

@@ -10,7 +10,7 @@ use crate::context::ShardContext;
 use crate::interface::{Memory, Outbox};
 use crate::peer::{PeerMessage, QueueId};
 use crate::request::{RequestError, RequestResult, request_error};
-use crate::state::quota_usage::QuotaUsage;
+use crate::state::quota_usage::StorageQuotaUsage;
 use crate::state::registry::RegisteredTopic;
 use ringmq_access::{AclResource, AclRule, Action, ResourcePattern, User};
 use ringmq_schema::error::Status;
@@ -43,7 +43,7 @@ fn is_charged_for_topic(user: &User, topic: &str) -> bool {
         && counts_against_user(user, &[Action::Publish], AclResource::Topic(topic))
 }
 
-fn limit_message(user: &User, limit: &str, option: &str, broker: &str) -> String {
+fn quota_exceeded_text(user: &User, limit: &str, option: &str, broker: &str) -> String {
     let name = &user.name;
     format!(
         "user {name} has reached its limit of {limit} on broker {broker}. An administrator can raise it: \
@@ -69,14 +69,14 @@ impl<M: Memory> ShardContext<M> {
         let registry = &self.state.registry;
         let all = registry.topics().map(|topic| topic.settings.name.as_str());
         if !counts(&name)
-            || all.chain(registry.staged_topics()).filter(counts).count() < max as usize
+            || all.chain(registry.topics_being_created()).filter(counts).count() < max as usize
         {
             return Ok(());
         }
         let what = format!("{max} topics");
         Err(request_error(
             Status::TooMany,
-            limit_message(user, &what, "--max-topics N", &self.config.broker),
+            quota_exceeded_text(user, &what, "--max-topics N", &self.config.broker),
         ))
     }
 
@@ -96,7 +96,11 @@ impl<M: Memory> ShardContext<M> {
         let max = user.limits.groups;
         let registry = &self.state.registry;
         let all = registry.groups().map(|group| group.name.as_str());
-        if all.chain(registry.staged_groups()).filter(|it| *it != name).filter(counts).count()
+        if all
+            .chain(registry.groups_being_created())
+            .filter(|it| *it != name)
+            .filter(counts)
+            .count()
             < max as usize
         {
             return Ok(());
@@ -104,7 +108,7 @@ impl<M: Memory> ShardContext<M> {
         let what = format!("{max} consumer groups");
         Err(request_error(
             Status::TooMany,
-            limit_message(user, &what, "--max-groups N", &self.config.broker),
+            quota_exceeded_text(user, &what, "--max-groups N", &self.config.broker),
         ))
     }
 
@@ -112,7 +116,11 @@ impl<M: Memory> ShardContext<M> {
     /// is accepted in full.
     #[cold]
     #[inline(never)] // Keeps the send path of other users short.
-    pub(crate) fn charge_quota(&mut self, topic: u32, added: QuotaUsage) -> RequestResult {
+    pub(crate) fn charge_storage_quota(
+        &mut self,
+        topic: u32,
+        added: StorageQuotaUsage,
+    ) -> RequestResult {
         let Some(name) = self.caller.as_ref().map(|caller| Arc::clone(&caller.user)) else {
             return Ok(());
         };
@@ -122,38 +130,41 @@ impl<M: Memory> ShardContext<M> {
         }
         if !self
             .quota_usage
-            .by_user
+            .by_user_and_shard
             .get(&name)
             .is_some_and(|all| all.contains_key(&self.config.shard))
         {
             self.measure_usage(&name);
         }
         let Some(user) = self.calling_user() else { return Ok(()) };
-        let all = self.quota_usage.by_user.get(&name).into_iter().flat_map(BTreeMap::values);
+        let all =
+            self.quota_usage.by_user_and_shard.get(&name).into_iter().flat_map(BTreeMap::values);
         let is_over = |max: u64, usage: u64| max > 0 && usage >= max;
         let limits = user.limits;
         let broker = &self.config.broker;
-        let text = if is_over(limits.stored_bytes, all.clone().map(|usage| usage.bytes).sum()) {
-            let what = format!("{} stored bytes", limits.stored_bytes);
-            limit_message(user, &what, "--max-stored-bytes SIZE", broker)
-        } else if added.delayed > 0 && is_over(limits.delayed, all.map(|usage| usage.delayed).sum())
-        {
-            let what = format!("{} pending delayed messages", limits.delayed);
-            limit_message(user, &what, "--max-delayed N", broker)
-        } else {
-            let here = self
-                .quota_usage
-                .by_user
-                .entry(name)
-                .or_default()
-                .entry(self.config.shard)
-                .or_default();
-            *here = QuotaUsage {
-                bytes: here.bytes + added.bytes,
-                delayed: here.delayed + added.delayed,
+        let text =
+            if is_over(limits.stored_bytes, all.clone().map(|usage| usage.stored_bytes).sum()) {
+                let what = format!("{} stored bytes", limits.stored_bytes);
+                quota_exceeded_text(user, &what, "--max-stored-bytes SIZE", broker)
+            } else if added.delayed_messages > 0
+                && is_over(limits.delayed_messages, all.map(|usage| usage.delayed_messages).sum())
+            {
+                let what = format!("{} pending delayed messages", limits.delayed_messages);
+                quota_exceeded_text(user, &what, "--max-delayed N", broker)
+            } else {
+                let here = self
+                    .quota_usage
+                    .by_user_and_shard
+                    .entry(name)
+                    .or_default()
+                    .entry(self.config.shard)
+                    .or_default();
+                *here = StorageQuotaUsage {
+                    stored_bytes: here.stored_bytes + added.stored_bytes,
+                    delayed_messages: here.delayed_messages + added.delayed_messages,
+                };
+                return Ok(());
             };
-            return Ok(());
-        };
         Err(RequestError { retry_after_ms: 1000, ..request_error(Status::Busy, text) })
     }
 
@@ -161,10 +172,10 @@ impl<M: Memory> ShardContext<M> {
     pub(crate) fn is_near_stored_limit(&self, topic: Option<u32>) -> bool {
         let registry = &self.state.registry;
         let topic = topic.and_then(|id| registry.topic(id)).map(|it| it.settings.name.as_str());
-        self.quota_usage.by_user.iter().any(|(name, shards)| {
+        self.quota_usage.by_user_and_shard.iter().any(|(name, shards)| {
             let user = registry.accounts().get(name).and_then(|it| it.user.as_deref());
             let Some(user) = user.filter(|user| user.limits.stored_bytes > 0) else { return false };
-            let bytes: u64 = shards.values().map(|usage| usage.bytes).sum();
+            let bytes: u64 = shards.values().map(|usage| usage.stored_bytes).sum();
             bytes >= user.limits.stored_bytes / 100 * NEAR_LIMIT_PERCENT
                 && topic.is_none_or(|topic| is_charged_for_topic(user, topic))
         })
@@ -173,20 +184,22 @@ impl<M: Memory> ShardContext<M> {
     /// Measures and reports the usage of the next users that have limits.
     pub(crate) fn step_quota_scan(&mut self, out: &mut Outbox<M::Block>) {
         let accounts = self.state.registry.accounts();
-        if self.quota_usage.last_user.is_none() {
+        if self.quota_usage.last_scanned_user.is_none() {
             if self.now.mono_us < self.quota_usage.scan_started_us + ROUND_INTERVAL_US {
                 return;
             }
             self.quota_usage.scan_started_us = self.now.mono_us;
-            self.quota_usage.by_user.retain(|name, _| accounts.is_limited(name));
+            self.quota_usage.by_user_and_shard.retain(|name, _| accounts.has_storage_quota(name));
         }
         let mut examined = 0;
         while examined < TOPICS_PER_STEP {
-            let last = self.quota_usage.last_user.take();
-            let Some(user) = self.state.registry.accounts().limited_after(last.as_deref()) else {
+            let last = self.quota_usage.last_scanned_user.take();
+            let Some(user) = self.state.registry.accounts().next_user_with_quota(last.as_deref())
+            else {
                 return;
             };
-            let (QuotaUsage { bytes, delayed }, topics) = self.measure_usage(&user);
+            let (StorageQuotaUsage { stored_bytes: bytes, delayed_messages: delayed }, topics) =
+                self.measure_usage(&user);
             let own = self.config.shard;
             for shard in (0..self.config.shards).filter(|shard| *shard != own) {
                 self.send_to_shard(
@@ -196,24 +209,24 @@ impl<M: Memory> ShardContext<M> {
                 );
             }
             examined += topics + usize::from(self.config.shards);
-            self.quota_usage.last_user = Some(user);
+            self.quota_usage.last_scanned_user = Some(user);
         }
     }
 
     /// The users with limits that are charged for any of these topics, each with the indexes of
     /// those topics and its usage on this shard.
-    pub(crate) fn limited_owners(
+    pub(crate) fn quota_users_of_topics(
         &mut self,
         topics: &[&str],
-    ) -> Vec<(Arc<User>, Vec<u16>, QuotaUsage)> {
+    ) -> Vec<(Arc<User>, Vec<u16>, StorageQuotaUsage)> {
         let accounts = self.state.registry.accounts();
         let mut owners = Vec::new();
-        for user in accounts.users().filter(|it| accounts.is_limited(&it.name)) {
+        for user in accounts.users().filter(|it| accounts.has_storage_quota(&it.name)) {
             let own = (0..).zip(topics).filter(|(_, name)| is_charged_for_topic(user, name));
             owners.push((
                 Arc::clone(user),
                 Vec::from_iter(own.map(|(at, _)| at)),
-                QuotaUsage::default(),
+                StorageQuotaUsage::default(),
             ));
         }
         owners.retain(|(_, own, _)| !own.is_empty());
@@ -225,12 +238,12 @@ impl<M: Memory> ShardContext<M> {
 
     /// Measures and records a user's usage on this shard. Returns it with the number of topics that
     /// were examined.
-    fn measure_usage(&mut self, name: &Arc<str>) -> (QuotaUsage, usize) {
+    fn measure_usage(&mut self, name: &Arc<str>) -> (StorageQuotaUsage, usize) {
         let account = self.state.registry.accounts().get(name);
         let Some(user) = account.and_then(|it| it.user.as_deref()) else {
             return Default::default();
         };
-        let mut usage = QuotaUsage::default();
+        let mut usage = StorageQuotaUsage::default();
         let topics = self.topics_matching_acl(user);
         for topic in topics.values() {
             if !is_charged_for_topic(user, &topic.settings.name) {
@@ -238,14 +251,14 @@ impl<M: Memory> ShardContext<M> {
             }
             let queues = &self.state.queues;
             let first = QueueId { topic: topic.id, queue: 0 };
-            usage.bytes +=
+            usage.stored_bytes +=
                 queues.slots_of(topic.id).iter().map(|slot| queues.at(*slot).bytes).sum::<u64>();
             let delayed = self
                 .state
                 .delayed
                 .iter_from(first)
                 .take_while(|(queue, _)| queue.topic == topic.id);
-            usage.delayed += delayed.map(|(_, count)| count).sum::<u64>();
+            usage.delayed_messages += delayed.map(|(_, count)| count).sum::<u64>();
         }
         let examined = topics.len();
         self.quota_usage.update(Arc::clone(name), self.config.shard, usage);
@@ -254,7 +267,7 @@ impl<M: Memory> ShardContext<M> {
 
     /// The topics, by id, whose names match a prefix in this user's ACL rules.
     fn topics_matching_acl(&self, user: &User) -> BTreeMap<u32, &RegisteredTopic> {
-        let prefixes = user.rules.iter().filter_map(|rule| match &rule.subject {
+        let prefixes = user.rules.iter().filter_map(|rule| match &rule.resource_pattern {
             ResourcePattern::Topic(name, _) if !rule.denies => Some(name.as_str()),
             _ => None,
         });

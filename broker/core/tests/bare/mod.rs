@@ -66,7 +66,7 @@ impl LogFiles for NoFiles {
     fn read(&mut self, _: u64, _: &mut [u8]) -> Result<(), ringmq_core::DiskError> {
         unreachable!("there are no segments")
     }
-    fn wipe(&mut self, _: u64, _: u64) -> Result<(), ringmq_core::DiskError> {
+    fn write_zeros(&mut self, _: u64, _: u64) -> Result<(), ringmq_core::DiskError> {
         Ok(())
     }
     fn write_repair(&mut self, _: u64, _: &[u8]) -> Result<(), ringmq_core::DiskError> {
@@ -106,18 +106,18 @@ impl LogFiles for NoFiles {
     }
 }
 
-pub struct BareShard {
+pub struct NoIoShard {
     pub shard: Shard<BlockPool>,
     out: Outbox<PooledBlock>,
     completions: Vec<Input<'static, PooledBlock>>,
     now: Now,
     pub responses: u64,
-    pub run_bytes: u64,
+    pub response_record_bytes: u64,
     /// The head of the last response that had messages.
-    pub head: Vec<u8>,
+    pub last_response_head: Vec<u8>,
 }
 
-impl BareShard {
+impl NoIoShard {
     pub fn handle(&mut self, input: Input<'_, PooledBlock>) {
         self.shard.handle(self.now, input, &mut self.out);
         self.run_actions();
@@ -142,18 +142,20 @@ impl BareShard {
                         self.completions.push(Input::IndexWritten { base, result });
                     }
                     Action::Respond { head, slices, .. } => {
-                        let mut frames = &self.out.heads[head.clone()];
+                        let mut frames = &self.out.response_heads[head.clone()];
                         while let Ok((header, _)) = FrameHeader::ref_from_prefix(frames) {
                             assert_eq!(header.status.get(), 0, "the request was refused");
                             self.responses += 1;
                             frames = frames.get(header.length.get() as usize..).unwrap_or_default();
                         }
                         if !slices.is_empty() {
-                            self.head.clear();
-                            self.head.extend_from_slice(&self.out.heads[head]);
+                            self.last_response_head.clear();
+                            self.last_response_head
+                                .extend_from_slice(&self.out.response_heads[head]);
                         }
-                        for slice in &self.out.slices[slices] {
-                            self.run_bytes += u64::from(slice.range.end - slice.range.start);
+                        for slice in &self.out.record_slices[slices] {
+                            self.response_record_bytes +=
+                                u64::from(slice.range.end - slice.range.start);
                         }
                     }
                     _ => {}
@@ -172,29 +174,29 @@ impl BareShard {
 }
 
 /// A shard with topic 1, which has one queue.
-pub fn open_shard() -> BareShard {
+pub fn open_shard() -> NoIoShard {
     let config = ShardConfig { tail_cache_bytes: 8 << 20, ..ShardConfig::new(0, 1, 1) };
     let mut out = Outbox::default();
     let now = Now { mono_us: 1, wall_ms: 1 };
     let pool = BlockPool(Rc::default());
     let shard = Shard::open(config, pool, &mut NoFiles, now, &mut out).unwrap();
-    let mut world = BareShard {
+    let mut world = NoIoShard {
         shard,
         out,
         completions: Vec::new(),
         now,
         responses: 0,
-        run_bytes: 0,
-        head: Vec::new(),
+        response_record_bytes: 0,
+        last_response_head: Vec::new(),
     };
     world.run_actions();
-    world.request(&topic_frame());
+    world.request(&create_topic_frame());
     world.handle(Input::TurnEnd);
     world
 }
 
 /// A request that creates topic 1 with one queue.
-pub fn topic_frame() -> Vec<u8> {
+pub fn create_topic_frame() -> Vec<u8> {
     let mut bytes = Vec::new();
     FrameBuilder::new().request(&mut bytes, Opcode::CreateTopic, 0, 1, &[], |fbb| {
         let name = Some(fbb.create_string("t"));
@@ -219,7 +221,7 @@ pub fn produce_frame(records: u32) -> Vec<u8> {
 }
 
 /// A batch of messages that have 64 bytes and no properties.
-pub fn small_frame(records: u32) -> Vec<u8> {
+pub fn small_messages_produce_frame(records: u32) -> Vec<u8> {
     batch_frame(records, |builder, run, _| {
         let spec = MessageSpec { body: &[7; 64], ..MessageSpec::default() };
         builder.append(run, 1, 0, &spec).unwrap();

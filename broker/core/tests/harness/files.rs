@@ -47,7 +47,7 @@ impl LogFiles for MemoryFiles {
         self.read_at(position, out);
         Ok(())
     }
-    fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
+    fn write_zeros(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
         self.write(position, &vec![0; bytes as usize]);
         Ok(())
     }
@@ -83,10 +83,10 @@ impl LogFiles for MemoryFiles {
         page[block as usize * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(bytes);
         Ok(())
     }
-    fn read_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+    fn read_staging_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
         Ok(self.3.borrow().clone())
     }
-    fn remove_ring(&mut self) -> Result<(), DiskError> {
+    fn remove_staging_ring(&mut self) -> Result<(), DiskError> {
         self.3.take();
         Ok(())
     }
@@ -107,16 +107,17 @@ impl MemoryFiles {
     }
 }
 
-/// Files that accept `calls` changes, and then fail.
+/// Files that accept `changes_until_failure` changes, and then fail.
 pub struct FailingFiles {
     pub files: MemoryFiles,
-    pub calls: usize,
+    pub changes_until_failure: usize,
 }
 
 impl FailingFiles {
     fn count_change(&mut self) -> Result<&mut MemoryFiles, DiskError> {
         let stopped = || DiskError { operation: "anything".into(), reason: "it stopped".into() };
-        self.calls = self.calls.checked_sub(1).ok_or_else(stopped)?;
+        self.changes_until_failure =
+            self.changes_until_failure.checked_sub(1).ok_or_else(stopped)?;
         Ok(&mut self.files)
     }
 }
@@ -128,8 +129,8 @@ impl LogFiles for FailingFiles {
     fn read(&mut self, position: u64, out: &mut [u8]) -> Result<(), DiskError> {
         self.files.read(position, out)
     }
-    fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
-        self.count_change()?.wipe(position, bytes)
+    fn write_zeros(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
+        self.count_change()?.write_zeros(position, bytes)
     }
     fn write_repair(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
         self.count_change()?.write_repair(position, units)
@@ -158,10 +159,10 @@ impl LogFiles for FailingFiles {
     fn sync(&mut self) -> Result<(), DiskError> {
         self.count_change()?.sync()
     }
-    fn read_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
-        self.files.read_ring()
+    fn read_staging_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+        self.files.read_staging_ring()
     }
-    fn remove_ring(&mut self) -> Result<(), DiskError> {
-        self.count_change()?.remove_ring()
+    fn remove_staging_ring(&mut self) -> Result<(), DiskError> {
+        self.count_change()?.remove_staging_ring()
     }
 }

@@ -10,7 +10,7 @@ use ringmq_core::offline::{self, VerificationReport};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
     Action, Block, CorruptionEvent, DiskError, Input, LogFiles, MemberLeaveReason, NoReplicas, Now,
-    OtherReplicas, Outbox, RingLayout, SegmentFile, Shard, ShardConfig,
+    Outbox, SegmentFile, Shard, ShardConfig, StagingRingLayout, StartupRepairReplicas,
 };
 use ringmq_schema::admin::{
     CreateTopic, CreateTopicArgs, DeleteTopic, DeleteTopicArgs, Topic, TopicAnswer, TopicArgs,
@@ -28,11 +28,11 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Crashes the shard before action number `stop_at`. `name` labels each action until then.
+/// Crashes the shard before action number `crash_before_action`. `name` labels each action until then.
 #[derive(Clone, Copy)]
 pub struct CrashPoint {
-    pub name: fn(&Action<SimBlock>) -> &'static str,
-    pub stop_at: usize,
+    pub label_action: fn(&Action<SimBlock>) -> &'static str,
+    pub crash_before_action: usize,
 }
 
 pub fn parse_response(connection: u64, bytes: &[u8]) -> TestResponse {
@@ -43,7 +43,7 @@ pub fn parse_response(connection: u64, bytes: &[u8]) -> TestResponse {
         correlation: frame.header.correlation.get(),
         status: frame.header.status(),
         table: frame.table.to_vec(),
-        run: frame.run.to_vec(),
+        records: frame.records.to_vec(),
         frame: bytes.to_vec(),
     }
 }
@@ -59,7 +59,7 @@ pub struct TestResponse {
     pub correlation: u64,
     pub status: Status,
     pub table: Vec<u8>,
-    pub run: Vec<u8>,
+    pub records: Vec<u8>,
     /// The complete frame, as it was sent.
     pub frame: Vec<u8>,
 }
@@ -73,7 +73,7 @@ pub struct TestShard {
     /// The connection that requests are sent on.
     pub connection: u64,
     /// Requests have waited in the runtime for this long.
-    pub waited_us: u64,
+    pub request_queue_wait_us: u64,
     pub responses: Vec<TestResponse>,
     /// Writes are carried out, but the shard sees their completion only through `finish_writes`.
     pub hold_writes: bool,
@@ -82,7 +82,7 @@ pub struct TestShard {
     pub syncs: usize,
     /// How long a copy to the staging ring takes. With `None` it fails, and so does a new ring.
     pub staging_us: Option<u64>,
-    ring: Option<RingLayout>,
+    ring: Option<StagingRingLayout>,
     pub reads: usize,
     pub index_reads: usize,
     pub index_bytes: u64,
@@ -94,19 +94,19 @@ pub struct TestShard {
     /// Addresses and log ranges that the shard requested from replicas.
     pub replica_reads: Vec<(String, u64, u32)>,
     /// The shard's reports of corruption.
-    pub findings: Vec<CorruptionEvent>,
+    pub corruption_events: Vec<CorruptionEvent>,
     /// The events that the shard logged for discarded data.
     pub discards: Vec<ringmq_core::discard::DiscardEvent>,
     /// Formats that the data directory was to record.
-    pub formats: Vec<ringmq_core::DataFormat>,
+    pub recorded_formats: Vec<ringmq_core::DataFormat>,
     /// Why members left their groups.
     pub leave_reasons: Vec<MemberLeaveReason>,
     /// No segment can be created.
     pub disk_full: bool,
     /// Size of the disk. Segments and indexes take space, and holes free it.
-    pub capacity: u64,
+    pub disk_capacity_bytes: u64,
     /// Blocks of segments that were punched.
-    punched: BTreeSet<u64>,
+    punched_blocks: BTreeSet<u64>,
     /// Segments are created only by `finish_segments`.
     pub hold_segments: bool,
     held_segments: Vec<Action<SimBlock>>,
@@ -188,14 +188,18 @@ impl TestShard {
         punched: BTreeSet<u64>,
     ) -> TestShard {
         let mut shard = TestShard::new(config, files, &mut NoReplicas, now, None);
-        (shard.capacity, shard.punched) = (capacity, punched);
+        (shard.disk_capacity_bytes, shard.punched_blocks) = (capacity, punched);
         shard.run_actions();
         assert!(shard.core.is_ready());
         shard
     }
 
     /// One of several shards. It is ready when it has exchanged messages with the others.
-    pub fn one_of_several(config: ShardConfig, files: MemoryFiles, now: Now) -> TestShard {
+    pub fn open_in_multi_shard_broker(
+        config: ShardConfig,
+        files: MemoryFiles,
+        now: Now,
+    ) -> TestShard {
         let mut shard = TestShard::new(config, files, &mut NoReplicas, now, None);
         shard.run_actions();
         shard
@@ -216,7 +220,7 @@ impl TestShard {
     pub fn in_replica_set(
         config: ShardConfig,
         files: MemoryFiles,
-        others: &mut dyn OtherReplicas,
+        others: &mut dyn StartupRepairReplicas,
         now: Now,
     ) -> TestShard {
         let mut shard = TestShard::new(config, files, others, now, None);
@@ -227,7 +231,7 @@ impl TestShard {
     fn new(
         config: ShardConfig,
         files: MemoryFiles,
-        others: &mut dyn OtherReplicas,
+        others: &mut dyn StartupRepairReplicas,
         now: Now,
         crash_point: Option<CrashPoint>,
     ) -> TestShard {
@@ -242,7 +246,7 @@ impl TestShard {
             files,
             now,
             connection: 9,
-            waited_us: 0,
+            request_queue_wait_us: 0,
             responses: Vec::new(),
             hold_writes: false,
             held_writes: Vec::new(),
@@ -258,13 +262,13 @@ impl TestShard {
             wants_reopening: false,
             peer_messages: Vec::new(),
             replica_reads: Vec::new(),
-            findings: Vec::new(),
+            corruption_events: Vec::new(),
             discards: Vec::new(),
-            formats: Vec::new(),
+            recorded_formats: Vec::new(),
             leave_reasons: Vec::new(),
             disk_full: false,
-            capacity: u64::MAX,
-            punched: BTreeSet::new(),
+            disk_capacity_bytes: u64::MAX,
+            punched_blocks: BTreeSet::new(),
             hold_segments: false,
             held_segments: Vec::new(),
             hold_indexes: false,
@@ -293,7 +297,7 @@ impl TestShard {
         assert!(self.idle_ticks < 1_000, "the shard wants ticks without end and does nothing");
         self.run_actions();
         if self.checks_liveness && !self.has_crashed {
-            assert_eq!(self.core.stalled_requests(), [""; 0]);
+            assert_eq!(self.core.describe_lost_wake_ups(), [""; 0]);
         }
     }
 
@@ -307,13 +311,19 @@ impl TestShard {
     pub fn used_bytes(&self) -> u64 {
         let files: usize = self.files.0.borrow().values().map(Vec::len).sum();
         let indexes: usize = self.files.1.borrow().values().map(Vec::len).sum();
-        (files + indexes) as u64 - 4096 * self.punched.len() as u64
+        (files + indexes) as u64 - 4096 * self.punched_blocks.len() as u64
     }
 
     /// Opens the shard again from the same disk, as after a kill.
     pub fn reopen(self) -> TestShard {
         let config = self.core.config().clone();
-        TestShard::open_with(config, self.files, self.now, self.capacity, self.punched)
+        TestShard::open_with(
+            config,
+            self.files,
+            self.now,
+            self.disk_capacity_bytes,
+            self.punched_blocks,
+        )
     }
 
     pub fn finish_segments(&mut self) {
@@ -331,11 +341,11 @@ impl TestShard {
             let mut next = Vec::new();
             for action in out.actions.drain(..) {
                 if let Some(crash_point) = self.crash_point {
-                    self.has_crashed |= self.step_names.len() == crash_point.stop_at;
+                    self.has_crashed |= self.step_names.len() == crash_point.crash_before_action;
                     if self.has_crashed {
                         continue;
                     }
-                    self.step_names.push((crash_point.name)(&action));
+                    self.step_names.push((crash_point.label_action)(&action));
                 }
                 let action = match action {
                     Action::WriteUnits { write, position, blocks, durable } => {
@@ -347,8 +357,11 @@ impl TestShard {
                     Action::WriteUnits { .. } => unreachable!("they were joined"),
                     Action::OpenRing { log_id, bytes } => {
                         let result = self.staging_us.ok_or_else(read_error).map(|_| {
-                            let layout =
-                                self.ring.insert(RingLayout { log_id, key: !0 / 7, bytes });
+                            let layout = self.ring.insert(StagingRingLayout {
+                                log_id,
+                                secret_key: !0 / 7,
+                                bytes,
+                            });
                             self.files.3.replace(Some(vec![0; layout.file_bytes() as usize]));
                             self.files.write_ring(0, &layout.header());
                         });
@@ -382,7 +395,8 @@ impl TestShard {
                     }
                     Action::MakeSegment { base, bytes }
                         if self.disk_full
-                            || self.used_bytes().saturating_add(bytes) > self.capacity =>
+                            || self.used_bytes().saturating_add(bytes)
+                                > self.disk_capacity_bytes =>
                     {
                         let operation = "make segment".to_owned();
                         let reason = "no space left on device".to_owned();
@@ -412,7 +426,7 @@ impl TestShard {
                         next.push(Input::Read { read, result: Ok(Rc::new(block)) });
                     }
                     Action::Respond { connection, head, slices } if slices.is_empty() => {
-                        let mut frames = &out.heads[head];
+                        let mut frames = &out.response_heads[head];
                         while !frames.is_empty() {
                             let header = frame::parse_header(frames, u32::MAX).unwrap().unwrap();
                             let (one, rest) = frames.split_at(header.length.get() as usize);
@@ -421,8 +435,8 @@ impl TestShard {
                         }
                     }
                     Action::Respond { connection, head, slices } => {
-                        let mut bytes = out.heads[head].to_vec();
-                        for slice in &out.slices[slices] {
+                        let mut bytes = out.response_heads[head].to_vec();
+                        for slice in &out.record_slices[slices] {
                             let range = slice.range.start as usize..slice.range.end as usize;
                             bytes.extend_from_slice(&slice.block.bytes()[range]);
                         }
@@ -430,7 +444,7 @@ impl TestShard {
                     }
                     Action::Transfer { connection, head, position, bytes: length } => {
                         self.transfers += 1;
-                        let mut bytes = out.heads[head].to_vec();
+                        let mut bytes = out.response_heads[head].to_vec();
                         let at = bytes.len();
                         bytes.append(&mut vec![0; length as usize]);
                         self.files.read_at(position, &mut bytes[at..]);
@@ -439,7 +453,9 @@ impl TestShard {
                     Action::WriteIndex { rows } if self.hold_indexes => {
                         self.held_indexes.push(rows);
                     }
-                    Action::WriteIndex { rows } if self.used_bytes() >= self.capacity => {
+                    Action::WriteIndex { rows }
+                        if self.used_bytes() >= self.disk_capacity_bytes =>
+                    {
                         let operation = "write index".to_owned();
                         let reason = "no space left on device".to_owned();
                         let result = Err(DiskError { operation, reason });
@@ -461,12 +477,12 @@ impl TestShard {
                     Action::RetireSegment { base } => {
                         let file = self.files.0.borrow_mut().remove(&base);
                         let end = base + file.map_or(0, |file| file.len() as u64);
-                        self.punched.retain(|block| !(base..end).contains(block));
+                        self.punched_blocks.retain(|block| !(base..end).contains(block));
                         self.files.1.borrow_mut().remove(&base);
                     }
                     Action::PunchHole { position, bytes } => {
                         self.files.write(position, &vec![0; bytes as usize]);
-                        self.punched.extend((position..position + bytes).step_by(4096));
+                        self.punched_blocks.extend((position..position + bytes).step_by(4096));
                         next.push(Input::Punched { position, result: Ok(()) });
                     }
                     Action::Stopped => self.stopped = true,
@@ -484,8 +500,8 @@ impl TestShard {
                         next.push(Input::RepairWritten { result: Ok(()) });
                     }
                     Action::Discarded(event) => self.discards.push(*event),
-                    Action::Report(finding) => self.findings.push(finding),
-                    Action::RaiseFormat(format) => self.formats.push(format),
+                    Action::Report(finding) => self.corruption_events.push(finding),
+                    Action::RaiseFormat(format) => self.recorded_formats.push(format),
                     Action::Topic(_)
                     | Action::User(_)
                     | Action::Settings(_)
@@ -505,9 +521,9 @@ impl TestShard {
     }
 
     /// What the offline tools report about the files.
-    pub fn survey(&self) -> VerificationReport {
+    pub fn verify_log_offline(&self) -> VerificationReport {
         let log = offline::LogIdentity { id: self.core.config().log_id, shard: 0 };
-        survey(&self.files.0.borrow(), Some(log))
+        verify_segments_offline(&self.files.0.borrow(), Some(log))
     }
 
     pub fn finish_writes(&mut self) {
@@ -578,7 +594,7 @@ impl TestShard {
         self.frames.request(&mut request, opcode, 0, self.correlation, run, build);
         let frame = frame::parse(&request, u32::MAX).unwrap().expect("whole");
         let connection = self.connection;
-        let waited_us = self.waited_us;
+        let waited_us = self.request_queue_wait_us;
         self.handle(match waited_us {
             0 => Input::Request { connection, frame },
             _ => Input::LateRequest { connection, frame, waited_us },
@@ -608,10 +624,10 @@ impl TestShard {
     }
 
     /// Sends a request with a table that another shard built.
-    pub fn forward(&mut self, opcode: Opcode, table: &[u8]) -> TestResponse {
+    pub fn call_with_raw_table(&mut self, opcode: Opcode, table: &[u8]) -> TestResponse {
         self.correlation += 1;
         let mut request = Vec::new();
-        FrameBuilder::forward(&mut request, opcode, self.correlation, table);
+        FrameBuilder::forward_request(&mut request, opcode, self.correlation, table);
         let frame = frame::parse(&request, u32::MAX).unwrap().expect("whole");
         self.handle(Input::Request { connection: self.connection, frame });
         self.handle(Input::TurnEnd);
@@ -704,7 +720,7 @@ impl TestShard {
 }
 
 /// What the offline tools report about these segments.
-pub fn survey(
+pub fn verify_segments_offline(
     disk: &BTreeMap<u64, Vec<u8>>,
     log: Option<offline::LogIdentity>,
 ) -> VerificationReport {
@@ -717,7 +733,7 @@ pub fn survey(
             bytes.map(|bytes| out.copy_from_slice(bytes)).is_some()
         };
         let segment = SegmentFile { base, bytes: file.len() as u64 };
-        let ended = walk.segment(segment, &mut read, &mut |event| {
+        let ended = walk.walk_segment(segment, &mut read, &mut |event| {
             survey.handle_event(&event);
             ControlFlow::Continue(())
         });

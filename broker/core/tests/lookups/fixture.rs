@@ -10,7 +10,7 @@ use ringmq_schema::consume::{
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::records;
 use std::ops::Range;
@@ -33,7 +33,7 @@ pub(super) fn small_config() -> ShardConfig {
 
 pub(super) fn id(number: u64) -> [u8; 16] {
     let mut id = [0; 16];
-    id[..8].copy_from_slice(&mix(number + 1).to_be_bytes());
+    id[..8].copy_from_slice(&mix_bits(number + 1).to_be_bytes());
     id[8..].copy_from_slice(&number.to_be_bytes());
     id
 }
@@ -53,7 +53,7 @@ pub(super) struct LookupFixture {
     pub(super) shard: TestShard,
     pub(super) sent: Vec<SentMessage>,
     pub(super) topic: u32,
-    pub(super) other: u32,
+    pub(super) other_topic: u32,
 }
 
 pub(super) const QUEUES: u32 = 3;
@@ -63,7 +63,7 @@ impl LookupFixture {
         let mut shard = TestShard::open(config, MemoryFiles::default());
         let topic = shard.create_topic("orders", QUEUES);
         let other = shard.create_topic("other", QUEUES);
-        LookupFixture { shard, sent: Vec::new(), topic, other }
+        LookupFixture { shard, sent: Vec::new(), topic, other_topic: other }
     }
 
     pub(super) fn send(&mut self, topic: u32, queue: u32, keys: &[&str]) {
@@ -92,13 +92,13 @@ impl LookupFixture {
     pub(super) fn fill(&mut self, count: u64) {
         for _ in 0..count {
             let n = self.sent.len() as u64;
-            let topic = if n % 5 == 4 { self.other } else { self.topic };
+            let topic = if n % 5 == 4 { self.other_topic } else { self.topic };
             let own = format!("key-{n}");
             let shared = format!("shared-{}", n % 11);
             let keys = [own.as_str(), shared.as_str(), "hot"];
             let keys = if n.is_multiple_of(7) { &keys[..] } else { &keys[..2] };
-            self.send(topic, (mix(n) % u64::from(QUEUES)) as u32, keys);
-            let step = if n % 41 == 40 { -30 } else { (mix(n) % 4) as i64 };
+            self.send(topic, (mix_bits(n) % u64::from(QUEUES)) as u32, keys);
+            let step = if n % 41 == 40 { -30 } else { (mix_bits(n) % 4) as i64 };
             self.shard.now.wall_ms += step;
         }
     }
@@ -107,7 +107,7 @@ impl LookupFixture {
         self.shard = TestShard::open(config, self.shard.files.clone());
     }
 
-    pub(super) fn find(
+    pub(super) fn find_by_key(
         &mut self,
         topic: u32,
         key: &str,
@@ -136,10 +136,10 @@ impl LookupFixture {
         let mut before = 0;
         let mut unreadable = 0;
         loop {
-            let response = self.find(topic, key, window.clone(), max, before);
+            let response = self.find_by_key(topic, key, window.clone(), max, before);
             assert_eq!(response.status, Status::Ok);
             let table = read_table::<FindMessagesAnswer<'_>>(&response.table).unwrap();
-            let numbers = harness::body_numbers(&response.run);
+            let numbers = harness::body_numbers(&response.records);
             assert_eq!(table.records() as usize, numbers.len());
             assert!(numbers.len() <= max as usize);
             found.extend(numbers);
@@ -152,7 +152,7 @@ impl LookupFixture {
         }
     }
 
-    pub(super) fn get(
+    pub(super) fn get_by_id_or_position(
         &mut self,
         id: Option<[u8; 16]>,
         position: u64,
@@ -190,8 +190,8 @@ impl LookupFixture {
         self.sent.iter().filter(has).map(|sent| sent.number).rev().collect()
     }
 
-    pub(super) fn check_keys(&mut self) {
-        for topic in [self.topic, self.other] {
+    pub(super) fn check_key_lookups(&mut self) {
+        for topic in [self.topic, self.other_topic] {
             for key in ["hot", "shared-3", "shared-10", "key-0", "key-4", "key-77", "nothing"] {
                 for max in [1, 7, 64] {
                     let (found, unreadable) = self.find_all(topic, key, ALL_TIME, max);
@@ -211,43 +211,53 @@ impl LookupFixture {
         }
     }
 
-    pub(super) fn check_ids(&mut self) {
+    pub(super) fn check_id_lookups(&mut self) {
         for sent in self.sent.clone().into_iter().step_by(13) {
-            let response = self.get(Some(id(sent.number)), 0, sent.topic, 0);
+            let response = self.get_by_id_or_position(Some(id(sent.number)), 0, sent.topic, 0);
             assert_eq!(
-                (response.status, harness::body_numbers(&response.run)),
+                (response.status, harness::body_numbers(&response.records)),
                 (Status::Ok, vec![sent.number])
             );
             let table = read_table::<GetMessageAnswer<'_>>(&response.table).unwrap();
             let name = if sent.topic == self.topic { "orders" } else { "other" };
             assert_eq!((table.next(), table.topic()), (0, Some(name)));
-            let header = *records(&response.run).next().unwrap().unwrap().header;
+            let header = *records(&response.records).next().unwrap().unwrap().header;
             assert_eq!((header.queue.get(), header.offset.get()), (sent.queue, sent.offset));
             // The message is also found by its position alone, without its topic.
             let position = header.position.get();
-            let again = self.get(None, position, 0, 0);
-            assert_eq!((again.status, &again.run), (Status::Ok, &response.run));
+            let again = self.get_by_id_or_position(None, position, 0, 0);
+            assert_eq!((again.status, &again.records), (Status::Ok, &response.records));
             for position in [position + 8, position + 1, position - 8] {
-                assert_eq!(self.get(None, position, 0, 0).status, Status::NotFound);
+                assert_eq!(
+                    self.get_by_id_or_position(None, position, 0, 0).status,
+                    Status::NotFound
+                );
             }
-            let elsewhere = if sent.topic == self.topic { self.other } else { self.topic };
-            assert_eq!(self.get(None, position, elsewhere, 0).status, Status::NotFound);
-            assert_eq!(self.get(Some(id(sent.number)), 0, elsewhere, 0).status, Status::NotFound);
+            let elsewhere = if sent.topic == self.topic { self.other_topic } else { self.topic };
+            assert_eq!(
+                self.get_by_id_or_position(None, position, elsewhere, 0).status,
+                Status::NotFound
+            );
+            assert_eq!(
+                self.get_by_id_or_position(Some(id(sent.number)), 0, elsewhere, 0).status,
+                Status::NotFound
+            );
         }
-        assert_eq!(self.get(Some(id(1 << 40)), 0, 0, 0).status, Status::NotFound);
-        assert_eq!(self.get(None, u64::MAX, 0, 0).status, Status::NotFound);
-        assert_eq!(self.get(None, 1 << 30, 0, 0).status, Status::NotFound);
-        assert_eq!(self.get(None, 1 << 30, 999, 0).status, Status::UnknownTopic);
+        assert_eq!(self.get_by_id_or_position(Some(id(1 << 40)), 0, 0, 0).status, Status::NotFound);
+        assert_eq!(self.get_by_id_or_position(None, u64::MAX, 0, 0).status, Status::NotFound);
+        assert_eq!(self.get_by_id_or_position(None, 1 << 30, 0, 0).status, Status::NotFound);
+        assert_eq!(self.get_by_id_or_position(None, 1 << 30, 999, 0).status, Status::UnknownTopic);
     }
 
-    pub(super) fn check_times(&mut self) {
+    pub(super) fn check_offset_lookups_by_time(&mut self) {
         let times: Vec<i64> = self.sent.iter().step_by(17).map(|sent| sent.store_ms).collect();
         let times = times.into_iter().flat_map(|ms| [ms - 1, ms, ms + 1]);
         let mut queries = Vec::new();
         let mut expected = Vec::new();
         for at_ms in times.chain([0, i64::MAX, -1, -2]) {
-            for (topic, queue) in
-                [self.topic, self.other].into_iter().flat_map(|t| (0..QUEUES).map(move |q| (t, q)))
+            for (topic, queue) in [self.topic, self.other_topic]
+                .into_iter()
+                .flat_map(|t| (0..QUEUES).map(move |q| (t, q)))
             {
                 queries.push(OffsetAt::new(topic, queue, at_ms));
                 let mut of_queue =
@@ -266,9 +276,9 @@ impl LookupFixture {
     }
 
     pub(super) fn check_all(&mut self) {
-        self.check_times();
-        self.check_keys();
-        self.check_ids();
+        self.check_offset_lookups_by_time();
+        self.check_key_lookups();
+        self.check_id_lookups();
     }
 
     /// Drops the pages of these indexes from memory, by reporting that the indexes could not be

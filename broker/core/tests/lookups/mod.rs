@@ -14,7 +14,7 @@ use ringmq_schema::consume::{FindMessages, FindMessagesArgs, GetMessageAnswer, O
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
 use ringmq_schema::record::key_hash;
 
@@ -76,7 +76,7 @@ fn keys_with_the_same_hash_are_told_apart() {
     let mut seen = std::collections::BTreeMap::new();
     let (a, b) = (0..)
         .find_map(|n| {
-            let name = format!("collision-{}", mix(n));
+            let name = format!("collision-{}", mix_bits(n));
             seen.insert(key_hash(&name), name.clone()).map(|other| (other, name))
         })
         .unwrap();
@@ -117,19 +117,19 @@ fn a_request_examines_a_limited_number_of_segments_and_says_where_to_continue() 
     let config = ShardConfig { lookup_segments: 1, ..small_config() };
     let mut fixture = LookupFixture::open(config);
     fixture.fill(300);
-    fixture.check_keys();
+    fixture.check_key_lookups();
     let mut before = 0;
     let mut requests = 0;
     let response = loop {
-        let response = fixture.get(Some(id(0)), 0, 0, before);
+        let response = fixture.get_by_id_or_position(Some(id(0)), 0, 0, before);
         requests += 1;
-        if response.status != Status::Ok || !response.run.is_empty() {
+        if response.status != Status::Ok || !response.records.is_empty() {
             break response;
         }
         before = read_table::<GetMessageAnswer<'_>>(&response.table).unwrap().next();
         assert!(before > 0);
     };
-    assert_eq!(crate::harness::body_numbers(&response.run), [0]);
+    assert_eq!(crate::harness::body_numbers(&response.records), [0]);
     assert!(requests > 3, "{requests}");
 }
 
@@ -150,8 +150,12 @@ fn large_messages_are_found_and_a_response_has_a_size_limit() {
         fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
         fixture.shard.handle(Input::TurnEnd);
     }
-    let response = fixture.find(fixture.topic, "long", ALL_TIME, 64, 0);
-    assert_eq!(crate::harness::body_numbers(&response.run), [5], "two are longer than an answer");
+    let response = fixture.find_by_key(fixture.topic, "long", ALL_TIME, 64, 0);
+    assert_eq!(
+        crate::harness::body_numbers(&response.records),
+        [5],
+        "two are longer than an answer"
+    );
     let (found, _) = fixture.find_all(fixture.topic, "long", ALL_TIME, 64);
     assert_eq!(found, [5, 4, 3, 2, 1, 0]);
 }
@@ -167,18 +171,21 @@ fn what_consumers_cannot_see_is_not_found() {
     fixture.shard.produce(fixture.topic, 0, &run, 1, Flush::Sync);
     fixture.shard.handle(Input::TurnEnd);
     assert_eq!(fixture.find_all(fixture.topic, "early", ALL_TIME, 9).0, []);
-    assert_eq!(fixture.get(Some(id(500)), 0, 0, 0).status, Status::NotFound);
+    assert_eq!(fixture.get_by_id_or_position(Some(id(500)), 0, 0, 0).status, Status::NotFound);
     fixture.shard.finish_writes();
-    assert!(!fixture.find(fixture.topic, "early", ALL_TIME, 9, 0).run.is_empty());
-    assert_eq!(fixture.get(Some(id(500)), 0, 0, 0).status, Status::Ok);
+    assert!(!fixture.find_by_key(fixture.topic, "early", ALL_TIME, 9, 0).records.is_empty());
+    assert_eq!(fixture.get_by_id_or_position(Some(id(500)), 0, 0, 0).status, Status::Ok);
     // A deleted topic's messages are gone, in memory and on disk.
     fixture.shard.hold_writes = false;
     fixture.fill(150);
     fixture.shard.delete_topic("orders");
-    assert_eq!(fixture.get(Some(id(0)), 0, 0, 0).status, Status::NotFound);
-    assert_eq!(fixture.find(fixture.topic, "hot", ALL_TIME, 9, 0).status, Status::UnknownTopic);
-    let other = fixture.sent.iter().find(|sent| sent.topic == fixture.other).unwrap().number;
-    assert_eq!(fixture.get(Some(id(other)), 0, 0, 0).status, Status::Ok);
+    assert_eq!(fixture.get_by_id_or_position(Some(id(0)), 0, 0, 0).status, Status::NotFound);
+    assert_eq!(
+        fixture.find_by_key(fixture.topic, "hot", ALL_TIME, 9, 0).status,
+        Status::UnknownTopic
+    );
+    let other = fixture.sent.iter().find(|sent| sent.topic == fixture.other_topic).unwrap().number;
+    assert_eq!(fixture.get_by_id_or_position(Some(id(other)), 0, 0, 0).status, Status::Ok);
 }
 
 /// Messages expire by whole segments. Messages below a queue's first offset cannot be found in any
@@ -192,7 +199,7 @@ fn what_has_expired_is_not_found() {
     for _ in 0..6 {
         fixture.fill(120);
         fixture.shard.advance(15_000);
-        let queues: Vec<(u32, u32)> = [fixture.topic, fixture.other]
+        let queues: Vec<(u32, u32)> = [fixture.topic, fixture.other_topic]
             .into_iter()
             .flat_map(|topic| (0..QUEUES).map(move |queue| (topic, queue)))
             .collect();
@@ -216,7 +223,7 @@ fn what_has_expired_is_not_found() {
             let key = sent.keys[0].clone();
             let (found, unreadable) = fixture.find_all(sent.topic, &key, ALL_TIME, 9);
             assert_eq!((found.contains(&sent.number), unreadable), (is_there, 0));
-            let status = fixture.get(Some(id(sent.number)), 0, 0, 0).status;
+            let status = fixture.get_by_id_or_position(Some(id(sent.number)), 0, 0, 0).status;
             assert_eq!(status, if is_there { Status::Ok } else { Status::NotFound });
             *if is_there { &mut left } else { &mut expired } += 1;
         }
@@ -250,7 +257,9 @@ fn lookups_have_a_limit_and_end_with_their_connection() {
     fixture.shard.finish_reads();
     for correlation in waiting {
         assert_eq!(
-            crate::harness::body_numbers(&fixture.shard.take_response(correlation).unwrap().run),
+            crate::harness::body_numbers(
+                &fixture.shard.take_response(correlation).unwrap().records
+            ),
             [0]
         );
     }

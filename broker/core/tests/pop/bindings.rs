@@ -1,4 +1,4 @@
-//! Pops with `binds_by`: messages with one value of a property stay with one connection.
+//! Pops with `sticky_property`: messages with one value of a property stay with one connection.
 
 use super::{
     PopSpec, ack, attempts, change_invisible, committed_offset, create_group, make_fifo,
@@ -8,62 +8,62 @@ use crate::harness::{MemoryFiles, TestShard, config};
 use ringmq_core::{Input, ShardConfig};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::pop::Popped;
 use ringmq_schema::produce::Flush;
 use std::collections::{BTreeMap, BTreeSet};
 
 type PoppedBatch = Vec<(u64, Popped)>;
 
-struct BindingFixture {
+struct StickyPropertyPopFixture {
     shard: TestShard,
     topic: u32,
     group: u32,
     /// The value of the binding property of each message; empty if it has none.
-    values: Vec<String>,
+    property_value_by_message: Vec<String>,
 }
 
-impl BindingFixture {
-    fn new(config: ShardConfig) -> BindingFixture {
+impl StickyPropertyPopFixture {
+    fn new(config: ShardConfig) -> StickyPropertyPopFixture {
         let mut shard = TestShard::open(config, MemoryFiles::default());
         let topic = shard.create_topic("orders", 1);
         let group = create_group(&mut shard, "billing");
-        BindingFixture { shard, topic, group, values: Vec::new() }
+        StickyPropertyPopFixture { shard, topic, group, property_value_by_message: Vec::new() }
     }
 
     /// Sends a message for each character, which is its value. `-` is none.
-    fn send(&mut self, values: &str) {
+    fn send_one_per_property_value(&mut self, values: &str) {
         let mut builder = RecordBuilder::new();
         let mut run = Vec::new();
         for value in values.chars().map(|value| value.to_string().replace('-', "")) {
-            let number = self.values.len() as u64;
+            let number = self.property_value_by_message.len() as u64;
             let spec = MessageSpec {
                 body: &number.to_le_bytes(),
                 tag: Some(["even", "odd"][number as usize % 2]),
-                group: Some(if value.is_empty() { "session" } else { &value }),
+                message_group: Some(if value.is_empty() { "session" } else { &value }),
                 properties: &[("other", "x"), ("key", &value)]
                     [..1 + usize::from(!value.is_empty())],
                 ..MessageSpec::default()
             };
             builder.append(&mut run, self.topic, 0, &spec).unwrap();
-            self.values.push(value);
+            self.property_value_by_message.push(value);
         }
         self.shard.produce(self.topic, 0, &run, values.len() as u32, Flush::Sync);
         self.shard.handle(Input::TurnEnd);
     }
 
-    fn pop_spec(&mut self, connection: u64, max: u32) -> PopSpec<'static> {
+    fn sticky_pop_spec(&mut self, connection: u64, max: u32) -> PopSpec<'static> {
         self.shard.connection = connection;
-        PopSpec { max, binds_by: Some("key"), ..PopSpec::new(self.group, self.topic) }
+        PopSpec { max, sticky_property: Some("key"), ..PopSpec::new(self.group, self.topic) }
     }
 
     fn pop(&mut self, connection: u64, max: u32) -> PoppedBatch {
-        self.pop_spec(connection, max).pop(&mut self.shard)
+        self.sticky_pop_spec(connection, max).pop(&mut self.shard)
     }
 
     fn long_poll(&mut self, connection: u64) -> u64 {
-        let sent =
-            PopSpec { wait_ms: 60_000, ..self.pop_spec(connection, 32) }.send(&mut self.shard);
+        let sent = PopSpec { wait_ms: 60_000, ..self.sticky_pop_spec(connection, 32) }
+            .send(&mut self.shard);
         self.shard.handle(Input::TurnEnd);
         sent
     }
@@ -90,8 +90,8 @@ fn numbers(got: &PoppedBatch) -> Vec<u64> {
 
 #[test]
 fn a_value_stays_with_its_connection_which_may_have_many_in_flight() {
-    let mut queue = BindingFixture::new(config());
-    queue.send("aaba-b-a");
+    let mut queue = StickyPropertyPopFixture::new(config());
+    queue.send_one_per_property_value("aaba-b-a");
     let first = queue.pop(1, 2);
     assert_eq!(numbers(&first), [0, 1]);
     let second = queue.pop(2, 32);
@@ -103,8 +103,8 @@ fn a_value_stays_with_its_connection_which_may_have_many_in_flight() {
     for _ in 0..3 {
         let one = queue.long_poll(1);
         let two = queue.long_poll(2);
-        queue.send("ba");
-        let sent = queue.values.len() as u64;
+        queue.send_one_per_property_value("ba");
+        let sent = queue.property_value_by_message.len() as u64;
         for (pop, number) in [(one, sent - 1), (two, sent - 2)] {
             let got = queue.poll_result(pop).expect("its message");
             assert_eq!(numbers(&got), [number]);
@@ -116,8 +116,8 @@ fn a_value_stays_with_its_connection_which_may_have_many_in_flight() {
 
 #[test]
 fn the_next_connection_waits_for_the_previous_ones_messages_in_flight() {
-    let mut queue = BindingFixture::new(config());
-    queue.send("aaaa");
+    let mut queue = StickyPropertyPopFixture::new(config());
+    queue.send_one_per_property_value("aaaa");
     let held = queue.pop(1, 3);
     let waiting = queue.long_poll(2);
     queue.shard.handle(Input::ConnectionClosed { connection: 1 });
@@ -132,8 +132,8 @@ fn the_next_connection_waits_for_the_previous_ones_messages_in_flight() {
 
 #[test]
 fn released_messages_are_not_overtaken() {
-    let mut queue = BindingFixture::new(config());
-    queue.send("aaaaaa");
+    let mut queue = StickyPropertyPopFixture::new(config());
+    queue.send_one_per_property_value("aaaaaa");
     let held = queue.pop(1, 4);
     queue.release(&held[2..3]);
     assert_eq!(numbers(&queue.pop(1, 32)), [2]);
@@ -143,11 +143,11 @@ fn released_messages_are_not_overtaken() {
 
 #[test]
 fn a_silent_connection_loses_its_values_and_one_that_renews_does_not() {
-    let mut queue = BindingFixture::new(config());
-    queue.send("ab");
+    let mut queue = StickyPropertyPopFixture::new(config());
+    queue.send_one_per_property_value("ab");
     let mut held = queue.pop(1, 2);
     queue.ack(&[held.remove(0)]);
-    queue.send("a");
+    queue.send_one_per_property_value("a");
     queue.shard.advance(20_000);
     change_invisible(&mut queue.shard, queue.group, &receipts(queue.topic, &held), 600_000);
     let waiting = queue.long_poll(2);
@@ -159,8 +159,8 @@ fn a_silent_connection_loses_its_values_and_one_that_renews_does_not() {
 
 #[test]
 fn a_fifo_topic_hands_out_one_message_of_a_value_at_a_time() {
-    let mut queue = BindingFixture::new(config());
-    queue.send("aa--");
+    let mut queue = StickyPropertyPopFixture::new(config());
+    queue.send_one_per_property_value("aa--");
     make_fifo(&mut queue.shard, "orders");
     let first = queue.pop(1, 32);
     assert_eq!(numbers(&first), [0, 2]);
@@ -172,11 +172,11 @@ fn a_fifo_topic_hands_out_one_message_of_a_value_at_a_time() {
 /// promise: bounded
 #[test]
 fn above_the_limit_the_least_recently_used_binding_ends() {
-    let mut queue = BindingFixture::new(ShardConfig { pop_bindings: 2, ..config() });
-    queue.send("abac");
+    let mut queue = StickyPropertyPopFixture::new(ShardConfig { pop_bindings: 2, ..config() });
+    queue.send_one_per_property_value("abac");
     let got = queue.pop(1, 32);
     queue.ack(&got);
-    queue.send("abc");
+    queue.send_one_per_property_value("abc");
     assert_eq!(numbers(&queue.pop(2, 1)), [5]);
 }
 
@@ -189,11 +189,11 @@ fn whatever_happens_a_value_is_with_one_connection_and_in_order() {
         let mut state = seed << 32;
         let mut below = |end: u64| {
             state += 1;
-            mix(state) % end
+            mix_bits(state) % end
         };
         let has_filters = seed % 2 == 1;
         let config = || ShardConfig { pop_bindings: [2, 100][seed as usize / 2 % 2], ..config() };
-        let mut queue = BindingFixture::new(config());
+        let mut queue = StickyPropertyPopFixture::new(config());
         let mut connections = [1, 2, 3, 4];
         let mut held = BTreeMap::<u64, (u64, Popped)>::new();
         let mut done = BTreeSet::new();
@@ -206,17 +206,18 @@ fn whatever_happens_a_value_is_with_one_connection_and_in_order() {
             match if is_ending { 2 + below(6) } else { below(11) } {
                 0..=1 => {
                     let values = (0..=below(8)).map(|_| ['a', 'b', 'c', '-'][below(4) as usize]);
-                    queue.send(&values.collect::<String>());
+                    queue.send_one_per_property_value(&values.collect::<String>());
                 }
                 2..=5 => {
                     let sql = FILTERS[member].filter(|_| has_filters);
-                    let spec = queue.pop_spec(connection, 1 + below(6) as u32);
+                    let spec = queue.sticky_pop_spec(connection, 1 + below(6) as u32);
                     let spec =
-                        PopSpec { sql, keep_unwanted: true, invisible_ms: 3_600_000, ..spec };
+                        PopSpec { sql, keeps_unmatched: true, invisible_ms: 3_600_000, ..spec };
                     for (number, one) in spec.pop(&mut queue.shard) {
-                        let value = &queue.values[number as usize];
+                        let value = &queue.property_value_by_message[number as usize];
                         let alike = |other: &u64| {
-                            !value.is_empty() && queue.values[*other as usize] == *value
+                            !value.is_empty()
+                                && queue.property_value_by_message[*other as usize] == *value
                         };
                         // A filter may skip messages that do not match it.
                         let is_match = |other: &u64| sql.is_none() || other % 2 == number % 2;
@@ -261,10 +262,14 @@ fn whatever_happens_a_value_is_with_one_connection_and_in_order() {
                 10 => queue.shard.advance(below(40_000)),
                 _ => {}
             }
-            if is_ending && done.len() == queue.values.len() {
+            if is_ending && done.len() == queue.property_value_by_message.len() {
                 break;
             }
         }
-        assert_eq!(done.len(), queue.values.len(), "seed {seed}: some are stuck");
+        assert_eq!(
+            done.len(),
+            queue.property_value_by_message.len(),
+            "seed {seed}: some are stuck"
+        );
     }
 }

@@ -65,8 +65,8 @@ pub(crate) struct PopSpec<'a> {
     pub(crate) tags: &'a [u32],
     /// An SQL filter instead of tags.
     pub(crate) sql: Option<&'a str>,
-    pub(crate) keep_unwanted: bool,
-    pub(crate) binds_by: Option<&'a str>,
+    pub(crate) keeps_unmatched: bool,
+    pub(crate) sticky_property: Option<&'a str>,
 }
 
 impl PopSpec<'_> {
@@ -86,8 +86,8 @@ impl PopSpec<'_> {
             start,
             tags: &[],
             sql,
-            keep_unwanted,
-            binds_by: None,
+            keeps_unmatched: keep_unwanted,
+            sticky_property: None,
         }
     }
 
@@ -95,7 +95,7 @@ impl PopSpec<'_> {
         shard.send(Opcode::Pop, &[], |fbb| {
             let tags = Some(fbb.create_vector(self.tags));
             let sql = self.sql.map(|text| fbb.create_string(text));
-            let binds_by = self.binds_by.map(|name| fbb.create_string(name));
+            let binds_by = self.sticky_property.map(|name| fbb.create_string(name));
             let args = PopArgs {
                 binds_by,
                 group: self.group,
@@ -106,7 +106,7 @@ impl PopSpec<'_> {
                 max_records: self.max,
                 invisible_ms: self.invisible_ms,
                 wait_ms: self.wait_ms,
-                keep_unwanted: self.keep_unwanted,
+                keep_unwanted: self.keeps_unmatched,
                 ..PopArgs::default()
             };
             Pop::create(fbb, &args)
@@ -126,7 +126,7 @@ pub(crate) fn parse_popped(response: &TestResponse) -> Vec<(u64, Popped)> {
     assert_eq!(response.status, Status::Ok);
     let table = read_table::<PopAnswer<'_>>(&response.table).unwrap();
     let records: Vec<Popped> = table.records().unwrap().iter().copied().collect();
-    let numbers = body_numbers(&response.run);
+    let numbers = body_numbers(&response.records);
     assert_eq!(numbers.len(), records.len(), "one entry for each record");
     numbers.into_iter().zip(records).collect()
 }
@@ -146,17 +146,22 @@ pub(crate) fn ack(shard: &mut TestShard, group: u32, receipts: &[Receipt]) -> Ve
     table.statuses().unwrap().iter().map(Status::from_code).collect()
 }
 
-fn request_change(
+fn call_change_invisible(
     shard: &mut TestShard,
     group: u32,
     receipts: &[Receipt],
     invisible_ms: u32,
-    uncounted: bool,
+    skips_attempt_count: bool,
 ) -> TestResponse {
     shard.call(Opcode::ChangeInvisible, &[], |fbb| {
         let receipts = Some(fbb.create_vector(receipts));
-        let args =
-            ChangeInvisibleArgs { group, receipts, invisible_ms, uncounted, ..Default::default() };
+        let args = ChangeInvisibleArgs {
+            group,
+            receipts,
+            invisible_ms,
+            uncounted: skips_attempt_count,
+            ..Default::default()
+        };
         ChangeInvisible::create(fbb, &args)
     })
 }
@@ -173,12 +178,12 @@ fn change_invisible(
     receipts: &[Receipt],
     invisible_ms: u32,
 ) -> Vec<Changed> {
-    parse_changed(&request_change(shard, group, receipts, invisible_ms, false))
+    parse_changed(&call_change_invisible(shard, group, receipts, invisible_ms, false))
 }
 
 /// Releases messages without counting the delivery attempt.
 pub(crate) fn release(shard: &mut TestShard, group: u32, receipts: &[Receipt]) -> Vec<Status> {
-    let changed = parse_changed(&request_change(shard, group, receipts, 0, true));
+    let changed = parse_changed(&call_change_invisible(shard, group, receipts, 0, true));
     assert!(changed.iter().all(|changed| changed.nonce() == 0), "they have no receipts");
     changed.iter().map(|changed| Status::from_code(changed.status())).collect()
 }
@@ -203,13 +208,13 @@ pub(crate) fn attempts(popped: &[(u64, Popped)]) -> Vec<(u64, u16)> {
     popped.iter().map(|(number, p)| (*number, p.attempt())).collect()
 }
 
-pub(crate) fn grouped_batch(topic: u32, messages: &[(u64, &str)]) -> Vec<u8> {
+pub(crate) fn batch_with_message_groups(topic: u32, messages: &[(u64, &str)]) -> Vec<u8> {
     let mut builder = RecordBuilder::new();
     let mut out = Vec::new();
     for (number, group) in messages {
         let body = number.to_le_bytes();
         let group = Some(*group).filter(|group| !group.is_empty());
-        let spec = MessageSpec { body: &body, group, ..MessageSpec::default() };
+        let spec = MessageSpec { body: &body, message_group: group, ..MessageSpec::default() };
         builder.append(&mut out, topic, 0, &spec).unwrap();
     }
     out

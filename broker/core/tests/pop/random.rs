@@ -4,7 +4,7 @@ use super::{PopSpec, ack, change_invisible, create_group, produce, receipts};
 use crate::harness::{MemoryFiles, TestShard, config};
 use ringmq_core::ShardConfig;
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::pop::{Popped, Receipt};
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ fn whatever_happens_no_message_is_lost_or_held_by_two_consumers() {
         let mut state = seed << 32;
         let mut below = |end: u64| {
             state += 1;
-            mix(state) % end
+            mix_bits(state) % end
         };
         let mut shard = TestShard::open(config(), MemoryFiles::default());
         let topic = shard.create_topic("orders", 1);

@@ -1,8 +1,8 @@
 //! Receipts and invisible times: when a popped message is delivered again.
 
 use super::{
-    PopSpec, ack, attempts, change_invisible, committed_offset, create_group, parse_popped,
-    produce, receipts, release, request_change,
+    PopSpec, ack, attempts, call_change_invisible, change_invisible, committed_offset,
+    create_group, parse_popped, produce, receipts, release,
 };
 use crate::harness::{MemoryFiles, TestShard, config};
 use ringmq_core::Input;
@@ -109,7 +109,7 @@ fn an_uncounted_release_cannot_have_a_delay() {
     let group = create_group(&mut shard, "billing");
     produce(&mut shard, topic, 0, 1);
     let held = receipts(topic, &PopSpec::new(group, topic).pop(&mut shard));
-    let rejected = request_change(&mut shard, group, &held, 1_000, true);
+    let rejected = call_change_invisible(&mut shard, group, &held, 1_000, true);
     assert_eq!(rejected.status, Status::BadRequest);
     // A waiting pop gets a released message at once.
     let spec = PopSpec { wait_ms: 40_000, ..PopSpec::new(group, topic) };

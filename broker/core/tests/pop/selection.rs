@@ -1,8 +1,8 @@
 //! Which messages a pop gets: offsets, filters, bounds, message groups, and reads from disk.
 
 use super::{
-    FROM_FIRST, FROM_LAST, PopSpec, ack, attempts, committed_offset, create_group, grouped_batch,
-    make_fifo, parse_popped, pass_time, produce, receipts,
+    FROM_FIRST, FROM_LAST, PopSpec, ack, attempts, batch_with_message_groups, committed_offset,
+    create_group, make_fifo, parse_popped, pass_time, produce, receipts,
 };
 use crate::harness::{MemoryFiles, TestShard, build_batch, config};
 use ringmq_core::{Input, ShardConfig};
@@ -119,7 +119,7 @@ fn a_message_group_continues_only_after_its_last_message_is_acknowledged() {
     let topic = shard.create_topic("orders", 1);
     let group = create_group(&mut shard, "billing");
     let messages = [(0, "a"), (1, "a"), (2, "b"), (3, ""), (4, "b"), (5, ""), (6, "a"), (7, "c")];
-    let run = grouped_batch(topic, &messages);
+    let run = batch_with_message_groups(topic, &messages);
     shard.produce(topic, 0, &run, messages.len() as u32, Flush::Sync);
     shard.handle(Input::TurnEnd);
     // Messages without a message group are rejected from here on. Those that are already stored are

@@ -38,7 +38,7 @@ fn after_sixteen_attempts_a_message_becomes_a_dead_letter_that_names_its_origin(
     let dead_letter_topic = topic + 1;
     let fetch = shard.fetch(&[FetchQueue::new(dead_letter_topic, 0, 0, 0, 0, 0)], 0);
     let response = shard.take_response(fetch).unwrap();
-    let found = ringmq_schema::record::records(&response.run).next().unwrap().unwrap();
+    let found = ringmq_schema::record::records(&response.records).next().unwrap().unwrap();
     found.check_header().unwrap();
     found.check_payload().unwrap();
     let message = found.message().unwrap();

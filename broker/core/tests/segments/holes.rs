@@ -2,7 +2,7 @@
 
 use super::{
     QUEUES, assert_all_readable, config, copy_files, fill, fill_batched, read_all,
-    reopen_both_ways, stop_cleanly,
+    reopen_with_and_without_indexes, stop_cleanly,
 };
 use crate::harness::{MemoryFiles, TestShard, body_numbers};
 use ringmq_core::ShardConfig;
@@ -32,11 +32,11 @@ fn expired_messages_between_kept_ones_become_holes() {
     assert_all_readable(&mut shard, kept, 1200);
     let (after, lost) = read_all(&mut shard, short, 0);
     assert!(lost.is_empty() && after.len() < 200, "{} {lost:?}", after.len());
-    let report = shard.survey();
+    let report = shard.verify_log_offline();
     assert!(!report.is_corrupt(), "{:?}", report.losses);
     assert!(report.hole_bytes >= metrics.punched_bytes, "{}", report.hole_bytes);
     // What has expired stays expired without the indexes, and after the clock was set back.
-    for mut shard in reopen_both_ways(&shard, &config) {
+    for mut shard in reopen_with_and_without_indexes(&shard, &config) {
         assert_all_readable(&mut shard, kept, 1200);
         let (again, lost) = read_all(&mut shard, short, 0);
         assert!(lost.is_empty(), "{lost:?}");
@@ -65,9 +65,9 @@ fn expired_messages_after_kept_ones_become_holes() {
     assert_eq!(metrics.segments_retired, 0, "the first is needed");
     let fraction = metrics.punched_bytes as f64 / metrics.appended as f64;
     assert!(fraction > 0.8, "{fraction}");
-    let report = shard.survey();
+    let report = shard.verify_log_offline();
     assert!(!report.is_corrupt(), "{:?}", report.losses);
-    for mut shard in reopen_both_ways(&shard, &config) {
+    for mut shard in reopen_with_and_without_indexes(&shard, &config) {
         assert_all_readable(&mut shard, kept, 30);
         // Later messages free their space too, and the records about holes do not fill the log.
         let begin = shard.core.metrics().appended;
@@ -81,7 +81,7 @@ fn expired_messages_after_kept_ones_become_holes() {
         let fraction = metrics.punched_bytes as f64 / grown as f64;
         assert!(fraction > 0.7, "{fraction}");
         assert_all_readable(&mut shard, kept, 30);
-        assert!(!shard.survey().is_corrupt());
+        assert!(!shard.verify_log_offline().is_corrupt());
     }
 }
 
@@ -111,7 +111,7 @@ fn one_retained_message_per_mebibyte_does_not_pin_the_others() {
     assert_eq!(metrics.segments_retired, 0);
     let fraction = metrics.punched_bytes as f64 / metrics.appended as f64;
     assert!(fraction > 0.6, "{fraction}");
-    for mut shard in reopen_both_ways(&shard, &config) {
+    for mut shard in reopen_with_and_without_indexes(&shard, &config) {
         assert_all_readable(&mut shard, kept, 30);
     }
 }
@@ -140,7 +140,7 @@ fn a_segment_that_expired_keeps_one_block_while_an_earlier_one_is_needed() {
     assert_eq!(metrics.segments_retired, 0);
     let left = shard.used_bytes() as f64 / metrics.appended as f64;
     assert!(left < 0.3, "{left}");
-    for mut shard in reopen_both_ways(&shard, &config) {
+    for mut shard in reopen_with_and_without_indexes(&shard, &config) {
         assert_all_readable(&mut shard, kept, 1);
     }
 }
@@ -174,7 +174,7 @@ fn an_index_becomes_smaller_with_its_segment() {
     shard.hold_indexes = false;
     shard.finish_indexes(true);
     let response = shard.take_response(sent).expect("answered");
-    assert_eq!((response.status, body_numbers(&response.run).len()), (Status::Ok, 10));
+    assert_eq!((response.status, body_numbers(&response.records).len()), (Status::Ok, 10));
     for _ in 0..20 {
         shard.advance(1000);
     }
@@ -182,7 +182,7 @@ fn an_index_becomes_smaller_with_its_segment() {
     assert!(after < before / 2, "{before} bytes, then {after}");
     assert_eq!(shard.core.metrics().indexes_rebuilt, 0);
     assert_all_readable(&mut shard, kept, 30);
-    for mut shard in reopen_both_ways(&shard, &config) {
+    for mut shard in reopen_with_and_without_indexes(&shard, &config) {
         assert_all_readable(&mut shard, kept, 30);
     }
 }

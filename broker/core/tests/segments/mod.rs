@@ -65,9 +65,9 @@ fn fill_batched(
 
 /// Result of reading all queues: message numbers by queue and offset, and each queue's corrupt
 /// offset ranges.
-type TopicContents = (BTreeMap<(u32, u64), u64>, BTreeMap<u32, Vec<(u64, u64)>>);
+type MessagesAndCorruptRanges = (BTreeMap<(u32, u64), u64>, BTreeMap<u32, Vec<(u64, u64)>>);
 
-fn read_all(shard: &mut TestShard, topic: u32, from: u64) -> TopicContents {
+fn read_all(shard: &mut TestShard, topic: u32, from: u64) -> MessagesAndCorruptRanges {
     let mut seen = BTreeMap::new();
     let mut lost = BTreeMap::<u32, Vec<(u64, u64)>>::new();
     let mut next = [from; QUEUES as usize];
@@ -81,7 +81,7 @@ fn read_all(shard: &mut TestShard, topic: u32, from: u64) -> TopicContents {
         assert_eq!(response.status, Status::Ok);
         // Bytes sent directly from the file may be corrupt. Then the fetch is repeated, and the
         // shard checks them.
-        let is_intact = ringmq_schema::record::records(&response.run)
+        let is_intact = ringmq_schema::record::records(&response.records)
             .all(|record| record.is_ok_and(|record| record.check_header().is_ok()));
         assert!(is_intact || !checked);
         checked = !is_intact;
@@ -90,7 +90,7 @@ fn read_all(shard: &mut TestShard, topic: u32, from: u64) -> TopicContents {
         }
         let table = read_table::<FetchAnswer<'_>>(&response.table).unwrap();
         let mut offsets = next;
-        for record in ringmq_schema::record::records(&response.run) {
+        for record in ringmq_schema::record::records(&response.records) {
             let record = record.unwrap();
             record.check_header().unwrap();
             let queue = record.header.queue.get();
@@ -159,7 +159,7 @@ fn copy_files(files: &MemoryFiles) -> MemoryFiles {
 
 /// Opens the same log twice, the second time without its indexes. Asserts that neither has
 /// corruption.
-fn reopen_both_ways(shard: &TestShard, config: &ShardConfig) -> [TestShard; 2] {
+fn reopen_with_and_without_indexes(shard: &TestShard, config: &ShardConfig) -> [TestShard; 2] {
     [false, true].map(|without_indexes| {
         let files = copy_files(&shard.files);
         if without_indexes {

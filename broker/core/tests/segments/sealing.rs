@@ -20,7 +20,7 @@ fn sealed_segments_are_read_through_their_indexes() {
     // One queue has only a third of the messages, so they are read from disk and gathered.
     let before = shard.reads;
     let sent = shard.fetch(&[FetchQueue::new(topic, 1, 10, 0, 0, 0)], 0);
-    let found = body_numbers(&shard.take_response(sent).unwrap().run);
+    let found = body_numbers(&shard.take_response(sent).unwrap().records);
     assert!(found.len() > 40, "{}", found.len());
     assert!(found.iter().zip(10..).all(|(n, offset)| *n == offset * 3 + 1));
     assert_eq!(shard.reads, before + 1);

@@ -5,7 +5,7 @@ use crate::harness::{MemoryFiles, TestShard, build_batch};
 use ringmq_core::ShardConfig;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::{Flush, ProduceAnswer};
 use ringmq_schema::timer::PendingTimer;
 use std::collections::BTreeMap;
@@ -161,24 +161,24 @@ fn a_message_that_is_neither_durable_nor_in_memory_is_recalled() {
 
 #[test]
 fn far_future_timers_stay_in_the_log_and_arrive_in_order() {
-    assert_eq!(deliver_far_timers(true), None, "no timer is copied");
+    assert_eq!(timers_fired_before_first_copy(true), None, "no timer is copied");
 }
 
 #[test]
 fn far_future_timers_that_are_copied_arrive_in_due_time_order() {
-    assert!(deliver_far_timers(false).is_some());
+    assert!(timers_fired_before_first_copy(false).is_some());
 }
 
 /// Returns how many timers arrived before the first was copied. With `pins_segments`, each segment
 /// also has a plain message, so that copying would free nothing.
-fn deliver_far_timers(pins_segments: bool) -> Option<usize> {
+fn timers_fired_before_first_copy(pins_segments: bool) -> Option<usize> {
     let mut shard = TestShard::open(config(), MemoryFiles::default());
     let topic = shard.create_topic("orders", 1);
     let plain = shard.create_topic("plain", 1);
     let start = shard.now.wall_ms;
     let mut model = BTreeMap::new();
     for n in 0..6_000_u64 {
-        let due = start + 100_000 + (mix(n) % 5_000) as i64;
+        let due = start + 100_000 + (mix_bits(n) % 5_000) as i64;
         let position = send_delayed(&mut shard, topic, &[(n, due)], 60)[0];
         model.insert((due, position), n);
         if pins_segments {

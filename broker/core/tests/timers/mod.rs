@@ -66,7 +66,7 @@ pub(crate) fn send_delayed(
     assert_eq!(response.status, Status::Ok);
     let table = read_table::<ProduceAnswer<'_>>(&response.table).unwrap();
     assert_eq!(table.base_offset(), NO_OFFSET);
-    records(&run).map(|found| table.position() + found.unwrap().at as u64).collect()
+    records(&run).map(|found| table.position() + found.unwrap().byte_offset as u64).collect()
 }
 
 /// Fetches queue 0 from offset `next` to its end. Returns each message's number, due time and store
@@ -87,7 +87,7 @@ fn fetch(shard: &mut TestShard, topic: u32, next: &mut u64) -> Vec<(u64, i64, i6
         }
         let before = all.len();
         for (found, number) in
-            records(&response.run).zip(crate::harness::body_numbers(&response.run))
+            records(&response.records).zip(crate::harness::body_numbers(&response.records))
         {
             let header = found.unwrap().header;
             assert_eq!(header.offset.get(), *next);

@@ -8,7 +8,7 @@ use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagArgs, QueueRef};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,10 +21,10 @@ struct TimerFuzzer {
     seed: u64,
     next_offset: u64,
     /// Wall-clock time of the last fetch.
-    fetched_ms: i64,
+    last_fetch_wall_ms: i64,
     /// Due time and log position of each undelivered message, by message number.
-    pending: BTreeMap<u64, (i64, u64)>,
-    arrived: BTreeSet<u64>,
+    due_ms_and_position_by_number: BTreeMap<u64, (i64, u64)>,
+    delivered_numbers: BTreeSet<u64>,
     next_number: u64,
 }
 
@@ -44,16 +44,16 @@ impl TimerFuzzer {
             topic,
             seed,
             next_offset: 0,
-            fetched_ms,
-            pending,
-            arrived,
+            last_fetch_wall_ms: fetched_ms,
+            due_ms_and_position_by_number: pending,
+            delivered_numbers: arrived,
             next_number: 0,
         }
     }
 
     fn random_below(&mut self, bound: u64) -> u64 {
         self.seed = self.seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        mix(self.seed) % bound
+        mix_bits(self.seed) % bound
     }
 
     fn step(&mut self) {
@@ -96,7 +96,7 @@ impl TimerFuzzer {
         }
         let positions = send_delayed(&mut self.shard, self.topic, &messages, 300);
         for ((number, due), position) in messages.into_iter().zip(positions) {
-            self.pending.insert(number, (due, position));
+            self.due_ms_and_position_by_number.insert(number, (due, position));
         }
     }
 
@@ -104,11 +104,14 @@ impl TimerFuzzer {
         let Some((number, due, position)) = self.pick_pending() else { return };
         let status = recall(&mut self.shard, self.topic, number, due, position);
         match status {
-            Status::Ok => drop(self.pending.remove(&number)),
+            Status::Ok => drop(self.due_ms_and_position_by_number.remove(&number)),
             Status::NotFound => {
                 // The message arrived, but was not fetched yet.
                 self.fetch_and_check();
-                assert!(!self.pending.contains_key(&number), "{number} is pending");
+                assert!(
+                    !self.due_ms_and_position_by_number.contains_key(&number),
+                    "{number} is pending"
+                );
             }
             other => panic!("{other}"),
         }
@@ -130,8 +133,11 @@ impl TimerFuzzer {
     }
 
     fn pick_pending(&mut self) -> Option<(u64, i64, u64)> {
-        let at = self.random_below(self.pending.len().max(1) as u64) as usize;
-        self.pending.iter().nth(at).map(|(number, (due, position))| (*number, *due, *position))
+        let at = self.random_below(self.due_ms_and_position_by_number.len().max(1) as u64) as usize;
+        self.due_ms_and_position_by_number
+            .iter()
+            .nth(at)
+            .map(|(number, (due, position))| (*number, *due, *position))
     }
 
     fn restart(&mut self) {
@@ -166,15 +172,19 @@ impl TimerFuzzer {
         // Messages that are due may be delivered between the two calls.
         self.fetch_and_check();
         let listed: BTreeSet<u64> = listed.iter().map(|timer| timer.id_low() - 1).collect();
-        let missing: Vec<_> =
-            self.pending.iter().filter(|(number, _)| !listed.contains(number)).collect();
+        let missing: Vec<_> = self
+            .due_ms_and_position_by_number
+            .iter()
+            .filter(|(number, _)| !listed.contains(number))
+            .collect();
         assert_eq!(missing, [], "at {}", self.shard.now.wall_ms);
-        assert!(listed.iter().all(|n| self.pending.contains_key(n) || self.arrived.contains(n)));
+        assert!(listed.iter().all(|n| self.due_ms_and_position_by_number.contains_key(n)
+            || self.delivered_numbers.contains(n)));
     }
 
     fn fetch_and_check(&mut self) {
         let now = self.shard.now.wall_ms;
-        let before = std::mem::replace(&mut self.fetched_ms, now);
+        let before = std::mem::replace(&mut self.last_fetch_wall_ms, now);
         let meanwhile = before.min(now)..=before.max(now);
         for (number, due, stored) in fetch(&mut self.shard, self.topic, &mut self.next_offset) {
             if number == 1 << 40 {
@@ -183,8 +193,11 @@ impl TimerFuzzer {
             assert!(meanwhile.contains(&stored), "{number}: {stored} is not in {meanwhile:?}");
             // promise: never-early
             assert!(stored >= due, "{number} arrived early");
-            assert!(self.arrived.insert(number), "{number} arrived twice");
-            let known = self.pending.remove(&number).expect("it was sent and not recalled");
+            assert!(self.delivered_numbers.insert(number), "{number} arrived twice");
+            let known = self
+                .due_ms_and_position_by_number
+                .remove(&number)
+                .expect("it was sent and not recalled");
             assert_eq!(known.0, due);
         }
     }
@@ -192,7 +205,8 @@ impl TimerFuzzer {
     fn finish(mut self) {
         // Messages are fetched before they expire.
         self.fetch_and_check();
-        let last_ms = self.pending.values().map(|(due, _)| *due).max().unwrap_or(0);
+        let last_ms =
+            self.due_ms_and_position_by_number.values().map(|(due, _)| *due).max().unwrap_or(0);
         while self.shard.now.wall_ms < last_ms {
             run_for(&mut self.shard, 2_000);
             self.fetch_and_check();
@@ -200,7 +214,11 @@ impl TimerFuzzer {
         // Recalled messages do not arrive later either.
         run_for(&mut self.shard, 80_000);
         self.fetch_and_check();
-        assert!(self.pending.is_empty(), "lost: {:?}", self.pending);
+        assert!(
+            self.due_ms_and_position_by_number.is_empty(),
+            "lost: {:?}",
+            self.due_ms_and_position_by_number
+        );
         assert_eq!((self.shard.core.metrics().timers_stored, self.delayed_count()), (0, 0));
         assert_eq!(self.shard.core.metrics().timers_lost, 0);
     }

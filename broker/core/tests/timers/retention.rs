@@ -4,7 +4,7 @@ use super::{config, fetch, list_timers, recall, reopen, run_for, send_delayed};
 use crate::harness::{MemoryFiles, TestShard, build_batch};
 use ringmq_core::ShardConfig;
 use ringmq_schema::error::Status;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use ringmq_schema::produce::Flush;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,7 @@ fn pending_messages_are_copied_before_their_segment_is_deleted() {
         shard.handle(ringmq_core::Input::TurnEnd);
         assert_eq!(shard.take_response(sent).unwrap().status, Status::Ok);
         if n % 10 == 0 {
-            let due = start + 60_000 + (mix(n) % 1_000) as i64;
+            let due = start + 60_000 + (mix_bits(n) % 1_000) as i64;
             let position = send_delayed(&mut shard, topic, &[(1_000 + n, due)], 100)[0];
             pending.insert(1_000 + n, due);
             handles.push((1_000 + n, due, position));

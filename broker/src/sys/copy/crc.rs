@@ -21,7 +21,7 @@ const FOLD_LANES: usize = 4;
 /// literals anew each time.
 pub(super) struct CrcFactors {
     /// `by[n]` folds a lane forward by `n` lanes.
-    pub(super) by: [__m128i; 2 * FOLD_LANES],
+    pub(super) fold_by_lanes: [__m128i; 2 * FOLD_LANES],
     /// Folds 64 bits into the 32 that follow them.
     fold_64: __m128i,
     /// The polynomial, and its inverse.
@@ -39,11 +39,14 @@ pub(super) static FACTORS: LazyLock<Option<CrcFactors>> = LazyLock::new(|| {
     };
     let by = |lanes: usize| {
         let bits = (8 * LANE * lanes) as u32;
-        pair(power(bits + 32), if lanes == 0 { 0 } else { power(bits - 32) })
+        pair(
+            x_power_mod_polynomial(bits + 32),
+            if lanes == 0 { 0 } else { x_power_mod_polynomial(bits - 32) },
+        )
     };
     can.then(|| CrcFactors {
-        by: std::array::from_fn(by),
-        fold_64: pair(power(64), 0),
+        fold_by_lanes: std::array::from_fn(by),
+        fold_64: pair(x_power_mod_polynomial(64), 0),
         // With bits reflected. The inverse is x^64 divided by the polynomial.
         polynomial: pair(0x1_db71_0641, 0x1_f701_1641),
         low_32_bits: pair(0xffff_ffff, 0),
@@ -53,7 +56,7 @@ pub(super) static FACTORS: LazyLock<Option<CrcFactors>> = LazyLock::new(|| {
 
 /// Returns x to the power of `bits`, modulo the polynomial of CRC-32, with bits reflected and moved
 /// by one as a multiplication needs it.
-fn power(bits: u32) -> u64 {
+fn x_power_mod_polynomial(bits: u32) -> u64 {
     const POLYNOMIAL: u32 = 0x04c1_1db7;
     let step = |power: u32| (power << 1) ^ (POLYNOMIAL * (power >> 31));
     let power = (0..bits).fold(1, |power, _| step(power));
@@ -91,19 +94,23 @@ fn crc32_clmul<const AVX512: bool>(input: &[u8], factors: &CrcFactors) -> u32 {
     sums[0] = _mm_xor_si128(sums[0], initial_value());
     for next in more {
         for (sum, next) in sums.iter_mut().zip(next) {
-            *sum = _mm_xor_si128(fold_lane(*sum, factors.by[FOLD_LANES]), lane(next));
+            *sum = _mm_xor_si128(fold_lane(*sum, factors.fold_by_lanes[FOLD_LANES]), lane(next));
         }
     }
     let [a, b, c, d] = sums;
-    let fold_into = |sum, next| _mm_xor_si128(fold_lane(sum, factors.by[FOLD_LANES]), lane(next));
+    let fold_into =
+        |sum, next| _mm_xor_si128(fold_lane(sum, factors.fold_by_lanes[FOLD_LANES]), lane(next));
     let [a, b, c, d] = match rest {
         [] => sums,
         [e] => [b, c, d, fold_into(a, e)],
         [e, f] => [c, d, fold_into(a, e), fold_into(b, f)],
         [e, f, g, ..] => [d, fold_into(a, e), fold_into(b, f), fold_into(c, g)],
     };
-    let [a, b, c] =
-        [fold_lane(a, factors.by[3]), fold_lane(b, factors.by[2]), fold_lane(c, factors.by[1])];
+    let [a, b, c] = [
+        fold_lane(a, factors.fold_by_lanes[3]),
+        fold_lane(b, factors.fold_by_lanes[2]),
+        fold_lane(c, factors.fold_by_lanes[1]),
+    ];
     let mut sum = _mm_xor_si128(_mm_xor_si128(a, b), _mm_xor_si128(c, d));
     if !tail.is_empty() {
         // As many bytes as are left over move from the front of the accumulator to a lane before
@@ -112,9 +119,12 @@ fn crc32_clmul<const AVX512: bool>(input: &[u8], factors: &CrcFactors) -> u32 {
         let shifted_out = mask(tail.len());
         let kept = mask(LANE + tail.len());
         let last = _mm_blendv_epi8(_mm_shuffle_epi8(sum, kept), lane(end), kept);
-        sum = _mm_xor_si128(fold_lane(_mm_shuffle_epi8(sum, shifted_out), factors.by[1]), last);
+        sum = _mm_xor_si128(
+            fold_lane(_mm_shuffle_epi8(sum, shifted_out), factors.fold_by_lanes[1]),
+            last,
+        );
     }
-    remainder(sum, factors)
+    reduce_to_crc32(sum, factors)
 }
 
 /// For `_mm_shuffle_epi8`: a lane between zeros. Read from [`LANE`] on, it leaves a lane in place.
@@ -153,9 +163,9 @@ pub(super) fn fold_lane(lane: __m128i, by: __m128i) -> __m128i {
 /// Returns the CRC-32 of an input that was folded into its last lane.
 #[inline]
 #[target_feature(enable = "avx,pclmulqdq")]
-pub(super) fn remainder(sum: __m128i, factors: &CrcFactors) -> u32 {
+pub(super) fn reduce_to_crc32(sum: __m128i, factors: &CrcFactors) -> u32 {
     let low = |lane| _mm_and_si128(lane, factors.low_32_bits);
-    let folded = _mm_clmulepi64_si128::<0x10>(sum, factors.by[1]);
+    let folded = _mm_clmulepi64_si128::<0x10>(sum, factors.fold_by_lanes[1]);
     let sum = _mm_xor_si128(folded, _mm_srli_si128::<8>(sum));
     let folded = _mm_clmulepi64_si128::<0x00>(low(sum), factors.fold_64);
     let sum = _mm_xor_si128(folded, _mm_srli_si128::<4>(sum));

@@ -4,7 +4,7 @@
 //! left it, and they leave after everything that was copied before them. A header that is patched
 //! in memory, then checksummed and copied, would wait for memory twice.
 
-use super::crc::{CrcFactors, FACTORS, LANE, fold_lane, initial_value, lane, remainder};
+use super::crc::{CrcFactors, FACTORS, LANE, fold_lane, initial_value, lane, reduce_to_crc32};
 use super::prefetch;
 use ringmq_core::AppendStamp;
 use ringmq_schema::record::HEADER_BYTES;
@@ -18,7 +18,7 @@ const WORD: usize = 8;
 
 /// Copies the header with the stamp and its checksum. Returns `false`, and copies nothing, if the
 /// CPU cannot do this.
-pub(super) fn copy_stamped(
+pub(super) fn try_copy_stamped_header(
     to: &mut [u8; HEADER_BYTES],
     from: &[u8; HEADER_BYTES],
     stamp: &AppendStamp,
@@ -28,13 +28,21 @@ pub(super) fn copy_stamped(
     // SAFETY: there are factors where the CPU has both features.
     unsafe {
         // Passed one by one, the stamp's fields stay in registers.
-        copy_sealed(to, from, stamp.epoch, stamp.offset, stamp.position, stamp.store_ms, factors);
+        copy_header_with_checksum(
+            to,
+            from,
+            stamp.epoch,
+            stamp.offset,
+            stamp.position,
+            stamp.store_ms,
+            factors,
+        );
     }
     true
 }
 
 #[target_feature(enable = "avx,pclmulqdq")]
-fn copy_sealed(
+fn copy_header_with_checksum(
     to: &mut [u8; HEADER_BYTES],
     from: &[u8; HEADER_BYTES],
     epoch: u32,
@@ -56,11 +64,11 @@ fn copy_sealed(
     let input =
         _mm_xor_si128(_mm_shuffle_epi8(lanes[0], input), _mm_slli_si128::<4>(initial_value()));
     let [_, between @ .., last] = lanes;
-    let mut sum = _mm_xor_si128(fold_lane(input, factors.by[LANES - 1]), last);
-    for (lane, by) in between.into_iter().rev().zip(&factors.by[1..]) {
+    let mut sum = _mm_xor_si128(fold_lane(input, factors.fold_by_lanes[LANES - 1]), last);
+    for (lane, by) in between.into_iter().rev().zip(&factors.fold_by_lanes[1..]) {
         sum = _mm_xor_si128(sum, fold_lane(lane, *by));
     }
-    lanes[0] = _mm_insert_epi32::<2>(lanes[0], remainder(sum, factors).cast_signed());
+    lanes[0] = _mm_insert_epi32::<2>(lanes[0], reduce_to_crc32(sum, factors).cast_signed());
     if *prefetch::IS_FASTER {
         for (to, lane) in to.chunks_exact_mut(LANE).zip(lanes) {
             // SAFETY: the chunk is as long as a lane; such stores need no alignment.

@@ -45,7 +45,7 @@ pub(crate) struct RuntimeChoice {
     /// Number of executors, at most as many as requested.
     pub(crate) executors: usize,
     /// Why `auto` fell back to the portable runtime, if it did.
-    pub(crate) denial: Option<IoUringDenial>,
+    pub(crate) io_uring_denial: Option<IoUringDenial>,
 }
 
 /// Why io_uring cannot be used, and how to enable it.
@@ -68,7 +68,8 @@ pub(crate) fn choose(
     wanted: RuntimePreference,
     executors: usize,
 ) -> Result<RuntimeChoice, IoUringDenial> {
-    let portable = |denial| RuntimeChoice { kind: RuntimeKind::Portable, executors, denial };
+    let portable =
+        |denial| RuntimeChoice { kind: RuntimeKind::Portable, executors, io_uring_denial: denial };
     if wanted == RuntimePreference::Portable {
         return Ok(portable(None));
     }
@@ -100,13 +101,16 @@ fn try_io_uring(wanted: usize) -> Result<RuntimeChoice, IoUringDenial> {
         Ok(Err(error)) => {
             let cause = format!("{error:#}");
             let error = error.downcast_ref::<io::Error>().and_then(io::Error::raw_os_error);
-            return Err(IoUringDenial { cause, remedy: HostRestrictions::detect().remedy(error) });
+            return Err(IoUringDenial {
+                cause,
+                remedy: IoUringHostRestrictions::detect().remedy(error),
+            });
         }
         Err(_) => {
             let cause = "glommio panicked, see above".to_owned();
             return Err(IoUringDenial {
                 cause,
-                remedy: HostRestrictions::detect().remedy(Some(libc::ENOSYS)),
+                remedy: IoUringHostRestrictions::detect().remedy(Some(libc::ENOSYS)),
             });
         }
     }
@@ -132,7 +136,7 @@ fn denial_from(error: &io::Error) -> IoUringDenial {
     let cause = error.to_string();
     // The error number adds nothing to the message.
     let cause = cause.split(" (os error").next().unwrap_or_default().to_owned();
-    IoUringDenial { cause, remedy: HostRestrictions::detect().remedy(error.raw_os_error()) }
+    IoUringDenial { cause, remedy: IoUringHostRestrictions::detect().remedy(error.raw_os_error()) }
 }
 
 /// Makes an error about a ring, with the remedy if there is one.
@@ -146,21 +150,24 @@ pub(super) fn ring_error(context: &str, error: &io::Error) -> anyhow::Error {
 }
 
 /// What may forbid io_uring on this host.
-struct HostRestrictions {
+struct IoUringHostRestrictions {
     kernel_release: String,
     /// A seccomp profile restricts the system calls.
     has_seccomp: bool,
     /// A sysctl disables io_uring.
-    is_disabled: bool,
+    is_disabled_by_sysctl: bool,
 }
 
-impl HostRestrictions {
-    fn detect() -> HostRestrictions {
+impl IoUringHostRestrictions {
+    fn detect() -> IoUringHostRestrictions {
         let text = |path| std::fs::read_to_string(path).unwrap_or_default();
-        HostRestrictions {
+        IoUringHostRestrictions {
             kernel_release: text("/proc/sys/kernel/osrelease"),
             has_seccomp: text("/proc/self/status").contains("\nSeccomp:\t2"),
-            is_disabled: !matches!(text("/proc/sys/kernel/io_uring_disabled").trim(), "" | "0"),
+            is_disabled_by_sysctl: !matches!(
+                text("/proc/sys/kernel/io_uring_disabled").trim(),
+                "" | "0"
+            ),
         }
     }
 
@@ -178,7 +185,7 @@ impl HostRestrictions {
                     self.kernel_release.trim()
                 )
             }
-            Some(libc::EPERM) if self.is_disabled => {
+            Some(libc::EPERM) if self.is_disabled_by_sysctl => {
                 "the system forbids it: sysctl -w kernel.io_uring_disabled=0".to_owned()
             }
             Some(libc::ENOSYS | libc::EPERM) => {
@@ -217,9 +224,9 @@ fn raise_memlock_limit() -> u64 {
 
 fn fit_to_memlock(limit: u64, wanted: usize) -> RuntimeChoice {
     let choice = |executors, ring_memory| RuntimeChoice {
-        kind: RuntimeKind::IoUring { ring_memory },
+        kind: RuntimeKind::IoUring { registered_bytes: ring_memory },
         executors,
-        denial: None,
+        io_uring_denial: None,
     };
     // Half of the limit is left to other processes of the user.
     if limit / 2 / (REGISTERED_BYTES + RINGS_BYTES) >= wanted as u64 {
@@ -244,9 +251,9 @@ mod tests {
             let RuntimeChoice { kind, executors, .. } = fit_to_memlock(limit, wanted);
             (kind, executors)
         };
-        let usual = RuntimeKind::IoUring { ring_memory: RING_MEMORY_BYTES };
+        let usual = RuntimeKind::IoUring { registered_bytes: RING_MEMORY_BYTES };
         assert_eq!(fits(u64::MAX, 64), (usual, 64));
-        let unregistered = RuntimeKind::IoUring { ring_memory: (8 << 20) + 4096 };
+        let unregistered = RuntimeKind::IoUring { registered_bytes: (8 << 20) + 4096 };
         assert_eq!(fits(8 << 20, 16), (unregistered, 16));
         assert_eq!(fits(8 << 20, 64).1, 42);
         assert_eq!(fits(MEMLOCK_BYTES_MIN, 4).1, 2);
@@ -254,10 +261,10 @@ mod tests {
 
     #[test]
     fn the_cause_of_a_missing_io_uring_is_named() {
-        let host = |release: &str, is_filtered, is_disabled| HostRestrictions {
+        let host = |release: &str, is_filtered, is_disabled| IoUringHostRestrictions {
             kernel_release: release.to_owned(),
             has_seccomp: is_filtered,
-            is_disabled,
+            is_disabled_by_sysctl: is_disabled,
         };
         let none = Some(libc::ENOSYS);
         let forbidden = Some(libc::EPERM);

@@ -48,7 +48,7 @@ enum IoBackend {
 impl IoRuntime {
     /// Returns the same runtime with its own threads, for a disk with at most this many calls at
     /// the same time.
-    pub(crate) fn with_threads(&self, max_threads: usize) -> IoRuntime {
+    pub(crate) fn with_own_thread_pool(&self, max_threads: usize) -> IoRuntime {
         IoRuntime {
             backend: self.backend.clone(),
             threads: Rc::new(self.threads.new_sibling(max_threads)),
@@ -174,9 +174,9 @@ impl IoRuntime {
 
     /// Switches to serving mode: the executor waits for events in the fastest way, and only
     /// [`IoRuntime::timer`] is punctual.
-    pub(crate) fn start_serving(&self) {
+    pub(crate) fn enable_low_latency_waiting(&self) {
         if let IoBackend::IoUring(ring) = &self.backend {
-            ring.set_linger(ring::LINGER_MAX);
+            ring.set_max_blocking_wait(ring::LINGER_MAX);
         }
     }
 }
@@ -221,7 +221,7 @@ impl Future for RuntimeTimer {
 pub(crate) enum RuntimeKind {
     IoUring {
         /// Bytes that each executor registers on its rings.
-        ring_memory: usize,
+        registered_bytes: usize,
     },
     Portable,
 }
@@ -257,7 +257,7 @@ impl RuntimeKind {
             pin_to_cpu(cpu);
         }
         match self {
-            RuntimeKind::IoUring { ring_memory } => {
+            RuntimeKind::IoUring { registered_bytes: ring_memory } => {
                 let executor = LocalExecutorBuilder::new(Placement::Unbound)
                     .name("ringmq")
                     .io_memory(ring_memory)
@@ -318,7 +318,7 @@ pub(crate) mod tests {
     pub(crate) fn on_runtime<T>(test: impl AsyncFnOnce(IoRuntime) -> T) -> T {
         let kind = match std::env::var("RINGMQ_RUNTIME").as_deref() {
             Ok("portable") => RuntimeKind::Portable,
-            _ => RuntimeKind::IoUring { ring_memory: 64 << 10 },
+            _ => RuntimeKind::IoUring { registered_bytes: 64 << 10 },
         };
         kind.run(None, Duration::ZERO, test).unwrap()
     }
@@ -332,7 +332,7 @@ pub(crate) mod tests {
             assert_eq!(cpus().count(), 1);
             assert_eq!(runtime.blocking(cpus).await, all);
         };
-        for kind in [RuntimeKind::Portable, RuntimeKind::IoUring { ring_memory: 64 << 10 }] {
+        for kind in [RuntimeKind::Portable, RuntimeKind::IoUring { registered_bytes: 64 << 10 }] {
             let pinned = move || kind.run(first, Duration::ZERO, test).unwrap();
             std::thread::spawn(pinned).join().unwrap();
         }

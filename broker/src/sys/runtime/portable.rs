@@ -35,7 +35,7 @@ thread_local! {
 }
 
 /// Records an event, which extends busy polling.
-fn stay_awake() {
+fn extend_busy_polling() {
     AWAKE.with(|awake| {
         awake.last_event.set(Instant::now());
         awake.notify.notify_one();
@@ -66,7 +66,7 @@ pub(super) fn run<T>(busy_poll: Duration, work: impl Future<Output = T>) -> io::
     }))
 }
 
-/// A buffer that a pool thread uses while [`await_holding`] keeps it alive.
+/// A buffer that a pool thread uses while [`await_keeping_alive`] keeps it alive.
 struct RawBuffer {
     start: *mut u8,
     bytes: usize,
@@ -76,7 +76,7 @@ struct RawBuffer {
 // meanwhile.
 unsafe impl Send for RawBuffer {}
 
-/// The descriptor of a file that [`await_holding`] keeps open.
+/// The descriptor of a file that [`await_keeping_alive`] keeps open.
 #[derive(Clone, Copy)]
 struct HeldFd(i32);
 
@@ -93,7 +93,7 @@ impl HeldFd {
 
 /// Waits for a call that has begun, and holds what it uses until it has ended. A separate task does
 /// this, so the caller may be cancelled.
-async fn await_holding<T: 'static, H: 'static>(
+async fn await_keeping_alive<T: 'static, H: 'static>(
     call: impl Future<Output = T> + 'static,
     held: H,
 ) -> (T, H) {
@@ -101,7 +101,7 @@ async fn await_holding<T: 'static, H: 'static>(
     let held = ManuallyDrop::new(held);
     let holding = tokio::task::spawn_local(async move {
         let result = call.await;
-        stay_awake();
+        extend_busy_polling();
         (result, ManuallyDrop::into_inner(held))
     });
     holding.await.expect("the executor runs as long as its tasks")
@@ -122,7 +122,7 @@ pub(super) async fn write(
         let bytes = unsafe { std::slice::from_raw_parts(start, bytes) };
         retry_interrupted(|| rustix::io::pwrite(fd.borrowed(), bytes, at))
     });
-    await_holding(call, (Rc::clone(file), buffer)).await.0
+    await_keeping_alive(call, (Rc::clone(file), buffer)).await.0
 }
 
 /// Writes several buffers contiguously. Returns the number of bytes written.
@@ -144,7 +144,7 @@ pub(super) async fn write_vectored(
         let slices: Vec<_> = slices.collect();
         retry_interrupted(|| rustix::io::pwritev(fd.borrowed(), &slices, at))
     });
-    await_holding(call, (Rc::clone(file), buffers)).await.0
+    await_keeping_alive(call, (Rc::clone(file), buffers)).await.0
 }
 
 /// Fills a buffer up to the end of the file.
@@ -162,7 +162,7 @@ pub(super) async fn read(
         let bytes = unsafe { std::slice::from_raw_parts_mut(start, bytes) };
         retry_interrupted(|| rustix::io::pread(fd.borrowed(), &mut *bytes, at))
     });
-    let (read, (_, mut buffer)) = await_holding(call, (Rc::clone(file), buffer)).await;
+    let (read, (_, mut buffer)) = await_keeping_alive(call, (Rc::clone(file), buffer)).await;
     buffer.trim_to_size(read?);
     Ok(buffer)
 }
@@ -171,7 +171,7 @@ pub(super) async fn read(
 pub(super) async fn sync(threads: &IoThreadPool, file: &Rc<DirectFile>) -> io::Result<()> {
     let fd = HeldFd::new(file);
     let call = threads.spawn(move || retry_interrupted(|| rustix::fs::fdatasync(fd.borrowed())));
-    await_holding(call, Rc::clone(file)).await.0
+    await_keeping_alive(call, Rc::clone(file)).await.0
 }
 
 /// Repeats a call that a signal interrupted before it did anything.
@@ -242,7 +242,7 @@ impl Future for EpollReadiness {
             }
             let found = poll_now(&self.socket, self.flags)?;
             if !found.is_empty() {
-                stay_awake();
+                extend_busy_polling();
                 return Poll::Ready(Ok(usize::from(found.bits())));
             }
             self.clear_readiness(cx)?;
@@ -285,10 +285,10 @@ mod tests {
     #[test]
     fn a_busy_polling_executor_serves_timers_and_threads_and_exits() {
         let result = run(Duration::from_secs(3600), async {
-            stay_awake();
+            extend_busy_polling();
             let threads = IoThreadPool::new(1);
             let (called, ()) = tokio::join!(
-                await_holding(threads.spawn(|| 7), ()),
+                await_keeping_alive(threads.spawn(|| 7), ()),
                 tokio::time::sleep(Duration::from_millis(5))
             );
             called.0

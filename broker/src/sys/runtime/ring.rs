@@ -60,7 +60,7 @@ const CANCEL_FLAG: u64 = 1 << 63;
 
 /// Files, sockets and buffers that must stay alive while the kernel uses them.
 #[derive(Debug)]
-enum OperationResources {
+enum KeptAliveForKernel {
     File { _file: Rc<DirectFile>, _buffer: Option<Rc<DmaBuffer>> },
     Vectored { _file: Rc<DirectFile>, _buffers: Vec<Rc<DmaBuffer>>, _vectors: Vec<libc::iovec> },
     Socket { _socket: Rc<AsyncSocket> },
@@ -77,13 +77,13 @@ enum OperationState {
 /// An executor's own io_uring, with its operations in flight and its poller.
 pub(crate) struct UringDriver {
     uring: RefCell<IoUring>,
-    operations: RefCell<Slab<(OperationState, Option<OperationResources>)>>,
+    operations: RefCell<Slab<(OperationState, Option<KeptAliveForKernel>)>>,
     /// Operations that are not submitted yet.
     queued: RefCell<VecDeque<squeue::Entry>>,
     /// A queued operation must be submitted in the next pass.
-    is_urgent: Cell<bool>,
+    must_submit_next_pass: Cell<bool>,
     /// Wakes the poller when it sleeps.
-    work: WakeSignal,
+    poller_wakeup: WakeSignal,
     is_asleep: Cell<bool>,
     /// Signalled for each completion while the poller sleeps.
     event_fd: OwnedFd,
@@ -95,8 +95,8 @@ pub(crate) struct UringDriver {
     next_timer: Cell<Option<Instant>>,
     /// The queue of low-priority tasks.
     low_priority: TaskQueueHandle,
-    /// How long the executor may block in this ring. `None` until [`UringDriver::set_linger`] is called.
-    linger: Cell<Option<Duration>>,
+    /// How long the executor may block in this ring. `None` until [`UringDriver::set_max_blocking_wait`] is called.
+    max_blocking_wait: Cell<Option<Duration>>,
     has_finished: Cell<bool>,
     tasks: Rc<TaskGroup>,
 }
@@ -124,8 +124,8 @@ impl UringDriver {
             uring: RefCell::new(uring),
             operations: RefCell::default(),
             queued: RefCell::default(),
-            is_urgent: Cell::new(false),
-            work: WakeSignal::default(),
+            must_submit_next_pass: Cell::new(false),
+            poller_wakeup: WakeSignal::default(),
             is_asleep: Cell::new(false),
             event_fd,
             passes: Cell::new(0),
@@ -133,7 +133,7 @@ impl UringDriver {
             external_ops: Cell::new(0),
             next_timer: Cell::new(None),
             low_priority,
-            linger: Cell::new(None),
+            max_blocking_wait: Cell::new(None),
             has_finished: Cell::new(false),
             tasks: Rc::new(TaskGroup::new(TaskSpawner::Glommio { low_priority })),
         });
@@ -153,7 +153,7 @@ impl UringDriver {
         let bytes = buffer.len() as u32;
         let entry =
             opcode::Write::new(types::Fd(file.as_fd().as_raw_fd()), start, bytes).offset(at);
-        self.begin_urgent(entry.build(), file, Some(buffer)).await
+        self.begin_urgent_file_operation(entry.build(), file, Some(buffer)).await
     }
 
     /// Writes several buffers contiguously. Returns the number of bytes written.
@@ -170,8 +170,8 @@ impl UringDriver {
         let vectors: Vec<_> = buffers.iter().map(vector).collect();
         let fd = types::Fd(file.as_fd().as_raw_fd());
         let entry = opcode::Writev::new(fd, vectors.as_ptr(), vectors.len() as u32).offset(at);
-        self.is_urgent.set(true);
-        let resources = OperationResources::Vectored {
+        self.must_submit_next_pass.set(true);
+        let resources = KeptAliveForKernel::Vectored {
             _file: Rc::clone(file),
             _buffers: buffers,
             _vectors: vectors,
@@ -190,7 +190,8 @@ impl UringDriver {
         let bytes = buffer.len() as u32;
         let entry = opcode::Read::new(types::Fd(file.as_fd().as_raw_fd()), start, bytes).offset(at);
         let buffer = Rc::new(buffer);
-        let read = self.begin_urgent(entry.build(), file, Some(Rc::clone(&buffer))).await?;
+        let read =
+            self.begin_urgent_file_operation(entry.build(), file, Some(Rc::clone(&buffer))).await?;
         let mut buffer = Rc::into_inner(buffer).expect("the operation has ended");
         buffer.trim_to_size(read);
         Ok(buffer)
@@ -200,7 +201,7 @@ impl UringDriver {
     pub(crate) async fn sync(self: &Rc<Self>, file: &Rc<DirectFile>) -> io::Result<()> {
         let entry = opcode::Fsync::new(types::Fd(file.as_fd().as_raw_fd()));
         let entry = entry.flags(types::FsyncFlags::DATASYNC).build();
-        self.begin_urgent(entry, file, None).await.map(drop)
+        self.begin_urgent_file_operation(entry, file, None).await.map(drop)
     }
 
     /// Waits until a socket is ready for one of `flags`, or broken.
@@ -211,7 +212,7 @@ impl UringDriver {
     ) -> UringOperation {
         let fd = types::Fd(socket.as_fd().as_raw_fd());
         let entry = opcode::PollAdd::new(fd, u32::from(flags.bits())).build();
-        self.begin(entry, OperationResources::Socket { _socket: Rc::clone(socket) })
+        self.begin(entry, KeptAliveForKernel::Socket { _socket: Rc::clone(socket) })
     }
 
     /// Waits for the poller's next pass, in which earlier operations are submitted and the tasks of
@@ -228,10 +229,10 @@ impl UringDriver {
     }
 
     /// Lets the executor block in this ring for up to `max_wait` before it goes to sleep.
-    pub(super) fn set_linger(&self, max_wait: Duration) {
+    pub(super) fn set_max_blocking_wait(&self, max_wait: Duration) {
         // This needs Linux 5.11.
         if self.uring.borrow().params().is_feature_ext_arg() {
-            self.linger.set(Some(max_wait));
+            self.max_blocking_wait.set(Some(max_wait));
         }
     }
 
@@ -251,27 +252,27 @@ impl UringDriver {
     /// Ends the poller. Nothing may wait for an operation any more.
     pub(crate) async fn shut_down(&self) {
         self.has_finished.set(true);
-        self.work.set();
+        self.poller_wakeup.set();
         if let Err(error) = rustix::io::write(&self.event_fd, &1u64.to_ne_bytes()) {
             tracing::warn!("cannot end the ring: {error}");
         }
         self.tasks.join_all().await;
     }
 
-    fn begin_urgent(
+    fn begin_urgent_file_operation(
         self: &Rc<Self>,
         entry: squeue::Entry,
         file: &Rc<DirectFile>,
         buffer: Option<Rc<DmaBuffer>>,
     ) -> UringOperation {
-        self.is_urgent.set(true);
-        self.begin(entry, OperationResources::File { _file: Rc::clone(file), _buffer: buffer })
+        self.must_submit_next_pass.set(true);
+        self.begin(entry, KeptAliveForKernel::File { _file: Rc::clone(file), _buffer: buffer })
     }
 
     fn begin(
         self: &Rc<Self>,
         entry: squeue::Entry,
-        resources: OperationResources,
+        resources: KeptAliveForKernel,
     ) -> UringOperation {
         let key =
             self.operations.borrow_mut().insert((OperationState::Running(None), Some(resources)));
@@ -286,7 +287,7 @@ impl UringDriver {
 
     fn wake(&self) {
         if self.is_asleep.get() {
-            self.work.set();
+            self.poller_wakeup.set();
         }
     }
 
@@ -354,7 +355,7 @@ impl UringDriver {
             // Too many finished operations were not collected, or memory is short. The next pass
             // tries again.
             tracing::debug!("the ring accepts nothing at the moment: {error}");
-            self.is_urgent.set(true);
+            self.must_submit_next_pass.set(true);
         }
         entered.is_ok()
     }
@@ -362,7 +363,7 @@ impl UringDriver {
     /// Collects finished operations and submits new ones, once in each round of the executor's
     /// tasks.
     async fn run_poller(self: Rc<Self>, busy_poll: Duration) {
-        self.notify_completions(false);
+        self.set_eventfd_notifications(false);
         let mut last_event = Instant::now();
         let mut last_round = Instant::now();
         let mut passes_left = SUBMIT_DELAY_PASSES;
@@ -370,7 +371,7 @@ impl UringDriver {
             let has_completions = self.reap();
             passes_left =
                 if self.queued.borrow().is_empty() { SUBMIT_DELAY_PASSES } else { passes_left - 1 };
-            if self.is_urgent.take() || passes_left == 0 {
+            if self.must_submit_next_pass.take() || passes_left == 0 {
                 self.submit();
                 passes_left = SUBMIT_DELAY_PASSES;
             }
@@ -383,14 +384,14 @@ impl UringDriver {
                 last_event = now;
             }
             let idle = now - last_event;
-            let left = self.time_until_glommio(now - last_round, now);
+            let left = self.time_until_yield_to_glommio(now - last_round, now);
             if idle > busy_poll {
-                let max_wait = self.linger.get().unwrap_or_default();
+                let max_wait = self.max_blocking_wait.get().unwrap_or_default();
                 let left = left.min(max_wait.saturating_sub(idle));
                 if left.is_zero() || self.external_ops.get() > 0 {
                     self.sleep().await;
                     last_round = Instant::now();
-                } else if self.is_only_runnable().await {
+                } else if self.yield_and_check_no_task_ran().await {
                     self.wait(left);
                 }
             } else if left.is_zero() {
@@ -403,8 +404,8 @@ impl UringDriver {
     }
 
     /// Returns how long glommio need not check, if it last did so `ago`.
-    fn time_until_glommio(&self, ago: Duration, now: Instant) -> Duration {
-        let round = match self.linger.get() {
+    fn time_until_yield_to_glommio(&self, ago: Duration, now: Instant) -> Duration {
+        let round = match self.max_blocking_wait.get() {
             Some(max_wait) if self.external_ops.get() == 0 => max_wait,
             _ => GLOMMIO_INTERVAL,
         };
@@ -413,7 +414,7 @@ impl UringDriver {
     }
 
     /// Lets every runnable task run. Returns whether there was none.
-    async fn is_only_runnable(&self) -> bool {
+    async fn yield_and_check_no_task_ran(&self) -> bool {
         // Reading the statistics resets them.
         let _ = glommio::executor().executor_stats();
         let Ok(turn) = glommio::spawn_local_into(async {}, self.low_priority) else { return false };
@@ -440,23 +441,23 @@ impl UringDriver {
     /// Sleeps until an operation ends or begins.
     async fn sleep(&self) {
         self.submit();
-        self.notify_completions(true);
+        self.set_eventfd_notifications(true);
         // Operations that ended before the kernel saw the change do not signal the eventfd.
         fence(Ordering::SeqCst);
-        if self.uring.borrow_mut().completion().is_empty() && !self.is_urgent.get() {
+        if self.uring.borrow_mut().completion().is_empty() && !self.must_submit_next_pass.get() {
             self.is_asleep.set(true);
-            self.work.wait().await;
+            self.poller_wakeup.wait().await;
             self.is_asleep.set(false);
         } else {
             glommio::executor().yield_task_queue_now().await;
         }
-        self.notify_completions(false);
+        self.set_eventfd_notifications(false);
     }
 
     /// Enables or disables eventfd notifications of completions.
-    fn notify_completions(&self, rings: bool) {
+    fn set_eventfd_notifications(&self, is_enabled: bool) {
         let mut uring = self.uring.borrow_mut();
-        match rings {
+        match is_enabled {
             true => uring.completion().enable_eventfd(),
             false => uring.completion().disable_eventfd(),
         }
@@ -469,7 +470,7 @@ impl UringDriver {
         while !self.has_finished.get() {
             let read = event_fd.read_at(0, size_of::<u64>()).await;
             read.expect("an eventfd can be read");
-            self.work.set();
+            self.poller_wakeup.set();
         }
         let _ = event_fd.close().await;
     }
@@ -527,7 +528,7 @@ impl Drop for UringOperation {
             return;
         }
         // A socket poll must be cancelled, because it may never end.
-        let needs_cancel = matches!(resources, Some(OperationResources::Socket { .. }));
+        let needs_cancel = matches!(resources, Some(KeptAliveForKernel::Socket { .. }));
         *state = OperationState::Abandoned(1 + u8::from(needs_cancel));
         drop(operations);
         if needs_cancel {
@@ -624,7 +625,7 @@ mod tests {
     #[test]
     fn an_executor_that_waits_in_the_ring_holds_nothing_up() {
         on_ring(Duration::ZERO, async |ring| {
-            ring.set_linger(Duration::from_secs(3600));
+            ring.set_max_blocking_wait(Duration::from_secs(3600));
             // Tasks that wake each other in both queues.
             let here = Rc::new(WakeSignal::default());
             let there = Rc::new(WakeSignal::default());

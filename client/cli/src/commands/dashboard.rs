@@ -44,7 +44,7 @@ pub(super) fn run(args: &DashboardArgs, global: &GlobalOptions) -> Result<(), Co
             search_time: args.search_time,
         },
         base_path: args.base_path.clone(),
-        hosts: args.hosts.clone(),
+        allowed_hosts: args.hosts.clone(),
         lag_threshold: args.late_after,
         command: program::absolute_command() + &flags,
     };
@@ -68,5 +68,5 @@ fn dashboard_login(global: &GlobalOptions) -> Result<Option<LoginCredentials>, C
     let global = GlobalOptions { user: global.user.clone().or(env_user), ..global.clone() };
     let login = password::credentials(&global)?;
     let file = password::rereadable_file(&global);
-    Ok(login.map(|(name, password)| LoginCredentials { name, password, file }))
+    Ok(login.map(|(name, password)| LoginCredentials { name, password, password_file: file }))
 }

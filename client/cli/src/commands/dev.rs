@@ -7,7 +7,9 @@ use ringmq::NameServers;
 use ringmq_args::{DevClusterArgs, FlushArg, GlobalOptions};
 use ringmq_commands::block_on_command;
 use ringmq_quickstart::servers::flatten_join_result;
-use ringmq_quickstart::servers::{EmbeddedServers, NAMESRV_FAILED, ServerSettings, local_address};
+use ringmq_quickstart::servers::{
+    EmbeddedServerSettings, EmbeddedServers, NAMESRV_FAILED, loopback_if_unspecified,
+};
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::interrupt::InterruptListener;
 use ringmq_terminal::output::{self, OutputFormat};
@@ -38,8 +40,8 @@ pub(super) fn run(args: &DevClusterArgs, global: &GlobalOptions) -> Result<(), C
         return dev_replica_set::run(args, &data, global);
     }
     dev_replica_set::reject_replica_set_data(&data)?;
-    let settings = ServerSettings {
-        data: data.clone(),
+    let settings = EmbeddedServerSettings {
+        data_dir: data.clone(),
         listen: args.listen,
         insecure: args.insecure,
         advertise: args.advertise.clone(),
@@ -49,14 +51,14 @@ pub(super) fn run(args: &DevClusterArgs, global: &GlobalOptions) -> Result<(), C
         shards: args.shards,
         runtime: args.runtime,
         flush_sync: args.flush == FlushArg::Sync,
-        grows_cache: true,
+        tail_cache_may_grow: true,
     };
     block_on_command(async {
         // Installs the signal handler before anything starts, so that an interrupt during recovery
         // ends cleanly too.
         let mut interrupt = InterruptListener::listen()?;
         let started = tokio::task::spawn_blocking(move || EmbeddedServers::start(&settings));
-        let servers = flatten_join_result(started.await).map_err(with_dev_flags)?;
+        let servers = flatten_join_result(started.await).map_err(reword_error_with_dev_flags)?;
         let gateway = start_gateway(args, servers.namesrv_address()).await;
         let dashboard = start_dashboard(args, servers.namesrv_address()).await;
         let printed = output::print(&if global.output == OutputFormat::Json {
@@ -170,7 +172,7 @@ pub(super) async fn start_dashboard(
         insecure: args.insecure,
         // On loopback, only local users can reach the dashboard.
         writable: args.listen.is_loopback(),
-        command: command_prefix(namesrv),
+        command: suggested_command_prefix(namesrv),
         ..ringmq_dashboard::DashboardConfig::default()
     };
     let started = ringmq_dashboard::start(config).await;
@@ -183,20 +185,21 @@ pub(super) async fn start_dashboard(
 /// The line of the startup banner with the dashboard's address.
 pub(super) fn dashboard_line(dashboard: Option<&ringmq_dashboard::DashboardServer>) -> String {
     dashboard.map_or_else(String::new, |dashboard| {
-        format!("  dashboard    http://{}/\n", local_address(dashboard.address()))
+        format!("  dashboard    http://{}/\n", loopback_if_unspecified(dashboard.address()))
     })
 }
 
 /// The line of the startup banner with the HTTP API's address.
 pub(super) fn http_api_line(gateway: Option<&ringmq_gateway::RunningGateway>) -> String {
     let address = gateway.and_then(ringmq_gateway::RunningGateway::http_api_address);
-    address
-        .map_or_else(String::new, |at| format!("  HTTP API     http://{}/v1\n", local_address(at)))
+    address.map_or_else(String::new, |at| {
+        format!("  HTTP API     http://{}/v1\n", loopback_if_unspecified(at))
+    })
 }
 
 /// Rewrites a server's error to name the flags of `dev` instead of those of the server's own
 /// program.
-fn with_dev_flags(mut failure: CommandError) -> CommandError {
+fn reword_error_with_dev_flags(mut failure: CommandError) -> CommandError {
     let is_namesrv = failure.message.starts_with(NAMESRV_FAILED);
     let port = if is_namesrv { "--namesrv-port" } else { "--http-port" };
     failure.message = failure
@@ -213,7 +216,7 @@ fn with_dev_flags(mut failure: CommandError) -> CommandError {
 
 /// The prefix of suggested commands. It includes `--namesrv` only if the address is not the
 /// default.
-pub(super) fn command_prefix(namesrv: SocketAddr) -> String {
+pub(super) fn suggested_command_prefix(namesrv: SocketAddr) -> String {
     let is_default =
         namesrv.port() == NAMESRV_PORT_DEFAULT && matches!(NameServers::configured(), Ok(None));
     let flag = if is_default { String::new() } else { format!(" --namesrv {namesrv}") };
@@ -231,11 +234,11 @@ pub(super) fn addresses_json(
         "schema": output::SCHEMA,
         "namesrv": namesrv,
         "brokers": brokers,
-        "grpc": gateway.and_then(ringmq_gateway::RunningGateway::grpc_address).map(local_address),
-        "mqtt": gateway.and_then(ringmq_gateway::RunningGateway::mqtt_address).map(local_address),
-        "amqp": gateway.and_then(ringmq_gateway::RunningGateway::amqp_address).map(local_address),
-        "http_api": gateway.and_then(ringmq_gateway::RunningGateway::http_api_address).map(local_address),
-        "dashboard": dashboard.map(|dashboard| local_address(dashboard.address())),
+        "grpc": gateway.and_then(ringmq_gateway::RunningGateway::grpc_address).map(loopback_if_unspecified),
+        "mqtt": gateway.and_then(ringmq_gateway::RunningGateway::mqtt_address).map(loopback_if_unspecified),
+        "amqp": gateway.and_then(ringmq_gateway::RunningGateway::amqp_address).map(loopback_if_unspecified),
+        "http_api": gateway.and_then(ringmq_gateway::RunningGateway::http_api_address).map(loopback_if_unspecified),
+        "dashboard": dashboard.map(|dashboard| loopback_if_unspecified(dashboard.address())),
     });
     format!("{document}\n")
 }
@@ -248,7 +251,7 @@ fn startup_banner(
 ) -> String {
     let dashboard = dashboard_line(dashboard);
     let namesrv = servers.namesrv_address();
-    let ringmq = command_prefix(namesrv);
+    let ringmq = suggested_command_prefix(namesrv);
     let metrics = servers.http_address().map_or_else(String::new, |http| {
         format!("  metrics      http://{http}/metrics, health http://{http}/readyz\n")
     });

@@ -163,7 +163,7 @@ fn start(
         ..NamesrvConfig::default()
     })
     .context(NAMESRV_FAILED)?;
-    let address = ringmq_quickstart::servers::local_address(namesrv.address());
+    let address = ringmq_quickstart::servers::loopback_if_unspecified(namesrv.address());
     let process = |broker_id: u16| {
         let mut arguments = broker_arguments(args, data, broker_id, address);
         let port =
@@ -189,7 +189,7 @@ pub(super) fn run(
     block_on_command(async {
         let mut interrupt = InterruptListener::listen()?;
         let (namesrv, mut processes) = flatten_join_result(Ok(start(args, data)))?;
-        let address = ringmq_quickstart::servers::local_address(namesrv.address());
+        let address = ringmq_quickstart::servers::loopback_if_unspecified(namesrv.address());
         wait_for_in_sync_replicas(&processes, address).await;
         let gateway = dev::start_gateway(args, address).await;
         let dashboard = dev::start_dashboard(args, address).await;
@@ -246,7 +246,7 @@ fn startup_banner(
     gateway: Option<&ringmq_gateway::RunningGateway>,
     dashboard: Option<&ringmq_dashboard::DashboardServer>,
 ) -> String {
-    let ringmq = dev::command_prefix(namesrv);
+    let ringmq = dev::suggested_command_prefix(namesrv);
     let brokers = processes.iter().map(|process| {
         let role = if process.broker_id == 0 { "" } else { "replicates the master" };
         let line = format!(

@@ -39,16 +39,16 @@ fn check_this_host(
 
 /// Runs the command.
 pub(crate) fn run(arguments: CliArgs) -> Result<(), CommandError> {
-    let global = contexts::apply(&arguments.noun, arguments.global)?;
+    let global = contexts::fill_options_from_context(&arguments.noun, arguments.global)?;
     match arguments.noun {
         #[cfg(target_os = "linux")]
         TopLevelCommand::Dev(args) => dev::run(&args, &global),
         #[cfg(target_os = "linux")]
-        TopLevelCommand::Broker(_) => Err(server::misplaced_options("broker")),
+        TopLevelCommand::Broker(_) => Err(server::misplaced_options_error("broker")),
         #[cfg(target_os = "linux")]
-        TopLevelCommand::Namesrv(_) => Err(server::misplaced_options("namesrv")),
+        TopLevelCommand::Namesrv(_) => Err(server::misplaced_options_error("namesrv")),
         #[cfg(target_os = "linux")]
-        TopLevelCommand::Gateway(_) => Err(server::misplaced_options("gateway")),
+        TopLevelCommand::Gateway(_) => Err(server::misplaced_options_error("gateway")),
         #[cfg(target_os = "linux")]
         TopLevelCommand::Quickstart(args) => {
             ringmq_quickstart::run(&args, global.quiet)?;

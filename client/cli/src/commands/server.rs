@@ -41,7 +41,7 @@ fn run_dev_broker(arguments: Vec<OsString>) -> ExitCode {
 }
 
 /// The failure when global options precede a server's verb: the server would not see them.
-pub(super) fn misplaced_options(verb: &str) -> CommandError {
+pub(super) fn misplaced_options_error(verb: &str) -> CommandError {
     let message = format!("`{verb}` takes none of the global options");
     let advice = format!("put its flags after `{verb}`; `ringmq {verb} --help` lists them");
     CommandError::usage(message, advice)

@@ -3,7 +3,7 @@
 use clap::{Arg, Command, CommandFactory as _};
 use ringmq_args::CliArgs;
 
-use super::{check_page, to_markdown_line};
+use super::{assert_page_is_up_to_date, to_markdown_line};
 
 fn argument_row(argument: &Arg) -> String {
     let takes_value = argument.get_action().takes_values();
@@ -79,5 +79,5 @@ fn the_page_lists_every_command() {
         let command = if noun.get_name() == "bench" { &bench } else { noun };
         append_sections(command, &ringmq, &format!("ringmq {}", noun.get_name()), &mut page);
     }
-    check_page("cli.md", &page);
+    assert_page_is_up_to_date("cli.md", &page);
 }

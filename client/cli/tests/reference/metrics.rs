@@ -12,7 +12,7 @@ fn broker_metric_rows() -> String {
     let rows = METRICS.iter().map(|metric| {
         let kind = match metric.kind {
             MetricKind::Counter => "counter",
-            MetricKind::Gauge | MetricKind::Build => "gauge",
+            MetricKind::Gauge | MetricKind::BuildInfo => "gauge",
             MetricKind::Histogram => "histogram",
         };
         format!("| `{}` | {kind} | {} |\n", metric.name, metric.help)
@@ -65,7 +65,7 @@ fn the_page_lists_every_metric() {
     let brokers = broker_metric_rows();
     let names = namesrv_metric_rows();
     let gateways = gateway_metric_rows();
-    super::check_page(
+    super::assert_page_is_up_to_date(
         "metrics.md",
         &format!(
             "## Brokers\n{TABLE_HEADER}{brokers}\n## Name servers\n{TABLE_HEADER}{names}\n## Gateways\n{TABLE_HEADER}{gateways}"

@@ -10,7 +10,7 @@ mod settings;
 
 /// Compares a page with `generated`, from its first heading on. The text above that heading is not
 /// generated.
-fn check_page(page: &str, generated: &str) {
+fn assert_page_is_up_to_date(page: &str, generated: &str) {
     let path = format!("{}/../../docs/reference/{page}", env!("CARGO_MANIFEST_DIR"));
     let written = std::fs::read_to_string(&path).unwrap();
     let heading = generated.split_inclusive('\n').next().unwrap();

@@ -2,7 +2,7 @@
 
 use ringmq_service::settings::ServerSettings;
 
-use super::{check_page, to_markdown_line};
+use super::{assert_page_is_up_to_date, to_markdown_line};
 
 fn settings_section<C: ServerSettings>(heading: &str) -> String {
     let mut text = format!(
@@ -32,5 +32,5 @@ fn the_page_lists_every_setting() {
         settings_section::<ringmq_namesrv::NamesrvConfig>("Name server"),
         settings_section::<ringmq_gateway::Config>("Gateway"),
     ];
-    check_page("settings.md", &sections.join("\n"));
+    assert_page_is_up_to_date("settings.md", &sections.join("\n"));
 }

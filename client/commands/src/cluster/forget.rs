@@ -16,7 +16,7 @@ use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::count;
 
 use super::super::fixed_topics;
-use super::broker_failure;
+use super::with_unknown_broker_advice;
 
 /// Number of routes that are queried at a time.
 const CONCURRENT_QUERIES: usize = 16;
@@ -29,13 +29,14 @@ pub(super) async fn forget_replica(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let roster = BrokerRoster::fetch(admin).await?;
-    let is_offline = roster.offline.iter().any(|it| it.set == set && it.number == Some(number));
+    let is_offline =
+        roster.offline.iter().any(|it| it.replica_set == set && it.slave_number == Some(number));
     if is_offline && roster.master(set).is_none() {
         let risk =
             format!("{set} has no master, so replica {number} may have the only copy of messages");
         warn_and_confirm(&risk, &format!("forgets replica {number} of {set}"), global)?;
     }
-    admin.forget_replica(set, number).await.map_err(broker_failure)?;
+    admin.forget_replica(set, number).await.map_err(with_unknown_broker_advice)?;
     if !global.quiet {
         eprintln!("replica {number} of {set} is forgotten until it connects again");
     }
@@ -50,7 +51,7 @@ pub(super) async fn forget_replica_set(
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let gateway_topics = table_locations::topics_on(admin, broker).await;
+    let gateway_topics = table_locations::compacted_topics_on(admin, broker).await;
     if !gateway_topics.is_empty() && !force {
         let message = format!("{broker} has the gateways' state: {}", gateway_topics.join(", "));
         let advice = "start it again, or move its data directory to another host; with --force, \
@@ -59,12 +60,12 @@ pub(super) async fn forget_replica_set(
     }
     let lost =
         if delete_topics { fixed_topics::topics_only_on(admin, broker).await } else { Vec::new() };
-    let risk = describe_risk(broker, admin).await?;
+    let risk = describe_data_at_risk(broker, admin).await?;
     if !lost.is_empty() {
         risk.iter().for_each(|risk| eprintln!("warning: {risk}"));
         let topics = fixed_topics::format_names(&lost);
         let effect = format!("permanently deletes {topics}, also on {broker} if it returns");
-        confirm::destructive(&effect, global.yes)?;
+        confirm::require_confirmation(&effect, global.yes)?;
     } else if let Some(risk) = risk {
         warn_and_confirm(&risk, &format!("makes clients continue without {broker}"), global)?;
     }
@@ -74,8 +75,10 @@ pub(super) async fn forget_replica_set(
         if !lost.is_empty() {
             eprintln!("deleted {}", fixed_topics::format_names(&lost));
         }
-        if let Some(topics) =
-            fixed_topics::OrderedTopicSurvey::collect(admin).await.missing.get(broker)
+        if let Some(topics) = fixed_topics::OrderedTopicSurvey::collect(admin)
+            .await
+            .topics_by_missing_broker
+            .get(broker)
         {
             let topics = fixed_topics::format_names(topics);
             let advice = fixed_topics::missing_broker_advice(broker);
@@ -89,29 +92,29 @@ pub(super) async fn forget_replica_set(
 /// `--yes`, and a restart of the broker undoes it.
 fn warn_and_confirm(risk: &str, effect: &str, global: &GlobalOptions) -> Result<(), CommandError> {
     eprintln!("warning: {risk}");
-    confirm::if_interactive(effect, global.yes)
+    confirm::confirm_if_interactive(effect, global.yes)
 }
 
-/// Forgets the broker, abandons the gateways' topics on it, and deletes the topics in `lost`.
+/// Forgets the broker, abandons the gateways' topics on it, and deletes the topics in `topics_to_delete`.
 async fn forget_and_clean_up(
     broker: &str,
     gateway_topics: &[&str],
-    lost: &[String],
+    topics_to_delete: &[String],
     admin: &Admin,
 ) -> Result<(), CommandError> {
-    let is_remembered = !gateway_topics.is_empty() || !lost.is_empty();
+    let is_remembered = !gateway_topics.is_empty() || !topics_to_delete.is_empty();
     match admin.forget_broker(broker).await {
         // Name servers expire offline brokers by themselves, but gateways and fixed layouts still
         // refer to them.
         Err(error) if error.kind() == ErrorKind::NotFound && is_remembered => {}
-        forgotten => forgotten.map_err(broker_failure)?,
+        forgotten => forgotten.map_err(with_unknown_broker_advice)?,
     }
     // Without a master nothing can be changed, and a broker that takes this name has no such topics.
     if !gateway_topics.is_empty() && admin.brokers().await?.iter().any(|other| other.broker_id == 0)
     {
-        table_locations::abandon_topics(admin, gateway_topics).await?;
+        table_locations::delete_topic_locations(admin, gateway_topics).await?;
     }
-    for topic in lost {
+    for topic in topics_to_delete {
         admin.delete_topic(topic).await?;
     }
     Ok(())
@@ -119,12 +122,13 @@ async fn forget_and_clean_up(
 
 /// Describes the data that may be left on a replica set. `None`: nothing, or the name servers will
 /// refuse to forget it.
-async fn describe_risk(set: &str, admin: &Admin) -> Result<Option<String>, CommandError> {
+async fn describe_data_at_risk(set: &str, admin: &Admin) -> Result<Option<String>, CommandError> {
     let roster = BrokerRoster::fetch(admin).await?;
     if !roster.sets_without_master().contains(set) {
         return Ok(None);
     }
-    let master = roster.offline.iter().find(|it| it.set == set && it.number.is_none());
+    let master =
+        roster.offline.iter().find(|it| it.replica_set == set && it.slave_number.is_none());
     let master =
         master.and_then(|it| it.last_registration.as_ref()).filter(|master| master.shards > 0);
     let topics = match master.map(|master| master.topics) {
@@ -136,7 +140,7 @@ async fn describe_risk(set: &str, admin: &Admin) -> Result<Option<String>, Comma
         "{set} {topics}, and cannot say what is left of them while it is offline. Its unconsumed \
          and delayed messages are not delivered unless it returns"
     );
-    let (compacted, nowhere_else) = topics_at_risk(set, &roster, admin).await;
+    let (compacted, nowhere_else) = compacted_and_sole_copy_topics(set, &roster, admin).await;
     if !compacted.is_empty() {
         risk += &format!(
             ". Compacted topics lose its keys: {}",
@@ -157,7 +161,7 @@ async fn describe_risk(set: &str, admin: &Admin) -> Result<Option<String>, Comma
 
 /// The compacted topics with queues on an offline replica set, and the topics that no online master
 /// has. Topics of brokers that do not respond count as the latter.
-async fn topics_at_risk(
+async fn compacted_and_sole_copy_topics(
     set: &str,
     roster: &BrokerRoster,
     admin: &Admin,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ringmq::{Admin, MovePlan, PlannedMove, Queue, QueueMove};
-use ringmq_args::{GlobalOptions, MoveOptions};
+use ringmq_args::{GlobalOptions, QueueMoveOptions};
 use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{self, CommandError};
@@ -86,7 +86,7 @@ impl PlannedMoveRow {
 
 pub(super) async fn rebalance(
     topics: &[String],
-    options: &MoveOptions,
+    options: &QueueMoveOptions,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
@@ -119,7 +119,7 @@ pub(super) async fn rebalance(
 pub(super) async fn retire(
     broker: &str,
     to: &[String],
-    options: &MoveOptions,
+    options: &QueueMoveOptions,
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
@@ -157,7 +157,10 @@ pub(super) async fn retire(
         }
         if !plan.fixes.is_empty() {
             print_brokers(&plan, global);
-            confirm::destructive(&format!("also {}", describe_topic_fixes(&plan)), global.yes)?;
+            confirm::require_confirmation(
+                &format!("also {}", describe_topics_becoming_fixed(&plan)),
+                global.yes,
+            )?;
         }
         with_retries(global, async || admin.begin_moves(&plan).await).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -170,7 +173,7 @@ pub(super) async fn retire(
     Ok(())
 }
 
-pub(super) async fn list(
+pub(super) async fn list_or_cancel_moves(
     topic: Option<&str>,
     cancel: bool,
     admin: &Admin,
@@ -222,7 +225,7 @@ fn print_status(global: &GlobalOptions, text: &str) {
 /// Shows a plan, and fails unless it is feasible and confirmed.
 fn show_and_confirm(
     plan: &mut MovePlan,
-    options: &MoveOptions,
+    options: &QueueMoveOptions,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let row = |it: &PlannedMove| PlannedMoveRow::new(&it.queue, &it.from, &it.to, it.bytes);
@@ -245,7 +248,7 @@ fn show_and_confirm(
     let size = bytes(rows.iter().map(|it| it.bytes).sum());
     let mut effect = format!("moves {} with {size}", count(rows.len() as u64, "queue"));
     if !plan.fixes.is_empty() {
-        effect += &format!(", and {}", describe_topic_fixes(plan));
+        effect += &format!(", and {}", describe_topics_becoming_fixed(plan));
         print_brokers(plan, global);
     }
     if !rows.is_empty() {
@@ -254,8 +257,8 @@ fn show_and_confirm(
     match options.dry_run {
         _ if rows.is_empty() => print_status(global, "no more queues have to move"),
         true => print_status(global, &format!("the plan {effect}; nothing was changed")),
-        false if plan.fixes.is_empty() => confirm::if_interactive(&effect, global.yes)?,
-        false => confirm::destructive(&effect, global.yes)?,
+        false if plan.fixes.is_empty() => confirm::confirm_if_interactive(&effect, global.yes)?,
+        false => confirm::require_confirmation(&effect, global.yes)?,
     }
     Ok(())
 }
@@ -266,14 +269,14 @@ fn print_brokers(plan: &MovePlan, global: &GlobalOptions) {
     print_status(global, &format!("the cluster has the brokers {brokers}; {advice}"));
 }
 
-fn describe_topic_fixes(plan: &MovePlan) -> String {
+fn describe_topics_becoming_fixed(plan: &MovePlan) -> String {
     format!(
         "fixes the number of queues of {}, which only `topic grow` raises",
         fixed_topics::format_names(&plan.fixes)
     )
 }
 
-fn check_obstacles(plan: &mut MovePlan, options: &MoveOptions) -> Result<(), CommandError> {
+fn check_obstacles(plan: &mut MovePlan, options: &QueueMoveOptions) -> Result<(), CommandError> {
     plan.accepts_loss = options.accept_loss;
     plan.obstacles.retain(|it| !(options.force && it.can_be_forced));
     plan.obstacles.retain(|it| !(options.accept_loss && it.is_loss));

@@ -25,7 +25,7 @@ pub(super) struct EndOffsetTracker {
     group: Option<String>,
     timeout: Duration,
     /// Queues that are not done, with their end offsets.
-    remaining: BTreeMap<Queue, u64>,
+    unreached_end_offsets: BTreeMap<Queue, u64>,
     /// Queues that other members owned when the group was last queried.
     owned_by_others: BTreeSet<Queue>,
     positions: BTreeMap<Queue, u64>,
@@ -55,7 +55,7 @@ impl EndOffsetTracker {
             admin,
             group,
             timeout,
-            remaining,
+            unreached_end_offsets: remaining,
             owned_by_others,
             positions,
             last_progress,
@@ -66,7 +66,7 @@ impl EndOffsetTracker {
 
     /// Whether a message was sent after the command began.
     pub(super) fn is_past_end(&self, queue: &Queue, offset: u64) -> bool {
-        self.remaining.get(queue).is_none_or(|end| offset >= *end)
+        self.unreached_end_offsets.get(queue).is_none_or(|end| offset >= *end)
     }
 
     /// Whether every queue is done.
@@ -78,14 +78,15 @@ impl EndOffsetTracker {
         }
         let positions = &self.positions;
         let elsewhere = &self.owned_by_others;
-        self.remaining.retain(|queue, end| positions.get(queue).is_none_or(|at| at < end));
+        self.unreached_end_offsets
+            .retain(|queue, end| positions.get(queue).is_none_or(|at| at < end));
         let is_elsewhere = |queue| elsewhere.contains(queue) && !positions.contains_key(queue);
-        self.remaining.keys().all(is_elsewhere)
+        self.unreached_end_offsets.keys().all(is_elsewhere)
     }
 
     /// Number of queues that were left to other members.
-    pub(super) fn unread_queue_count(&self) -> usize {
-        self.remaining.len()
+    pub(super) fn unfinished_queue_count(&self) -> usize {
+        self.unreached_end_offsets.len()
     }
 
     /// After an empty poll, queries the brokers for what is left. Fails if they are offline, or
@@ -99,26 +100,26 @@ impl EndOffsetTracker {
             Ok(()) => self.last_response = Instant::now(),
             Err(error) if !error.is_retryable() => return Err(error.into()),
             Err(error) if self.last_response.max(self.last_progress).elapsed() >= self.timeout => {
-                return Err(self.incomplete_failure(printed, &error.to_string()));
+                return Err(self.incomplete_read_error(printed, &error.to_string()));
             }
             Err(error) => tracing::info!(%error, "still waiting for the brokers"),
         }
         let stall_timeout = (self.timeout * 3).max(STALL_TIMEOUT_MIN);
         if self.last_progress.elapsed() >= stall_timeout {
             let text = format!("no message arrived for {}", age(stall_timeout));
-            return Err(self.incomplete_failure(printed, &text));
+            return Err(self.incomplete_read_error(printed, &text));
         }
         Ok(())
     }
 
     async fn query_remaining(&mut self, consumer: &mut PullConsumer) -> Result<(), Error> {
         for (queue, position) in consumer.positions() {
-            if self.remaining.get(&queue).is_some_and(|end| position < *end) {
+            if self.unreached_end_offsets.get(&queue).is_some_and(|end| position < *end) {
                 self.skip_filtered(consumer, queue, position).await?;
             }
         }
         let assigned = &self.positions;
-        if self.remaining.keys().any(|queue| !assigned.contains_key(queue)) {
+        if self.unreached_end_offsets.keys().any(|queue| !assigned.contains_key(queue)) {
             self.refresh_other_owners(consumer).await?;
         }
         Ok(())
@@ -148,7 +149,7 @@ impl EndOffsetTracker {
             }
         } else if self.admin.find_offset(&queue, SeekTo::Last).await? <= position {
             // The topic was deleted and created again, or the broker has older data.
-            self.remaining.remove(&queue);
+            self.unreached_end_offsets.remove(&queue);
         }
         Ok(())
     }
@@ -166,18 +167,18 @@ impl EndOffsetTracker {
         Ok(())
     }
 
-    fn incomplete_failure(&self, printed: u64, reason: &str) -> CommandError {
+    fn incomplete_read_error(&self, printed: u64, reason: &str) -> CommandError {
         let at = |queue: &Queue| match self.positions.get(queue) {
             Some(at) => format!("is read up to {at}"),
             None => "is not read".to_owned(),
         };
-        let named = self.remaining.iter().take(QUEUES_SHOWN_MAX);
+        let named = self.unreached_end_offsets.iter().take(QUEUES_SHOWN_MAX);
         let mut left: Vec<String> =
             named.map(|(queue, end)| format!("{queue} {} of {end}", at(queue))).collect();
-        if self.remaining.len() > QUEUES_SHOWN_MAX {
+        if self.unreached_end_offsets.len() > QUEUES_SHOWN_MAX {
             left.push(format!(
                 "and {} more",
-                count((self.remaining.len() - QUEUES_SHOWN_MAX) as u64, "queue")
+                count((self.unreached_end_offsets.len() - QUEUES_SHOWN_MAX) as u64, "queue")
             ));
         }
         CommandError {

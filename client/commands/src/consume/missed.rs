@@ -18,7 +18,7 @@ pub(in super::super) struct MissedMessageLog(Arc<Mutex<MissedMessageTotals>>);
 #[derive(Default)]
 struct MissedMessageTotals {
     /// The last range, which is not printed yet because the next one may adjoin it.
-    last: Option<Missed>,
+    unprinted_range: Option<Missed>,
     expired: u64,
     lost: u64,
     corrupt: u64,
@@ -28,7 +28,7 @@ struct MissedMessageTotals {
 impl MissedMessageLog {
     pub(in super::super) fn add(&self, missed: &Missed) {
         let mut state = self.0.lock().expect("nothing panics with it locked");
-        match &mut state.last {
+        match &mut state.unprinted_range {
             Some(last)
                 if (&last.queue, last.cause, last.offsets.end)
                     == (&missed.queue, missed.cause, missed.offsets.start) =>
@@ -37,7 +37,7 @@ impl MissedMessageLog {
             }
             _ => {
                 state.print_pending();
-                state.last = Some(missed.clone());
+                state.unprinted_range = Some(missed.clone());
                 self.schedule_print();
             }
         }
@@ -89,7 +89,7 @@ impl MissedMessageLog {
 
 impl MissedMessageTotals {
     fn print_pending(&mut self) {
-        let Some(last) = self.last.take() else { return };
+        let Some(last) = self.unprinted_range.take() else { return };
         eprintln!("{last}");
         let count = last.offsets.end - last.offsets.start;
         match last.cause {

@@ -27,10 +27,10 @@ const PULL_RECORDS: u64 = 1024;
 struct ReverseQueueReader {
     queue: Queue,
     /// Everything from this offset on was read.
-    end: u64,
+    unread_end_offset: u64,
     /// First offset that is still stored, as far as known.
     min_offset: u64,
-    window: u64,
+    window_size: u64,
     /// Records that were read and not yet merged, in the order of the queue.
     records: VecDeque<Record>,
     corrupt_messages: u64,
@@ -72,7 +72,9 @@ async fn merge_newest(
 ) -> ringmq::Result<Vec<Record>> {
     let filling = queues.iter_mut().map(|queue| queue.fill(consumer, max));
     stream::iter(filling).buffer_unordered(CONCURRENT_READS).try_collect::<()>().await?;
-    let newest = |(index, queue): (usize, &ReverseQueueReader)| Some((queue.newest_key()?, index));
+    let newest = |(index, queue): (usize, &ReverseQueueReader)| {
+        Some((queue.newest_record_sort_key()?, index))
+    };
     let mut heads: BinaryHeap<_> = queues.iter().enumerate().filter_map(newest).collect();
     let mut found = Vec::new();
     while (found.len() as u64) < max
@@ -81,7 +83,7 @@ async fn merge_newest(
         let queue = &mut queues[index];
         found.extend(queue.records.pop_back());
         queue.fill(consumer, max - found.len() as u64).await?;
-        heads.extend(queue.newest_key().map(|key| (key, index)));
+        heads.extend(queue.newest_record_sort_key().map(|key| (key, index)));
     }
     Ok(found)
 }
@@ -92,27 +94,28 @@ impl ReverseQueueReader {
         let records = VecDeque::new();
         ReverseQueueReader {
             queue,
-            end: *end,
+            unread_end_offset: *end,
             min_offset: 0,
-            window: WINDOW_FIRST,
+            window_size: WINDOW_FIRST,
             records,
             corrupt_messages: 0,
         }
     }
 
     /// The sort key of the newest record. Within a millisecond, IDs have the order of sending.
-    fn newest_key(&self) -> Option<(SystemTime, MessageId)> {
+    fn newest_record_sort_key(&self) -> Option<(SystemTime, MessageId)> {
         self.records.back().map(|record| (record.stored_at(), record.message_id()))
     }
 
     /// Reads windows until there is a record or the start of the queue is reached. Keeps the newest
     /// `max` records.
     async fn fill(&mut self, consumer: &PullConsumer, max: u64) -> ringmq::Result<()> {
-        while max > 0 && self.records.is_empty() && self.end > self.min_offset {
-            let begin = self.end.saturating_sub(self.window).max(self.min_offset);
+        while max > 0 && self.records.is_empty() && self.unread_end_offset > self.min_offset {
+            let begin =
+                self.unread_end_offset.saturating_sub(self.window_size).max(self.min_offset);
             let mut offset = begin;
-            while offset < self.end {
-                let next = self.pull(consumer, offset).await?;
+            while offset < self.unread_end_offset {
+                let next = self.pull_and_next_offset(consumer, offset).await?;
                 let surplus = (self.records.len() as u64).saturating_sub(max);
                 self.records.drain(..surplus as usize);
                 if next <= offset {
@@ -120,14 +123,19 @@ impl ReverseQueueReader {
                 }
                 offset = next;
             }
-            (self.end, self.window) = (begin, (self.window * 2).min(WINDOW_MAX));
+            (self.unread_end_offset, self.window_size) =
+                (begin, (self.window_size * 2).min(WINDOW_MAX));
         }
         Ok(())
     }
 
     /// Reads from an offset towards `end`, and returns where to continue.
-    async fn pull(&mut self, consumer: &PullConsumer, offset: u64) -> ringmq::Result<u64> {
-        let end = self.end;
+    async fn pull_and_next_offset(
+        &mut self,
+        consumer: &PullConsumer,
+        offset: u64,
+    ) -> ringmq::Result<u64> {
+        let end = self.unread_end_offset;
         match consumer.pull(&self.queue, offset, (end - offset).min(PULL_RECORDS) as usize).await {
             Ok(pulled) => {
                 self.min_offset = pulled.min_offset;

@@ -42,9 +42,10 @@ pub(super) async fn end_offsets(
     admin: &Admin,
 ) -> Result<HashMap<Queue, u64>, CommandError> {
     let topic = shell_quote(&args.topic);
-    let mut queues =
-        offline::query_brokers(admin, global, async || admin.topic_stats(&args.topic).await)
-            .await?;
+    let mut queues = offline::query_waiting_out_silent_brokers(admin, global, async || {
+        admin.topic_stats(&args.topic).await
+    })
+    .await?;
     if queues.is_empty() {
         return Err(CommandError::not_found(
             format!("no broker has the topic {}", args.topic),
@@ -54,7 +55,7 @@ pub(super) async fn end_offsets(
     if let Err(failure) = select_queues(&mut queues, args) {
         let mut offline = OfflineBrokers::with_topic(&args.topic, admin).await?;
         args.broker.iter().for_each(|broker| offline.retain_only(broker));
-        return Err(offline.qualify_not_found(failure));
+        return Err(offline.not_found_to_unreachable(failure));
     }
     if !global.quiet && args.group.is_none() {
         warn_surprising_start(&queues, args);

@@ -24,7 +24,7 @@ use super::{locate_dead_letters, progress_bar, select_dead_letters};
 const RETRY_BATCH: usize = 32;
 
 #[derive(Serialize)]
-struct DeadLetterTally<'a> {
+struct RetryOrDiscardSummary<'a> {
     group: &'a str,
     messages: u64,
     /// Dead letters that had already been retried or discarded.
@@ -40,7 +40,7 @@ pub(super) async fn retry(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let admin = client.admin();
-    let mut outcome = DeadLetterTally::new(args);
+    let mut outcome = RetryOrDiscardSummary::new(args);
     if !args.all {
         let dead_letters =
             select_dead_letters(args, client, global, &MissedMessageLog::default()).await?;
@@ -75,7 +75,7 @@ pub(super) async fn rm(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let admin = client.admin();
-    let mut outcome = DeadLetterTally::new(args);
+    let mut outcome = RetryOrDiscardSummary::new(args);
     let mut queues: BTreeMap<Queue, Vec<Range<u64>>> = BTreeMap::new();
     let mut offline_brokers = None;
     if args.all {
@@ -99,7 +99,7 @@ pub(super) async fn rm(
         queues.values().flatten().map(|offsets| offsets.end - offsets.start).sum();
     if dead_letters > 0 {
         let effect = format!("discards {} of {}", count(dead_letters, "dead letter"), args.group);
-        confirm::destructive(&effect, global.yes)?;
+        confirm::require_confirmation(&effect, global.yes)?;
     }
     let discarding = async {
         for (queue, offsets) in &queues {
@@ -114,10 +114,16 @@ pub(super) async fn rm(
         .and(outcome.into_result(offline_brokers.as_ref()))
 }
 
-impl DeadLetterTally<'_> {
-    fn new(args: &DlqSelectionArgs) -> DeadLetterTally<'_> {
+impl RetryOrDiscardSummary<'_> {
+    fn new(args: &DlqSelectionArgs) -> RetryOrDiscardSummary<'_> {
         let group = &args.group;
-        DeadLetterTally { group, messages: 0, already_handled: 0, failed: 0, first_failure: None }
+        RetryOrDiscardSummary {
+            group,
+            messages: 0,
+            already_handled: 0,
+            failed: 0,
+            first_failure: None,
+        }
     }
 
     async fn retry_range(

@@ -14,9 +14,9 @@ const NAMES_MAX: usize = 5;
 #[derive(Debug, Default)]
 pub(crate) struct AccessControlGaps {
     /// Users who have no ACL rule and are not administrators.
-    users: Vec<String>,
+    users_without_acls: Vec<String>,
     /// Clients that are not authenticated, with their hosts.
-    clients: BTreeSet<String>,
+    unauthenticated_clients: BTreeSet<String>,
 }
 
 /// Finds the gaps. There are none if access control is on, or if no user exists.
@@ -33,8 +33,12 @@ pub(super) async fn find_gaps(admin: &Admin) -> AccessControlGaps {
     let without_permissions =
         users.into_iter().filter(|user| !user.is_administrator && user.rules.is_empty());
     AccessControlGaps {
-        users: without_permissions.map(|user| user.name).collect(),
-        clients: clients.iter().filter(|client| client.user.is_none()).map(client_label).collect(),
+        users_without_acls: without_permissions.map(|user| user.name).collect(),
+        unauthenticated_clients: clients
+            .iter()
+            .filter(|client| client.user.is_none())
+            .map(client_label)
+            .collect(),
     }
 }
 
@@ -49,17 +53,17 @@ impl AccessControlGaps {
             Finding::new(FindingKind::Access, Urgency::Note, "access control", found, advice)
         };
         let mut findings = Vec::new();
-        if !self.clients.is_empty() {
-            let number = count(self.clients.len() as u64, "client");
-            let names = first_names(&self.clients);
+        if !self.unauthenticated_clients.is_empty() {
+            let number = count(self.unauthenticated_clients.len() as u64, "client");
+            let names = first_names(&self.unauthenticated_clients);
             findings.push(note(
                 format!("it is off, and would reject {number} without valid credentials: {names}"),
                 "give them a name and password; `ringmq cluster clients -o wide` shows the user of each",
             ));
         }
-        if !self.users.is_empty() {
-            let number = count(self.users.len() as u64, "user");
-            let names = first_names(&self.users);
+        if !self.users_without_acls.is_empty() {
+            let number = count(self.users_without_acls.len() as u64, "user");
+            let names = first_names(&self.users_without_acls);
             findings.push(note(
                 format!("it is off, and {number} would have no permissions with it on: {names}"),
                 "`ringmq acl create USER --help` shows how to grant permissions",

@@ -85,7 +85,7 @@ async fn collect_findings(
         snapshot_with_lag_causes(admin),
         name_server_findings(servers, global),
         OrderedTopicSurvey::collect(admin),
-        super::trash::surviving_topics(admin),
+        super::trash::missed_deletion_findings(admin),
         access::find_gaps(admin)
     );
     let cluster = cluster?;
@@ -98,7 +98,7 @@ async fn collect_findings(
     let mut findings = name_servers?;
     findings.extend(rules::check_cluster(&cluster));
     let is_upgrading = findings.iter().any(|finding| finding.kind == FindingKind::Versions);
-    findings.extend(topics::findings(&ordered, is_upgrading));
+    findings.extend(topics::ordered_topic_findings(&ordered, is_upgrading));
     findings.extend(survivors);
     findings.extend(unready.findings());
     findings.extend(host_findings(&cluster, check_host));
@@ -109,11 +109,12 @@ async fn collect_findings(
 /// Takes a snapshot of the cluster, with the causes of lag. A group whose cause cannot be found is
 /// reported all the same.
 async fn snapshot_with_lag_causes(admin: &Admin) -> ringmq::Result<ClusterSnapshot> {
-    let mut cluster =
-        ClusterInspector::new(InspectionMode::Check).snapshot(admin, true, GROUP_LAG).await?;
+    let mut cluster = ClusterInspector::new(InspectionMode::EverythingOnce)
+        .snapshot(admin, true, GROUP_LAG)
+        .await?;
     let lagging = cluster.groups.iter_mut().filter(|group| group.oldest > GROUP_LAG);
     let explaining = lagging.take(EXPLAINED_GROUPS_MAX).map(async |group| {
-        group.cause = cause::explain(admin, &group.name, GROUP_LAG).await.ok().flatten();
+        group.cause = cause::explain_group_lag(admin, &group.name, GROUP_LAG).await.ok().flatten();
     });
     join_all(explaining).await;
     Ok(cluster)

@@ -7,9 +7,12 @@ use ringmq_inspect::text::shell_quote;
 use super::super::fixed_topics::{self, OrderedTopicSurvey};
 
 /// No topic can be fixed while the cluster `is_upgrading`.
-pub(super) fn findings(survey: &OrderedTopicSurvey, is_upgrading: bool) -> Vec<Finding> {
+pub(super) fn ordered_topic_findings(
+    survey: &OrderedTopicSurvey,
+    is_upgrading: bool,
+) -> Vec<Finding> {
     let mut found = Vec::new();
-    for (broker, topics) in &survey.missing {
+    for (broker, topics) in &survey.topics_by_missing_broker {
         let text = format!(
             "no name server knows this broker, and sends to its queues of fixed topics fail: {}",
             fixed_topics::format_names(topics)
@@ -17,7 +20,7 @@ pub(super) fn findings(survey: &OrderedTopicSurvey, is_upgrading: bool) -> Vec<F
         let advice = fixed_topics::missing_broker_advice(broker);
         found.push(Finding::new(FindingKind::BrokerOffline, Critical, broker, text, advice));
     }
-    for (topic, brokers) in &survey.conflicts {
+    for (topic, brokers) in &survey.brokers_outside_layout {
         let text = format!(
             "this fixed topic has messages outside its layout, on {}: it was created twice with \
              conflicting layouts, or fixed during a drain. They are not in order with the others",
@@ -30,7 +33,7 @@ pub(super) fn findings(survey: &OrderedTopicSurvey, is_upgrading: bool) -> Vec<F
         );
         found.push(Finding::new(FindingKind::TopicOrder, Warning, topic, text, advice));
     }
-    for (topic, brokers) in &survey.unfixed {
+    for (topic, brokers) in &survey.unfixed_topic_broker_counts {
         let urgency = if *brokers > 1 && !is_upgrading { Warning } else { Note };
         let text = "this topic is not fixed: adding, draining or losing a broker can move its \
                     message groups and keys to other queues, and break their order";

@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use ringmq_args::FunctionSource;
+use ringmq_args::FunctionCodeAndInputArgs;
 use ringmq_terminal::failure::CommandError;
 
 const WASM_TARGET: &str = "wasm32-unknown-unknown";
@@ -14,7 +14,7 @@ const WASM_TARGET: &str = "wasm32-unknown-unknown";
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// The given path, or else the directory with the function's name, which may be the current one.
-pub(super) fn locate_source(source: &FunctionSource) -> Result<PathBuf, CommandError> {
+pub(super) fn locate_source(source: &FunctionCodeAndInputArgs) -> Result<PathBuf, CommandError> {
     let name = &source.name;
     let is_here = || std::env::current_dir().is_ok_and(|here| here.ends_with(name));
     match &source.path {

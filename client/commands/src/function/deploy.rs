@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use ringmq::{Admin, ErrorKind};
-use ringmq_args::{FunctionSource, GlobalOptions};
+use ringmq_args::{FunctionCodeAndInputArgs, GlobalOptions};
 use ringmq_filter::FilterExpression;
 use ringmq_function::{FunctionLimits, WasmFunction};
 use ringmq_terminal::confirm;
@@ -34,7 +34,7 @@ struct VersionComparison {
 }
 
 pub(super) async fn run(
-    source: &FunctionSource,
+    source: &FunctionCodeAndInputArgs,
     is_strict: bool,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
@@ -66,9 +66,9 @@ pub(super) async fn run(
     if changed > 0 {
         let effect = format!("changes the result for {}", count(changed, "recent message"));
         if is_strict {
-            confirm::destructive(&effect, global.yes)?;
+            confirm::require_confirmation(&effect, global.yes)?;
         } else {
-            confirm::if_interactive(&effect, global.yes)?;
+            confirm::confirm_if_interactive(&effect, global.yes)?;
             if !global.yes {
                 print_note(&format!("this {effect}; with --strict, a script needs --yes for that"));
             }
@@ -89,7 +89,7 @@ pub(super) async fn run(
 
 async fn compare_versions(
     admin: &Admin,
-    source: &FunctionSource,
+    source: &FunctionCodeAndInputArgs,
     wasm: &[u8],
 ) -> Result<Vec<VersionComparison>, CommandError> {
     let deployed = match admin.function_module(&source.name).await {
@@ -102,19 +102,26 @@ async fn compare_versions(
     let limits = FunctionLimits::default();
     // Brokers decide whether a module is valid, under their own limits.
     let [Ok(mut old), Ok(mut new)] =
-        [&deployed, wasm].map(|it| WasmFunction::new_checked(it, limits))
+        [&deployed, wasm].map(|it| WasmFunction::new_with_trial_call(it, limits))
     else {
         return Ok(Vec::new());
     };
     let mut all = Vec::new();
     for (topic, arguments) in
-        calls_to_compare(admin, source).await?.into_iter().take(COMPARISONS_MAX)
+        topics_and_args_to_compare(admin, source).await?.into_iter().take(COMPARISONS_MAX)
     {
-        let samples =
-            samples::read_topic(admin, &topic, source.last, &arguments, limits.body_bytes).await?;
+        let samples = samples::read_newest_from_topic(
+            admin,
+            &topic,
+            source.last,
+            &arguments,
+            limits.body_bytes,
+        )
+        .await?;
         let mut it = VersionComparison { topic, arguments, ..VersionComparison::default() };
         for sample in samples {
-            let [old, new] = [&mut old, &mut new].map(|version| sample.call(version).result.ok());
+            let [old, new] =
+                [&mut old, &mut new].map(|version| sample.run_function(version).result.ok());
             it.messages += 1;
             it.old_matches += u64::from(old == Some(Some(true)));
             it.new_matches += u64::from(new == Some(Some(true)));
@@ -128,9 +135,9 @@ async fn compare_versions(
 }
 
 /// Topic and arguments from the command line, or else those of connected consumers.
-async fn calls_to_compare(
+async fn topics_and_args_to_compare(
     admin: &Admin,
-    source: &FunctionSource,
+    source: &FunctionCodeAndInputArgs,
 ) -> Result<BTreeSet<(String, Vec<String>)>, CommandError> {
     if let Some(topic) = &source.topic {
         return Ok([(topic.clone(), source.arguments.clone())].into());
@@ -150,7 +157,7 @@ pub(super) async fn remove(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let admin = connect_admin(global).await?;
-    confirm::destructive(&format!("deletes the function {name}"), global.yes)?;
+    confirm::require_confirmation(&format!("deletes the function {name}"), global.yes)?;
     admin.delete_function(name, force).await.map_err(|error| {
         let advice = "with --force, its consumers wait until it is deployed again".to_owned();
         match error.kind() {

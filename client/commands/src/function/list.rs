@@ -5,7 +5,7 @@ use std::time::Duration;
 use ringmq::Function;
 use ringmq_args::GlobalOptions;
 use ringmq_args::values::format_utc;
-use ringmq_inspect::functions::{callers, describe_fault};
+use ringmq_inspect::functions::{callers_by_function, describe_fault};
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{
     self, ListColumn, OutputFormat, age_or_dash, bytes, epoch_ms, milliseconds,
@@ -68,7 +68,7 @@ pub(super) async fn list_functions(global: &GlobalOptions) -> Result<(), Command
 pub(super) async fn describe(name: &str, global: &GlobalOptions) -> Result<(), CommandError> {
     let (rows, offline) = function_rows(global).await?;
     let row = rows.iter().find(|row| row.name == name).ok_or_else(|| {
-        offline.qualify_not_found(CommandError::not_found(
+        offline.not_found_to_unreachable(CommandError::not_found(
             format!("there is no function {name}"),
             "`ringmq function ls` lists the functions",
         ))
@@ -100,9 +100,10 @@ async fn function_rows(
 ) -> Result<(Vec<FunctionRow>, OfflineBrokers), CommandError> {
     let admin = connect_admin(global).await?;
     let functions =
-        offline::query_brokers(&admin, global, async || admin.functions().await).await?;
+        offline::query_waiting_out_silent_brokers(&admin, global, async || admin.functions().await)
+            .await?;
     let clients = admin.clients().await.ok();
-    let mut callers = clients.as_deref().map(callers);
+    let mut callers = clients.as_deref().map(callers_by_function);
     let row = |it: Function| {
         let groups = callers.as_mut().map(|all| all.remove(&it.name).unwrap_or_default());
         FunctionRow {

@@ -17,7 +17,7 @@ use crate::offline::OfflineBrokers;
 pub(super) struct SampleMessage {
     /// Where the sample is from, as shown to the user.
     pub(super) origin: String,
-    pub(super) expect: Option<bool>,
+    pub(super) expected_match: Option<bool>,
     arguments: Vec<String>,
     born_ms: i64,
     store_ms: i64,
@@ -52,14 +52,14 @@ impl SampleMessage {
         SampleMessage { body: kept, body_bytes: body.len(), ..self }
     }
 
-    pub(super) fn is_too_long(&self) -> bool {
+    pub(super) fn is_body_over_limit(&self) -> bool {
         self.body_bytes > self.body.len()
     }
 
-    pub(super) fn call(&self, function: &mut WasmFunction) -> CallOutcome {
+    pub(super) fn run_function(&self, function: &mut WasmFunction) -> CallOutcome {
         let body = match self.body_bytes {
-            _ if !function.reads_body() => InputBody::Unread,
-            bytes if self.is_too_long() => InputBody::TooLong(bytes as u64),
+            _ if !function.reads_body() => InputBody::NotRequested,
+            bytes if self.is_body_over_limit() => InputBody::TooLong(bytes as u64),
             _ => InputBody::Complete(&self.body),
         };
         let message = InputMessage {
@@ -68,14 +68,16 @@ impl SampleMessage {
             attempts: self.attempts,
             tag: self.tag.as_deref(),
             keys: self.keys.iter().map(String::as_str),
-            group: self.group.as_deref(),
+            message_group: self.group.as_deref(),
             properties: self.properties.iter().map(|(name, value)| (&**name, &**value)),
             body,
         };
         let mut input = FunctionInput::default();
         match input.encode(&self.arguments, message) {
             Ok(()) => function.call(&input),
-            Err(fault) => CallOutcome { result: Err(fault), fuel: 0, new_memory_bytes: 0 },
+            Err(fault) => {
+                CallOutcome { result: Err(fault), fuel_used: 0, new_instance_memory_bytes: 0 }
+            }
         }
     }
 }
@@ -104,7 +106,7 @@ pub(super) fn read_file(
         let own_arguments = parsed.args.map(|args| args.into_iter().map(plain).collect());
         let sample = SampleMessage {
             origin: format!("sample {}", samples.len() + 1),
-            expect: parsed.expect,
+            expected_match: parsed.expect,
             arguments: own_arguments.unwrap_or_else(|| arguments.to_vec()),
             born_ms: parsed.born_ms,
             store_ms: parsed.stored_ms,
@@ -121,11 +123,11 @@ pub(super) fn read_file(
     Ok(samples)
 }
 
-/// Reads at most `last` messages from the ends of a topic's queues, about as many from each.
-pub(super) async fn read_topic(
+/// Reads at most `max_messages` messages from the ends of a topic's queues, about as many from each.
+pub(super) async fn read_newest_from_topic(
     admin: &Admin,
     topic: &str,
-    last: u32,
+    max_messages: u32,
     arguments: &[String],
     body_max: usize,
 ) -> Result<Vec<SampleMessage>, CommandError> {
@@ -134,7 +136,7 @@ pub(super) async fn read_topic(
     queues.sort_by_key(|it| it.max_offset.saturating_sub(it.min_offset));
     let mut samples = Vec::new();
     for (index, stats) in queues.iter().enumerate() {
-        let share = (last as usize).saturating_sub(samples.len()) / (queues.len() - index);
+        let share = (max_messages as usize).saturating_sub(samples.len()) / (queues.len() - index);
         let mut offset = stats.max_offset.saturating_sub(share as u64).max(stats.min_offset);
         while offset < stats.max_offset {
             let pulled =

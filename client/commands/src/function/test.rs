@@ -52,7 +52,7 @@ pub(super) async fn run(
             (connect_admin(global).await?.function_module(&source.name).await?, PathBuf::new())
         }
     };
-    let mut function = WasmFunction::new_checked(&wasm, limits).map_err(|reason| {
+    let mut function = WasmFunction::new_with_trial_call(&wasm, limits).map_err(|reason| {
         CommandError::new(
             format!("the module is refused: {reason}"),
             "`ringmq function new` creates one that works",
@@ -67,7 +67,7 @@ pub(super) async fn run(
     let body_max = limits.body_bytes;
     let samples = match &source.topic {
         Some(topic) => {
-            samples::read_topic(
+            samples::read_newest_from_topic(
                 &connect_admin(global).await?,
                 topic,
                 source.last,
@@ -121,10 +121,11 @@ fn limits_from_args(args: &FunctionTestArgs) -> FunctionLimits {
 
 /// Runs the samples forwards, backwards, and each in a new instance: a broker may do any of these.
 fn run_samples(function: &mut WasmFunction, samples: &[SampleMessage]) -> FunctionTestReport {
-    let forwards: Vec<CallOutcome> = samples.iter().map(|sample| sample.call(function)).collect();
+    let forwards: Vec<CallOutcome> =
+        samples.iter().map(|sample| sample.run_function(function)).collect();
     let backwards: Vec<CallOutcome> =
-        samples.iter().rev().map(|sample| sample.call(function)).collect();
-    let fuel = forwards.iter().map(|outcome| outcome.fuel);
+        samples.iter().rev().map(|sample| sample.run_function(function)).collect();
+    let fuel = forwards.iter().map(|outcome| outcome.fuel_used);
     let mut report = FunctionTestReport {
         messages: samples.len(),
         fuel_mean: fuel.clone().sum::<u64>() / samples.len() as u64,
@@ -133,7 +134,8 @@ fn run_samples(function: &mut WasmFunction, samples: &[SampleMessage]) -> Functi
     };
     for ((sample, first), second) in samples.iter().zip(&forwards).zip(backwards.iter().rev()) {
         function.drop_instance();
-        let is_pure = first.result == second.result && first.result == sample.call(function).result;
+        let is_pure =
+            first.result == second.result && first.result == sample.run_function(function).result;
         let matches = first.result == Ok(Some(true));
         report.matches += usize::from(matches);
         report.unknown += usize::from(first.result == Ok(None));
@@ -141,11 +143,11 @@ fn run_samples(function: &mut WasmFunction, samples: &[SampleMessage]) -> Functi
         let problem = match &first.result {
             Err(fault) => &fault.reason,
             Ok(_) if !is_pure => "the result depends on earlier calls, and a function must be pure",
-            Ok(_) if sample.expect.is_none_or(|expect| expect == matches) => continue,
+            Ok(_) if sample.expected_match.is_none_or(|expect| expect == matches) => continue,
             Ok(_) if matches => "it matches, and \"expect\" is false",
             Ok(_) => "it does not match, and \"expect\" is true",
         };
-        let is_hidden = function.reads_body() && sample.is_too_long();
+        let is_hidden = function.reads_body() && sample.is_body_over_limit();
         let detail = if is_hidden { "; the body is longer than function_body_bytes" } else { "" };
         report.problems.push(format!("{}: {problem}{detail}", sample.origin));
     }

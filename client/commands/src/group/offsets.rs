@@ -90,7 +90,7 @@ pub(super) async fn reset(
         output::count(sum(QueueReset::again), "message"),
         sum(QueueReset::skipped)
     );
-    confirm::destructive(&effect, global.yes)?;
+    confirm::require_confirmation(&effect, global.yes)?;
     let moved = match (&args.topic, &queues) {
         (None, _) => admin.reset_group(&args.group, args.to.to_seek()).await?,
         (Some(topic), None) => admin.reset_offsets(&args.group, topic, args.to.to_seek()).await?,
@@ -193,7 +193,7 @@ pub(super) async fn delete_offsets(
     let lag = positions.iter().map(|it| it.max_offset.saturating_sub(it.next_offset)).sum();
     let offsets = format!("the offsets of the group {group} in {topic}");
     let effect = format!("deletes {offsets}, where it lags by {}", output::count(lag, "message"));
-    confirm::destructive(&effect, global.yes)?;
+    confirm::require_confirmation(&effect, global.yes)?;
     admin.delete_offsets(group, topic).await?;
     if !global.quiet {
         eprintln!("deleted {offsets}");

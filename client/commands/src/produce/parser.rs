@@ -75,7 +75,7 @@ impl InputMessageParser<'_> {
 
 fn with_advice(error: MessageJsonError) -> CommandError {
     let advice = match error {
-        MessageJsonError::Schema(_) => "use the release that wrote it",
+        MessageJsonError::UnsupportedSchemaVersion(_) => "use the release that wrote it",
         MessageJsonError::Invalid(_) => JSON_FIELDS_ADVICE,
     };
     CommandError::new(error.to_string(), advice)

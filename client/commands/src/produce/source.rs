@@ -48,8 +48,8 @@ pub(super) struct LineInput {
     is_regular_file: bool,
     is_first: bool,
     /// The next line cannot be a message, and stays unread.
-    is_rejected: bool,
-    raw: bool,
+    has_rejected_line: bool,
+    keeps_bom_and_cr: bool,
     /// Whether each line ends with a carriage return. `None`: unknown, because the input is a pipe.
     is_crlf: Option<bool>,
     /// Whether a byte-order mark and carriage returns are stripped without a note.
@@ -125,8 +125,8 @@ impl ProduceInput {
             bytes_max,
             is_regular_file,
             is_first: true,
-            is_rejected: false,
-            raw: args.raw && !is_json,
+            has_rejected_line: false,
+            keeps_bom_and_cr: args.raw && !is_json,
             is_crlf,
             quiet: global.quiet || is_json,
             has_warned: is_json,
@@ -138,7 +138,7 @@ impl ProduceInput {
         match self {
             ProduceInput::Lines(text) => {
                 let line = text.next().await;
-                text.is_rejected |= line.is_err();
+                text.has_rejected_line |= line.is_err();
                 line
             }
             ProduceInput::Whole { reader, buffer } => read_whole_input(reader, buffer).await,
@@ -152,15 +152,15 @@ impl ProduceInput {
     }
 
     /// Whether a line was rejected. From that line on, the input is left for
-    /// [`ProduceInput::next_bytes`].
-    pub(super) fn is_rejected(&self) -> bool {
-        matches!(self, ProduceInput::Lines(text) if text.is_rejected)
+    /// [`ProduceInput::next_raw_line_or_part`].
+    pub(super) fn has_rejected_line(&self) -> bool {
+        matches!(self, ProduceInput::Lines(text) if text.has_rejected_line)
     }
 
     /// Returns the next part of the lines, unchanged. It is empty at the end.
-    pub(super) async fn next_bytes(&mut self) -> io::Result<Vec<u8>> {
+    pub(super) async fn next_raw_line_or_part(&mut self) -> io::Result<Vec<u8>> {
         match self {
-            ProduceInput::Lines(text) => text.lines.next_bytes().await,
+            ProduceInput::Lines(text) => text.lines.next_raw_line_or_part().await,
             ProduceInput::Whole { .. } | ProduceInput::Generated { .. } => Ok(Vec::new()),
         }
     }
@@ -169,8 +169,8 @@ impl ProduceInput {
     pub(super) fn take_buffered(&mut self) -> BufferedInput {
         match self {
             ProduceInput::Lines(text) if !text.is_regular_file => {
-                let buffered = text.lines.take_buffered(text.is_rejected);
-                text.is_rejected |= !buffered.rejected.is_empty();
+                let buffered = text.lines.take_buffered(text.has_rejected_line);
+                text.has_rejected_line |= !buffered.unsendable_tail.is_empty();
                 buffered
             }
             _ => BufferedInput::default(),
@@ -197,7 +197,8 @@ impl ProduceInput {
             return Some("the unfinished last line was not sent");
         }
         // Ctrl-C also ends a pipe's writer, perhaps within a line.
-        let may_be_cut = !text.is_regular_file && (text.lines.has_ended() || text.is_rejected);
+        let may_be_cut =
+            !text.is_regular_file && (text.lines.has_ended() || text.has_rejected_line);
         may_be_cut.then_some("the last line may be incomplete")
     }
 }
@@ -207,7 +208,7 @@ impl LineInput {
         // This is the only await, so dropping the future loses nothing.
         let line = self.lines.next().await.map_err(|error| input_failure(error, self.bytes_max))?;
         let Some(mut line) = line else { return Ok(None) };
-        if self.raw {
+        if self.keeps_bom_and_cr {
             return Ok(Some(line));
         }
         if std::mem::take(&mut self.is_first) {

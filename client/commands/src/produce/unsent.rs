@@ -24,9 +24,9 @@ const RANGES_MAX: usize = 20;
 pub(super) struct UnsentMessages<'a> {
     failed_file: Option<(&'a Path, File)>,
     /// Failed and abandoned messages, by number. The bodies are empty if there is no file.
-    bodies: BTreeMap<u64, Bytes>,
+    lines_by_number: BTreeMap<u64, Bytes>,
     /// Input after those messages that cannot be sent.
-    rejected: Vec<u8>,
+    unsendable_tail: Vec<u8>,
 }
 
 impl<'a> UnsentMessages<'a> {
@@ -49,18 +49,18 @@ impl<'a> UnsentMessages<'a> {
 
     /// Records a message that failed, or whose acknowledgement is not awaited.
     pub(super) fn add(&mut self, number: u64, line: Bytes) {
-        self.bodies.insert(number, line);
+        self.lines_by_number.insert(number, line);
     }
 
     /// Sets the rejected bytes with which the file ends.
     pub(super) fn set_rejected_tail(&mut self, rejected: Vec<u8>) {
-        self.rejected = rejected;
+        self.unsendable_tail = rejected;
     }
 
     /// The numbers of these messages, as in `3, 5-9`.
     pub(super) fn format_numbers(&self) -> String {
         let mut ranges: Vec<(u64, u64)> = Vec::new();
-        for number in self.bodies.keys() {
+        for number in self.lines_by_number.keys() {
             match ranges.last_mut() {
                 Some((_, last)) if *last + 1 == *number => *last = *number,
                 _ => ranges.push((*number, *number)),
@@ -88,10 +88,10 @@ impl<'a> UnsentMessages<'a> {
     ) -> Result<u64, CommandError> {
         let Some((path, file)) = self.failed_file.take() else { return Ok(0) };
         let mut out = BufWriter::new(file);
-        let mut lines = self.bodies.len() as u64;
-        self.bodies.values().try_for_each(|body| write_line(&mut out, body))?;
-        out.write_all(&self.rejected)?;
-        lines += u64::from(!self.rejected.is_empty());
+        let mut lines = self.lines_by_number.len() as u64;
+        self.lines_by_number.values().try_for_each(|body| write_line(&mut out, body))?;
+        out.write_all(&self.unsendable_tail)?;
+        lines += u64::from(!self.unsendable_tail.is_empty());
         // The rest of the input may take long, and the process may be killed meanwhile.
         out.flush()?;
         if let Some(source) = rest {
@@ -136,7 +136,7 @@ fn finish_interrupted_copy(
 ) -> io::Result<CommandError> {
     let buffered = source.take_buffered();
     buffered.lines.iter().try_for_each(|line| write_line(out, line))?;
-    out.write_all(&buffered.rejected)?;
+    out.write_all(&buffered.unsendable_tail)?;
     out.flush()?;
     let mut notes = vec!["interrupted after the file's last line"];
     notes.extend(source.last_line_warning());
@@ -149,11 +149,11 @@ async fn copy_lines(
     out: &mut impl io::Write,
 ) -> Result<u64, CommandError> {
     let mut lines = 0;
-    while !source.is_rejected() {
+    while !source.has_rejected_line() {
         match source.next().await {
             Ok(Some(line)) => write_line(out, &line)?,
             Ok(None) => return Ok(lines),
-            Err(_) if source.is_rejected() => break,
+            Err(_) if source.has_rejected_line() => break,
             Err(failure) => return Err(failure),
         }
         lines += 1;
@@ -166,7 +166,7 @@ async fn copy_bytes(source: &mut ProduceInput, out: &mut impl io::Write) -> io::
     let mut lines = 0;
     let mut is_mid_line = false;
     loop {
-        let bytes = source.next_bytes().await?;
+        let bytes = source.next_raw_line_or_part().await?;
         let Some(last) = bytes.last() else { return Ok(lines + u64::from(is_mid_line)) };
         is_mid_line = *last != b'\n';
         lines += u64::from(!is_mid_line);

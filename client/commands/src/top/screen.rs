@@ -26,7 +26,7 @@ pub(super) enum TerminalEvent {
 
 pub(super) struct AlternateScreen {
     /// `None` if stdin is not a terminal from which this process may read.
-    keys: Option<(tokio::io::Stdin, keyboard::Keyboard)>,
+    keyboard_input: Option<(tokio::io::Stdin, keyboard::Keyboard)>,
     #[cfg(unix)]
     resized: Signal,
 }
@@ -41,21 +41,21 @@ impl AlternateScreen {
         let screen = AlternateScreen {
             #[cfg(unix)]
             resized: signal(SignalKind::window_change())?,
-            keys: keyboard::take().map(|keyboard| (tokio::io::stdin(), keyboard)),
+            keyboard_input: keyboard::take().map(|keyboard| (tokio::io::stdin(), keyboard)),
         };
         output::print(ENTER_SCREEN)?;
         Ok(Some(screen))
     }
 
     /// Height and width.
-    pub(super) fn size(&self) -> (usize, usize) {
+    pub(super) fn height_and_width(&self) -> (usize, usize) {
         let (height, width) = console::Term::stdout().size();
         (height.into(), width.into())
     }
 
     /// Replaces what is shown. No newline follows the last line, which would scroll.
     pub(super) fn draw(&self, lines: &[String]) -> Result<(), CommandError> {
-        let height = self.size().0.max(lines.len());
+        let height = self.height_and_width().0.max(lines.len());
         let all = (0..height).map(|at| lines.get(at).map_or("", String::as_str));
         // Each line is erased before it is written: afterwards, a full one would lose its end.
         let text: Vec<String> = all.map(|line| format!("\x1b[2K{line}")).collect();
@@ -66,7 +66,7 @@ impl AlternateScreen {
     pub(super) async fn next_event(screen: &mut Option<AlternateScreen>) -> TerminalEvent {
         let Some(screen) = screen else { return pending().await };
         let key = async {
-            let Some((stdin, _)) = &mut screen.keys else { return pending().await };
+            let Some((stdin, _)) = &mut screen.keyboard_input else { return pending().await };
             match stdin.read_u8().await {
                 Ok(key) if !QUIT_KEYS.contains(&key) => TerminalEvent::Redraw,
                 // An error means that the terminal is gone.

@@ -4,7 +4,7 @@ use super::{Breadcrumb, ChangeFormPage};
 use crate::form::SubmittedForm;
 use crate::pages::{PageContext, PageError, PageResponse, Result};
 
-pub(super) async fn drain(
+pub(super) async fn drain_or_undrain(
     context: &PageContext<'_>,
     name: &str,
     drains: bool,
@@ -22,7 +22,7 @@ pub(super) async fn drain(
                 "Consumers read what it has. Producers use the other brokers; without another one they fail. \
                  You can undo this at any time.",
             )
-            .danger(),
+            .mark_destructive(),
         false => ChangeFormPage::new(
             context,
             format!("Put {name} back into service"),
@@ -47,5 +47,5 @@ pub(super) async fn drain(
         ),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }

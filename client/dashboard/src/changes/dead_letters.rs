@@ -27,10 +27,10 @@ pub(super) async fn retry(
         return confirmation_page(
             context,
             &dead_letters,
-            ActionWords { button: "Retry", verb: "retry", done: "redelivered" },
+            DeadLetterActionLabels { button: "Retry", verb: "retry", done: "redelivered" },
             detail,
         )
-        .respond(None, None);
+        .redirect_or_show_form(None, None);
     }
     let admin = context.admin()?;
     let retrying = dead_letters.iter().map(|dead_letter| admin.retry_dead_letter(dead_letter));
@@ -52,10 +52,10 @@ pub(super) async fn discard(
         let page = confirmation_page(
             context,
             &dead_letters,
-            ActionWords { button: "Discard", verb: "rm", done: "discarded" },
+            DeadLetterActionLabels { button: "Discard", verb: "rm", done: "discarded" },
             detail,
         );
-        return page.danger().respond(None, None);
+        return page.mark_destructive().redirect_or_show_form(None, None);
     }
     let admin = context.admin()?;
     let mut results = Vec::new();
@@ -67,8 +67,8 @@ pub(super) async fn discard(
     results_page(context, &dead_letters, results.into_iter(), "discarded")
 }
 
-fn result_text(is_new: bool, done: &str) -> String {
-    if is_new { done } else { SKIPPED }.to_owned()
+fn result_text(was_unhandled: bool, success_text: &str) -> String {
+    if was_unhandled { success_text } else { SKIPPED }.to_owned()
 }
 
 fn parent_path(context: &PageContext<'_>) -> String {
@@ -76,7 +76,7 @@ fn parent_path(context: &PageContext<'_>) -> String {
 }
 
 /// What an action is called on its button, in the CLI, and once it is done.
-struct ActionWords {
+struct DeadLetterActionLabels {
     button: &'static str,
     verb: &'static str,
     done: &'static str,
@@ -86,7 +86,7 @@ struct ActionWords {
 fn confirmation_page(
     context: &PageContext<'_>,
     dead_letters: &[Record],
-    ActionWords { button, verb, done }: ActionWords,
+    DeadLetterActionLabels { button, verb, done }: DeadLetterActionLabels,
     detail: &str,
 ) -> ChangeFormPage {
     let group = context.request.param("group");
@@ -152,8 +152,8 @@ pub(super) async fn resend(
         format!("{messages} go back to {}.", topics.join(", ")),
         "All groups that read there get them again. The dead letters stay until they expire.",
     )
-    .danger()
-    .respond(None, None)
+    .mark_destructive()
+    .redirect_or_show_form(None, None)
 }
 
 /// Finds the messages with these stored ids. Those that have expired meanwhile are left out.

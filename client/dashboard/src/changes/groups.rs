@@ -39,7 +39,7 @@ pub(super) async fn toggle_consumption(
     let crumb = Breadcrumb::new(group_path(name), format!("Groups / {name}"));
     let change =
         ChangeFormPage::new(context, title, crumb, &command, button).effect(effect, detail);
-    let change = if is_on { change.danger() } else { change };
+    let change = if is_on { change.mark_destructive() } else { change };
     let result: Option<Result<String>> = match form {
         Some(form) => Some(
             async {
@@ -53,7 +53,7 @@ pub(super) async fn toggle_consumption(
         ),
         None => None,
     };
-    change.hidden("consume", if is_on { "off" } else { "on" }).respond(form, result)
+    change.hidden("consume", if is_on { "off" } else { "on" }).redirect_or_show_form(form, result)
 }
 
 pub(super) async fn delete(
@@ -97,5 +97,5 @@ pub(super) async fn delete(
         ),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }

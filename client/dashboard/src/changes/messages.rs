@@ -21,7 +21,7 @@ async fn topic_message_type(client: &Client, topic: &str) -> ringmq::Result<Mess
     Ok(described.first().map_or(MessageType::Unspecified, |on| on.message_type))
 }
 
-pub(super) async fn send(
+pub(super) async fn send_test_message(
     context: &PageContext<'_>,
     name: &str,
     form: Option<&SubmittedForm>,
@@ -84,7 +84,7 @@ pub(super) async fn send(
         ),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }
 
 pub(super) async fn resend(
@@ -116,7 +116,7 @@ pub(super) async fn resend(
         "Send it again",
     )
     .effect(format!("{topic} gets this message once more, under the same id."), detail)
-    .danger();
+    .mark_destructive();
     let result = match form {
         Some(_) => {
             let sent = resend_records(&client, std::slice::from_ref(&record)).await?.pop();
@@ -128,7 +128,7 @@ pub(super) async fn resend(
         }
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }
 
 /// Sends records again to their original topics, under the same ids. Returns a result for each.

@@ -76,12 +76,12 @@ async fn route_change(
         ["new-topic"] => topics::create(context, form).await,
         ["topics", name, "settings"] => topics::alter(context, name, form).await,
         ["topics", name, "delete"] => topics::delete(context, name, form).await,
-        ["topics", name, "send"] => messages::send(context, name, form).await,
+        ["topics", name, "send"] => messages::send_test_message(context, name, form).await,
         ["message", "resend"] => messages::resend(context, form).await,
         ["dead-letters", "resend"] => dead_letters::resend(context, form).await,
         ["dead-letters", "retry"] => dead_letters::retry(context, form).await,
         ["dead-letters", "discard"] => dead_letters::discard(context, form).await,
-        ["delayed", "recall"] => pending::recall(context, form).await,
+        ["delayed", "recall"] => pending::recall_delayed_message(context, form).await,
         ["transactions", "open"] => match form {
             Some(form) => pending::resolve_transaction(context, form).await,
             None => Err(page_not_found()),
@@ -90,8 +90,8 @@ async fn route_change(
         ["groups", name, "undo"] => undo::undo_reset(context, name, form).await,
         ["groups", name, "consuming"] => groups::toggle_consumption(context, name, form).await,
         ["groups", name, "delete"] => groups::delete(context, name, form).await,
-        ["brokers", name, "drain"] => brokers::drain(context, name, true, form).await,
-        ["brokers", name, "undrain"] => brokers::drain(context, name, false, form).await,
+        ["brokers", name, "drain"] => brokers::drain_or_undrain(context, name, true, form).await,
+        ["brokers", name, "undrain"] => brokers::drain_or_undrain(context, name, false, form).await,
         ["new-user"] => users::create(context, form).await,
         ["access", name] => users::edit_acls(context, name, form).await,
         ["access", name, "password"] => users::set_password(context, name, form).await,
@@ -232,7 +232,7 @@ impl ChangeFormPage {
     }
 
     /// Makes the button red, for changes that lose messages or settings, or cause duplicates.
-    pub(super) fn danger(mut self) -> ChangeFormPage {
+    pub(super) fn mark_destructive(mut self) -> ChangeFormPage {
         self.lead = "Nothing changes until you press the red button.";
         self.is_danger = true;
         self
@@ -240,17 +240,18 @@ impl ChangeFormPage {
 
     /// Requires the user to type the name of what is deleted.
     pub(super) fn require_typed_name(self, name: &str) -> ChangeFormPage {
-        self.field(FormField::text("name", format!("Type {name} to confirm"), "")).danger()
+        self.field(FormField::text("name", format!("Type {name} to confirm"), ""))
+            .mark_destructive()
     }
 
     /// Redirects if the change succeeded, and shows the form if none was submitted. After invalid
     /// input, shows the form again with its values.
-    pub(super) fn respond(
+    pub(super) fn redirect_or_show_form(
         mut self,
         form: Option<&SubmittedForm>,
-        result: Option<Result<String>>,
+        redirect_or_error: Option<Result<String>>,
     ) -> Result<PageResponse> {
-        match (result, form) {
+        match (redirect_or_error, form) {
             (Some(Ok(to)), _) => Ok(PageResponse::Redirect(to)),
             (Some(Err(error)), Some(form)) if error.status == StatusCode::BAD_REQUEST => {
                 for field in &mut self.fields {

@@ -6,7 +6,7 @@ use crate::pages::{PageContext, PageError, PageResponse, Result, transaction};
 use crate::text;
 use ringmq::{ErrorKind, RecallHandle};
 
-pub(super) async fn recall(
+pub(super) async fn recall_delayed_message(
     context: &PageContext<'_>,
     form: Option<&SubmittedForm>,
 ) -> Result<PageResponse> {
@@ -20,7 +20,7 @@ pub(super) async fn recall(
                 format!("{topic} never gets the message that is due at {due}."),
                 "This cannot be undone.",
             )
-            .danger();
+            .mark_destructive();
     let result: Option<Result<String>> = match form {
         Some(_) => Some(match context.admin()?.recall(&handle).await {
             Ok(()) => Ok(format!("{}delayed", context.request.root)),
@@ -32,7 +32,7 @@ pub(super) async fn recall(
         }),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }
 
 /// Commits or rolls back a transaction, as the form says. `pages::transaction` renders that form.

@@ -56,8 +56,8 @@ pub(super) struct ResetTargetForm {
 /// What a reset will do.
 pub(super) struct ResetPreview {
     pub(super) queues: Vec<QueueReset>,
-    redelivered: u64,
-    skipped: u64,
+    redelivered_messages: u64,
+    skipped_messages: u64,
 }
 
 impl ResetPreview {
@@ -65,12 +65,12 @@ impl ResetPreview {
         let again = queues.iter().map(QueueReset::again).sum();
         let skipped = queues.iter().map(QueueReset::skipped).sum();
         queues.sort_by(|a, b| a.queue.cmp(&b.queue));
-        ResetPreview { queues, redelivered: again, skipped }
+        ResetPreview { queues, redelivered_messages: again, skipped_messages: skipped }
     }
 
     /// The totals of the preview, encoded for the confirmation form.
     fn fingerprint(&self) -> String {
-        format!("{}-{}-{}", self.queues.len(), self.redelivered, self.skipped)
+        format!("{}-{}-{}", self.queues.len(), self.redelivered_messages, self.skipped_messages)
     }
 
     /// Whether this preview is within 1 % of the one whose fingerprint the form submitted.
@@ -81,8 +81,8 @@ impl ResetPreview {
         match numbers.as_slice() {
             [queues, again, skipped] => {
                 *queues == self.queues.len() as u64
-                    && is_near(self.redelivered, *again)
-                    && is_near(self.skipped, *skipped)
+                    && is_near(self.redelivered_messages, *again)
+                    && is_near(self.skipped_messages, *skipped)
             }
             _ => false,
         }
@@ -251,31 +251,35 @@ fn build_page(
 ) -> OffsetResetPage {
     let is_known = preview.is_some();
     let preview = preview.unwrap_or_else(|| ResetPreview::new(Vec::new()));
-    let again = text::count(preview.redelivered);
-    let skipped = text::count(preview.skipped);
+    let again = text::format_count(preview.redelivered_messages);
+    let skipped = text::format_count(preview.skipped_messages);
     let consumers = context.cluster.group(name).map_or(0, |group| group.consumers.len() as u64);
-    let (effect, consequence, button) = match (preview.redelivered, preview.skipped) {
-        (0, 0) if !is_known => (String::new(), "", String::new()),
-        (0, 0) => (format!("Nothing changes for {name}."), "", String::new()),
-        (_, 0) => (
-            format!(
-                "{name} will receive {} again.",
-                text::pluralize(preview.redelivered, "message")
+    let (effect, consequence, button) =
+        match (preview.redelivered_messages, preview.skipped_messages) {
+            (0, 0) if !is_known => (String::new(), "", String::new()),
+            (0, 0) => (format!("Nothing changes for {name}."), "", String::new()),
+            (_, 0) => (
+                format!(
+                    "{name} will receive {} again.",
+                    text::pluralize(preview.redelivered_messages, "message")
+                ),
+                "It processes them twice unless it recognises duplicates.",
+                format!("Deliver {again} again"),
             ),
-            "It processes them twice unless it recognises duplicates.",
-            format!("Deliver {again} again"),
-        ),
-        (0, _) => (
-            format!("{name} will never receive {}.", text::pluralize(preview.skipped, "message")),
-            "They stay in their topics until they expire.",
-            format!("Skip {}", text::pluralize(preview.skipped, "message")),
-        ),
-        _ => (
-            format!("{name} will receive {again} messages again, and skip {skipped}."),
-            "It processes some twice unless it recognises duplicates.",
-            format!("Deliver {again} again, skip {skipped}"),
-        ),
-    };
+            (0, _) => (
+                format!(
+                    "{name} will never receive {}.",
+                    text::pluralize(preview.skipped_messages, "message")
+                ),
+                "They stay in their topics until they expire.",
+                format!("Skip {}", text::pluralize(preview.skipped_messages, "message")),
+            ),
+            _ => (
+                format!("{name} will receive {again} messages again, and skip {skipped}."),
+                "It processes some twice unless it recognises duplicates.",
+                format!("Deliver {again} again, skip {skipped}"),
+            ),
+        };
     let running = match consumers {
         _ if !is_known => String::new(),
         0 => String::new(),
@@ -359,8 +363,11 @@ mod tests {
 
     #[test]
     fn previews_within_one_percent_match() {
-        let preview =
-            |again, skipped| ResetPreview { queues: Vec::new(), redelivered: again, skipped };
+        let preview = |again, skipped| ResetPreview {
+            queues: Vec::new(),
+            redelivered_messages: again,
+            skipped_messages: skipped,
+        };
         let seen = preview(10_000, 0).fingerprint();
         assert!(
             preview(10_100, 0).matches_fingerprint(&seen)

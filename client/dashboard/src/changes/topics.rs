@@ -94,7 +94,7 @@ pub(super) async fn create(
         ),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }
 
 /// Returns a topic's settings. Fails if those that the form edits differ between brokers.
@@ -152,7 +152,7 @@ pub(super) async fn alter(
         FormField::text(
             "retention",
             "Retention",
-            current.retention.map(text::span).unwrap_or_default(),
+            current.retention.map(text::format_duration_setting).unwrap_or_default(),
         )
         .hint("As in 72h. Empty: the broker's setting"),
     );
@@ -173,7 +173,7 @@ pub(super) async fn alter(
         ),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }
 
 /// Builds an update from the edited fields. `shown` has the original values as `field=value`.
@@ -230,5 +230,5 @@ pub(super) async fn delete(
         ),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }

@@ -25,9 +25,9 @@ pub(crate) struct ResetUndoStore(Mutex<HashMap<String, UndoableReset>>);
 #[derive(Clone)]
 pub(crate) struct UndoableReset {
     pub(crate) at: SystemTime,
-    pub(crate) by: Option<String>,
+    pub(crate) reset_by_user: Option<String>,
     /// The group's offset in each queue before the reset.
-    offsets: Vec<(Queue, u64)>,
+    previous_offsets: Vec<(Queue, u64)>,
 }
 
 impl ResetUndoStore {
@@ -51,7 +51,10 @@ impl ResetUndoStore {
                 resets.remove(&name);
             }
         }
-        resets.insert(group.to_owned(), UndoableReset { at: SystemTime::now(), by, offsets });
+        resets.insert(
+            group.to_owned(),
+            UndoableReset { at: SystemTime::now(), reset_by_user: by, previous_offsets: offsets },
+        );
     }
 }
 
@@ -68,7 +71,7 @@ pub(super) async fn undo_reset(
     };
     let admin = context.admin()?;
     let before: HashMap<&Queue, u64> =
-        undo.offsets.iter().map(|(queue, at)| (queue, *at)).collect();
+        undo.previous_offsets.iter().map(|(queue, at)| (queue, *at)).collect();
     let mut queues = admin.preview_reset(name, None, ResetTo::Last).await?;
     queues.retain_mut(|reset| {
         let to = before.get(&reset.queue);

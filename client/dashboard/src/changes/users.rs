@@ -71,7 +71,7 @@ pub(super) async fn create(
         ),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }
 
 pub(super) async fn set_password(
@@ -98,7 +98,7 @@ pub(super) async fn set_password(
         ),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }
 
 pub(super) async fn delete(
@@ -131,7 +131,7 @@ pub(super) async fn delete(
         ),
         None => None,
     };
-    change.respond(form, result)
+    change.redirect_or_show_form(form, result)
 }
 
 /// Shows a user's ACL rules with a form for a new one, or applies the submitted change.

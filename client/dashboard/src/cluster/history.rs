@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-const FINE_SECONDS: u64 = 300;
-const COARSE_SECONDS: u64 = 3600;
-const STEP_SECONDS: u64 = 10;
+const FINE_WINDOW_SECONDS: u64 = 300;
+const COARSE_WINDOW_SECONDS: u64 = 3600;
+const COARSE_STEP_SECONDS: u64 = 10;
 /// Maximum number of queue delays per sample. The longest are kept.
 const DELAYS_MAX: usize = 300;
 /// Maximum number of topic rates per sample. The highest are kept.
@@ -82,7 +82,11 @@ impl MetricsHistory {
         let delays = delays.into_iter().map(|(key, delay)| (key, seconds(delay))).collect();
         let at = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let point = HistorySample { at, in_rate, out_rate, delays, topics, busy };
-        match self.coarse.back_mut().filter(|last| last.at / STEP_SECONDS == at / STEP_SECONDS) {
+        match self
+            .coarse
+            .back_mut()
+            .filter(|last| last.at / COARSE_STEP_SECONDS == at / COARSE_STEP_SECONDS)
+        {
             Some(last) => last.merge(&point),
             None => self.coarse.push_back(point.clone()),
         }
@@ -96,14 +100,15 @@ impl MetricsHistory {
                 points.pop_front();
             }
         };
-        drop_before(&mut self.fine, at.saturating_sub(FINE_SECONDS));
-        drop_before(&mut self.coarse, at.saturating_sub(COARSE_SECONDS));
+        drop_before(&mut self.fine, at.saturating_sub(FINE_WINDOW_SECONDS));
+        drop_before(&mut self.coarse, at.saturating_sub(COARSE_WINDOW_SECONDS));
     }
 
     /// The fine samples if they cover the entire history, otherwise the coarse ones.
     fn samples(&self) -> &VecDeque<HistorySample> {
-        let first =
-            |points: &VecDeque<HistorySample>| points.front().map(|point| point.at / STEP_SECONDS);
+        let first = |points: &VecDeque<HistorySample>| {
+            points.front().map(|point| point.at / COARSE_STEP_SECONDS)
+        };
         if first(&self.fine) <= first(&self.coarse) { &self.fine } else { &self.coarse }
     }
 
@@ -115,7 +120,7 @@ impl MetricsHistory {
     }
 
     /// Timestamps, and a topic's incoming messages per second.
-    pub(super) fn topic_rates(&self, name: &str) -> (Vec<u64>, Vec<f64>) {
+    pub(super) fn topic_in_rate_series(&self, name: &str) -> (Vec<u64>, Vec<f64>) {
         let rate = |point: &HistorySample| point.topics.get(name).copied().unwrap_or(0.0);
         self.samples().iter().map(|point| (point.at, rate(point))).unzip()
     }
@@ -134,7 +139,7 @@ impl MetricsHistory {
     }
 
     /// Delays of each queue of a group that was ever delayed, in seconds, by the queue's name.
-    pub(super) fn queue_delays(&self, group: &str) -> TimeSeries {
+    pub(super) fn queue_lag_time_series(&self, group: &str) -> TimeSeries {
         let points = self.samples();
         let mut series = TimeSeries {
             at: points.iter().map(|point| point.at).collect(),
@@ -170,7 +175,7 @@ pub(super) fn extract_metrics(snapshot: &ClusterSnapshot) -> PolledMetrics {
     let queue_delays = |group: &GroupRow| {
         let name = Arc::clone(&group.name);
         let queues = group.queues.clone().into_iter();
-        queues.map(move |queue| ((Arc::clone(&name), queue.queue), queue.delay))
+        queues.map(move |queue| ((Arc::clone(&name), queue.queue), queue.oldest_unconsumed_age))
     };
     let active = snapshot.groups.iter().filter(|group| group.state != GroupLagState::Unused);
     let topics = snapshot.topics.iter().map(|topic| (topic.name.clone(), topic.in_rate));
@@ -208,13 +213,16 @@ mod tests {
         assert!((350..=361).contains(&at.len()), "{}", at.len());
         assert_eq!((arrived[9], sent[9]), (5.0, 7.0));
         assert_eq!(
-            (history.topic_rates("orders").1[9], history.topic_rates("none").1[9]),
+            (
+                history.topic_in_rate_series("orders").1[9],
+                history.topic_in_rate_series("none").1[9]
+            ),
             (3.0, 0.0)
         );
         assert_eq!(history.shard_utilization().1[&("broker-a".to_owned(), 2)][9], 81.0);
-        let delays = history.queue_delays("billing");
+        let delays = history.queue_lag_time_series("billing");
         let line = delays.lines.values().next().expect("one queue was delayed");
         assert_eq!(line.iter().filter(|delay| **delay == 70.0).count(), 1);
-        assert!(history.queue_delays("other").lines.is_empty());
+        assert!(history.queue_lag_time_series("other").lines.is_empty());
     }
 }

@@ -18,7 +18,7 @@ const AUTH_RETRY_BACKOFF: Duration = Duration::from_secs(30);
 /// The dashboard counts as idle this long after the last request.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
 /// The cause of lag is diagnosed for this many groups, those with the longest delays.
-const CAUSES_MAX: usize = 5;
+const DIAGNOSED_GROUPS_MAX: usize = 5;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the first pages wait for the first result.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,14 +27,14 @@ const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct ClusterPoller {
     last: watch::Sender<ClusterPollResult>,
     history: Mutex<MetricsHistory>,
-    read_at: Mutex<Instant>,
+    last_page_request_at: Mutex<Instant>,
     /// Wakes the poll task after a change, or on the first request after an idle period.
     wake: Notify,
     client: Mutex<Option<Client>>,
     /// The credentials with which the client connects.
     login: Option<LoginCredentials>,
     /// The password used in the last connection attempt.
-    password: Mutex<String>,
+    last_tried_password: Mutex<String>,
 }
 
 /// The last cluster snapshot, and why polling fails, if it does.
@@ -43,9 +43,9 @@ pub(crate) struct ClusterPollResult {
     /// `None` before the first successful poll, and after an authentication failure.
     pub(crate) snapshot: Option<Arc<ClusterSnapshot>>,
     /// Since when no name server has responded, and why.
-    pub(crate) unreachable: Option<(SystemTime, String)>,
+    pub(crate) namesrv_outage: Option<(SystemTime, String)>,
     /// Since when authentication has failed: the client's user is unknown, or it has none.
-    pub(crate) rejected_since: Option<SystemTime>,
+    pub(crate) auth_failed_since: Option<SystemTime>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -60,11 +60,11 @@ impl ClusterPoller {
         ClusterPoller {
             last: watch::Sender::new(ClusterPollResult::default()),
             history: Mutex::default(),
-            read_at: Mutex::new(Instant::now()),
+            last_page_request_at: Mutex::new(Instant::now()),
             wake: Notify::new(),
             client: Mutex::new(client),
             login,
-            password: Mutex::default(),
+            last_tried_password: Mutex::default(),
         }
     }
 
@@ -74,13 +74,13 @@ impl ClusterPoller {
     }
 
     /// Since when this client has failed authentication, if it does.
-    pub(crate) fn rejected_since(&self) -> Option<SystemTime> {
-        self.last.borrow().rejected_since
+    pub(crate) fn auth_failed_since(&self) -> Option<SystemTime> {
+        self.last.borrow().auth_failed_since
     }
 
     /// Whether this client fails authentication.
-    pub(crate) fn is_rejected(&self) -> bool {
-        self.rejected_since().is_some()
+    pub(crate) fn has_auth_failed(&self) -> bool {
+        self.auth_failed_since().is_some()
     }
 
     /// Triggers an immediate poll, after a change to the cluster.
@@ -90,13 +90,15 @@ impl ClusterPoller {
 
     /// Returns the last result. Waits for the first one.
     pub(crate) async fn last_result(&self) -> ClusterPollResult {
-        let before = std::mem::replace(&mut *lock(&self.read_at), Instant::now());
+        let before = std::mem::replace(&mut *lock(&self.last_page_request_at), Instant::now());
         if before.elapsed() >= IDLE_AFTER {
             self.wake.notify_one();
         }
         let mut last = self.last.subscribe();
         let first = last.wait_for(|seen| {
-            seen.snapshot.is_some() || seen.unreachable.is_some() || seen.rejected_since.is_some()
+            seen.snapshot.is_some()
+                || seen.namesrv_outage.is_some()
+                || seen.auth_failed_since.is_some()
         });
         let first = tokio::time::timeout(FIRST_POLL_TIMEOUT, first).await;
         first.ok().and_then(Result::ok).map(|seen| seen.clone()).unwrap_or_default()
@@ -113,8 +115,8 @@ impl ClusterPoller {
     }
 
     /// History of a topic's incoming messages per second.
-    pub(crate) fn topic_rates(&self, name: &str) -> (Vec<u64>, Vec<f64>) {
-        lock(&self.history).topic_rates(name)
+    pub(crate) fn topic_in_rate_series(&self, name: &str) -> (Vec<u64>, Vec<f64>) {
+        lock(&self.history).topic_in_rate_series(name)
     }
 
     /// History of each shard's utilization, in percent.
@@ -123,13 +125,13 @@ impl ClusterPoller {
     }
 
     /// History of the consumer delay in each of a group's queues.
-    pub(crate) fn queue_delays(&self, group: &str) -> TimeSeries {
-        lock(&self.history).queue_delays(group)
+    pub(crate) fn queue_lag_time_series(&self, group: &str) -> TimeSeries {
+        lock(&self.history).queue_lag_time_series(group)
     }
 
     /// Polls the cluster until the future is dropped.
     pub(crate) async fn run(&self, config: &DashboardConfig) {
-        let mut inspector = ClusterInspector::new(InspectionMode::Watch);
+        let mut inspector = ClusterInspector::new(InspectionMode::Continuous);
         loop {
             let started = Instant::now();
             match self.poll_cluster(config, &mut inspector).await {
@@ -143,7 +145,7 @@ impl ClusterPoller {
                     });
                 }
                 Err(error) if is_unauthenticated(&error) => {
-                    let since = self.rejected_since();
+                    let since = self.auth_failed_since();
                     if let (None, Some(login)) = (since, &self.login) {
                         tracing::warn!(%error, user = login.name, "the cluster rejects this user");
                     }
@@ -152,24 +154,26 @@ impl ClusterPoller {
                     // Discard the snapshot that the rejected user saw before.
                     let rejected_since = since.or_else(|| Some(SystemTime::now()));
                     self.last.send_replace(ClusterPollResult {
-                        rejected_since,
+                        auth_failed_since: rejected_since,
                         ..ClusterPollResult::default()
                     });
                 }
                 Err(error) => {
                     tracing::debug!(%error, "the cluster is unreachable");
                     self.last.send_modify(|last| {
-                        let since =
-                            last.unreachable.as_ref().map_or_else(SystemTime::now, |(at, _)| *at);
-                        last.unreachable = Some((since, error.to_string()));
+                        let since = last
+                            .namesrv_outage
+                            .as_ref()
+                            .map_or_else(SystemTime::now, |(at, _)| *at);
+                        last.namesrv_outage = Some((since, error.to_string()));
                     });
                 }
             }
             let took = started.elapsed();
-            let is_active = lock(&self.read_at).elapsed() < IDLE_AFTER;
+            let is_active = lock(&self.last_page_request_at).elapsed() < IDLE_AFTER;
             let interval = match is_active {
                 // Servers write each authentication failure into their audit logs.
-                _ if self.is_rejected() => AUTH_RETRY_BACKOFF,
+                _ if self.has_auth_failed() => AUTH_RETRY_BACKOFF,
                 true => POLL_INTERVAL,
                 false => IDLE_POLL_INTERVAL,
             };
@@ -178,16 +182,16 @@ impl ClusterPoller {
             tokio::select! {
                 () = interval => {}
                 () = self.wake.notified() => {}
-                () = self.wait_for_new_password(), if self.is_rejected() => {}
+                () = self.wait_for_new_password(), if self.has_auth_failed() => {}
             }
         }
     }
 
     /// Waits until the password file contains a different password.
     async fn wait_for_new_password(&self) {
-        let login = self.login.as_ref().filter(|login| login.file.is_some());
+        let login = self.login.as_ref().filter(|login| login.password_file.is_some());
         let Some(login) = login else { return std::future::pending().await };
-        while login.reload_password().password == *lock(&self.password) {
+        while login.reload_password().password == *lock(&self.last_tried_password) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -203,7 +207,7 @@ impl ClusterPoller {
             None => {
                 let login = self.login.as_ref().map(LoginCredentials::reload_password);
                 if let Some(login) = &login {
-                    lock(&self.password).clone_from(&login.password);
+                    lock(&self.last_tried_password).clone_from(&login.password);
                 }
                 let client = connect(config, login.as_ref()).await?;
                 *lock(&self.client) = Some(client.clone());
@@ -214,8 +218,11 @@ impl ClusterPoller {
         let has_user = client.user().is_some();
         let mut snapshot = inspector.snapshot(&admin, has_user, lag_threshold).await?;
         let offline = snapshot.offline_masters();
-        let lagging =
-            snapshot.groups.iter_mut().filter(|group| group.is_lagging()).take(CAUSES_MAX);
+        let lagging = snapshot
+            .groups
+            .iter_mut()
+            .filter(|group| group.is_lagging())
+            .take(DIAGNOSED_GROUPS_MAX);
         let causes = lagging.map(async |group| {
             group.cause = Some(cause::diagnose(&admin, group, &offline, lag_threshold).await);
         });

@@ -26,7 +26,7 @@ pub(super) fn disk_usage(broker: &BrokerRow) -> Option<(u64, u64, u64)> {
         .then(|| (percent(status.disk_free_bytes), percent(status.disk_reserve_bytes), total))
 }
 
-pub(super) fn notes(context: &PageContext<'_>) -> Vec<FindingNote> {
+pub(super) fn finding_notes(context: &PageContext<'_>) -> Vec<FindingNote> {
     let mut found = findings::check_cluster(&context.cluster);
     found.retain(|finding| match finding.kind {
         // The overview already lists lagging groups at its top.

@@ -1,6 +1,6 @@
 //! Brokers and their shards.
 
-use super::overview::{format_latency, replicas};
+use super::overview::{format_latency, worst_status_per_replica};
 use super::{PageContext, PageError, PageLayout, PageResponse, Result, attention, page_response};
 use crate::chart::{Chart, ChartLine};
 use crate::cluster::BrokerRow;
@@ -47,7 +47,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         _ => format!("{masters}, {offline_masters} offline."),
     };
     let offline = context.cluster.health.roster.offline.iter();
-    let offline_replicas = offline.filter(|broker| broker.number.is_some()).count() as u64;
+    let offline_replicas = offline.filter(|broker| broker.slave_number.is_some()).count() as u64;
     if offline_replicas > 0 {
         summary.push_str(&format!(" {} offline.", text::pluralize(offline_replicas, "replica")));
     }
@@ -58,7 +58,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
 /// Charts shard utilization. An outlier gets its own line; the others are merged into their
 /// maximum.
 fn utilization_chart(context: &PageContext<'_>) -> Chart {
-    let (at, mut lines) = context.viewer.watch.shard_utilization();
+    let (at, mut lines) = context.viewer.poller.shard_utilization();
     let outlier = context.cluster.hot_shard();
     let named = outlier.and_then(|(broker, shard, ..)| {
         let values = lines.remove(&(broker.to_owned(), shard))?;
@@ -111,8 +111,8 @@ fn broker_section(context: &PageContext<'_>, broker: &BrokerRow) -> BrokerSectio
             format_latency(status.append_p99).into(),
             format_latency(status.flush_p99).into(),
             text::bytes(status.log_bytes).into(),
-            text::count(status.queues.into()).into(),
-            text::count(status.connections.into()).into(),
+            text::format_count(status.queues.into()).into(),
+            text::format_count(status.connections.into()).into(),
         ];
         table.push(format!("{}/{}", broker.name, status.shard), cells);
     }
@@ -120,7 +120,9 @@ fn broker_section(context: &PageContext<'_>, broker: &BrokerRow) -> BrokerSectio
     let heads = [("Replica", ""), ("Address", ""), ("Bytes behind", "n"), ("Behind", "n")];
     let mut replica_table = HtmlTable::new("replicas", &heads);
     // The replica status from an unresponsive master is stale.
-    for slave in replicas(broker).into_iter().filter(|_| broker.unresponsive_since.is_none()) {
+    for slave in
+        worst_status_per_replica(broker).into_iter().filter(|_| broker.unresponsive_since.is_none())
+    {
         let tone = if slave.is_in_sync { "" } else { "warn" };
         let cells = vec![
             HtmlCell::from(slave.number.to_string()),
@@ -135,7 +137,7 @@ fn broker_section(context: &PageContext<'_>, broker: &BrokerRow) -> BrokerSectio
         None => broker.address.clone(),
     };
     let disk = attention::disk_usage(broker).map(|(full, limit, total)| {
-        let text = match broker.full_in {
+        let text = match broker.disk_full_in {
             Some(left) => {
                 format!("{full}% of {}, full in {}", text::bytes(total), text::rough_duration(left))
             }

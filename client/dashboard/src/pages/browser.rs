@@ -5,7 +5,7 @@ use super::messages::MessageSearchPage;
 use super::records::{self, MessageSummary};
 use super::search::{SearchForm, parse_queue};
 use super::{PageContext, PageResponse, Pager, Result, page_response};
-use crate::table::{ROWS, TimeElement};
+use crate::table::{ROWS_PER_PAGE, TimeElement};
 use crate::text;
 use jiff::Timestamp;
 use ringmq::{Queue, SeekTo};
@@ -62,7 +62,8 @@ impl SearchPlan {
             ("", before) => (cursor(before)?, ScanDirection::Older),
             _ => return Err("A page is after a place or before one, not both".to_owned()),
         };
-        let started = Timestamp::try_from(cursor.started_at()).unwrap_or_else(|_| Timestamp::now());
+        let started =
+            Timestamp::try_from(cursor.search_started_at()).unwrap_or_else(|_| Timestamp::now());
         let (from, until) = search.range(started)?;
         let filter = SearchFilter::parse(&search.tag, &search.key, &search.sql)?;
         let is_tail = !request.param("tail").is_empty();
@@ -92,7 +93,7 @@ pub(super) async fn show(context: &PageContext<'_>, search: SearchForm) -> Resul
         return MessageSearchPage::reject(context, search, reason);
     }
     let (part, number) = paginate_queues(context, &search, &mut chosen);
-    let (queues, mut gaps) = topic_queues.online(&chosen);
+    let (queues, mut gaps) = topic_queues.online_queues_and_warnings(&chosen);
     let scan = TopicScan {
         admin: &admin,
         queues: &queues,
@@ -101,7 +102,11 @@ pub(super) async fn show(context: &PageContext<'_>, search: SearchForm) -> Resul
         cursor: &plan.cursor,
         direction: plan.direction,
         filter: &plan.filter,
-        page_size: if plan.is_tail && !plan.cursor.is_new() { TAIL_ROWS } else { ROWS },
+        page_size: if plan.is_tail && !plan.cursor.is_first_page() {
+            TAIL_ROWS
+        } else {
+            ROWS_PER_PAGE
+        },
         limits: context.app.config.limits,
         extract: MessageSummary::from_record,
     };
@@ -113,15 +118,17 @@ pub(super) async fn show(context: &PageContext<'_>, search: SearchForm) -> Resul
         return Ok(PageResponse::Redirect(context.message_link(&message.id)));
     }
     let paging = build_controls(&search, &plan, &batch, part, &number);
-    let empty = empty_text(context, &search, &plan, batch.is_cut_short, !gaps.is_empty());
+    let empty =
+        no_results_text(context, &search, &plan, batch.is_budget_exhausted, !gaps.is_empty());
     if !plan.is_oldest_first() {
         batch.messages.reverse();
     }
     let mut table = records::message_table(context, batch.messages);
     table.empty = empty;
     // Other pages do not change, or cost too much to be read every few seconds.
-    table.grows =
-        plan.cursor.is_new() && plan.from.or(plan.until).is_none() && plan.filter.matches_all();
+    table.grows = plan.cursor.is_first_page()
+        && plan.from.or(plan.until).is_none()
+        && plan.filter.matches_all();
     let mut f = context.layout("Messages", &cli_command(&search, &plan));
     f.is_live = table.grows || plan.is_tail;
     page_response(&MessageSearchPage {
@@ -165,10 +172,10 @@ fn build_controls(
     let after = batch.newer.cursor.to_string();
     let link = |name: &str, value: &str| search.link(&[("queues", number), (name, value)]);
     let mut links = Vec::new();
-    if batch.newer.beyond > 0 && !plan.is_tail {
+    if batch.newer.messages_beyond > 0 && !plan.is_tail {
         links.push(("Newer", link("after", &after)));
     }
-    if batch.older.beyond > 0 && !plan.is_tail {
+    if batch.older.messages_beyond > 0 && !plan.is_tail {
         links.push(("Older", link("before", &before)));
     }
     if plan.is_oldest_first() {
@@ -178,22 +185,22 @@ fn build_controls(
     let newest = open.link(&[("queues", number), ("tail", "1")]);
     let tail = plan.is_tail.then(|| LiveTail {
         next: search.link(&[("queues", number), ("tail", "1"), ("after", &after)]),
-        behind: (batch.newer.beyond > 0)
-            .then(|| (text::pluralize(batch.newer.beyond, "message"), newest.clone())),
+        behind: (batch.newer.messages_beyond > 0)
+            .then(|| (text::pluralize(batch.newer.messages_beyond, "message"), newest.clone())),
     });
-    let is_stopped = batch.is_cut_short && (!plan.is_tail || plan.cursor.is_new());
+    let is_stopped = batch.is_budget_exhausted && (!plan.is_tail || plan.cursor.is_first_page());
     BrowserControls {
         order: if plan.is_oldest_first() { "Oldest first" } else { "Newest first" },
         links,
         toggle: if plan.is_tail { ("Stop the tail", link("", "")) } else { ("Live tail", newest) },
         tail,
-        stopped: batch.reached.filter(|_| is_stopped).map(TimeElement::new),
+        stopped: batch.last_examined_store_time.filter(|_| is_stopped).map(TimeElement::new),
         part,
     }
 }
 
 /// The text for a page without messages. It claims that there are none only if that is certain.
-fn empty_text(
+fn no_results_text(
     context: &PageContext<'_>,
     search: &SearchForm,
     plan: &SearchPlan,
@@ -202,13 +209,14 @@ fn empty_text(
 ) -> String {
     let topic = &search.q;
     let retention = context.cluster.topic(topic).and_then(|topic| topic.retention);
-    let kept = retention
-        .map_or_else(String::new, |kept| format!(" It keeps messages for {}.", text::span(kept)));
+    let kept = retention.map_or_else(String::new, |kept| {
+        format!(" It keeps messages for {}.", text::format_duration_setting(kept))
+    });
     match () {
         () if plan.is_tail => "Waiting for messages.".to_owned(),
         () if is_cut_short => "No match so far.".to_owned(),
         () if has_gaps => "No match among the messages that could be read.".to_owned(),
-        () if !plan.cursor.is_new() => "No more messages.".to_owned(),
+        () if !plan.cursor.is_first_page() => "No more messages.".to_owned(),
         () if search.has_filters() => format!("No message in {topic} matches.{kept}"),
         () => format!("No messages in {topic}.{kept}"),
     }
@@ -238,9 +246,9 @@ fn cli_command(search: &SearchForm, plan: &SearchPlan) -> String {
     let filter = filter.unwrap_or_default();
     let count = match (plan.from, plan.until) {
         (Some(SeekTo::Offset(from)), Some(SeekTo::Offset(until))) => {
-            (until - from).clamp(1, ROWS as u64)
+            (until - from).clamp(1, ROWS_PER_PAGE as u64)
         }
-        _ => ROWS as u64,
+        _ => ROWS_PER_PAGE as u64,
     };
     match parse_queue(&search.queue) {
         _ if plan.is_tail => format!("topic consume {topic} --follow{filter}"),
@@ -257,9 +265,11 @@ fn cli_command(search: &SearchForm, plan: &SearchPlan) -> String {
             let until = until.map(|until| format!(" --until {until}")).unwrap_or_default();
             match plan.from {
                 Some(_) => {
-                    format!("topic consume {topic} --from {from}{until} --count {ROWS}{filter}")
+                    format!(
+                        "topic consume {topic} --from {from}{until} --count {ROWS_PER_PAGE}{filter}"
+                    )
                 }
-                None => format!("topic consume {topic} --last {ROWS}{until}{filter}"),
+                None => format!("topic consume {topic} --last {ROWS_PER_PAGE}{until}{filter}"),
             }
         }
     }

@@ -41,7 +41,7 @@ struct DeadLettersPage {
 struct ErrorBucket {
     error: String,
     count: u64,
-    times: Option<(SystemTime, SystemTime)>,
+    first_and_last_stored_at: Option<(SystemTime, SystemTime)>,
 }
 
 /// Replaces each run of digits with `#`, so that errors that differ only in numbers are grouped.
@@ -70,7 +70,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let chosen = groups.iter().find(|group| *group.name == *requested).or(groups.first()).copied();
     let tab = |group: &&GroupRow| ListTab {
         name: group.name.to_string(),
-        count: text::count(group.dead_letters),
+        count: text::format_count(group.dead_letters),
         link: format!("?group={}", text::url_encode(&group.name)),
         is_here: chosen.is_some_and(|chosen| chosen.name == group.name),
         is_lagging: false,
@@ -161,8 +161,8 @@ fn error_table(context: &PageContext<'_>, records: &[Record], pattern: &str) -> 
         }
         bucket.count += 1;
         let at = record.stored_at();
-        let (first, last) = bucket.times.unwrap_or((at, at));
-        bucket.times = Some((first.min(at), last.max(at)));
+        let (first, last) = bucket.first_and_last_stored_at.unwrap_or((at, at));
+        bucket.first_and_last_stored_at = Some((first.min(at), last.max(at)));
     }
     let mut buckets: Vec<(String, ErrorBucket)> = buckets.into_iter().collect();
     buckets.sort_by_key(|(_, bucket)| std::cmp::Reverse(bucket.count));
@@ -172,11 +172,11 @@ fn error_table(context: &PageContext<'_>, records: &[Record], pattern: &str) -> 
         let is_chosen = name == pattern;
         let link = context.request.link_with_param("error", if is_chosen { "" } else { &name });
         let (first, last) = bucket
-            .times
+            .first_and_last_stored_at
             .map_or_else(Default::default, |(first, last)| (text::time(first), text::time(last)));
         let cells = vec![
             HtmlCell::link(bucket.error, link).tone("wide"),
-            text::count(bucket.count).into(),
+            text::format_count(bucket.count).into(),
             first.into(),
             last.into(),
         ];
@@ -250,7 +250,7 @@ pub(super) async fn export(context: &PageContext<'_>) -> Result<PageResponse> {
     });
     // Group names have no quotes or line breaks, so they are safe in the header.
     let name = format!("dead-letters-{group}.jsonl");
-    Ok(PageResponse::File {
+    Ok(PageResponse::Download {
         name,
         content_type: "application/jsonl",
         body: Body::from_stream(lines),

@@ -2,7 +2,7 @@
 
 use super::groups::Pager;
 use super::{PageContext, PageLayout, PageResponse, Result, page_response};
-use crate::table::{HtmlCell, HtmlTable, ROWS};
+use crate::table::{HtmlCell, HtmlTable, ROWS_PER_PAGE};
 use crate::text;
 use askama::Template;
 use ringmq::ConnectedClient;
@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 /// Maximum number of delayed messages and transactions that the pages list. Brokers read each from
 /// the log.
-const LISTED_MAX: usize = 10 * ROWS;
+const LISTED_MAX: usize = 10 * ROWS_PER_PAGE;
 
 #[derive(Template)]
 #[template(path = "table-page.html")]
@@ -96,7 +96,7 @@ pub(super) async fn show_delayed_messages(context: &PageContext<'_>) -> Result<P
 pub(super) async fn show_transactions(context: &PageContext<'_>) -> Result<PageResponse> {
     let mut open = context.admin()?.open_transactions(LISTED_MAX).await?;
     let summary = match open.len() {
-        LISTED_MAX => format!("The oldest {}.", text::count(LISTED_MAX as u64)),
+        LISTED_MAX => format!("The oldest {}.", text::format_count(LISTED_MAX as u64)),
         _ => String::new(),
     };
     let pager = Pager::paginate(context, &mut open);
@@ -124,7 +124,7 @@ pub(super) async fn show_transactions(context: &PageContext<'_>) -> Result<PageR
                 context.link("topics", &transaction.queue.topic),
             ),
             HtmlCell::from(&*transaction.producer_group),
-            text::count(transaction.checks.into()).into(),
+            text::format_count(transaction.checks.into()).into(),
             HtmlCell::link(&*id, link).tone("mono"),
             state,
         ];

@@ -3,7 +3,7 @@
 use super::{PageContext, PageResponse, Pager, Result, delayed};
 use crate::table::{HtmlCell, HtmlTable};
 use crate::text;
-use ringmq_inspect::functions::callers;
+use ringmq_inspect::functions::callers_by_function;
 
 pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let mut functions = context.admin()?.functions().await?;
@@ -21,7 +21,7 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         ("Problem", "min"),
     ];
     let mut table = HtmlTable::new("functions", &heads);
-    let mut callers = callers(&context.cluster.clients);
+    let mut callers = callers_by_function(&context.cluster.clients);
     for function in functions {
         let groups = callers.remove(&function.name).into_iter().flatten().map(str::to_owned);
         let used_by = if context.cluster.are_clients_known {

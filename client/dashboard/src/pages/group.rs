@@ -9,7 +9,7 @@ use crate::chart::{Chart, ChartLine};
 use crate::cluster::{GroupQueueRow, GroupRow};
 use crate::rich_text::RichText;
 use crate::strip::QueueLagStrip;
-use crate::table::{HtmlCell, HtmlTable, ROWS};
+use crate::table::{HtmlCell, HtmlTable, ROWS_PER_PAGE};
 use crate::text;
 use askama::Template;
 use ringmq::{ConnectedClient, GroupDescription, RetryPauses};
@@ -94,7 +94,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
         link: context.link("groups", name),
         undo: context.app.undos.last_reset(name).filter(|_| context.viewer.may_change).map(
             |undo| {
-                let by = undo.by.map_or_else(String::new, |user| format!(" by {user}"));
+                let by = undo.reset_by_user.map_or_else(String::new, |user| format!(" by {user}"));
                 format!("Its offsets were reset at {}{by}.", text::time(undo.at))
             },
         ),
@@ -127,7 +127,7 @@ fn brokers_unavailable() -> PageError {
 /// their maximum.
 fn delay_chart(context: &PageContext<'_>, group: &GroupRow) -> Chart {
     let lag_threshold = context.app.config.lag_threshold;
-    let series = context.viewer.watch.queue_delays(&group.name);
+    let series = context.viewer.poller.queue_lag_time_series(&group.name);
     let last = |values: &[f64]| values.last().copied().unwrap_or(0.0);
     let is_lagging = |values: &[f64]| last(values) > lag_threshold.as_secs_f64();
     let mut lines: Vec<(String, Vec<f64>)> = series.lines.into_iter().collect();
@@ -182,34 +182,37 @@ fn topic_sections(
     ];
     let mut rows = queue_rows(group);
     let pager = Pager::paginate(context, &mut rows);
-    let section = |rows: &[QueueListRow<'_>]| {
-        let QueueListRow { topic: name, queues: count, .. } = rows[0];
-        let mut table = HtmlTable::new("queues", &heads);
-        for queue in rows.iter().filter_map(|row| row.queue) {
-            let is_lagging = queue.delay > context.app.config.lag_threshold;
-            let label = format!("{}/{}", queue.queue.broker, queue.queue.id);
-            let owner = owners
-                .get(&queue.queue)
-                .map_or_else(|| HtmlCell::muted("–"), |name| (*name).into());
-            let row = vec![
-                HtmlCell::from(&*label),
-                HtmlCell::from(text::age(queue.delay)).tone(if is_lagging { "late" } else { "" }),
-                text::count(queue.waiting).into(),
-                text::rate(queue.consume_rate).into(),
-                queue.committed.to_string().into(),
-                queue.max_offset.to_string().into(),
-                owner,
-            ];
-            table.push(format!("{name}/{label}"), row);
-        }
-        table.empty = "No message was stored or read yet.".to_owned();
-        TopicSection {
-            name: name.to_owned(),
-            link: context.link("topics", name),
-            count: text::pluralize(count as u64, "queue"),
-            table,
-        }
-    };
+    let section =
+        |rows: &[QueueListRow<'_>]| {
+            let QueueListRow { topic: name, topic_queue_count: count, .. } = rows[0];
+            let mut table = HtmlTable::new("queues", &heads);
+            for queue in rows.iter().filter_map(|row| row.queue) {
+                let is_lagging = queue.oldest_unconsumed_age > context.app.config.lag_threshold;
+                let label = format!("{}/{}", queue.queue.broker, queue.queue.id);
+                let owner = owners
+                    .get(&queue.queue)
+                    .map_or_else(|| HtmlCell::muted("–"), |name| (*name).into());
+                let row =
+                    vec![
+                        HtmlCell::from(&*label),
+                        HtmlCell::from(text::age(queue.oldest_unconsumed_age))
+                            .tone(if is_lagging { "late" } else { "" }),
+                        text::format_count(queue.waiting).into(),
+                        text::rate(queue.consume_rate).into(),
+                        queue.committed.to_string().into(),
+                        queue.max_offset.to_string().into(),
+                        owner,
+                    ];
+                table.push(format!("{name}/{label}"), row);
+            }
+            table.empty = "No message was stored or read yet.".to_owned();
+            TopicSection {
+                name: name.to_owned(),
+                link: context.link("topics", name),
+                count: text::pluralize(count as u64, "queue"),
+                table,
+            }
+        };
     (rows.chunk_by(|a, b| a.topic == b.topic).map(section).collect(), pager)
 }
 
@@ -218,7 +221,7 @@ fn topic_sections(
 struct QueueListRow<'a> {
     topic: &'a str,
     /// How many queues of the topic the group has read.
-    queues: usize,
+    topic_queue_count: usize,
     /// `None` for a topic in which the group has read no queue.
     queue: Option<&'a GroupQueueRow>,
 }
@@ -231,12 +234,18 @@ fn queue_rows(group: &GroupRow) -> Vec<QueueListRow<'_>> {
     }
     let mut topics: Vec<(&str, Vec<&GroupQueueRow>)> = topics.into_iter().collect();
     for (_, queues) in &mut topics {
-        queues.sort_by(|a, b| b.delay.cmp(&a.delay).then_with(|| a.queue.cmp(&b.queue)));
+        queues.sort_by(|a, b| {
+            b.oldest_unconsumed_age
+                .cmp(&a.oldest_unconsumed_age)
+                .then_with(|| a.queue.cmp(&b.queue))
+        });
     }
-    topics.sort_by_key(|(_, queues)| std::cmp::Reverse(queues.first().map(|queue| queue.delay)));
+    topics.sort_by_key(|(_, queues)| {
+        std::cmp::Reverse(queues.first().map(|queue| queue.oldest_unconsumed_age))
+    });
     let mut rows = Vec::new();
     for (topic, queues) in topics {
-        let row = |queue| QueueListRow { topic, queues: queues.len(), queue };
+        let row = |queue| QueueListRow { topic, topic_queue_count: queues.len(), queue };
         rows.extend((0..queues.len().max(1)).map(|at| row(queues.get(at).copied())));
     }
     rows
@@ -265,7 +274,7 @@ fn consumer_table(
         [address, client.map_or_else(none, |client| HtmlCell::muted(client_library(client)))]
     };
     let mut members: Vec<_> = description.iter().flat_map(|group| &group.members).collect();
-    table.pager = Pager::paginate_by(context, "consumers", ROWS, &mut members);
+    table.pager = Pager::paginate_by(context, "consumers", ROWS_PER_PAGE, &mut members);
     for member in members {
         let is_member = |client: &&ConnectedClient| {
             client.memberships.iter().any(|one| one.member == member.id)
@@ -284,7 +293,7 @@ fn consumer_table(
             HtmlCell::from(&*member.client),
             address,
             client,
-            text::count(member.queues.len() as u64).into(),
+            text::format_count(member.queues.len() as u64).into(),
             HtmlCell::count(own().map(|queue| queue.in_flight).sum()),
             longest,
             text::rate(own().map(|queue| queue.consume_rate).sum()).into(),
@@ -295,7 +304,7 @@ fn consumer_table(
     // Simple consumers are not group members: no queues are assigned to them.
     if table.rows.is_empty() {
         let mut names: Vec<&String> = group.consumers.iter().collect();
-        table.pager = Pager::paginate_by(context, "consumers", ROWS, &mut names);
+        table.pager = Pager::paginate_by(context, "consumers", ROWS_PER_PAGE, &mut names);
         for name in names {
             let [address, client] = client_cells(
                 clients.iter().find(|client| client.id.as_ref().unwrap_or(&client.name) == name),
@@ -315,18 +324,24 @@ fn group_properties(
     description: Option<&GroupDescription>,
 ) -> Vec<(&'static str, String)> {
     let mut facts = vec![
-        ("Retrying", text::count(group.retrying)),
-        ("Dead letters", text::count(group.dead_letters)),
-        ("Lag threshold", text::span(context.app.config.lag_threshold)),
+        ("Retrying", text::format_count(group.retrying)),
+        ("Dead letters", text::format_count(group.dead_letters)),
+        ("Lag threshold", text::format_duration_setting(context.app.config.lag_threshold)),
     ];
     let Some(GroupDescription { settings, .. }) = description else { return facts };
     let backoff = match &settings.retry {
         RetryPauses::List(backoff) if backoff.is_empty() => "10s to 2h".to_owned(),
-        RetryPauses::List(backoff) => {
-            backoff.iter().map(|delay| text::span(*delay)).collect::<Vec<_>>().join(", ")
-        }
+        RetryPauses::List(backoff) => backoff
+            .iter()
+            .map(|delay| text::format_duration_setting(*delay))
+            .collect::<Vec<_>>()
+            .join(", "),
         RetryPauses::Growing { first, longest, .. } => {
-            format!("{} to {}", text::span(*first), text::span(*longest))
+            format!(
+                "{} to {}",
+                text::format_duration_setting(*first),
+                text::format_duration_setting(*longest)
+            )
         }
         _ => "10s to 2h".to_owned(),
     };

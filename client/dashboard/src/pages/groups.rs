@@ -82,7 +82,7 @@ pub(super) fn delay_cell(group: &GroupRow) -> HtmlCell {
     HtmlCell { trend: group.trend, ..HtmlCell::from(text::age(group.oldest)).tone(tone) }
 }
 
-pub(super) fn strip_cell(context: &PageContext<'_>, group: &GroupRow) -> HtmlCell {
+pub(super) fn queue_lag_strip_cell(context: &PageContext<'_>, group: &GroupRow) -> HtmlCell {
     match group.queues.is_empty() {
         true => HtmlCell::muted("–"),
         false => {
@@ -117,7 +117,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
             found.iter().filter(|group| state.is_none_or(|state| group.state == state)).count();
         ListTab {
             name: name.to_owned(),
-            count: text::count(count as u64),
+            count: text::format_count(count as u64),
             link: request.link_with_param("show", value),
             is_here: state == chosen,
             is_lagging: state == Some(GroupLagState::Lagging) && count > 0,
@@ -152,9 +152,9 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         let row = vec![
             HtmlCell::link(&*group.name, context.link("groups", &group.name)),
             HtmlCell::muted(topics_summary(group)),
-            strip_cell(context, group),
+            queue_lag_strip_cell(context, group),
             delay_cell(group),
-            text::count(group.waiting).into(),
+            text::format_count(group.waiting).into(),
             text::rate(group.consume_rate).into(),
             HtmlCell::count(group.consumers.len() as u64),
             HtmlCell::count(group.retrying),
@@ -172,7 +172,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         ("", _) => "No such group.".to_owned(),
         _ => format!("No group or topic contains “{q}”."),
     };
-    let command = filtered_command("group ls", q);
+    let command = cli_command_with_grep("group ls", q);
     let page = ListPage {
         f: context.layout("Groups", &command),
         section: "groups",
@@ -187,7 +187,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
 }
 
 /// The CLI command that prints a list with the same filter.
-pub(super) fn filtered_command(list: &str, q: &str) -> String {
+pub(super) fn cli_command_with_grep(list: &str, q: &str) -> String {
     match q {
         "" => list.to_owned(),
         _ => format!("{list} | grep -i -e {} || true", text::shell_quote(q)),

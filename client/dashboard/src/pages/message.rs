@@ -104,7 +104,7 @@ pub(super) async fn download(context: &PageContext<'_>) -> Result<PageResponse> 
     // The id of a message has only letters, digits and hyphens.
     let name = format!("{}.bin", record.message_id());
     let body = record.body().to_vec().into();
-    Ok(PageResponse::File { name, content_type: "application/octet-stream", body })
+    Ok(PageResponse::Download { name, content_type: "application/octet-stream", body })
 }
 
 pub(super) fn message_properties(record: &Record) -> Vec<(String, String)> {
@@ -175,7 +175,7 @@ async fn build_trace(
     for group in readers {
         // A client's trace report is more precise than the group's offsets.
         let of_group = reports.iter().filter(|report| report.name == *group.name);
-        if let Some(is_finished) = has_finished(of_group.map(|report| report.result)) {
+        if let Some(is_finished) = any_delivery_succeeded(of_group.map(|report| report.result)) {
             if is_finished {
                 finished += 1;
             } else {
@@ -213,12 +213,12 @@ fn format_group_count(count: u64) -> String {
 }
 
 /// Whether one of a group's reported deliveries succeeded; `None` if it reported none.
-fn has_finished(results: impl Iterator<Item = TraceResult>) -> Option<bool> {
-    results.filter_map(delivery_outcome).map(|(class, _)| class == "done").max()
+fn any_delivery_succeeded(results: impl Iterator<Item = TraceResult>) -> Option<bool> {
+    results.filter_map(delivery_class_and_text).map(|(class, _)| class == "done").max()
 }
 
 /// The CSS class and the text for the result of a delivery; `None` for that of a send.
-fn delivery_outcome(result: TraceResult) -> Option<(&'static str, &'static str)> {
+fn delivery_class_and_text(result: TraceResult) -> Option<(&'static str, &'static str)> {
     match result {
         TraceResult::Stored | TraceResult::OneWay | TraceResult::NotSent => None,
         TraceResult::Consumed => Some(("done", "finished it")),
@@ -230,7 +230,7 @@ fn delivery_outcome(result: TraceResult) -> Option<(&'static str, &'static str)>
 
 /// The trace step for a delivery that a client reported.
 fn step_from_report(report: &TraceReport) -> Option<TraceStep> {
-    let (class, outcome) = delivery_outcome(report.result)?;
+    let (class, outcome) = delivery_class_and_text(report.result)?;
     let mut detail = report.client.clone();
     if report.attempt > 1 {
         detail += &format!(", attempt {}", report.attempt);
@@ -288,14 +288,14 @@ async fn step_from_offsets(admin: &Admin, record: &Record, group: &GroupRow) -> 
 
 #[cfg(test)]
 mod tests {
-    use super::has_finished;
+    use super::any_delivery_succeeded;
     use ringmq::TraceResult::{Consumed, DeadLetter, RetriedLater, Stored};
 
     #[test]
     fn only_a_successful_delivery_finishes_a_message() {
-        assert_eq!(has_finished([RetriedLater, Consumed].into_iter()), Some(true));
-        assert_eq!(has_finished([RetriedLater, DeadLetter].into_iter()), Some(false));
+        assert_eq!(any_delivery_succeeded([RetriedLater, Consumed].into_iter()), Some(true));
+        assert_eq!(any_delivery_succeeded([RetriedLater, DeadLetter].into_iter()), Some(false));
         // A producer may have the name of a consumer group.
-        assert_eq!(has_finished([Stored].into_iter()), None);
+        assert_eq!(any_delivery_succeeded([Stored].into_iter()), None);
     }
 }

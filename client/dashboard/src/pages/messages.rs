@@ -6,7 +6,7 @@ use super::search::SearchForm;
 use super::{PageContext, PageLayout, PageResponse, Result, page_response, render};
 use crate::cluster::TopicRow;
 use crate::limits::SearchLimits;
-use crate::table::{HtmlTable, ROWS};
+use crate::table::{HtmlTable, ROWS_PER_PAGE};
 use crate::text;
 use askama::Template;
 use axum::http::StatusCode;
@@ -86,7 +86,9 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         };
     }
     if is_topic {
-        search.split_query(|name| context.cluster.brokers.iter().any(|broker| broker.name == name));
+        search.split_query_into_fields(|name| {
+            context.cluster.brokers.iter().any(|broker| broker.name == name)
+        });
         return browser::show(context, search).await;
     }
     if search.has_filters() {
@@ -138,8 +140,9 @@ pub(super) async fn find_by_key(
         topics.iter().filter(|topic| topic.messages > 0 && !topic.is_system()).collect();
     topics.sort_by_key(|topic| std::cmp::Reverse(topic.last_stored_at));
     let total = topics.len();
-    let query =
-        async |name: String| admin.find_messages(&name, KeyQuery::new(key).most(ROWS)).await;
+    let query = async |name: String| {
+        admin.find_messages(&name, KeyQuery::new(key).most(ROWS_PER_PAGE)).await
+    };
     let names: Vec<String> =
         topics.into_iter().take(limits.search_topics).map(|topic| topic.name.clone()).collect();
     let mut responses =
@@ -164,11 +167,11 @@ pub(super) async fn find_by_key(
             "Only {searched} of {} were searched. {advice}",
             text::pluralize(total as u64, "topic")
         ));
-    } else if messages.len() >= ROWS {
-        gaps.push(format!("These are the newest {ROWS}. {advice}"));
+    } else if messages.len() >= ROWS_PER_PAGE {
+        gaps.push(format!("These are the newest {ROWS_PER_PAGE}. {advice}"));
     }
     messages.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
-    (messages.into_iter().take(ROWS).map(|(_, message)| message).collect(), gaps)
+    (messages.into_iter().take(ROWS_PER_PAGE).map(|(_, message)| message).collect(), gaps)
 }
 
 /// A warning for each replica set without a master. Not every user may list brokers.

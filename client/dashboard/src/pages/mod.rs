@@ -47,11 +47,11 @@ pub(crate) enum PageResponse {
     Rejected(StatusCode, String),
     Redirect(String),
     /// Sets a cookie, and redirects to another page.
-    Cookie {
+    RedirectWithCookie {
         to: String,
         cookie: String,
     },
-    File {
+    Download {
         name: String,
         content_type: &'static str,
         body: Body,
@@ -188,7 +188,7 @@ impl PageContext<'_> {
 
     /// The client that is connected as the dashboard user.
     pub(crate) fn client(&self) -> Result<Client> {
-        self.viewer.watch.client().ok_or_else(|| unreachable_error(&self.polled))
+        self.viewer.poller.client().ok_or_else(|| unreachable_error(&self.polled))
     }
 
     /// A relative link to the page `section/name`.
@@ -240,7 +240,7 @@ fn build_layout(
         is_here: here == link,
         count: match link {
             "groups" if lagging > 0 => format!("{lagging} lagging"),
-            "dead-letters" if cluster.dead_letters > 0 => text::count(cluster.dead_letters),
+            "dead-letters" if cluster.dead_letters > 0 => text::format_count(cluster.dead_letters),
             _ => String::new(),
         },
         is_lagging: link == "groups",
@@ -255,7 +255,7 @@ fn build_layout(
         nav_links: nav_links.map(nav_link).collect(),
         at: cluster.at.map(text::time).unwrap_or_default(),
         unreachable_since: polled
-            .unreachable
+            .namesrv_outage
             .as_ref()
             .map(|(since, _)| text::time(*since))
             .unwrap_or_default(),
@@ -300,7 +300,7 @@ impl PageLayout {
 }
 
 fn unreachable_error(polled: &ClusterPollResult) -> PageError {
-    let (title, advice) = match &polled.unreachable {
+    let (title, advice) = match &polled.namesrv_outage {
         Some((since, error)) => (
             format!("No name server has responded since {}", text::time(*since)),
             format!("{error}. This page works as soon as one responds."),
@@ -314,12 +314,12 @@ fn unreachable_error(polled: &ClusterPollResult) -> PageError {
 }
 
 /// Builds the context for a page handler. Fails while there is no cluster snapshot.
-pub(crate) async fn context<'a>(
+pub(crate) async fn build_page_context<'a>(
     app: &'a DashboardState,
     request: &'a PageRequest,
     viewer: &'a DashboardUser,
 ) -> Result<PageContext<'a>> {
-    let polled = viewer.watch.last_result().await;
+    let polled = viewer.poller.last_result().await;
     let Some(cluster) = polled.snapshot.clone() else { return Err(unreachable_error(&polled)) };
     Ok(PageContext { app, request, viewer, cluster, polled })
 }
@@ -334,7 +334,7 @@ pub(crate) async fn route_page(
     if path == ["theme"] {
         return Ok(set_theme(request));
     }
-    let context = context(app, request, viewer).await?;
+    let context = build_page_context(app, request, viewer).await?;
     match path.as_slice() {
         [""] => overview::show(&context),
         ["groups"] => groups::show(&context),
@@ -367,7 +367,7 @@ pub(crate) fn page_not_found() -> PageError {
 }
 
 /// Builds a redirect target within this dashboard. A path with a host or scheme yields the root.
-pub(crate) fn local_url(root: &str, path: &str) -> String {
+pub(crate) fn safe_redirect_url(root: &str, path: &str) -> String {
     let is_local = !path.starts_with('/') && !path.contains([':', '\\', '\r', '\n']);
     format!("{root}{}", if is_local { path } else { "" })
 }
@@ -375,8 +375,8 @@ pub(crate) fn local_url(root: &str, path: &str) -> String {
 /// Sets the theme, and goes back to the page on which it was chosen.
 fn set_theme(request: &PageRequest) -> PageResponse {
     let theme = Theme::from_name(request.param("set")).name();
-    PageResponse::Cookie {
-        to: local_url("./", request.param("back")),
+    PageResponse::RedirectWithCookie {
+        to: safe_redirect_url("./", request.param("back")),
         cookie: format!("{THEME_COOKIE}={theme}; Path=/; Max-Age=31536000; SameSite=Lax; HttpOnly"),
     }
 }
@@ -398,7 +398,7 @@ pub(crate) async fn render_error_page(
 ) -> String {
     // An unauthenticated user learns nothing about the cluster.
     let polled = match viewer {
-        Some(viewer) => viewer.watch.last_result().await,
+        Some(viewer) => viewer.poller.last_result().await,
         None => ClusterPollResult::default(),
     };
     let title = RichText::from_error(&error.title, &request.here);

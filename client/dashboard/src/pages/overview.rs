@@ -64,7 +64,7 @@ impl LagSummary {
         LagSummary {
             key: group.name.to_string(),
             oldest: text::age(group.oldest),
-            waiting: text::count(group.waiting),
+            waiting: text::format_count(group.waiting),
             growing: format!("{}/s", text::rate(growing.abs())),
             is_shrinking: growing < 0.0,
         }
@@ -73,7 +73,7 @@ impl LagSummary {
 
 /// The longest delay of a group over time.
 fn delay_chart(context: &PageContext<'_>, group: &GroupRow) -> Chart {
-    let series = context.viewer.watch.queue_delays(&group.name);
+    let series = context.viewer.poller.queue_lag_time_series(&group.name);
     let mut values = vec![0.0_f64; series.at.len()];
     for line in series.lines.values() {
         values.iter_mut().zip(line).for_each(|(max, value)| *max = max.max(*value));
@@ -139,7 +139,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
             chart: delay_chart(context, group),
         }
     });
-    let (at, in_rate, out_rate) = context.viewer.watch.rates();
+    let (at, in_rate, out_rate) = context.viewer.poller.rates();
     let line = |name: &str, tone, values| ChartLine { name: name.to_owned(), tone, values };
     let lines = vec![line("in", "first", in_rate), line("out", "second", out_rate)];
     let page = OverviewPage {
@@ -151,11 +151,11 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         is_empty: is_empty && !is_partial,
         program: context.app.config.command.clone(),
         rates: Chart::rates("rates", "Messages per second", &at, lines),
-        notes: attention::notes(context),
+        notes: attention::finding_notes(context),
         shows_brokers: cluster.may_view.brokers,
         brokers: broker_table(context),
         groups: slowest_groups_table(context),
-        all: text::count(cluster.groups.len() as u64),
+        all: text::format_count(cluster.groups.len() as u64),
     };
     page_response(&page)
 }
@@ -223,22 +223,24 @@ fn replica_states(health: &ClusterHealth, set: &str) -> Vec<(u32, HtmlCell)> {
     let online = numbers.map(|number| {
         let state = match health.sync_state(set, number) {
             ReplicaSyncState::InSync => return (number, HtmlCell::muted("in sync")),
-            ReplicaSyncState::Behind(bytes) => format!("{} behind", text::bytes(bytes)),
-            ReplicaSyncState::Detached | ReplicaSyncState::NoMaster => "not replicating".to_owned(),
+            ReplicaSyncState::BehindByBytes(bytes) => format!("{} behind", text::bytes(bytes)),
+            ReplicaSyncState::NotFullyConnected | ReplicaSyncState::NoMaster => {
+                "not replicating".to_owned()
+            }
             ReplicaSyncState::Unknown(_) => "unknown".to_owned(),
         };
         (number, HtmlCell::from(state).tone("warn"))
     });
-    let offline = health.roster.offline.iter().filter(|broker| broker.set == set);
+    let offline = health.roster.offline.iter().filter(|broker| broker.replica_set == set);
     let offline =
-        offline.filter_map(|it| Some((it.number?, HtmlCell::from("offline").tone("late"))));
+        offline.filter_map(|it| Some((it.slave_number?, HtmlCell::from("offline").tone("late"))));
     let mut states: Vec<_> = online.chain(offline).collect();
     states.sort_by_key(|(number, _)| *number);
     states
 }
 
 /// The replicas of a broker, each with its status on the shard where it is furthest behind.
-pub(super) fn replicas(broker: &BrokerRow) -> Vec<&SlaveStatus> {
+pub(super) fn worst_status_per_replica(broker: &BrokerRow) -> Vec<&SlaveStatus> {
     let mut slaves: Vec<_> = broker.shards.iter().flat_map(|shard| &shard.status.slaves).collect();
     slaves.sort_by_key(|slave| (slave.number, std::cmp::Reverse(slave.behind)));
     slaves.dedup_by_key(|slave| slave.number);
@@ -266,7 +268,7 @@ fn broker_state_cell(broker: &BrokerRow) -> HtmlCell {
     if statuses().any(|status| status.drained) {
         return HtmlCell::from("drained").tone("warn");
     }
-    match broker.full_in {
+    match broker.disk_full_in {
         Some(left) if left < DISK_FULL_IN => {
             HtmlCell::from(text::rough_duration(left)).tone("warn")
         }
@@ -291,9 +293,9 @@ fn slowest_groups_table(context: &PageContext<'_>) -> HtmlTable {
         let row = vec![
             HtmlCell::link(&*group.name, context.link("groups", &group.name)),
             HtmlCell::muted(topics_summary(group)),
-            super::groups::strip_cell(context, group),
+            super::groups::queue_lag_strip_cell(context, group),
             delay_cell(group),
-            text::count(group.waiting).into(),
+            text::format_count(group.waiting).into(),
             text::rate(group.consume_rate).into(),
         ];
         table.push(&*group.name, row);

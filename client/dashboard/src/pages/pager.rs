@@ -1,7 +1,7 @@
 //! Pagination of long lists.
 
 use super::PageContext;
-use crate::table::ROWS;
+use crate::table::ROWS_PER_PAGE;
 use crate::text;
 
 /// The current page's range in a long list, and links to the previous and next pages.
@@ -16,7 +16,7 @@ pub(crate) struct Pager {
 impl Pager {
     /// Reduces a list to the requested page.
     pub(crate) fn paginate<T>(context: &PageContext<'_>, rows: &mut Vec<T>) -> Pager {
-        Pager::paginate_by(context, "page", ROWS, rows)
+        Pager::paginate_by(context, "page", ROWS_PER_PAGE, rows)
     }
 
     /// Reduces a list to the page of `size` rows whose number is in the query parameter
@@ -39,7 +39,12 @@ impl Pager {
         }
         let link = |page: usize| request.link_with_param(parameter, &page.to_string());
         Pager {
-            text: format!("{}–{} of {}", from + 1, from + rows.len(), text::count(total as u64)),
+            text: format!(
+                "{}–{} of {}",
+                from + 1,
+                from + rows.len(),
+                text::format_count(total as u64)
+            ),
             before: (page > 1).then(|| link(page - 1)),
             after: (page < pages).then(|| link(page + 1)),
         }

@@ -18,7 +18,7 @@ pub(super) struct MessageSummary {
     location: String,
     name: String,
     tag: String,
-    body: String,
+    body_preview: String,
 }
 
 impl MessageSummary {
@@ -34,7 +34,7 @@ impl MessageSummary {
             ),
             name: display_name(record),
             tag: ellipsize(record.tag().unwrap_or_default(), NAME_CHARACTERS),
-            body: body_preview(record),
+            body_preview: body_preview(record),
         }
     }
 }
@@ -47,7 +47,7 @@ pub(super) async fn last_messages(
     limits: SearchLimits,
 ) -> Result<(Vec<MessageSummary>, Vec<String>)> {
     let topic_queues = TopicQueues::fetch(admin, topic).await?;
-    let (mut queues, mut gaps) = topic_queues.online(&topic_queues.all);
+    let (mut queues, mut gaps) = topic_queues.online_queues_and_warnings(&topic_queues.all);
     // The newest messages are in the most recently written queues.
     if queues.len() > max_messages
         && let Ok(mut stats) = admin.topic_stats(topic).await
@@ -101,7 +101,7 @@ pub(super) fn message_table(context: &PageContext<'_>, messages: Vec<MessageSumm
     let heads =
         [("Stored at", ""), ("Queue@offset", "opt"), ("Key", ""), ("Tag", "opt"), ("Body", "")];
     let mut table = HtmlTable::new("records", &heads);
-    for MessageSummary { id, stored_at, location, name, tag, body } in messages {
+    for MessageSummary { id, stored_at, location, name, tag, body_preview: body } in messages {
         let row = vec![
             HtmlCell::time(stored_at).tone("quiet"),
             HtmlCell::muted(location),

@@ -56,7 +56,7 @@ impl SearchForm {
     /// Moves what follows the topic in `q` to its field: `14:02`, `-10m`, `2026-01-31T12:00:00Z`,
     /// `@4711`, `broker-a/5@4711`, `broker-a/5`, or a key. Without an offset, the text counts as a
     /// queue only if there is such a broker.
-    pub(super) fn split_query(&mut self, is_broker: impl Fn(&str) -> bool) {
+    pub(super) fn split_query_into_fields(&mut self, is_broker: impl Fn(&str) -> bool) {
         let Some((topic, rest)) = self.q.split_once(char::is_whitespace) else { return };
         let rest = rest.trim().to_owned();
         self.q = topic.to_owned();
@@ -181,7 +181,7 @@ mod tests {
             ("-x", "key=-x"),
         ] {
             let mut search = SearchForm { q: format!("orders {rest}"), ..SearchForm::default() };
-            search.split_query(|broker| broker == "broker-a");
+            search.split_query_into_fields(|broker| broker == "broker-a");
             assert_eq!(search.link(&[]), format!("?q=orders&{expected}"));
         }
     }

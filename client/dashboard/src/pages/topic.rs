@@ -65,7 +65,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
             "`echo hello | {program} topic produce {name}` sends one."
         ));
     }
-    let (at, values) = context.viewer.watch.topic_rates(name);
+    let (at, values) = context.viewer.poller.topic_in_rate_series(name);
     let line = ChartLine { name: "in".to_owned(), tone: "first", values };
     let mut facts = Vec::new();
     if let Some(first) = descriptions.first() {
@@ -77,7 +77,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
         let retention = first.retention.or(default_retention);
         let retention = match retention {
             _ if first.latest_per_key => "compacted: the latest of each key".to_owned(),
-            Some(retention) => text::span(retention),
+            Some(retention) => text::format_duration_setting(retention),
             None => "the broker's setting".to_owned(),
         };
         facts.push(("Type", first.message_type.to_string()));
@@ -92,7 +92,7 @@ pub(super) async fn show(context: &PageContext<'_>, name: &str) -> Result<PageRe
         facts.push(("Permission", first.permission.to_string()));
     }
     let mut stored =
-        vec![("Messages", text::count(row.messages)), ("Size", text::bytes(row.bytes))];
+        vec![("Messages", text::format_count(row.messages)), ("Size", text::bytes(row.bytes))];
     if let Some(average) = row.bytes.checked_div(row.messages) {
         stored.push(("Average size", text::bytes(average)));
     }
@@ -131,7 +131,7 @@ fn group_table(context: &PageContext<'_>, topic: &str) -> HtmlTable {
     for group in readers {
         let Some(filter) = group.topics.get(topic) else { continue };
         let queues = || group.queues.iter().filter(|queue| *queue.queue.topic == *topic);
-        let delays: Vec<Duration> = queues().map(|queue| queue.delay).collect();
+        let delays: Vec<Duration> = queues().map(|queue| queue.oldest_unconsumed_age).collect();
         let oldest = delays.iter().max().copied().unwrap_or_default();
         let is_lagging = group.is_lagging() && oldest > lag_threshold;
         let row = vec![
@@ -142,7 +142,7 @@ fn group_table(context: &PageContext<'_>, topic: &str) -> HtmlTable {
                 HtmlCell::strip(QueueLagStrip::small(&delays, lag_threshold))
             },
             HtmlCell::from(text::age(oldest)).tone(if is_lagging { "late" } else { "" }),
-            text::count(queues().map(|queue| queue.waiting).sum()).into(),
+            text::format_count(queues().map(|queue| queue.waiting).sum()).into(),
             text::rate(queues().map(|queue| queue.consume_rate).sum()).into(),
             HtmlCell::muted(filter.as_deref().unwrap_or("none")),
         ];

@@ -1,6 +1,8 @@
 //! The list of topics, with filtering, sorting and pagination.
 
-use super::groups::{ListPage, ListTab, Pager, add_sort_links, filtered_command, preserved_params};
+use super::groups::{
+    ListPage, ListTab, Pager, add_sort_links, cli_command_with_grep, preserved_params,
+};
 use super::{PageContext, PageResponse, Result, page_response};
 use crate::cluster::TopicRow;
 use crate::rich_text::RichText;
@@ -19,7 +21,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let (system, own): (Vec<&TopicRow>, Vec<_>) = found.partition(|topic| topic.is_system());
     let tab = |name: &str, value: &str, rows: &[&TopicRow]| ListTab {
         name: name.to_owned(),
-        count: text::count(rows.len() as u64),
+        count: text::format_count(rows.len() as u64),
         link: request.link_with_param("show", value),
         is_here: wants_system != value.is_empty(),
         is_lagging: false,
@@ -43,12 +45,12 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let pager = Pager::paginate(context, &mut rows);
     for topic in rows {
         let retention = match (topic.retention, cluster.default_retention()) {
-            (Some(own), _) => HtmlCell::from(text::span(own)),
-            (None, Some(usual)) => HtmlCell::muted(text::span(usual)),
+            (Some(own), _) => HtmlCell::from(text::format_duration_setting(own)),
+            (None, Some(usual)) => HtmlCell::muted(text::format_duration_setting(usual)),
             (None, None) => HtmlCell::muted("default"),
         };
         let is_lagging = slowest_group_delay(topic) > context.app.config.lag_threshold;
-        let slowest = topic.slowest.as_ref().map_or_else(
+        let slowest = topic.slowest_group.as_ref().map_or_else(
             || HtmlCell::muted("–"),
             |(group, delay)| {
                 let text = format!("{group} {}", text::age(*delay));
@@ -59,7 +61,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
             HtmlCell::link(&*topic.name, context.link("topics", &topic.name)),
             HtmlCell::muted(topic.message_type.to_string()),
             text::rate(topic.in_rate).into(),
-            text::count(topic.messages).into(),
+            text::format_count(topic.messages).into(),
             text::bytes(topic.bytes).into(),
             retention,
             HtmlCell::count(topic.groups),
@@ -75,7 +77,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     } else {
         table.empty = format!("No topic contains “{q}”.");
     }
-    let command = filtered_command("topic ls", q);
+    let command = cli_command_with_grep("topic ls", q);
     let page = ListPage {
         f: context.layout("Topics", &command),
         section: "topics",
@@ -90,7 +92,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
 }
 
 fn slowest_group_delay(topic: &TopicRow) -> Duration {
-    topic.slowest.as_ref().map_or(Duration::ZERO, |(_, delay)| *delay)
+    topic.slowest_group.as_ref().map_or(Duration::ZERO, |(_, delay)| *delay)
 }
 
 /// Orders topics by the `sort` column: numbers descending, names ascending.

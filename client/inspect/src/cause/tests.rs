@@ -8,7 +8,7 @@ const LAG_THRESHOLD: Duration = Duration::from_secs(60);
 fn queue(id: u32, delay: u64) -> GroupQueueRow {
     GroupQueueRow {
         queue: Queue::new("orders", "broker-a", id),
-        delay: Duration::from_secs(delay),
+        oldest_unconsumed_age: Duration::from_secs(delay),
         waiting: 11,
         in_flight: 1,
         committed: 5,
@@ -43,9 +43,9 @@ fn evidence_for(group: &GroupRow) -> LagEvidence<'_> {
         group,
         lag_threshold: LAG_THRESHOLD,
         consume_enabled: true,
-        throttled: None,
+        rate_limit_and_topic: None,
         members: Some(vec![member("a@1"), member("b@2")]),
-        offline: &[],
+        offline_brokers: &[],
         last_error: None,
         last_left: None,
         functions: Vec::new(),
@@ -80,7 +80,10 @@ fn subscriptions_have_changed() {
         ("orders", "The consumers of orders have 2 different filters."),
     ] {
         let subscribed = [(topic.to_owned(), ["a", "b"].map(str::to_owned).into())].into();
-        let text = diagnosis_text(&evidence_for(&GroupRow { subscribed, ..lagging_group() }));
+        let text = diagnosis_text(&evidence_for(&GroupRow {
+            consumer_filters_by_topic: subscribed,
+            ..lagging_group()
+        }));
         assert!(text.starts_with(expected), "{text}");
     }
 }
@@ -96,7 +99,7 @@ fn consumption_is_disabled() {
 fn a_broker_is_offline() {
     let group = lagging_group();
     let offline = [("broker-a".to_owned(), SystemTime::now())];
-    let text = diagnosis_text(&LagEvidence { offline: &offline, ..evidence_for(&group) });
+    let text = diagnosis_text(&LagEvidence { offline_brokers: &offline, ..evidence_for(&group) });
     assert!(text.starts_with("broker-a has not responded since"), "{text}");
     assert!(text.ends_with("1 of 4 queues wait for it."), "{text}");
 }
@@ -106,7 +109,7 @@ fn one_message_holds_up_its_queue() {
     let group = lagging_group();
     let mut evidence = evidence_for(&group);
     let running = (Queue::new("orders", "broker-a", 0), 5, Duration::from_secs(69));
-    evidence.members.as_mut().unwrap()[1].running = Some(running);
+    evidence.members.as_mut().unwrap()[1].longest_running_message = Some(running);
     let cause = find_cause(&evidence);
     assert_eq!(cause.title, "Queue broker-a/0 of orders is stuck on one message");
     assert!(cause.detail.starts_with("Consumer b@2 received it at"), "{}", cause.detail);

@@ -18,7 +18,7 @@ pub struct DeadLetterStats {
 pub(super) fn count_by_group(topics: &[TopicRow]) -> BTreeMap<String, DeadLetterStats> {
     let of_group = |topic: &TopicRow| {
         let group = topic.name.strip_prefix(DEAD_LETTER_PREFIX)?.to_owned();
-        let count = topic.messages.saturating_sub(topic.handled);
+        let count = topic.messages.saturating_sub(topic.handled_dead_letters);
         (count > 0).then_some((group, DeadLetterStats { count, last_at: topic.last_stored_at }))
     };
     topics.iter().filter_map(of_group).collect()

@@ -21,12 +21,16 @@ pub fn shard_with_fullest_disk<'a>(
 
 /// Free space of a broker's fullest disk over time.
 #[derive(Debug, Default)]
-pub(super) struct DiskFullForecast(VecDeque<(Instant, u64)>);
+pub(super) struct FreeSpaceHistory(VecDeque<(Instant, u64)>);
 
-impl DiskFullForecast {
+impl FreeSpaceHistory {
     /// Records the free space, and returns the time until the broker rejects writes. `None`: free
     /// space is not shrinking, or the history is too short.
-    pub(super) fn record(&mut self, status: &ShardStatus, now: Instant) -> Option<Duration> {
+    pub(super) fn record_and_forecast_full(
+        &mut self,
+        status: &ShardStatus,
+        now: Instant,
+    ) -> Option<Duration> {
         self.time_until_full(status.disk_free_bytes, status.disk_reserve_bytes, now)
     }
 
@@ -53,7 +57,7 @@ mod tests {
     #[test]
     fn time_until_full_follows_the_fill_rate() {
         let begin = Instant::now();
-        let mut disk = DiskFullForecast::default();
+        let mut disk = FreeSpaceHistory::default();
         let minute = |count: u64| begin + Duration::from_secs(60 * count);
         assert_eq!(disk.time_until_full(1000, 100, minute(0)), None);
         assert_eq!(disk.time_until_full(950, 100, minute(5)), None, "too little is known");

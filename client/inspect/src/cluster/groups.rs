@@ -3,7 +3,7 @@
 use super::rate::SmoothedRate;
 use crate::cause::LagCause;
 use crate::lag_detector::LagDetector;
-use crate::thresholds::GROUP_FAILURES;
+use crate::thresholds::FAILING_GROUP_MIN_FAILURES;
 use ringmq::{ConnectedClient, Queue, QueueProgress};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub struct GroupQueueRow {
     /// The queue.
     pub queue: Queue,
     /// Age of the oldest unconsumed message.
-    pub delay: Duration,
+    pub oldest_unconsumed_age: Duration,
     /// Messages that the group has not consumed.
     pub waiting: u64,
     /// Unconsumed messages that have been delivered to consumers.
@@ -59,7 +59,7 @@ pub struct GroupRow {
     /// The topics that the group consumes, with its filters as far as they are known.
     pub topics: BTreeMap<String, Option<String>>,
     /// The filters of its connected consumers, by topic.
-    pub subscribed: BTreeMap<String, BTreeSet<String>>,
+    pub consumer_filters_by_topic: BTreeMap<String, BTreeSet<String>>,
     /// Progress in each queue, except those of the retry topic.
     pub queues: Vec<GroupQueueRow>,
     /// Age of the oldest unconsumed message.
@@ -81,7 +81,7 @@ pub struct GroupRow {
     /// Number of recent delivery attempts that failed.
     pub recent_failures: u64,
     /// A topic in which the group has reached `max_pop_unwanted`.
-    pub blocked_in: Option<Arc<str>>,
+    pub blocked_topic: Option<Arc<str>>,
     /// The retry topic's queue with the newest failed message, and the offset after it.
     pub last_failed: Option<(Queue, u64)>,
     /// Messages that used up their attempts.
@@ -133,12 +133,13 @@ impl GroupRow {
 
     /// Whether most of its attempts fail. It need not be lagging: failed messages wait in its retry topic.
     pub fn is_failing(&self) -> bool {
-        self.recent_failures >= GROUP_FAILURES && self.recent_failures * 2 > self.recent_attempts
+        self.recent_failures >= FAILING_GROUP_MIN_FAILURES
+            && self.recent_failures * 2 > self.recent_attempts
     }
 
     /// Age of the oldest waiting message of each queue.
     pub fn delays(&self) -> Vec<Duration> {
-        self.queues.iter().map(|queue| queue.delay).collect()
+        self.queues.iter().map(|queue| queue.oldest_unconsumed_age).collect()
     }
 }
 
@@ -151,7 +152,7 @@ struct GroupHistory {
     reassignments: VecDeque<(Instant, u32)>,
     /// When the group was first seen, and when last with a consumer.
     first_seen: Option<Instant>,
-    last_used: Option<Instant>,
+    last_consumer_seen: Option<Instant>,
 }
 
 /// Rates of a group in a queue.
@@ -193,7 +194,7 @@ impl GroupTracker {
             row.recent_attempts += report.recent_attempts;
             row.recent_failures += report.recent_failures;
             if report.is_blocked {
-                row.blocked_in = Some(Arc::clone(&report.queue.topic));
+                row.blocked_topic = Some(Arc::clone(&report.queue.topic));
             }
             let rates =
                 self.queues.entry((Arc::clone(&report.group), report.queue.clone())).or_default();
@@ -218,7 +219,7 @@ impl GroupTracker {
             row.oldest = row.oldest.max(delay);
             row.queues.push(GroupQueueRow {
                 queue: report.queue.clone(),
-                delay,
+                oldest_unconsumed_age: delay,
                 waiting: report.messages,
                 in_flight: report.in_flight,
                 committed: report.committed,
@@ -250,13 +251,13 @@ impl GroupTracker {
             let history = self.groups.entry(Arc::clone(&row.name)).or_default();
             let first_seen = *history.first_seen.get_or_insert(now);
             if !row.consumers.is_empty() {
-                history.last_used = Some(now);
+                history.last_consumer_seen = Some(now);
             }
             // A group that is new or pops has no commit, so only the time that was watched counts.
             let since_commit = row.last_commit.map(|at| at.elapsed().unwrap_or_default());
             let unused = since_commit.unwrap_or_else(|| now.duration_since(first_seen));
             let was_used =
-                history.last_used.is_some_and(|at| now.duration_since(at) <= UNUSED_AFTER);
+                history.last_consumer_seen.is_some_and(|at| now.duration_since(at) <= UNUSED_AFTER);
             if is_complete && unused > UNUSED_AFTER && !was_used {
                 row.state = GroupLagState::Unused;
             }
@@ -303,7 +304,10 @@ pub(crate) fn add_clients(rows: &mut [GroupRow], clients: &[ConnectedClient]) {
         for (client, topic, filter) in by_group.remove(&*row.name).unwrap_or_default() {
             row.consumers.insert(client.id.as_ref().unwrap_or(&client.name).clone());
             if topic.strip_prefix("%RETRY%") != Some(&*row.name) {
-                row.subscribed.entry(topic.to_owned()).or_default().insert(filter.to_owned());
+                row.consumer_filters_by_topic
+                    .entry(topic.to_owned())
+                    .or_default()
+                    .insert(filter.to_owned());
                 let filter = (filter != "*").then(|| filter.to_owned());
                 row.topics.insert(topic.to_owned(), filter);
             }

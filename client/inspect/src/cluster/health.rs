@@ -39,9 +39,9 @@ pub enum ReplicaSyncState {
     /// The slave is in sync on every shard.
     InSync,
     /// The slave is out of sync, and behind by this many bytes.
-    Behind(u64),
+    BehindByBytes(u64),
     /// The slave is not connected to every shard of its master.
-    Detached,
+    NotFullyConnected,
     /// Its replica set has no master.
     NoMaster,
     /// The state is unknown, for this reason.
@@ -75,11 +75,11 @@ impl ClusterHealth {
         let parts: Vec<&SlaveStatus> = master.slave_statuses(number).collect();
         // A slave that refuses to truncate one shard goes on with the others.
         if parts.len() < shards.len() {
-            ReplicaSyncState::Detached
+            ReplicaSyncState::NotFullyConnected
         } else if parts.iter().all(|part| part.is_in_sync) {
             ReplicaSyncState::InSync
         } else {
-            ReplicaSyncState::Behind(parts.iter().map(|part| part.lacks).sum())
+            ReplicaSyncState::BehindByBytes(parts.iter().map(|part| part.lacks).sum())
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Polls all brokers, and joins their responses into a snapshot.
 
 use super::dead_letters;
-use super::disk::{DiskFullForecast, shard_with_fullest_disk};
+use super::disk::{FreeSpaceHistory, shard_with_fullest_disk};
 use super::groups::{GroupLagState, GroupRow, GroupTracker, UnreadExpiry, add_clients};
 use super::health::{BrokerProber, ClusterHealth};
 use super::permissions::{PERMISSIONS_TTL, UserAccess, probe_permissions};
@@ -25,11 +25,11 @@ const WATCH_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 pub enum InspectionMode {
     /// Groups and topics, once.
     #[default]
-    List,
+    GroupsAndTopicsOnce,
     /// Everything, once. What the user may not see is unknown.
-    Check,
+    EverythingOnce,
     /// Everything that the user may see, continuously.
-    Watch,
+    Continuous,
 }
 
 /// The last response of a master.
@@ -56,10 +56,10 @@ pub struct ClusterInspector {
     prober: BrokerProber,
     brokers: BTreeMap<String, LastMasterResponse>,
     groups: GroupTracker,
-    shards: HashMap<(String, u16), ShardRates>,
-    disks: HashMap<String, DiskFullForecast>,
+    shard_rates: HashMap<(String, u16), ShardRates>,
+    disks: HashMap<String, FreeSpaceHistory>,
     topics: HashMap<String, SmoothedRate>,
-    access: Option<(Instant, UserAccess)>,
+    cached_access: Option<(Instant, UserAccess)>,
 }
 
 /// Counters of a shard.
@@ -87,8 +87,8 @@ impl ClusterInspector {
         Box::pin(async move {
             let UserAccess { has_access_control, may_view } =
                 self.user_access(admin, has_user).await?;
-            let timeout = (self.mode == InspectionMode::Watch).then_some(WATCH_QUERY_TIMEOUT);
-            let with_brokers = may_view.brokers && self.mode != InspectionMode::List;
+            let timeout = (self.mode == InspectionMode::Continuous).then_some(WATCH_QUERY_TIMEOUT);
+            let with_brokers = may_view.brokers && self.mode != InspectionMode::GroupsAndTopicsOnce;
             // The controller needs the same permission as the list of clients.
             let roster =
                 BrokerRoster::fetch_with(admin, with_brokers && may_view.clients, timeout).await?;
@@ -107,7 +107,7 @@ impl ClusterInspector {
                 query_optional(has_master && may_view.clients, timeout, admin.clients()),
                 query_optional(has_master, timeout, admin.groups("")),
                 query_optional(
-                    has_master && self.mode != InspectionMode::List,
+                    has_master && self.mode != InspectionMode::GroupsAndTopicsOnce,
                     timeout,
                     admin.functions()
                 ),
@@ -118,7 +118,13 @@ impl ClusterInspector {
                 group_topic_pairs(lists.iter().flatten().flat_map(|(progress, _)| progress));
             let mut requests = Vec::new();
             for (master, response) in masters.iter().zip(lists) {
-                requests.push(add_unread_topics(admin, master, response, &everywhere, timeout));
+                requests.push(add_unstarted_group_progress(
+                    admin,
+                    master,
+                    response,
+                    &everywhere,
+                    timeout,
+                ));
             }
             let lists = join_all(requests).await;
             self.store_responses(&health, masters.into_iter().zip(lists).collect());
@@ -139,13 +145,13 @@ impl ClusterInspector {
     }
 
     async fn user_access(&mut self, admin: &Admin, has_user: bool) -> ringmq::Result<UserAccess> {
-        match self.access {
-            _ if self.mode != InspectionMode::Watch => Ok(UserAccess::default()),
+        match self.cached_access {
+            _ if self.mode != InspectionMode::Continuous => Ok(UserAccess::default()),
             Some((at, cached)) if at.elapsed() < PERMISSIONS_TTL => Ok(cached),
             _ => {
                 let found = probe_permissions(admin, has_user, &admin.brokers().await?).await?;
                 // Without access control nothing is hidden, and it may be switched on at any time.
-                self.access = found.has_access_control.then(|| (Instant::now(), found));
+                self.cached_access = found.has_access_control.then(|| (Instant::now(), found));
                 Ok(found)
             }
         }
@@ -186,7 +192,8 @@ impl ClusterInspector {
         }
         for set in without_master {
             let cached = self.brokers.entry(set.to_owned()).or_default();
-            let master = roster.offline.iter().find(|it| it.set == set && it.number.is_none());
+            let master =
+                roster.offline.iter().find(|it| it.replica_set == set && it.slave_number.is_none());
             let since = master.and_then(|master| now.checked_sub(master.offline_for?));
             cached.failure = None;
             cached.unresponsive_since.get_or_insert(since.unwrap_or(now));
@@ -243,7 +250,7 @@ impl ClusterInspector {
         let mut rows = Vec::new();
         for (name, cached) in &self.brokers {
             let shards = cached.shards.iter().map(|status| {
-                let rates = self.shards.entry((name.clone(), status.shard)).or_default();
+                let rates = self.shard_rates.entry((name.clone(), status.shard)).or_default();
                 let busy_us = u64::try_from(status.busy.as_micros()).unwrap_or(u64::MAX);
                 ShardRow {
                     status: status.clone(),
@@ -257,16 +264,19 @@ impl ClusterInspector {
                 address: cached.address.clone(),
                 unresponsive_since: cached.unresponsive_since,
                 shards: shards.collect(),
-                full_in: shard_with_fullest_disk(&cached.shards)
+                disk_full_in: shard_with_fullest_disk(&cached.shards)
                     .filter(|_| cached.unresponsive_since.is_none())
                     .and_then(|status| {
-                        self.disks.entry(name.clone()).or_default().record(status, now)
+                        self.disks
+                            .entry(name.clone())
+                            .or_default()
+                            .record_and_forecast_full(status, now)
                     }),
                 retention: cached.retention,
                 failure: cached.failure.clone(),
             });
         }
-        self.shards.retain(|_, rates| rates.incoming.was_sampled_at(now));
+        self.shard_rates.retain(|_, rates| rates.incoming.was_sampled_at(now));
         self.disks.retain(|name, _| self.brokers.contains_key(name));
         rows
     }
@@ -283,7 +293,7 @@ impl ClusterInspector {
             topic.brokers += 1;
             topic.queues += u64::from(stats.queues);
             topic.messages += stats.messages;
-            topic.handled += stats.handled;
+            topic.handled_dead_letters += stats.handled;
             topic.bytes += stats.bytes;
             topic.last_stored_at = topic.last_stored_at.max(stats.last_stored_at);
             *stored += stats.stored;
@@ -308,7 +318,7 @@ fn add_group_to_topics(
     let mut delays: HashMap<&str, Duration> = HashMap::new();
     for queue in &group.queues {
         let longest = delays.entry(&queue.queue.topic).or_default();
-        *longest = queue.delay.max(*longest);
+        *longest = queue.oldest_unconsumed_age.max(*longest);
     }
     let mut expiring = Vec::new();
     for name in group.topics.keys() {
@@ -322,9 +332,9 @@ fn add_group_to_topics(
             retention.and_then(|retention| UnreadExpiry::if_imminent(name, delay, retention)),
         );
         if group.state != GroupLagState::Unused
-            && topic.slowest.as_ref().is_none_or(|(_, longest)| delay > *longest)
+            && topic.slowest_group.as_ref().is_none_or(|(_, longest)| delay > *longest)
         {
-            topic.slowest = Some((Arc::clone(&group.name), delay));
+            topic.slowest_group = Some((Arc::clone(&group.name), delay));
         }
     }
     group.expiry = expiring.into_iter().min_by_key(|expiry| expiry.time_left);
@@ -342,18 +352,21 @@ async fn fetch_groups_and_topics(
 }
 
 /// Adds the topics with messages on a master that groups have consumed only on other brokers.
-async fn add_unread_topics(
+async fn add_unstarted_group_progress(
     admin: &Admin,
     master: &BrokerStatus,
     response: QueryResult<GroupsAndTopics>,
-    everywhere: &GroupTopicPairs,
+    consumed_in_cluster: &GroupTopicPairs,
     timeout: Option<Duration>,
 ) -> QueryResult<GroupsAndTopics> {
     let (mut progress, topics) = response?;
     let stored: HashSet<&str> =
         topics.iter().filter(|it| it.messages > 0).map(|it| &*it.topic).collect();
-    let expected =
-        everywhere.iter().filter(|(_, topic)| stored.contains(&**topic)).cloned().collect();
+    let expected = consumed_in_cluster
+        .iter()
+        .filter(|(_, topic)| stored.contains(&**topic))
+        .cloned()
+        .collect();
     let more =
         with_timeout(timeout, fetch_missing_progress(admin, master, &progress, expected)).await?;
     progress.extend(more);

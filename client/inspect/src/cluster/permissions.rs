@@ -42,7 +42,7 @@ pub(super) struct UserAccess {
 pub(super) const PERMISSIONS_TTL: Duration = Duration::from_secs(30);
 const ACCESS_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// No user has such a name.
-const NO_USER: &str = "~";
+const IMPOSSIBLE_USER_NAME: &str = "~";
 
 fn is_denied<T>(result: &ringmq::Result<T>) -> bool {
     result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied)
@@ -63,7 +63,7 @@ pub(super) async fn probe_permissions(
     }
     if !has_user {
         // Brokers may require authentication even if name servers do not.
-        admin.users(NO_USER).await?;
+        admin.users(IMPOSSIBLE_USER_NAME).await?;
     }
     let shards = async {
         match connected.iter().find(|broker| broker.broker_id == 0) {
@@ -76,7 +76,7 @@ pub(super) async fn probe_permissions(
         async { is_denied(&admin.clients().await) },
         async { is_denied(&admin.pending_messages(None, 1).await) },
         async { is_denied(&admin.open_transactions(1).await) },
-        async { is_denied(&admin.users(NO_USER).await) },
+        async { is_denied(&admin.users(IMPOSSIBLE_USER_NAME).await) },
     );
     let may_view = ViewPermissions {
         brokers: !brokers,

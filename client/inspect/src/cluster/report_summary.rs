@@ -13,10 +13,10 @@ pub struct BrokerReportSummary {
     /// The broker's data directory, on its own host.
     pub data_dir: String,
     pub(crate) release: String,
-    pub(crate) is_finalized: Option<bool>,
+    pub(crate) is_upgrade_finalized: Option<bool>,
     /// The peers whose definitions the broker is waiting for, and how long it has waited.
     pub(crate) awaited_peers: Vec<String>,
-    pub(crate) waited: Duration,
+    pub(crate) peer_wait_time: Duration,
     /// How far the broker's clock is ahead of the local one; negative if it is behind.
     pub(crate) clock_ahead_ms: i64,
     /// The largest error of `clock_ahead_ms`.
@@ -66,12 +66,12 @@ impl BrokerReportSummary {
         BrokerReportSummary {
             data_dir: setting("data_dir").to_owned(),
             release: release_of(report).to_owned(),
-            is_finalized: report.is_finalized,
+            is_upgrade_finalized: report.is_finalized,
             awaited_peers: metrics
                 .samples(PEER_WAIT_METRIC)
                 .map(|it| it.label("peer").to_owned())
                 .collect(),
-            waited: seconds(PEER_WAIT_METRIC),
+            peer_wait_time: seconds(PEER_WAIT_METRIC),
             clock_ahead_ms: report.clock_ahead_ms,
             clock_error_ms: report.took_ms / 2,
             clock_jump: seconds("ringmq_clock_ahead_seconds"),

@@ -24,7 +24,7 @@ impl From<ringmq::Error> for QueryFailure {
 
 impl QueryFailure {
     /// Whether the server responded, but denied this user or does not support the request.
-    pub fn is_rejection(&self) -> bool {
+    pub fn is_denied_or_unsupported(&self) -> bool {
         matches!(self.kind, ErrorKind::Denied | ErrorKind::Unsupported)
     }
 }

@@ -37,15 +37,15 @@ pub struct BrokerRoster {
 #[derive(Debug, Clone)]
 pub struct OfflineBroker {
     /// Name of the broker's replica set.
-    pub set: String,
+    pub replica_set: String,
     /// The broker's replica number; `None` for the master.
-    pub number: Option<u32>,
+    pub slave_number: Option<u32>,
     /// The broker's last known address.
     pub address: String,
     /// For how long it has been offline; `None`: since before the name servers started.
     pub offline_for: Option<Duration>,
     /// Whether the broker sends heartbeats to the controller, or did so a moment ago.
-    pub is_running: bool,
+    pub heartbeats_to_controller: bool,
     /// What the name servers remember; `None`: only the controller knows it.
     pub last_registration: Option<BrokerStatus>,
 }
@@ -72,7 +72,7 @@ impl BrokerRoster {
         let (connected, offline) = tokio::try_join!(admin.brokers(), admin.brokers_away())?;
         roster.add_connected(connected, &offline);
         offline.into_iter().for_each(|broker| roster.add_offline(broker));
-        roster.add_unlisted();
+        roster.add_controller_only_replicas();
         Ok(roster)
     }
 
@@ -100,8 +100,11 @@ impl BrokerRoster {
     /// Replica sets whose master is offline, or that have running replicas and no master.
     pub fn sets_without_master(&self) -> BTreeSet<&str> {
         let connected = self.connected.iter().map(|broker| broker.broker.as_str());
-        let offline = self.offline.iter().filter(|it| it.number.is_none() || it.is_running);
-        let sets = connected.chain(offline.map(|broker| broker.set.as_str()));
+        let offline = self
+            .offline
+            .iter()
+            .filter(|it| it.slave_number.is_none() || it.heartbeats_to_controller);
+        let sets = connected.chain(offline.map(|broker| broker.replica_set.as_str()));
         sets.filter(|set| self.master(set).is_none()).collect()
     }
 
@@ -135,17 +138,17 @@ impl BrokerRoster {
         let heartbeat_age =
             replica.filter(|replica| !is_unreachable(replica)).and_then(|replica| replica.idle);
         self.offline.push(OfflineBroker {
-            set: set.clone(),
-            number,
+            replica_set: set.clone(),
+            slave_number: number,
             address: broker.address.clone(),
             offline_for: Some(broker.idle),
-            is_running: heartbeat_age
+            heartbeats_to_controller: heartbeat_age
                 .is_some_and(|heartbeat_age| heartbeat_age + HEARTBEAT_SLACK < broker.idle),
             last_registration: Some(broker),
         });
     }
 
-    fn add_unlisted(&mut self) {
+    fn add_controller_only_replicas(&mut self) {
         let mut unlisted = Vec::new();
         for entry in self.controller.iter().flat_map(|controller| &controller.sets) {
             for replica in &entry.replicas {
@@ -158,11 +161,11 @@ impl BrokerRoster {
                     continue;
                 }
                 unlisted.push(OfflineBroker {
-                    set: entry.name.clone(),
-                    number: Some(replica.number),
+                    replica_set: entry.name.clone(),
+                    slave_number: Some(replica.number),
                     address: replica.address.clone(),
                     offline_for: replica.idle,
-                    is_running: !is_unreachable(replica),
+                    heartbeats_to_controller: !is_unreachable(replica),
                     last_registration: None,
                 });
             }
@@ -174,9 +177,9 @@ impl BrokerRoster {
     /// number.
     fn listed_brokers<'a>(&'a self, set: &'a str) -> impl Iterator<Item = (Option<u32>, &'a str)> {
         let connected = self.connected.iter().filter(move |it| it.broker == set);
-        let offline = self.offline.iter().filter(move |it| it.set == set);
+        let offline = self.offline.iter().filter(move |it| it.replica_set == set);
         let connected = connected.map(|it| (it.broker_id.checked_sub(1), it.address.as_str()));
-        connected.chain(offline.map(|it| (it.number, it.address.as_str())))
+        connected.chain(offline.map(|it| (it.slave_number, it.address.as_str())))
     }
 
     /// Whether the replica was elected, and the listed master is no other replica.

@@ -64,7 +64,7 @@ pub struct BrokerRow {
     /// Its shards, as of its last response.
     pub shards: Vec<ShardRow>,
     /// Estimated time until the broker's disk is full, at the recent fill rate.
-    pub full_in: Option<Duration>,
+    pub disk_full_in: Option<Duration>,
     /// The broker's default retention.
     pub retention: Option<Duration>,
     /// Why its groups and topics are unknown, although it is connected.
@@ -106,7 +106,7 @@ pub struct TopicRow {
     /// Total size of the readable messages.
     pub bytes: u64,
     /// In a dead-letter topic, how many of `messages` were retried or discarded.
-    pub handled: u64,
+    pub handled_dead_letters: u64,
     /// Messages per second that are produced.
     pub in_rate: f64,
     /// When the last message was stored.
@@ -114,7 +114,7 @@ pub struct TopicRow {
     /// Number of groups that consume the topic.
     pub groups: u64,
     /// The group with the longest delay in this topic, and that delay.
-    pub slowest: Option<(Arc<str>, Duration)>,
+    pub slowest_group: Option<(Arc<str>, Duration)>,
 }
 
 impl ClusterSnapshot {

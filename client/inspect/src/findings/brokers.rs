@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 /// The release whose brokers give no report.
 const RELEASE_WITHOUT_REPORT: &str = "0.1.0";
 /// The release that cannot read a log of format 2.
-const FORMAT_1_ONLY: &str = "0.2.0";
+const RELEASE_WITH_FORMAT_1_ONLY: &str = "0.2.0";
 
 /// Collects the findings on one broker.
 struct BrokerChecker<'a> {
@@ -26,14 +26,14 @@ struct BrokerChecker<'a> {
     findings: &'a mut Vec<Finding>,
 }
 
-pub(super) fn check(health: &ClusterHealth, findings: &mut Vec<Finding>) {
+pub(super) fn check_connected_brokers(health: &ClusterHealth, findings: &mut Vec<Finding>) {
     for probe in &health.probes {
         let mut check = BrokerChecker { health, probe, findings: &mut *findings };
-        check.check_responses();
+        check.check_query_failures();
         check.check_writes();
         check.check_data_loss();
         check.check_truncation();
-        check.check_moves();
+        check.check_failing_moves();
         check.check_disk();
         match probe.status.broker_id.checked_sub(1) {
             Some(number) => check.check_replication(number),
@@ -57,7 +57,7 @@ pub fn slave_disk_full_reason(probe: &BrokerProbe) -> Option<String> {
 
 /// Free bytes on a broker's fullest disk, and the minimum. The shard statuses are fresher than the
 /// cached report.
-fn disk_space(probe: &BrokerProbe) -> Option<(u64, u64)> {
+fn disk_free_and_min_bytes(probe: &BrokerProbe) -> Option<(u64, u64)> {
     match shard_with_fullest_disk(probe.known_shards()) {
         Some(shard) => Some((shard.disk_free_bytes, shard.disk_reserve_bytes)),
         None => probe.report.as_ref().ok()?.disk,
@@ -65,7 +65,7 @@ fn disk_space(probe: &BrokerProbe) -> Option<(u64, u64)> {
 }
 
 impl BrokerChecker<'_> {
-    fn add(&mut self, kind: FindingKind, urgency: Urgency, text: &str, advice: &str) {
+    fn add_finding(&mut self, kind: FindingKind, urgency: Urgency, text: &str, advice: &str) {
         let status = &self.probe.status;
         let name = broker_name(&status.broker, status.broker_id.checked_sub(1));
         self.findings.push(Finding::new(kind, urgency, &name, text, advice));
@@ -76,20 +76,20 @@ impl BrokerChecker<'_> {
         shell_quote(&self.probe.status.broker)
     }
 
-    fn check_responses(&mut self) {
+    fn check_query_failures(&mut self) {
         let BrokerProbe { status, shards, report } = self.probe;
         let failure = shards.as_ref().err().or(report.as_ref().err());
         // `check_versions` reports brokers that do not support a request.
         let Some(failure) = failure.filter(|it| it.kind != ErrorKind::Unsupported) else { return };
         let text = format!("does not report its status: {}", failure.reason);
-        if failure.is_rejection() {
+        if failure.is_denied_or_unsupported() {
             let advice = "ask the administrator of the cluster for this permission";
-            self.add(FindingKind::Unknown, Warning, &text, advice);
+            self.add_finding(FindingKind::Unknown, Warning, &text, advice);
         } else if shards.is_ok() && status.broker_id == 0 {
-            self.add(FindingKind::Unknown, Warning, &text, "check its log");
+            self.add_finding(FindingKind::Unknown, Warning, &text, "check its log");
         } else {
             let urgency = if status.broker_id == 0 { Critical } else { Warning };
-            self.add(FindingKind::BrokerUnresponsive, urgency, &text, "check its log");
+            self.add_finding(FindingKind::BrokerUnresponsive, urgency, &text, "check its log");
         }
     }
 
@@ -101,9 +101,10 @@ impl BrokerChecker<'_> {
             let reason = failed.map_or_else(String::new, |reason| format!(": {reason}"));
             let text = format!("a shard has stopped writing after a disk error{reason}");
             let advice = "look at its log and the disk, then restart the broker";
-            self.add(FindingKind::ShardFailed, Critical, &text, advice);
+            self.add_finding(FindingKind::ShardFailed, Critical, &text, advice);
         } else if let Some(reason) = shards.iter().find_map(|shard| shard.refuses.as_ref()) {
-            let is_full = disk_space(probe).is_some_and(|(free, min_free)| free < min_free);
+            let is_full =
+                disk_free_and_min_bytes(probe).is_some_and(|(free, min_free)| free < min_free);
             let advice = match is_full {
                 true => self.disk_full_advice(true),
                 false => "start its slaves, and see its log; `ringmq cluster controller` shows \
@@ -116,7 +117,7 @@ impl BrokerChecker<'_> {
                 true => format!("rejects all messages: {reason}"),
                 false => format!("rejects messages on shard {}: {reason}", numbers.join(", ")),
             };
-            self.add(FindingKind::RejectsMessages, Critical, &text, &advice);
+            self.add_finding(FindingKind::RejectsMessages, Critical, &text, &advice);
         }
         if shards.iter().any(|shard| shard.drained) {
             let text = "drained: it accepts no new messages, except of fixed and compacted topics";
@@ -124,7 +125,7 @@ impl BrokerChecker<'_> {
                 "`ringmq cluster undrain {}` returns it to service",
                 self.quoted_set_name()
             );
-            self.add(FindingKind::Drained, Note, text, &advice);
+            self.add_finding(FindingKind::Drained, Note, text, &advice);
         }
     }
 
@@ -139,7 +140,7 @@ impl BrokerChecker<'_> {
             let text =
                 format!("{} of its log are corrupt, and no other broker has them", bytes(corrupt));
             let advice = "`ringmq log verify DIR` on its host names the messages";
-            self.add(FindingKind::Corruption, Critical, &text, advice);
+            self.add_finding(FindingKind::Corruption, Critical, &text, advice);
         }
         let advice = "start it with the right data directory, if that exists; otherwise a restart \
                       ends this report";
@@ -150,7 +151,7 @@ impl BrokerChecker<'_> {
             let text = format!(
                 "it lost the newest messages of {queues}: its data directory is out of date"
             );
-            self.add(FindingKind::MessagesLost, Warning, &text, advice);
+            self.add_finding(FindingKind::MessagesLost, Warning, &text, advice);
         }
         // Only for masters: a slave replicates the lost topics again.
         if probe.status.topics_lost > 0 && probe.status.broker_id == 0 {
@@ -158,7 +159,7 @@ impl BrokerChecker<'_> {
             let text = format!(
                 "it came back without the messages of {topics}: it has a different data directory"
             );
-            self.add(FindingKind::MessagesLost, Warning, &text, advice);
+            self.add_finding(FindingKind::MessagesLost, Warning, &text, advice);
         }
     }
 
@@ -180,15 +181,15 @@ impl BrokerChecker<'_> {
              docs/operating/replication.md",
             shell_quote(data_dir)
         );
-        self.add(FindingKind::MessagesTruncated, Note, &text, &advice);
+        self.add_finding(FindingKind::MessagesTruncated, Note, &text, &advice);
     }
 
-    fn check_moves(&mut self) {
+    fn check_failing_moves(&mut self) {
         let Ok(BrokerReportSummary { failing_moves: moves @ 1.., .. }) = &self.probe.report else {
             return;
         };
         let text = format!("it retries the moves of {}", pluralize(*moves, "queue"));
-        self.add(
+        self.add_finding(
             FindingKind::MovesFailing,
             Warning,
             &text,
@@ -200,9 +201,9 @@ impl BrokerChecker<'_> {
         if let Some(text) = slave_disk_full_reason(self.probe) {
             let advice = "free disk space there: it resumes automatically. Until then it cannot \
                           become the master";
-            return self.add(FindingKind::SlaveFull, Critical, &text, advice);
+            return self.add_finding(FindingKind::SlaveFull, Critical, &text, advice);
         }
-        let Some((free, min_free)) = disk_space(self.probe) else { return };
+        let Some((free, min_free)) = disk_free_and_min_bytes(self.probe) else { return };
         if free >= min_free.saturating_mul(MIN_FREE_FACTOR) {
             return;
         }
@@ -213,7 +214,12 @@ impl BrokerChecker<'_> {
         let min_free = bytes(min_free);
         let text = format!("{free} of its disk are free; below {min_free} {who} rejects messages");
         let advice = self.disk_full_advice(rejects);
-        self.add(FindingKind::DiskSpace, if rejects { Critical } else { Warning }, &text, &advice);
+        self.add_finding(
+            FindingKind::DiskSpace,
+            if rejects { Critical } else { Warning },
+            &text,
+            &advice,
+        );
     }
 
     /// Advice for a full disk. If the broker already `rejects` messages, a failover is quicker.
@@ -227,7 +233,7 @@ impl BrokerChecker<'_> {
         let has_space = |other: &BrokerProbe| {
             other.status.broker == *name
                 && other.status.broker_id > 0
-                && disk_space(other).is_some_and(|(free, min_free)| free > min_free)
+                && disk_free_and_min_bytes(other).is_some_and(|(free, min_free)| free > min_free)
         };
         if !rejects || !self.health.probes.iter().any(has_space) {
             return advice;
@@ -249,7 +255,7 @@ impl BrokerChecker<'_> {
         if let Some(in_sync) = slaves.min().map(|slaves| slaves + 1).filter(|n| *n < required) {
             let text = format!("only {in_sync} of the required {required} replicas are in sync");
             let advice = "start its slaves; `ringmq cluster status` shows how far behind they are";
-            self.add(FindingKind::UnderReplicated, Critical, &text, advice);
+            self.add_finding(FindingKind::UnderReplicated, Critical, &text, advice);
         }
     }
 
@@ -259,36 +265,37 @@ impl BrokerChecker<'_> {
         let Some(master) = health.master(&probe.status.broker) else { return };
         let behind =
             master.slave_statuses(number).map(|part| part.behind).max().unwrap_or_default();
-        let is_old =
-            |it: &BrokerProbe| it.report.as_ref().is_ok_and(|it| it.release == FORMAT_1_ONLY);
+        let is_old = |it: &BrokerProbe| {
+            it.report.as_ref().is_ok_and(|it| it.release == RELEASE_WITH_FORMAT_1_ONLY)
+        };
         match health.sync_state(&probe.status.broker, number) {
-            ReplicaSyncState::Detached if is_old(probe) && !is_old(master) => {
+            ReplicaSyncState::NotFullyConnected if is_old(probe) && !is_old(master) => {
                 let text = "it does not replicate: it is of 0.2.0, which a master with a log of \
                             format 2 or higher rejects";
                 let advice = "upgrade it, and keep its data directory";
-                self.add(FindingKind::NotReplicating, Warning, text, advice);
+                self.add_finding(FindingKind::NotReplicating, Warning, text, advice);
             }
-            ReplicaSyncState::Detached => {
+            ReplicaSyncState::NotFullyConnected => {
                 let text = "it does not replicate: it cannot reach its master, or their logs conflict, or the \
                      master rejects it";
                 let advice = "its log says why. Keep its data directory: if the logs conflict, it \
                               may have the last copy of acknowledged messages";
-                self.add(FindingKind::NotReplicating, Warning, text, advice);
+                self.add_finding(FindingKind::NotReplicating, Warning, text, advice);
             }
             _ if behind > SLAVE_LAG => {
                 let lag_bytes = bytes(master.slave_statuses(number).map(|part| part.lacks).sum());
                 let text = format!("it is {} behind its master, by {lag_bytes}", age(behind));
-                self.add(
+                self.add_finding(
                     FindingKind::SlaveBehind,
                     Warning,
                     &text,
                     "look at its disk and its network",
                 );
             }
-            ReplicaSyncState::Behind(lag_bytes) => {
+            ReplicaSyncState::BehindByBytes(lag_bytes) => {
                 let text = format!("it is not in sync, and is behind by {}", bytes(lag_bytes));
                 let advice = "wait until it has caught up before you stop another replica";
-                self.add(FindingKind::SlaveBehind, Note, &text, advice);
+                self.add_finding(FindingKind::SlaveBehind, Note, &text, advice);
             }
             // The findings on its replica set and its master say why nothing is known.
             ReplicaSyncState::InSync
@@ -298,15 +305,15 @@ impl BrokerChecker<'_> {
     }
 
     fn check_clock(&mut self, report: &BrokerReportSummary) {
-        if let Some(text) = clock_skew(report.clock_ahead_ms, report.clock_error_ms) {
+        if let Some(text) = clock_skew_warning(report.clock_ahead_ms, report.clock_error_ms) {
             let advice = "synchronise the clocks of all hosts, as with chrony: delays and \
                           retention depend on them";
-            self.add(FindingKind::ClockSkew, Warning, &text, advice);
+            self.add_finding(FindingKind::ClockSkew, Warning, &text, advice);
         }
         if report.clock_jump > CLOCK_JUMP {
             let text = format!("its clock jumped ahead by {}", age(report.clock_jump));
             let advice = "correct the clock if it is wrong, or messages expire early";
-            self.add(FindingKind::ClockJump, Warning, &text, advice);
+            self.add_finding(FindingKind::ClockJump, Warning, &text, advice);
         }
     }
 
@@ -317,11 +324,16 @@ impl BrokerChecker<'_> {
             Ok(left) => (Warning, format!("its certificate expires in {}", age(left))),
             Err(_) => (Critical, "its certificate has expired".to_owned()),
         };
-        self.add(FindingKind::Certificate, urgency, &text, "renew it: see docs/operating/tls.md");
+        self.add_finding(
+            FindingKind::Certificate,
+            urgency,
+            &text,
+            "renew it: see docs/operating/tls.md",
+        );
     }
 }
 
-fn clock_skew(ahead_ms: i64, error_ms: u64) -> Option<String> {
+fn clock_skew_warning(ahead_ms: i64, error_ms: u64) -> Option<String> {
     let skew = Duration::from_millis(ahead_ms.unsigned_abs());
     let side = if ahead_ms > 0 { "ahead of" } else { "behind" };
     let is_wrong = skew.saturating_sub(Duration::from_millis(error_ms)) > CLOCK_SKEW;
@@ -370,7 +382,9 @@ pub(super) fn check_snapshot(cluster: &ClusterSnapshot, findings: &mut Vec<Findi
             let text = format!("the lag of its groups is unknown: {}", failure.reason);
             findings.push(Finding::new(FindingKind::Unknown, Warning, name, text, "check its log"));
         }
-        if let Some(left) = broker.full_in.filter(|left| *left < DISK_FULL_IN && !is_nearly_full) {
+        if let Some(left) =
+            broker.disk_full_in.filter(|left| *left < DISK_FULL_IN && !is_nearly_full)
+        {
             let text = format!("its disk is full in {}", rough_duration(left));
             let advice = "free space or shorten the retention, or it then rejects messages";
             findings.push(Finding::new(FindingKind::DiskSpace, Warning, name, text, advice));
@@ -392,9 +406,12 @@ mod tests {
 
     #[test]
     fn clock_skew_is_reported_only_beyond_the_measurement_error() {
-        assert_eq!(clock_skew(1_500, 1_000), None);
-        let behind = clock_skew(-61_000, 0);
+        assert_eq!(clock_skew_warning(1_500, 1_000), None);
+        let behind = clock_skew_warning(-61_000, 0);
         assert_eq!(behind.as_deref(), Some("its clock is 1m 1s behind the local clock"));
-        assert!(clock_skew(i64::MAX, u64::MAX).is_none() && clock_skew(i64::MIN, 0).is_some());
+        assert!(
+            clock_skew_warning(i64::MAX, u64::MAX).is_none()
+                && clock_skew_warning(i64::MIN, 0).is_some()
+        );
     }
 }

@@ -3,13 +3,13 @@
 use super::Urgency::{Note, Warning};
 use super::{Finding, FindingKind, age, pluralize};
 use crate::cluster::ClusterSnapshot;
-use crate::functions::{callers, describe_fault};
+use crate::functions::{callers_by_function, describe_fault};
 use crate::thresholds::FUNCTION_FAULT_WINDOW;
 
-pub(super) fn check(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
+pub(super) fn check_filter_functions(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
     // A broker that does not respond is a finding of its own.
     let Some(functions) = &cluster.functions else { return };
-    let mut callers = callers(&cluster.clients);
+    let mut callers = callers_by_function(&cluster.clients);
     for function in functions {
         let name = &function.name;
         let is_called = callers.remove(&function.name).is_some();

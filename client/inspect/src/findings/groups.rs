@@ -3,11 +3,11 @@
 use super::Urgency::{Critical, Note, Warning};
 use super::{Finding, FindingKind, age, pluralize};
 use crate::cluster::{ClusterSnapshot, GroupLagState};
-use crate::text::{rough_duration, shell_quote, span};
+use crate::text::{format_duration_setting, rough_duration, shell_quote};
 use crate::thresholds::{DEAD_LETTER_WARNING_WINDOW, GROUP_LAG};
 use std::collections::HashSet;
 
-pub(super) fn check(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
+pub(super) fn check_consumer_groups(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
     let at_least = if cluster.offline_masters().is_empty() { "" } else { "at least " };
     for group in &cluster.groups {
         let advice = || format!("`ringmq group describe {}`", shell_quote(&group.name));
@@ -18,7 +18,7 @@ pub(super) fn check(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
                 false => (Warning, format!(" in {}", rough_duration(expiry.time_left))),
             };
             let topic = &expiry.topic;
-            let retention = span(expiry.retention);
+            let retention = format_duration_setting(expiry.retention);
             let oldest = age(expiry.oldest);
             let text = format!(
                 "this group loses unread messages{when}: {topic} keeps them for {retention}, and the \
@@ -46,7 +46,7 @@ pub(super) fn check(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
                 advice(),
             ));
         }
-        if let Some(cause) = crate::cause::check_blocked(group) {
+        if let Some(cause) = crate::cause::check_unmatched_backlog(group) {
             let text = format!("this group {}", cause.summary);
             findings.push(Finding::new(
                 FindingKind::GroupBlocked,

@@ -126,7 +126,7 @@ pub enum FindingKind {
 
 impl FindingKind {
     /// The Prometheus alert for the same condition, which is also a heading of the runbook.
-    pub fn alert(self) -> Option<&'static str> {
+    pub fn prometheus_alert_name(self) -> Option<&'static str> {
         Some(match self {
             FindingKind::NoQuorum => "RingmqNoElections",
             FindingKind::BrokerOffline
@@ -179,17 +179,24 @@ impl Finding {
         let subject = subject.to_owned();
         let problem = problem.into();
         let advice = advice.into();
-        Finding { kind, urgency, subject, found: problem, advice, runbook: kind.alert() }
+        Finding {
+            kind,
+            urgency,
+            subject,
+            found: problem,
+            advice,
+            runbook: kind.prometheus_alert_name(),
+        }
     }
 }
 
 /// The findings on the controller, replica sets and brokers, the most urgent first.
 pub fn check_brokers(health: &ClusterHealth) -> Vec<Finding> {
     let mut findings = Vec::new();
-    replica_sets::check(&health.roster, &mut findings);
-    brokers::check(health, &mut findings);
-    peers::check(health, &mut findings);
-    trash::check(health, &mut findings);
+    replica_sets::check_availability(&health.roster, &mut findings);
+    brokers::check_connected_brokers(health, &mut findings);
+    peers::check_metadata_sync_and_upgrade(health, &mut findings);
+    trash::check_trashed_messages(health, &mut findings);
     findings.sort_by_key(|finding| finding.urgency);
     findings
 }
@@ -199,9 +206,9 @@ pub fn check_brokers(health: &ClusterHealth) -> Vec<Finding> {
 pub fn check_cluster(cluster: &ClusterSnapshot) -> Vec<Finding> {
     let mut findings = check_brokers(&cluster.health);
     brokers::check_snapshot(cluster, &mut findings);
-    topics::check(cluster, &mut findings);
-    groups::check(cluster, &mut findings);
-    functions::check(cluster, &mut findings);
+    topics::check_retention_mismatch(cluster, &mut findings);
+    groups::check_consumer_groups(cluster, &mut findings);
+    functions::check_filter_functions(cluster, &mut findings);
     findings.sort_by_key(|finding| finding.urgency);
     findings
 }

@@ -9,15 +9,19 @@ use std::collections::BTreeSet;
 
 /// Reports brokers that wait for the definitions of others, clusters that share name servers, and
 /// an unfinalized upgrade.
-pub(super) fn check(health: &ClusterHealth, findings: &mut Vec<Finding>) {
+pub(super) fn check_metadata_sync_and_upgrade(health: &ClusterHealth, findings: &mut Vec<Finding>) {
     for probe in &health.probes {
-        check_awaited_peers(health, probe, findings);
+        check_pending_metadata_sync(health, probe, findings);
     }
     check_cluster_names(health, findings);
-    check_finalized(health, findings);
+    check_upgrade_finalized(health, findings);
 }
 
-fn check_awaited_peers(health: &ClusterHealth, probe: &BrokerProbe, findings: &mut Vec<Finding>) {
+fn check_pending_metadata_sync(
+    health: &ClusterHealth,
+    probe: &BrokerProbe,
+    findings: &mut Vec<Finding>,
+) {
     let Ok(report) = &probe.report else { return };
     for peer in &report.awaited_peers {
         let advice = match health.master(peer) {
@@ -25,7 +29,7 @@ fn check_awaited_peers(health: &ClusterHealth, probe: &BrokerProbe, findings: &m
                 "start {peer}, or run `ringmq cluster forget {}` if it will not return",
                 shell_quote(peer)
             ),
-            Some(_) if report.waited < PEER_WAIT => continue,
+            Some(_) if report.peer_wait_time < PEER_WAIT => continue,
             Some(_) => {
                 "check the network between them, and that no slave runs an older release".to_owned()
             }
@@ -33,7 +37,7 @@ fn check_awaited_peers(health: &ClusterHealth, probe: &BrokerProbe, findings: &m
         let text = format!(
             "it has waited {} for {peer}, which may have newer settings: retention waits for up to \
              deletion_grace, and filter functions may wait too",
-            age(report.waited)
+            age(report.peer_wait_time)
         );
         findings.push(Finding::new(
             FindingKind::NotCaughtUp,
@@ -59,8 +63,8 @@ fn check_cluster_names(health: &ClusterHealth, findings: &mut Vec<Finding>) {
 }
 
 /// Reports an unfinalized upgrade, but only once all brokers are upgraded.
-fn check_finalized(health: &ClusterHealth, findings: &mut Vec<Finding>) {
-    let state = |probe: &BrokerProbe| probe.report.as_ref().ok()?.is_finalized;
+fn check_upgrade_finalized(health: &ClusterHealth, findings: &mut Vec<Finding>) {
+    let state = |probe: &BrokerProbe| probe.report.as_ref().ok()?.is_upgrade_finalized;
     let open = health.probes.iter().filter(|probe| state(probe) == Some(false));
     let names: BTreeSet<&str> = open.map(|probe| &*probe.status.broker).collect();
     if !names.is_empty() && health.probes.iter().all(|probe| state(probe).is_some()) {

@@ -3,7 +3,7 @@
 use super::Urgency::{Critical, Note, Warning};
 use super::{Finding, FindingKind, age, broker_name};
 use crate::cluster::{BrokerRoster, OfflineBroker};
-use crate::elections::master_fault;
+use crate::elections::master_fault_and_advice;
 use crate::text::shell_quote;
 use crate::thresholds::ELECTION_TIME_MAX;
 use ringmq::ControllerStatus;
@@ -11,7 +11,7 @@ use ringmq::ControllerStatus;
 const ELECTING_ADVICE: &str =
     "check again in a few seconds: if another replica is in sync, it becomes the master";
 
-pub(super) fn check(roster: &BrokerRoster, findings: &mut Vec<Finding>) {
+pub(super) fn check_availability(roster: &BrokerRoster, findings: &mut Vec<Finding>) {
     if let Some(failure) = &roster.controller_failure {
         let text = format!("its state is unknown: {}", failure.reason);
         let advice = "`ringmq cluster controller` shows its name servers";
@@ -57,7 +57,8 @@ fn check_controller(status: &ControllerStatus, findings: &mut Vec<Finding>) {
         let name = format!("name server {}", server.number);
         let advice = "correct this; until then it does not count for the quorum";
         let finding = Finding::new(FindingKind::NameServer, Warning, &name, fault, advice);
-        findings.push(Finding { runbook: FindingKind::NoQuorum.alert(), ..finding });
+        findings
+            .push(Finding { runbook: FindingKind::NoQuorum.prometheus_alert_name(), ..finding });
     }
     for reason in &status.rejected {
         let text = format!("rejects a broker: {reason}");
@@ -73,7 +74,7 @@ fn check_controller(status: &ControllerStatus, findings: &mut Vec<Finding>) {
     }
     // Without a leader, the entries may be stale, and no advice about them can be followed.
     for set in status.sets.iter().filter(|_| status.leader.is_some()) {
-        if let Some((text, advice)) = master_fault(set) {
+        if let Some((text, advice)) = master_fault_and_advice(set) {
             findings.push(Finding::new(FindingKind::NoMaster, Critical, &set.name, text, advice));
         } else if set.loss_accepted {
             let text = "its master was elected with an accepted loss, and may be missing \
@@ -93,11 +94,11 @@ fn new_master_advice(set: &str, roster: &BrokerRoster) -> String {
 }
 
 fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
-    let set = broker.set.as_str();
-    let is_master = broker.number.is_none();
-    let name = broker_name(set, broker.number);
+    let set = broker.replica_set.as_str();
+    let is_master = broker.slave_number.is_none();
+    let name = broker_name(set, broker.slave_number);
     let urgency = if is_master { Critical } else { Warning };
-    if broker.is_running {
+    if broker.heartbeats_to_controller {
         let text = "it is not registered with the name servers, but sent heartbeats to the \
                     controller a moment ago";
         let advice = "its log says whether it is starting, has just stopped, or is rejected";
@@ -108,7 +109,10 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
         None => "offline since before the name servers started".to_owned(),
     };
     let has_replicas = roster.slaves(set).next().is_some()
-        || roster.offline.iter().any(|other| other.set == set && other.is_running);
+        || roster
+            .offline
+            .iter()
+            .any(|other| other.replica_set == set && other.heartbeats_to_controller);
     let can_elect = roster.controller.as_ref().is_some_and(|status| status.leader.is_some());
     if is_master
         && has_replicas
@@ -123,7 +127,7 @@ fn offline_finding(broker: &OfflineBroker, roster: &BrokerRoster) -> Finding {
             "only if its data is lost for good, `ringmq cluster forget {set}{number}` removes it"
         )
     };
-    let otherwise = match broker.number {
+    let otherwise = match broker.slave_number {
         None if has_replicas => new_master_advice(set, roster),
         None => forget(String::new()),
         Some(number) => forget(format!(" --number {number}")),

@@ -4,7 +4,7 @@ use super::{Finding, FindingKind, Urgency};
 use crate::cluster::ClusterSnapshot;
 use crate::text::shell_quote;
 
-pub(super) fn check(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
+pub(super) fn check_retention_mismatch(cluster: &ClusterSnapshot, findings: &mut Vec<Finding>) {
     for topic in cluster.topics.iter().filter(|topic| topic.retention_differs) {
         let text = "the retention of this topic differs between brokers";
         let name = shell_quote(&topic.name);

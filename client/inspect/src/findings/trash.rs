@@ -5,7 +5,7 @@ use super::{Finding, FindingKind, pluralize};
 use crate::cluster::ClusterHealth;
 use crate::text::shell_quote;
 
-pub(super) fn check(health: &ClusterHealth, findings: &mut Vec<Finding>) {
+pub(super) fn check_trashed_messages(health: &ClusterHealth, findings: &mut Vec<Finding>) {
     for probe in health.probes.iter().filter(|probe| probe.status.broker_id == 0) {
         let Ok(report) = &probe.report else { continue };
         let conflict = "that may exist nowhere else: its log conflicted with the metadata \

@@ -47,14 +47,14 @@ pub struct QueueMove {
     pub has_failed: bool,
     /// Corrupt messages that the move has skipped since its broker started.
     pub lost: u64,
-    needs: Option<MoveTerms>,
+    required_terms: Option<MoveTerms>,
 }
 
 impl QueueMove {
     /// Whether the move has found corrupt messages, and continues only with
     /// [`MovePlan::accepts_loss`].
     pub fn is_corrupt(&self) -> bool {
-        self.needs.is_some_and(|it| it.accepts(MoveRisk::Loss))
+        self.required_terms.is_some_and(|it| it.accepts(MoveRisk::Loss))
     }
 }
 
@@ -106,15 +106,18 @@ impl Admin {
             for topic in &plan.fixes {
                 self.pin_existing_layout(topic, true).await?;
             }
-            let mut phase = plan.moves.iter().map(|it| move_phase(&it.queue)).min();
-            if let Some(broker) = &plan.retires {
+            let mut phase = plan.moves.iter().map(|it| move_order_by_topic_kind(&it.queue)).min();
+            if let Some(broker) = &plan.retiring_broker {
                 self.drain_for_retirement(broker, plan).await?;
                 let running = self.moves_from(broker).await?;
-                phase = running.iter().map(|it| move_phase(&it.queue)).chain(phase).min();
+                phase =
+                    running.iter().map(|it| move_order_by_topic_kind(&it.queue)).chain(phase).min();
             }
             let mut requests: BTreeMap<(&str, &str), Vec<&PlannedMove>> =
-                plan.amended_sources().map(|key| (key, Vec::new())).collect();
-            for planned in plan.moves.iter().filter(|it| Some(move_phase(&it.queue)) == phase) {
+                plan.sources_with_changed_terms().map(|key| (key, Vec::new())).collect();
+            for planned in
+                plan.moves.iter().filter(|it| Some(move_order_by_topic_kind(&it.queue)) == phase)
+            {
                 requests.entry((&planned.from, &planned.queue.topic)).or_default().push(planned);
             }
             for ((broker, topic), moves) in requests {
@@ -183,9 +186,9 @@ impl Admin {
     }
 
     /// The moves whose source is this broker. Fails while it is offline.
-    pub async fn moves_of(&self, broker: &str) -> Result<Vec<QueueMove>> {
-        self.discover_broker(broker).await?;
-        self.moves_from(broker).await
+    pub async fn moves_of(&self, source_broker: &str) -> Result<Vec<QueueMove>> {
+        self.discover_broker(source_broker).await?;
+        self.moves_from(source_broker).await
     }
 
     /// Cancels the moves whose queues are still on their old brokers, of one topic or of all.
@@ -246,16 +249,16 @@ impl Admin {
 
 /// The phase in which a queue moves: normal queues, then retries, then dead letters. Consumers of
 /// each phase add messages to the next.
-fn move_phase(queue: &Queue) -> u8 {
+fn move_order_by_topic_kind(queue: &Queue) -> u8 {
     match &*queue.topic {
         topic if topic.starts_with(names::RETRY_PREFIX) => 1,
-        topic if names::is_per_shard(topic) => 2,
+        topic if names::has_one_queue_per_shard(topic) => 2,
         _ => 0,
     }
 }
 
-fn copy_time(bytes: u64, speed: u64) -> Option<Duration> {
-    (speed > 0).then(|| Duration::from_secs(bytes.div_ceil(speed)))
+fn copy_time(bytes: u64, bytes_per_second: u64) -> Option<Duration> {
+    (bytes_per_second > 0).then(|| Duration::from_secs(bytes.div_ceil(bytes_per_second)))
 }
 
 fn read_move(broker: &str, topic: &str, listed: &wire::ListedMove<'_>) -> QueueMove {
@@ -286,6 +289,6 @@ fn read_move(broker: &str, topic: &str, listed: &wire::ListedMove<'_>) -> QueueM
             .map(str::to_owned),
         has_failed: report.is_some_and(|it| it.has_failed()),
         lost: report.map_or(0, |it| it.lost()),
-        needs: report.and_then(|it| it.needs().copied()),
+        required_terms: report.and_then(|it| it.needs().copied()),
     }
 }

@@ -34,7 +34,7 @@ pub struct MovePlan {
     /// have begun. Otherwise a move waits at such a message.
     pub accepts_loss: bool,
     pub(super) terms: PlanTerms,
-    pub(super) retires: Option<String>,
+    pub(super) retiring_broker: Option<String>,
 }
 
 /// One queue of a [`MovePlan`].
@@ -67,26 +67,26 @@ pub struct Obstacle {
 pub(super) struct SurveyedBroker {
     pub(super) status: BrokerStatus,
     is_drained: bool,
-    has_failed: bool,
-    is_finalized: bool,
+    has_failed_shard: bool,
+    is_upgrade_finalized: bool,
     /// Number of replicas including offline ones, and number of in-sync replicas.
-    pub(super) replicas: (usize, usize),
+    pub(super) total_and_in_sync_replicas: (usize, usize),
     /// Usable free space of the master.
     free_bytes: Option<u64>,
     online_slaves: Vec<BrokerStatus>,
     /// The broker's name servers, with the features of those that it has reached.
-    name_servers: Vec<(String, Option<u64>)>,
+    name_server_features: Vec<(String, Option<u64>)>,
     topics: BTreeMap<String, TopicDescription>,
     /// Topics with messages, also delayed and half ones.
     nonempty_topics: BTreeSet<String>,
     /// By topic, the delayed and half messages of an average queue.
-    pub(super) pending: BTreeMap<String, u64>,
+    pub(super) delayed_and_half_per_queue: BTreeMap<String, u64>,
 }
 
 struct ClusterSurvey {
-    hosts: Vec<SurveyedBroker>,
-    offline: Vec<String>,
-    moving: Vec<QueueMove>,
+    online_masters: Vec<SurveyedBroker>,
+    offline_brokers: Vec<String>,
+    running_moves: Vec<QueueMove>,
     /// Obstacles found so far, such as older servers and clients.
     obstacles: BTreeSet<Obstacle>,
 }
@@ -98,7 +98,7 @@ impl Admin {
         let mut survey = self.survey_cluster().await?;
         let mut names: BTreeSet<&str> = topics.iter().copied().collect();
         if topics.is_empty() {
-            let all = survey.hosts.iter().flat_map(|host| host.topics.values());
+            let all = survey.online_masters.iter().flat_map(|host| host.topics.values());
             names.extend(
                 all.filter(|it| it.fixed && !names::is_reserved(&it.name)).map(|it| &*it.name),
             );
@@ -106,26 +106,32 @@ impl Admin {
         check_movable(&names)?;
         let all = self.queues_of(&survey, names).await?;
         // Fails if every broker is drained.
-        survey.balancer(&all, |_| true)?;
+        survey.build_balancer(&all, |_| true)?;
         let mut queues = Vec::new();
         let mut chosen = Vec::new();
-        let serving = survey.hosts.iter().filter(|it| !it.is_drained);
+        let serving = survey.online_masters.iter().filter(|it| !it.is_drained);
         for cluster in BTreeSet::from_iter(serving.map(|it| &it.status.cluster)) {
             let is_member = |host: &SurveyedBroker| host.status.cluster == *cluster;
             let is_within = |it: &QueueStats| {
-                survey.broker_index(it.queue.host()).is_ok_and(|at| is_member(&survey.hosts[at]))
+                survey
+                    .broker_index(it.queue.host())
+                    .is_ok_and(|at| is_member(&survey.online_masters[at]))
             };
             let mut within = all.clone();
             within.iter_mut().for_each(|topic| topic.retain(is_within));
-            let mut balancer = survey.balancer(&within, is_member)?;
+            let mut balancer = survey.build_balancer(&within, is_member)?;
             balancer.even_out();
             queues.extend(within);
-            chosen.extend(balancer.topics);
+            chosen.extend(balancer.queues_by_topic);
         }
-        survey.require_online();
+        survey.add_offline_broker_obstacles();
         let plan = survey.build_plan(self, &queues, &chosen).await;
         let is_selected = |it: &QueueMove| topics.is_empty() || topics.contains(&&*it.queue.topic);
-        self.with_terms(plan.with_running(&survey.moving, is_selected), &survey.hosts).await
+        self.check_targets_and_set_terms(
+            plan.with_running_move_obstacles(&survey.running_moves, is_selected),
+            &survey.online_masters,
+        )
+        .await
     }
 
     /// Plans to move everything off a broker: to these brokers or, without names, to all of its cluster
@@ -134,8 +140,8 @@ impl Admin {
         let mut survey = self.survey_cluster().await?;
         let at = survey.broker_index(broker)?;
         to.iter().try_for_each(|name| survey.broker_index(name).map(drop))?;
-        let hosts = &survey.hosts;
-        let source = &survey.hosts[at];
+        let hosts = &survey.online_masters;
+        let source = &survey.online_masters[at];
         let is_needed = |topic: &&TopicDescription| {
             let name = &topic.name;
             let stays = |host: &SurveyedBroker| {
@@ -144,7 +150,7 @@ impl Admin {
                     && host.status.cluster == source.status.cluster
                     && host.topics.contains_key(name)
             };
-            match names::is_per_shard(name) {
+            match names::has_one_queue_per_shard(name) {
                 true => source.nonempty_topics.contains(name),
                 false if topic.fixed || topic.latest_per_key || names::is_server_topic(name) => {
                     topic.read_queues > 0
@@ -155,13 +161,15 @@ impl Admin {
                 }
             }
         };
-        let is_finalized =
-            hosts.iter().all(|it| it.is_finalized || it.status.cluster != source.status.cluster);
+        let is_finalized = hosts
+            .iter()
+            .all(|it| it.is_upgrade_finalized || it.status.cluster != source.status.cluster);
         // Offsets move with their queues. In other topics a group needs its start offset, which
         // needs format 8.
         let needs_start = |topic: &str| {
             let moves = source.topics.get(topic).is_some_and(|it| is_needed(&it));
-            !topic.starts_with(names::RETRY_PREFIX) && (!moves || names::is_per_shard(topic))
+            !topic.starts_with(names::RETRY_PREFIX)
+                && (!moves || names::has_one_queue_per_shard(topic))
         };
         let progress =
             if is_finalized { Vec::new() } else { self.progress(&source.status, None).await? };
@@ -173,24 +181,28 @@ impl Admin {
             host.name() != broker && (is_default || to.contains(&host.name()))
         };
         let is_fit = |host: &SurveyedBroker| {
-            is_named(host) && host.replicas.1 >= source.replicas.0 && !host.has_failed
+            is_named(host)
+                && host.total_and_in_sync_replicas.1 >= source.total_and_in_sync_replicas.0
+                && !host.has_failed_shard
         };
-        let mut balancer =
-            survey.balancer(&queues, is_fit).or_else(|_| survey.balancer(&queues, is_named))?;
+        let mut balancer = survey
+            .build_balancer(&queues, is_fit)
+            .or_else(|_| survey.build_balancer(&queues, is_named))?;
         balancer.evacuate(at, |topic| {
             queues[topic].iter().any(|it| names::is_server_topic(&it.queue.topic))
         });
-        if survey.moving.iter().any(|it| it.to == broker) {
+        if survey.running_moves.iter().any(|it| it.to == broker) {
             survey.add_obstacle(
                 format!("queues are moving to {broker}: wait for them, or cancel their moves"),
                 false,
             );
         }
         let plan = MovePlan {
-            retires: Some(broker.to_owned()),
-            ..survey.build_plan(self, &queues, &balancer.topics).await
+            retiring_broker: Some(broker.to_owned()),
+            ..survey.build_plan(self, &queues, &balancer.queues_by_topic).await
         };
-        let mut plan = plan.with_running(&survey.moving, |it| it.from == broker);
+        let mut plan =
+            plan.with_running_move_obstacles(&survey.running_moves, |it| it.from == broker);
         if let Some(progress) = at_risk {
             let reason = format!(
                 "the upgrade is not finalized, so group {} could skip messages of {}: upgrade all \
@@ -199,7 +211,7 @@ impl Admin {
             );
             plan.obstacles.push(Obstacle { reason, can_be_forced: true, is_loss: false });
         }
-        self.with_terms(plan, &survey.hosts).await
+        self.check_targets_and_set_terms(plan, &survey.online_masters).await
     }
 
     /// Plans to move these queues to a broker.
@@ -209,48 +221,52 @@ impl Admin {
         let names = queues.iter().map(|it| &*it.topic).collect();
         check_movable(&names)?;
         let all = self.queues_of(&survey, names).await?;
-        let mut balancer = survey.balancer(&all, |it| it.name() == to)?;
+        let mut balancer = survey.build_balancer(&all, |it| it.name() == to)?;
         for queue in queues {
-            let mut items = all.iter().flatten().zip(balancer.topics.iter_mut().flatten());
+            let mut items = all.iter().flatten().zip(balancer.queues_by_topic.iter_mut().flatten());
             let text = "the topic has no such queue on a connected broker";
             let missing = || Error::new(ErrorKind::NotFound, PLAN, text).on(queue.to_string());
-            items.find(|(it, _)| it.queue == *queue).ok_or_else(missing)?.1.host = host;
+            items.find(|(it, _)| it.queue == *queue).ok_or_else(missing)?.1.broker_index = host;
         }
-        let plan = survey.build_plan(self, &all, &balancer.topics).await;
-        let plan = plan.with_running(&survey.moving, |it| queues.contains(&it.queue));
-        self.with_terms(plan, &survey.hosts).await
+        let plan = survey.build_plan(self, &all, &balancer.queues_by_topic).await;
+        let plan = plan
+            .with_running_move_obstacles(&survey.running_moves, |it| queues.contains(&it.queue));
+        self.check_targets_and_set_terms(plan, &survey.online_masters).await
     }
 
     fn survey_cluster(&self) -> BoxFuture<'_, Result<ClusterSurvey>> {
         Box::pin(async move {
             self.check_feature(PLAN, FEATURE_MOVES).await?;
-            let (online, away) = self.await_cluster(PLAN).await?;
+            let (online, away) = self.brokers_once_master_online(PLAN).await?;
             let mut masters = online.clone();
             masters.retain(is_master);
             let offline =
                 away.iter().filter(|it| it.broker_id == 0).map(|it| it.broker.clone()).collect();
             let mut survey = ClusterSurvey {
-                hosts: Vec::new(),
-                offline,
-                moving: self.moves().await?,
+                online_masters: Vec::new(),
+                offline_brokers: offline,
+                running_moves: self.moves().await?,
                 obstacles: BTreeSet::new(),
             };
             for status in masters {
-                for client in self.older_clients(&status).await? {
+                for client in self.clients_without_move_support(&status).await? {
                     survey.add_obstacle(format!("client {client} is older than 0.3.0, and would not follow the queues: upgrade it"), true);
                 }
                 let lost = away.iter().filter(|it| it.broker == status.broker).count();
-                survey.hosts.push(self.survey_broker(status, &online, lost).await?);
+                survey.online_masters.push(self.survey_broker(status, &online, lost).await?);
             }
-            survey.check_name_servers();
+            survey.add_name_server_obstacles();
             Ok(survey)
         })
     }
 
-    async fn older_clients(&self, broker: &BrokerStatus) -> Result<BTreeSet<String>> {
+    async fn clients_without_move_support(
+        &self,
+        broker: &BrokerStatus,
+    ) -> Result<BTreeSet<String>> {
         let mut older = BTreeSet::new();
         for shard in 0..broker.shards {
-            for page in self.list_clients(&broker.broker, shard).await? {
+            for page in self.fetch_client_list_pages(&broker.broker, shard).await? {
                 for one in
                     page.read::<ListClientsAnswer<'_>>(PLAN)?.connected().into_iter().flatten()
                 {
@@ -258,7 +274,7 @@ impl Admin {
                     let address = one.address().unwrap_or_default();
                     if one.registration().is_none()
                         && one.features() & FEATURE_MOVES == 0
-                        && !name.starts_with(crate::admin::clients::BROKER_NAME)
+                        && !name.starts_with(crate::admin::clients::BROKER_NAME_PREFIX)
                     {
                         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
                         older.insert(format!("{name:?} at {host}"));
@@ -289,16 +305,16 @@ impl Admin {
             .filter(|it| it.messages > it.handled || it.pending > 0);
         Ok(SurveyedBroker {
             is_drained: shards.iter().any(|it| it.drained),
-            has_failed: shards.iter().any(|it| it.failed.is_some()),
-            replicas: (
+            has_failed_shard: shards.iter().any(|it| it.failed.is_some()),
+            total_and_in_sync_replicas: (
                 1 + slaves.max(in_sync.unwrap_or(0) + offline_replicas),
                 1 + in_sync.unwrap_or(0),
             ),
-            is_finalized: report.is_finalized == Some(true),
+            is_upgrade_finalized: report.is_finalized == Some(true),
             free_bytes: report.free_bytes,
             online_slaves,
-            name_servers: report.name_servers,
-            pending: used
+            name_server_features: report.name_server_features,
+            delayed_and_half_per_queue: used
                 .clone()
                 .map(|it| (it.topic, it.pending.div_ceil(it.queues.max(1).into())))
                 .collect(),
@@ -324,7 +340,7 @@ impl Admin {
             for topic in topics {
                 let mut queues = self.topic_stats(topic).await?;
                 queues.retain(|it| survey.broker_index(it.queue.host()).is_ok());
-                queues.sort_by_key(|it| it.queue.number());
+                queues.sort_by_key(|it| it.queue.number_on_host());
                 all.push(queues);
             }
             Ok(all)
@@ -336,7 +352,7 @@ fn check_movable(topics: &BTreeSet<&str>) -> Result<()> {
     let text = "retries and dead letters move only when their broker is retired";
     topics
         .iter()
-        .find(|it| names::is_per_shard(it))
+        .find(|it| names::has_one_queue_per_shard(it))
         .map_or(Ok(()), |it| Err(Error::invalid(PLAN, text).on(*it)))
 }
 
@@ -346,8 +362,8 @@ impl SurveyedBroker {
     }
 
     /// Why no queue can move from here to that broker.
-    fn check_target(&self, to: &SurveyedBroker) -> Vec<String> {
-        let failed = [self, to].into_iter().filter(|it| it.has_failed);
+    fn obstacles_to_target(&self, to: &SurveyedBroker) -> Vec<String> {
+        let failed = [self, to].into_iter().filter(|it| it.has_failed_shard);
         let advice = "repair its disk and restart it, or stop it and run `ringmq log salvage`";
         let reason =
             |it: &SurveyedBroker| format!("a shard of broker {} has failed: {advice}", it.name());
@@ -364,9 +380,9 @@ impl SurveyedBroker {
         found
     }
 
-    /// Why the broker's replicas may not have space for `needed` bytes, and whether that can be
+    /// Why the broker's replicas may not have space for `needed_bytes` bytes, and whether that can be
     /// forced. Slaves are queried only here, so that a frozen one delays only plans that target it.
-    async fn check_free_space(&self, admin: &Admin, needed: u64) -> Vec<(String, bool)> {
+    async fn free_space_obstacles(&self, admin: &Admin, needed_bytes: u64) -> Vec<(String, bool)> {
         let mut free_bytes = vec![(0, self.free_bytes)];
         for slave in &self.online_slaves {
             let report = admin.broker_report(slave).await;
@@ -380,11 +396,11 @@ impl SurveyedBroker {
             let Some(free) = free else {
                 return Some((format!("{replica} does not report its free space"), true));
             };
-            let gets = format_size(needed);
+            let gets = format_size(needed_bytes);
             let has = format_size(free);
             let reason =
                 format!("{replica} would get {gets}, and has {has} above its minimum free space");
-            (needed >= free).then_some((reason, false))
+            (needed_bytes >= free).then_some((reason, false))
         });
         obstacles.collect()
     }
@@ -392,8 +408,8 @@ impl SurveyedBroker {
 
 impl ClusterSurvey {
     fn broker_index(&self, broker: &str) -> Result<usize> {
-        self.hosts.iter().position(|it| it.name() == broker).ok_or_else(|| {
-            let (kind, text) = match self.offline.iter().any(|it| it == broker) {
+        self.online_masters.iter().position(|it| it.name() == broker).ok_or_else(|| {
+            let (kind, text) = match self.offline_brokers.iter().any(|it| it == broker) {
                 true => (ErrorKind::Unreachable, "the broker is offline"),
                 false => (ErrorKind::NotFound, "the name servers know no broker with this name"),
             };
@@ -407,9 +423,9 @@ impl ClusterSurvey {
 
     /// An older name server drops the places from routes. Brokers are queried, because they also
     /// know the name servers that are offline, or that this client was not given.
-    fn check_name_servers(&mut self) {
+    fn add_name_server_obstacles(&mut self) {
         let mut seen: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-        for (name, features) in self.hosts.iter().flat_map(|it| &it.name_servers) {
+        for (name, features) in self.online_masters.iter().flat_map(|it| &it.name_server_features) {
             seen.entry(name.clone()).or_default().extend(features);
         }
         for (name, features) in seen {
@@ -428,27 +444,28 @@ impl ClusterSurvey {
         }
     }
 
-    fn require_online(&mut self) {
-        for broker in self.offline.clone() {
+    fn add_offline_broker_obstacles(&mut self) {
+        for broker in self.offline_brokers.clone() {
             self.add_obstacle(format!("broker {broker} is offline: start it, or remove it with `ringmq cluster forget`"), false);
         }
     }
 
     /// The move that takes a queue away from its host.
-    fn move_of(&self, queue: &Queue) -> Option<&QueueMove> {
+    fn running_move_of(&self, queue: &Queue) -> Option<&QueueMove> {
         let is_same_queue = |it: &&QueueMove| {
-            it.queue == *queue || it.queue.topic == queue.topic && names::is_per_shard(&queue.topic)
+            it.queue == *queue
+                || it.queue.topic == queue.topic && names::has_one_queue_per_shard(&queue.topic)
         };
         // A queue that has returned is not the one that its host still forwards for.
         let leaves = |it: &&QueueMove| {
             *it.from == **queue.host()
                 && !(it.stage == super::MoveStage::Forwarding && queue.has_moved())
         };
-        self.moving.iter().filter(leaves).find(is_same_queue)
+        self.running_moves.iter().filter(leaves).find(is_same_queue)
     }
 
     /// Builds a balancer for these queues. A queue that is moving counts for its target.
-    fn balancer(
+    fn build_balancer(
         &self,
         queues: &[Vec<QueueStats>],
         is_eligible: impl Fn(&SurveyedBroker) -> bool,
@@ -456,20 +473,21 @@ impl ClusterSurvey {
         let shards = |it: &SurveyedBroker| {
             if is_eligible(it) && !it.is_drained { it.status.shards.into() } else { 0 }
         };
-        let shards: Vec<u64> = self.hosts.iter().map(shards).collect();
+        let shards: Vec<u64> = self.online_masters.iter().map(shards).collect();
         if shards.iter().all(|it| *it == 0) {
             let mut text = String::from(
                 "no broker can take the queues: it must be another one of the same cluster, \
                  online and not drained",
             );
-            if !self.offline.is_empty() {
-                text += &format!(" (offline: {})", self.offline.join(", "));
+            if !self.offline_brokers.is_empty() {
+                text += &format!(" (offline: {})", self.offline_brokers.join(", "));
             }
             return Err(Error::invalid(PLAN, text));
         }
         let item = |it: &QueueStats| {
-            let host = self.move_of(&it.queue).map_or(&**it.queue.host(), |moving| &moving.to);
-            Ok(MovableQueue { host: self.broker_index(host)?, bytes: it.bytes })
+            let host =
+                self.running_move_of(&it.queue).map_or(&**it.queue.host(), |moving| &moving.to);
+            Ok(MovableQueue { broker_index: self.broker_index(host)?, bytes: it.bytes })
         };
         let topics = queues.iter().map(|topic| topic.iter().map(item).collect());
         Ok(QueueBalancer::new(shards, topics.collect::<Result<_>>()?))
@@ -486,12 +504,16 @@ impl ClusterSurvey {
         for (topic, items) in queues.iter().zip(chosen) {
             let mut moved = topic.iter().filter(|it| it.queue.has_moved()).count();
             for (QueueStats { queue, bytes, .. }, item) in topic.iter().zip(items) {
-                let from = self.broker_index(queue.host()).ok().filter(|from| *from != item.host);
-                let Some(from) = from.filter(|_| self.move_of(queue).is_none()) else { continue };
-                let from = &self.hosts[from];
-                let to = &self.hosts[item.host];
+                let from =
+                    self.broker_index(queue.host()).ok().filter(|from| *from != item.broker_index);
+                let Some(from) = from.filter(|_| self.running_move_of(queue).is_none()) else {
+                    continue;
+                };
+                let from = &self.online_masters[from];
+                let to = &self.online_masters[item.broker_index];
                 let Some(described) = from.topics.get(&*queue.topic) else { continue };
-                found.extend(from.check_target(to).into_iter().map(|reason| (reason, false)));
+                found
+                    .extend(from.obstacles_to_target(to).into_iter().map(|reason| (reason, false)));
                 moved += usize::from(!queue.has_moved());
                 if moved > MOVED_QUEUES_MAX {
                     found.push((
@@ -502,7 +524,7 @@ impl ClusterSurvey {
                         false,
                     ));
                 }
-                if !described.fixed && !names::is_per_shard(&queue.topic) {
+                if !described.fixed && !names::has_one_queue_per_shard(&queue.topic) {
                     plan.fixes.push(described.name.clone());
                 }
                 let from = from.name().to_owned();
@@ -510,26 +532,29 @@ impl ClusterSurvey {
                 plan.moves.push(PlannedMove { queue: queue.clone(), from, to, bytes: *bytes });
             }
         }
-        for host in &self.hosts {
+        for host in &self.online_masters {
             if plan.moves.iter().all(|it| it.to != host.name()) {
                 continue;
             }
             let needed = {
                 let planned =
                     plan.moves.iter().filter(|it| it.to == host.name()).map(|it| it.bytes);
-                let coming =
-                    self.moving.iter().filter(|it| it.to == host.name()).map(|it| it.bytes_left);
+                let coming = self
+                    .running_moves
+                    .iter()
+                    .filter(|it| it.to == host.name())
+                    .map(|it| it.bytes_left);
                 planned.chain(coming).fold(0, u64::saturating_add)
             };
-            found.extend(host.check_free_space(admin, needed).await);
+            found.extend(host.free_space_obstacles(admin, needed).await);
         }
         found
             .into_iter()
             .for_each(|(reason, can_be_forced)| self.add_obstacle(reason, can_be_forced));
         plan.fixes.dedup();
-        plan.brokers = self.hosts.iter().map(|it| it.name().to_owned()).collect();
+        plan.brokers = self.online_masters.iter().map(|it| it.name().to_owned()).collect();
         if !plan.fixes.is_empty() {
-            self.require_online();
+            self.add_offline_broker_obstacles();
         }
         plan.moves.sort_by(|a, b| a.queue.cmp(&b.queue));
         plan.obstacles.extend(

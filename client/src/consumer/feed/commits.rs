@@ -17,22 +17,22 @@ pub(in crate::consumer) struct OffsetCommit {
 }
 
 /// A queue that the member lost before it had committed what it delivered.
-pub(super) struct LostQueue {
+pub(super) struct LostQueueOwnership {
     delivered_to: u64,
     was_draining: bool,
 }
 
 impl FetchBufferState {
     /// Remembers what the application must learn about a queue that is no longer held.
-    pub(super) fn record_loss(&mut self, held: &QueueBuffer, is_fenced: bool) {
+    pub(super) fn record_lost_ownership(&mut self, held: &QueueBuffer, is_fenced: bool) {
         let QueueAssignment { queue, lease: Some(_), .. } = &held.assignment else { return };
         if held.delivered_to > held.committed_to {
             // A close does not fail for a queue that the member no longer owned when it began.
             let was_draining = self.stopped && !(is_fenced && held.was_revoked_before_close);
-            let lost = LostQueue { delivered_to: held.delivered_to, was_draining };
-            self.lost.insert(Arc::clone(queue), lost);
+            let lost = LostQueueOwnership { delivered_to: held.delivered_to, was_draining };
+            self.lost_uncommitted_queues.insert(Arc::clone(queue), lost);
         } else if held.position().offset.max(held.delivered_to) < held.committed_to {
-            self.lost_replays.push(Arc::clone(queue));
+            self.queues_lost_during_replay.push(Arc::clone(queue));
         }
     }
 }
@@ -48,35 +48,41 @@ fn check_none_lost<'a>(lost: impl Iterator<Item = &'a Arc<Queue>>) -> Result<()>
 
 impl FetchBuffer {
     /// Returns an error for each queue that was lost during a replay, once.
-    pub(in crate::consumer) fn take_lost_replay(&self) -> Option<Error> {
-        let queue = self.lock().lost_replays.pop()?;
+    pub(in crate::consumer) fn take_lost_replay_error(&self) -> Option<Error> {
+        let queue = self.lock().queues_lost_during_replay.pop()?;
         let text = "the queue was revoked during a replay, and continues at its committed offset";
         Some(Error::new(ErrorKind::Fenced, "poll", text).on(queue.to_string()))
     }
 
     /// Fails if queues with uncommitted records were lost since the last call.
-    pub(in crate::consumer) fn take_lost(&self) -> Result<()> {
-        check_none_lost(std::mem::take(&mut self.lock().lost).keys())
+    pub(in crate::consumer) fn check_and_clear_lost_queues(&self) -> Result<()> {
+        check_none_lost(std::mem::take(&mut self.lock().lost_uncommitted_queues).keys())
     }
 
     /// Fails if queues with uncommitted records were lost since the consumer began to close.
     pub(in crate::consumer) fn check_lost_while_draining(&self) -> Result<()> {
-        check_none_lost(self.lock().lost.iter().filter(|it| it.1.was_draining).map(|it| it.0))
+        check_none_lost(
+            self.lock()
+                .lost_uncommitted_queues
+                .iter()
+                .filter(|it| it.1.was_draining)
+                .map(|it| it.0),
+        )
     }
 
     /// Returns the held queues that are not revoked, with their positions, sorted.
-    pub(in crate::consumer) fn positions(&self) -> Vec<(Queue, u64)> {
+    pub(in crate::consumer) fn committable_positions(&self) -> Vec<(Queue, u64)> {
         self.offsets(|held| held.position().offset)
     }
 
     /// Returns the held queues that are not revoked, with the next offsets to deliver, sorted.
-    pub(in crate::consumer) fn next_offsets(&self) -> Vec<(Queue, u64)> {
+    pub(in crate::consumer) fn next_delivery_offsets(&self) -> Vec<(Queue, u64)> {
         self.offsets(|held| held.position().offset.max(held.delivered_to))
     }
 
     fn offsets(&self, offset: fn(&QueueBuffer) -> u64) -> Vec<(Queue, u64)> {
         let state = self.lock();
-        let held = state.held.values().filter(|held| !held.revoked);
+        let held = state.assigned_queues.values().filter(|held| !held.revoked);
         let mut all: Vec<_> =
             held.map(|held| ((*held.assignment.queue).clone(), offset(held))).collect();
         all.sort();
@@ -85,25 +91,35 @@ impl FetchBuffer {
 
     /// Whether the position of a queue is committed. Also true if the queue is not held.
     pub(in crate::consumer) fn is_committed(&self, id: AssignmentId) -> bool {
-        self.lock().held.get(&id).is_none_or(|held| held.committed == Some(held.position()))
+        self.lock()
+            .assigned_queues
+            .get(&id)
+            .is_none_or(|held| held.committed == Some(held.position()))
     }
 
     /// Whether a revoked queue has a position that is not committed.
     pub(in crate::consumer) fn has_uncommitted_revoked(&self) -> bool {
         let state = self.lock();
-        state.held.values().any(|held| held.revoked && held.committed != Some(held.position()))
+        state
+            .assigned_queues
+            .values()
+            .any(|held| held.revoked && held.committed != Some(held.position()))
     }
 
     /// Returns positions that differ from the committed ones, of one queue or of all.
-    pub(in crate::consumer) fn uncommitted(&self, only: Option<AssignmentId>) -> Vec<OffsetCommit> {
+    pub(in crate::consumer) fn uncommitted_positions(
+        &self,
+        only: Option<AssignmentId>,
+    ) -> Vec<OffsetCommit> {
         let state = self.lock();
-        let chosen = state.held.iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
+        let chosen =
+            state.assigned_queues.iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
         let changed = chosen.filter(|(_, held)| held.committed != Some(held.position()));
         changed
             .map(|(id, held)| OffsetCommit {
                 id: *id,
                 incarnation: state
-                    .incarnations
+                    .incarnation_by_broker
                     .get(&held.assignment.place.broker)
                     .copied()
                     .unwrap_or(0),
@@ -126,7 +142,7 @@ impl FetchBuffer {
         let OffsetCommit { id, position: at, assignment: QueueAssignment { queue, .. }, .. } =
             commit;
         let mut state = self.lock();
-        if let Some(held) = state.held.get_mut(id) {
+        if let Some(held) = state.assigned_queues.get_mut(id) {
             held.committed = Some(*at);
             held.committed_to = held.committed_to.max(at.offset);
         }
@@ -134,11 +150,15 @@ impl FetchBuffer {
         {
             state.pending_commits.remove(id);
         }
-        if state.lost.get(queue).is_some_and(|lost| lost.delivered_to <= at.offset) {
-            state.lost.remove(queue);
+        if state
+            .lost_uncommitted_queues
+            .get(queue)
+            .is_some_and(|lost| lost.delivered_to <= at.offset)
+        {
+            state.lost_uncommitted_queues.remove(queue);
         }
         drop(state);
         // A revoked queue may wait for this.
-        self.changed.notify_waiters();
+        self.queues_changed.notify_waiters();
     }
 }

@@ -2,7 +2,7 @@
 //! abandoned, or failed and due again after a backoff.
 
 use super::{AssignmentId, FetchBuffer, FetchBufferState};
-use crate::consumer::lanes::{BufferedRecord, LaneId};
+use crate::consumer::lanes::{BufferedRecord, MessageGroupLaneId};
 use crate::consumer::missed::{Missed, MissedCause};
 use crate::consumer::queue_buffer::{
     BufferedPayload, DecodedRecord, DeliveryTicket, QueueBuffer, UnverifiedRecord,
@@ -18,7 +18,7 @@ pub(super) struct DelayedRetry {
     pub(super) due: Instant,
     sequence: u64,
     pub(super) id: AssignmentId,
-    lane: LaneId,
+    lane: MessageGroupLaneId,
     pub(super) record: BufferedRecord,
 }
 
@@ -26,8 +26,8 @@ impl FetchBufferState {
     /// Takes the next record, round-robin across the queues.
     fn take_next(&mut self, now: Instant) -> Option<UnverifiedRecord> {
         loop {
-            let id = self.ready.pop_front()?;
-            let Some(held) = self.held.get_mut(&id) else { continue };
+            let id = self.ready_queues.pop_front()?;
+            let Some(held) = self.assigned_queues.get_mut(&id) else { continue };
             held.in_ready_list = false;
             // promise: one-owner
             if !held.can_deliver()
@@ -37,12 +37,12 @@ impl FetchBufferState {
             }
             let Some((lane, record)) = held.lanes.take() else {
                 // The records may have joined a stuck message group, which frees their space.
-                held.fetcher.notify_one();
+                held.fetch_waker.notify_one();
                 continue;
             };
             if held.can_deliver() {
                 held.in_ready_list = true;
-                self.ready.push_back(id);
+                self.ready_queues.push_back(id);
             }
             return Some(held.deliver(id, lane, record));
         }
@@ -56,18 +56,18 @@ impl FetchBufferState {
         records_max: usize,
         bytes_max: usize,
     ) -> Vec<UnverifiedRecord> {
-        let DeliveryTicket { id, offset, bytes, lane } = first.ticket;
+        let DeliveryTicket { assignment_id: id, offset, bytes, lane } = first.ticket;
         let is_retry = matches!(first.payload, BufferedPayload::Retry(_))
             || first.queue.topic.starts_with(RETRY_PREFIX)
-            || (first.start_position.offset == offset && first.start_position.attempts > 0);
-        let held = self.held.get_mut(&id).expect("a record was just taken from it");
+            || (first.start_position.offset == offset && first.start_position.failed_attempts > 0);
+        let held = self.assigned_queues.get_mut(&id).expect("a record was just taken from it");
         let mut bytes = bytes as usize;
         let mut lanes = vec![lane];
         let mut batch = vec![first];
         while !is_retry
             && batch.len() < records_max
             && bytes < bytes_max
-            && let Some((lane, record)) = held.lanes.take_more(&lanes)
+            && let Some((lane, record)) = held.lanes.take_next_for_batch(&lanes)
         {
             bytes += record.bytes as usize;
             lanes.push(lane);
@@ -81,7 +81,7 @@ impl FetchBufferState {
 impl FetchBuffer {
     /// Returns the next record, round-robin across the queues. It first finishes the caller's
     /// `consumed` record, so that workers contend for the lock only once for each message.
-    pub(in crate::consumer) fn take_one(
+    pub(in crate::consumer) fn finish_and_take_next_record(
         &self,
         consumed: Option<DeliveryTicket>,
         now: Instant,
@@ -94,7 +94,7 @@ impl FetchBuffer {
     }
 
     /// Returns the next records of one queue. The last one may exceed `bytes_max`.
-    pub(in crate::consumer) fn take_batch(
+    pub(in crate::consumer) fn take_batch_of_one_queue(
         &self,
         now: Instant,
         records_max: usize,
@@ -123,9 +123,9 @@ impl FetchBuffer {
             *bytes_left = bytes_left.saturating_sub(next.ticket.bytes as usize);
             records.push(next);
         }
-        if !records.is_empty() && state.open_poll.is_none() {
-            state.last_id += 1;
-            state.open_poll = Some(state.last_id);
+        if !records.is_empty() && state.poll_in_processing.is_none() {
+            state.last_assignment_id += 1;
+            state.poll_in_processing = Some(state.last_assignment_id);
         }
         self.unlock_and_wake(state);
         records.into_iter().map(UnverifiedRecord::decode)
@@ -133,20 +133,20 @@ impl FetchBuffer {
 
     /// Unlocks the state, and wakes another taker if records are left.
     fn unlock_and_wake(&self, state: MutexGuard<'_, FetchBufferState>) {
-        let more = !state.ready.is_empty();
+        let more = !state.ready_queues.is_empty();
         drop(state);
         if more {
-            self.ready.notify_one();
+            self.records_ready.notify_one();
         }
     }
 
     /// Marks a record as consumed or skipped.
-    pub(in crate::consumer) fn finish(&self, ticket: DeliveryTicket) {
-        self.finish_all([ticket]);
+    pub(in crate::consumer) fn finish_delivery(&self, ticket: DeliveryTicket) {
+        self.finish_deliveries([ticket]);
     }
 
     /// Marks records as consumed or skipped.
-    pub(in crate::consumer) fn finish_all(
+    pub(in crate::consumer) fn finish_deliveries(
         &self,
         tickets: impl IntoIterator<Item = DeliveryTicket>,
     ) {
@@ -160,33 +160,37 @@ impl FetchBuffer {
     ) {
         let mut wake = false;
         for ticket in tickets {
-            wake |= self.finish_one(state, ticket);
+            wake |= self.finish_and_check_draining(state, ticket);
         }
-        if state.awaits_budget && self.limits.admits(0, state.usage()) {
+        if state.awaits_budget && self.limits.allows_fetch(0, state.usage()) {
             state.awaits_budget = false;
-            state.held.values().for_each(|held| held.fetcher.notify_one());
+            state.assigned_queues.values().for_each(|held| held.fetch_waker.notify_one());
         }
         if wake {
-            self.changed.notify_waiters();
+            self.queues_changed.notify_waiters();
         }
     }
 
     /// Returns whether the queue is draining, so that a task may be waiting for this call to end.
-    fn finish_one(&self, state: &mut FetchBufferState, ticket: DeliveryTicket) -> bool {
-        let DeliveryTicket { id, offset, bytes, lane } = ticket;
-        let Some(held) = state.held.get_mut(&id) else {
+    fn finish_and_check_draining(
+        &self,
+        state: &mut FetchBufferState,
+        ticket: DeliveryTicket,
+    ) -> bool {
+        let DeliveryTicket { assignment_id: id, offset, bytes, lane } = ticket;
+        let Some(held) = state.assigned_queues.get_mut(&id) else {
             self.finish_orphaned_call(state, id);
             return false;
         };
         held.in_process -= 1;
         held.lanes.finish(lane);
         let had_space = held.has_space(&self.limits);
-        state.bytes -= held.finish(offset, bytes);
-        self.mark_ready(id, held, &mut state.ready);
+        state.buffered_bytes -= held.finish(offset, bytes);
+        self.mark_ready(id, held, &mut state.ready_queues);
         let is_draining = held.drain_to.is_some();
         if held.may_fetch() && held.has_space(&self.limits) {
             if !had_space {
-                held.fetcher.notify_one();
+                held.fetch_waker.notify_one();
             } else if held.exceeds_budget {
                 self.recheck_budget(state, id);
             }
@@ -197,31 +201,32 @@ impl FetchBuffer {
     /// Wakes the fetch loop of a queue if the budget no longer holds it back.
     fn recheck_budget(&self, state: &mut FetchBufferState, id: AssignmentId) {
         let usage = state.usage();
-        if let Some(held) = state.held.get_mut(&id)
-            && (held.bytes == 0 || self.limits.admits(held.bytes, usage))
+        if let Some(held) = state.assigned_queues.get_mut(&id)
+            && (held.unconsumed_bytes == 0
+                || self.limits.allows_fetch(held.unconsumed_bytes, usage))
         {
             held.exceeds_budget = false;
-            held.fetcher.notify_one();
+            held.fetch_waker.notify_one();
         }
     }
 
     /// Reports a record that cannot be read, and that no consumer gets.
     pub(in crate::consumer) fn report_corrupt(&self, ticket: &DeliveryTicket) {
-        let Some(assignment) = self.assignment(ticket.id) else { return };
+        let Some(assignment) = self.assignment(ticket.assignment_id) else { return };
         let queue = (*assignment.queue).clone();
         let offsets = ticket.offset..ticket.offset + 1;
         self.on_missed.notify([Missed { queue, offsets, cause: MissedCause::Damaged }]);
     }
 
     /// Returns a record that was taken and not consumed. The next owner of the queue gets it again.
-    pub(in crate::consumer) fn abandon(&self, ticket: DeliveryTicket) {
+    pub(in crate::consumer) fn abandon_delivery(&self, ticket: DeliveryTicket) {
         let mut state = self.lock();
-        match state.held.get_mut(&ticket.id) {
+        match state.assigned_queues.get_mut(&ticket.assignment_id) {
             Some(held) => held.in_process -= 1,
-            None => self.finish_orphaned_call(&mut state, ticket.id),
+            None => self.finish_orphaned_call(&mut state, ticket.assignment_id),
         }
         drop(state);
-        self.changed.notify_waiters();
+        self.queues_changed.notify_waiters();
     }
 
     /// Schedules a record for redelivery after a backoff. In an orderly queue, its lane waits for
@@ -232,21 +237,21 @@ impl FetchBuffer {
         payload: BufferedPayload,
         backoff: Duration,
     ) {
-        let DeliveryTicket { id, lane, offset, bytes } = ticket;
+        let DeliveryTicket { assignment_id: id, lane, offset, bytes } = ticket;
         let mut guard = self.lock();
         let state = &mut *guard;
-        let Some(held) = state.held.get_mut(&id) else {
+        let Some(held) = state.assigned_queues.get_mut(&id) else {
             return self.finish_orphaned_call(state, id);
         };
         held.record_failure(offset, &payload);
         held.in_process -= 1;
         if held.will_deliver(offset) {
-            state.last_id += 1;
+            state.last_assignment_id += 1;
             let due = crate::deadline::after(backoff);
             let record = BufferedRecord::new(offset, bytes, payload);
-            state.delayed.push(Reverse(DelayedRetry {
+            state.delayed_retries.push(Reverse(DelayedRetry {
                 due,
-                sequence: state.last_id,
+                sequence: state.last_assignment_id,
                 id,
                 lane,
                 record,
@@ -254,39 +259,40 @@ impl FetchBuffer {
             self.mark_ready_by_id(state, id);
         }
         drop(guard);
-        self.delayed.notify_one();
-        self.changed.notify_waiters();
+        self.retry_scheduled.notify_one();
+        self.queues_changed.notify_waiters();
     }
 
     /// Makes the retries that are due deliverable. Returns when the next one is due.
-    pub(in crate::consumer) fn redeliver_due(&self) -> Option<Instant> {
+    pub(in crate::consumer) fn redeliver_due_retries(&self) -> Option<Instant> {
         let now = Instant::now();
         let mut guard = self.lock();
         let state = &mut *guard;
         let mut next = None;
-        while let Some(Reverse(first)) = state.delayed.peek() {
+        while let Some(Reverse(first)) = state.delayed_retries.peek() {
             if first.due > now {
                 next = Some(first.due);
                 break;
             }
-            let Some(Reverse(DelayedRetry { id, lane, record, .. })) = state.delayed.pop() else {
+            let Some(Reverse(DelayedRetry { id, lane, record, .. })) = state.delayed_retries.pop()
+            else {
                 break;
             };
-            let Some(held) = state.held.get_mut(&id) else { continue };
+            let Some(held) = state.assigned_queues.get_mut(&id) else { continue };
             held.lanes.requeue(lane, record);
             self.mark_ready_by_id(state, id);
         }
-        let more = !state.ready.is_empty();
+        let more = !state.ready_queues.is_empty();
         drop(guard);
         if more {
-            self.ready.notify_one();
+            self.records_ready.notify_one();
         }
-        self.changed.notify_waiters();
+        self.queues_changed.notify_waiters();
         next
     }
 
     pub(super) fn mark_ready_by_id(&self, state: &mut FetchBufferState, id: AssignmentId) {
-        let FetchBufferState { held, ready, .. } = state;
+        let FetchBufferState { assigned_queues: held, ready_queues: ready, .. } = state;
         if let Some(held) = held.get_mut(&id) {
             self.mark_ready(id, held, ready);
         }
@@ -300,14 +306,19 @@ impl FetchBuffer {
     ) {
         if held.can_deliver() && !std::mem::replace(&mut held.in_ready_list, true) {
             ready.push_back(id);
-            self.ready.notify_one();
+            self.records_ready.notify_one();
         }
     }
 
     /// Records the end of a listener call whose queue was dropped. If the queue is held again, it
     /// may now deliver records.
     fn finish_orphaned_call(&self, state: &mut FetchBufferState, id: AssignmentId) {
-        let FetchBufferState { held, ready, running, .. } = state;
+        let FetchBufferState {
+            assigned_queues: held,
+            ready_queues: ready,
+            calls_of_dropped_queues: running,
+            ..
+        } = state;
         let Some((assignment, calls)) = running.get_mut(&id) else { return };
         *calls -= 1;
         let queue = Arc::clone(&assignment.queue);
@@ -316,10 +327,10 @@ impl FetchBuffer {
         }
         for (id, held) in held.iter_mut().filter(|(_, held)| held.assignment.queue == queue) {
             // An assignment counts the calls that ran when it began, and only these can end here.
-            held.earlier_calls = held.earlier_calls.saturating_sub(1);
+            held.calls_of_earlier_assignments = held.calls_of_earlier_assignments.saturating_sub(1);
             self.mark_ready(*id, held, ready);
         }
-        self.changed.notify_waiters();
+        self.queues_changed.notify_waiters();
     }
 }
 

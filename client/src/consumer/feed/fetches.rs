@@ -19,7 +19,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// One queue's entry in a fetch request.
 #[derive(Debug, Clone)]
-pub(in crate::consumer) struct QueueFetch {
+pub(in crate::consumer) struct QueueFetchEntry {
     pub(in crate::consumer) id: AssignmentId,
     pub(in crate::consumer) topic_id: u32,
     pub(in crate::consumer) queue: u32,
@@ -33,7 +33,7 @@ pub(in crate::consumer) struct QueueFetch {
 #[derive(Debug, Clone)]
 pub(in crate::consumer) struct FetchPlan {
     pub(in crate::consumer) token: u64,
-    pub(in crate::consumer) queues: Vec<QueueFetch>,
+    pub(in crate::consumer) queues: Vec<QueueFetchEntry>,
     pub(in crate::consumer) max_records: usize,
     /// Asks the broker to check the records before it sends them.
     pub(in crate::consumer) verify_on_broker: bool,
@@ -52,10 +52,10 @@ impl FetchBuffer {
         if state.stopped {
             return Err(None);
         }
-        state.last_id += 1;
-        let token = state.last_id;
+        state.last_assignment_id += 1;
+        let token = state.last_assignment_id;
         let usage = state.usage();
-        let FetchBufferState { held, by_shard, awaits_budget, .. } = &mut *state;
+        let FetchBufferState { assigned_queues: held, by_shard, awaits_budget, .. } = &mut *state;
         let ids = by_shard.get(&(Arc::clone(broker), shard)).map_or(&[][..], Vec::as_slice);
         let mut queues = Vec::new();
         let mut max_records = 0;
@@ -63,7 +63,7 @@ impl FetchBuffer {
         let mut checked = false;
         for id in ids {
             let held = held.get_mut(id).expect("by_shard names what is held");
-            if let Some(until) = held.blocked_until
+            if let Some(until) = held.fetch_backoff_until
                 && until > now
             {
                 retry_at = Some(retry_at.map_or(until, |retry_at| retry_at.min(until)));
@@ -73,12 +73,13 @@ impl FetchBuffer {
                 continue;
             }
             if self.orderly && (held.exceeds_budget || !held.has_space(&self.limits)) {
-                held.lanes.check_progress(now);
+                held.lanes.mark_stuck_lanes(now);
             }
             let has_space = held.has_space(&self.limits);
-            held.exceeds_budget = has_space && !self.limits.admits(held.bytes, usage);
+            held.exceeds_budget =
+                has_space && !self.limits.allows_fetch(held.unconsumed_bytes, usage);
             if !has_space || held.exceeds_budget {
-                *awaits_budget |= held.bytes == 0;
+                *awaits_budget |= held.unconsumed_bytes == 0;
                 if self.orderly || held.exceeds_budget {
                     retry_at = Some(retry_at.map_or(now + RECHECK_INTERVAL, |retry_at| {
                         retry_at.min(now + RECHECK_INTERVAL)
@@ -86,16 +87,16 @@ impl FetchBuffer {
                 }
                 continue;
             }
-            held.blocked_until = None;
-            held.fetch_token = Some(token);
+            held.fetch_backoff_until = None;
+            held.in_flight_fetch_token = Some(token);
             checked |= held.verify_on_broker;
-            max_records =
-                (self.limits.queue_records - held.unstuck_records()).saturating_add(max_records);
-            queues.push(QueueFetch {
+            max_records = (self.limits.queue_records - held.record_count_without_stuck())
+                .saturating_add(max_records);
+            queues.push(QueueFetchEntry {
                 id: *id,
                 topic_id: held.assignment.topic_id,
-                queue: held.assignment.queue.number(),
-                offset: held.next_fetch,
+                queue: held.assignment.queue.number_on_host(),
+                offset: held.next_fetch_offset,
                 generation: held.assignment.generation,
                 group_id: held.assignment.group_id,
                 filter: Arc::clone(&held.assignment.filter),
@@ -109,14 +110,14 @@ impl FetchBuffer {
     }
 
     /// The bytes of a broker's queues that fetch nothing, because stuck message groups fill the buffer.
-    pub(in crate::consumer) fn blocked_bytes(&self, broker: &str) -> u64 {
+    pub(in crate::consumer) fn bytes_of_stuck_full_queues(&self, broker: &str) -> u64 {
         let state = self.lock();
-        let blocked = state.held.values().filter(|held| {
+        let blocked = state.assigned_queues.values().filter(|held| {
             &*held.assignment.place.broker == broker
-                && held.lanes.stuck_count() > 0
-                && (held.exceeds_budget || held.bytes > self.limits.queue_bytes / 2)
+                && held.lanes.stuck_record_count() > 0
+                && (held.exceeds_budget || held.unconsumed_bytes > self.limits.queue_bytes / 2)
         });
-        blocked.map(|held| held.bytes as u64).sum()
+        blocked.map(|held| held.unconsumed_bytes as u64).sum()
     }
 
     /// Handles a failed fetch. Its queues may be fetched again, and then the broker checks the
@@ -125,10 +126,10 @@ impl FetchBuffer {
     pub(in crate::consumer) fn fail_fetch(&self, plan: &FetchPlan) {
         let mut state = self.lock();
         for queue in &plan.queues {
-            if let Some(held) = state.held.get_mut(&queue.id)
-                && held.fetch_token == Some(plan.token)
+            if let Some(held) = state.assigned_queues.get_mut(&queue.id)
+                && held.in_flight_fetch_token == Some(plan.token)
             {
-                (held.fetch_token, held.verify_on_broker) = (None, true);
+                (held.in_flight_fetch_token, held.verify_on_broker) = (None, true);
             }
         }
     }
@@ -136,7 +137,7 @@ impl FetchBuffer {
     /// Stores the error with which a broker permanently rejects a fetch, for the next poll.
     pub(in crate::consumer) fn set_fetch_error(&self, error: Error) {
         self.lock().fetch_error = Some(error);
-        self.ready.notify_one();
+        self.records_ready.notify_one();
     }
 
     /// Returns why a broker permanently rejected a fetch, once.
@@ -146,7 +147,7 @@ impl FetchBuffer {
 
     /// Buffers the records of a fetch response. Returns queues that belong to another member now;
     /// they are already dropped.
-    pub(in crate::consumer) fn apply_response(
+    pub(in crate::consumer) fn buffer_response_and_drop_fenced(
         &self,
         plan: &FetchPlan,
         response: &ResponseFrame,
@@ -159,7 +160,10 @@ impl FetchBuffer {
         let mut guard = self.lock();
         let state = &mut *guard;
         let live = |state: &FetchBufferState, id: &AssignmentId| {
-            state.held.get(id).is_some_and(|held| held.fetch_token == Some(plan.token))
+            state
+                .assigned_queues
+                .get(id)
+                .is_some_and(|held| held.in_flight_fetch_token == Some(plan.token))
         };
         // Records first, because the next offsets of their queues come after them.
         let mut at = 0;
@@ -167,7 +171,12 @@ impl FetchBuffer {
         let mut all_intact = true;
         // The records of a queue are contiguous, so it is looked up once for all of them.
         let mut last: Option<((u32, u32), Option<&mut QueueBuffer>)> = None;
-        let FetchBufferState { held, ready, bytes, .. } = &mut *state;
+        let FetchBufferState {
+            assigned_queues: held,
+            ready_queues: ready,
+            buffered_bytes: bytes,
+            ..
+        } = &mut *state;
         let payloads = table.verify_payloads();
         while at < records.len() {
             let read = wire::read_at(&records, at).ok();
@@ -183,7 +192,10 @@ impl FetchBuffer {
                 let key = (header.topic.get(), header.queue.get());
                 if last.as_ref().is_none_or(|(last, _)| *last != key) {
                     let target = queues.get(&key).and_then(|id| held.get_mut(id));
-                    last = Some((key, target.filter(|held| held.fetch_token == Some(plan.token))));
+                    last = Some((
+                        key,
+                        target.filter(|held| held.in_flight_fetch_token == Some(plan.token)),
+                    ));
                 }
                 if let Some((_, Some(held))) = &mut last {
                     *bytes += held.add(
@@ -203,20 +215,20 @@ impl FetchBuffer {
         for fetched in table.queues().into_iter().flatten().filter(|_| all_intact) {
             let Some(id) = queues.get(&(fetched.topic(), fetched.queue())) else { continue };
             if live(state, id) {
-                let held = state.held.get_mut(id).expect("just found");
+                let held = state.assigned_queues.get_mut(id).expect("just found");
                 if fetched.status() == Status::NotReady.code() {
-                    self.maybe_moved.notify_one();
+                    self.queue_maybe_moved.notify_one();
                 }
-                if held.apply_fetch_status(fetched, &mut missed) {
+                if held.apply_status_and_check_fenced(fetched, &mut missed) {
                     fenced.push(*id);
                 }
             }
         }
         for queue in &plan.queues {
             if live(state, &queue.id) {
-                let held = state.held.get_mut(&queue.id).expect("just found");
+                let held = state.assigned_queues.get_mut(&queue.id).expect("just found");
                 if all_intact {
-                    (held.fetch_token, held.verify_on_broker) = (None, held.is_unreadable)
+                    (held.in_flight_fetch_token, held.verify_on_broker) = (None, held.is_unreadable)
                 } else {
                     held.handle_bad_response()
                 }
@@ -224,7 +236,7 @@ impl FetchBuffer {
         }
         drop(guard);
         if added {
-            self.ready.notify_one();
+            self.records_ready.notify_one();
         }
         self.on_missed.notify(missed);
         for id in &fenced {

@@ -6,10 +6,10 @@
 //!
 //! Invariants:
 //! - a queue whose lease has expired delivers nothing until the lease is renewed;
-//! - `unfinished` has, in order, every offset that was fetched and is not consumed, and some
+//! - `offsets_with_done_flag` has, in order, every offset that was fetched and is not consumed, and some
 //!   consumed offsets after the first of them. So a queue's position is its first entry, or the
 //!   next offset to fetch if it is empty;
-//! - a queue is in at most one fetch at a time (`fetch_token`), and a response applies only to
+//! - a queue is in at most one fetch at a time (`in_flight_fetch_token`), and a response applies only to
 //!   queues that still wait for this fetch. A revoked queue waits for none, so that its position
 //!   stays before every undelivered record;
 //! - a queue that was revoked and assigned again has another `AssignmentId`, so nothing earlier
@@ -31,7 +31,7 @@ pub(super) use fetches::FetchPlan;
 
 use super::broker_restarts::FetchPosition;
 use super::budget::{BufferLimits, BufferUsage};
-use super::lanes::DeliveryLanes;
+use super::lanes::MessageGroupLanes;
 use super::lease::QueueLease;
 use super::missed::{Missed, MissedCause, MissedListener};
 use super::queue_buffer::{ConsumePosition, QueueBuffer};
@@ -78,32 +78,32 @@ impl QueueAssignment {
 struct FetchBufferState {
     /// The assigned queues, looked up for each message. There are few, so a tree is faster than a
     /// hash map.
-    held: BTreeMap<AssignmentId, QueueBuffer>,
+    assigned_queues: BTreeMap<AssignmentId, QueueBuffer>,
     by_shard: HashMap<BrokerShardKey, Vec<AssignmentId>>,
-    ready: VecDeque<AssignmentId>,
+    ready_queues: VecDeque<AssignmentId>,
     /// Failed records, by due time.
-    delayed: BinaryHeap<Reverse<DelayedRetry>>,
+    delayed_retries: BinaryHeap<Reverse<DelayedRetry>>,
     /// Queues that were dropped during listener calls, and the number of these calls that still
     /// run.
-    running: BTreeMap<AssignmentId, (QueueAssignment, usize)>,
+    calls_of_dropped_queues: BTreeMap<AssignmentId, (QueueAssignment, usize)>,
     /// Queues that were dropped with delivered records that are not committed.
-    lost: BTreeMap<Arc<Queue>, commits::LostQueue>,
+    lost_uncommitted_queues: BTreeMap<Arc<Queue>, commits::LostQueueOwnership>,
     /// The positions of the last `commit_async` that no broker has confirmed.
     pending_commits: BTreeMap<AssignmentId, OffsetCommit>,
     /// Identifies the poll whose records the application is processing.
-    open_poll: Option<u64>,
+    poll_in_processing: Option<u64>,
     /// The sum of the bytes of the held queues.
-    bytes: usize,
+    buffered_bytes: usize,
     /// An empty queue waits for space in the budget.
     awaits_budget: bool,
     /// Queues that the user paused, held or not.
     paused: HashSet<Queue>,
-    last_id: u64,
+    last_assignment_id: u64,
     /// For each broker, the incarnation in which the positions in its queues are valid; see
     /// `broker_restarts`.
-    incarnations: HashMap<Arc<str>, u64>,
+    incarnation_by_broker: HashMap<Arc<str>, u64>,
     /// Queues that were lost during a replay: a seek had moved them before their committed offset.
-    lost_replays: Vec<Arc<Queue>>,
+    queues_lost_during_replay: Vec<Arc<Queue>>,
     /// Why a broker permanently rejects a fetch: a filter with too many tags, for example. The next
     /// poll returns it.
     fetch_error: Option<Error>,
@@ -113,9 +113,9 @@ struct FetchBufferState {
 impl FetchBufferState {
     fn usage(&self) -> BufferUsage {
         BufferUsage {
-            bytes: self.bytes,
-            queue_count: self.held.len(),
-            is_starved: self.ready.is_empty(),
+            bytes: self.buffered_bytes,
+            queue_count: self.assigned_queues.len(),
+            has_nothing_deliverable: self.ready_queues.is_empty(),
         }
     }
 
@@ -127,57 +127,59 @@ impl FetchBufferState {
         committed: Option<ConsumePosition>,
         fetcher: Arc<Notify>,
     ) {
-        self.last_id += 1;
-        let id = self.last_id;
+        self.last_assignment_id += 1;
+        let id = self.last_assignment_id;
         let shard = (Arc::clone(&assignment.place.broker), assignment.place.shard);
         self.by_shard.entry(shard).or_default().push(id);
         fetcher.notify_one();
-        let earlier =
-            self.running.values().filter(|(earlier, _)| earlier.queue == assignment.queue);
+        let earlier = self
+            .calls_of_dropped_queues
+            .values()
+            .filter(|(earlier, _)| earlier.queue == assignment.queue);
         let earlier_calls = if orderly { earlier.map(|(_, calls)| calls).sum() } else { 0 };
         let paused = self.paused.contains(&*assignment.queue);
         let held = QueueBuffer {
             assignment,
-            next_fetch: start.offset,
+            next_fetch_offset: start.offset,
             start_position: start,
             failed_attempts: BTreeMap::new(),
-            fetch_token: None,
-            lanes: DeliveryLanes::new(orderly),
-            unfinished: VecDeque::new(),
-            records: 0,
-            bytes: 0,
+            in_flight_fetch_token: None,
+            lanes: MessageGroupLanes::new(orderly),
+            offsets_with_done_flag: VecDeque::new(),
+            unconsumed_records: 0,
+            unconsumed_bytes: 0,
             in_process: 0,
-            earlier_calls,
+            calls_of_earlier_assignments: earlier_calls,
             committed,
             committed_to: start.offset,
             delivered_to: start.offset,
-            overtaken_to: 0,
+            consumed_out_of_order_to: 0,
             drain_to: None,
             in_ready_list: false,
             revoked: false,
             was_revoked_before_close: false,
             exceeds_budget: false,
             paused,
-            blocked_until: None,
+            fetch_backoff_until: None,
             verify_on_broker: false,
             is_unreadable: false,
-            corrupt: 0..0,
-            fetcher,
+            unreported_corrupt_offsets: 0..0,
+            fetch_waker: fetcher,
         };
-        self.held.insert(id, held);
+        self.assigned_queues.insert(id, held);
     }
 
     /// Removes a queue. Listener calls for it may still run.
     fn remove_queue(&mut self, id: AssignmentId) -> Option<QueueBuffer> {
-        let held = self.held.remove(&id)?;
-        self.bytes -= held.bytes;
+        let held = self.assigned_queues.remove(&id)?;
+        self.buffered_bytes -= held.unconsumed_bytes;
         let shard = (Arc::clone(&held.assignment.place.broker), held.assignment.place.shard);
         if let Some(ids) = self.by_shard.get_mut(&shard) {
             ids.retain(|other| *other != id);
         }
-        self.delayed.retain(|delayed| delayed.0.id != id);
+        self.delayed_retries.retain(|delayed| delayed.0.id != id);
         if held.in_process > 0 {
-            self.running.insert(id, (held.assignment.clone(), held.in_process));
+            self.calls_of_dropped_queues.insert(id, (held.assignment.clone(), held.in_process));
         }
         Some(held)
     }
@@ -192,14 +194,14 @@ pub(super) struct FetchBuffer {
     /// Called with the state unlocked.
     pub(super) on_missed: MissedListener,
     /// Notified when records can be taken. A taker that leaves some wakes the next one.
-    pub(super) ready: Notify,
+    pub(super) records_ready: Notify,
     /// Notified when a failed record must wait for its next attempt.
-    pub(super) delayed: Notify,
+    pub(super) retry_scheduled: Notify,
     /// Notified when a queue is added or removed, after a commit, and when a draining queue
     /// advances.
-    changed: Notify,
+    queues_changed: Notify,
     /// Notified when a fetch is rejected for a queue that may have moved.
-    pub(super) maybe_moved: Notify,
+    pub(super) queue_maybe_moved: Notify,
 }
 
 impl FetchBuffer {
@@ -213,10 +215,10 @@ impl FetchBuffer {
             limits,
             orderly,
             on_missed,
-            ready: Notify::new(),
-            delayed: Notify::new(),
-            changed: Notify::new(),
-            maybe_moved: Notify::new(),
+            records_ready: Notify::new(),
+            retry_scheduled: Notify::new(),
+            queues_changed: Notify::new(),
+            queue_maybe_moved: Notify::new(),
         }
     }
 
@@ -228,7 +230,7 @@ impl FetchBuffer {
     /// `until`.
     pub(super) async fn wait_until(&self, until: Instant, condition: impl Fn() -> bool) -> bool {
         loop {
-            let changed = self.changed.notified();
+            let changed = self.queues_changed.notified();
             if condition() {
                 return true;
             }
@@ -250,106 +252,128 @@ impl FetchBuffer {
         fetcher: Arc<Notify>,
     ) -> bool {
         let mut state = self.lock();
-        let is_current = state.incarnations.get(&assignment.place.broker) == Some(&incarnation);
+        let is_current =
+            state.incarnation_by_broker.get(&assignment.place.broker) == Some(&incarnation);
         if is_current && !state.stopped {
             state.add_queue(self.orderly, assignment, start, committed, fetcher);
-            self.changed.notify_waiters();
+            self.queues_changed.notify_waiters();
         }
         is_current || state.stopped
     }
 
     /// The incarnation of a broker in which the positions in its queues are valid.
     pub(super) fn incarnation_of(&self, broker: &str) -> Option<u64> {
-        self.lock().incarnations.get(broker).copied()
+        self.lock().incarnation_by_broker.get(broker).copied()
     }
 
     /// Returns how far each queue of a broker was read.
     pub(super) fn fetch_positions(&self, broker: &str) -> Vec<FetchPosition> {
         let state = self.lock();
-        let on_broker =
-            state.held.iter().filter(|(_, held)| &*held.assignment.place.broker == broker);
+        let on_broker = state
+            .assigned_queues
+            .iter()
+            .filter(|(_, held)| &*held.assignment.place.broker == broker);
         let read_to = |(id, held): (&AssignmentId, &QueueBuffer)| {
             let QueueAssignment { queue, place, topic_id, .. } = &held.assignment;
             let place = place.clone();
-            let queue = queue.number();
-            FetchPosition { id: *id, place, topic_id: *topic_id, queue, offset: held.next_fetch }
+            let queue = queue.number_on_host();
+            FetchPosition {
+                id: *id,
+                place,
+                topic_id: *topic_id,
+                queue,
+                offset: held.next_fetch_offset,
+            }
         };
         on_broker.map(read_to).collect()
     }
 
-    /// Switches to a new incarnation of a broker. `ends` has the end offsets of its queues at its
+    /// Switches to a new incarnation of a broker. `end_offsets_at_start` has the end offsets of its queues at its
     /// start. Returns the messages that were read and that the broker has lost. Does nothing if
-    /// `ends` misses a queue, which was acquired meanwhile, or if another task has replaced the
-    /// incarnation `known`.
-    pub(super) fn set_incarnation(
+    /// `end_offsets_at_start` misses a queue, which was acquired meanwhile, or if another task has replaced the
+    /// incarnation `previous_incarnation`.
+    pub(super) fn apply_broker_incarnation(
         &self,
         broker: &Arc<str>,
-        known: Option<u64>,
+        previous_incarnation: Option<u64>,
         incarnation: u64,
-        ends: &HashMap<AssignmentId, u64>,
+        end_offsets_at_start: &HashMap<AssignmentId, u64>,
     ) -> Vec<Missed> {
         let mut guard = self.lock();
         let state = &mut *guard;
         let on_broker = |held: &QueueBuffer| held.assignment.place.broker == *broker;
-        if state.incarnations.get(broker).copied() != known
-            || state.held.iter().any(|(id, held)| on_broker(held) && !ends.contains_key(id))
+        if state.incarnation_by_broker.get(broker).copied() != previous_incarnation
+            || state
+                .assigned_queues
+                .iter()
+                .any(|(id, held)| on_broker(held) && !end_offsets_at_start.contains_key(id))
         {
             return Vec::new();
         }
-        state.incarnations.insert(Arc::clone(broker), incarnation);
+        state.incarnation_by_broker.insert(Arc::clone(broker), incarnation);
         let mut missed = Vec::new();
         let is_lost = |(id, held): &(&AssignmentId, &QueueBuffer)| {
-            ends.get(id).is_some_and(|end| on_broker(held) && held.next_fetch > *end)
+            end_offsets_at_start
+                .get(id)
+                .is_some_and(|end| on_broker(held) && held.next_fetch_offset > *end)
         };
         let lost: Vec<AssignmentId> =
-            state.held.iter().filter(is_lost).map(|(id, _)| *id).collect();
+            state.assigned_queues.iter().filter(is_lost).map(|(id, _)| *id).collect();
         for id in lost {
-            let (Some(end), Some(mut held)) = (ends.get(&id), state.remove_queue(id)) else {
+            let (Some(end), Some(mut held)) =
+                (end_offsets_at_start.get(&id), state.remove_queue(id))
+            else {
                 continue;
             };
             missed.extend(held.take_corrupt());
-            missed.push(held.missed(*end..held.next_fetch, MissedCause::Lost));
+            missed.push(held.missed(*end..held.next_fetch_offset, MissedCause::Lost));
             let start = ConsumePosition::new(held.position().offset.min(*end));
             // A revoked queue goes to another member, which starts at the committed offset.
             if !held.revoked {
-                state.add_queue(self.orderly, held.assignment, start, None, held.fetcher);
+                state.add_queue(self.orderly, held.assignment, start, None, held.fetch_waker);
             }
         }
         drop(guard);
-        self.changed.notify_waiters();
+        self.queues_changed.notify_waiters();
         missed
     }
 
     /// Whether this assignment still exists.
     pub(super) fn is_assigned(&self, id: AssignmentId) -> bool {
-        self.lock().held.contains_key(&id)
+        self.lock().assigned_queues.contains_key(&id)
     }
 
     /// Returns all assignments on a broker, each with whether it is revoked.
-    pub(super) fn assignments_on(
+    pub(super) fn assignments_with_revoked_flag(
         &self,
         broker: &str,
     ) -> Vec<(AssignmentId, QueueAssignment, bool)> {
         let state = self.lock();
-        let on_broker =
-            state.held.iter().filter(|(_, held)| &*held.assignment.place.broker == broker);
+        let on_broker = state
+            .assigned_queues
+            .iter()
+            .filter(|(_, held)| &*held.assignment.place.broker == broker);
         on_broker.map(|(id, held)| (*id, held.assignment.clone(), held.revoked)).collect()
     }
 
     /// Returns the assignment of a queue, even if it is revoked.
     pub(super) fn find(&self, queue: &Queue) -> Option<(AssignmentId, QueueAssignment)> {
         let state = self.lock();
-        let found = state.held.iter().find(|(_, held)| *held.assignment.queue == *queue);
+        let found = state.assigned_queues.iter().find(|(_, held)| *held.assignment.queue == *queue);
         found.map(|(id, held)| (*id, held.assignment.clone()))
     }
 
     /// Returns the assignment with this id, if it still exists.
     pub(super) fn assignment(&self, id: AssignmentId) -> Option<QueueAssignment> {
-        self.lock().held.get(&id).map(|held| held.assignment.clone())
+        self.lock().assigned_queues.get(&id).map(|held| held.assignment.clone())
     }
 
     pub(super) fn assignments(&self) -> Vec<(AssignmentId, QueueAssignment)> {
-        self.lock().held.iter().map(|(id, held)| (*id, held.assignment.clone())).collect()
+        self.lock()
+            .assigned_queues
+            .iter()
+            .map(|(id, held)| (*id, held.assignment.clone()))
+            .collect()
     }
 
     /// Switches a moved queue to its new broker. It keeps its records and its position.
@@ -359,7 +383,7 @@ impl FetchBuffer {
         assignment: QueueAssignment,
         fetcher: Arc<Notify>,
     ) {
-        let FetchBufferState { held, by_shard, .. } = &mut *self.lock();
+        let FetchBufferState { assigned_queues: held, by_shard, .. } = &mut *self.lock();
         let Some(held) = held.get_mut(&id) else { return };
         by_shard.values_mut().for_each(|ids| ids.retain(|other| *other != id));
         by_shard
@@ -367,7 +391,7 @@ impl FetchBuffer {
             .or_default()
             .push(id);
         fetcher.notify_one();
-        (held.assignment, held.fetcher, held.fetch_token, held.blocked_until) =
+        (held.assignment, held.fetch_waker, held.in_flight_fetch_token, held.fetch_backoff_until) =
             (assignment, fetcher, None, None);
     }
 
@@ -384,12 +408,12 @@ impl FetchBuffer {
     fn drop_queue(&self, id: AssignmentId, is_fenced: bool) {
         let mut state = self.lock();
         let Some(mut held) = state.remove_queue(id) else { return };
-        state.record_loss(&held, is_fenced);
+        state.record_lost_ownership(&held, is_fenced);
         drop(state);
         self.on_missed.notify(held.take_corrupt());
-        self.changed.notify_waiters();
+        self.queues_changed.notify_waiters();
         // A poll may have to report the loss.
-        self.ready.notify_one();
+        self.records_ready.notify_one();
     }
 
     /// Pauses or resumes a queue, also one that is not held at the moment.
@@ -400,35 +424,35 @@ impl FetchBuffer {
         } else {
             state.paused.remove(queue);
         }
-        let FetchBufferState { held, ready, .. } = &mut *state;
+        let FetchBufferState { assigned_queues: held, ready_queues: ready, .. } = &mut *state;
         for (id, held) in held.iter_mut().filter(|(_, held)| *held.assignment.queue == *queue) {
             held.paused = paused;
             if held.can_deliver() && !std::mem::replace(&mut held.in_ready_list, true) {
                 ready.push_back(*id);
             }
-            held.fetcher.notify_one();
+            held.fetch_waker.notify_one();
         }
-        self.ready.notify_one();
+        self.records_ready.notify_one();
     }
 
     /// Moves to another offset, and drops the fetched records.
     pub(super) fn seek(&self, id: AssignmentId, offset: u64) {
         let state = &mut *self.lock();
-        if let Some(held) = state.held.get_mut(&id) {
-            state.bytes -= held.bytes;
+        if let Some(held) = state.assigned_queues.get_mut(&id) {
+            state.buffered_bytes -= held.unconsumed_bytes;
             held.delivered_to = offset;
-            held.overtaken_to = 0;
-            held.lanes = DeliveryLanes::new(self.orderly);
-            held.unfinished.clear();
+            held.consumed_out_of_order_to = 0;
+            held.lanes = MessageGroupLanes::new(self.orderly);
+            held.offsets_with_done_flag.clear();
             held.failed_attempts.clear();
             held.start_position = ConsumePosition::new(offset);
-            (held.records, held.bytes) = (0, 0);
-            held.next_fetch = offset;
-            held.fetch_token = None;
-            held.blocked_until = None;
+            (held.unconsumed_records, held.unconsumed_bytes) = (0, 0);
+            held.next_fetch_offset = offset;
+            held.in_flight_fetch_token = None;
+            held.fetch_backoff_until = None;
             // Makes sure that a step back is committed, too.
             held.committed = None;
-            held.fetcher.notify_one();
+            held.fetch_waker.notify_one();
         }
     }
 }

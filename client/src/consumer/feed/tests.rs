@@ -46,7 +46,7 @@ fn response_with_status(offsets: std::ops::Range<u64>, status: Status) -> Respon
         let mut header = RecordHeader::new(RecordKind::Message, 0);
         header.topic = TOPIC.into();
         header.offset = offset.into();
-        header.seal();
+        header.update_checksum();
         records.extend_from_slice(header.as_bytes());
     }
     let mut fbb = FlatBufferBuilder::new();
@@ -64,14 +64,14 @@ fn first_record() -> Record {
     let spec = MessageSpec { body: b"never", ..MessageSpec::default() };
     RecordBuilder::new().append(&mut bytes, TOPIC, 0, &spec).expect("a good message");
     let (header, _) = RecordHeader::mut_from_prefix(&mut bytes).expect("it begins with that");
-    header.seal();
+    header.update_checksum();
     Record::verify(&assignment().queue, 0, bytes.into()).expect("as it was built")
 }
 
 fn buffer_with_queue(orderly: bool) -> FetchBuffer {
     let limits = BufferLimits { queue_records: 100, queue_bytes: 1 << 20, budget_bytes: 1 << 20 };
     let feed = FetchBuffer::new(limits, orderly, MissedListener::default());
-    feed.set_incarnation(&assignment().place.broker, None, 0, &HashMap::new());
+    feed.apply_broker_incarnation(&assignment().place.broker, None, 0, &HashMap::new());
     let start = ConsumePosition::new(0);
     feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
     feed
@@ -83,21 +83,24 @@ fn records_that_arrive_after_a_queue_was_revoked_are_not_committed() {
         let feed = buffer_with_queue(orderly);
         let broker: Arc<str> = "broker-a".into();
         let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
-        feed.apply_response(&plan, &response(0..3)).expect("a good answer");
+        feed.buffer_response_and_drop_fenced(&plan, &response(0..3)).expect("a good answer");
         let taken: Vec<_> = std::iter::from_fn(|| {
-            let taken = feed.take_one(None, Instant::now())?;
-            feed.finish(taken.ticket);
-            Some(taken.ticket.id)
+            let taken = feed.finish_and_take_next_record(None, Instant::now())?;
+            feed.finish_delivery(taken.ticket);
+            Some(taken.ticket.assignment_id)
         })
         .collect();
         let [id, _, _] = taken[..] else { panic!("three were given out, not {taken:?}") };
         let plan = feed.plan_fetch(&broker, 0).expect("there is room for more");
         assert_eq!(plan.queues[0].offset, 3);
 
-        feed.revoke(id);
-        feed.apply_response(&plan, &response(3..6)).expect("a good answer");
-        assert!(feed.take_one(None, Instant::now()).is_none(), "a revoked queue gives nothing out");
-        let commits = feed.uncommitted(Some(id));
+        feed.begin_revoking_queue(id);
+        feed.buffer_response_and_drop_fenced(&plan, &response(3..6)).expect("a good answer");
+        assert!(
+            feed.finish_and_take_next_record(None, Instant::now()).is_none(),
+            "a revoked queue gives nothing out"
+        );
+        let commits = feed.uncommitted_positions(Some(id));
         // promise: at-least-once. No listener had more than the first three.
         assert_eq!(commits.iter().map(|commit| commit.position.offset).collect::<Vec<_>>(), [3]);
     }
@@ -113,10 +116,10 @@ fn after_a_failed_fetch_the_broker_verifies_the_records() {
     feed.fail_fetch(&first);
     let checked = plan();
     assert!(checked.verify_on_broker);
-    feed.apply_response(&checked, &response(0..3)).expect("a good answer");
+    feed.buffer_response_and_drop_fenced(&checked, &response(0..3)).expect("a good answer");
     let next = plan();
     assert!(!next.verify_on_broker, "files are sent again");
-    feed.apply_response(&next, &response_with_status(3..3, Status::ReadFailed))
+    feed.buffer_response_and_drop_fenced(&next, &response_with_status(3..3, Status::ReadFailed))
         .expect("a good answer");
     let until = feed.plan_fetch(&broker, 0).err().flatten().expect("the queue waits a moment");
     assert!(until > Instant::now());
@@ -127,26 +130,26 @@ fn the_next_owner_of_a_queue_continues_the_count_of_failed_attempts() {
     let feed = buffer_with_queue(true);
     let broker: Arc<str> = "broker-a".into();
     let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
-    feed.apply_response(&plan, &response(0..2)).expect("a good answer");
-    assert!(feed.uncommitted(None).is_empty(), "nothing was consumed");
-    let taken = feed.take_one(None, Instant::now()).expect("the first");
+    feed.buffer_response_and_drop_fenced(&plan, &response(0..2)).expect("a good answer");
+    assert!(feed.uncommitted_positions(None).is_empty(), "nothing was consumed");
+    let taken = feed.finish_and_take_next_record(None, Instant::now()).expect("the first");
     let message = first_record().with_attempt(4);
     feed.schedule_retry(
         taken.ticket,
         BufferedPayload::Retry(Box::new(message)),
         Duration::from_secs(60),
     );
-    let commits = feed.uncommitted(None);
+    let commits = feed.uncommitted_positions(None);
     let [commit] = &commits[..] else { panic!("{} commits", commits.len()) };
-    assert_eq!(commit.position, ConsumePosition { offset: 0, attempts: 3 });
+    assert_eq!(commit.position, ConsumePosition { offset: 0, failed_attempts: 3 });
     feed.mark_committed(commit);
-    assert!(feed.uncommitted(None).is_empty());
-    feed.revoke(commit.id);
+    assert!(feed.uncommitted_positions(None).is_empty());
+    feed.begin_revoking_queue(commit.id);
     feed.unassign(commit.id);
 
-    let start = ConsumePosition { offset: 0, attempts: 3 };
+    let start = ConsumePosition { offset: 0, failed_attempts: 3 };
     feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
-    assert!(feed.uncommitted(None).is_empty(), "as it was committed");
+    assert!(feed.uncommitted_positions(None).is_empty(), "as it was committed");
     let mut taken =
         DecodedRecord { ticket: taken.ticket, record: Ok(first_record()), matches_filter: true };
     taken.resume_attempts(start);
@@ -159,20 +162,27 @@ fn an_orderly_queue_that_is_assigned_again_waits_for_the_call_that_still_runs() 
     let broker: Arc<str> = "broker-a".into();
     let fill = || {
         let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
-        feed.apply_response(&plan, &response(0..2)).expect("a good answer");
+        feed.buffer_response_and_drop_fenced(&plan, &response(0..2)).expect("a good answer");
     };
     fill();
-    let first = feed.take_one(None, Instant::now()).expect("the first");
-    feed.unassign(first.ticket.id);
+    let first = feed.finish_and_take_next_record(None, Instant::now()).expect("the first");
+    feed.unassign(first.ticket.assignment_id);
     let start = ConsumePosition::new(0);
     feed.add_queue(assignment(), 0, start, Some(start), Arc::new(Notify::new()));
     fill();
-    assert!(feed.take_one(None, Instant::now()).is_none(), "one message at a time");
-    assert!(!feed.is_idle(None), "the call still runs");
-    feed.finish(first.ticket);
-    let again = feed.take_one(None, Instant::now()).expect("the first once more");
+    assert!(
+        feed.finish_and_take_next_record(None, Instant::now()).is_none(),
+        "one message at a time"
+    );
+    assert!(!feed.has_no_record_in_process(None), "the call still runs");
+    feed.finish_delivery(first.ticket);
+    let again =
+        feed.finish_and_take_next_record(None, Instant::now()).expect("the first once more");
     assert_eq!(again.ticket.offset, 0);
-    assert!(feed.take_one(None, Instant::now()).is_none(), "one message at a time");
-    feed.finish(again.ticket);
-    assert!(feed.take_one(None, Instant::now()).is_some());
+    assert!(
+        feed.finish_and_take_next_record(None, Instant::now()).is_none(),
+        "one message at a time"
+    );
+    feed.finish_delivery(again.ticket);
+    assert!(feed.finish_and_take_next_record(None, Instant::now()).is_some());
 }

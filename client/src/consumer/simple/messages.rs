@@ -37,29 +37,34 @@ pub struct Messages {
 /// Counts the messages that the application takes in a window of time.
 struct PrefetchEstimator {
     window: Duration,
-    since: Instant,
-    count: usize,
-    previous_count: usize,
+    window_start: Instant,
+    taken_in_window: usize,
+    taken_in_previous_window: usize,
 }
 
 impl PrefetchEstimator {
     /// The number of messages to prefetch. It doubles with each request of a fast application.
-    fn estimate(&mut self, now: Instant) -> usize {
-        let elapsed = now - self.since;
+    fn prefetch_count(&mut self, now: Instant) -> usize {
+        let elapsed = now - self.window_start;
         if elapsed > self.window {
             let share = self.window.div_duration_f64(elapsed);
-            self.previous_count = (std::mem::take(&mut self.count) as f64 * share) as usize;
-            self.since = now;
+            self.taken_in_previous_window =
+                (std::mem::take(&mut self.taken_in_window) as f64 * share) as usize;
+            self.window_start = now;
         }
-        self.count.max(self.previous_count).max(1)
+        self.taken_in_window.max(self.taken_in_previous_window).max(1)
     }
 }
 
 impl Messages {
     pub(super) fn new(consumer: SimpleConsumer) -> Messages {
-        let window = consumer.shared.engine.settings.invisible / PREFETCH_DIVISOR;
-        let demand =
-            PrefetchEstimator { window, since: Instant::now(), count: 0, previous_count: 0 };
+        let window = consumer.shared.engine.settings.invisible_time / PREFETCH_DIVISOR;
+        let demand = PrefetchEstimator {
+            window,
+            window_start: Instant::now(),
+            taken_in_window: 0,
+            taken_in_previous_window: 0,
+        };
         Messages { consumer, demand, receiving: FuturesUnordered::new(), concurrency: 1 }
     }
 
@@ -70,12 +75,12 @@ impl Messages {
     }
 
     fn start_receives(&mut self) {
-        let prefetch = self.demand.estimate(Instant::now());
+        let prefetch = self.demand.prefetch_count(Instant::now());
         while self.receiving.len() < self.concurrency.min(prefetch.div_ceil(POP_RECORDS_MAX)) {
             let consumer = self.consumer.clone();
             self.receiving.push(Box::pin(async move {
                 let engine = &consumer.shared.engine;
-                engine.start_sweeper()?;
+                engine.start_stale_prefetch_sweeper()?;
                 let received =
                     engine.receive(1, prefetch.min(POP_RECORDS_MAX), LONG_POLL_WAIT).await;
                 if let Err(error) = &received
@@ -95,8 +100,8 @@ impl Stream for Messages {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(message) = self.consumer.shared.engine.take_ready(1).pop() {
-                self.demand.count += 1;
+            if let Some(message) = self.consumer.shared.engine.take_prefetched(1).pop() {
+                self.demand.taken_in_window += 1;
                 return Poll::Ready(Some(Ok(message)));
             }
             self.start_receives();
@@ -111,7 +116,7 @@ impl Stream for Messages {
                             _ => self.concurrency,
                         };
                     if let Some(message) = received.pop() {
-                        self.demand.count += 1;
+                        self.demand.taken_in_window += 1;
                         return Poll::Ready(Some(Ok(message)));
                     }
                 }
@@ -136,8 +141,13 @@ mod tests {
         let window = Duration::from_secs(1);
         let since = Instant::now();
         for (count, windows, expected) in [(0, 0, 1), (8, 0, 8), (64, 2, 32), (32, 64, 1)] {
-            let mut demand = PrefetchEstimator { window, since, count, previous_count: 0 };
-            assert_eq!(demand.estimate(since + window * windows), expected);
+            let mut demand = PrefetchEstimator {
+                window,
+                window_start: since,
+                taken_in_window: count,
+                taken_in_previous_window: 0,
+            };
+            assert_eq!(demand.prefetch_count(since + window * windows), expected);
         }
     }
 }

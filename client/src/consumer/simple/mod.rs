@@ -24,9 +24,9 @@ use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::filter::Filter;
-use crate::registration::RoleRegistration;
+use crate::registration::ProducerOrConsumerRegistration;
 use engine::PopEngine;
-use ringmq_schema::limits::{INVISIBLE_MS_LEAST, INVISIBLE_MS_MAX, POP_RECORDS_MAX};
+use ringmq_schema::limits::{GROUP_INVISIBLE_MS_MIN, INVISIBLE_MS_MAX, POP_RECORDS_MAX};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,9 +38,9 @@ pub struct SimpleConsumerBuilder {
     group: String,
     subscriptions: Vec<(String, Filter)>,
     from: ConsumeFrom,
-    invisible: Duration,
+    invisible_time: Duration,
     keep_unmatched: bool,
-    binds_by: Option<&'static str>,
+    sticky_property: Option<&'static str>,
     on_missed: MissedListener,
 }
 
@@ -54,13 +54,13 @@ pub struct SimpleConsumer {
 struct SimpleConsumerInner {
     engine: Arc<PopEngine>,
     /// The registration that makes the consumer visible to operators.
-    _role: RoleRegistration,
+    _role: ProducerOrConsumerRegistration,
     _client: Client,
 }
 
 impl Drop for SimpleConsumerInner {
     fn drop(&mut self) {
-        self.engine.stop();
+        self.engine.stop_without_waiting();
     }
 }
 
@@ -69,9 +69,9 @@ struct SimpleConsumerSettings {
     group: String,
     subscriptions: Vec<super::reader::TopicSubscription>,
     from: ConsumeFrom,
-    invisible: Duration,
+    invisible_time: Duration,
     keep_unmatched: bool,
-    binds_by: Option<&'static str>,
+    sticky_property: Option<&'static str>,
     on_missed: MissedListener,
 }
 
@@ -87,9 +87,9 @@ impl SimpleConsumerBuilder {
             group,
             subscriptions,
             from,
-            invisible,
+            invisible_time: invisible,
             keep_unmatched,
-            binds_by: None,
+            sticky_property: None,
             on_missed,
         }
     }
@@ -103,7 +103,7 @@ impl SimpleConsumerBuilder {
     /// How long a received message is hidden from the other members: 10 s to 12 h, or less if the
     /// [group allows it](crate::GroupSettings::shortest_invisible). Default: 30 s.
     pub fn invisible_for(mut self, time: Duration) -> SimpleConsumerBuilder {
-        self.invisible = time;
+        self.invisible_time = time;
         self
     }
 
@@ -120,7 +120,7 @@ impl SimpleConsumerBuilder {
 
     /// Messages with the same value of this property stay with the consumer that got the first.
     pub(crate) fn sticky_by_property(self, property: &'static str) -> SimpleConsumerBuilder {
-        SimpleConsumerBuilder { binds_by: Some(property), ..self }
+        SimpleConsumerBuilder { sticky_property: Some(property), ..self }
     }
 
     /// Where the group starts in queues from which it has consumed nothing yet. Default: after the
@@ -151,17 +151,24 @@ impl SimpleConsumerBuilder {
             let subscriptions = validate_subscriptions(&self.group, &self.subscriptions)?;
             let filters = self.subscriptions.iter().map(|(_, filter)| filter).collect();
             self.client.admin().check_functions(filters).await?;
-            check_invisible_time("subscribe", self.invisible, INVISIBLE_MS_LEAST)?;
-            let SimpleConsumerBuilder { client, group, from, invisible, on_missed, .. } = self;
+            check_invisible_time("subscribe", self.invisible_time, GROUP_INVISIBLE_MS_MIN)?;
+            let SimpleConsumerBuilder {
+                client,
+                group,
+                from,
+                invisible_time: invisible,
+                on_missed,
+                ..
+            } = self;
             let keep_unmatched = self.keep_unmatched;
-            let binds_by = self.binds_by;
+            let binds_by = self.sticky_property;
             let mut settings = SimpleConsumerSettings {
                 group,
                 subscriptions,
                 from,
-                invisible,
+                invisible_time: invisible,
                 keep_unmatched,
-                binds_by,
+                sticky_property: binds_by,
                 on_missed,
             };
             let subscribed = settings.subscriptions.iter().map(|s| (&*s.topic, &*s.filter));
@@ -169,7 +176,7 @@ impl SimpleConsumerBuilder {
                 client.inner.pool().registrations.register_consumer(&settings.group, subscribed);
             if keep_unmatched {
                 for subscription in &mut settings.subscriptions {
-                    let filter = subscription.filter.to_exact();
+                    let filter = subscription.filter.tags_as_sql();
                     filter.check().map_err(|error| error.on(&*subscription.topic))?;
                     subscription.filter = Arc::new(filter);
                 }
@@ -243,7 +250,7 @@ impl SimpleConsumer {
     /// Acknowledges several messages. Returns a result for each, in the same order.
     #[must_use = "a message whose acknowledgement failed is delivered again"]
     pub async fn ack_batch(&self, messages: impl IntoIterator<Item = Received>) -> Vec<Result<()>> {
-        received::ack_all(&self.shared.engine.receipts, messages.into_iter().collect()).await
+        received::ack_all(&self.shared.engine.ack_sender, messages.into_iter().collect()).await
     }
 
     /// Releases messages as if you had never received them: the group gets them again at once, and
@@ -253,14 +260,14 @@ impl SimpleConsumer {
     #[must_use = "a message that was not released is delivered again when its invisible time is \
                   over"]
     pub async fn give_back(&self, messages: impl IntoIterator<Item = Received>) -> Vec<Result<()>> {
-        received::release_all(&self.shared.engine.receipts, messages.into_iter().collect()).await
+        received::release_all(&self.shared.engine.ack_sender, messages.into_iter().collect()).await
     }
 
     /// Lets other members have the messages that this one received in advance, and takes no more
     /// until the next `receive`. Call it when you are busy for a while: the long polls of an earlier
     /// `receive` may still bring messages.
     pub async fn rest(&self) {
-        self.shared.engine.suspend().await;
+        self.shared.engine.end_polls_and_release_prefetched().await;
     }
 
     /// Stops receiving. Messages that were received in advance and not returned to you go to other

@@ -26,12 +26,12 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 pub(crate) type AckTarget = (Arc<str>, u16, u32);
 /// Statuses in the order of the receipts, and whether it is certain that no earlier attempt was
 /// executed.
-type AckResult = Result<(Vec<u16>, bool)>;
+type AckStatusesAndCertainty = Result<(Vec<u16>, bool)>;
 
 /// Receipts of one call, and the channel for their results.
 struct PendingAcks {
     receipts: Vec<Receipt>,
-    response: oneshot::Sender<AckResult>,
+    response: oneshot::Sender<AckStatusesAndCertainty>,
 }
 
 type AckQueue = Vec<PendingAcks>;
@@ -42,7 +42,7 @@ pub(crate) struct AckSender {
     pool: Arc<ConnectionPool>,
     timeout: Duration,
     /// Acknowledgements that wait. An entry exists while some of its acknowledgements are being sent.
-    targets: Arc<Mutex<HashMap<AckTarget, AckQueue>>>,
+    pending_by_target: Arc<Mutex<HashMap<AckTarget, AckQueue>>>,
 }
 
 /// What to do with a popped message: acknowledge it, release it, or change its invisible time.
@@ -53,14 +53,14 @@ pub(crate) enum SettleAction {
     /// Releases the message, and counts the attempt.
     Nack,
     /// Changes the invisible time. Has the operation's name for errors, and the time in ms.
-    Hide(&'static str, u32),
+    HideForMs(&'static str, u32),
     /// Sets the invisible time, in ms, and keeps the receipt valid.
-    Renew(u32),
+    RenewForMs(u32),
 }
 
 impl AckSender {
     pub(crate) fn new(pool: Arc<ConnectionPool>, timeout: Duration) -> AckSender {
-        AckSender { pool, timeout, targets: Arc::default() }
+        AckSender { pool, timeout, pending_by_target: Arc::default() }
     }
 
     /// Acknowledges messages of one shard and group. Returns the results in their order.
@@ -82,10 +82,14 @@ impl AckSender {
         drop(self.enqueue(target, vec![receipt]));
     }
 
-    fn enqueue(&self, target: AckTarget, receipts: Vec<Receipt>) -> oneshot::Receiver<AckResult> {
+    fn enqueue(
+        &self,
+        target: AckTarget,
+        receipts: Vec<Receipt>,
+    ) -> oneshot::Receiver<AckStatusesAndCertainty> {
         let (response, result) = oneshot::channel();
         let batch = PendingAcks { receipts, response };
-        let mut targets = self.targets.lock().expect("nothing panics with it locked");
+        let mut targets = self.pending_by_target.lock().expect("nothing panics with it locked");
         if let Some(waiting) = targets.get_mut(&target) {
             waiting.push(batch);
             return result;
@@ -93,7 +97,7 @@ impl AckSender {
         targets.insert(target.clone(), vec![batch]);
         let pool = Arc::clone(&self.pool);
         let timeout = self.timeout;
-        let targets = Arc::clone(&self.targets);
+        let targets = Arc::clone(&self.pending_by_target);
         tokio::spawn(async move {
             // Lets other ready tasks add their acknowledgements to this batch.
             tokio::task::yield_now().await;
@@ -114,9 +118,9 @@ impl AckSender {
         let mut done = match action {
             SettleAction::Ack => self.ack(target, vec![receipt]).await,
             SettleAction::Release => self.release(&target, &[receipt]).await,
-            SettleAction::Hide(operation, ms) => {
+            SettleAction::HideForMs(operation, ms) => {
                 return self
-                    .change_visibility(operation, &target, receipt, VisibilityChange::Hide(ms))
+                    .change_visibility(operation, &target, receipt, VisibilityChange::HideForMs(ms))
                     .await;
             }
             SettleAction::Nack => {
@@ -124,9 +128,9 @@ impl AckSender {
                     .change_visibility(RELEASE, &target, receipt, VisibilityChange::Nack)
                     .await;
             }
-            SettleAction::Renew(ms) => {
+            SettleAction::RenewForMs(ms) => {
                 return self
-                    .change_visibility("hide", &target, receipt, VisibilityChange::Renew(ms))
+                    .change_visibility("hide", &target, receipt, VisibilityChange::RenewForMs(ms))
                     .await;
             }
         };
@@ -142,7 +146,7 @@ impl AckSender {
         receipt: Receipt,
         action: SettleAction,
     ) -> Result<Receipt> {
-        let (topic, queue) = at.ids();
+        let (topic, queue) = at.topic_and_queue_id();
         let offset = receipt.offset();
         let relocated = Receipt::new(topic, queue, offset, receipt.nonce());
         let nonce =
@@ -213,7 +217,7 @@ impl AckSender {
         };
         let table = response.read::<ChangeInvisibleAnswer<'_>>(operation)?;
         let changed = table.receipts().into_iter().flatten().copied().collect();
-        Ok((changed, retry.is_certain))
+        Ok((changed, retry.no_attempt_executed))
     }
 
     async fn send_change_invisible(
@@ -229,9 +233,8 @@ impl AckSender {
             .get(&ConnectionKey::broker(broker, *shard, ConnectionPurpose::Control))
             .await?;
         let (invisible_ms, uncounted) = match change {
-            VisibilityChange::Hide(invisible_ms) | VisibilityChange::Renew(invisible_ms) => {
-                (invisible_ms, false)
-            }
+            VisibilityChange::HideForMs(invisible_ms)
+            | VisibilityChange::RenewForMs(invisible_ms) => (invisible_ms, false),
             VisibilityChange::Release => (0, true),
             VisibilityChange::Nack => (0, false),
         };
@@ -243,7 +246,7 @@ impl AckSender {
                     receipts,
                     invisible_ms,
                     uncounted,
-                    keeps_receipt: matches!(change, VisibilityChange::Renew(_)),
+                    keeps_receipt: matches!(change, VisibilityChange::RenewForMs(_)),
                     in_order: matches!(change, VisibilityChange::Nack),
                 };
                 ChangeInvisible::create(fbb, &args)
@@ -256,9 +259,9 @@ impl AckSender {
 #[derive(Debug, Clone, Copy)]
 enum VisibilityChange {
     /// Hides the messages for this many milliseconds from now on.
-    Hide(u32),
-    /// Like `Hide`, but the receipts stay valid.
-    Renew(u32),
+    HideForMs(u32),
+    /// Like `HideForMs`, but the receipts stay valid.
+    RenewForMs(u32),
     /// Makes the messages available at once. The delivery does not count as an attempt.
     Release,
     /// Makes the messages available at once. The delivery counts as an attempt.
@@ -321,13 +324,16 @@ async fn send_ack_with_retry(
     timeout: Duration,
     target: &AckTarget,
     receipts: &[Receipt],
-) -> AckResult {
+) -> AckStatusesAndCertainty {
     let mut retry = AckRetry::new(ACKNOWLEDGE, timeout);
     loop {
         match retry.run_attempt(send_ack(pool, timeout, target, receipts)).await {
             Ok(response) => {
                 let table = response.read::<AckAnswer<'_>>(ACKNOWLEDGE)?;
-                return Ok((table.statuses().into_iter().flatten().collect(), retry.is_certain));
+                return Ok((
+                    table.statuses().into_iter().flatten().collect(),
+                    retry.no_attempt_executed,
+                ));
             }
             Err(error) => retry.back_off(error).await?,
         }
@@ -357,12 +363,12 @@ struct AckRetry {
     operation: &'static str,
     deadline: Instant,
     /// It is certain that no failed attempt was executed.
-    is_certain: bool,
+    no_attempt_executed: bool,
 }
 
 impl AckRetry {
     fn new(operation: &'static str, timeout: Duration) -> AckRetry {
-        AckRetry { operation, deadline: Instant::now() + timeout, is_certain: true }
+        AckRetry { operation, deadline: Instant::now() + timeout, no_attempt_executed: true }
     }
 
     /// Runs one attempt, which ends at the deadline.
@@ -382,16 +388,20 @@ impl AckRetry {
         if !is_retryable || Instant::now() >= self.deadline {
             return Err(error.during(self.operation));
         }
-        self.is_certain &= error.kind() != ErrorKind::Unknown;
+        self.no_attempt_executed &= error.kind() != ErrorKind::Unknown;
         tokio::time::sleep(error.retry_after().unwrap_or(RETRY_BACKOFF)).await;
         Ok(())
     }
 }
 
-fn status_to_result(operation: &'static str, status: u16, is_certain: bool) -> Result<()> {
+fn status_to_result(
+    operation: &'static str,
+    status: u16,
+    no_earlier_attempt_executed: bool,
+) -> Result<()> {
     match Status::from_code(status) {
         Status::Ok => Ok(()),
-        Status::BadReceipt if is_certain => Err(bad_receipt(operation)),
+        Status::BadReceipt if no_earlier_attempt_executed => Err(bad_receipt(operation)),
         Status::BadReceipt => {
             let text = "the connection broke during the first attempt, and the receipt is outdated now: \
                         either that attempt was executed, or another member has the message";

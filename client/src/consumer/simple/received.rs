@@ -56,7 +56,7 @@ impl Received {
 
     /// Marks the message as delivered to the application, and begins its trace.
     pub(super) fn begin_delivery(mut self) -> Received {
-        let PopEngine { trace, settings, in_process, .. } = &*self.engine;
+        let PopEngine { trace, settings, held_message_tracker: in_process, .. } = &*self.engine;
         self.traced =
             trace::begin_delivery(trace.as_ref(), &self.record, &settings.group).map(Box::new);
         self._in_process = Some(in_process.subscribe());
@@ -101,7 +101,7 @@ impl Received {
     pub async fn extend(&mut self, time: Duration) -> Result<()> {
         let invisible_ms = check_invisible_time("extend", time, 0)?;
         let begun = Instant::now();
-        self.receipt = self.settle(SettleAction::Hide("extend", invisible_ms)).await?;
+        self.receipt = self.settle(SettleAction::HideForMs("extend", invisible_ms)).await?;
         self.invisible_until = begun + time;
         Ok(())
     }
@@ -110,7 +110,7 @@ impl Received {
     /// up to 12 h.
     pub async fn retry_after(self, time: Duration) -> Result<()> {
         let invisible_ms = check_invisible_time("retry", time, 0)?;
-        let done = self.settle(SettleAction::Hide("retry", invisible_ms)).await.map(drop);
+        let done = self.settle(SettleAction::HideForMs("retry", invisible_ms)).await.map(drop);
         self.end_trace(&done, TraceResult::RetriedLater);
         done
     }
@@ -149,25 +149,26 @@ impl Received {
         if self.engine.routes.moved_queue(self.record.queue()).is_some() {
             return self.settle_after_move(action).await.map_err(|error| error.on(self.name()));
         }
-        let mut done = self.engine.receipts.settle(self.ack_target(), self.receipt, action).await;
-        if self.has_moved(&done) {
+        let mut done = self.engine.ack_sender.settle(self.ack_target(), self.receipt, action).await;
+        if self.failed_because_queue_moved(&done) {
             done = self.settle_after_move(action).await;
         }
         done.map_err(|error| error.on(self.name()))
     }
 
     /// Whether a request has failed because the queue moves, or is on another broker.
-    fn has_moved<T>(&self, done: &Result<T>) -> bool {
+    fn failed_because_queue_moved<T>(&self, done: &Result<T>) -> bool {
         let routes = &self.engine.routes;
         let queue = self.record.queue();
-        may_be_moving(done) && routes.cached(&queue.topic).is_some_and(|route| route.has_moves())
+        may_be_moving(done)
+            && routes.cached_if_online(&queue.topic).is_some_and(|route| route.has_moves())
             || done.is_err() && routes.moved_queue(queue).is_some()
     }
 
     fn settle_after_move(&self, action: SettleAction) -> BoxFuture<'_, Result<Receipt>> {
-        let PopEngine { rpc, routes, receipts, settings, .. } = &*self.engine;
+        let PopEngine { rpc, routes, ack_sender: receipts, settings, .. } = &*self.engine;
         Box::pin(rpc.call_following_moves(routes, self.record.queue(), move |at| async move {
-            let group = rpc.group_id(&at.place.broker, &settings.group).await?;
+            let group = rpc.get_or_create_group_id(&at.place.broker, &settings.group).await?;
             receipts.settle_at(at, group, self.receipt, action).await
         }))
     }
@@ -237,7 +238,8 @@ async fn settle_chunk(
         SettleAction::Ack => receipts.ack(first.ack_target(), handles).await,
         _ => receipts.release(&first.ack_target(), &handles).await,
     };
-    let moved: Vec<usize> = (0..done.len()).filter(|at| chunk[*at].has_moved(&done[*at])).collect();
+    let moved: Vec<usize> =
+        (0..done.len()).filter(|at| chunk[*at].failed_because_queue_moved(&done[*at])).collect();
     let following: Vec<_> = moved.iter().map(|at| chunk[*at].settle_after_move(action)).collect();
     for (at, result) in moved.into_iter().zip(futures_util::future::join_all(following).await) {
         done[at] = result.map(drop);

@@ -35,8 +35,8 @@ pub(super) enum PopOutcome {
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 struct TargetRequests {
-    polls: usize,
-    immediate: usize,
+    long_polls: usize,
+    immediate_requests: usize,
     /// The last response was full.
     has_more: bool,
     /// The response to an immediate request is overdue.
@@ -50,9 +50,9 @@ struct TargetRequests {
 pub(super) struct InFlightPops {
     targets: HashMap<PopTargetKey, TargetRequests>,
     /// Number of calls of `receive`.
-    pub(super) calls: usize,
+    pub(super) receive_calls: usize,
     /// Number of `receive` calls that wait for long polls.
-    pub(super) waiting: usize,
+    pub(super) long_polling_receive_calls: usize,
 }
 
 impl InFlightPops {
@@ -71,21 +71,21 @@ impl InFlightPops {
     }
 
     fn has_capacity(&self, state: TargetRequests) -> bool {
-        state.polls + state.immediate < self.calls
+        state.long_polls + state.immediate_requests < self.receive_calls
     }
 
     pub(super) fn begin(&mut self, target: &PopTargetKey, kind: PopRequestKind) {
         self.update(target, |state| match kind {
-            PopRequestKind::Immediate => state.immediate += 1,
-            PopRequestKind::LongPoll => state.polls += 1,
+            PopRequestKind::Immediate => state.immediate_requests += 1,
+            PopRequestKind::LongPoll => state.long_polls += 1,
         });
     }
 
     pub(super) fn end(&mut self, target: &PopTargetKey, kind: PopRequestKind, outcome: PopOutcome) {
         self.update(target, |state| {
             match kind {
-                PopRequestKind::Immediate => state.immediate -= 1,
-                PopRequestKind::LongPoll => state.polls -= 1,
+                PopRequestKind::Immediate => state.immediate_requests -= 1,
+                PopRequestKind::LongPoll => state.long_polls -= 1,
             }
             state.is_overdue = false;
             state.has_failed |= kind == PopRequestKind::LongPoll && outcome == PopOutcome::Failed;
@@ -97,7 +97,7 @@ impl InFlightPops {
 
     /// Marks a target as overdue, so that nobody waits for it again before it has responded.
     pub(super) fn mark_overdue(&mut self, target: &PopTargetKey) {
-        self.update(target, |state| state.is_overdue = state.immediate > 0);
+        self.update(target, |state| state.is_overdue = state.immediate_requests > 0);
     }
 
     /// Allows a long poll at a target where the last one failed.
@@ -109,14 +109,14 @@ impl InFlightPops {
     /// unless its last response was full.
     pub(super) fn may_short_poll(&self, target: &PopTargetKey) -> bool {
         let state = self.state_of(target);
-        !state.is_overdue && self.has_capacity(state) && (state.polls == 0 || state.has_more)
+        !state.is_overdue && self.has_capacity(state) && (state.long_polls == 0 || state.has_more)
     }
 
     /// Whether an immediate request has to end before another is sent, and is expected to do so
     /// soon.
-    pub(super) fn is_busy(&self, target: &PopTargetKey) -> bool {
+    pub(super) fn must_await_immediate_request(&self, target: &PopTargetKey) -> bool {
         let state = self.state_of(target);
-        !state.is_overdue && state.immediate > 0 && !self.has_capacity(state)
+        !state.is_overdue && state.immediate_requests > 0 && !self.has_capacity(state)
     }
 
     /// Whether an immediate request would probably bring messages.
@@ -126,17 +126,17 @@ impl InFlightPops {
 
     pub(super) fn may_long_poll(&self, target: &PopTargetKey) -> bool {
         let state = self.state_of(target);
-        let is_wanted = state.polls < self.waiting.min(LONG_POLLS_MAX);
+        let is_wanted = state.long_polls < self.long_polling_receive_calls.min(LONG_POLLS_MAX);
         is_wanted && self.has_capacity(state) && !state.has_more && !state.has_failed
     }
 
-    pub(super) fn has_polls(&self, target: &PopTargetKey) -> bool {
-        self.state_of(target).polls > 0
+    pub(super) fn has_long_polls(&self, target: &PopTargetKey) -> bool {
+        self.state_of(target).long_polls > 0
     }
 
     pub(super) fn has_requests(&self, target: &PopTargetKey) -> bool {
         let state = self.state_of(target);
-        state.polls + state.immediate > 0
+        state.long_polls + state.immediate_requests > 0
     }
 
     /// Whether the response of any target is overdue.
@@ -145,16 +145,16 @@ impl InFlightPops {
     }
 
     /// The brokers that owe the response to an immediate request.
-    pub(super) fn awaited_brokers(&self) -> impl Iterator<Item = Arc<str>> {
+    pub(super) fn brokers_owing_response(&self) -> impl Iterator<Item = Arc<str>> {
         self.targets
             .iter()
-            .filter(|(_, state)| state.immediate > 0)
+            .filter(|(_, state)| state.immediate_requests > 0)
             .map(|(target, _)| Arc::clone(&target.0))
     }
 
     /// Whether any target has an immediate request in flight.
     pub(super) fn has_immediate(&self) -> bool {
-        self.targets.values().any(|state| state.immediate > 0)
+        self.targets.values().any(|state| state.immediate_requests > 0)
     }
 }
 
@@ -169,14 +169,21 @@ mod tests {
     #[test]
     fn a_single_call_sends_nothing_while_a_request_is_in_flight() {
         for kind in [PopRequestKind::Immediate, PopRequestKind::LongPoll] {
-            let mut requests = InFlightPops { calls: 1, waiting: 1, ..InFlightPops::default() };
+            let mut requests = InFlightPops {
+                receive_calls: 1,
+                long_polling_receive_calls: 1,
+                ..InFlightPops::default()
+            };
             requests.begin(&target(), kind);
             requests.end(&target(), kind, PopOutcome::Full);
             assert!(requests.has_more(&target()) && !requests.may_long_poll(&target()));
             requests.begin(&target(), kind);
             assert!(!requests.may_short_poll(&target()) && !requests.has_more(&target()));
             requests.mark_overdue(&target());
-            assert!(!requests.is_busy(&target()) && !requests.may_long_poll(&target()));
+            assert!(
+                !requests.must_await_immediate_request(&target())
+                    && !requests.may_long_poll(&target())
+            );
             requests.end(&target(), kind, PopOutcome::Drained);
             assert!(requests.may_short_poll(&target()) && requests.may_long_poll(&target()));
             assert!(requests.targets.is_empty(), "nothing is kept of an idle place");
@@ -185,7 +192,11 @@ mod tests {
 
     #[test]
     fn several_calls_poll_concurrently_up_to_the_limit() {
-        let mut requests = InFlightPops { calls: 20, waiting: 20, ..InFlightPops::default() };
+        let mut requests = InFlightPops {
+            receive_calls: 20,
+            long_polling_receive_calls: 20,
+            ..InFlightPops::default()
+        };
         let mut polls = 0;
         while requests.may_long_poll(&target()) {
             requests.begin(&target(), PopRequestKind::LongPoll);

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 pub(super) struct PopTarget {
     pub(super) broker: Arc<str>,
     /// Identifies the broker's incarnation: it changes with each restart.
-    pub(super) instance: u64,
+    pub(super) broker_incarnation: u64,
     pub(super) shard: u16,
     pub(super) topic: Arc<str>,
     pub(super) topic_id: u32,
@@ -49,7 +49,7 @@ impl PopTarget {
 /// All pop targets of a consumer. They are recomputed when a route changes.
 #[derive(Debug, Default)]
 pub(super) struct PopTargetCache {
-    cache: Mutex<(u64, Arc<Vec<Arc<PopTarget>>>)>,
+    route_epoch_and_targets: Mutex<(u64, Arc<Vec<Arc<PopTarget>>>)>,
 }
 
 impl PopTargetCache {
@@ -59,11 +59,11 @@ impl PopTargetCache {
         routes: &RouteCache,
     ) -> Arc<Vec<Arc<PopTarget>>> {
         let epoch = routes.epoch();
-        let mut cache = self.cache.lock().expect("nothing panics with it locked");
+        let mut cache = self.route_epoch_and_targets.lock().expect("nothing panics with it locked");
         if cache.0 != epoch {
             let mut targets = Vec::new();
             for subscription in &settings.subscriptions {
-                if let Some(route) = routes.cached(&subscription.topic) {
+                if let Some(route) = routes.cached_if_online(&subscription.topic) {
                     add_targets(&route, &subscription.filter, &mut targets);
                 }
             }
@@ -74,7 +74,7 @@ impl PopTargetCache {
 
     /// Makes the next call recompute the targets, because routes were queried.
     pub(super) fn invalidate(&self) {
-        self.cache.lock().expect("nothing panics with it locked").0 = 0;
+        self.route_epoch_and_targets.lock().expect("nothing panics with it locked").0 = 0;
     }
 }
 
@@ -100,13 +100,14 @@ fn add_targets(route: &TopicRoute, filter: &Arc<Filter>, targets: &mut Vec<Arc<P
         let has_priorities = broker.message_type == MessageType::Priority.0;
         let mut shards: BTreeMap<_, BTreeMap<u32, Arc<Queue>>> = BTreeMap::new();
         for queue in route.queues_on(broker) {
-            let target = (broker.shard_of(queue.number()), has_priorities.then_some(queue.id));
-            shards.entry(target).or_default().insert(queue.number(), Arc::new(queue));
+            let target =
+                (broker.shard_of(queue.number_on_host()), has_priorities.then_some(queue.id));
+            shards.entry(target).or_default().insert(queue.number_on_host(), Arc::new(queue));
         }
         targets.extend(shards.into_iter().map(|((shard, priority), queues)| {
             Arc::new(PopTarget {
                 broker: Arc::clone(&broker.broker),
-                instance: broker.instance,
+                broker_incarnation: broker.instance,
                 shard,
                 topic: Arc::clone(&route.topic),
                 topic_id: broker.topic_id,

@@ -16,8 +16,8 @@ impl FilterParser<'_> {
     /// condition in parentheses.
     pub(super) fn parse_sum(&mut self) -> ParseResult<Subexpr> {
         let mut left = self.parse_product()?;
-        while let TokenKind::Plus | TokenKind::Minus = self.token.kind {
-            let is_sum = self.token.kind == TokenKind::Plus;
+        while let TokenKind::Plus | TokenKind::Minus = self.lookahead.kind {
+            let is_sum = self.lookahead.kind == TokenKind::Plus;
             let op = if is_sum { ArithmeticOp::Add } else { ArithmeticOp::Subtract };
             left = self.parse_binary(left, op, FilterParser::parse_product)?;
         }
@@ -26,8 +26,8 @@ impl FilterParser<'_> {
 
     fn parse_product(&mut self) -> ParseResult<Subexpr> {
         let mut left = self.parse_unary()?;
-        while let TokenKind::Star | TokenKind::Slash = self.token.kind {
-            let is_product = self.token.kind == TokenKind::Star;
+        while let TokenKind::Star | TokenKind::Slash = self.lookahead.kind {
+            let is_product = self.lookahead.kind == TokenKind::Star;
             let op = if is_product { ArithmeticOp::Multiply } else { ArithmeticOp::Divide };
             left = self.parse_binary(left, op, FilterParser::parse_unary)?;
         }
@@ -41,20 +41,23 @@ impl FilterParser<'_> {
         op: ArithmeticOp,
         operand: impl Fn(&mut Self) -> ParseResult<Subexpr>,
     ) -> ParseResult<Subexpr> {
-        let at = left.at;
+        let at = left.byte_offset;
         let left = self.require_numeric(left)?;
-        self.count_term(self.token.at)?;
+        self.count_term(self.lookahead.byte_offset)?;
         self.advance()?;
         let right = operand(self)?;
         let right = self.require_numeric(right)?;
         let calculation = ArithmeticExpr::Binary { left, op, right };
-        Ok(Subexpr { kind: SubexprKind::Value(ValueExpr::Calculated(Box::new(calculation))), at })
+        Ok(Subexpr {
+            kind: SubexprKind::Value(ValueExpr::Calculated(Box::new(calculation))),
+            byte_offset: at,
+        })
     }
 
     /// Returns the subexpression as an arithmetic operand. Strings, booleans and conditions are
     /// errors.
     pub(super) fn require_numeric(&self, expr: Subexpr) -> ParseResult<ValueExpr> {
-        let at = expr.at;
+        let at = expr.byte_offset;
         match self.require_value(expr)? {
             value @ (ValueExpr::Text(_) | ValueExpr::Bool(_)) => {
                 Err(self.error(ErrorKind::NotNumeric { found: type_name(&value) }, at))
@@ -64,15 +67,15 @@ impl FilterParser<'_> {
     }
 
     fn parse_unary(&mut self) -> ParseResult<Subexpr> {
-        match self.token.kind {
-            TokenKind::Plus | TokenKind::Minus => self.parse_signed(self.token.at),
+        match self.lookahead.kind {
+            TokenKind::Plus | TokenKind::Minus => self.parse_signed(self.lookahead.byte_offset),
             _ => self.parse_primary(),
         }
     }
 
     fn parse_primary(&mut self) -> ParseResult<Subexpr> {
-        let at = self.token.at;
-        let value = match &self.token.kind {
+        let at = self.lookahead.byte_offset;
+        let value = match &self.lookahead.kind {
             TokenKind::LeftParen => return self.parse_parenthesized(at),
             TokenKind::Number(text) => ValueExpr::Number(self.parse_number(text, false, at)?),
             TokenKind::Name(name) => ValueExpr::Property(name.clone().into_owned()),
@@ -84,10 +87,10 @@ impl FilterParser<'_> {
         };
         self.advance()?;
         match value {
-            ValueExpr::Property(name) if self.token.kind == TokenKind::LeftParen => {
+            ValueExpr::Property(name) if self.lookahead.kind == TokenKind::LeftParen => {
                 self.parse_call(name, at)
             }
-            value => Ok(Subexpr { kind: SubexprKind::Value(value), at }),
+            value => Ok(Subexpr { kind: SubexprKind::Value(value), byte_offset: at }),
         }
     }
 
@@ -95,8 +98,8 @@ impl FilterParser<'_> {
     fn parse_call(&mut self, name: String, at: usize) -> ParseResult<Subexpr> {
         check_function_name(&name).map_err(|kind| self.error(kind, at))?;
         self.count_term(at)?;
-        self.calls += 1;
-        if self.calls > CALLS_MAX {
+        self.call_count += 1;
+        if self.call_count > CALLS_MAX {
             return Err(self.error(ErrorKind::TooManyCalls, at));
         }
         self.advance()?;
@@ -106,7 +109,7 @@ impl FilterParser<'_> {
                 self.expect(&TokenKind::Comma, "a comma or )")?;
             }
             if arguments.len() == ARGUMENTS_MAX {
-                return Err(self.error(ErrorKind::TooManyArguments, self.token.at));
+                return Err(self.error(ErrorKind::TooManyArguments, self.lookahead.byte_offset));
             }
             arguments.push(self.parse_argument()?);
         }
@@ -114,12 +117,12 @@ impl FilterParser<'_> {
     }
 
     fn parse_argument(&mut self) -> ParseResult<ValueExpr> {
-        let at = self.token.at;
+        let at = self.lookahead.byte_offset;
         let is_negative = self.accept(&TokenKind::Minus)?;
         let is_signed = is_negative || self.accept(&TokenKind::Plus)?;
-        let value = match &self.token.kind {
+        let value = match &self.lookahead.kind {
             TokenKind::Number(text) => {
-                ValueExpr::Number(self.parse_number(text, is_negative, at)?.normalized())
+                ValueExpr::Number(self.parse_number(text, is_negative, at)?.as_integer_if_whole())
             }
             _ if is_signed => return Err(self.unexpected("a number after the sign")),
             TokenKind::Text(text) => ValueExpr::Text(text.clone().into_owned()),
@@ -140,12 +143,12 @@ impl FilterParser<'_> {
         let inner = self.parse_or()?;
         self.expect(&TokenKind::RightParen, "AND, OR or )")?;
         self.depth -= 1;
-        Ok(Subexpr { kind: inner.kind, at })
+        Ok(Subexpr { kind: inner.kind, byte_offset: at })
     }
 
     fn parse_signed(&mut self, at: usize) -> ParseResult<Subexpr> {
         let is_negative = self.advance()?.kind == TokenKind::Minus;
-        let value = match self.token.kind {
+        let value = match self.lookahead.kind {
             TokenKind::Number(text) => {
                 let number = self.parse_number(text, is_negative, at)?;
                 self.advance()?;
@@ -158,7 +161,7 @@ impl FilterParser<'_> {
             }
             _ => return Err(self.unexpected("a number, a property or ( after the sign")),
         };
-        Ok(Subexpr { kind: SubexprKind::Value(value), at })
+        Ok(Subexpr { kind: SubexprKind::Value(value), byte_offset: at })
     }
 
     fn parse_number(&self, text: &str, is_negative: bool, at: usize) -> ParseResult<Number> {
@@ -173,7 +176,7 @@ impl ValueExpr {
     /// The value as it is compared: there is no difference between 2 and 2.0.
     pub(super) fn normalized(self) -> ValueExpr {
         match self {
-            ValueExpr::Number(number) => ValueExpr::Number(number.normalized()),
+            ValueExpr::Number(number) => ValueExpr::Number(number.as_integer_if_whole()),
             other => other,
         }
     }
@@ -188,7 +191,7 @@ impl ValueExpr {
     }
 
     /// The value, read as a number if it is a property.
-    pub(super) fn numeric(self) -> ValueExpr {
+    pub(super) fn coerced_to_number(self) -> ValueExpr {
         self.with_sign(false)
     }
 

@@ -37,9 +37,9 @@ impl Random {
 }
 
 /// A property's name, and its spelling in an expression.
-pub type ModelProperty = (&'static str, &'static str);
+pub type PropertyNameAndSpelling = (&'static str, &'static str);
 
-pub const NAMES: [ModelProperty; 6] = [
+pub const NAMES: [PropertyNameAndSpelling; 6] = [
     ("a", "a"),
     ("b", "\"b\""),
     ("TAGS", "TAGS"),
@@ -97,7 +97,7 @@ pub const NUMBERS: [&str; 16] = [
 
 #[derive(Debug, Clone, Copy)]
 pub enum ModelValue {
-    Property(ModelProperty),
+    Property(PropertyNameAndSpelling),
     Number(&'static str),
     Text(&'static str),
     Bool(bool),
@@ -113,12 +113,12 @@ pub enum ModelExpr {
     Not(Box<ModelExpr>),
     Compare(ModelValue, &'static str, ModelValue),
     Between(ModelValue, bool, ModelValue, ModelValue),
-    In(ModelProperty, bool, Vec<&'static str>),
-    Substring(ModelProperty, bool, &'static str, &'static str),
+    In(PropertyNameAndSpelling, bool, Vec<&'static str>),
+    Substring(PropertyNameAndSpelling, bool, &'static str, &'static str),
     /// Characters, and whether each is a wildcard.
-    Like(ModelProperty, bool, Vec<(char, bool)>),
+    Like(PropertyNameAndSpelling, bool, Vec<(char, bool)>),
     InNumbers(ModelValue, bool, Vec<ModelValue>),
-    IsNull(ModelProperty, bool),
+    IsNull(PropertyNameAndSpelling, bool),
     BareValue(ModelValue),
 }
 
@@ -403,7 +403,7 @@ fn apply_operator(
     (rounded.is_finite() && (op != '/' || b != 0.0)).then_some(ModelNumber::Float(rounded))
 }
 
-fn property_value(message: &ModelMessage, (name, _): ModelProperty) -> Option<&[u8]> {
+fn property_value(message: &ModelMessage, (name, _): PropertyNameAndSpelling) -> Option<&[u8]> {
     message.iter().find(|(key, _)| *key == name).map(|(_, value)| value.as_bytes())
 }
 

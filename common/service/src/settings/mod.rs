@@ -154,7 +154,7 @@ pub enum ConfigError {
 }
 
 /// Reads a file of settings. Its comments may have any encoding.
-pub fn read(path: &Path) -> std::io::Result<String> {
+pub fn read_config_file(path: &Path) -> std::io::Result<String> {
     Ok(DecodedText::read(path)?.lossy_if_harmless(|text| text.parse::<toml::Table>().ok())?)
 }
 
@@ -169,7 +169,7 @@ fn value_suffix(value: &str, reason: &str) -> String {
 pub struct SettingLayers<C: ServerSettings> {
     values: BTreeMap<&'static str, (String, SettingSource)>,
     /// Environment variables that are not settings, with suggestions.
-    unknown: Vec<String>,
+    unknown_env_variables: Vec<String>,
     marker: std::marker::PhantomData<fn() -> C>,
 }
 
@@ -177,7 +177,7 @@ impl<C: ServerSettings> Default for SettingLayers<C> {
     fn default() -> SettingLayers<C> {
         SettingLayers {
             values: BTreeMap::new(),
-            unknown: Vec::new(),
+            unknown_env_variables: Vec::new(),
             marker: std::marker::PhantomData,
         }
     }
@@ -197,7 +197,7 @@ impl<C: ServerSettings> SettingLayers<C> {
 
     /// Loads the settings of a file.
     pub fn load_file(&mut self, path: &Path) -> Result<(), ConfigError> {
-        let text = read(path)
+        let text = read_config_file(path)
             .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
         self.load_toml(path, &text)
     }
@@ -254,16 +254,17 @@ impl<C: ServerSettings> SettingLayers<C> {
             }
             // Kubernetes makes such a variable for a Service whose name begins like the server's.
             if (key == "PORT" || key.ends_with("_PORT")) && value.contains("://") {
-                self.unknown.push(name);
+                self.unknown_env_variables.push(name);
                 continue;
             }
             let source = SettingSource::Environment(name.clone());
             match self.put(&key.to_ascii_lowercase(), value, source) {
                 Err(ConfigError::Unknown { suggestion: Some(near), .. }) => {
                     let near = near.to_ascii_uppercase();
-                    self.unknown.push(format!("{name} (did you mean {}{near}?)", C::ENV_PREFIX));
+                    self.unknown_env_variables
+                        .push(format!("{name} (did you mean {}{near}?)", C::ENV_PREFIX));
                 }
-                Err(ConfigError::Unknown { .. }) => self.unknown.push(name),
+                Err(ConfigError::Unknown { .. }) => self.unknown_env_variables.push(name),
                 done => done?,
             }
         }
@@ -275,7 +276,7 @@ impl<C: ServerSettings> SettingLayers<C> {
         })
     }
 
-    /// Loads the settings of the command line, as [`arguments`] reads it.
+    /// Loads the settings of the command line, as [`setting_flags`] reads it.
     pub fn load_flags(&mut self, matches: &clap::ArgMatches) -> Result<(), ConfigError> {
         for key in C::KEYS {
             let given =
@@ -306,13 +307,13 @@ impl<C: ServerSettings> SettingLayers<C> {
 
     /// Parses and validates the effective settings.
     pub fn resolve(&self) -> Result<C, ConfigError> {
-        let config = self.parse()?;
+        let config = self.parse_unvalidated()?;
         config.check().map_err(|error| self.with_source(error))?;
         Ok(config)
     }
 
     /// Returns the effective settings, even if they contradict each other.
-    pub fn parse(&self) -> Result<C, ConfigError> {
+    pub fn parse_unvalidated(&self) -> Result<C, ConfigError> {
         let mut config = C::default();
         for key in C::KEYS {
             let Some((value, source)) = self.values.get(key.name) else { continue };
@@ -348,7 +349,7 @@ impl<C: ServerSettings> SettingLayers<C> {
 
     /// Returns the environment variables that look like settings but are not, with suggestions.
     pub fn unknown_variables(&self) -> &[String] {
-        &self.unknown
+        &self.unknown_env_variables
     }
 
     /// Returns a warning for each ambiguous value.
@@ -361,16 +362,16 @@ impl<C: ServerSettings> SettingLayers<C> {
 
     /// Returns all warnings.
     pub fn warnings(&self) -> Vec<String> {
-        let unknown = self.unknown.join(", ");
+        let unknown = self.unknown_env_variables.join(", ");
         let unknown = (!unknown.is_empty())
             .then(|| format!("these environment variables are not settings: {unknown}"));
-        let config_warning = self.parse().ok().and_then(|config| config.warning());
+        let config_warning = self.parse_unvalidated().ok().and_then(|config| config.warning());
         unknown.into_iter().chain(self.ambiguity_warnings()).chain(config_warning).collect()
     }
 
     /// Formats the effective settings as TOML, each with its source and help text.
     pub fn to_toml(&self) -> Result<String, ConfigError> {
-        let config = self.parse()?;
+        let config = self.parse_unvalidated()?;
         let line = |key: &SettingKey<C>| {
             let value = (key.show)(&config);
             let is_plain = value.parse::<u64>().is_ok() || value.parse::<bool>().is_ok();
@@ -387,7 +388,7 @@ impl<C: ServerSettings> SettingLayers<C> {
 }
 
 /// Returns a flag for each setting.
-pub fn arguments<C: ServerSettings>() -> impl Iterator<Item = clap::Arg> {
+pub fn setting_flags<C: ServerSettings>() -> impl Iterator<Item = clap::Arg> {
     let defaults = C::default();
     C::KEYS.iter().map(move |key| {
         let shown = (key.show)(&defaults);

@@ -112,7 +112,7 @@ impl SettingValue for Duration {
     }
 
     fn ambiguity(text: &str) -> Option<String> {
-        ringmq_units::duration_ambiguity(text)
+        ringmq_units::ambiguous_duration_warning(text)
     }
 
     fn show(&self) -> String {
@@ -286,7 +286,7 @@ impl SettingFormat<Duration> for SecondsFormat {
     }
 
     fn ambiguity(text: &str) -> Option<String> {
-        ringmq_units::duration_ambiguity(text)
+        ringmq_units::ambiguous_duration_warning(text)
     }
 }
 

@@ -2,7 +2,9 @@
 //! boundaries.
 
 use super::*;
-use crate::guard::{BAD_COUNT, BYTES_MAX, DEPTH_MAX, NESTED_ARRAY, TOO_DEEP, TOO_LONG, TRUNCATED};
+use crate::guard::{
+    BAD_COUNT, COMPOUND_BYTES_MAX, DEPTH_MAX, NESTED_ARRAY, TOO_DEEP, TOO_LONG, TRUNCATED,
+};
 use crate::sections::MessageSections;
 use crate::tests::Random;
 use crate::value::{AmqpValueExt, described};
@@ -31,7 +33,7 @@ fn encode_compound(code: u8, count: usize, inside: &[u8]) -> Vec<u8> {
 }
 
 /// Random bytes to follow the format code of a simple value.
-fn random_simple(random: &mut Random, code: u8) -> Vec<u8> {
+fn random_primitive_contents(random: &mut Random, code: u8) -> Vec<u8> {
     let text = "aü".repeat(random.below(3));
     match code >> 4 {
         4 => Vec::new(),
@@ -51,12 +53,12 @@ fn random_value(random: &mut Random, depth: u8) -> Vec<u8> {
         (0..count).flat_map(|_| random_value(random, depth - 1)).collect()
     };
     match if depth == 0 { 0 } else { random.below(8) } {
-        0..=2 => [vec![code], random_simple(random, code)].concat(),
+        0..=2 => [vec![code], random_primitive_contents(random, code)].concat(),
         3 => encode_compound(0xc0 + wide, count, &many(random, count)),
         4 => encode_compound(0xc1 + wide, count / 2 * 2, &many(random, count / 2 * 2)),
         5 => {
             let count = if code >> 4 == 4 { count.min(2) } else { count };
-            let values = (0..count).flat_map(|_| random_simple(random, code));
+            let values = (0..count).flat_map(|_| random_primitive_contents(random, code));
             encode_compound(
                 0xe0 + wide,
                 count,
@@ -119,22 +121,24 @@ fn values_are_read_as_they_are_written() {
             decode_next(&mut input).unwrap_or_else(|error| panic!("{error}: {bytes:02x?}"));
         guard::skip(&mut skipped).unwrap();
         assert_eq!((&input[..], skipped), (&b"rest"[..], &b"rest"[..]));
-        assert_eq!(value.to_typed(), Ok(after_round_trip(&value)), "{bytes:02x?}");
+        assert_eq!(value.to_typed(), Ok(expected_after_round_trip(&value)), "{bytes:02x?}");
     }
 }
 
 /// The value as it is after encoding and decoding: only arrays of symbols stay arrays.
-fn after_round_trip(value: &Value) -> Value {
+fn expected_after_round_trip(value: &Value) -> Value {
     match value {
         Value::Array(all) if matches!(all.first(), Some(Value::Symbol(_))) => value.clone(),
         Value::Array(all) => Value::List(all.0.clone()),
-        Value::List(all) => Value::List(all.iter().map(after_round_trip).collect()),
+        Value::List(all) => Value::List(all.iter().map(expected_after_round_trip).collect()),
         Value::Map(all) => Value::Map(
-            all.iter().map(|(k, v)| (after_round_trip(k), after_round_trip(v))).collect(),
+            all.iter()
+                .map(|(k, v)| (expected_after_round_trip(k), expected_after_round_trip(v)))
+                .collect(),
         ),
         Value::Described(inner) => Described {
             descriptor: inner.descriptor.clone(),
-            value: after_round_trip(&inner.value),
+            value: expected_after_round_trip(&inner.value),
         }
         .into(),
         simple => simple.clone(),
@@ -209,7 +213,7 @@ fn stated_lengths_and_counts_must_match_the_bytes() {
         (encode_compound(0xc0, 1, &[0x40, 0xb0]), BAD_COUNT),
         (encode_compound(0xe0, 1, &[0xc0, 1, 0]), NESTED_ARRAY),
         (encode_compound(0xe0, 1, &[0, 0x44, 0x40]), NESTED_ARRAY),
-        (encode_compound(0xd0, 1, &vec![0x40; BYTES_MAX]), TOO_LONG),
+        (encode_compound(0xd0, 1, &vec![0x40; COMPOUND_BYTES_MAX]), TOO_LONG),
     ] {
         assert_eq!(decode::<Value>(&bytes), Err(error));
     }

@@ -381,7 +381,7 @@ mod tests {
             for (name, value) in given.chain(&[("listen", "0.0.0.0:10920")]) {
                 layers.put(name, (*value).to_owned(), SettingSource::Application).unwrap();
             }
-            let config = layers.parse().unwrap();
+            let config = layers.parse_unvalidated().unwrap();
             match (layers.resolve(), guards.get(missing)) {
                 (Err(error), Some((name, _))) => {
                     assert!(error.to_string().contains(&format!("set {name}")), "{error}")

@@ -3,7 +3,7 @@
 use super::super::context::MirrorContext;
 use super::super::copies::{self, ConsumedOffsets, OriginMark, translate_offset};
 use super::super::failures::{FailedMessage, FailureKind};
-use super::super::groups::{OffsetsByBroker, committed_offset};
+use super::super::groups::{OffsetsByBroker, target_committed_offset};
 use super::super::handover;
 use super::super::ledger::LedgerKey;
 use super::places::{self, PlaceVerdict, SourcePlace};
@@ -16,29 +16,29 @@ use std::collections::{BTreeSet, HashMap};
 
 /// The retries and dead letters of a group that are only in the source, on all brokers.
 #[derive(Debug, Default)]
-pub(super) struct UncopiedFailures {
+pub(super) struct UncopiedFailedMessages {
     /// Retries by name and attempts, since one may be seen twice.
     pub(super) retries: HashMap<(String, u32), SourcePlace>,
     pub(super) dead_letters: u64,
     /// Retries and dead letters that were skipped as invalid, or whose topic is not copied.
     pub(super) abandoned: HashMap<(String, u32), SourcePlace>,
     /// Popped messages in flight to a retry topic.
-    pub(super) reviving: u64,
+    pub(super) pops_being_revived: u64,
     /// The source places in which the group has had retries or dead letters.
     pub(super) used_places: BTreeSet<SourcePlace>,
 }
 
-impl UncopiedFailures {
+impl UncopiedFailedMessages {
     /// Counts a retry or dead letter unless it has been copied. Returns whether it needs no further
     /// visit.
-    pub(super) async fn count(
+    pub(super) async fn count_if_uncopied(
         &mut self,
         cx: &MirrorContext,
         group: &str,
         topics: &BTreeSet<&str>,
         failure: &FailedMessage,
     ) -> anyhow::Result<bool> {
-        let id = failure.identity();
+        let id = failure.deduplication_key();
         let key = handover::ledger_key(group, &id, failure);
         let copied = match failure.topic.as_deref() {
             Some(topic) if topics.contains(topic) => cx.is_copied(key).await?,
@@ -47,25 +47,27 @@ impl UncopiedFailures {
             _ => cx.is_copied(key).await?.or(Some(false)),
         };
         let place = match failure.kind {
-            FailureKind::Pop(_) => places::POPPED,
-            FailureKind::Retry(_) => places::RETRIES,
+            FailureKind::PopVisibleAtMs(_) => places::POPPED,
+            FailureKind::RetryDueAtMs(_) => places::RETRIES,
             FailureKind::DeadLetter => places::DEAD_LETTERS,
         };
         self.used_places.insert(place);
         match (copied, key) {
             (Some(true), _) => {}
             (Some(false), _) => {
-                _ = self.abandoned.insert((id.to_string(), failure.attempts), place)
+                _ = self.abandoned.insert((id.to_string(), failure.delivery_attempts), place)
             }
             (None, LedgerKey::DeadLetter(..)) => self.dead_letters += 1,
-            (None, _) => _ = self.retries.insert((id.to_string(), failure.attempts), place),
+            (None, _) => {
+                _ = self.retries.insert((id.to_string(), failure.delivery_attempts), place)
+            }
         }
         Ok(copied.is_some())
     }
 
     pub(super) fn report(&self, row: &mut GroupComparison, out: &mut ClusterComparison) {
         (row.retries_pending, row.dead_letters_pending) =
-            (self.retries.len() as u64 + self.reviving, self.dead_letters);
+            (self.retries.len() as u64 + self.pops_being_revived, self.dead_letters);
         let GroupComparison {
             group, retries_pending: retries, dead_letters_pending: letters, ..
         } = &*row;
@@ -73,15 +75,15 @@ impl UncopiedFailures {
             "{retries} retries of group {group} are only in the source. They are copied when its consumers have \
              moved here, or after the mirror's --idle-group"
         );
-        out.add(STOP_STEP, "retries", *retries, text);
-        out.add(
+        out.add_finding(STOP_STEP, "retries", *retries, text);
+        out.add_finding(
             STOP_STEP,
             "dead_letters",
             *letters,
             format!("{letters} dead letters of group {group} are not copied yet"),
         );
         out.raise_verdict(places::DEAD_LETTERS, PlaceVerdict::LeftBehind, *letters);
-        out.raise_verdict(places::POPPED, PlaceVerdict::LeftBehind, self.reviving);
+        out.raise_verdict(places::POPPED, PlaceVerdict::LeftBehind, self.pops_being_revived);
         self.retries
             .values()
             .for_each(|place| out.raise_verdict(*place, PlaceVerdict::LeftBehind, 1));
@@ -96,12 +98,17 @@ impl UncopiedFailures {
         let text = format!(
             "group {group} pops in the source, and gets those retries only if it pops here too"
         );
-        out.add(NO_STEPS, "pops", self.used_places.contains(&places::POPPED).into(), text);
+        out.add_finding(NO_STEPS, "pops", self.used_places.contains(&places::POPPED).into(), text);
         let text = format!(
             "group {group} has retries in %RETRY%{group}, which POP and gRPC consumers do not read here. Keep \
              its push consumers until they are consumed"
         );
-        out.add(NO_STEPS, "retry_topic", self.used_places.contains(&places::RETRIES).into(), text);
+        out.add_finding(
+            NO_STEPS,
+            "retry_topic",
+            self.used_places.contains(&places::RETRIES).into(),
+            text,
+        );
     }
 }
 
@@ -120,12 +127,12 @@ pub(super) async fn check_orderly(
     let text = format!(
         "group {group} is orderly only in the source, so its gRPC consumers can get messages out of order here: {remedy}"
     );
-    out.add(ALL_STEPS, "order", 1, text);
+    out.add_finding(ALL_STEPS, "order", 1, text);
     Ok(())
 }
 
 /// The source offset of each group and queue when the check began.
-pub(super) type InitialOffsets = HashMap<(String, Queue), u64>;
+pub(super) type GroupOffsetsAtCheckStart = HashMap<(String, Queue), u64>;
 
 /// Checks the offsets of a group in a topic.
 pub(super) async fn check_offsets(
@@ -133,7 +140,7 @@ pub(super) async fn check_offsets(
     name: &str,
     topic: &CheckedTopic,
     offsets: &OffsetsByBroker<'_>,
-    initial_offsets: &mut InitialOffsets,
+    initial_offsets: &mut GroupOffsetsAtCheckStart,
     row: &mut GroupComparison,
     out: &mut ClusterComparison,
 ) -> anyhow::Result<()> {
@@ -154,9 +161,10 @@ pub(super) async fn check_offsets(
             source_offset.min(cx.source_connection(&from.broker).await?.max_offset(from).await?);
         let initial =
             *initial_offsets.entry((group.clone(), from.clone())).or_insert(source_offset);
-        let translated = cx.ledger.get::<u64>(LedgerKey::Offset(&group, from, to.topic_id))?;
+        let translated =
+            cx.ledger.get::<u64>(LedgerKey::TranslatedOffset(&group, from, to.topic_id))?;
         let target_offset = match translated {
-            Some(_) => committed_offset(cx, &group, &queue).await?,
+            Some(_) => target_committed_offset(cx, &group, &queue).await?,
             None => None,
         };
         let (Some(translated), Some(target_offset)) = (translated, target_offset) else {
@@ -164,8 +172,8 @@ pub(super) async fn check_offsets(
             continue;
         };
         if translated == source_offset {
-            row.offsets_current += 1;
-        } else if row.is_in_source && translated >= initial {
+            row.queues_with_synced_offset += 1;
+        } else if row.has_source_consumers && translated >= initial {
             lagging += 1;
         } else {
             stale += 1;
@@ -174,7 +182,7 @@ pub(super) async fn check_offsets(
         // A group beyond the queue's start has consumed in the target, so its source offset is
         // irrelevant.
         if let Some(expired) =
-            topic.expired.get(from).filter(|_| target_offset <= around.min_offset)
+            topic.expired_source_offsets.get(from).filter(|_| target_offset <= around.min_offset)
         {
             missed += expired.end.saturating_sub(expired.start.max(source_offset));
         }
@@ -185,17 +193,19 @@ pub(super) async fn check_offsets(
             .and_then(OriginMark::from_record);
         let is_unconsumed = |mark: OriginMark<'_>| {
             consumed.get(mark.queue).is_some_and(|(it, to)| {
-                mark.offset >= (*it).max(translated) && !to.is_orphan(target_offset - 1)
+                mark.offset >= (*it).max(translated) && !to.is_original_lost(target_offset - 1)
             })
         };
         ahead += u64::from(last.is_some_and(is_unconsumed));
         if translated == source_offset {
             // A message that was sent here, or copied from another queue, can hold the offset back.
-            let end = topic.copies_ends.get(from).copied().unwrap_or(0).max(target_offset + 1);
-            let next = copies::first_original(&cx.admin, from, to, target_offset..end).await?;
+            let end =
+                topic.compared_target_ends.get(from).copied().unwrap_or(0).max(target_offset + 1);
+            let next =
+                copies::first_copy_source_offset(&cx.admin, from, to, target_offset..end).await?;
             behind += u64::from(next.is_some_and(|next| next < source_offset));
         }
-        if topic.moves_keys {
+        if topic.may_remap_keys {
             let all =
                 consumed.iter().map(|(queue, (_, to))| (queue.clone(), (u64::MAX, *to))).collect();
             unread += u64::from(
@@ -204,21 +214,25 @@ pub(super) async fn check_offsets(
             );
         }
     }
-    out.raise_verdict(places::OFFSETS, PlaceVerdict::Copied, row.offsets_current);
-    out.raise_verdict(places::OFFSETS, PlaceVerdict::LeftBehind, row.queues - row.offsets_current);
+    out.raise_verdict(places::OFFSETS, PlaceVerdict::Copied, row.queues_with_synced_offset);
+    out.raise_verdict(
+        places::OFFSETS,
+        PlaceVerdict::LeftBehind,
+        row.queues - row.queues_with_synced_offset,
+    );
     let text = format!(
         "group {group} has not consumed {missed} messages of topic {name} in the source whose copies have expired or \
          were purged here: let it consume them there"
     );
     out.add_left_behind(places::OFFSETS, "expired", missed, text);
     let what = |count: u64| format!("in {count} queues of topic {name}, group {group}");
-    out.add(
+    out.add_finding(
         ALL_STEPS,
         "offsets",
         stale,
         format!("{} has no translated offset, or an old one: start the mirror", what(stale)),
     );
-    out.add(
+    out.add_finding(
         LATER_STEPS,
         "offsets",
         lagging,
@@ -229,13 +243,13 @@ pub(super) async fn check_offsets(
          mirror, run `ringmq group rm {group}`, and start the mirror",
         what(ahead)
     );
-    out.add(
+    out.add_finding(
         ALL_STEPS,
         "ahead",
-        if row.is_in_source && !row.is_in_target { ahead } else { 0 },
+        if row.has_source_consumers && !row.has_target_consumers { ahead } else { 0 },
         text,
     );
-    out.add(
+    out.add_finding(
         NO_STEPS,
         "repeats",
         behind,
@@ -245,6 +259,6 @@ pub(super) async fn check_offsets(
         "{} has copies left to consume. New messages of a key may go to another queue and overtake them",
         what(unread)
     );
-    out.add(&[MigrationStep::Producers], "order", unread, text);
+    out.add_finding(&[MigrationStep::Producers], "order", unread, text);
     Ok(())
 }

@@ -48,19 +48,19 @@ const CHECK_BACK_INTERVAL_MS: u64 = 60_000;
 const ADDRESSES_MAX: usize = 5;
 
 /// Inspects one source broker, in one round of a check, for what the mirror cannot copy.
-pub(super) struct BrokerInventory<'a> {
+pub(super) struct UncopyableDataInspector<'a> {
     pub(super) options: &'a MirrorOptions,
-    pub(super) chosen: &'a BTreeSet<&'a str>,
+    pub(super) mirrored_topics: &'a BTreeSet<&'a str>,
     /// The groups that are copied.
-    pub(super) groups: &'a BTreeSet<&'a str>,
+    pub(super) mirrored_groups: &'a BTreeSet<&'a str>,
     pub(super) broker: &'a SourceBroker,
-    pub(super) link: &'a SourceConnection,
+    pub(super) connection: &'a SourceConnection,
     pub(super) pending: &'a PendingMessages,
 }
 
-impl BrokerInventory<'_> {
+impl UncopyableDataInspector<'_> {
     pub(super) async fn report(&self, out: &mut ClusterComparison) -> anyhow::Result<()> {
-        if self.link.is_gateway.get() {
+        if self.connection.is_gateway.get() {
             for (place, what) in HIDDEN_BY_GATEWAY {
                 let text = format!(
                     "broker {} is behind a gateway of RingMQ, which does not show {what}",
@@ -70,13 +70,13 @@ impl BrokerInventory<'_> {
             }
         } else {
             self.report_open_transactions(out).await?;
-            self.report_delay_levels(out).await?;
-            self.report_timers(out).await?;
+            self.report_unreadable_delay_levels(out).await?;
+            self.report_unreadable_timers(out).await?;
         }
-        self.report_settings(out);
+        self.report_unlisted_stores(out);
         self.report_ambiguous_retries(out);
-        self.report_other_topics(out).await?;
-        self.report_other_offsets(out);
+        self.report_unmirrored_topics(out).await?;
+        self.report_untranslated_offsets(out);
         self.report_producers(out).await
     }
 
@@ -86,22 +86,22 @@ impl BrokerInventory<'_> {
 
     /// The messages that a queue stores from an offset on.
     async fn count_messages(&self, queue: &Queue, from: u64) -> anyhow::Result<u64> {
-        let bounds = self.link.offset_range(queue).await?;
+        let bounds = self.connection.offset_range(queue).await?;
         Ok(bounds.end.saturating_sub(bounds.start.max(from)))
     }
 
     fn has_migrating_group(&self, topic: &str) -> bool {
-        system::candidate_groups(topic).any(|group| self.groups.contains(group))
+        system::possible_owning_groups(topic).any(|group| self.mirrored_groups.contains(group))
     }
 
     /// Whether a topic belongs to this migration, and not to an application that stays in the source.
     fn is_in_scope(&self, topic: &str) -> bool {
         self.options.topics.is_empty()
-            || self.chosen.contains(topic)
+            || self.mirrored_topics.contains(topic)
             || self.has_migrating_group(topic)
     }
 
-    fn report_settings(&self, out: &mut ClusterComparison) {
+    fn report_unlisted_stores(&self, out: &mut ClusterComparison) {
         let name = &self.broker.name;
         for (setting, place, what) in HIDING_SETTINGS {
             let text = format!(
@@ -109,19 +109,19 @@ impl BrokerInventory<'_> {
             );
             out.add_unverifiable(place, "hidden", self.pending.is_enabled(setting).into(), text);
         }
-        let levels = &self.pending.levels;
+        let levels = &self.pending.delay_levels;
         if *levels != DelayLevels::default() {
             let text = format!(
                 "broker {name} has its own delay levels: start the gateways with --delay-levels \"{levels}\", \
                  or new messages get other delays"
             );
-            out.add(NO_STEPS, "delay_levels", 1, text);
+            out.add_finding(NO_STEPS, "delay_levels", 1, text);
         }
-        for &group in self.groups {
+        for &group in self.mirrored_groups {
             if let Some(Err(reason)) =
                 self.broker.metadata.groups.get(group).map(|config| config.check())
             {
-                out.add(
+                out.add_finding(
                     NO_STEPS,
                     "group_settings",
                     1,
@@ -129,13 +129,13 @@ impl BrokerInventory<'_> {
                 );
             }
         }
-        for &topic in self.chosen {
+        for &topic in self.mirrored_topics {
             let Some(config) = self.broker.metadata.topics.get(topic) else { continue };
             if config.attributes.get("cleanup.policy").is_some_and(|it| it == "COMPACTION") {
                 let text = format!(
                     "topic {topic} is compacted on broker {name}. Its copy is not, unless you have created it so"
                 );
-                out.add(NO_STEPS, "compaction", 1, text);
+                out.add_finding(NO_STEPS, "compaction", 1, text);
             }
             if self.broker.metadata.static_topics.contains(topic) {
                 let text = format!(
@@ -148,8 +148,12 @@ impl BrokerInventory<'_> {
 
     /// Reports messages at unreadable delay levels. A broker lists 18 levels however many it has,
     /// and none up to 4.7.0.
-    async fn report_delay_levels(&self, out: &mut ClusterComparison) -> anyhow::Result<()> {
-        let PendingMessages { levels, delivered, .. } = self.pending;
+    async fn report_unreadable_delay_levels(
+        &self,
+        out: &mut ClusterComparison,
+    ) -> anyhow::Result<()> {
+        let PendingMessages { delay_levels: levels, delivered_offsets_by_level: delivered, .. } =
+            self.pending;
         let readable =
             self.broker.queues(DELAY_LEVELS_TOPIC).len().min(levels.delays().len()) as u32;
         let known = levels.delays().len().max(DELAY_LEVELS_MS.len()) as u32;
@@ -183,7 +187,7 @@ impl BrokerInventory<'_> {
     }
 
     /// Reports unreadable timers: RocketMQ 5.0.0 to 5.3.0 do not list the topic of their timers.
-    async fn report_timers(&self, out: &mut ClusterComparison) -> anyhow::Result<()> {
+    async fn report_unreadable_timers(&self, out: &mut ClusterComparison) -> anyhow::Result<()> {
         let name = &self.broker.name;
         if !self.broker.queues(TIMER_TOPIC).is_empty()
             || self.count_messages(&self.queue(TIMER_TOPIC, 0), 0).await? == 0
@@ -199,11 +203,11 @@ impl BrokerInventory<'_> {
         }
         // The timer wheel's count is authoritative. The counts by topic are metrics, which a crash
         // or a failover leaves wrong.
-        let mut unassigned = self.link.timer_count().await?;
+        let mut unassigned = self.connection.timer_count().await?;
         if unassigned == 0 {
             return Ok(());
         }
-        let mut by_topic = self.link.timers_by_topic().await?;
+        let mut by_topic = self.connection.timers_by_topic().await?;
         if by_topic.values().copied().fold(0, u64::saturating_add) > unassigned {
             // Counts that are too high do not prove that a timer belongs to another application.
             by_topic.retain(|topic, _| topic.starts_with(REVIVE_TOPIC) || self.is_in_scope(topic));
@@ -235,7 +239,9 @@ impl BrokerInventory<'_> {
 
     async fn report_open_transactions(&self, out: &mut ClusterComparison) -> anyhow::Result<()> {
         let name = &self.broker.name;
-        let from = |queue: &Queue| self.pending.offsets.get(TRANSACTION_GROUP, queue).unwrap_or(0);
+        let from = |queue: &Queue| {
+            self.pending.committed_offsets.get(TRANSACTION_GROUP, queue).unwrap_or(0)
+        };
         // RocketMQ uses only the first queue of both topics.
         let halves = self.queue(HALF_TOPIC, 0);
         let op_queue = self.queue(OP_HALF_TOPIC, 0);
@@ -249,7 +255,7 @@ impl BrokerInventory<'_> {
                 }
                 Ok(())
             };
-            self.link.scan(&halves, from(&halves), on_half).await?;
+            self.connection.scan(&halves, from(&halves), on_half).await?;
             open.len() as u64
         };
         if count == 0 {
@@ -258,7 +264,7 @@ impl BrokerInventory<'_> {
         // 4.x does not list the commits and rollbacks. Its check-back round moves the offset past
         // their half messages.
         if open.is_empty() || self.broker.queues(OP_HALF_TOPIC).is_empty() {
-            let setting = self.pending.settings.get("transactionCheckInterval");
+            let setting = self.pending.broker_settings.get("transactionCheckInterval");
             let interval_ms =
                 setting.and_then(|ms| ms.parse().ok()).unwrap_or(CHECK_BACK_INTERVAL_MS);
             let interval = Duration::from_millis(interval_ms);
@@ -279,7 +285,7 @@ impl BrokerInventory<'_> {
                 .for_each(|offset| _ = open.remove(&offset));
             Ok(())
         };
-        self.link.scan(&op_queue, from(&op_queue), on_resolution).await?;
+        self.connection.scan(&op_queue, from(&op_queue), on_resolution).await?;
         let count = open.len() as u64;
         let text = format!(
             "{count} transactions are open on broker {name}: only their producers can end them, in the source"
@@ -289,13 +295,13 @@ impl BrokerInventory<'_> {
     }
 
     /// Counts the messages of every listed topic that no other part of the check reads.
-    async fn report_other_topics(&self, out: &mut ClusterComparison) -> anyhow::Result<()> {
+    async fn report_unmirrored_topics(&self, out: &mut ClusterComparison) -> anyhow::Result<()> {
         let name = &self.broker.name;
         for (topic, config) in &self.broker.metadata.topics {
             let topic = topic.as_str();
             let is_migrating = self.has_migrating_group(topic);
             let (place, reason) = match topic {
-                _ if self.chosen.contains(topic)
+                _ if self.mirrored_topics.contains(topic)
                     || system::is_internal(topic, &self.broker.cluster) =>
                 {
                     continue;
@@ -338,14 +344,14 @@ impl BrokerInventory<'_> {
     }
 
     /// Reports the groups and offsets that the mirror does not translate.
-    fn report_other_offsets(&self, out: &mut ClusterComparison) {
+    fn report_untranslated_offsets(&self, out: &mut ClusterComparison) {
         let name = &self.broker.name;
         let mut skipped = BTreeSet::new();
         if self.options.topics.is_empty() {
             skipped.extend(self.broker.metadata.groups.keys().map(String::as_str));
         }
-        for (group, topic, sum) in self.pending.offsets.sums() {
-            if self.chosen.contains(topic) {
+        for (group, topic, sum) in self.pending.committed_offsets.offset_sums_by_group_topic() {
+            if self.mirrored_topics.contains(topic) {
                 skipped.insert(group);
             } else if self.has_migrating_group(topic)
                 && (topic.starts_with(DEAD_LETTER_PREFIX)
@@ -362,7 +368,7 @@ impl BrokerInventory<'_> {
                 out.add_left_behind(places::DEAD_LETTER_OFFSETS, "repeats", count, text);
             }
         }
-        for group in skipped.difference(self.groups) {
+        for group in skipped.difference(self.mirrored_groups) {
             if *group == self.options.source.group || system::is_system_group(group) {
                 continue;
             }
@@ -375,7 +381,7 @@ impl BrokerInventory<'_> {
 
     async fn report_producers(&self, out: &mut ClusterComparison) -> anyhow::Result<()> {
         let name = &self.broker.name;
-        let Some(groups) = self.link.producers().await? else {
+        let Some(groups) = self.connection.producers().await? else {
             let text = format!(
                 "broker {name} does not list its producers, as RocketMQ does from 4.9.4 on"
             );

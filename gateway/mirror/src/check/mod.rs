@@ -22,13 +22,13 @@ use super::MirrorOptions;
 use super::cluster::{SourceBroker, SourceCluster};
 use super::context::MirrorContext;
 use super::errors::is_permanent;
-use super::failures::{FailedMessage, FailureScanner, SourceGroup};
-use super::groups::{OffsetsByBroker, connected_groups, topics_by_group};
+use super::failures::{FailedMessage, FailedMessageScanner, SourceGroup};
+use super::groups::{OffsetsByBroker, groups_connected_to_target, topics_by_group};
 use super::ledger::{self, MirrorLedger};
 use super::pending::PendingMessages;
 use super::source::SourceConnection;
-use groups::{InitialOffsets, UncopiedFailures};
-use inventory::BrokerInventory;
+use groups::{GroupOffsetsAtCheckStart, UncopiedFailedMessages};
+use inventory::UncopyableDataInspector;
 use messages::QueueComparison;
 use report::{LATER_STEPS, NO_STEPS};
 use ringmq::{Client, Queue};
@@ -45,14 +45,14 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 
 /// The state that a migration check keeps between its rounds.
 #[derive(Default)]
-struct MigrationCheck {
-    brokers: BTreeMap<String, (PendingMessages, FailureScanner)>,
-    compared: HashMap<String, BTreeMap<Queue, QueueComparison>>,
-    goals: InitialOffsets,
-    uncopied: HashMap<String, UncopiedFailures>,
+struct MigrationCheckState {
+    scans_by_broker: BTreeMap<String, (PendingMessages, FailedMessageScanner)>,
+    comparisons_by_topic: HashMap<String, BTreeMap<Queue, QueueComparison>>,
+    initial_offsets: GroupOffsetsAtCheckStart,
+    uncopied_by_group: HashMap<String, UncopiedFailedMessages>,
     /// By topic or group: a number that changes while it is used in the source, and when it last
     /// changed.
-    activity: HashMap<(bool, String), (i64, Option<Instant>)>,
+    source_activity: HashMap<(bool, String), (i64, Option<Instant>)>,
 }
 
 pub(super) async fn run_check(
@@ -60,7 +60,7 @@ pub(super) async fn run_check(
     client: &Client,
     step: MigrationStep,
     wait: Option<Duration>,
-    accepted: &[SourcePlace],
+    accepted_losses: &[SourcePlace],
 ) -> anyhow::Result<ClusterComparison> {
     let called_at = Instant::now();
     // A mirror may be starting.
@@ -73,7 +73,7 @@ pub(super) async fn run_check(
         tokio::time::sleep(ROUND_INTERVAL).await;
     }
     let cx = MirrorContext::open(options, client).await?;
-    let mut rounds = MigrationCheck::default();
+    let mut rounds = MigrationCheckState::default();
     // The first round takes as long as reading all messages does, so the time counts after it.
     let mut first_round_end = None;
     let mut was_safe = false;
@@ -87,7 +87,7 @@ pub(super) async fn run_check(
             Ok(()) => {}
         }
         let observed_for = observed_for.unwrap_or_default();
-        out.accept(accepted);
+        out.waive_findings(accepted_losses);
         let is_safe = out.is_safe(step);
         let is_final = match is_safe {
             true => step == MigrationStep::Consumers || was_safe && observed_for >= QUIET_PERIOD,
@@ -102,38 +102,39 @@ pub(super) async fn run_check(
     }
 }
 
-fn default_wait(found: &ClusterComparison, step: MigrationStep) -> Duration {
-    let mut blocking = found.findings.iter().filter(|it| it.blocks.contains(&step));
-    match blocking.all(|it| it.accept == Some(places::OPEN_TRANSACTIONS)) {
-        true => DEFAULT_WAIT + found.check_back_interval,
+fn default_wait(comparison: &ClusterComparison, step: MigrationStep) -> Duration {
+    let mut blocking = comparison.findings.iter().filter(|it| it.blocked_steps.contains(&step));
+    match blocking.all(|it| it.waivable_as == Some(places::OPEN_TRANSACTIONS)) {
+        true => DEFAULT_WAIT + comparison.check_back_interval,
         false => DEFAULT_WAIT,
     }
 }
 
-impl MigrationCheck {
+impl MigrationCheckState {
     async fn run_round(
         &mut self,
         cx: &MirrorContext,
         out: &mut ClusterComparison,
     ) -> anyhow::Result<()> {
         cx.refresh_source().await?;
-        let cluster = cx.cluster();
+        let cluster = cx.source_cluster();
         let chosen = cluster.chosen_topics(&cx.options.topics);
-        let online = self.refresh_brokers(cx, out).await?;
-        let pending_of = |broker: &SourceBroker| &self.brokers[&broker.name].0;
+        let online = self.scan_online_brokers(cx, out).await?;
+        let pending_of = |broker: &SourceBroker| &self.scans_by_broker[&broker.name].0;
         let waiting: BTreeMap<_, _> =
             online.iter().map(|(broker, _)| (&*broker.name, pending_of(broker))).collect();
-        let offsets = waiting.iter().map(|(broker, waiting)| (*broker, &waiting.offsets)).collect();
+        let offsets =
+            waiting.iter().map(|(broker, waiting)| (*broker, &waiting.committed_offsets)).collect();
         let consumed = topics_by_group(cx, &cluster, &offsets);
         let groups = &consumed.keys().copied().collect();
         for (broker, link) in &online {
             let waiting = pending_of(broker);
-            BrokerInventory {
+            UncopyableDataInspector {
                 options: &cx.options,
-                chosen: &chosen,
-                groups,
+                mirrored_topics: &chosen,
+                mirrored_groups: groups,
                 broker,
-                link,
+                connection: link,
                 pending: waiting,
             }
             .report(out)
@@ -141,31 +142,34 @@ impl MigrationCheck {
         }
         let mut found = HashMap::new();
         for &topic in &chosen {
-            let compared = self.compared.entry(topic.to_owned()).or_default();
+            let compared = self.comparisons_by_topic.entry(topic.to_owned()).or_default();
             found.insert(
                 topic,
                 topics::check_topic(cx, &cluster, topic, compared, &waiting, out).await?,
             );
-            let delayed = waiting.values().filter_map(|it| it.arrivals.get(topic));
-            let sent = delayed.copied().chain(compared.values().map(|it| it.arrivals)).sum::<u64>();
-            let is_used = is_recently_active(&mut self.activity, false, topic, sent as i64);
+            let delayed = waiting.values().filter_map(|it| it.delayed_arrivals_by_topic.get(topic));
+            let sent = delayed
+                .copied()
+                .chain(compared.values().map(|it| it.arrivals_since_start))
+                .sum::<u64>();
+            let is_used = is_recently_active(&mut self.source_activity, false, topic, sent as i64);
             out.raise_verdict(places::PRODUCERS, PlaceVerdict::LeftBehind, is_used.into());
-            out.add(
+            out.add_finding(
                 LATER_STEPS,
                 "producers",
                 is_used.into(),
                 format!("producers still send to topic {topic} in the source"),
             );
         }
-        let in_target = connected_groups(cx).await?;
+        let in_target = groups_connected_to_target(cx).await?;
         let mut rows = Vec::new();
         for (group, topics) in consumed {
             let sums = waiting
                 .values()
-                .flat_map(|it| it.offsets.sums())
+                .flat_map(|it| it.committed_offsets.offset_sums_by_group_topic())
                 .filter(|(offset_group, ..)| *offset_group == group);
             let mut is_in_source = is_recently_active(
-                &mut self.activity,
+                &mut self.source_activity,
                 true,
                 group,
                 sums.fold(0, |all, (.., sum)| sum.wrapping_add(all)),
@@ -175,11 +179,11 @@ impl MigrationCheck {
             }
             let mut row = GroupComparison {
                 group: group.to_owned(),
-                is_in_source,
-                is_in_target: in_target.contains(group),
+                has_source_consumers: is_in_source,
+                has_target_consumers: in_target.contains(group),
                 ..Default::default()
             };
-            out.add(
+            out.add_finding(
                 LATER_STEPS,
                 "consumers",
                 is_in_source.into(),
@@ -194,7 +198,7 @@ impl MigrationCheck {
                     topic,
                     &found[topic],
                     &offsets,
-                    &mut self.goals,
+                    &mut self.initial_offsets,
                     &mut row,
                     out,
                 )
@@ -203,7 +207,7 @@ impl MigrationCheck {
             rows.push(row);
         }
         // An offline broker may have their offsets, and blocks every step by itself.
-        if online.len() == cx.brokers().len() && cx.vanished_brokers().is_empty() {
+        if online.len() == cx.source_brokers().len() && cx.vanished_brokers().is_empty() {
             report_broadcast_groups(cx, &offsets, &rows, out);
         }
         self.count_uncopied_failures(cx, &cluster, &chosen, &online, &mut rows, out).await?;
@@ -213,13 +217,13 @@ impl MigrationCheck {
             let text = format!(
                 "{count} users of the source and their ACLs are not copied: see `ringmq user key create --from-file`"
             );
-            out.add(NO_STEPS, "users", count, text);
+            out.add_finding(NO_STEPS, "users", count, text);
         }
         Ok(())
     }
 
     /// Reads the pending messages of each source broker. Returns the brokers that respond.
-    async fn refresh_brokers(
+    async fn scan_online_brokers(
         &mut self,
         cx: &MirrorContext,
         out: &mut ClusterComparison,
@@ -233,7 +237,7 @@ impl MigrationCheck {
                 format!("broker {name} of the source is offline. {}", advice(&name)),
             );
         }
-        let brokers = cx.brokers();
+        let brokers = cx.source_brokers();
         let mut online = Vec::new();
         if brokers.is_empty() {
             out.add_unavailable(
@@ -242,7 +246,7 @@ impl MigrationCheck {
             );
         }
         for broker in brokers {
-            if let Err(reason) = &broker.master {
+            if let Err(reason) = &broker.master_address {
                 out.add_unavailable(
                     "offline",
                     format!(
@@ -253,12 +257,12 @@ impl MigrationCheck {
                 );
                 continue;
             }
-            let link = broker.connection(&cx.servers).await?;
-            let (waiting, failures) = self.brokers.entry(broker.name.clone()).or_default();
-            if !waiting.was_read_over(&link) {
+            let link = broker.connection(&cx.source_connections).await?;
+            let (waiting, failures) = self.scans_by_broker.entry(broker.name.clone()).or_default();
+            if !waiting.is_from_connection(&link) {
                 // Another master may have other messages at the same offsets.
-                *failures = FailureScanner::default();
-                self.compared
+                *failures = FailedMessageScanner::default();
+                self.comparisons_by_topic
                     .values_mut()
                     .for_each(|queues| queues.retain(|from, _| *from.broker != broker.name));
             }
@@ -278,29 +282,32 @@ impl MigrationCheck {
         rows: &mut [GroupComparison],
         out: &mut ClusterComparison,
     ) -> anyhow::Result<()> {
-        for uncopied in self.uncopied.values_mut() {
-            *uncopied = UncopiedFailures {
+        for uncopied in self.uncopied_by_group.values_mut() {
+            *uncopied = UncopiedFailedMessages {
                 abandoned: std::mem::take(&mut uncopied.abandoned),
                 used_places: std::mem::take(&mut uncopied.used_places),
-                ..UncopiedFailures::default()
+                ..UncopiedFailedMessages::default()
             };
         }
         for (broker, link) in online {
-            let Some((waiting, failures)) = self.brokers.get_mut(&broker.name) else { continue };
-            let reviving = waiting.reviving_pops(link, broker).await?;
+            let Some((waiting, failures)) = self.scans_by_broker.get_mut(&broker.name) else {
+                continue;
+            };
+            let reviving = waiting.pops_awaiting_revive(link, broker).await?;
             for GroupComparison { group: name, .. } in &*rows {
-                let group = SourceGroup { name, cluster, broker, link };
-                let uncopied = self.uncopied.entry(name.clone()).or_default();
-                uncopied.reviving +=
+                let group = SourceGroup { name, cluster, broker, connection: link };
+                let uncopied = self.uncopied_by_group.entry(name.clone()).or_default();
+                uncopied.pops_being_revived +=
                     reviving.keys().filter(|popped| popped.group == *name).count() as u64;
-                let mut count =
-                    async |failure: FailedMessage| uncopied.count(cx, name, chosen, &failure).await;
+                let mut count = async |failure: FailedMessage| {
+                    uncopied.count_if_uncopied(cx, name, chosen, &failure).await
+                };
                 failures.visit_retries(group, waiting, &mut count).await?;
                 failures.visit_dead_letters(group, &mut count).await?;
             }
         }
         for row in rows {
-            self.uncopied.entry(row.group.clone()).or_default().report(row, out);
+            self.uncopied_by_group.entry(row.group.clone()).or_default().report(row, out);
         }
         Ok(())
     }
@@ -309,12 +316,12 @@ impl MigrationCheck {
 /// Records the activity counter of a topic or group, and returns whether it has changed within
 /// [`QUIET_PERIOD`].
 fn is_recently_active(
-    all: &mut HashMap<(bool, String), (i64, Option<Instant>)>,
+    activity: &mut HashMap<(bool, String), (i64, Option<Instant>)>,
     is_group: bool,
     name: &str,
     counter: i64,
 ) -> bool {
-    let (known, changed) = all.entry((is_group, name.to_owned())).or_insert((counter, None));
+    let (known, changed) = activity.entry((is_group, name.to_owned())).or_insert((counter, None));
     if *known != counter {
         (*known, *changed) = (counter, Some(Instant::now()));
     }
@@ -328,17 +335,20 @@ fn report_broadcast_groups(
     rows: &[GroupComparison],
     out: &mut ClusterComparison,
 ) {
-    let cluster = cx.cluster();
-    let committing: HashSet<&str> =
-        offsets.values().flat_map(|it| it.sums()).map(|(group, ..)| group).collect();
+    let cluster = cx.source_cluster();
+    let committing: HashSet<&str> = offsets
+        .values()
+        .flat_map(|it| it.offset_sums_by_group_topic())
+        .map(|(group, ..)| group)
+        .collect();
     for group in cluster
-        .groups(&cx.options.source.group)
+        .mirrorable_groups(&cx.options.source.group)
         .into_iter()
         .filter(|group| !committing.contains(group))
     {
         // The first heartbeat of any consumer creates the retry topic, which outlasts the connection.
         let was_used = cluster.topic_configs(&retry_topic(group)).next().is_some()
-            || rows.iter().any(|row| row.is_in_source && row.group == group);
+            || rows.iter().any(|row| row.has_source_consumers && row.group == group);
         let text = format!(
             "group {group} has had consumers and has no offsets in the source. If it broadcasts, its offsets are on its hosts and stay there"
         );

@@ -31,7 +31,7 @@ pub(super) const NO_STEPS: &[MigrationStep] = &[];
 #[non_exhaustive]
 pub struct MigrationFinding {
     /// The steps that this finding makes unsafe.
-    pub blocks: &'static [MigrationStep],
+    pub blocked_steps: &'static [MigrationStep],
     /// The category of the finding, as a stable identifier.
     pub kind: &'static str,
     /// The number of messages, queues or groups concerned.
@@ -39,7 +39,7 @@ pub struct MigrationFinding {
     /// What was found, and what to do.
     pub text: String,
     /// The place by whose name the finding can be accepted.
-    pub accept: Option<SourcePlace>,
+    pub waivable_as: Option<SourcePlace>,
 }
 
 /// A topic in both clusters.
@@ -53,9 +53,9 @@ pub struct TopicComparison {
     /// The messages that the source stores.
     pub messages: u64,
     /// Source messages whose copy has the same ID and body.
-    pub equal: u64,
+    pub identical_copies: u64,
     /// Source messages that are not copied yet.
-    pub behind: u64,
+    pub uncopied_messages: u64,
     /// Delayed messages that are pending in the source.
     pub delayed: u64,
     /// Delayed messages that are pending in both clusters.
@@ -71,13 +71,13 @@ pub struct GroupComparison {
     /// The group's name.
     pub group: String,
     /// Whether the group has consumers in the source.
-    pub is_in_source: bool,
+    pub has_source_consumers: bool,
     /// Whether the group has consumers in the target.
-    pub is_in_target: bool,
+    pub has_target_consumers: bool,
     /// Source queues of the topics that the group consumes.
     pub queues: u64,
     /// Source queues whose current offset is translated.
-    pub offsets_current: u64,
+    pub queues_with_synced_offset: u64,
     /// Retries and unacknowledged popped messages that are only in the source.
     pub retries_pending: u64,
     /// Dead letters that are only in the source.
@@ -102,7 +102,7 @@ pub struct ClusterComparison {
 impl ClusterComparison {
     /// Whether no finding blocks a step.
     pub fn is_safe(&self, step: MigrationStep) -> bool {
-        !self.findings.iter().any(|finding| finding.blocks.contains(&step))
+        !self.findings.iter().any(|finding| finding.blocked_steps.contains(&step))
     }
 
     /// What was found in a place, on all brokers.
@@ -111,10 +111,10 @@ impl ClusterComparison {
     }
 
     /// Turns the findings of these places into notes.
-    pub(super) fn accept(&mut self, places: &[SourcePlace]) {
+    pub(super) fn waive_findings(&mut self, places: &[SourcePlace]) {
         for finding in &mut self.findings {
-            if finding.accept.is_some_and(|place| places.contains(&place)) {
-                finding.blocks = NO_STEPS;
+            if finding.waivable_as.is_some_and(|place| places.contains(&place)) {
+                finding.blocked_steps = NO_STEPS;
             }
         }
     }
@@ -131,7 +131,7 @@ impl ClusterComparison {
         SourcePlace::ALL
             .iter()
             .for_each(|place| self.raise_verdict(*place, PlaceVerdict::CannotTell, 1));
-        self.add(ALL_STEPS, kind, 1, text);
+        self.add_finding(ALL_STEPS, kind, 1, text);
     }
 
     /// Reports what the mirror cannot copy.
@@ -157,17 +157,17 @@ impl ClusterComparison {
         self.raise_verdict(place, PlaceVerdict::CannotTell, count);
         if count > 0 {
             self.findings.push(MigrationFinding {
-                blocks: place.blocks,
+                blocked_steps: place.blocks,
                 kind,
                 count,
                 text,
-                accept: Some(place),
+                waivable_as: Some(place),
             });
         }
     }
 
     /// Adds a finding, unless its count is 0.
-    pub(super) fn add(
+    pub(super) fn add_finding(
         &mut self,
         blocks: &'static [MigrationStep],
         kind: &'static str,
@@ -175,7 +175,13 @@ impl ClusterComparison {
         text: String,
     ) {
         if count > 0 {
-            self.findings.push(MigrationFinding { blocks, kind, count, text, accept: None });
+            self.findings.push(MigrationFinding {
+                blocked_steps: blocks,
+                kind,
+                count,
+                text,
+                waivable_as: None,
+            });
         }
     }
 }

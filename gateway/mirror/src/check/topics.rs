@@ -3,11 +3,11 @@
 use super::super::cluster::SourceCluster;
 use super::super::context::MirrorContext;
 use super::super::copies::{self, ReverseReader};
-use super::super::delayed::StandbyTimers;
+use super::super::delayed::DelayedCopyRecallHandles;
 use super::super::ledger::{LedgerKey, QueueMapping};
 use super::super::pending::PendingMessages;
 use super::super::system::TIMER_TOPIC;
-use super::super::topics::{source_message_type, writable_queues};
+use super::super::topics::{source_message_type, topic_ids_by_writable_queue};
 use super::messages::QueueComparison;
 use super::places::{self, PlaceVerdict};
 use super::report::{
@@ -30,51 +30,60 @@ pub(super) struct CheckedTopic {
     /// Its source queues on brokers that respond, and where their copies are.
     pub(super) queues: Vec<(Queue, Option<QueueMapping>)>,
     /// For each source queue, [`QueueComparison::copies_end`].
-    pub(super) copies_ends: BTreeMap<Queue, u64>,
+    pub(super) compared_target_ends: BTreeMap<Queue, u64>,
     /// For each source queue, the source offsets whose copies have expired.
-    pub(super) expired: BTreeMap<Queue, Range<u64>>,
+    pub(super) expired_source_offsets: BTreeMap<Queue, Range<u64>>,
     /// A producer that moves here may send a key to another queue than the one with its copies.
-    pub(super) moves_keys: bool,
+    pub(super) may_remap_keys: bool,
 }
 
-/// Compares a topic. `compared` has the state of its queues, and `waiting` that of the brokers that respond.
+/// Compares a topic. `compared` has the state of its queues, and `pending_by_broker` that of the brokers that respond.
 pub(super) async fn check_topic(
     cx: &MirrorContext,
     cluster: &SourceCluster,
     topic: &str,
     compared: &mut BTreeMap<Queue, QueueComparison>,
-    waiting: &BTreeMap<&str, &PendingMessages>,
+    pending_by_broker: &BTreeMap<&str, &PendingMessages>,
     out: &mut ClusterComparison,
 ) -> anyhow::Result<CheckedTopic> {
     let route = cx.target_route(topic).await?;
     let mut queues = Vec::new();
-    for from in cluster.queues(topic).into_iter().filter(|from| waiting.contains_key(&*from.broker))
+    for from in cluster
+        .queues(topic)
+        .into_iter()
+        .filter(|from| pending_by_broker.contains_key(&*from.broker))
     {
-        let to = route.as_ref().map(|route| cx.assignment(&from, route)).transpose()?.flatten();
+        let to = route
+            .as_ref()
+            .map(|route| cx.current_queue_mapping(&from, route))
+            .transpose()?
+            .flatten();
         compared.entry(from.clone()).or_default();
         queues.push((from, to));
     }
     let assigned: BTreeMap<_, _> = queues.iter().map(|(from, to)| (from, to.as_ref())).collect();
     compared.retain(|from, _| assigned.contains_key(from));
     let comparing = stream::iter(compared.iter_mut())
-        .map(|(from, state)| state.advance(cx, from, assigned[from]));
+        .map(|(from, state)| state.compare_new_messages(cx, from, assigned[from]));
     comparing.buffer_unordered(COMPARE_CONCURRENCY).try_collect::<()>().await?;
 
     let sum = |value: fn(&QueueComparison) -> u64| compared.values().map(value).sum::<u64>();
     let mut row = TopicComparison {
         topic: topic.to_owned(),
         queues: cluster.queues(topic).len() as u64,
-        messages: sum(|it| it.bounds.end.max(it.next).saturating_sub(it.bounds.start)),
-        equal: sum(|it| it.equal),
-        behind: sum(|it| it.bounds.end.saturating_sub(it.next)),
+        messages: sum(|it| {
+            it.source_offsets.end.max(it.next_source_offset).saturating_sub(it.source_offsets.start)
+        }),
+        identical_copies: sum(|it| it.equal_count),
+        uncopied_messages: sum(|it| it.source_offsets.end.saturating_sub(it.next_source_offset)),
         newest_ms: compared.values().filter_map(|it| it.newest_ms).max(),
         ..TopicComparison::default()
     };
     let unreadable =
         cluster.topic_configs(topic).filter(|(_, config)| !config.is_readable()).count() as u64;
-    out.add(ALL_STEPS, "unreadable", unreadable, format!("topic {topic} is not readable on {unreadable} brokers of the source: set its `perm` to 4 or 6"));
+    out.add_finding(ALL_STEPS, "unreadable", unreadable, format!("topic {topic} is not readable on {unreadable} brokers of the source: set its `perm` to 4 or 6"));
     let new = queues.iter().filter(|(_, to)| to.is_none()).count() as u64;
-    out.add(
+    out.add_finding(
         ALL_STEPS,
         "queues",
         new,
@@ -87,50 +96,65 @@ pub(super) async fn check_topic(
         false => String::new(),
     };
     // Under traffic the mirror is always a little behind, which consumers can wait for.
-    let blocks =
-        if sum(|it| it.initial_end.unwrap_or(0).min(it.bounds.end).saturating_sub(it.next)) > 0 {
-            ALL_STEPS
-        } else {
-            LATER_STEPS
-        };
-    out.add(
+    let blocks = if sum(|it| {
+        it.initial_end.unwrap_or(0).min(it.source_offsets.end).saturating_sub(it.next_source_offset)
+    }) > 0
+    {
+        ALL_STEPS
+    } else {
+        LATER_STEPS
+    };
+    out.add_finding(
         blocks,
         "behind",
-        row.behind,
-        format!("{} messages of topic {topic} are not copied yet{purged}", row.behind),
+        row.uncopied_messages,
+        format!("{} messages of topic {topic} are not copied yet{purged}", row.uncopied_messages),
     );
     out.raise_verdict(places::MESSAGES, PlaceVerdict::Copied, row.messages);
     out.raise_verdict(places::MESSAGES, PlaceVerdict::CannotTell, unreadable);
     out.raise_verdict(
         places::MESSAGES,
         PlaceVerdict::LeftBehind,
-        row.behind + sum(|it| it.missing.count + it.different.count),
+        row.uncopied_messages + sum(|it| it.missing.count + it.different.count),
     );
-    let count = sum(|it| it.dispatched);
+    let count = sum(|it| it.light_queue_messages);
     let text = format!(
         "{count} messages of topic {topic} are in light message queues too, which are not copied"
     );
     out.add_left_behind(places::LIGHT_QUEUES, "excluded", count, text);
-    report_hidden_queues(cx, cluster, topic, route.as_ref(), waiting, out).await?;
+    report_hidden_queues(cx, cluster, topic, route.as_ref(), pending_by_broker, out).await?;
     report_losses(topic, &queues, compared, out);
-    report_delayed(cx, waiting, route.is_some(), &mut row, out).await?;
+    report_delayed(cx, pending_by_broker, route.is_some(), &mut row, out).await?;
     out.topics.push(row);
     let is_split = |route: &TopicRoute| {
-        route.brokers.iter().any(|on| on.latest_per_key) && writable_queues(route).len() > 1
+        route.brokers.iter().any(|on| on.latest_per_key)
+            && topic_ids_by_writable_queue(route).len() > 1
     };
     let text = format!(
         "topic {topic} is compacted here, and its keys stay in the queues that the source had. Producers other than \
          RocketMQ's choose other queues, where new values do not replace them. For those, create it with one queue"
     );
-    out.add(NO_STEPS, "compacted_queues", route.as_ref().is_some_and(is_split).into(), text);
+    out.add_finding(
+        NO_STEPS,
+        "compacted_queues",
+        route.as_ref().is_some_and(is_split).into(),
+        text,
+    );
     let is_hashed = source_message_type(cluster, topic).is_ok_and(|kind| kind == MessageType::Fifo)
         || compared.values().any(|it| it.has_sharding_keys);
     let moves_keys =
-        is_hashed || !route.is_some_and(|route| keeps_queue_order(cluster, &route, &queues));
+        is_hashed || !route.is_some_and(|route| preserves_queue_indexes(cluster, &route, &queues));
     let copies_ends = compared.iter().map(|(from, it)| (from.clone(), it.copies_end)).collect();
-    let expired =
-        compared.iter().map(|(from, it)| (from.clone(), it.bounds.start..it.expired_end)).collect();
-    Ok(CheckedTopic { queues, copies_ends, expired, moves_keys })
+    let expired = compared
+        .iter()
+        .map(|(from, it)| (from.clone(), it.source_offsets.start..it.expired_end))
+        .collect();
+    Ok(CheckedTopic {
+        queues,
+        compared_target_ends: copies_ends,
+        expired_source_offsets: expired,
+        may_remap_keys: moves_keys,
+    })
 }
 
 /// Reports messages without a copy in queues that are not readable in the source, as after its
@@ -140,13 +164,13 @@ async fn report_hidden_queues(
     cluster: &SourceCluster,
     topic: &str,
     route: Option<&TopicRoute>,
-    waiting: &BTreeMap<&str, &PendingMessages>,
+    pending_by_broker: &BTreeMap<&str, &PendingMessages>,
     out: &mut ClusterComparison,
 ) -> anyhow::Result<()> {
     for (broker, config) in
-        cluster.topic_configs(topic).filter(|(on, _)| waiting.contains_key(&*on.name))
+        cluster.topic_configs(topic).filter(|(on, _)| pending_by_broker.contains_key(&*on.name))
     {
-        let link = broker.connection(&cx.servers).await?;
+        let link = broker.connection(&cx.source_connections).await?;
         let mut id = config.read_queue_nums;
         let mut count = 0;
         let mut needed = 0;
@@ -156,7 +180,8 @@ async fn report_hidden_queues(
         while id < end {
             let from = Queue::new(topic, &*broker.name, id);
             id += 1;
-            let to = route.map(|route| cx.assignment(&from, route)).transpose()?.flatten();
+            let to =
+                route.map(|route| cx.current_queue_mapping(&from, route)).transpose()?.flatten();
             if link.max_offset(&from).await? == 0 && to.is_none() {
                 continue;
             }
@@ -195,8 +220,8 @@ fn report_losses(
 ) {
     for (from, QueueComparison { missing, different, .. }) in compared {
         let count = missing.count;
-        let first = missing.first;
-        out.add(
+        let first = missing.first_source_offset;
+        out.add_finding(
             ALL_STEPS,
             "missing",
             count,
@@ -205,11 +230,11 @@ fn report_losses(
             ),
         );
         let count = different.count;
-        let first = different.first;
+        let first = different.first_source_offset;
         let text = format!(
             "{count} messages of {from} differ from their copies, from offset {first} on: let the mirror run for a minute. If that does not help, {RECOPY_ADVICE}"
         );
-        out.add(ALL_STEPS, "different", count, text);
+        out.add_finding(ALL_STEPS, "different", count, text);
     }
     let assigned = || queues.iter().filter_map(|(_, to)| to.as_ref());
     let length = |ranges: &[Range<u64>]| ranges.iter().map(|it| it.end - it.start).sum::<u64>();
@@ -229,35 +254,38 @@ fn report_losses(
         ),
         (
             "expired",
-            compared.values().map(|it| it.expired).sum(),
+            compared.values().map(|it| it.expired_copies).sum(),
             "have expired or were purged here",
         ),
-        ("repeated", compared.values().map(|it| it.repeated).sum(), "were copied twice"),
+        ("repeated", compared.values().map(|it| it.duplicate_copies).sum(), "were copied twice"),
     ];
     for (kind, count, what) in all {
-        out.add(NO_STEPS, kind, count, format!("{count} messages of topic {topic} {what}"));
+        out.add_finding(NO_STEPS, kind, count, format!("{count} messages of topic {topic} {what}"));
     }
 }
 
 async fn report_delayed(
     cx: &MirrorContext,
-    waiting: &BTreeMap<&str, &PendingMessages>,
+    pending_by_broker: &BTreeMap<&str, &PendingMessages>,
     is_in_target: bool,
     row: &mut TopicComparison,
     out: &mut ClusterComparison,
 ) -> anyhow::Result<()> {
     let topic = &*row.topic;
-    let held: Vec<_> = waiting
+    let held: Vec<_> = pending_by_broker
         .values()
         .flat_map(|it| &it.delayed)
         .filter(|(due, _)| *due.topic == *topic)
         .collect();
-    let recalled: Vec<_> =
-        waiting.values().flat_map(|it| &it.recalled).filter(|due| *due.topic == *topic).collect();
+    let recalled: Vec<_> = pending_by_broker
+        .values()
+        .flat_map(|it| &it.recalled)
+        .filter(|due| *due.topic == *topic)
+        .collect();
     if held.is_empty() && recalled.is_empty() {
         return Ok(());
     }
-    let standbys = StandbyTimers::default();
+    let standbys = DelayedCopyRecallHandles::default();
     if is_in_target {
         standbys.load(&cx.admin, topic, &[]).await?;
     }
@@ -280,7 +308,7 @@ async fn report_delayed(
         let text = |count: u64| {
             format!("{count} delayed messages of topic {topic} wait only in the source")
         };
-        out.add(STOP_STEP, "delayed", pending, text(pending));
+        out.add_finding(STOP_STEP, "delayed", pending, text(pending));
         let count = all - copied - pending;
         out.add_left_behind(
             place,
@@ -290,13 +318,13 @@ async fn report_delayed(
         );
     }
     let count = recalled.iter().filter(|due| standbys.standby_for(due).is_some()).count() as u64;
-    out.add(STOP_STEP, "recalled", count, format!("{count} delayed messages of topic {topic} were recalled in the source, and still wait here"));
+    out.add_finding(STOP_STEP, "recalled", count, format!("{count} delayed messages of topic {topic} were recalled in the source, and still wait here"));
     Ok(())
 }
 
 /// Whether each writable queue of the source has its copies at the same index in the target's list
 /// of queues.
-fn keeps_queue_order(
+fn preserves_queue_indexes(
     cluster: &SourceCluster,
     route: &TopicRoute,
     queues: &[(Queue, Option<QueueMapping>)],
@@ -307,9 +335,7 @@ fn keeps_queue_order(
         config.is_some_and(|config| from.id < config.write_queue_nums)
     };
     let source_queues = queues.iter().filter(|(from, _)| is_writable(from));
-    source_queues.map(|(from, to)| to.as_ref().map(|to| to.target_queue(from))).eq(writable_queues(
-        route,
-    )
-    .into_keys()
-    .map(Some))
+    source_queues
+        .map(|(from, to)| to.as_ref().map(|to| to.target_queue(from)))
+        .eq(topic_ids_by_writable_queue(route).into_keys().map(Some))
 }

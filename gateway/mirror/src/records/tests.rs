@@ -59,7 +59,7 @@ fn records_are_read_one_after_the_other() {
         let original = next_record(&mut input).unwrap().unwrap();
         assert_eq!((original.queue, original.offset, &*original.topic), (3, 41, topic));
         assert_eq!(
-            (original.flag, &original.body[..], &*original.properties),
+            (original.user_flag, &original.body[..], &*original.properties),
             (5, &b"hello"[..], properties)
         );
         assert_eq!(original.born_host.port(), 10911);
@@ -114,7 +114,7 @@ fn a_stored_batch_is_unpacked_whole_or_is_invalid() {
     assert_eq!(read(&batch, 128)[0].body, batch);
     let to = Queue::new("t", "b", 0);
     for seed in 0..5_000 {
-        let random = ringmq_schema::placement::mix(seed) as usize;
+        let random = ringmq_schema::placement::mix_bits(seed) as usize;
         let mut corrupt = batch.clone();
         corrupt[random % batch.len()] = (random >> 16) as u8;
         for message in read(&corrupt, INNER_BATCH) {

@@ -63,11 +63,15 @@ impl ConnectionRecord {
         serde_json::from_slice(bytes).ok()
     }
 
-    /// Whether a connection with the same user and will, begun at `since_ms`, is this one's client. One that
-    /// began before `alive_ms`, when a crashed gateway was last alive, is another device.
-    pub(super) fn is_continued_at(&self, since_ms: u64, alive_ms: u64) -> bool {
-        let follows_crash = self.due_ms.is_none() && since_ms >= alive_ms;
-        (self.is_handed_over || follows_crash) && Some(since_ms) > self.since_ms
+    /// Whether a connection with the same user and will, begun at `connected_at_ms`, is this one's client. One that
+    /// began before `gateway_last_alive_ms`, when a crashed gateway was last alive, is another device.
+    pub(super) fn is_same_device_reconnect(
+        &self,
+        connected_at_ms: u64,
+        gateway_last_alive_ms: u64,
+    ) -> bool {
+        let follows_crash = self.due_ms.is_none() && connected_at_ms >= gateway_last_alive_ms;
+        (self.is_handed_over || follows_crash) && Some(connected_at_ms) > self.since_ms
     }
 
     /// The gateway that has the connection.
@@ -100,18 +104,25 @@ impl StoredWill {
         publish: PublishPacket,
         delay: u32,
         address: IpAddr,
-        owner: Option<u64>,
+        user_stamp: Option<u64>,
     ) -> StoredWill {
-        let PublishPacket { name, qos, retain, body, properties, .. } = publish;
+        let PublishPacket { mqtt_topic: name, qos, retain, body, properties, .. } = publish;
         let body = STANDARD.encode(body);
         let address = Some(address);
-        StoredWill { name, qos, retain, body, properties, delay, address, owner }
+        StoredWill { name, qos, retain, body, properties, delay, address, owner: user_stamp }
     }
 
     pub(super) fn into_publish(self) -> PublishPacket {
         let StoredWill { name, qos, retain, body, properties, .. } = self;
         let body = STANDARD.decode(body).unwrap_or_default().into();
-        PublishPacket { name, qos, retain, body, properties, ..PublishPacket::default() }
+        PublishPacket {
+            mqtt_topic: name,
+            qos,
+            retain,
+            body,
+            properties,
+            ..PublishPacket::default()
+        }
     }
 }
 
@@ -133,49 +144,49 @@ pub(super) struct ClaimView {
     /// The offset of the connection's first record, once that was read.
     pub(super) claim_offset: Option<u64>,
     /// The client is admitted, and its first record is not written yet.
-    pub(super) is_deferred: bool,
-    /// This and `since_ms` are as in the connection's [`ConnectionRecord`].
-    pub(super) is_late: bool,
-    pub(super) since_ms: Option<u64>,
+    pub(super) is_first_write_deferred: bool,
+    /// This and `connected_at_ms` are as in the connection's [`ConnectionRecord`].
+    pub(super) is_admitted_before_write: bool,
+    pub(super) connected_at_ms: Option<u64>,
     /// The last record of the earlier connection. `None`: that has left nothing to do.
-    pub(super) earlier: Option<ConnectionRecord>,
+    pub(super) previous_connection: Option<ConnectionRecord>,
     /// A late record of an earlier connection has overwritten this connection's record.
     pub(super) is_overwritten: bool,
     /// A newer connection at this gateway has the id, so the table has nothing more to tell.
     pub(super) is_replaced_here: bool,
     /// The will is published, or not needed.
-    pub(super) is_finished: bool,
+    pub(super) is_will_settled: bool,
 }
 
 impl ClaimView {
-    /// Applies the next record of the key. `own`: the holder of this connection.
+    /// Applies the next record of the key. `own_connection_id`: the holder of this connection.
     pub(super) fn apply_record(
         &mut self,
-        own: &str,
+        own_connection_id: &str,
         offset: u64,
         record: Option<ConnectionRecord>,
     ) {
         let is_newer =
             |entry: &ConnectionRecord| entry.claimed.is_none() || entry.claimed > self.claim_offset;
-        let times = record.as_ref().and_then(|entry| entry.since_ms.zip(self.since_ms));
+        let times = record.as_ref().and_then(|entry| entry.since_ms.zip(self.connected_at_ms));
         let connected = times.map(|(other_ms, own_ms)| other_ms.cmp(&own_ms));
         match record {
-            Some(entry) if entry.holder == own => {
+            Some(entry) if entry.holder == own_connection_id => {
                 self.claim_offset.get_or_insert(offset);
                 self.is_overwritten = false;
             }
             Some(ConnectionRecord { due_ms: None, claimed: None, is_late: false, .. })
-                if self.is_deferred =>
+                if self.is_first_write_deferred =>
             {
                 self.status = ClaimStatus::Replaced;
             }
             Some(ConnectionRecord { due_ms: None, settled: None, .. })
-                if self.is_late && connected == Some(Greater) =>
+                if self.is_admitted_before_write && connected == Some(Greater) =>
             {
                 self.status = ClaimStatus::Replaced;
             }
-            record if self.claim_offset.is_none() => self.earlier = record,
-            Some(entry) if entry.settled.as_deref() == Some(own) => {
+            record if self.claim_offset.is_none() => self.previous_connection = record,
+            Some(entry) if entry.settled.as_deref() == Some(own_connection_id) => {
                 self.status = ClaimStatus::WillResolved
             }
             Some(entry)
@@ -185,14 +196,14 @@ impl ClaimView {
             {
                 self.status = self.status.max(ClaimStatus::Replaced);
             }
-            record => (self.earlier, self.is_overwritten) = (record, true),
+            record => (self.previous_connection, self.is_overwritten) = (record, true),
         }
     }
 
     /// Whether an earlier connection has not recorded yet what becomes of its will.
     pub(super) fn awaits_earlier_will(&self) -> bool {
         let is_open = |entry: &ConnectionRecord| entry.will.is_some() && entry.due_ms.is_none();
-        self.earlier.as_ref().is_some_and(is_open)
+        self.previous_connection.as_ref().is_some_and(is_open)
     }
 }
 
@@ -243,7 +254,7 @@ mod tests {
     #[test]
     fn a_connection_without_a_record_yields_only_to_a_newer_one() {
         for (is_late, status) in [(true, ClaimStatus::Held), (false, ClaimStatus::Replaced)] {
-            let mut view = ClaimView { is_deferred: true, ..ClaimView::default() };
+            let mut view = ClaimView { is_first_write_deferred: true, ..ClaimView::default() };
             view.apply_record(
                 "b/1",
                 0,
@@ -265,7 +276,11 @@ mod tests {
         for log in [[&older, &newer], [&newer, &older]] {
             let statuses = [&older, &newer].map(|own| {
                 let since_ms = own.since_ms;
-                let mut view = ClaimView { is_late: true, since_ms, ..ClaimView::default() };
+                let mut view = ClaimView {
+                    is_admitted_before_write: true,
+                    connected_at_ms: since_ms,
+                    ..ClaimView::default()
+                };
                 (0..)
                     .zip(log)
                     .for_each(|(at, read)| view.apply_record(&own.holder, at, Some(read.clone())));
@@ -278,9 +293,9 @@ mod tests {
     #[test]
     fn only_a_connection_after_the_crash_continues_an_open_one() {
         let open = ConnectionRecord { since_ms: Some(10), ..ConnectionRecord::default() };
-        assert!(open.is_continued_at(30, 20));
-        assert!(!open.is_continued_at(15, 20) && !open.is_continued_at(9, 5));
-        assert!(!ConnectionRecord { due_ms: Some(50), ..open }.is_continued_at(30, 20));
+        assert!(open.is_same_device_reconnect(30, 20));
+        assert!(!open.is_same_device_reconnect(15, 20) && !open.is_same_device_reconnect(9, 5));
+        assert!(!ConnectionRecord { due_ms: Some(50), ..open }.is_same_device_reconnect(30, 20));
     }
 
     #[test]
@@ -290,7 +305,7 @@ mod tests {
         let name = "gone/7".to_owned();
         let body = Bytes::from_static(&[0, 159, 146]);
         let sent = PublishPacket {
-            name,
+            mqtt_topic: name,
             qos: 2,
             retain: true,
             body,

@@ -47,8 +47,8 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// theirs.
 pub(crate) struct ClientIdRegistry {
     /// Tells this incarnation of the gateway apart from all others.
-    gateway: String,
-    next_number: AtomicU64,
+    gateway_incarnation: String,
+    next_connection_number: AtomicU64,
     table: OnceLock<Arc<CompactedTable>>,
     /// Notified when a client needs the table.
     table_needed: Notify,
@@ -61,7 +61,7 @@ pub(crate) struct ClientIdRegistry {
 /// One connection's claim to a client id. It lasts until the will is published or not needed.
 pub(crate) struct ClientIdClaim {
     key: Arc<str>,
-    holder: String,
+    connection_id: String,
     mailbox: Weak<ClientMailbox>,
     state: Mutex<ClaimState>,
     changed: Notify,
@@ -71,33 +71,33 @@ pub(crate) struct ClientIdClaim {
 struct ClaimState {
     view: ClaimView,
     /// The record that the table should have. `None`: the key should be deleted.
-    record: Option<ConnectionRecord>,
+    desired_record: Option<ConnectionRecord>,
     /// `record` still has to be written to the table.
     is_dirty: bool,
     /// The connection at this gateway that this one has replaced.
-    replaced: Weak<ClientIdClaim>,
+    replaced_local_claim: Weak<ClientIdClaim>,
     /// Until the client is admitted: the record of its previous connection, or an empty one.
-    displaced: Option<Box<ConnectionRecord>>,
+    displaced_record: Option<Box<ConnectionRecord>>,
 }
 
 impl ClaimState {
     /// Records whose will the claim cancels, unless the client is admitted already.
     fn set_displaced(&mut self, entry: Option<ConnectionRecord>) {
-        if let Some(displaced) = &mut self.displaced {
+        if let Some(displaced) = &mut self.displaced_record {
             **displaced = entry.unwrap_or_default();
         }
     }
 
     /// Records that the client is admitted before its record is written.
-    fn mark_late(&mut self) {
-        self.view.is_late = true;
-        self.record.iter_mut().for_each(|record| record.is_late = true);
+    fn mark_admitted_before_write(&mut self) {
+        self.view.is_admitted_before_write = true;
+        self.desired_record.iter_mut().for_each(|record| record.is_late = true);
     }
 }
 
 /// Whether the client of a record may be publishing already. If it waits after all, it publishes the
 /// earlier will itself.
-fn may_be_admitted(record: &ConnectionRecord) -> bool {
+fn may_already_be_admitted(record: &ConnectionRecord) -> bool {
     let age_ms = record.since_ms.map_or(0, |since_ms| now_ms().saturating_sub(since_ms));
     record.is_late || Duration::from_millis(age_ms) >= CLAIM_TIMEOUT
 }
@@ -106,8 +106,8 @@ impl ClientIdRegistry {
     pub(crate) fn new(gateway: String) -> ClientIdRegistry {
         let (next_number, table, table_needed, claims) = Default::default();
         ClientIdRegistry {
-            gateway,
-            next_number,
+            gateway_incarnation: gateway,
+            next_connection_number: next_number,
             table,
             table_needed,
             table_available: Sender::new(None),
@@ -120,9 +120,9 @@ impl ClientIdRegistry {
     }
 
     /// Whether the gateway can stop without others publishing wills of clients that are not lost.
-    pub(crate) fn are_handed_over(&self) -> bool {
+    pub(crate) fn are_all_wills_handed_over(&self) -> bool {
         let is_recorded_as_ended = |presence: &Arc<ClientIdClaim>| {
-            let ClaimState { record, is_dirty, .. } = &*presence.state();
+            let ClaimState { desired_record: record, is_dirty, .. } = &*presence.state();
             !is_dirty && record.as_ref().is_some_and(|entry| entry.due_ms.is_some())
         };
         self.lock_claims().values().all(is_recorded_as_ended)
@@ -134,15 +134,16 @@ impl ClientIdRegistry {
         identity: &AuthenticatedClient,
         mailbox: &Arc<ClientMailbox>,
         will: Option<(PublishPacket, u32)>,
-        owner: Option<u64>,
+        user_stamp: Option<u64>,
     ) -> Arc<ClientIdClaim> {
-        let will = will
-            .map(|(will, delay)| Box::new(StoredWill::new(will, delay, identity.address, owner)));
+        let will = will.map(|(will, delay)| {
+            Box::new(StoredWill::new(will, delay, identity.address, user_stamp))
+        });
         let key = entry::client_key(&identity.user, mailbox.client_id()).into();
         let record =
             ConnectionRecord { will, since_ms: Some(now_ms()), ..ConnectionRecord::default() };
         let presence = self.new_claim(key, Arc::downgrade(mailbox), record);
-        presence.state().displaced = Some(Box::default());
+        presence.state().displaced_record = Some(Box::default());
         if let Some(earlier) =
             self.lock_claims().insert(Arc::clone(&presence.key), Arc::clone(&presence))
         {
@@ -152,11 +153,11 @@ impl ClientIdRegistry {
             });
             let previous = {
                 let state = earlier.state();
-                state.displaced.as_deref().or(state.record.as_ref()).cloned()
+                state.displaced_record.as_deref().or(state.desired_record.as_ref()).cloned()
             };
             let mut state = presence.state();
             state.set_displaced(previous);
-            state.replaced = Arc::downgrade(&earlier);
+            state.replaced_local_claim = Arc::downgrade(&earlier);
         }
         presence
     }
@@ -167,12 +168,26 @@ impl ClientIdRegistry {
         mailbox: Weak<ClientMailbox>,
         record: ConnectionRecord,
     ) -> Arc<ClientIdClaim> {
-        let holder = format!("{}/{}", self.gateway, self.next_number.fetch_add(1, Relaxed));
-        let view = ClaimView { since_ms: record.since_ms, ..ClaimView::default() };
+        let holder = format!(
+            "{}/{}",
+            self.gateway_incarnation,
+            self.next_connection_number.fetch_add(1, Relaxed)
+        );
+        let view = ClaimView { connected_at_ms: record.since_ms, ..ClaimView::default() };
         let record = Some(ConnectionRecord { holder: holder.clone(), ..record });
-        let state =
-            Mutex::new(ClaimState { view, record, is_dirty: true, ..ClaimState::default() });
-        Arc::new(ClientIdClaim { key, holder, mailbox, state, changed: Notify::new() })
+        let state = Mutex::new(ClaimState {
+            view,
+            desired_record: record,
+            is_dirty: true,
+            ..ClaimState::default()
+        });
+        Arc::new(ClientIdClaim {
+            key,
+            connection_id: holder,
+            mailbox,
+            state,
+            changed: Notify::new(),
+        })
     }
 
     /// Handles a record read from the table. `before`: the one that it replaces.
@@ -183,8 +198,9 @@ impl ClientIdRegistry {
         before: Option<&Bytes>,
         value: Option<&Bytes>,
     ) {
-        let Some(presence) = mqtt.presences.lock_claims().get(key).cloned() else { return };
-        let is_local = |entry: &ConnectionRecord| entry.gateway() == mqtt.presences.gateway;
+        let Some(presence) = mqtt.client_ids.lock_claims().get(key).cloned() else { return };
+        let is_local =
+            |entry: &ConnectionRecord| entry.gateway() == mqtt.client_ids.gateway_incarnation;
         // The claim may be that of an earlier attempt of the client.
         if let Some(before) = before.and_then(ConnectionRecord::decode).filter(|it| !is_local(it))
             && value
@@ -195,12 +211,12 @@ impl ClientIdRegistry {
         }
         let is_hidden = presence.update(|view| {
             if view.claim_offset.is_none() {
-                view.earlier = before.and_then(ConnectionRecord::decode);
+                view.previous_connection = before.and_then(ConnectionRecord::decode);
             }
             let was_held = view.status == ClaimStatus::Held;
             let record = value.and_then(ConnectionRecord::decode);
-            let is_admitted = record.as_ref().is_some_and(may_be_admitted);
-            view.apply_record(&presence.holder, offset, record);
+            let is_admitted = record.as_ref().is_some_and(may_already_be_admitted);
+            view.apply_record(&presence.connection_id, offset, record);
             if was_held && view.status == ClaimStatus::Replaced && is_admitted {
                 view.status = ClaimStatus::WillResolved;
             }
@@ -210,7 +226,7 @@ impl ClientIdRegistry {
             presence.state().is_dirty = true;
             // Not at once for a pending will: two such records would overwrite each other in a
             // tight loop.
-            if presence.is_open() {
+            if presence.is_recorded_as_connected() {
                 presence.spawn_write(mqtt);
             }
         }
@@ -218,11 +234,11 @@ impl ClientIdRegistry {
 
     /// Writes the record of a connection. If that fails, `watch.rs` tries it again.
     async fn write_record(&self, presence: &Arc<ClientIdClaim>) {
-        if presence.is_open() && presence.status() != ClaimStatus::Held {
+        if presence.is_recorded_as_connected() && presence.status() != ClaimStatus::Held {
             // The record would end the newer connection.
             return;
         }
-        let value = |presence: &ClientIdClaim| presence.state().record.clone();
+        let value = |presence: &ClientIdClaim| presence.state().desired_record.clone();
         let mut written = value(presence);
         let mut is_durable = false;
         if let Some(table) = self.table.get() {
@@ -242,7 +258,7 @@ impl ClientIdRegistry {
         }
         let mut state = presence.state();
         state.is_dirty |= !is_durable;
-        let is_over = state.record.is_none() && (is_durable || self.table.get().is_none());
+        let is_over = state.desired_record.is_none() && (is_durable || self.table.get().is_none());
         drop(state);
         if is_over {
             self.remove_claim(presence);
@@ -251,7 +267,7 @@ impl ClientIdRegistry {
 
     /// Reads what other gateways have written, unless the client has a newer connection here. A
     /// gateway that was frozen learns that others have published the will.
-    async fn catch_up(&self, presence: &ClientIdClaim, heartbeat_interval: Duration) {
+    async fn catch_up_with_table(&self, presence: &ClientIdClaim, heartbeat_interval: Duration) {
         let Some(table) = self.table.get() else { return };
         let refresh = || async {
             while table.refresh().await.is_err() {
@@ -290,7 +306,7 @@ impl ClientIdRegistry {
     }
 
     fn remove_claim(&self, presence: &Arc<ClientIdClaim>) {
-        presence.update(|view| view.is_finished = true);
+        presence.update(|view| view.is_will_settled = true);
         let mut held = self.lock_claims();
         if held.get(&presence.key).is_some_and(|current| Arc::ptr_eq(current, presence)) {
             held.remove(&presence.key);
@@ -312,8 +328,8 @@ impl ClientIdClaim {
     }
 
     /// Whether the claim's record says that the client is connected.
-    fn is_open(&self) -> bool {
-        self.state().record.as_ref().is_some_and(|record| record.due_ms.is_none())
+    fn is_recorded_as_connected(&self) -> bool {
+        self.state().desired_record.as_ref().is_some_and(|record| record.due_ms.is_none())
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut ClaimView) -> T) -> T {
@@ -345,29 +361,29 @@ impl ClientIdClaim {
     /// `is_clean`: the session of that one ends, so its will waits no longer.
     pub(crate) async fn claim(self: &Arc<Self>, mqtt: &Arc<MqttGateway>, is_clean: bool) {
         self.announce(mqtt, is_clean).await;
-        let replaced = std::mem::take(&mut self.state().replaced).upgrade();
+        let replaced = std::mem::take(&mut self.state().replaced_local_claim).upgrade();
         if let Some(replaced) = replaced.filter(|replaced| replaced.has_will()) {
-            replaced.wait_until(CLAIM_TIMEOUT, |view| view.is_finished).await;
+            replaced.wait_until(CLAIM_TIMEOUT, |view| view.is_will_settled).await;
             replaced.update(|view| view.status = ClaimStatus::WillResolved);
         }
     }
 
     fn has_will(&self) -> bool {
-        self.state().record.as_ref().is_some_and(|record| record.will.is_some())
+        self.state().desired_record.as_ref().is_some_and(|record| record.will.is_some())
     }
 
     /// The part of a claim that goes through the table.
     async fn announce(self: &Arc<Self>, mqtt: &Arc<MqttGateway>, is_clean: bool) {
-        let registry = &mqtt.presences;
+        let registry = &mqtt.client_ids;
         registry.table_needed.notify_one();
         let mut available = registry.table_available.subscribe();
         let _ = timeout(CLAIM_TIMEOUT, async { available.wait_for(Option::is_some).await.is_ok() })
             .await;
         if !registry.is_table_available() {
-            return self.state().mark_late();
+            return self.state().mark_admitted_before_write();
         }
         if !self.has_will() && registry.has_no_record(&self.key).await {
-            return self.defer_record(mqtt);
+            return self.defer_first_record_write(mqtt);
         }
         self.spawn_write(mqtt);
         if !self.wait_until(CLAIM_TIMEOUT, |view| view.claim_offset.is_some()).await {
@@ -377,8 +393,8 @@ impl ClientIdClaim {
             !view.awaits_earlier_will() || view.status != ClaimStatus::Held
         })
         .await;
-        let Some(earlier) = self.state().view.earlier.take() else { return };
-        let is_local = earlier.gateway() == registry.gateway;
+        let Some(earlier) = self.state().view.previous_connection.take() else { return };
+        let is_local = earlier.gateway() == registry.gateway_incarnation;
         let ConnectionRecord { holder, will: Some(will), due_ms, is_handed_over: false, .. } =
             earlier
         else {
@@ -389,7 +405,7 @@ impl ClientIdClaim {
                 // The earlier connection is only slow, and publishes its will itself.
                 return;
             }
-            if let Some(record) = &mut self.state().record {
+            if let Some(record) = &mut self.state().desired_record {
                 record.settled = Some(holder);
             }
             self.spawn_write(mqtt);
@@ -403,15 +419,15 @@ impl ClientIdClaim {
 
     /// Writes the first record only if the client stays. Many send one message with a random id, and
     /// brokers would remember each id for a day.
-    fn defer_record(self: &Arc<Self>, mqtt: &Arc<MqttGateway>) {
+    fn defer_first_record_write(self: &Arc<Self>, mqtt: &Arc<MqttGateway>) {
         let mut state = self.state();
-        (state.view.is_deferred, state.is_dirty) = (true, false);
-        state.mark_late();
+        (state.view.is_first_write_deferred, state.is_dirty) = (true, false);
+        state.mark_admitted_before_write();
         let mqtt = Arc::clone(mqtt);
         let presence = Arc::clone(self);
         tokio::spawn(async move {
             tokio::time::sleep(RECORD_DEFERRAL).await;
-            if std::mem::take(&mut presence.state().view.is_deferred) {
+            if std::mem::take(&mut presence.state().view.is_first_write_deferred) {
                 presence.spawn_write(&mqtt);
             }
         });
@@ -420,34 +436,34 @@ impl ClientIdClaim {
     fn spawn_write(self: &Arc<Self>, mqtt: &Arc<MqttGateway>) {
         let mqtt = Arc::clone(mqtt);
         let presence = Arc::clone(self);
-        tokio::spawn(async move { mqtt.presences.write_record(&presence).await });
+        tokio::spawn(async move { mqtt.client_ids.write_record(&presence).await });
     }
 
     /// The client is admitted, so the will of its previous connection is cancelled.
     pub(crate) fn mark_admitted(&self) {
-        self.state().displaced = None;
+        self.state().displaced_record = None;
     }
 
     /// Withdraws the claim of a client that was rejected, or gave up. The will of its previous
     /// connection is due after all.
     pub(crate) async fn withdraw(self: Arc<Self>, mqtt: Arc<MqttGateway>) {
-        let registry = &mqtt.presences;
+        let registry = &mqtt.client_ids;
         let was_deferred = {
             let mut state = self.state();
             state.is_dirty = false;
-            state.mark_late();
-            state.record.iter_mut().for_each(|record| record.will = None);
-            std::mem::take(&mut state.view.is_deferred)
+            state.mark_admitted_before_write();
+            state.desired_record.iter_mut().for_each(|record| record.will = None);
+            std::mem::take(&mut state.view.is_first_write_deferred)
         };
         if !was_deferred {
             // A claim that is still in flight cancels a will at another gateway.
-            registry.catch_up(&self, mqtt.config.mqtt_checkpoint_interval).await;
+            registry.catch_up_with_table(&self, mqtt.config.mqtt_checkpoint_interval).await;
             self.wait_until(CLAIM_TIMEOUT, |view| {
                 view.claim_offset.is_some() || view.status != ClaimStatus::Held
             })
             .await;
         }
-        if self.inherit_displaced() {
+        if self.inherit_displaced_will() {
             registry.write_record(&self).await;
             self.publish_will_when_due(&mqtt).await;
         } else if was_deferred || self.status() == ClaimStatus::WillResolved {
@@ -458,8 +474,9 @@ impl ClientIdClaim {
     }
 
     /// Puts the displaced will into the record. Returns whether there is one, and the client is not back.
-    fn inherit_displaced(&self) -> bool {
-        let ClaimState { displaced, record, view, .. } = &mut *self.state();
+    fn inherit_displaced_will(&self) -> bool {
+        let ClaimState { displaced_record: displaced, desired_record: record, view, .. } =
+            &mut *self.state();
         let displaced = displaced.take_if(|_| view.status == ClaimStatus::Held).map(|entry| *entry);
         let (Some(ConnectionRecord { will: Some(will), due_ms, .. }), Some(record)) =
             (displaced, record)
@@ -473,36 +490,44 @@ impl ClientIdClaim {
 
     /// Hands the will over at shutdown. Another gateway publishes it when it misses the heartbeats,
     /// unless the client is back.
-    pub(crate) async fn hand_over(self: Arc<Self>, mqtt: Arc<MqttGateway>, delay: u32) {
+    pub(crate) async fn hand_over_will_at_shutdown(
+        self: Arc<Self>,
+        mqtt: Arc<MqttGateway>,
+        will_delay_s: u32,
+    ) {
         if self.status() != ClaimStatus::Held {
             return self.release(mqtt, None).await;
         }
-        if let Some(record) = &mut self.state().record {
-            record.due_ms = Some(now_ms() + u64::from(delay) * 1_000);
+        if let Some(record) = &mut self.state().desired_record {
+            record.due_ms = Some(now_ms() + u64::from(will_delay_s) * 1_000);
             record.is_handed_over = true;
         }
-        mqtt.presences.write_record(&self).await;
+        mqtt.client_ids.write_record(&self).await;
     }
 
-    /// Releases the claim of a connection that has ended. `delay`: seconds until its will is
+    /// Releases the claim of a connection that has ended. `will_delay_s`: seconds until its will is
     /// published; `None`: it is not.
-    pub(crate) async fn release(self: Arc<Self>, mqtt: Arc<MqttGateway>, delay: Option<u32>) {
-        let registry = &mqtt.presences;
-        if std::mem::take(&mut self.state().view.is_deferred) {
+    pub(crate) async fn release(
+        self: Arc<Self>,
+        mqtt: Arc<MqttGateway>,
+        will_delay_s: Option<u32>,
+    ) {
+        let registry = &mqtt.client_ids;
+        if std::mem::take(&mut self.state().view.is_first_write_deferred) {
             return registry.remove_claim(&self);
         }
-        let will = self.state().record.as_ref().and_then(|record| record.will.clone());
-        if delay.is_some() {
-            registry.catch_up(&self, mqtt.config.mqtt_checkpoint_interval).await;
+        let will = self.state().desired_record.as_ref().and_then(|record| record.will.clone());
+        if will_delay_s.is_some() {
+            registry.catch_up_with_table(&self, mqtt.config.mqtt_checkpoint_interval).await;
         }
-        match (self.status(), will, delay) {
+        match (self.status(), will, will_delay_s) {
             (ClaimStatus::WillResolved, ..) | (ClaimStatus::Replaced, None, _) => {
                 return registry.remove_claim(&self);
             }
             (_, Some(will), Some(0)) => self.publish_will(&mqtt, *will, true).await,
-            (_, Some(_), Some(delay)) => {
-                let due_ms = now_ms() + u64::from(delay) * 1_000;
-                if let Some(record) = &mut self.state().record {
+            (_, Some(_), Some(will_delay_s)) => {
+                let due_ms = now_ms() + u64::from(will_delay_s) * 1_000;
+                if let Some(record) = &mut self.state().desired_record {
                     record.due_ms = Some(due_ms);
                 }
                 registry.write_record(&self).await;
@@ -515,15 +540,16 @@ impl ClientIdClaim {
 
     /// Publishes the will when it is due, unless the client returns before.
     async fn publish_will_when_due(self: &Arc<Self>, mqtt: &MqttGateway) {
-        let Some(ConnectionRecord { will, due_ms, .. }) = self.state().record.clone() else {
+        let Some(ConnectionRecord { will, due_ms, .. }) = self.state().desired_record.clone()
+        else {
             return;
         };
         let remaining = Duration::from_millis(due_ms.unwrap_or(0).saturating_sub(now_ms()));
         if !self.wait_until(remaining, |view| view.status != ClaimStatus::Held).await {
-            mqtt.presences.catch_up(self, mqtt.config.mqtt_checkpoint_interval).await;
+            mqtt.client_ids.catch_up_with_table(self, mqtt.config.mqtt_checkpoint_interval).await;
         }
         if self.status() != ClaimStatus::Held {
-            return mqtt.presences.remove_claim(self);
+            return mqtt.client_ids.remove_claim(self);
         }
         if let Some(will) = will {
             self.publish_will(mqtt, *will, true).await;
@@ -532,9 +558,9 @@ impl ClientIdClaim {
     }
 
     async fn delete_record(self: &Arc<Self>, mqtt: &MqttGateway) {
-        self.state().record = None;
-        self.update(|view| view.is_finished = true);
-        mqtt.presences.write_record(self).await;
+        self.state().desired_record = None;
+        self.update(|view| view.is_will_settled = true);
+        mqtt.client_ids.write_record(self).await;
     }
 
     /// Publishes a will of this client, with the permissions of its user. `is_gone`: the client is

@@ -33,12 +33,12 @@ const PAGE_SIZE: usize = 1_000;
 const CLOCK_SKEW_MS: u64 = 500;
 
 /// The failure detector's state for another gateway.
-struct PeerLiveness {
-    heartbeat: RecordPosition,
+struct PeerGatewayLiveness {
+    last_heartbeat: RecordPosition,
     /// The last suspicion record of a third gateway, and for how many rounds it was the last one.
     foreign_suspicion: Option<(RecordPosition, u32)>,
     /// Consecutive suspicion records written by this gateway.
-    suspicions: u32,
+    consecutive_suspicions: u32,
 }
 
 /// Opens the table, writes the heartbeats of this gateway, and watches those of the others.
@@ -53,14 +53,15 @@ pub(crate) async fn watch_gateways(mqtt: Arc<MqttGateway>) {
         }
     };
     let renewing = async {
-        let mut renewals = table.watch_replacements();
+        let mut renewals = table.watch_topic_replacements();
         while renewals.changed().await.is_ok() {
             // The next heartbeat writes the connections' records into the new topic.
-            let claims: Vec<_> = mqtt.presences.lock_claims().values().cloned().collect();
+            let claims: Vec<_> = mqtt.client_ids.lock_claims().values().cloned().collect();
             for presence in claims {
                 let mut state = presence.state();
-                (state.view.claim_offset, state.is_dirty) = (None, !state.view.is_deferred);
-                state.mark_late();
+                (state.view.claim_offset, state.is_dirty) =
+                    (None, !state.view.is_first_write_deferred);
+                state.mark_admitted_before_write();
             }
         }
     };
@@ -68,7 +69,7 @@ pub(crate) async fn watch_gateways(mqtt: Arc<MqttGateway>) {
 }
 
 async fn open_table(mqtt: &Arc<MqttGateway>, interval: Duration) -> Arc<CompactedTable> {
-    let registry = &mqtt.presences;
+    let registry = &mqtt.client_ids;
     // The first client creates the table, perhaps at another gateway.
     let exists = async {
         while mqtt.admin.route(GATEWAY_TOPIC).await.is_err() {
@@ -100,8 +101,8 @@ async fn open_table(mqtt: &Arc<MqttGateway>, interval: Duration) -> Arc<Compacte
 }
 
 async fn send_heartbeats(mqtt: &Arc<MqttGateway>, table: &Arc<CompactedTable>, interval: Duration) {
-    let registry = &mqtt.presences;
-    let key = format!("{HEARTBEAT_PREFIX}{}", registry.gateway);
+    let registry = &mqtt.client_ids;
+    let key = format!("{HEARTBEAT_PREFIX}{}", registry.gateway_incarnation);
     loop {
         let written = timeout(CLAIM_TIMEOUT, table.put(&key, now_ms().to_string())).await;
         registry.table_available.send_replace(Some(matches!(written, Ok(Ok(_)))));
@@ -112,7 +113,7 @@ async fn send_heartbeats(mqtt: &Arc<MqttGateway>, table: &Arc<CompactedTable>, i
                 let state = presence.state();
                 if state.view.status == ClaimStatus::Held {
                     presence.spawn_write(mqtt);
-                } else if state.record.is_none() {
+                } else if state.desired_record.is_none() {
                     drop(state);
                     registry.remove_claim(&presence);
                 }
@@ -126,19 +127,23 @@ async fn send_heartbeats(mqtt: &Arc<MqttGateway>, table: &Arc<CompactedTable>, i
 async fn check_heartbeats(
     mqtt: &Arc<MqttGateway>,
     table: &Arc<CompactedTable>,
-    seen: &mut HashMap<Arc<str>, PeerLiveness>,
+    seen: &mut HashMap<Arc<str>, PeerGatewayLiveness>,
 ) {
-    let own = &mqtt.presences.gateway;
+    let own = &mqtt.client_ids.gateway_incarnation;
     let (heartbeats, _) = table
         .page(HEARTBEAT_PREFIX, None, usize::MAX, |key| key[HEARTBEAT_PREFIX.len()..] != **own);
     let mut before = std::mem::take(seen);
     let mut suspects = Vec::new();
     for TableRow { key, position, .. } in heartbeats {
-        match before.remove(&key).filter(|known| known.heartbeat == position) {
+        match before.remove(&key).filter(|known| known.last_heartbeat == position) {
             Some(known) => suspects.push(suspect_gateway(mqtt, table, key, known)),
             None => drop(seen.insert(
                 key,
-                PeerLiveness { heartbeat: position, foreign_suspicion: None, suspicions: 0 },
+                PeerGatewayLiveness {
+                    last_heartbeat: position,
+                    foreign_suspicion: None,
+                    consecutive_suspicions: 0,
+                },
             )),
         }
     }
@@ -151,9 +156,9 @@ async fn suspect_gateway(
     mqtt: &Arc<MqttGateway>,
     table: &Arc<CompactedTable>,
     key: Arc<str>,
-    mut seen: PeerLiveness,
-) -> (Arc<str>, PeerLiveness) {
-    let own = &mqtt.presences.gateway;
+    mut seen: PeerGatewayLiveness,
+) -> (Arc<str>, PeerGatewayLiveness) {
+    let own = &mqtt.client_ids.gateway_incarnation;
     let other = &key[HEARTBEAT_PREFIX.len()..];
     let suspicion = format!("{SUSPICION_PREFIX}{other}");
     if let Some(TableRow { position, .. }) =
@@ -161,16 +166,17 @@ async fn suspect_gateway(
     {
         let earlier = seen.foreign_suspicion.take().filter(|(earlier, _)| *earlier == position);
         let rounds = earlier.map_or(0, |(_, rounds)| rounds + 1);
-        (seen.foreign_suspicion, seen.suspicions) = (Some((position, rounds)), 0);
+        (seen.foreign_suspicion, seen.consecutive_suspicions) = (Some((position, rounds)), 0);
         if rounds < SUSPICIONS_MAX {
             return (key, seen);
         }
     }
     let written = timeout(CLAIM_TIMEOUT, table.put_colocated(&key, &suspicion, own.clone())).await;
-    let is_silent = table.find(&key).is_some_and(|heartbeat| heartbeat.position == seen.heartbeat);
-    seen.suspicions =
-        if is_silent && matches!(written, Ok(Ok(_))) { seen.suspicions + 1 } else { 0 };
-    if seen.suspicions >= SUSPICIONS_MAX {
+    let is_silent =
+        table.find(&key).is_some_and(|heartbeat| heartbeat.position == seen.last_heartbeat);
+    seen.consecutive_suspicions =
+        if is_silent && matches!(written, Ok(Ok(_))) { seen.consecutive_suspicions + 1 } else { 0 };
+    if seen.consecutive_suspicions >= SUSPICIONS_MAX {
         let takeover = async {
             take_over_gateway(mqtt, table, other).await?;
             table.put_colocated(&key, &suspicion, "").await?;
@@ -193,13 +199,16 @@ fn will_hash(key: &str, entry: &ConnectionRecord) -> Option<u64> {
 }
 
 /// By [`will_hash`], when the newest connection at another gateway began.
-async fn newest_wills(table: &CompactedTable, dead: &str) -> HashMap<u64, u64> {
+async fn newest_connect_ms_by_will_hash(
+    table: &CompactedTable,
+    dead_gateway: &str,
+) -> HashMap<u64, u64> {
     let mut newest: HashMap<u64, u64> = HashMap::new();
     let mut pages = table.pages(CLIENT_PREFIX, PAGE_SIZE);
     while let Some(page) = pages.next_page().await {
         for TableRow { key, value, .. } in page {
             if let Some(entry) =
-                ConnectionRecord::decode(&value).filter(|entry| entry.gateway() != dead)
+                ConnectionRecord::decode(&value).filter(|entry| entry.gateway() != dead_gateway)
                 && let Some((hash, since_ms)) = will_hash(&key, &entry).zip(entry.since_ms)
             {
                 let known = newest.entry(hash).or_default();
@@ -216,7 +225,7 @@ async fn take_over_gateway(
     table: &Arc<CompactedTable>,
     dead: &str,
 ) -> Result<()> {
-    let newest = newest_wills(table, dead).await;
+    let newest = newest_connect_ms_by_will_hash(table, dead).await;
     let heartbeat = table.get(&format!("{HEARTBEAT_PREFIX}{dead}"));
     let heartbeat_ms =
         heartbeat.and_then(|heartbeat| str::from_utf8(&heartbeat).ok()?.parse().ok());
@@ -229,7 +238,9 @@ async fn take_over_gateway(
         for (mut entry, key) in lost {
             // A client without a fixed id returns under another one, and its will would say that it is offline.
             let returned_ms = will_hash(&key, &entry).and_then(|hash| newest.get(&hash).copied());
-            if returned_ms.is_some_and(|since_ms| entry.is_continued_at(since_ms, alive_ms)) {
+            if returned_ms
+                .is_some_and(|since_ms| entry.is_same_device_reconnect(since_ms, alive_ms))
+            {
                 entry.will = None;
             }
             adopting.push(adopt_will(mqtt, table, key, entry));
@@ -247,7 +258,7 @@ async fn adopt_will(
     key: Arc<str>,
     lost: ConnectionRecord,
 ) -> Result<()> {
-    let registry = &mqtt.presences;
+    let registry = &mqtt.client_ids;
     let ConnectionRecord { holder, will: Some(will), due_ms, .. } = lost else {
         // A connection that is open after all writes its record again.
         return table.delete(&key).await.map(drop);
@@ -276,11 +287,11 @@ impl ClientIdClaim {
             known.claim_offset.is_some() || known.status != ClaimStatus::Held
         })
         .await;
-        let earlier = self.state().view.earlier.take();
+        let earlier = self.state().view.previous_connection.take();
         match earlier {
             Some(earlier) if earlier.holder == dead => self.publish_will_when_due(mqtt).await,
             // The other holder writes its record again.
-            Some(_) => mqtt.presences.remove_claim(&self),
+            Some(_) => mqtt.client_ids.remove_claim(&self),
             None => self.delete_record(mqtt).await,
         }
     }

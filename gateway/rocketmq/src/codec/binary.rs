@@ -12,7 +12,7 @@ pub(crate) const LANGUAGES: [&str; 14] = [
 
 const TRUNCATED: &str = "the header ends too early";
 
-pub(super) fn decoded(mut bytes: &[u8]) -> Result<RemotingHeader, String> {
+pub(super) fn decode_header(mut bytes: &[u8]) -> Result<RemotingHeader, String> {
     let from = &mut bytes;
     let code = from.try_get_i16().map_err(|_| TRUNCATED)?;
     let language = from.try_get_u8().map_err(|_| TRUNCATED)?;

@@ -30,7 +30,7 @@ pub struct HeaderFields {
 pub(super) struct FieldSpan {
     /// The first byte of the name. The names in a send all have one letter, so their lengths do not
     /// tell them apart.
-    initial: u8,
+    name_first_byte: u8,
     name: Range<u32>,
     value: Range<u32>,
 }
@@ -40,7 +40,7 @@ impl FieldSpan {
     pub(super) fn new(text: &str, name: Range<usize>, value: Range<usize>) -> FieldSpan {
         let narrow = |range: Range<usize>| range.start as u32..range.end as u32;
         let initial = first_byte(&text.as_bytes()[name.clone()]);
-        FieldSpan { initial, name: narrow(name), value: narrow(value) }
+        FieldSpan { name_first_byte: initial, name: narrow(name), value: narrow(value) }
     }
 }
 
@@ -80,7 +80,7 @@ impl HeaderFields {
     pub fn get(&self, name: &str) -> Option<&str> {
         let initial = first_byte(name.as_bytes());
         let matches = |span: &&FieldSpan| {
-            span.initial == initial
+            span.name_first_byte == initial
                 && span.name.len() == name.len()
                 && (name.len() == 1 || self.slice(&span.name) == name)
         };

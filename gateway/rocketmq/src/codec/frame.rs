@@ -122,7 +122,7 @@ pub(crate) struct RawFrame<'a> {
 
 impl RawFrame<'_> {
     /// The frame's length in the input.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn wire_length(&self) -> usize {
         PREFIX_BYTES + self.header.len() + self.body.len()
     }
 }
@@ -140,7 +140,7 @@ pub fn decode(input: &mut BytesMut, limits: FrameLimits) -> Result<Option<Remoti
     let Some(raw) = peek(input, limits)? else { return Ok(None) };
     let header = match raw.encoding {
         HeaderEncoding::Json => json::decode_header(raw.header),
-        HeaderEncoding::Binary => binary::decoded(raw.header),
+        HeaderEncoding::Binary => binary::decode_header(raw.header),
     };
     let head_bytes = PREFIX_BYTES + raw.header.len();
     let body_bytes = raw.body.len();

@@ -21,7 +21,7 @@ pub(super) fn scan(json: &str) -> Option<RemotingHeader> {
 }
 
 /// Marks the bytes that a JSON string must escape, by their highest bit. Only the lowest mark is exact.
-fn special_bytes(word: [u8; 8]) -> u64 {
+fn escape_byte_mask(word: [u8; 8]) -> u64 {
     const ONES: u64 = u64::from_le_bytes([1; 8]);
     let word = u64::from_le_bytes(word);
     let equal = |byte: u8| (word ^ (ONES * u64::from(byte))).wrapping_sub(ONES);
@@ -77,7 +77,7 @@ impl<'a> JsonHeaderScanner<'a> {
         let start = self.json.len() - self.rest.len();
         loop {
             let (word, rest) = self.rest.split_first_chunk()?;
-            let marks = special_bytes(*word);
+            let marks = escape_byte_mask(*word);
             if marks != 0 {
                 self.rest = &self.rest[marks.trailing_zeros() as usize / 8..];
                 return Some(start..self.json.len() - self.rest.len());
@@ -113,7 +113,7 @@ impl<'a> JsonHeaderScanner<'a> {
             if self.rest.first() == Some(&b'\\') {
                 let start = text.len();
                 text.push_str(&self.json[value]);
-                while let Some(separator) = self.scan_separator() {
+                while let Some(separator) = self.scan_property_separator() {
                     text.push(separator);
                     let part = self.scan_unescaped()?;
                     text.push_str(&self.json[part]);
@@ -128,7 +128,7 @@ impl<'a> JsonHeaderScanner<'a> {
     }
 
     #[inline(always)]
-    fn scan_separator(&mut self) -> Option<char> {
+    fn scan_property_separator(&mut self) -> Option<char> {
         let after_key = self.skip(br"\u0001").map(|()| '\u{1}');
         after_key.or_else(|| self.skip(br"\u0002").map(|()| '\u{2}'))
     }

@@ -13,12 +13,12 @@ pub(crate) type PropertyList<'a> = SmallVec<[(&'a str, &'a str); 8]>;
 
 /// A send that expects a response, as slices of its frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct PlainSend<'a> {
+pub(crate) struct FastPathSendRequest<'a> {
     pub(crate) encoding: HeaderEncoding,
     pub(crate) opaque: i32,
     pub(crate) topic: &'a str,
     pub(crate) broker: Option<&'a str>,
-    pub(crate) queue: i32,
+    pub(crate) queue_id: i32,
     pub(crate) born_ms: i64,
     pub(crate) user_flag: i32,
     pub(crate) properties: PropertyList<'a>,
@@ -28,7 +28,7 @@ pub(crate) struct PlainSend<'a> {
 
 /// Reads an unsigned send of one message without flags, laid out as the Java client writes it.
 #[inline(never)] // In the connection's future, the scanner would not stay in registers.
-pub(crate) fn scan<'a>(frame: &RawFrame<'a>) -> Option<PlainSend<'a>> {
+pub(crate) fn scan<'a>(frame: &RawFrame<'a>) -> Option<FastPathSendRequest<'a>> {
     let RawFrame { encoding: HeaderEncoding::Json, header, body } = *frame else { return None };
     let rest = header.strip_prefix(br#"{"code":310,"extFields":{"a":""#)?;
     let scanner = &mut JsonHeaderScanner::new(std::str::from_utf8(rest).ok()?);
@@ -50,12 +50,12 @@ pub(crate) fn scan<'a>(frame: &RawFrame<'a>) -> Option<PlainSend<'a>> {
     let broker = scanner.text_after(br#"","n":""#).filter(|name| !name.is_empty());
     let opaque = scanner.number_after(br#""},"flag":0,"language":"JAVA","opaque":"#)?;
     scanner.scan_version()?;
-    Some(PlainSend {
+    Some(FastPathSendRequest {
         encoding: HeaderEncoding::Json,
         opaque,
         topic,
         broker,
-        queue,
+        queue_id: queue,
         born_ms,
         user_flag,
         properties,

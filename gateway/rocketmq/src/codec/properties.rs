@@ -64,15 +64,15 @@ const OTHER_RESERVED: [&str; 21] = [
 pub(crate) enum PropertyRole {
     Tag,
     Keys,
-    Id,
-    Group,
+    MessageId,
+    MessageGroup,
     /// With the value `false`, the message is flushed asynchronously.
-    Wait,
+    WaitForFlush,
     /// Dropped: a receipt belongs to one delivery, and a consumer that forwards a message sends it
     /// along.
-    Receipt,
+    PopReceipt,
     /// Stays a property, and changes how the message is sent. That needs the general path.
-    Directive,
+    SendDirective,
     Plain,
 }
 
@@ -80,12 +80,12 @@ pub(crate) fn role(key: &str) -> PropertyRole {
     match key {
         TAGS => PropertyRole::Tag,
         KEYS => PropertyRole::Keys,
-        UNIQ_KEY => PropertyRole::Id,
-        SHARDING_KEY => PropertyRole::Group,
-        WAIT => PropertyRole::Wait,
-        RECEIPT => PropertyRole::Receipt,
+        UNIQ_KEY => PropertyRole::MessageId,
+        SHARDING_KEY => PropertyRole::MessageGroup,
+        WAIT => PropertyRole::WaitForFlush,
+        RECEIPT => PropertyRole::PopReceipt,
         DELAY | DELAY_SEC | DELAY_MS | DELIVER_MS | PRIORITY | REPLY_TO | LITE_TOPIC
-        | MULTI_DISPATCH | TIMER_DELETE => PropertyRole::Directive,
+        | MULTI_DISPATCH | TIMER_DELETE => PropertyRole::SendDirective,
         _ => PropertyRole::Plain,
     }
 }
@@ -100,11 +100,11 @@ pub fn add(message: Message, key: &str, value: &str) -> Message {
     match role(key) {
         PropertyRole::Tag => message.tag(value),
         PropertyRole::Keys => message.keys(keys(value)),
-        PropertyRole::Id => message.id(value),
-        PropertyRole::Group => message.group(value),
-        PropertyRole::Wait if value == "false" => message.flush(Flush::Async),
-        PropertyRole::Wait | PropertyRole::Receipt => message,
-        PropertyRole::Directive | PropertyRole::Plain => message.property(key, value),
+        PropertyRole::MessageId => message.id(value),
+        PropertyRole::MessageGroup => message.group(value),
+        PropertyRole::WaitForFlush if value == "false" => message.flush(Flush::Async),
+        PropertyRole::WaitForFlush | PropertyRole::PopReceipt => message,
+        PropertyRole::SendDirective | PropertyRole::Plain => message.property(key, value),
     }
 }
 

@@ -11,7 +11,9 @@ pub(crate) fn queue_json(queue: &Queue) -> Value {
 }
 
 /// Formats a map whose keys are queues. The values are JSON.
-pub(crate) fn by_queue<'a>(entries: impl IntoIterator<Item = (&'a Queue, impl Display)>) -> String {
+pub(crate) fn format_queue_keyed_map<'a>(
+    entries: impl IntoIterator<Item = (&'a Queue, impl Display)>,
+) -> String {
     let entries = entries.into_iter().map(|(key, value)| format!("{}:{value}", queue_json(key)));
     format!("{{{}}}", entries.collect::<Vec<_>>().join(","))
 }
@@ -31,12 +33,13 @@ mod tests {
     #[test]
     fn a_queue_is_the_key_of_a_table_as_rocketmq_writes_it() {
         let queues = [Queue::new("T", "broker-a", 0), Queue::new("T", "broker-a", 1)];
-        let table = by_queue(queues.iter().zip([json!({ "maxOffset": 5 }), json!(7)]));
+        let table =
+            format_queue_keyed_map(queues.iter().zip([json!({ "maxOffset": 5 }), json!(7)]));
         assert_eq!(
             table,
             r#"{{"brokerName":"broker-a","queueId":0,"topic":"T"}:{"maxOffset":5},{"brokerName":"broker-a","queueId":1,"topic":"T"}:7}"#
         );
-        assert_eq!(by_queue(std::iter::empty::<(&Queue, u8)>()), "{}");
+        assert_eq!(format_queue_keyed_map(std::iter::empty::<(&Queue, u8)>()), "{}");
         let response = format!(r#"{{"messageQueueTable":{table}}}"#);
         assert_eq!(extract_sole_map(&response, "messageQueueTable"), Some(&*table));
         for other in ["", "{}", r#"{"messageQueueTable":1}"#, r#"{"other":{}}"#] {

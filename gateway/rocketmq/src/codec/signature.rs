@@ -25,7 +25,7 @@ pub(crate) struct SignedRequest<'a> {
     /// The signature's bytes.
     pub signature: Vec<u8>,
     /// What was signed.
-    pub(crate) parts: Vec<&'a [u8]>,
+    pub(crate) signed_parts: Vec<&'a [u8]>,
 }
 
 /// The signature of a request, if it has one.
@@ -42,14 +42,15 @@ pub(crate) fn extract<'a>(header: &'a RemotingHeader, body: &'a [u8]) -> Option<
     let mut signed: Vec<_> = fields.iter().filter(|(name, _)| is_signed(name)).collect();
     signed.sort_by_key(|(name, _)| *name);
     let values = signed.into_iter().map(|(_, value)| value.as_bytes());
-    Some(SignedRequest { access_key, signature, parts: values.chain([body]).collect() })
+    Some(SignedRequest { access_key, signature, signed_parts: values.chain([body]).collect() })
 }
 
 /// Signs a request without a body.
 pub fn sign(fields: HeaderFields, key: &AccessKey) -> HeaderFields {
     let header = RemotingHeader::request(0, 0, fields.with(ACCESS_KEY, key.name()));
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, key.secret().as_bytes());
-    let signed = extract(&header, b"").map(|signed| signed.parts.concat()).unwrap_or_default();
+    let signed =
+        extract(&header, b"").map(|signed| signed.signed_parts.concat()).unwrap_or_default();
     header.fields.with(SIGNATURE, STANDARD.encode(hmac::sign(&secret, &signed)))
 }
 
@@ -70,7 +71,7 @@ mod tests {
         let signed = |header: &RemotingHeader| {
             let signed = extract(header, b"body").unwrap();
             assert_eq!((signed.access_key, &*signed.signature), ("AK", &[0, 1, 2][..]));
-            String::from_utf8(signed.parts.concat()).unwrap()
+            String::from_utf8(signed.signed_parts.concat()).unwrap()
         };
         assert_eq!(signed(&header), "AKtrueone2body");
         header.version = 399;

@@ -29,7 +29,7 @@ pub(crate) struct StoringBroker {
     /// Where clients reach the broker of the message.
     pub host: SocketAddr,
     /// Number of the broker's shards.
-    pub(crate) shards: u16,
+    pub(crate) shard_count: u16,
     /// The name of the broker's cluster.
     pub cluster: Arc<str>,
 }
@@ -65,7 +65,7 @@ pub(crate) fn append_popped(
     out.put_u64(super::commit_log_offset::encode(
         &record.stored_id(),
         record.queue(),
-        broker.shards,
+        broker.shard_count,
     ));
     out.put_u32(flags);
     out.put_i64(unix_ms(record.born_at()));
@@ -147,29 +147,32 @@ fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
 }
 
 /// RocketMQ's offset message id: the broker's address and the commit log offset, in hex.
-pub(crate) fn offset_id(host: SocketAddr, number: u64) -> String {
-    offset_ids(host, [number].into_iter())
+pub(crate) fn offset_message_id(host: SocketAddr, commit_log_offset: u64) -> String {
+    offset_message_ids(host, [commit_log_offset].into_iter())
 }
 
 /// The ids of several messages, joined by commas.
-pub(crate) fn offset_ids(host: SocketAddr, numbers: impl Iterator<Item = u64>) -> String {
+pub(crate) fn offset_message_ids(
+    host: SocketAddr,
+    commit_log_offsets: impl Iterator<Item = u64>,
+) -> String {
     let mut ids = Vec::new();
-    for number in numbers {
-        put_offset_id(&mut ids, host, number);
+    for number in commit_log_offsets {
+        put_offset_message_id(&mut ids, host, number);
         ids.push(b',');
     }
     ids.pop();
     String::from_utf8(ids).expect("only digits and commas")
 }
 
-/// Appends an [`offset_id`].
-pub(crate) fn put_offset_id(out: &mut Vec<u8>, host: SocketAddr, number: u64) {
+/// Appends an [`offset_message_id`].
+pub(crate) fn put_offset_message_id(out: &mut Vec<u8>, host: SocketAddr, commit_log_offset: u64) {
     match host.ip() {
         IpAddr::V4(ip) => put_hex(out, ip.octets()),
         IpAddr::V6(ip) => put_hex(out, ip.octets()),
     }
     put_hex(out, u32::from(host.port()).to_be_bytes());
-    put_hex(out, number.to_be_bytes());
+    put_hex(out, commit_log_offset.to_be_bytes());
 }
 
 #[inline]

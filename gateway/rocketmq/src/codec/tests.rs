@@ -160,12 +160,12 @@ fn is_scanned_as_send(text: &str) -> bool {
     let RemotingHeader { code, flag, opaque, fields, .. } =
         json::parse_with_serde(raw.header).unwrap();
     assert_eq!((code, flag, fields.get("f")), (310, 0, Some("0")), "{text}");
-    let parsed = plain_send::PlainSend {
+    let parsed = plain_send::FastPathSendRequest {
         encoding: HeaderEncoding::Json,
         opaque,
         topic: fields.required("b").unwrap(),
         broker: fields.get("n").filter(|name| !name.is_empty()),
-        queue: fields.number("e").unwrap(),
+        queue_id: fields.number("e").unwrap(),
         born_ms: fields.number::<i64>("g").unwrap().max(0),
         user_flag: fields.number("h").unwrap(),
         properties: properties::parse(fields.get("i").unwrap_or_default()).collect(),

@@ -20,7 +20,7 @@ impl GrpcError {
         GrpcError { code, text: text.into() }
     }
 
-    pub(super) fn lite_topics() -> GrpcError {
+    pub(super) fn lite_topics_unsupported() -> GrpcError {
         GrpcError::new(Code::BadRequest, NO_LITE_TOPICS)
     }
 }
@@ -44,7 +44,9 @@ impl From<Error> for GrpcError {
 impl From<ReceiverError> for GrpcError {
     fn from(error: ReceiverError) -> GrpcError {
         match error {
-            ReceiverError::Full(_) => GrpcError::new(Code::TooManyRequests, error.to_string()),
+            ReceiverError::ConsumerLimitReached(_) => {
+                GrpcError::new(Code::TooManyRequests, error.to_string())
+            }
             ReceiverError::Cluster(error) => error.into(),
         }
     }

@@ -41,14 +41,14 @@ type CurrentReceipt = Arc<tokio::sync::Mutex<Option<ReceiptHandle>>>;
 /// A push consumer. Clients choose their ids, so those of two users can be equal.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct LeaseOwner {
-    id: String,
+    client_id: String,
     user: String,
 }
 
 impl GrpcCall {
     pub(super) fn lease_owner(&self) -> Result<LeaseOwner, GrpcError> {
         Ok(LeaseOwner {
-            id: self.client_id()?.to_owned(),
+            client_id: self.client_id()?.to_owned(),
             user: self.sender.user_name().to_owned(),
         })
     }
@@ -67,7 +67,7 @@ struct LeasedMessage {
 #[derive(Default)]
 struct LeaseTable {
     /// Keyed by the receipt handles that clients have.
-    messages: HashMap<String, LeasedMessage>,
+    leases_by_receipt: HashMap<String, LeasedMessage>,
     /// The time of each client's last request.
     last_seen: HashMap<LeaseOwner, Instant>,
     /// The limit of attempts that each connected push consumer was told.
@@ -86,7 +86,7 @@ impl PushConsumerLeases {
     }
 
     pub(super) fn is_full(&self, max: usize) -> bool {
-        self.lock().messages.len() >= max
+        self.lock().leases_by_receipt.len() >= max
     }
 
     /// Postpones the time at which a client counts as gone.
@@ -106,7 +106,7 @@ impl PushConsumerLeases {
     fn is_last_attempt(&self, receipt_text: &str) -> bool {
         let table = self.lock();
         table
-            .messages
+            .leases_by_receipt
             .get(receipt_text)
             .is_some_and(|it| table.attempts_max.get(&it.client) == Some(&it.attempt))
     }
@@ -129,40 +129,43 @@ impl PushConsumerLeases {
             receipt: Arc::new(tokio::sync::Mutex::new(Some(handle))),
         };
         let mut table = self.lock();
-        table.messages.insert(receipt_text, message);
+        table.leases_by_receipt.insert(receipt_text, message);
         table.last_seen.insert(client.clone(), Instant::now());
     }
 
     /// Ends the renewal of a message, and returns its current receipt.
-    async fn claim_receipt(&self, receipt_text: &str) -> Result<ClaimedReceipt, GrpcError> {
-        let message = self.lock().messages.remove(receipt_text);
+    async fn stop_renewal_take_receipt(
+        &self,
+        receipt_text: &str,
+    ) -> Result<ReceiptInUse, GrpcError> {
+        let message = self.lock().leases_by_receipt.remove(receipt_text);
         if let Some(message) = message {
             let receipt = message.receipt.lock().await.take();
             if let Some(handle) = receipt {
-                return Ok(ClaimedReceipt { handle, message: Some(message) });
+                return Ok(ReceiptInUse { handle, lease_to_restore: Some(message) });
             }
         }
         let handle = receipt_text.parse();
         let invalid = |error: Error| GrpcError::new(Code::InvalidReceiptHandle, error.to_string());
-        Ok(ClaimedReceipt { handle: handle.map_err(invalid)?, message: None })
+        Ok(ReceiptInUse { handle: handle.map_err(invalid)?, lease_to_restore: None })
     }
 
     /// Resumes the renewal of a message whose receipt was not used up.
     async fn restore_lease(
         &self,
         receipt_text: &str,
-        ClaimedReceipt { handle, message }: ClaimedReceipt,
+        ReceiptInUse { handle, lease_to_restore: message }: ReceiptInUse,
     ) {
         if let Some(message) = message {
             *message.receipt.lock().await = Some(handle);
-            self.lock().messages.insert(receipt_text.to_owned(), message);
+            self.lock().leases_by_receipt.insert(receipt_text.to_owned(), message);
         }
     }
 
     /// Releases all messages of a client that has left, for redelivery.
     pub(super) fn release_client(&self, rocketmq: &Arc<RocketMqGateway>, client: &LeaseOwner) {
         let is_of_client = |_: &String, message: &mut LeasedMessage| message.client == *client;
-        let released: Vec<_> = self.lock().messages.extract_if(is_of_client).collect();
+        let released: Vec<_> = self.lock().leases_by_receipt.extract_if(is_of_client).collect();
         let rocketmq = Arc::clone(rocketmq);
         tokio::spawn(async move {
             let hide = |(_, message): (String, LeasedMessage)| {
@@ -177,7 +180,7 @@ impl PushConsumerLeases {
         loop {
             tokio::time::sleep(CHECK_INTERVAL.min(rocketmq.config.consume_timeout)).await;
             let hide = |(group, receipt, time)| set_invisible_time(rocketmq, group, receipt, time);
-            stream::iter(self.collect_due(rocketmq))
+            stream::iter(self.due_invisible_time_changes(rocketmq))
                 .for_each_concurrent(CONCURRENCY_MAX, hide)
                 .await;
         }
@@ -185,13 +188,16 @@ impl PushConsumerLeases {
 
     /// The messages whose invisible time must change, each with the new time. Zero releases a
     /// message.
-    fn collect_due(&self, rocketmq: &RocketMqGateway) -> Vec<(String, CurrentReceipt, Duration)> {
+    fn due_invisible_time_changes(
+        &self,
+        rocketmq: &RocketMqGateway,
+    ) -> Vec<(String, CurrentReceipt, Duration)> {
         let mut due = Vec::new();
         let config = &rocketmq.config;
-        let LeaseTable { messages, last_seen, attempts_max } = &mut *self.lock();
+        let LeaseTable { leases_by_receipt: messages, last_seen, attempts_max } = &mut *self.lock();
         attempts_max.retain(|client, _| {
             last_seen.contains_key(client)
-                || rocketmq.clients.is_connected(&client.id, &client.user)
+                || rocketmq.clients.is_connected(&client.client_id, &client.user)
         });
         last_seen.retain(|_, at| at.elapsed() < CLIENT_TIMEOUT.min(config.client_expiry));
         messages.retain(|receipt_text, message| {
@@ -203,13 +209,13 @@ impl PushConsumerLeases {
             if is_timed_out {
                 tracing::warn!(
                     text = receipt_text,
-                    client = client.id.as_str(),
+                    client = client.client_id.as_str(),
                     "a client loses a message after consume_timeout"
                 );
             }
             let is_lost = is_timed_out
                 || !last_seen.contains_key(client)
-                    && !rocketmq.clients.is_connected(&client.id, &client.user);
+                    && !rocketmq.clients.is_connected(&client.client_id, &client.user);
             let left = message.invisible_until.saturating_duration_since(Instant::now());
             if is_lost || left < AUTO_RENEW_INVISIBLE_TIME * 2 / 3 {
                 let group = message.group.clone();
@@ -236,7 +242,8 @@ pub(super) async fn release_undelivered(
     let leases = &rocketmq.leases;
     let group = &rocketmq.group_access(&rocketmq.own_client, &group);
     let hide = |receipt_text: String| async move {
-        if let Ok(ClaimedReceipt { handle, .. }) = leases.claim_receipt(&receipt_text).await
+        if let Ok(ReceiptInUse { handle, .. }) =
+            leases.stop_renewal_take_receipt(&receipt_text).await
             && let Err(error) = group.hide(&handle, Duration::ZERO).await
         {
             tracing::debug!(%error, "a message will be redelivered after its invisible time");
@@ -268,9 +275,9 @@ async fn set_invisible_time(
 }
 
 /// A receipt that a request is using, with the lease to restore if that fails.
-struct ClaimedReceipt {
+struct ReceiptInUse {
     handle: ReceiptHandle,
-    message: Option<LeasedMessage>,
+    lease_to_restore: Option<LeasedMessage>,
 }
 
 /// Runs an operation that uses up a receipt. If it fails and the receipt is still valid, the lease
@@ -281,7 +288,7 @@ async fn with_receipt<T>(
     operation: impl AsyncFnOnce(&ReceiptHandle) -> Result<T, Error>,
 ) -> Result<T, GrpcError> {
     let leases = &call.rocketmq.leases;
-    let claimed = leases.claim_receipt(receipt_text).await?;
+    let claimed = leases.stop_renewal_take_receipt(receipt_text).await?;
     let result = operation(&claimed.handle).await;
     if result.as_ref().is_err_and(|error| error.kind() != ErrorKind::BadReceipt) {
         leases.restore_lease(receipt_text, claimed).await;
@@ -294,7 +301,7 @@ pub(super) async fn acknowledge(
     request: AckMessageRequest,
 ) -> Result<AckMessageResponse, GrpcError> {
     let group = resource_name(request.group.as_ref(), Code::IllegalConsumerGroup)?;
-    let group = call.group(&group);
+    let group = call.group_access(&group);
     let acked = request.entries.into_iter().map(|entry| async {
         let done =
             with_receipt(call, &entry.receipt_handle, async |handle| group.ack(handle).await);
@@ -315,7 +322,7 @@ pub(super) async fn change_invisible_duration(
     request: ChangeInvisibleDurationRequest,
 ) -> Result<ChangeInvisibleDurationResponse, GrpcError> {
     let group = resource_name(request.group.as_ref(), Code::IllegalConsumerGroup)?;
-    let group = call.group(&group);
+    let group = call.group_access(&group);
     let time = request.invisible_duration.map(|time| to_duration(&time)).unwrap_or_default();
     // A backoff before the dead letter would only hold up the messages behind it.
     let is_last = call.rocketmq.leases.is_last_attempt(&request.receipt_handle);
@@ -333,7 +340,7 @@ pub(super) async fn forward_to_dead_letters(
 ) -> Result<ForwardMessageToDeadLetterQueueResponse, GrpcError> {
     let group = resource_name(request.group.as_ref(), Code::IllegalConsumerGroup)?;
     let topic = resource_name(request.topic.as_ref(), Code::IllegalTopic)?;
-    let group = call.group(&group);
+    let group = call.group_access(&group);
     let forward = async |handle: &ReceiptHandle| {
         let (queue, offset) = handle.place();
         let queue = Queue::new(topic, Arc::clone(handle.broker()), queue);

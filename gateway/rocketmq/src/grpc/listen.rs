@@ -32,17 +32,17 @@ pub(crate) async fn serve(rocketmq: Arc<RocketMqGateway>, stream: TcpStream) -> 
         .map(|ip| SocketAddr::new(ip, rocketmq.config.grpc_port.unwrap_or(0)));
     let host = host.unwrap_or(stream.local_addr()?);
     let Some((stream, peer_identity)) =
-        socket::open(&rocketmq.tls, tls::ALPN_DEFAULT, stream, false, idle).await?
+        socket::accept_plain_or_tls(&rocketmq.tls, tls::ALPN_DEFAULT, stream, false, idle).await?
     else {
         return Ok(());
     };
     let service = GrpcService {
         rocketmq: Arc::clone(&rocketmq),
-        senders: ConnectionAuthenticator::new(peer_identity),
+        authenticator: ConnectionAuthenticator::new(peer_identity),
         peer,
-        host,
+        gateway_address: host,
         unsent_bytes: Arc::default(),
-        lite_client: Arc::default(),
+        rejected_lite_client_id: Arc::default(),
     };
     serve_http2(&rocketmq, stream, service).await
 }
@@ -68,7 +68,7 @@ async fn serve_http2(
         let metrics = Arc::clone(&metrics);
         let request = request.map(|body| BudgetedBody::new(body, &budget, max_bytes, &permit));
         async move {
-            let response = metrics.stalls.measure(server.call(request)).await;
+            let response = metrics.stalls.run_measuring_polls(server.call(request)).await;
             permit.lock().expect("nothing panics with it locked").take();
             response
         }

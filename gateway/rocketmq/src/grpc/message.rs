@@ -65,7 +65,7 @@ pub(super) fn from_proto(message: Message, peer: IpAddr) -> Result<ProducedMessa
     let system = message.system_properties.unwrap_or_default();
     let kind =
         MessageType::try_from(system.message_type).map_err(|_| match system.message_type {
-            LITE_MESSAGE => GrpcError::lite_topics(),
+            LITE_MESSAGE => GrpcError::lite_topics_unsupported(),
             other => {
                 GrpcError::new(Code::BadRequest, format!("the message type {other} is unknown"))
             }

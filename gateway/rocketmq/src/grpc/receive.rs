@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use ringmq::{Filter, Received};
 use ringmq_gateway_base::receivers::ReceiveSubscription;
-use ringmq_gateway_base::stalls::LARGE_BYTES;
+use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, POP_RECORDS_MAX};
 use std::mem;
 use std::pin::pin;
@@ -119,8 +119,8 @@ async fn receive(
         group: resource_name(request.group.as_ref(), Code::IllegalConsumerGroup)?,
         topic: resource_name(Some(&topic), Code::IllegalTopic)?,
         filter: filter(request.filter_expression.as_ref()),
-        invisible,
-        from: None,
+        invisible_time: invisible,
+        consume_from: None,
     };
     let left = call.timeout.map_or(Duration::MAX, |limit| limit.saturating_sub(DEADLINE_MARGIN));
     let requested = request.long_polling_timeout.map_or(Duration::MAX, |time| to_duration(&time));
@@ -136,7 +136,7 @@ async fn receive(
         tokio::time::sleep(SLOW_CLIENT_POLL_INTERVAL).await;
     }
     let consumer =
-        rocketmq.receivers.consumer_for(rocketmq, call.user_client(), &subscription).await?;
+        rocketmq.consumer_pool.consumer_for(rocketmq, call.user_client(), &subscription).await?;
     let max = (request.batch_size.max(1) as usize).min(POP_RECORDS_MAX);
     let received: Vec<Received> = consumer.receive(max, wait).await?;
     if received.is_empty() {
@@ -148,7 +148,7 @@ async fn receive(
     for one in received {
         let handle = one.handle();
         let text = handle.to_string();
-        let is_large = one.record().body().len() > LARGE_BYTES;
+        let is_large = one.record().body().len() > OFFLOAD_THRESHOLD_BYTES;
         let written = pin!(async { message::to_proto(one.record(), topic.clone()) });
         let mut message = rocketmq.metrics.stalls.offload_if(is_large, written).await;
         if let Some(system) = &mut message.system_properties {

@@ -27,7 +27,7 @@ pub(super) struct BudgetedBody<B> {
     max_bytes: usize,
     permit: RequestPermitSlot,
     /// The beginning of the message, while it waits for its permit.
-    first: Option<(Bytes, PermitFuture)>,
+    chunk_awaiting_permit: Option<(Bytes, PermitFuture)>,
     has_begun: bool,
 }
 
@@ -40,7 +40,14 @@ impl<B> BudgetedBody<B> {
     ) -> BudgetedBody<B> {
         let budget = Arc::clone(budget);
         let permit = Arc::clone(permit);
-        BudgetedBody { body, budget, max_bytes, permit, first: None, has_begun: false }
+        BudgetedBody {
+            body,
+            budget,
+            max_bytes,
+            permit,
+            chunk_awaiting_permit: None,
+            has_begun: false,
+        }
     }
 
     /// The bytes to reserve for the message that begins with this chunk.
@@ -60,10 +67,11 @@ impl<B: Body<Data = Bytes> + Unpin> Body for BudgetedBody<B> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         loop {
-            if let Some((_, acquiring)) = &mut self.first {
+            if let Some((_, acquiring)) = &mut self.chunk_awaiting_permit {
                 let acquired = ready!(acquiring.as_mut().poll(context));
                 *self.permit.lock().expect("nothing panics with it locked") = acquired;
-                let first = self.first.take().map(|(first, _)| Ok(Frame::data(first)));
+                let first =
+                    self.chunk_awaiting_permit.take().map(|(first, _)| Ok(Frame::data(first)));
                 return Poll::Ready(first);
             }
             let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
@@ -78,12 +86,12 @@ impl<B: Body<Data = Bytes> + Unpin> Body for BudgetedBody<B> {
             let budget = Arc::clone(&self.budget);
             let bytes = self.bytes_to_reserve(&data);
             let acquiring = Box::pin(async move { budget.acquire_many_owned(bytes).await.ok() });
-            self.first = Some((data, acquiring));
+            self.chunk_awaiting_permit = Some((data, acquiring));
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.first.is_none() && self.body.is_end_stream()
+        self.chunk_awaiting_permit.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -8,7 +8,7 @@ use super::wire::{
     Permission, QueryAssignmentRequest, QueryAssignmentResponse, QueryRouteRequest,
     QueryRouteResponse, Resource,
 };
-use crate::layout::{SHARDS_UNKNOWN, route_brokers};
+use crate::layout::{SHARDS_UNKNOWN, masters_for_client_route};
 use ringmq::BrokerRoute;
 use ringmq_access::Action;
 use ringmq_schema::admin::MessageType as Taken;
@@ -30,7 +30,8 @@ pub(super) async fn query_route(
     let mut message_queues = Vec::new();
     let masters = match masters(call, &topic).await {
         Err(error) if error.code == Code::TopicNotFound => {
-            message_queues.push(placeholder_queue(call, &topic, &endpoints).await?.ok_or(error)?);
+            message_queues
+                .push(queue_for_auto_created_topic(call, &topic, &endpoints).await?.ok_or(error)?);
             Vec::new()
         }
         masters => masters?,
@@ -53,7 +54,7 @@ pub(super) async fn query_route(
 
 /// The route of a topic that its first message would create. Clients send nothing without a route. Consumers
 /// ask for routes too, so the request itself must not create the topic.
-async fn placeholder_queue(
+async fn queue_for_auto_created_topic(
     call: &GrpcCall,
     topic: &Resource,
     endpoints: &Endpoints,
@@ -103,7 +104,7 @@ pub(super) async fn query_assignment(
 async fn masters(call: &GrpcCall, topic: &Resource) -> Result<Vec<BrokerRoute>, GrpcError> {
     let name = resource_name(Some(topic), Code::IllegalTopic)?;
     call.sender.authorize(&call.rocketmq, Action::Get, &name).await?;
-    let brokers = route_brokers(&call.rocketmq.admin.route(&name).await?);
+    let brokers = masters_for_client_route(&call.rocketmq.admin.route(&name).await?);
     if brokers.is_empty() {
         return Err(offline_error(&name));
     }
@@ -152,12 +153,12 @@ fn accepted_types(message_type: u8) -> &'static [MessageType] {
 /// balancer.
 fn endpoints(call: &GrpcCall, given: Option<Endpoints>) -> Endpoints {
     given.filter(|given| !given.addresses.is_empty()).unwrap_or_else(|| {
-        let ip = call.host.ip();
+        let ip = call.gateway_address.ip();
         let scheme = match ip {
             IpAddr::V4(_) => AddressScheme::IPv4,
             IpAddr::V6(_) => AddressScheme::IPv6,
         };
-        let address = Address { host: ip.to_string(), port: call.host.port().into() };
+        let address = Address { host: ip.to_string(), port: call.gateway_address.port().into() };
         Endpoints { scheme: scheme.into(), addresses: vec![address] }
     })
 }

@@ -11,7 +11,7 @@ use super::wire::{
 use crate::clients::ClientIdentity;
 use crate::recall;
 use ringmq::{MessageId, SendReceipt, StoredMessageId};
-use ringmq_gateway_base::stalls::LARGE_BYTES;
+use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use std::pin::pin;
 
 pub(super) async fn handle_send(
@@ -24,7 +24,7 @@ pub(super) async fn handle_send(
             .is_some_and(|system| system.body_encoding() == Encoding::Gzip)
     };
     let bytes: usize = request.messages.iter().map(|one| one.body.len()).sum();
-    let is_large = bytes > LARGE_BYTES || request.messages.iter().any(is_compressed);
+    let is_large = bytes > OFFLOAD_THRESHOLD_BYTES || request.messages.iter().any(is_compressed);
     call.rocketmq.metrics.stalls.offload_if(is_large, pin!(store_messages(call, request))).await
 }
 

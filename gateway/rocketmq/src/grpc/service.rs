@@ -20,16 +20,16 @@ use tonic::{Request, Response};
 /// The gRPC service of one connection.
 pub(super) struct GrpcService {
     pub(super) rocketmq: Arc<RocketMqGateway>,
-    pub(super) senders: ConnectionAuthenticator,
+    pub(super) authenticator: ConnectionAuthenticator,
     /// The client's address.
     pub(super) peer: SocketAddr,
     /// Where the client reached the gateway.
-    pub(super) host: SocketAddr,
+    pub(super) gateway_address: SocketAddr,
     /// Bytes of messages that the client has not read yet.
     pub(super) unsent_bytes: Arc<AtomicUsize>,
     /// A client that was rejected as a consumer of lite topics. The Java client then asks for its
     /// route again, and reports only the last error.
-    pub(super) lite_client: Arc<OnceLock<String>>,
+    pub(super) rejected_lite_client_id: Arc<OnceLock<String>>,
 }
 
 /// The context of a request: its authenticated user, client and timeout.
@@ -37,7 +37,7 @@ pub(super) struct GrpcCall {
     pub(super) rocketmq: Arc<RocketMqGateway>,
     pub(super) sender: RequestPrincipal,
     pub(super) peer: IpAddr,
-    pub(super) host: SocketAddr,
+    pub(super) gateway_address: SocketAddr,
     pub(super) unsent_bytes: Arc<AtomicUsize>,
     /// Empty if the request has no client id.
     client_id: String,
@@ -54,7 +54,7 @@ impl GrpcCall {
     }
 
     /// Reads and commits for a group, with the rights of the sender.
-    pub(super) fn group(&self, name: &str) -> GroupAccess {
+    pub(super) fn group_access(&self, name: &str) -> GroupAccess {
         self.rocketmq.group_access(&self.sender.user_client, name)
     }
 
@@ -72,18 +72,22 @@ impl GrpcService {
         let owned = |name| text(name).unwrap_or_default().to_owned();
         let signed =
             parse_authorization(text("authorization"), text("x-mq-date-time").unwrap_or_default());
-        let sender = self.senders.authenticate(&self.rocketmq, signed).await;
+        let sender = self.authenticator.authenticate(&self.rocketmq, signed).await;
         let sender = sender.inspect_err(
             |error| tracing::info!(peer = %self.peer, %error, "a request is refused"),
         )?;
-        if self.lite_client.get().is_some_and(|id| text("x-mq-client-id") == Some(id.as_str())) {
-            return Err(GrpcError::lite_topics());
+        if self
+            .rejected_lite_client_id
+            .get()
+            .is_some_and(|id| text("x-mq-client-id") == Some(id.as_str()))
+        {
+            return Err(GrpcError::lite_topics_unsupported());
         }
         Ok(GrpcCall {
             sender,
             rocketmq: Arc::clone(&self.rocketmq),
             peer: self.peer.ip(),
-            host: self.host,
+            gateway_address: self.gateway_address,
             unsent_bytes: Arc::clone(&self.unsent_bytes),
             client_id: owned("x-mq-client-id"),
             language: owned("x-mq-language"),
@@ -119,7 +123,7 @@ fn parse_authorization<'a>(
     let access_key = part("Credential")?.split('/').next().filter(|key| !key.is_empty())?;
     // Invalid hex is treated as a wrong signature.
     let signature = unhex(part("Signature").unwrap_or_default()).unwrap_or_default();
-    Some(SignedRequest { access_key, signature, parts: vec![date.as_bytes()] })
+    Some(SignedRequest { access_key, signature, signed_parts: vec![date.as_bytes()] })
 }
 
 fn unhex(text: &str) -> Option<Vec<u8>> {
@@ -213,7 +217,7 @@ macro_rules! service {
                     Code::Unauthorized => tonic::Status::unauthenticated(error.text),
                     _ => tonic::Status::unavailable(error.text),
                 })?;
-                let lite_client = Arc::clone(&self.lite_client);
+                let lite_client = Arc::clone(&self.rejected_lite_client_id);
                 Ok(Response::new(telemetry::exchange(call, lite_client, request.into_inner())?))
             }
         }

@@ -67,7 +67,7 @@ impl TelemetrySender {
 }
 
 /// Exchanges commands with a client until either side ends it.
-pub(super) fn exchange(
+pub(super) fn serve_telemetry_stream(
     call: GrpcCall,
     lite_client: Arc<OnceLock<String>>,
     commands: Streaming<TelemetryCommand>,
@@ -137,7 +137,7 @@ async fn handle_settings(
     if settings.client_type.is_some_and(|number| LITE_CONSUMERS.contains(&number)) {
         let client = call.client_id()?;
         lite_client.get_or_init(|| client.to_owned());
-        return Err(GrpcError::lite_topics());
+        return Err(GrpcError::lite_topics_unsupported());
     }
     let mut heartbeat = ClientHeartbeat::default();
     let is_push = settings.client_type() == ClientType::PushConsumer;
@@ -149,7 +149,7 @@ async fn handle_settings(
         }
         Some(PubSub::Publishing(publishing)) => {
             for topic in &publishing.topics {
-                heartbeat.producers.insert(resource_name(Some(topic), Code::IllegalTopic)?);
+                heartbeat.producer_groups.insert(resource_name(Some(topic), Code::IllegalTopic)?);
             }
             publishing.max_body_size = Message::BODY_BYTES_MAX as i32;
             publishing.validate_message_type = true;
@@ -163,7 +163,7 @@ async fn handle_settings(
                 );
                 return Err(GrpcError::new(Code::Forbidden, text));
             }
-            let subscriptions = heartbeat.consumers.entry(group.clone()).or_default();
+            let subscriptions = heartbeat.subscriptions_by_group.entry(group.clone()).or_default();
             for entry in &subscription.subscriptions {
                 let topic = resource_name(entry.topic.as_ref(), Code::IllegalTopic)?;
                 let filter = super::receive::filter(entry.expression.as_ref());
@@ -262,8 +262,8 @@ pub(super) async fn handle_termination(
     let rocketmq = &call.rocketmq;
     for group in rocketmq.clients.remove_client(ClientIdentity { id: client, sender: &call.sender })
     {
-        if !rocketmq.clients.has_group(&group) {
-            rocketmq.receivers.close_group(&group);
+        if !rocketmq.clients.has_consumers_in_group(&group) {
+            rocketmq.consumer_pool.close_group(&group);
         }
     }
     rocketmq.leases.release_client(rocketmq, &call.lease_owner()?);

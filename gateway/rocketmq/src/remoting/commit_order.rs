@@ -10,35 +10,35 @@ use tokio::sync::watch;
 /// Orders a connection's requests after its commits. The channel has a receiver for each ordered
 /// request in flight.
 #[derive(Default)]
-pub(super) struct CommitOrder(watch::Sender<()>);
+pub(super) struct OffsetCommitOrder(watch::Sender<()>);
 
 /// A request's position in the commit order. Later requests that depend on it wait until it is
 /// dropped.
 #[derive(Default)]
-pub(super) struct CommitTicket {
-    earlier: Option<watch::Sender<()>>,
+pub(super) struct OffsetCommitOrderTicket {
+    earlier_requests: Option<watch::Sender<()>>,
     _in_flight: Option<watch::Receiver<()>>,
 }
 
-impl CommitOrder {
+impl OffsetCommitOrder {
     /// Returns the ticket of the next request, which has this code.
-    pub(super) fn next_ticket(&mut self, code: i32) -> CommitTicket {
+    pub(super) fn next_ticket(&mut self, code: i32) -> OffsetCommitOrderTicket {
         let earlier = match code {
             code::UPDATE_CONSUMER_OFFSET => None,
             code::LOCK_BATCH_MQ
             | code::UNLOCK_BATCH_MQ
             | code::QUERY_CONSUMER_OFFSET
             | code::UNREGISTER_CLIENT => Some(mem::take(&mut self.0)),
-            _ => return CommitTicket::default(),
+            _ => return OffsetCommitOrderTicket::default(),
         };
-        CommitTicket { earlier, _in_flight: Some(self.0.subscribe()) }
+        OffsetCommitOrderTicket { earlier_requests: earlier, _in_flight: Some(self.0.subscribe()) }
     }
 }
 
-impl CommitTicket {
+impl OffsetCommitOrderTicket {
     /// Waits for the requests before it.
     pub(super) async fn wait(&self) {
-        if let Some(earlier) = &self.earlier {
+        if let Some(earlier) = &self.earlier_requests {
             earlier.closed().await;
         }
     }
@@ -51,12 +51,12 @@ mod tests {
 
     #[test]
     fn unlocks_wait_for_the_commits_before_them() {
-        let mut order = CommitOrder::default();
+        let mut order = OffsetCommitOrder::default();
         let codes = [code::UPDATE_CONSUMER_OFFSET, code::UNLOCK_BATCH_MQ, code::UNLOCK_BATCH_MQ];
         let [commit, first, second] = codes.map(|code| order.next_ticket(code));
         let others =
             [code::PULL_MESSAGE, code::UPDATE_CONSUMER_OFFSET].map(|code| order.next_ticket(code));
-        let is_due = |ticket: &CommitTicket| ticket.wait().now_or_never().is_some();
+        let is_due = |ticket: &OffsetCommitOrderTicket| ticket.wait().now_or_never().is_some();
         assert!(is_due(&commit) && others.iter().all(is_due) && !is_due(&first));
         drop(commit);
         assert!(is_due(&first) && !is_due(&second));

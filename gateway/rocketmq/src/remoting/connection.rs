@@ -16,21 +16,21 @@ use crate::codec::error::RemotingError;
 use crate::codec::fields::HeaderFields;
 use crate::codec::frame::{self, FrameLimits, RemotingFrame, RemotingHeader};
 use crate::codec::signature;
-use crate::remoting::commit_order::{CommitOrder, CommitTicket};
+use crate::remoting::commit_order::{OffsetCommitOrder, OffsetCommitOrderTicket};
 use crate::remoting::consumer_state::ConnectionConsumers;
 use crate::remoting::handlers::{
     FastSends, RemotingCall, RemotingResponse, is_poll, is_route, is_send, is_short_send, queue_key,
 };
 use crate::remoting::proxy_protocol;
-use crate::remoting::send_order::{SendOrder, SendTicket};
-use crate::remoting::short_sends::ShortSendTask;
+use crate::remoting::send_order::{PerQueueSendOrder, SendTicket};
+use crate::remoting::short_sends::SmallMessageSendTask;
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use ringmq::gateway::{IdleTimer, WakeFilter};
 use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::socket::{PeerIdentity, idle_error, with_timeout};
-use ringmq_gateway_base::stalls::LARGE_BYTES;
+use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use ringmq_gateway_base::tls;
 use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
@@ -81,16 +81,16 @@ pub(crate) struct RemotingConnection {
     /// The client's address as text: the born host of its messages.
     pub(crate) born_host: String,
     /// The address at which the client reached the gateway.
-    pub(crate) host: IpAddr,
+    pub(crate) gateway_ip: IpAddr,
     /// The broker whose port this is. The port for name server requests has none.
-    pub(crate) broker: Option<Arc<str>>,
-    out: mpsc::UnboundedSender<EncodedFrame>,
+    pub(crate) port_broker: Option<Arc<str>>,
+    send_queue: mpsc::UnboundedSender<EncodedFrame>,
     /// Bytes that wait to be sent.
     unsent_bytes: AtomicUsize,
     in_flight: AtomicUsize,
     next_opaque: AtomicI32,
     /// Requests to the client that wait for a response, by correlation id.
-    pending_requests: Mutex<HashMap<i32, oneshot::Sender<RemotingFrame>>>,
+    requests_to_client: Mutex<HashMap<i32, oneshot::Sender<RemotingFrame>>>,
     consumer_state: Mutex<ConnectionConsumers>,
     pub(super) authenticator: ConnectionAuthenticator,
     /// With access control, the topics whose routes the client has got.
@@ -109,7 +109,7 @@ impl RemotingConnection {
     pub(super) fn send_encoded(&self, head: Bytes, body: Bytes) {
         self.unsent_bytes.fetch_add(head.len() + body.len(), Relaxed);
         // The connection may have closed.
-        let _ = self.out.send([head, body]);
+        let _ = self.send_queue.send([head, body]);
     }
 
     /// Sends a one-way request to the client.
@@ -128,15 +128,15 @@ impl RemotingConnection {
     ) -> Option<RemotingFrame> {
         let opaque = self.next_opaque.fetch_add(1, Relaxed);
         let (reply_to, response) = oneshot::channel();
-        self.pending_requests().insert(opaque, reply_to);
+        self.requests_to_client().insert(opaque, reply_to);
         self.send(&RemotingHeader::request(code, opaque, fields), Bytes::copy_from_slice(body));
         let response = timeout(max_wait, response).await;
-        self.pending_requests().remove(&opaque);
+        self.requests_to_client().remove(&opaque);
         response.ok()?.ok()
     }
 
-    fn pending_requests(&self) -> MutexGuard<'_, HashMap<i32, oneshot::Sender<RemotingFrame>>> {
-        self.pending_requests.lock().expect("nothing panics with it locked")
+    fn requests_to_client(&self) -> MutexGuard<'_, HashMap<i32, oneshot::Sender<RemotingFrame>>> {
+        self.requests_to_client.lock().expect("nothing panics with it locked")
     }
 
     pub(super) fn consumer_state(&self) -> MutexGuard<'_, ConnectionConsumers> {
@@ -157,22 +157,26 @@ impl RemotingConnection {
 
     /// Whether the connection is gone.
     pub(crate) fn is_closed(&self) -> bool {
-        self.out.is_closed()
+        self.send_queue.is_closed()
     }
 
     /// Waits until the connection is gone.
     pub(crate) async fn closed(&self) {
-        self.out.closed().await;
+        self.send_queue.closed().await;
     }
 
-    /// Counts a request as in flight. Fails if there are already `max`.
-    pub(crate) fn admit(self: &Arc<Self>, max: usize) -> Result<InFlightGuard, RemotingError> {
+    /// Counts a request as in flight. Fails if there are already `max_in_flight`.
+    pub(crate) fn admit_request(
+        self: &Arc<Self>,
+        max_in_flight: usize,
+    ) -> Result<InFlightGuard, RemotingError> {
         let count = self.in_flight.fetch_add(1, Relaxed);
         let running = InFlightGuard(Arc::clone(self));
-        if count < max {
+        if count < max_in_flight {
             return Ok(running);
         }
-        let text = format!("the connection has {max} requests in flight, which is the limit");
+        let text =
+            format!("the connection has {max_in_flight} requests in flight, which is the limit");
         Err(RemotingError::new(response::SYSTEM_BUSY, text))
     }
 }
@@ -229,13 +233,13 @@ pub(crate) async fn serve(
     let link = Arc::new(RemotingConnection {
         peer,
         born_host: peer.to_string(),
-        host,
-        broker,
-        out,
+        gateway_ip: host,
+        port_broker: broker,
+        send_queue: out,
         unsent_bytes,
         in_flight,
         next_opaque,
-        pending_requests,
+        requests_to_client: pending_requests,
         consumer_state,
         routed_topics: Mutex::default(),
         authenticator: ConnectionAuthenticator::new(PeerIdentity {
@@ -356,7 +360,7 @@ async fn read_loop(
     loop {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         while let Some(raw) = frame::peek(&input, limits).map_err(invalid)? {
-            let bytes = raw.bytes();
+            let bytes = raw.wire_length();
             bytes_since_yield += bytes;
             let order = &tasks.send_order;
             let sent = poll_fn(|it| Poll::Ready(lock(fast).try_unparsed(&raw, order, it))).await;
@@ -365,7 +369,7 @@ async fn read_loop(
             } else if let Some(frame) = frame::decode(&mut input, limits).map_err(invalid)? {
                 if frame.header.is_response() {
                     // Late and unsolicited responses are ignored.
-                    if let Some(waiter) = link.pending_requests().remove(&frame.header.opaque) {
+                    if let Some(waiter) = link.requests_to_client().remove(&frame.header.opaque) {
                         let _ = waiter.send(frame);
                     }
                     continue;
@@ -402,13 +406,13 @@ async fn read_loop(
 /// The general path: runs the requests of a connection in tasks.
 struct RequestTasks<'a> {
     rocketmq: &'a Arc<RocketMqGateway>,
-    link: &'a Arc<RemotingConnection>,
-    budget: &'a Arc<Semaphore>,
-    one_way: Arc<Semaphore>,
-    polls: JoinSet<()>,
-    commit_order: CommitOrder,
-    send_order: SendOrder,
-    short_sends: ShortSendTask,
+    connection: &'a Arc<RemotingConnection>,
+    request_byte_budget: &'a Arc<Semaphore>,
+    one_way_permits: Arc<Semaphore>,
+    long_polls: JoinSet<()>,
+    commit_order: OffsetCommitOrder,
+    send_order: PerQueueSendOrder,
+    short_sends: SmallMessageSendTask,
 }
 
 impl<'a> RequestTasks<'a> {
@@ -422,10 +426,10 @@ impl<'a> RequestTasks<'a> {
         let (polls, commit_order, send_order, short_sends) = Default::default();
         RequestTasks {
             rocketmq,
-            link,
-            budget,
-            one_way,
-            polls,
+            connection: link,
+            request_byte_budget: budget,
+            one_way_permits: one_way,
+            long_polls: polls,
             commit_order,
             send_order,
             short_sends,
@@ -435,19 +439,22 @@ impl<'a> RequestTasks<'a> {
     /// Starts a request as soon as the connection's limits allow it.
     async fn start(&mut self, frame: RemotingFrame) {
         let bytes = frame.body.len().min(self.rocketmq.config.request_bytes_max) as u32;
-        let Ok(permits) = Arc::clone(self.budget).acquire_many_owned(bytes).await else { return };
+        let Ok(permits) = Arc::clone(self.request_byte_budget).acquire_many_owned(bytes).await
+        else {
+            return;
+        };
         let permits = match frame.header.is_one_way() {
-            true => (permits, Arc::clone(&self.one_way).acquire_owned().await.ok()),
+            true => (permits, Arc::clone(&self.one_way_permits).acquire_owned().await.ok()),
             false => (permits, None),
         };
-        while self.polls.try_join_next().is_some() {}
+        while self.long_polls.try_join_next().is_some() {}
         let code = frame.header.code;
         let ticket = self.commit_order.next_ticket(code);
         let arrived = Instant::now();
         let send_ticket =
             is_send(code).then(|| self.send_order.next_ticket(queue_key(&frame.header)));
         let rocketmq = Arc::clone(self.rocketmq);
-        let link = Arc::clone(self.link);
+        let link = Arc::clone(self.connection);
         if is_short_send(&frame) {
             let send = Box::pin(async move {
                 handle_request(&rocketmq, link, frame, ticket, arrived, send_ticket).await;
@@ -456,18 +463,20 @@ impl<'a> RequestTasks<'a> {
             let rocketmq = self.rocketmq;
             let spawn_watched = |task: BoxFuture<'static, ()>| {
                 let rocketmq = Arc::clone(rocketmq);
-                tokio::spawn(async move { rocketmq.metrics.stalls.measure(task).await });
+                tokio::spawn(
+                    async move { rocketmq.metrics.stalls.run_measuring_polls(task).await },
+                );
             };
             return self.short_sends.add(send, spawn_watched).await;
         }
         let handling = async move {
             let handling =
                 pin!(handle_request(&rocketmq, link, frame, ticket, arrived, send_ticket));
-            rocketmq.metrics.stalls.measure(handling).await;
+            rocketmq.metrics.stalls.run_measuring_polls(handling).await;
             drop(permits);
         };
         if is_poll(code) {
-            self.polls.spawn(handling);
+            self.long_polls.spawn(handling);
         } else {
             tokio::spawn(handling);
         }
@@ -486,7 +495,8 @@ async fn authenticate(
     }
     let signed = signature::extract(header, body);
     let finding = Box::pin(link.authenticator.authenticate(rocketmq, signed));
-    let found = rocketmq.metrics.stalls.offload_if(body.len() > LARGE_BYTES, finding).await;
+    let found =
+        rocketmq.metrics.stalls.offload_if(body.len() > OFFLOAD_THRESHOLD_BYTES, finding).await;
     found.map_err(|error| log_auth_error(link, error))
 }
 
@@ -509,11 +519,11 @@ async fn handle_request(
     rocketmq: &Arc<RocketMqGateway>,
     link: Arc<RemotingConnection>,
     frame: RemotingFrame,
-    ticket: CommitTicket,
+    ticket: OffsetCommitOrderTicket,
     arrived: Instant,
     send_ticket: Option<SendTicket>,
 ) {
-    let running = link.admit(rocketmq.config.requests_max);
+    let running = link.admit_request(rocketmq.config.requests_max);
     let RemotingFrame { header, body } = frame;
     let request_header = header.without_fields();
     let response = if let Err(error) = &running
@@ -527,7 +537,7 @@ async fn handle_request(
         let call = |sender| {
             let rocketmq = Arc::clone(rocketmq);
             let link = Arc::clone(&link);
-            RemotingCall { rocketmq, sender, link, header, body, arrived, send_ticket }
+            RemotingCall { rocketmq, sender, connection: link, header, body, arrived, send_ticket }
         };
         match found {
             Ok(sender) if rocketmq.config.access && is_poll(code) => {

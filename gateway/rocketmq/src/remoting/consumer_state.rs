@@ -19,7 +19,7 @@ pub(crate) struct ConnectionConsumers {
     groups_max: usize,
     queues_max: usize,
     /// The client's lock holder id, by group. Pulls and commits do not name their client.
-    holders: HashMap<String, Holder>,
+    lock_holders_by_group: HashMap<String, Holder>,
     /// By group and queue.
     queues: HashMap<(String, Queue), ConsumerQueueState>,
 }
@@ -29,19 +29,21 @@ impl ConnectionConsumers {
         ConnectionConsumers {
             groups_max,
             queues_max,
-            holders: HashMap::new(),
+            lock_holders_by_group: HashMap::new(),
             queues: HashMap::new(),
         }
     }
 
     /// The client's lock holder id in a group, or the default if it is not known yet.
-    pub(crate) fn holder(&self, group: &str) -> Holder {
-        self.holders.get(group).copied().unwrap_or_default()
+    pub(crate) fn lock_holder(&self, group: &str) -> Holder {
+        self.lock_holders_by_group.get(group).copied().unwrap_or_default()
     }
 
-    pub(crate) fn set_holder(&mut self, group: &str, holder: Holder) {
-        if self.holders.len() < self.groups_max || self.holders.contains_key(group) {
-            self.holders.insert(group.to_owned(), holder);
+    pub(crate) fn set_lock_holder(&mut self, group: &str, holder: Holder) {
+        if self.lock_holders_by_group.len() < self.groups_max
+            || self.lock_holders_by_group.contains_key(group)
+        {
+            self.lock_holders_by_group.insert(group.to_owned(), holder);
         }
     }
 
@@ -54,30 +56,40 @@ impl ConnectionConsumers {
     }
 
     /// Records the correlation id of the request that locked a queue.
-    pub(crate) fn record_lock(&mut self, group: &str, queue: &Queue, request: i32) {
+    pub(crate) fn record_lock(&mut self, group: &str, queue: &Queue, opaque: i32) {
         if let Some(seen) = self.queue_state(group, queue) {
-            seen.lock_opaque = Some(request);
+            seen.lock_opaque = Some(opaque);
         }
     }
 
     /// Whether the client made the request with this correlation id before its last lock of the
     /// queue. In the Java client a one-way request can be overtaken by the next one.
-    pub(crate) fn is_before_lock(&self, group: &str, queue: &Queue, request: i32) -> bool {
+    pub(crate) fn was_sent_before_last_lock(
+        &self,
+        group: &str,
+        queue: &Queue,
+        opaque: i32,
+    ) -> bool {
         let seen = self.queues.get(&(group.to_owned(), queue.clone()));
-        seen.and_then(|seen| seen.lock_opaque).is_some_and(|lock| lock.wrapping_sub(request) > 0)
+        seen.and_then(|seen| seen.lock_opaque).is_some_and(|lock| lock.wrapping_sub(opaque) > 0)
     }
 
     /// Whether the consumer's offset belongs to a deleted topic that had the same name as the one
     /// with this ID.
-    pub(crate) fn is_outdated(&self, group: &str, queue: &Queue, topic: u32) -> bool {
+    pub(crate) fn is_offset_of_deleted_topic(
+        &self,
+        group: &str,
+        queue: &Queue,
+        topic_id: u32,
+    ) -> bool {
         let seen = self.queues.get(&(group.to_owned(), queue.clone()));
-        seen.and_then(|seen| seen.topic_id).is_some_and(|known| known != topic)
+        seen.and_then(|seen| seen.topic_id).is_some_and(|known| known != topic_id)
     }
 
     /// Records the ID of the topic that the consumer reads. Returns whether it has changed.
-    pub(crate) fn update_topic_id(&mut self, group: &str, queue: &Queue, topic: u32) -> bool {
-        let known = self.queue_state(group, queue).and_then(|seen| seen.topic_id.replace(topic));
-        known.is_some_and(|known| known != topic)
+    pub(crate) fn update_topic_id(&mut self, group: &str, queue: &Queue, topic_id: u32) -> bool {
+        let known = self.queue_state(group, queue).and_then(|seen| seen.topic_id.replace(topic_id));
+        known.is_some_and(|known| known != topic_id)
     }
 }
 
@@ -92,16 +104,16 @@ mod tests {
         for group in ["g", "other"] {
             state.record_lock(group, &queue, i32::MIN);
         }
-        assert!(state.is_before_lock("g", &queue, i32::MAX));
-        assert!(!state.is_before_lock("g", &queue, i32::MIN + 1));
-        assert!(!state.is_before_lock("other", &queue, i32::MAX));
+        assert!(state.was_sent_before_last_lock("g", &queue, i32::MAX));
+        assert!(!state.was_sent_before_last_lock("g", &queue, i32::MIN + 1));
+        assert!(!state.was_sent_before_last_lock("other", &queue, i32::MAX));
     }
 
     #[test]
     fn groups_are_limited() {
         let mut state = ConnectionConsumers::new(1, 2);
         let holder = Holder::new(7);
-        ["g", "other"].into_iter().for_each(|group| state.set_holder(group, holder));
-        assert_eq!(state.holders.keys().collect::<Vec<_>>(), ["g"]);
+        ["g", "other"].into_iter().for_each(|group| state.set_lock_holder(group, holder));
+        assert_eq!(state.lock_holders_by_group.keys().collect::<Vec<_>>(), ["g"]);
     }
 }

@@ -16,21 +16,21 @@ type QueueLock = (String, Instant);
 pub(crate) struct QueueLockTable {
     ttl: Duration,
     /// Maximum number of locks.
-    max: usize,
+    max_locks: usize,
     /// By group and queue.
     held: Mutex<BTreeMap<(String, Queue), QueueLock>>,
 }
 
 impl QueueLockTable {
     pub(crate) fn new(ttl: Duration, max: usize) -> QueueLockTable {
-        QueueLockTable { ttl, max, held: Mutex::default() }
+        QueueLockTable { ttl, max_locks: max, held: Mutex::default() }
     }
 
-    /// Keeps those of the queues that `max` allows. The client asks for the others again, and old locks are
+    /// Keeps those of the queues that `max_locks` allows. The client asks for the others again, and old locks are
     /// forgotten meanwhile.
-    pub(crate) fn retain_fitting(&self, group: &str, queues: &mut Vec<Queue>) {
+    pub(crate) fn retain_within_lock_limit(&self, group: &str, queues: &mut Vec<Queue>) {
         let held = self.held.lock().expect("nothing panics with it locked");
-        let mut capacity = self.max.saturating_sub(held.len());
+        let mut capacity = self.max_locks.saturating_sub(held.len());
         queues.retain(|queue| {
             let is_new = !held.contains_key(&(group.to_owned(), queue.clone()));
             let fits = !is_new || capacity > 0;
@@ -97,7 +97,7 @@ mod tests {
         assert!(locks.lock("other", "b", &queue));
         for (group, fitting) in [("g", 1), ("third", 0)] {
             let mut queues = vec![queue.clone()];
-            locks.retain_fitting(group, &mut queues);
+            locks.retain_within_lock_limit(group, &mut queues);
             assert_eq!(queues.len(), fitting, "two locks are allowed");
         }
         assert_eq!(

@@ -13,11 +13,11 @@ const PREFIX: &[u8] = b"PROXY ";
 const LINE_BYTES_MAX: usize = 107;
 
 /// Reads the line if there is one: the address of the client, and the one that it connected to. All
-/// other bytes stay in `input`. Each read takes at most `limit`.
+/// other bytes stay in `input`. Each read takes at most `read_timeout`.
 pub(crate) async fn read_header(
     stream: &mut (impl AsyncRead + Unpin),
     input: &mut BytesMut,
-    limit: Duration,
+    read_timeout: Duration,
 ) -> io::Result<Option<(SocketAddr, SocketAddr)>> {
     loop {
         let compared = input.len().min(PREFIX.len());
@@ -33,7 +33,7 @@ pub(crate) async fn read_header(
             let text = format!("the PROXY line has more than {LINE_BYTES_MAX} bytes");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        let read = timeout(limit, stream.read_buf(input)).await;
+        let read = timeout(read_timeout, stream.read_buf(input)).await;
         if read.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))? == 0 {
             return Ok(None);
         }

@@ -20,11 +20,11 @@ type ResetOffsets = HashMap<(String, Queue), u64>;
 #[derive(Debug, Default)]
 pub(crate) struct QueueCommitState {
     /// Locked while a commit is in flight.
-    pub(crate) last: tokio::sync::Mutex<LastCommit>,
+    pub(crate) last_commit: tokio::sync::Mutex<LastCommit>,
     /// The newest offset that came with a pull, until it is committed.
-    pending: Mutex<Option<u64>>,
+    offset_from_pull: Mutex<Option<u64>>,
     /// The offset was reset, so these commits are ignored.
-    is_void: AtomicBool,
+    is_voided_by_reset: AtomicBool,
 }
 
 /// What is known of the last commit.
@@ -33,18 +33,18 @@ pub(crate) struct LastCommit {
     /// The group's offset after that commit.
     pub(crate) offset: Option<u64>,
     /// When the last explicit commit arrived. Only those may move the offset backwards.
-    pub(crate) arrived: Option<Instant>,
+    pub(crate) explicit_commit_arrived_at: Option<Instant>,
 }
 
 impl QueueCommitState {
     /// Replaces the pending offset. Returns the earlier one.
-    pub(crate) fn replace_pending(&self, offset: Option<u64>) -> Option<u64> {
-        let mut pending = self.pending.lock().expect("nothing panics with it locked");
+    pub(crate) fn replace_offset_from_pull(&self, offset: Option<u64>) -> Option<u64> {
+        let mut pending = self.offset_from_pull.lock().expect("nothing panics with it locked");
         std::mem::replace(&mut pending, offset)
     }
 
-    pub(crate) fn is_void(&self) -> bool {
-        self.is_void.load(Relaxed)
+    pub(crate) fn is_voided_by_reset(&self) -> bool {
+        self.is_voided_by_reset.load(Relaxed)
     }
 }
 
@@ -52,15 +52,15 @@ type CommitsByQueue = HashMap<(String, Queue), Arc<QueueCommitState>>;
 
 /// The commits of all groups, and their resets at brokers of 0.2.0.
 #[derive(Debug, Default)]
-pub(crate) struct OffsetResets {
+pub(crate) struct OffsetCommitsAndResets {
     commits: Mutex<CommitsByQueue>,
-    pending: Mutex<ResetOffsets>,
+    undelivered_resets: Mutex<ResetOffsets>,
     changed: Notify,
 }
 
-impl OffsetResets {
+impl OffsetCommitsAndResets {
     fn lock(&self) -> MutexGuard<'_, ResetOffsets> {
-        self.pending.lock().expect("nothing panics with it locked")
+        self.undelivered_resets.lock().expect("nothing panics with it locked")
     }
 
     fn all_commits(&self) -> MutexGuard<'_, CommitsByQueue> {
@@ -69,9 +69,13 @@ impl OffsetResets {
 
     /// The state for a commit that has just arrived. `None`: a reset is pending, so the commit is
     /// ignored.
-    pub(crate) fn commit_state(&self, group: &str, queue: &Queue) -> Option<Arc<QueueCommitState>> {
+    pub(crate) fn commit_state_unless_reset(
+        &self,
+        group: &str,
+        queue: &Queue,
+    ) -> Option<Arc<QueueCommitState>> {
         let mut all = self.all_commits();
-        let applies = !self.is_pending(group, queue);
+        let applies = !self.has_undelivered_reset(group, queue);
         applies.then(|| Arc::clone(all.entry((group.to_owned(), queue.clone())).or_default()))
     }
 
@@ -90,12 +94,12 @@ impl OffsetResets {
     }
 
     /// Whether a queue has a reset that no consumer knows of yet.
-    pub(crate) fn is_pending(&self, group: &str, queue: &Queue) -> bool {
+    pub(crate) fn has_undelivered_reset(&self, group: &str, queue: &Queue) -> bool {
         let moved = self.lock();
         !moved.is_empty() && moved.contains_key(&(group.to_owned(), queue.clone()))
     }
 
-    fn take_pending(&self, group: &str, queue: &Queue) -> Option<u64> {
+    fn take_undelivered_reset(&self, group: &str, queue: &Queue) -> Option<u64> {
         let mut moved = self.lock();
         if moved.is_empty() { None } else { moved.remove(&(group.to_owned(), queue.clone())) }
     }
@@ -106,7 +110,7 @@ impl OffsetResets {
             let mut changed = std::pin::pin!(self.changed.notified());
             // A reset between the check and the wait must wake this, too.
             changed.as_mut().enable();
-            if let Some(offset) = self.take_pending(group, queue) {
+            if let Some(offset) = self.take_undelivered_reset(group, queue) {
                 return offset;
             }
             changed.await;
@@ -114,7 +118,7 @@ impl OffsetResets {
     }
 
     /// Keeps only what concerns these groups.
-    pub(crate) fn retain(&self, stays: impl Fn(&str) -> bool) {
+    pub(crate) fn retain_groups(&self, stays: impl Fn(&str) -> bool) {
         self.lock().retain(|(group, _), _| stays(group));
         self.all_commits().retain(|(group, _), _| stays(group));
     }
@@ -122,7 +126,7 @@ impl OffsetResets {
 
 fn void_commits(all: &mut CommitsByQueue, group: &str, queue: &Queue) {
     if let Some(earlier) = all.remove(&(group.to_owned(), queue.clone())) {
-        earlier.is_void.store(true, Relaxed);
+        earlier.is_voided_by_reset.store(true, Relaxed);
     }
 }
 
@@ -132,18 +136,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_waiting_consumer_learns_of_a_reset_once() {
-        let resets = OffsetResets::default();
+        let resets = OffsetCommitsAndResets::default();
         let queue = Queue::new("t", "b", 0);
         let moving = async {
             tokio::task::yield_now().await;
             resets.record_reset("other", &[(queue.clone(), 1)]);
             resets.record_reset("g", &[(queue.clone(), 7)]);
-            assert!(resets.is_pending("g", &queue));
+            assert!(resets.has_undelivered_reset("g", &queue));
         };
         let (offset, ()) = tokio::join!(resets.wait_for_reset("g", &queue), moving);
         assert_eq!(offset, 7);
-        assert!(!resets.is_pending("g", &queue) && resets.is_pending("other", &queue));
-        resets.retain(|group| group != "other");
-        assert!(!resets.is_pending("other", &queue));
+        assert!(
+            !resets.has_undelivered_reset("g", &queue)
+                && resets.has_undelivered_reset("other", &queue)
+        );
+        resets.retain_groups(|group| group != "other");
+        assert!(!resets.has_undelivered_reset("other", &queue));
     }
 }

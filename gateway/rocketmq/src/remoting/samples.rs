@@ -12,7 +12,7 @@ const IDLE_TTL: Duration = Duration::from_secs(600);
 /// How much a counter grew, in total and per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct CounterRate {
-    pub(crate) sum: u64,
+    pub(crate) increase: u64,
     pub(crate) tps: f64,
 }
 
@@ -25,11 +25,17 @@ impl CounterSamples {
         self.0.lock().expect("nothing panics with it locked")
     }
 
-    /// Records a sample of one of at most `max` counters, and returns its rate. The first rate is
+    /// Records a sample of one of at most `max_counters` counters, and returns its rate. The first rate is
     /// 0.
-    pub(crate) fn rate(&self, name: String, now: Instant, value: u64, max: usize) -> CounterRate {
+    pub(crate) fn record_and_get_rate(
+        &self,
+        name: String,
+        now: Instant,
+        value: u64,
+        max_counters: usize,
+    ) -> CounterRate {
         let mut all = self.lock();
-        if all.len() >= max && !all.contains_key(&name) {
+        if all.len() >= max_counters && !all.contains_key(&name) {
             return CounterRate::default();
         }
         let [older, newer] = all.entry(name).or_insert([(now, value); 2]);
@@ -38,7 +44,10 @@ impl CounterSamples {
         }
         let sum = value.saturating_sub(older.1);
         let time = now.saturating_duration_since(older.0);
-        CounterRate { sum, tps: if time.is_zero() { 0.0 } else { sum as f64 / time.as_secs_f64() } }
+        CounterRate {
+            increase: sum,
+            tps: if time.is_zero() { 0.0 } else { sum as f64 / time.as_secs_f64() },
+        }
     }
 
     pub(crate) fn expire(&self) {
@@ -55,7 +64,14 @@ mod tests {
         let samples = CounterSamples::default();
         let start = Instant::now();
         let rate = |name: &str, seconds, value| {
-            samples.rate(name.to_owned(), start + Duration::from_secs(seconds), value, 1).tps
+            samples
+                .record_and_get_rate(
+                    name.to_owned(),
+                    start + Duration::from_secs(seconds),
+                    value,
+                    1,
+                )
+                .tps
         };
         assert_eq!([rate("a", 0, 100), rate("a", 10, 150), rate("a", 60, 700)], [0.0, 5.0, 10.0]);
         assert_eq!([rate("a", 120, 760), rate("a", 180, 0)], [1.0, 0.0]);

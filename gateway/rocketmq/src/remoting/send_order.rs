@@ -24,7 +24,7 @@ type OutstandingTickets = BTreeMap<(QueueKey, u64), Option<Waker>>;
 
 /// The sends on the general path that the producer has not accepted yet.
 #[derive(Default)]
-pub(super) struct SendOrder {
+pub(super) struct PerQueueSendOrder {
     tickets: Arc<Mutex<OutstandingTickets>>,
     issued: u64,
 }
@@ -40,7 +40,7 @@ fn lock(tickets: &Mutex<OutstandingTickets>) -> MutexGuard<'_, OutstandingTicket
     tickets.lock().expect("nothing panics with it locked")
 }
 
-impl SendOrder {
+impl PerQueueSendOrder {
     pub(super) fn next_ticket(&mut self, queue: QueueKey) -> SendTicket {
         self.issued += 1;
         lock(&self.tickets).insert((queue, self.issued), None);
@@ -48,7 +48,7 @@ impl SendOrder {
     }
 
     /// Whether a new send for a queue would overtake none.
-    pub(super) fn is_clear(&self, queue: impl FnOnce() -> QueueKey) -> bool {
+    pub(super) fn has_no_earlier_sends(&self, queue: impl FnOnce() -> QueueKey) -> bool {
         let tickets = lock(&self.tickets);
         tickets.is_empty() || !has_earlier(&tickets, queue(), u64::MAX)
     }
@@ -101,14 +101,14 @@ mod tests {
 
     #[test]
     fn a_send_that_fails_early_lets_none_overtake_those_before_it() {
-        let mut order = SendOrder::default();
+        let mut order = PerQueueSendOrder::default();
         let [first, failing, last, elsewhere] = [0, 0, 0, 1].map(|id| order.next_ticket((7, id)));
         let is_due = |ticket: &SendTicket| ticket.wait().now_or_never().is_some();
         drop(failing);
         assert!(is_due(&first) && is_due(&elsewhere) && !is_due(&last));
         first.release();
-        assert!(is_due(&last) && !order.is_clear(|| (7, 0)));
+        assert!(is_due(&last) && !order.has_no_earlier_sends(|| (7, 0)));
         drop(last);
-        assert!(order.is_clear(|| (7, 0)) && !order.is_clear(|| (7, 1)));
+        assert!(order.has_no_earlier_sends(|| (7, 0)) && !order.has_no_earlier_sends(|| (7, 1)));
     }
 }

@@ -16,9 +16,9 @@ const WAITING_MAX: usize = 64;
 
 /// The task that runs a connection's short sends concurrently. The first send starts it.
 #[derive(Default)]
-pub(super) struct ShortSendTask(Option<mpsc::Sender<BoxFuture<'static, ()>>>);
+pub(super) struct SmallMessageSendTask(Option<mpsc::Sender<BoxFuture<'static, ()>>>);
 
-impl ShortSendTask {
+impl SmallMessageSendTask {
     /// Adds a send. `spawn` gets the task when one is needed.
     pub(super) async fn add(
         &mut self,
@@ -45,7 +45,7 @@ mod tests {
 
     #[tokio::test]
     async fn waiting_sends_delay_no_other_and_outlive_their_connection() {
-        let mut sends = ShortSendTask::default();
+        let mut sends = SmallMessageSendTask::default();
         let last = 3 * WAITING_MAX;
         let (done, mut ended) = mpsc::unbounded_channel();
         let gate = watch::Sender::new(false);

@@ -59,7 +59,7 @@ impl TestController {
 
     pub(super) fn apply(&mut self, command: ControllerCommand) {
         if matches!(command, ControllerCommand::FailOver { accept_loss: true, .. }) {
-            self.liveness.accept_loss("s", self.now_ms);
+            self.liveness.record_loss_accepted("s", self.now_ms);
         }
         let proposal = CommandProposal { set: "s".to_owned(), command };
         self.table.apply(1, &proposal).unwrap();
@@ -69,7 +69,7 @@ impl TestController {
         for number in numbers {
             let leads = u32::from(*number == 0);
             let heartbeat = ReplicaHeartbeat {
-                id: u64::from(*number) + 10,
+                data_dir_id: u64::from(*number) + 10,
                 incarnation: 1,
                 master_epoch: leads,
                 ..self.heartbeats[*number as usize].clone()
@@ -87,10 +87,14 @@ impl TestController {
 
     /// Advances time by up to `ms` with heartbeats from these replicas, and returns the first
     /// action that is due.
-    pub(super) fn advance(&mut self, ms: u64, numbers: &[ReplicaNumber]) -> Option<LeaderAction> {
+    pub(super) fn advance_until_action(
+        &mut self,
+        ms: u64,
+        live_replicas: &[ReplicaNumber],
+    ) -> Option<LeaderAction> {
         for _ in 0..ms / 100 {
             self.now_ms += 100;
-            self.receive_heartbeats(numbers);
+            self.receive_heartbeats(live_replicas);
             let due = self.scheduler.due_actions(&self.table, &self.liveness, self.now_ms);
             if let Some(first) = due.into_iter().next() {
                 return Some(first);
@@ -124,10 +128,10 @@ pub(super) fn chosen_replicas(action: Option<LeaderAction>) -> Vec<ReplicaNumber
 #[test]
 fn a_silent_master_is_suspected_if_another_replica_is_eligible() {
     let mut controller = TestController::new();
-    assert_eq!(controller.advance(2_000, &[0, 1, 2]), None);
-    assert_eq!(controller.advance(2_000, &[0]), None, "slaves may come and go");
-    assert_eq!(controller.advance(2_000, &[]), None, "nobody could lead");
-    let action = controller.advance(2_000, &[1]);
+    assert_eq!(controller.advance_until_action(2_000, &[0, 1, 2]), None);
+    assert_eq!(controller.advance_until_action(2_000, &[0]), None, "slaves may come and go");
+    assert_eq!(controller.advance_until_action(2_000, &[]), None, "nobody could lead");
+    let action = controller.advance_until_action(2_000, &[1]);
     assert!(
         matches!(action, Some(LeaderAction::SuspectMaster(ElectedMaster { number: 0, run: 1 }, _))),
         "{action:?}"
@@ -146,9 +150,10 @@ fn a_master_that_returns_with_an_empty_disk_is_replaced() {
     };
     controller.apply(ControllerCommand::Register(lost));
     controller.now_ms += 5_000;
-    let heartbeat = ReplicaHeartbeat { id: 99, incarnation: 2, ..ReplicaHeartbeat::default() };
+    let heartbeat =
+        ReplicaHeartbeat { data_dir_id: 99, incarnation: 2, ..ReplicaHeartbeat::default() };
     controller.liveness.record_heartbeat("s", 0, heartbeat, controller.now_ms);
-    let action = controller.advance(100, &[1]);
+    let action = controller.advance_until_action(100, &[1]);
     assert!(
         matches!(action, Some(LeaderAction::SuspectMaster(ElectedMaster { number: 0, run: 1 }, _))),
         "{action:?}"
@@ -162,14 +167,14 @@ fn an_elected_master_may_be_silent_while_it_starts() {
     controller.promise(1, false);
     controller.promise(2, false);
     let Some(LeaderAction::Propose(CommandProposal { command, .. })) =
-        controller.advance(100, &[1, 2])
+        controller.advance_until_action(100, &[1, 2])
     else {
         panic!("one is chosen")
     };
     controller.apply(command);
-    assert_eq!(controller.advance(MASTER_STARTUP_MS - 200, &[2]), None);
+    assert_eq!(controller.advance_until_action(MASTER_STARTUP_MS - 200, &[2]), None);
     assert!(matches!(
-        controller.advance(1_000, &[2]),
+        controller.advance_until_action(1_000, &[2]),
         Some(LeaderAction::SuspectMaster(ElectedMaster { number: 1, .. }, _))
     ));
 }
@@ -178,23 +183,27 @@ fn an_elected_master_may_be_silent_while_it_starts() {
 fn an_election_waits_for_members_that_are_connected() {
     let mut controller = TestController::new();
     controller.call_election();
-    assert_eq!(controller.advance(2_000, &[1, 2]), None, "nobody has promised");
+    assert_eq!(controller.advance_until_action(2_000, &[1, 2]), None, "nobody has promised");
     controller.promise(1, false);
-    assert_eq!(controller.advance(500, &[1, 2]), None);
+    assert_eq!(controller.advance_until_action(500, &[1, 2]), None);
     controller.promise(2, false);
-    assert_eq!(chosen_replicas(controller.advance(100, &[1, 2])), [1, 2]);
+    assert_eq!(chosen_replicas(controller.advance_until_action(100, &[1, 2])), [1, 2]);
 
     let mut controller = TestController::new();
     controller.call_election();
     controller.promise(1, false);
-    assert_eq!(chosen_replicas(controller.advance(100, &[1])), [1], "the others are away");
-
-    let mut controller = TestController::new();
-    controller.call_election();
-    controller.promise(1, false);
-    assert_eq!(controller.advance(500, &[1, 2]), None);
     assert_eq!(
-        chosen_replicas(controller.advance(300, &[1, 2])),
+        chosen_replicas(controller.advance_until_action(100, &[1])),
+        [1],
+        "the others are away"
+    );
+
+    let mut controller = TestController::new();
+    controller.call_election();
+    controller.promise(1, false);
+    assert_eq!(controller.advance_until_action(500, &[1, 2]), None);
+    assert_eq!(
+        chosen_replicas(controller.advance_until_action(300, &[1, 2])),
         [1],
         "the other one does not answer"
     );
@@ -205,12 +214,16 @@ fn after_all_members_died_the_first_to_return_waits_for_the_others() {
     let mut controller = TestController::new();
     controller.call_election();
     controller.promise(1, true);
-    assert_eq!(controller.advance(9_900, &[1]), None);
-    assert_eq!(chosen_replicas(controller.advance(300, &[1])), [1]);
+    assert_eq!(controller.advance_until_action(9_900, &[1]), None);
+    assert_eq!(chosen_replicas(controller.advance_until_action(300, &[1])), [1]);
     controller.promise(0, true);
     controller.promise(2, true);
     controller.scheduler.reset();
-    assert_eq!(chosen_replicas(controller.advance(100, &[0, 1, 2])), [0, 1, 2], "all are back");
+    assert_eq!(
+        chosen_replicas(controller.advance_until_action(100, &[0, 1, 2])),
+        [0, 1, 2],
+        "all are back"
+    );
 }
 
 #[test]
@@ -218,10 +231,10 @@ fn what_a_master_reports_is_recorded_once() {
     let mut controller = TestController::new();
     let id = controller.set().in_sync[&0].id;
     let heartbeat = ReplicaHeartbeat {
-        id,
+        data_dir_id: id,
         incarnation: 1,
         master_epoch: 1,
-        reached: vec![0, 1, 7],
+        members_with_epoch_start: vec![0, 1, 7],
         ..ReplicaHeartbeat::default()
     };
     controller.liveness.record_heartbeat("s", 0, heartbeat.clone(), controller.now_ms);
@@ -234,7 +247,7 @@ fn what_a_master_reports_is_recorded_once() {
         ),
         []
     );
-    let alone = ReplicaHeartbeat { master_epoch: 2, alone: true, ..heartbeat };
+    let alone = ReplicaHeartbeat { master_epoch: 2, began_without_controller: true, ..heartbeat };
     controller.liveness.record_heartbeat("s", 0, alone, controller.now_ms);
     let due = controller.scheduler.due_actions(
         &controller.table,
@@ -260,8 +273,11 @@ fn what_a_master_reports_is_recorded_once() {
 fn an_adoption_can_be_disputed_for_a_while() {
     let mut controller = TestController::new();
     controller.table.sets.get_mut("s").unwrap().set.settled = false;
-    assert_eq!(controller.advance(2_900, &[0, 1, 2]), None);
+    assert_eq!(controller.advance_until_action(2_900, &[0, 1, 2]), None);
     let settle =
         CommandProposal { set: "s".to_owned(), command: ControllerCommand::Settle { epoch: 1 } };
-    assert_eq!(controller.advance(300, &[0, 1, 2]), Some(LeaderAction::Propose(settle)));
+    assert_eq!(
+        controller.advance_until_action(300, &[0, 1, 2]),
+        Some(LeaderAction::Propose(settle))
+    );
 }

@@ -101,20 +101,20 @@ impl LogStore {
 
     /// Makes this name server a candidate if it was the leader. The library would continue in the
     /// same term, and on a stale copy of the disk give new entries the ids of committed ones.
-    pub fn resign(&self, node: NodeId) {
+    pub fn demote_to_candidate(&self, node: NodeId) {
         if let Some(vote) = &mut self.lock().state.vote {
             vote.committed &= vote.leader_id().voted_for() != Some(node);
         }
     }
 
-    /// Drops the entries that contradict a snapshot which ends with `last`.
-    pub fn drop_conflicts(&self, last: Option<LogId>) -> io::Result<()> {
-        let Some(last) = last else { return Ok(()) };
-        let own = self.lock().state.entries.get(&last.index).map(|entry| entry.log_id);
-        if own.is_none_or(|own| own == last) {
+    /// Drops the entries that contradict a snapshot which ends with `snapshot_last`.
+    pub fn truncate_snapshot_conflicts(&self, snapshot_last: Option<LogId>) -> io::Result<()> {
+        let Some(snapshot_last) = snapshot_last else { return Ok(()) };
+        let own = self.lock().state.entries.get(&snapshot_last.index).map(|entry| entry.log_id);
+        if own.is_none_or(|own| own == snapshot_last) {
             return Ok(());
         }
-        self.write(vec![RaftLogRecord::Truncate(last.index)], true)
+        self.write(vec![RaftLogRecord::Truncate(snapshot_last.index)], true)
     }
 
     /// Drops the entries of a durable snapshot which ends with `last`.
@@ -127,7 +127,7 @@ impl LogStore {
     }
 
     /// Returns the last entry that the snapshot must have.
-    pub fn purged(&self) -> Option<LogId> {
+    pub fn last_purged_id(&self) -> Option<LogId> {
         self.lock().state.purged
     }
 

@@ -29,8 +29,8 @@ struct AppliedState {
 struct StateMachineInner {
     path: PathBuf,
     state: Mutex<AppliedState>,
-    changes: watch::Sender<()>,
-    stored: watch::Sender<Result<Option<LogId>, String>>,
+    table_changed: watch::Sender<()>,
+    durable_snapshot_id: watch::Sender<Result<Option<LogId>, String>>,
 }
 
 /// Watches the last entry of the snapshot on disk, or why the next one could not be written.
@@ -67,8 +67,8 @@ impl ControllerStateMachine {
         Ok(ControllerStateMachine(Arc::new(StateMachineInner {
             path,
             state: Mutex::new(state),
-            changes,
-            stored,
+            table_changed: changes,
+            durable_snapshot_id: stored,
         })))
     }
 
@@ -83,7 +83,7 @@ impl ControllerStateMachine {
 
     /// Returns a watch on the last entry of the snapshot on disk.
     pub fn watch_durable_snapshot(&self) -> DurableSnapshotWatch {
-        DurableSnapshotWatch(self.0.stored.subscribe())
+        DurableSnapshotWatch(self.0.durable_snapshot_id.subscribe())
     }
 
     /// Returns the newest snapshot.
@@ -103,7 +103,7 @@ impl ControllerStateMachine {
 
     /// Returns a receiver that notices each change of the table.
     pub fn changes(&self) -> watch::Receiver<()> {
-        self.0.changes.subscribe()
+        self.0.table_changed.subscribe()
     }
 
     fn lock(&self) -> MutexGuard<'_, AppliedState> {
@@ -113,7 +113,7 @@ impl ControllerStateMachine {
     fn persist_snapshot(&self, meta: &RaftSnapshotMeta, data: &[u8]) -> io::Result<()> {
         let written = write_snapshot(&self.0.path, meta, data);
         let stored = written.as_ref().map(|()| meta.last_log_id).map_err(io::Error::to_string);
-        drop(self.0.stored.send_replace(stored));
+        drop(self.0.durable_snapshot_id.send_replace(stored));
         written
     }
 }
@@ -189,7 +189,7 @@ impl RaftStateMachine<Types> for ControllerStateMachine {
         };
         let applied = entries.into_iter().map(&mut apply_entry).collect();
         drop(state);
-        self.0.changes.send_replace(());
+        self.0.table_changed.send_replace(());
         Ok(applied)
     }
 
@@ -212,7 +212,7 @@ impl RaftStateMachine<Types> for ControllerStateMachine {
         let written = self.persist_snapshot(meta, &data);
         let installed = written.and_then(|()| self.lock().install(meta.clone(), data));
         installed.map_err(|error| snapshot_write_error(meta, &error))?;
-        self.0.changes.send_replace(());
+        self.0.table_changed.send_replace(());
         Ok(())
     }
 

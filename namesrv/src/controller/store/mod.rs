@@ -22,7 +22,7 @@ use std::fs::File;
 use std::path::Path;
 
 /// Advice for the operator when a name server cannot use its data directory.
-pub(super) const REMEDY: &str = "move the directory aside, and start this name server with a --controller number that was \
+pub(super) const BAD_DATA_DIR_ADVICE: &str = "move the directory aside, and start this name server with a --controller number that was \
      never used";
 
 /// The node that a data directory belongs to.
@@ -42,8 +42,8 @@ pub struct LockedDataDir {
     _lock: File,
 }
 
-/// Opens the data directory of name server `node`, or creates it with the random id `disk`.
-pub fn open(path: &Path, node: NodeId, disk: u64) -> anyhow::Result<LockedDataDir> {
+/// Opens the data directory of name server `node`, or creates it with the random id `new_disk_id`.
+pub fn open(path: &Path, node: NodeId, new_disk_id: u64) -> anyhow::Result<LockedDataDir> {
     std::fs::create_dir_all(path).with_context(|| format!("creating {}", path.display()))?;
     let lock = File::open(path).with_context(|| format!("opening {}", path.display()))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)
@@ -53,10 +53,14 @@ pub fn open(path: &Path, node: NodeId, disk: u64) -> anyhow::Result<LockedDataDi
     let known = records::read(&file)?.records;
     let Some(known) = known.first() else {
         let is_new = records::read(&log)?.records.is_empty();
-        ensure!(is_new, "{} is missing or corrupt, but there is a log: {REMEDY}", file.display());
+        ensure!(
+            is_new,
+            "{} is missing or corrupt, but there is a log: {BAD_DATA_DIR_ADVICE}",
+            file.display()
+        );
         // The log is created first: an identity without it means that votes are lost.
         RecordFile::replace(&log, &[])?;
-        let identity = NodeIdentity { node, disk };
+        let identity = NodeIdentity { node, disk: new_disk_id };
         RecordFile::replace(&file, &[serde_json::to_vec(&identity)?])?;
         return Ok(LockedDataDir { identity, _lock: lock });
     };
@@ -69,7 +73,11 @@ pub fn open(path: &Path, node: NodeId, disk: u64) -> anyhow::Result<LockedDataDi
          {node} a data directory of its own",
         path.display()
     );
-    ensure!(log.exists(), "{} is gone, and with it what was voted: {REMEDY}", log.display());
+    ensure!(
+        log.exists(),
+        "{} is gone, and with it what was voted: {BAD_DATA_DIR_ADVICE}",
+        log.display()
+    );
     Ok(LockedDataDir { identity, _lock: lock })
 }
 

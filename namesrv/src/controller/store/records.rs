@@ -26,7 +26,7 @@ pub struct RecordFileContents {
     /// Intact records, in order.
     pub records: Vec<Vec<u8>>,
     /// Length of these records in the file, in bytes.
-    pub len: u64,
+    pub intact_bytes: u64,
 }
 
 /// Reads a file. One that does not exist has no records.
@@ -40,12 +40,14 @@ pub fn read(path: &Path) -> io::Result<RecordFileContents> {
     };
     let mut records = Vec::new();
     let mut at = 0;
-    while let Some((_, record)) = record_at(&bytes[at..]) {
+    while let Some((_, record)) = parse_durable_len_and_record(&bytes[at..]) {
         records.push(record.to_vec());
         at += HEADER_BYTES + record.len();
     }
-    let was_durable =
-        |from: &usize| record_at(&bytes[*from..]).is_some_and(|(durable, _)| durable > at as u64);
+    let was_durable = |from: &usize| {
+        parse_durable_len_and_record(&bytes[*from..])
+            .is_some_and(|(durable, _)| durable > at as u64)
+    };
     if let Some(next) = (at + 1..bytes.len()).find(was_durable) {
         let text = format!(
             "{} is corrupt between byte {at} and byte {next}. If the other name servers run, replace \
@@ -54,11 +56,11 @@ pub fn read(path: &Path) -> io::Result<RecordFileContents> {
         );
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
-    Ok(RecordFileContents { records, len: at as u64 })
+    Ok(RecordFileContents { records, intact_bytes: at as u64 })
 }
 
 /// Returns the record that begins here, and how far the file was durable.
-fn record_at(bytes: &[u8]) -> Option<(u64, &[u8])> {
+fn parse_durable_len_and_record(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (len, rest) = bytes.strip_prefix(MAGIC)?.split_first_chunk::<4>()?;
     let (checksum, rest) = rest.split_first_chunk::<4>()?;
     let checked = rest.get(..(u32::from_le_bytes(*len) as usize).checked_add(8)?)?;
@@ -67,10 +69,10 @@ fn record_at(bytes: &[u8]) -> Option<(u64, &[u8])> {
     is_intact.then_some((u64::from_le_bytes(*durable), record))
 }
 
-fn encode(records: &[Vec<u8>], durable: u64) -> Vec<u8> {
+fn encode(records: &[Vec<u8>], durable_len: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     for record in records {
-        let checked = [&durable.to_le_bytes(), &record[..]].concat();
+        let checked = [&durable_len.to_le_bytes(), &record[..]].concat();
         bytes.extend_from_slice(MAGIC);
         bytes.extend_from_slice(&(record.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&crc32fast::hash(&checked).to_le_bytes());
@@ -91,17 +93,17 @@ pub struct RecordFile {
     /// End of the last record.
     len: u64,
     /// The file is durable up to here.
-    durable: u64,
+    durable_len: u64,
     /// The file is zeroed up to here.
     zeroed_end: u64,
     /// A write failed, so the contents on disk are unknown.
-    failed: bool,
+    has_write_failed: bool,
 }
 
 impl RecordFile {
     /// Opens a file for appending after its last intact record, and returns the records.
     pub fn open(path: &Path) -> io::Result<(RecordFile, Vec<Vec<u8>>)> {
-        let RecordFileContents { records, len } = read(path)?;
+        let RecordFileContents { records, intact_bytes: len } = read(path)?;
         if len == 0 {
             return Ok((RecordFile::replace(path, &[])?, records));
         }
@@ -118,7 +120,7 @@ impl RecordFile {
 
     fn from_file(path: &Path, file: File, len: u64) -> RecordFile {
         let path = path.to_owned();
-        RecordFile { path, file, len, durable: len, zeroed_end: len, failed: false }
+        RecordFile { path, file, len, durable_len: len, zeroed_end: len, has_write_failed: false }
     }
 
     /// Replaces a file by one with these records. After a crash there is the old or the new one.
@@ -131,12 +133,12 @@ impl RecordFile {
 
     /// Appends records. They are durable when this returns, if `durable` is set.
     pub fn append(&mut self, records: &[Vec<u8>], durable: bool) -> io::Result<()> {
-        if self.failed {
+        if self.has_write_failed {
             let text = format!("an earlier write to {} failed: restart", self.path.display());
             return Err(io::Error::other(text));
         }
-        let written = self.write(&encode(records, self.durable), durable);
-        self.failed = written.is_err();
+        let written = self.write(&encode(records, self.durable_len), durable);
+        self.has_write_failed = written.is_err();
         written.map_err(|error| error_with_path(&self.path, "writing", &error))
     }
 
@@ -147,13 +149,13 @@ impl RecordFile {
             self.file
                 .write_all_at(&vec![0; (zeroed_end - self.zeroed_end) as usize], self.zeroed_end)?;
             self.file.sync_all()?;
-            (self.zeroed_end, self.durable) = (zeroed_end, self.len);
+            (self.zeroed_end, self.durable_len) = (zeroed_end, self.len);
         }
         self.file.write_all_at(bytes, self.len)?;
         self.len = end;
         if durable {
             self.file.sync_data()?;
-            self.durable = end;
+            self.durable_len = end;
         }
         Ok(())
     }

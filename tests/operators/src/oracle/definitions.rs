@@ -4,7 +4,7 @@
 //! command that may not have applied, adds one.
 
 use super::knowledge::BrokerKnowledge;
-use super::{HistoryRule, HistoryViolation, JournaledStep};
+use super::{HistoryViolation, HistoryViolationKind, JournaledStep};
 use crate::driver::{ClusterObservation, MAX_BROKERS};
 use crate::step::{
     FieldValues, HistoryBroker, HistoryStep, HistoryTopic, MetadataObject, ObjectField,
@@ -26,21 +26,21 @@ enum ExpectedExistence {
 struct ExpectedDefinition {
     existence: ExpectedExistence,
     /// The possible values on each broker. A field without an entry has its default.
-    fields: BTreeMap<ObjectField, [PossibleValues; MAX_BROKERS]>,
+    possible_values_by_broker: BTreeMap<ObjectField, [PossibleValues; MAX_BROKERS]>,
     /// The fields that were altered on single brokers.
-    scoped: BTreeSet<ObjectField>,
+    fields_altered_per_broker: BTreeSet<ObjectField>,
     /// Every value that a command has set, in any incarnation.
     ever_set: BTreeSet<(ObjectField, u64)>,
     /// A layout may decide the number of queues.
-    may_be_fixed: bool,
+    may_have_fixed_layout: bool,
     /// The step index of the last alter of the number of queues.
-    queues_altered_at: Option<usize>,
+    queues_altered_at_step: Option<usize>,
 }
 
 #[derive(Default)]
-pub(super) struct DefinitionModel(BTreeMap<MetadataObject, ExpectedDefinition>);
+pub(super) struct ExpectedDefinitions(BTreeMap<MetadataObject, ExpectedDefinition>);
 
-impl DefinitionModel {
+impl ExpectedDefinitions {
     pub(super) fn apply(&mut self, event: &JournaledStep<'_>, knowledge: &BrokerKnowledge) {
         let objects = match event.step {
             HistoryStep::Retire { .. }
@@ -59,9 +59,9 @@ impl DefinitionModel {
         self.0.get(&object).is_some_and(|it| it.existence == ExpectedExistence::Present)
     }
 
-    pub(super) fn certain_fields(&self, object: MetadataObject) -> FieldValues {
+    pub(super) fn fields_with_known_value(&self, object: MetadataObject) -> FieldValues {
         let Some(definition) = self.0.get(&object) else { return Vec::new() };
-        let certain = definition.fields.iter().filter_map(|(field, values)| {
+        let certain = definition.possible_values_by_broker.iter().filter_map(|(field, values)| {
             let value = *values[0].first()?;
             let is_certain = value != 0 && values.iter().flatten().all(|it| *it == value);
             is_certain.then_some((*field, value))
@@ -72,13 +72,13 @@ impl DefinitionModel {
     /// Whether the full segments of the topic must expire. In the other types, one batch does not
     /// reach one queue in order.
     pub(super) fn must_expire(&self, topic: HistoryTopic) -> bool {
-        let fields = self.certain_fields(MetadataObject::Topic(topic));
+        let fields = self.fields_with_known_value(MetadataObject::Topic(topic));
         matches!(topic, HistoryTopic::Normal | HistoryTopic::Fifo | HistoryTopic::Unspecified)
             && fields.contains(&(ObjectField::Retention, SHORT_RETENTION_S))
     }
 
     /// The lowest limit that a broker may apply now.
-    pub(super) fn lowest_limit(
+    pub(super) fn lowest_possible_limit(
         &self,
         topic: HistoryTopic,
         field: ObjectField,
@@ -88,7 +88,14 @@ impl DefinitionModel {
         if knowledge.has_unknown_peers || knowledge.topology.setup.full_disks {
             return definition.ever_set.iter().find(|it| it.0 == field).map(|it| it.1);
         }
-        definition.fields.get(&field)?.iter().flatten().copied().filter(|it| *it > 0).min()
+        definition
+            .possible_values_by_broker
+            .get(&field)?
+            .iter()
+            .flatten()
+            .copied()
+            .filter(|it| *it > 0)
+            .min()
     }
 
     pub(super) fn check(
@@ -108,14 +115,15 @@ impl ExpectedDefinition {
         event: &JournaledStep<'_>,
         knowledge: &BrokerKnowledge,
     ) {
-        let is_stale = knowledge.is_stale(object);
+        let is_stale = knowledge.has_unpropagated_deletion(object);
         // With skewed clocks, a command is later only than those that it has read.
-        let is_certain = event.is_certain && (knowledge.all_online() || !knowledge.has_skew());
+        let is_certain =
+            event.has_surely_applied && (knowledge.all_online() || !knowledge.has_skew());
         let is_revivable = matches!(object, MetadataObject::Topic(_) | MetadataObject::Group(_));
         if is_stale && is_revivable {
-            self.allow_revival();
+            self.allow_surviving_deletion();
         }
-        self.may_be_fixed |=
+        self.may_have_fixed_layout |=
             matches!(object, MetadataObject::Topic(HistoryTopic::Fifo | HistoryTopic::Compacted));
         match event.step {
             HistoryStep::Create { fields, .. } => {
@@ -141,11 +149,11 @@ impl ExpectedDefinition {
                 };
                 for (field, value) in fields {
                     if *field == ObjectField::Queues {
-                        self.queues_altered_at = Some(event.index);
+                        self.queues_altered_at_step = Some(event.index);
                     }
                     // An offline broker may have a layout, which overrules the number of queues.
                     let may_be_overruled = *field == ObjectField::Queues
-                        && self.may_be_fixed
+                        && self.may_have_fixed_layout
                         && (is_stale || !knowledge.all_online());
                     self.set(
                         *field,
@@ -157,13 +165,13 @@ impl ExpectedDefinition {
             }
             HistoryStep::Delete { .. } if is_certain => {
                 self.existence = ExpectedExistence::Absent;
-                self.fields.clear();
+                self.possible_values_by_broker.clear();
             }
             HistoryStep::Delete { .. } => {
                 self.existence = ExpectedExistence::Unknown;
                 self.allow_defaults();
                 if is_revivable {
-                    self.allow_revival();
+                    self.allow_surviving_deletion();
                 }
             }
             HistoryStep::Consume { .. } | HistoryStep::Reset { .. }
@@ -172,15 +180,15 @@ impl ExpectedDefinition {
                 self.allow_existence()
             }
             HistoryStep::Grow(_) => {
-                self.may_be_fixed = true;
+                self.may_have_fixed_layout = true;
                 self.set(ObjectField::Queues, 0, None, false);
             }
             HistoryStep::Fix(_) | HistoryStep::Rebalance { .. } | HistoryStep::Retire { .. } => {
-                self.may_be_fixed = true;
+                self.may_have_fixed_layout = true;
                 // The layout has the numbers that the online brokers know.
                 if self
-                    .queues_altered_at
-                    .is_some_and(|index| !knowledge.unaware_of(index).is_empty())
+                    .queues_altered_at_step
+                    .is_some_and(|index| !knowledge.brokers_unaware_of_step(index).is_empty())
                 {
                     self.set(ObjectField::Queues, 0, None, false);
                 }
@@ -224,7 +232,7 @@ impl ExpectedDefinition {
     }
 
     fn values(&mut self, field: ObjectField) -> &mut [PossibleValues; MAX_BROKERS] {
-        self.fields
+        self.possible_values_by_broker
             .entry(field)
             .or_insert_with(|| std::array::from_fn(|_| PossibleValues::from([0])))
     }
@@ -237,7 +245,7 @@ impl ExpectedDefinition {
         replaces: bool,
     ) {
         self.ever_set.insert((field, value));
-        self.scoped.extend(only_on.map(|_| field));
+        self.fields_altered_per_broker.extend(only_on.map(|_| field));
         for (broker, values) in (0..).map(HistoryBroker).zip(self.values(field)) {
             if only_on.is_none_or(|only| only == broker) {
                 values.retain(|_| !replaces);
@@ -253,13 +261,13 @@ impl ExpectedDefinition {
     }
 
     fn allow_defaults(&mut self) {
-        for values in self.fields.values_mut().flatten() {
+        for values in self.possible_values_by_broker.values_mut().flatten() {
             values.insert(0);
         }
     }
 
     /// An incarnation that outlives its deletion keeps the values that no command has set since.
-    fn allow_revival(&mut self) {
+    fn allow_surviving_deletion(&mut self) {
         self.allow_existence();
         for (field, value) in self.ever_set.clone() {
             for values in self.values(field).iter_mut().filter(|it| it.contains(&0)) {
@@ -284,27 +292,39 @@ impl ExpectedDefinition {
         for broker in &knowledge.topology.online {
             let found = match observation.definitions.get(&(object, *broker)) {
                 None if is_present => {
-                    return broken(HistoryRule::Reverted, format!("is missing on {broker}"));
+                    return broken(
+                        HistoryViolationKind::Reverted,
+                        format!("is missing on {broker}"),
+                    );
                 }
                 None => continue,
                 Some(_) if self.existence == ExpectedExistence::Absent => {
-                    return broken(HistoryRule::Undeleted, format!("is on {broker}"));
+                    return broken(HistoryViolationKind::Undeleted, format!("is on {broker}"));
                 }
                 Some(found) => found,
             };
-            for field in
-                fields.iter().filter(|it| **it != ObjectField::Queues || !self.may_be_fixed)
+            for field in fields
+                .iter()
+                .filter(|it| **it != ObjectField::Queues || !self.may_have_fixed_layout)
             {
                 let value = found.get(field).copied().unwrap_or(0);
-                let possible =
-                    self.fields.get(field).map_or(&default, |it| &it[usize::from(broker.0)]);
+                let possible = self
+                    .possible_values_by_broker
+                    .get(field)
+                    .map_or(&default, |it| &it[usize::from(broker.0)]);
                 let has = format!("has {field:?} {value} on {broker}");
                 if !possible.contains(&value) {
-                    return broken(HistoryRule::Reverted, format!("{has}, not {possible:?}"));
+                    return broken(
+                        HistoryViolationKind::Reverted,
+                        format!("{has}, not {possible:?}"),
+                    );
                 }
                 let other = *agreed.entry(field).or_insert(value);
-                if other != value && is_present && !self.scoped.contains(field) {
-                    return broken(HistoryRule::Reverted, format!("{has}, and {other} elsewhere"));
+                if other != value && is_present && !self.fields_altered_per_broker.contains(field) {
+                    return broken(
+                        HistoryViolationKind::Reverted,
+                        format!("{has}, and {other} elsewhere"),
+                    );
                 }
             }
         }

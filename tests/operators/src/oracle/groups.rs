@@ -2,7 +2,7 @@
 
 use super::knowledge::BrokerKnowledge;
 use super::messages::MessageModel;
-use super::{HistoryRule, HistoryViolation, JournaledStep, violation_for};
+use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for};
 use crate::driver::ClusterObservation;
 use crate::step::{HistoryGroup, HistoryStep, HistoryTopic, MessageNumber, MetadataObject};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,11 +13,11 @@ type MessageNumbers = BTreeSet<MessageNumber>;
 #[derive(Default)]
 struct ExpectedSubscription {
     /// The step since which the group must receive every new message.
-    started_at: Option<usize>,
+    started_at_step: Option<usize>,
     must_receive: MessageNumbers,
     /// Messages before the committed offsets.
     committed: MessageNumbers,
-    repeated: MessageNumbers,
+    redelivered_after_commit: MessageNumbers,
 }
 
 #[derive(Default)]
@@ -34,14 +34,18 @@ impl GroupModel {
         knowledge: &BrokerKnowledge,
         messages: &MessageModel,
     ) {
-        let is_stale = event.step.objects().into_iter().any(|object| knowledge.is_stale(object));
-        let is_certain = event.is_certain && !is_stale;
+        let is_stale = event
+            .step
+            .objects()
+            .into_iter()
+            .any(|object| knowledge.has_unpropagated_deletion(object));
+        let is_certain = event.has_surely_applied && !is_stale;
         let sent_to =
             |topic| messages.sent.iter().filter(move |(_, message)| message.topic == topic);
         match *event.step {
             HistoryStep::Send(ref batch) => {
                 for ((_, topic), subscription) in &mut self.subscriptions {
-                    if *topic == batch.topic && subscription.started_at.is_some() {
+                    if *topic == batch.topic && subscription.started_at_step.is_some() {
                         subscription.must_receive.extend(event.message_numbers());
                     }
                 }
@@ -53,10 +57,10 @@ impl GroupModel {
                     subscription.must_receive.extend(sent_to(topic).map(|(number, _)| number));
                 }
                 if let Some(started_at) =
-                    subscription.started_at.filter(|_| group != HistoryGroup::Earliest)
+                    subscription.started_at_step.filter(|_| group != HistoryGroup::Earliest)
                 {
                     // A broker that cannot know the group starts it after its last message.
-                    let unaware = knowledge.unaware_of(started_at);
+                    let unaware = knowledge.brokers_unaware_of_step(started_at);
                     subscription
                         .must_receive
                         .retain(|it| messages.sent[it].hosts.is_disjoint(&unaware));
@@ -66,10 +70,12 @@ impl GroupModel {
             }
             HistoryStep::Reset { group, topic, to_last } => {
                 let subscription = self.subscriptions.entry((group, topic)).or_default();
-                let is_complete =
-                    is_certain && knowledge.all_online() && !knowledge.topology.is_mixed();
-                let queued =
-                    sent_to(topic).filter(|(_, it)| is_complete && !it.is_pending).map(|it| it.0);
+                let is_complete = is_certain
+                    && knowledge.all_online()
+                    && !knowledge.topology.has_mixed_versions();
+                let queued = sent_to(topic)
+                    .filter(|(_, it)| is_complete && !it.may_be_delayed_or_half)
+                    .map(|it| it.0);
                 if to_last {
                     subscription.must_receive.clear();
                     // A short delay may still be pending.
@@ -78,8 +84,8 @@ impl GroupModel {
                     subscription.committed.clear();
                     subscription.must_receive.extend(queued);
                 }
-                subscription.started_at =
-                    subscription.started_at.or(is_complete.then_some(event.index));
+                subscription.started_at_step =
+                    subscription.started_at_step.or(is_complete.then_some(event.index));
             }
             HistoryStep::DeleteOffsets { group, topic } => {
                 self.clear_subscriptions(|it| it == (group, topic))
@@ -99,7 +105,7 @@ impl GroupModel {
                     let Some(message) = messages.sent.get(&number) else { continue };
                     let subscription =
                         self.subscriptions.entry((HistoryGroup::Pop, message.topic)).or_default();
-                    subscription.must_receive.extend(subscription.started_at.map(|_| number));
+                    subscription.must_receive.extend(subscription.started_at_step.map(|_| number));
                 }
             }
             HistoryStep::DiscardDeadLetters => self.dead_letters.clear(),
@@ -109,11 +115,13 @@ impl GroupModel {
                 }
             }
             // The last release leaves the groups of empty topics behind.
-            HistoryStep::Retire { .. } if knowledge.topology.is_mixed() => {
-                self.subscriptions.values_mut().for_each(|it| it.started_at = None);
+            HistoryStep::Retire { .. } if knowledge.topology.has_mixed_versions() => {
+                self.subscriptions.values_mut().for_each(|it| it.started_at_step = None);
             }
             // Dead letters may have moved to this broker since its backup.
-            HistoryStep::Restore(_) if !knowledge.moved.is_empty() => self.dead_letters.clear(),
+            HistoryStep::Restore(_) if !knowledge.maybe_moved_topics.is_empty() => {
+                self.dead_letters.clear()
+            }
             _ => {}
         }
     }
@@ -121,7 +129,7 @@ impl GroupModel {
     fn clear_subscriptions(&mut self, is_affected: impl Fn((HistoryGroup, HistoryTopic)) -> bool) {
         for (_, subscription) in self.subscriptions.iter_mut().filter(|(key, _)| is_affected(**key))
         {
-            subscription.started_at = None;
+            subscription.started_at_step = None;
             subscription.must_receive.clear();
             subscription.committed.clear();
         }
@@ -133,17 +141,19 @@ impl GroupModel {
         has_consumed: bool,
     ) -> Vec<HistoryViolation> {
         let lost = self.dead_letters.difference(&observation.dead_letters).copied();
-        let mut violations = Vec::from_iter(violation_for(HistoryRule::Lost, "dead letters", lost));
+        let mut violations =
+            Vec::from_iter(violation_for(HistoryViolationKind::Lost, "dead letters", lost));
         for ((group, topic), subscription) in &self.subscriptions {
             let what = format!("{group} in {topic}");
             let skipped = subscription.must_receive.intersection(&observation.readable).copied();
             violations.extend(
-                violation_for(HistoryRule::Skipped, &what, skipped).filter(|_| has_consumed),
+                violation_for(HistoryViolationKind::Skipped, &what, skipped)
+                    .filter(|_| has_consumed),
             );
             violations.extend(violation_for(
-                HistoryRule::Repeated,
+                HistoryViolationKind::Repeated,
                 &what,
-                subscription.repeated.iter().copied(),
+                subscription.redelivered_after_commit.iter().copied(),
             ));
         }
         violations
@@ -156,12 +166,12 @@ impl ExpectedSubscription {
             self.must_receive.remove(&number);
             let is_single = messages.sent.get(&number).is_some_and(|it| !it.has_duplicates);
             if is_single && self.committed.contains(&number) {
-                self.repeated.insert(number);
+                self.redelivered_after_commit.insert(number);
             }
         }
         if is_certain {
             self.committed.extend(event.message_numbers());
-            self.started_at.get_or_insert(event.index);
+            self.started_at_step.get_or_insert(event.index);
         }
     }
 }

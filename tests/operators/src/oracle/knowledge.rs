@@ -14,22 +14,22 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) struct BrokerKnowledge {
     pub(super) topology: ClusterTopology,
     /// For each step, the brokers that know of it.
-    informed: Vec<HistoryBrokers>,
+    informed_brokers_by_step: Vec<HistoryBrokers>,
     /// The last step that may have deleted each object, or offsets of a group.
-    deletions: BTreeMap<MetadataObject, usize>,
+    last_deletion_step: BTreeMap<MetadataObject, usize>,
     /// The steps that may have begun an incarnation of each topic or group that is not deleted.
-    incarnations: BTreeMap<MetadataObject, Vec<usize>>,
+    creation_steps: BTreeMap<MetadataObject, Vec<usize>>,
     /// The brokers that the name servers remember.
-    listed: HistoryBrokers,
+    known_to_name_servers: HistoryBrokers,
     /// The brokers that each one waits for before it applies retention.
-    peers: BTreeMap<HistoryBroker, HistoryBrokers>,
+    peers_awaited_for_retention: BTreeMap<HistoryBroker, HistoryBrokers>,
     /// A broker may have run without waiting for another, which it did not know or was told to forget.
     pub(super) has_unknown_peers: bool,
     pub(super) has_restored: bool,
     /// A drained broker takes no new topics.
     has_drained: bool,
     /// The topics whose queues may have moved.
-    pub(super) moved: BTreeSet<HistoryTopic>,
+    pub(super) maybe_moved_topics: BTreeSet<HistoryTopic>,
 }
 
 impl BrokerKnowledge {
@@ -44,34 +44,42 @@ impl BrokerKnowledge {
             HistoryStep::Start { broker, .. } => {
                 // A drained broker does not pass on topics that it does not have.
                 let sources = &online - &self.topology.drained;
-                for informed in self.informed.iter_mut().filter(|it| !it.is_disjoint(&sources)) {
+                for informed in
+                    self.informed_brokers_by_step.iter_mut().filter(|it| !it.is_disjoint(&sources))
+                {
                     informed.insert(broker);
                 }
-                self.listed.insert(broker);
-                let peers = self.peers.entry(broker).or_default();
-                peers.extend(&self.listed);
+                self.known_to_name_servers.insert(broker);
+                let peers = self.peers_awaited_for_retention.entry(broker).or_default();
+                peers.extend(&self.known_to_name_servers);
                 self.has_unknown_peers |= !self.topology.existing().is_subset(peers);
             }
             HistoryStep::Restore(broker) => {
                 self.has_restored = true;
-                self.peers.remove(&broker);
-                for informed in &mut self.informed {
+                self.peers_awaited_for_retention.remove(&broker);
+                for informed in &mut self.informed_brokers_by_step {
                     informed.remove(&broker);
                 }
             }
-            HistoryStep::RestartNameServers => self.listed.clone_from(&online),
+            HistoryStep::RestartNameServers => self.known_to_name_servers.clone_from(&online),
             HistoryStep::Forget(broker) => {
                 self.has_unknown_peers |= self.topology.stopped.contains(&broker)
             }
-            HistoryStep::Delete { object, .. } => _ = self.deletions.insert(object, event.index),
-            HistoryStep::DeleteOffsets { group, .. } => {
-                _ = self.deletions.insert(MetadataObject::Group(group), event.index)
+            HistoryStep::Delete { object, .. } => {
+                _ = self.last_deletion_step.insert(object, event.index)
             }
-            HistoryStep::Rebalance { topic, .. } => _ = self.moved.insert(topic),
-            HistoryStep::Retire { .. } => self.moved.extend(HistoryTopic::ALL),
+            HistoryStep::DeleteOffsets { group, .. } => {
+                _ = self.last_deletion_step.insert(MetadataObject::Group(group), event.index)
+            }
+            HistoryStep::Rebalance { topic, .. } => _ = self.maybe_moved_topics.insert(topic),
+            HistoryStep::Retire { .. } => self.maybe_moved_topics.extend(HistoryTopic::ALL),
             _ => {}
         }
-        self.informed.push(if event.is_certain { online } else { HistoryBrokers::new() });
+        self.informed_brokers_by_step.push(if event.has_surely_applied {
+            online
+        } else {
+            HistoryBrokers::new()
+        });
         self.topology.apply(event.step, &event.outcome.status);
         self.has_drained |= !self.topology.drained.is_empty();
     }
@@ -80,39 +88,41 @@ impl BrokerKnowledge {
         for object in event.step.objects() {
             let creates = match (event.step, object) {
                 (_, MetadataObject::User | MetadataObject::Function) => continue,
-                (HistoryStep::Delete { .. }, _) if event.is_certain => {
-                    self.incarnations.remove(&object);
+                (HistoryStep::Delete { .. }, _) if event.has_surely_applied => {
+                    self.creation_steps.remove(&object);
                     continue;
                 }
                 (HistoryStep::Create { .. }, _) | (_, MetadataObject::Group(_)) => true,
                 _ => false,
             };
             // An object that outlives its deletion is another incarnation too.
-            if creates && !self.incarnations_known(object).any(|it| it) || self.is_stale(object) {
-                self.incarnations.entry(object).or_default().push(event.index);
+            if creates && !self.incarnations_known(object).any(|it| it)
+                || self.has_unpropagated_deletion(object)
+            {
+                self.creation_steps.entry(object).or_default().push(event.index);
             }
         }
     }
 
     /// For each incarnation of an object, whether an online broker knows it.
     fn incarnations_known(&self, object: MetadataObject) -> impl Iterator<Item = bool> {
-        let steps = self.incarnations.get(&object).into_iter().flatten();
-        steps.map(|index| !self.informed[*index].is_disjoint(&self.topology.online))
+        let steps = self.creation_steps.get(&object).into_iter().flatten();
+        steps.map(|index| !self.informed_brokers_by_step[*index].is_disjoint(&self.topology.online))
     }
 
     /// Whether a step creates a topic that all online brokers have, or deletes one that none has.
     pub(super) fn is_no_op(&self, step: &HistoryStep) -> bool {
         let [object @ MetadataObject::Topic(_)] = step.objects()[..] else { return false };
-        let incarnations = self.incarnations.get(&object).map_or(&[][..], Vec::as_slice);
+        let incarnations = self.creation_steps.get(&object).map_or(&[][..], Vec::as_slice);
         let is_repeated = match (step, incarnations) {
             (HistoryStep::Create { .. }, [only]) => {
-                self.unaware_of(*only).is_empty() && !self.has_drained
+                self.brokers_unaware_of_step(*only).is_empty() && !self.has_drained
             }
             (HistoryStep::Delete { .. }, []) => true,
             _ => false,
         };
         is_repeated
-            && !self.is_stale(object)
+            && !self.has_unpropagated_deletion(object)
             && !self.has_restored
             && !self.has_skew()
             && !self.topology.setup.full_disks
@@ -120,7 +130,7 @@ impl BrokerKnowledge {
 
     /// Whether this step may have begun an incarnation of the object.
     pub(super) fn may_start_incarnation(&self, object: MetadataObject, index: usize) -> bool {
-        self.incarnations.get(&object).is_some_and(|steps| steps.contains(&index))
+        self.creation_steps.get(&object).is_some_and(|steps| steps.contains(&index))
     }
 
     pub(super) fn all_online(&self) -> bool {
@@ -132,20 +142,22 @@ impl BrokerKnowledge {
     }
 
     /// The online brokers that may not know of a step.
-    pub(super) fn unaware_of(&self, index: usize) -> HistoryBrokers {
-        &self.topology.online - &self.informed[index]
+    pub(super) fn brokers_unaware_of_step(&self, index: usize) -> HistoryBrokers {
+        &self.topology.online - &self.informed_brokers_by_step[index]
     }
 
     /// Whether an online broker may still have an incarnation of the object that was deleted.
-    pub(super) fn is_stale(&self, object: MetadataObject) -> bool {
-        self.deletions.get(&object).is_some_and(|index| !self.unaware_of(*index).is_empty())
+    pub(super) fn has_unpropagated_deletion(&self, object: MetadataObject) -> bool {
+        self.last_deletion_step
+            .get(&object)
+            .is_some_and(|index| !self.brokers_unaware_of_step(*index).is_empty())
     }
 
     /// Whether an earlier deletion or move may still remove what is written to the topic now.
-    pub(super) fn is_in_conflict(&self, topic: HistoryTopic) -> bool {
-        let has_moved = self.moved.contains(&topic);
+    pub(super) fn may_drop_new_writes(&self, topic: HistoryTopic) -> bool {
+        let has_moved = self.maybe_moved_topics.contains(&topic);
         let is_dropped_entirely = topic == HistoryTopic::Compacted || has_moved || self.has_skew();
-        is_dropped_entirely && self.is_stale(MetadataObject::Topic(topic))
+        is_dropped_entirely && self.has_unpropagated_deletion(MetadataObject::Topic(topic))
             || has_moved && self.has_restored
     }
 }

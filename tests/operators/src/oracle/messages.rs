@@ -3,9 +3,9 @@
 //! The trash counts only after a conflict or a restore. A restore brings back what its backup has,
 //! even if a command has deleted that since.
 
-use super::definitions::DefinitionModel;
+use super::definitions::ExpectedDefinitions;
 use super::knowledge::BrokerKnowledge;
-use super::{HistoryRule, HistoryViolation, JournaledStep, violation_for};
+use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for};
 use crate::driver::{ClusterObservation, StepStatus};
 use crate::step::{
     HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, MessageNumber, MetadataObject,
@@ -33,7 +33,7 @@ pub(super) struct SentMessage {
     /// The brokers that may have the message.
     pub(super) hosts: HistoryBrokers,
     /// The message may not be in its queue yet.
-    pub(super) is_pending: bool,
+    pub(super) may_be_delayed_or_half: bool,
     /// The message may be in its topic twice.
     pub(super) has_duplicates: bool,
     may_be_dead_letter: bool,
@@ -43,14 +43,14 @@ pub(super) struct SentMessage {
     /// The brokers whose backups have the message.
     backups: HistoryBrokers,
     /// More than a segment follows the message in its queue.
-    is_sealed: bool,
+    is_in_sealed_segment: bool,
 }
 
 #[derive(Default)]
 pub(super) struct MessageModel {
     pub(super) sent: BTreeMap<MessageNumber, SentMessage>,
     /// An upper bound of each topic's size.
-    bytes: BTreeMap<HistoryTopic, u64>,
+    max_bytes_by_topic: BTreeMap<HistoryTopic, u64>,
     /// The topics whose moves may still be in progress.
     moving: BTreeSet<HistoryTopic>,
 }
@@ -72,7 +72,7 @@ impl SentMessage {
             self.expected =
                 if is_untouched { ExpectedPresence::Kept } else { ExpectedPresence::KeptOrTrashed };
             self.hosts = HistoryBrokers::from([broker]);
-            self.is_pending |=
+            self.may_be_delayed_or_half |=
                 matches!(self.topic, HistoryTopic::Transaction | HistoryTopic::Delay);
         } else if self.hosts.contains(&broker) {
             self.expected = ExpectedPresence::Unknown;
@@ -85,13 +85,15 @@ impl MessageModel {
         &mut self,
         event: &JournaledStep<'_>,
         knowledge: &BrokerKnowledge,
-        definitions: &DefinitionModel,
+        definitions: &ExpectedDefinitions,
     ) {
         // A topic that outlives its deletion still delivers what was pending.
-        for message in
-            self.sent.values_mut().filter(|it| it.is_pending || it.topic == HistoryTopic::Delay)
+        for message in self
+            .sent
+            .values_mut()
+            .filter(|it| it.may_be_delayed_or_half || it.topic == HistoryTopic::Delay)
         {
-            if knowledge.is_stale(MetadataObject::Topic(message.topic)) {
+            if knowledge.has_unpropagated_deletion(MetadataObject::Topic(message.topic)) {
                 message.expected = message.expected.min(ExpectedPresence::Unknown);
             }
         }
@@ -102,22 +104,26 @@ impl MessageModel {
             HistoryStep::Send(ref batch) => self.record_send(batch, event, knowledge),
             HistoryStep::Delete { object: MetadataObject::Topic(topic), no_trash } => {
                 for message in self.in_topic(topic) {
-                    message
-                        .weaken_expectation(removed_if(event.is_certain && !knowledge.has_skew()));
+                    message.weaken_expectation(removed_if(
+                        event.has_surely_applied && !knowledge.has_skew(),
+                    ));
                     message.backups.retain(|_| !no_trash);
                 }
             }
             HistoryStep::Purge(topic) => {
                 // A short delay may still be pending.
-                let is_complete =
-                    event.is_certain && knowledge.all_online() && topic != HistoryTopic::Delay;
+                let is_complete = event.has_surely_applied
+                    && knowledge.all_online()
+                    && topic != HistoryTopic::Delay;
                 for message in self.in_topic(topic) {
                     // A transaction whose commit has failed may be in its queue.
-                    if !message.is_pending
+                    if !message.may_be_delayed_or_half
                         || topic == HistoryTopic::Transaction
                         || knowledge.has_restored
                     {
-                        message.weaken_expectation(removed_if(is_complete && !message.is_pending));
+                        message.weaken_expectation(removed_if(
+                            is_complete && !message.may_be_delayed_or_half,
+                        ));
                     }
                 }
                 self.allow_trash_loss(|message| message.topic == topic);
@@ -131,16 +137,17 @@ impl MessageModel {
             HistoryStep::Discard(_) => {
                 // A restore reopens what has been delivered and has moved since.
                 let expected = removed_if(
-                    event.is_certain && (!knowledge.has_restored || knowledge.moved.is_empty()),
+                    event.has_surely_applied
+                        && (!knowledge.has_restored || knowledge.maybe_moved_topics.is_empty()),
                 );
                 self.reported_by(event).for_each(|it| it.weaken_expectation(expected))
             }
             HistoryStep::Salvage { .. } => self
                 .reported_by(event)
                 .for_each(|it| it.weaken_expectation(ExpectedPresence::Unknown)),
-            HistoryStep::Commit => {
-                self.reported_by(event).for_each(|it| it.is_pending &= !event.is_certain)
-            }
+            HistoryStep::Commit => self
+                .reported_by(event)
+                .for_each(|it| it.may_be_delayed_or_half &= !event.has_surely_applied),
             HistoryStep::Consume { reject: true, .. } => {
                 self.reported_by(event).for_each(|it| it.may_be_dead_letter = true)
             }
@@ -164,7 +171,7 @@ impl MessageModel {
             HistoryStep::Restore(broker) => {
                 self.sent.values_mut().for_each(|message| message.restore(broker));
                 for topic in HistoryTopic::ALL {
-                    self.mark_conflict(topic, knowledge);
+                    self.allow_trash_if_conflicting(topic, knowledge);
                 }
             }
             HistoryStep::Rebalance { topic, wait } => {
@@ -196,7 +203,7 @@ impl MessageModel {
     ) {
         let topic = batch.topic;
         let bytes = u64::from(batch.body_bytes) + RECORD_OVERHEAD_BYTES;
-        let receipts: BTreeMap<_, _> = event.outcome.messages.iter().copied().collect();
+        let receipts: BTreeMap<_, _> = event.outcome.reported_messages.iter().copied().collect();
         for number in batch.numbers.clone() {
             let key = number % batch.keys;
             self.append(topic, key, bytes);
@@ -207,25 +214,27 @@ impl MessageModel {
                 topic,
                 hosts: host
                     .map_or_else(|| knowledge.topology.existing(), |it| HistoryBrokers::from([it])),
-                is_pending: batch.pending,
+                may_be_delayed_or_half: batch.pending,
                 has_duplicates: topic == HistoryTopic::Compacted,
                 may_be_dead_letter: false,
                 key,
                 bytes,
-                expected: if knowledge.is_in_conflict(topic) {
+                expected: if knowledge.may_drop_new_writes(topic) {
                     ExpectedPresence::KeptOrTrashed
                 } else {
                     ExpectedPresence::Kept
                 },
                 backups: HistoryBrokers::new(),
-                is_sealed: event.is_certain && batch.keys == 1 && following > MAX_SEGMENT_BYTES,
+                is_in_sealed_segment: event.has_surely_applied
+                    && batch.keys == 1
+                    && following > MAX_SEGMENT_BYTES,
             };
             self.sent.insert(number, message);
         }
     }
 
     fn append(&mut self, topic: HistoryTopic, key: u32, bytes: u64) {
-        *self.bytes.entry(topic).or_default() += bytes;
+        *self.max_bytes_by_topic.entry(topic).or_default() += bytes;
         if topic == HistoryTopic::Compacted {
             self.in_topic(topic).filter(|it| it.key == key).for_each(SentMessage::allow_expiry);
         }
@@ -252,15 +261,15 @@ impl MessageModel {
         for topic in topics {
             self.in_topic(*topic)
                 .for_each(|message| message.hosts.extend(&knowledge.topology.online));
-            self.mark_conflict(*topic, knowledge);
+            self.allow_trash_if_conflicting(*topic, knowledge);
         }
         if !wait || event.outcome.status != StepStatus::Done {
             self.moving.extend(topics);
         }
     }
 
-    fn mark_conflict(&mut self, topic: HistoryTopic, knowledge: &BrokerKnowledge) {
-        if knowledge.is_in_conflict(topic) {
+    fn allow_trash_if_conflicting(&mut self, topic: HistoryTopic, knowledge: &BrokerKnowledge) {
+        if knowledge.may_drop_new_writes(topic) {
             self.in_topic(topic)
                 .for_each(|message| message.weaken_expectation(ExpectedPresence::KeptOrTrashed));
         }
@@ -274,18 +283,20 @@ impl MessageModel {
         }
     }
 
-    fn apply_retention(&mut self, knowledge: &BrokerKnowledge, definitions: &DefinitionModel) {
-        for (topic, bytes) in self.bytes.clone() {
-            let limit =
-                |field| definitions.lowest_limit(topic, field, knowledge).unwrap_or(u64::MAX);
+    fn apply_retention(&mut self, knowledge: &BrokerKnowledge, definitions: &ExpectedDefinitions) {
+        for (topic, bytes) in self.max_bytes_by_topic.clone() {
+            let limit = |field| {
+                definitions.lowest_possible_limit(topic, field, knowledge).unwrap_or(u64::MAX)
+            };
             if limit(ObjectField::Retention) > SHORT_RETENTION_S
                 && limit(ObjectField::RetentionBytes) > bytes
             {
                 continue;
             }
             for message in self.in_topic(topic) {
-                let is_not_due =
-                    topic == HistoryTopic::Delay && message.is_pending && !knowledge.has_restored;
+                let is_not_due = topic == HistoryTopic::Delay
+                    && message.may_be_delayed_or_half
+                    && !knowledge.has_restored;
                 let outlasts_retention = topic == HistoryTopic::Compacted || is_not_due;
                 // The trash keeps the messages of a conflict for the topic's retention.
                 if !outlasts_retention || message.expected != ExpectedPresence::Kept {
@@ -298,27 +309,31 @@ impl MessageModel {
     pub(super) fn check(
         &self,
         observation: &ClusterObservation,
-        definitions: &DefinitionModel,
+        definitions: &ExpectedDefinitions,
     ) -> Vec<HistoryViolation> {
-        let mut broken: BTreeMap<(HistoryRule, &str), Vec<MessageNumber>> = BTreeMap::new();
+        let mut broken: BTreeMap<(HistoryViolationKind, &str), Vec<MessageNumber>> =
+            BTreeMap::new();
         for (number, message) in &self.sent {
             let is_there = observation.readable.contains(number)
-                || message.is_pending && observation.pending.contains(number);
+                || message.may_be_delayed_or_half && observation.delayed_or_half.contains(number);
             let reason = match message.expected {
                 ExpectedPresence::Kept if !is_there && observation.trash.contains(number) => {
-                    (HistoryRule::Lost, "only in the trash")
+                    (HistoryViolationKind::Lost, "only in the trash")
                 }
-                ExpectedPresence::Kept if !is_there => (HistoryRule::Lost, "not readable"),
+                ExpectedPresence::Kept if !is_there => (HistoryViolationKind::Lost, "not readable"),
                 ExpectedPresence::KeptOrTrashed
                     if !is_there && !observation.trash.contains(number) =>
                 {
-                    (HistoryRule::Lost, "neither readable nor in the trash")
+                    (HistoryViolationKind::Lost, "neither readable nor in the trash")
                 }
                 ExpectedPresence::Removed if is_there => {
-                    (HistoryRule::Undeleted, "deleted messages")
+                    (HistoryViolationKind::Undeleted, "deleted messages")
                 }
-                _ if is_there && message.is_sealed && definitions.must_expire(message.topic) => {
-                    (HistoryRule::Undeleted, "expired messages")
+                _ if is_there
+                    && message.is_in_sealed_segment
+                    && definitions.must_expire(message.topic) =>
+                {
+                    (HistoryViolationKind::Undeleted, "expired messages")
                 }
                 _ => continue,
             };

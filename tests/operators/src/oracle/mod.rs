@@ -11,7 +11,7 @@ mod messages;
 
 use crate::driver::{ClusterObservation, ClusterSetup, StepOutcome, StepStatus};
 use crate::step::{FieldValues, HistoryStep, HistoryTopic, MessageNumber, MetadataObject};
-use definitions::DefinitionModel;
+use definitions::ExpectedDefinitions;
 use groups::GroupModel;
 use knowledge::BrokerKnowledge;
 use messages::MessageModel;
@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 /// The ways in which a history can violate the cluster's guarantees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum HistoryRule {
+pub enum HistoryViolationKind {
     /// An acknowledged message is gone, and no command, retention or restore accounts for it.
     Lost,
     /// A group has not received a message that was sent after it began.
@@ -42,7 +42,7 @@ pub enum HistoryRule {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HistoryViolation {
     /// The rule that is broken.
-    pub rule: HistoryRule,
+    pub rule: HistoryViolationKind,
     /// The messages or objects that break it.
     pub detail: String,
 }
@@ -53,12 +53,12 @@ struct JournaledStep<'a> {
     step: &'a HistoryStep,
     outcome: &'a StepOutcome,
     /// The step has succeeded completely, and no restore has undone it.
-    is_certain: bool,
+    has_surely_applied: bool,
 }
 
 pub(crate) struct HistoryOracle {
     knowledge: BrokerKnowledge,
-    definitions: DefinitionModel,
+    definitions: ExpectedDefinitions,
     messages: MessageModel,
     groups: GroupModel,
 }
@@ -69,7 +69,7 @@ impl HistoryOracle {
         journal: &[(HistoryStep, StepOutcome)],
     ) -> HistoryOracle {
         let mut knowledge = BrokerKnowledge::new(setup);
-        let mut definitions = DefinitionModel::default();
+        let mut definitions = ExpectedDefinitions::default();
         let mut messages = MessageModel::default();
         let mut groups = GroupModel::default();
         let undone = undone_by_restores(journal);
@@ -78,7 +78,7 @@ impl HistoryOracle {
             let is_no_op = outcome.status != StepStatus::Done && knowledge.is_no_op(step);
             let step = if is_no_op { &HistoryStep::Wait { ms: 0 } } else { step };
             let is_certain = outcome.status == StepStatus::Done && !undone.contains(&index);
-            let event = JournaledStep { index, step, outcome, is_certain };
+            let event = JournaledStep { index, step, outcome, has_surely_applied: is_certain };
             knowledge.apply(&event);
             definitions.apply(&event, &knowledge);
             messages.apply(&event, &knowledge, &definitions);
@@ -97,10 +97,10 @@ impl HistoryOracle {
         let mut violations = self.messages.check(observation, &self.definitions);
         violations.extend(self.groups.check(observation, has_consumed));
         violations.extend(self.definitions.check(observation, &self.knowledge));
-        if !observation.moves.is_empty() {
+        if !observation.unfinished_moves.is_empty() {
             violations.push(HistoryViolation {
-                rule: HistoryRule::Stuck,
-                detail: observation.moves.join("; "),
+                rule: HistoryViolationKind::Stuck,
+                detail: observation.unfinished_moves.join("; "),
             });
         }
         violations
@@ -116,14 +116,14 @@ impl HistoryOracle {
     }
 
     /// The explicitly set fields that can have only one value.
-    pub(crate) fn certain_fields(&self, object: MetadataObject) -> FieldValues {
-        self.definitions.certain_fields(object)
+    pub(crate) fn fields_with_known_value(&self, object: MetadataObject) -> FieldValues {
+        self.definitions.fields_with_known_value(object)
     }
 }
 
 impl JournaledStep<'_> {
     fn message_numbers(&self) -> impl Iterator<Item = MessageNumber> {
-        self.outcome.messages.iter().map(|(number, _)| *number)
+        self.outcome.reported_messages.iter().map(|(number, _)| *number)
     }
 }
 
@@ -145,7 +145,7 @@ fn undone_by_restores(journal: &[(HistoryStep, StepOutcome)]) -> BTreeSet<usize>
 
 /// A violation by these messages, if there are any.
 fn violation_for(
-    rule: HistoryRule,
+    rule: HistoryViolationKind,
     what: &str,
     numbers: impl Iterator<Item = MessageNumber>,
 ) -> Option<HistoryViolation> {

@@ -26,7 +26,7 @@ impl SimAdmin {
     /// Creates an admin that first creates the plan's topics.
     pub fn new(plan: &SimulationPlan) -> SimAdmin {
         let mut permanent_topics: Vec<String> = (0..plan.topics).map(permanent_topic).collect();
-        if plan.scene == Scenario::NarrowDisk {
+        if plan.scenario == Scenario::SmallDisk {
             permanent_topics.push(SHORT_RETENTION_TOPIC.to_owned());
         }
         SimAdmin { permanent_topics, in_flight: false }
@@ -34,7 +34,7 @@ impl SimAdmin {
 
     /// Creates a missing permanent topic, or may send a random admin request.
     pub fn wake(&mut self, context: &mut ClientContext<'_>) {
-        if self.in_flight || !context.topics_listed || context.phase == WorkloadPhase::Quiet {
+        if self.in_flight || !context.topics_listed || context.phase == WorkloadPhase::AuditOnly {
             return;
         }
         let missing = self
@@ -44,7 +44,8 @@ impl SimAdmin {
         if let Some(name) = missing.cloned() {
             return self.create_topic(context, &name);
         }
-        if context.phase != WorkloadPhase::Active || context.plan.scene != Scenario::Storm {
+        if context.phase != WorkloadPhase::Active || context.plan.scenario != Scenario::MixedFaults
+        {
             return;
         }
         match context.random.below(24) {
@@ -68,7 +69,7 @@ impl SimAdmin {
         if context.oracle.topics.all().iter().any(exists) {
             return;
         }
-        let queues = context.random.skewed(1, 8) as u32;
+        let queues = context.random.between_skewed_low(1, 8) as u32;
         let flush = *context.random.pick(&[0, 0, 1, 2]);
         // Permanent topics have no retention limit, so that group members and probes find every
         // message.
@@ -82,7 +83,7 @@ impl SimAdmin {
             _ => RetentionLimits::default(),
         };
         let expires = retention != RetentionLimits::default();
-        let is_storm = context.plan.scene == Scenario::Storm;
+        let is_storm = context.plan.scenario == Scenario::MixedFaults;
         let is_fifo = !expires && is_storm && context.random.once_in(3);
         let topic =
             context.oracle.topics.record_create_request(name, queues, flush, expires, is_fifo);
@@ -120,7 +121,7 @@ impl SimAdmin {
 
     /// Marks a topic creation or deletion as finished.
     pub fn handle_response(&mut self, intent: &RequestIntent, _response: &ParsedResponse) {
-        if matches!(intent, RequestIntent::Create { .. } | RequestIntent::Delete { .. }) {
+        if matches!(intent, RequestIntent::CreateTopic { .. } | RequestIntent::DeleteTopic { .. }) {
             self.in_flight = false;
         }
     }

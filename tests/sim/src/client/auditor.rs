@@ -30,7 +30,7 @@ struct ShardAudit {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ProbeState {
+enum ProbeMessageState {
     Sent,
     Stored(u64),
     Seen,
@@ -38,18 +38,18 @@ enum ProbeState {
 
 /// The client that reads all queues after each restart, so that the oracle can check recovery.
 #[derive(Debug)]
-pub struct Auditor {
+pub struct RecoveryAuditor {
     listed: bool,
     listing: bool,
     shards: Vec<ShardAudit>,
-    probes: BTreeMap<QueueKey, ProbeState>,
+    probes: BTreeMap<QueueKey, ProbeMessageState>,
     verdict: CheckResult,
 }
 
-impl Auditor {
+impl RecoveryAuditor {
     /// Creates an auditor for a broker with `shards` shards.
-    pub fn new(shards: u16) -> Auditor {
-        let mut auditor = Auditor {
+    pub fn new(shards: u16) -> RecoveryAuditor {
+        let mut auditor = RecoveryAuditor {
             listed: false,
             listing: false,
             shards: Vec::new(),
@@ -82,7 +82,7 @@ impl Auditor {
 
     /// Whether a message went through each of these queues.
     pub fn has_probed(&self, queues: &[QueueKey]) -> bool {
-        queues.iter().all(|queue| self.probes.get(queue) == Some(&ProbeState::Seen))
+        queues.iter().all(|queue| self.probes.get(queue) == Some(&ProbeMessageState::Seen))
     }
 
     /// The first violation that the auditor found, if any.
@@ -120,7 +120,7 @@ impl Auditor {
         }
         audit.waiting = true;
         if audit.stage == AuditStage::Ends {
-            let known = context.oracle.topics.known();
+            let known = context.oracle.topics.live_or_deleting();
             let queues = known.flat_map(|(id, topic)| (0..topic.queues).map(move |q| (id, q)));
             let queues: Vec<QueueKey> = queues.collect();
             let queues = queues.into_iter().filter(|q| context.shard_of(*q) == shard).collect();
@@ -135,7 +135,7 @@ impl Auditor {
                 queue: *queue,
                 offset: *next,
                 generation: 0,
-                wish: None,
+                filter: None,
             })
             .collect();
         let from = context.random.index(open.len().max(1));
@@ -161,16 +161,16 @@ impl Auditor {
                     let intent = RequestIntent::Produce { queue, first, count: 1 };
                     let requests = &mut context.requests;
                     let request = requests.produce(shard, false, queue, 1, SYNC, &run, intent);
-                    self.probes.insert(queue, ProbeState::Sent);
+                    self.probes.insert(queue, ProbeMessageState::Sent);
                     context.send(request);
                 }
-                Some(ProbeState::Stored(offset)) => {
+                Some(ProbeMessageState::Stored(offset)) => {
                     let offset = *offset;
-                    let targets = vec![FetchTarget { queue, offset, generation: 0, wish: None }];
+                    let targets = vec![FetchTarget { queue, offset, generation: 0, filter: None }];
                     let request = context.requests.fetch(shard, 0, 0, 100, 1 << 20, 1024, targets);
                     context.send(request);
                 }
-                Some(ProbeState::Sent | ProbeState::Seen) => {}
+                Some(ProbeMessageState::Sent | ProbeMessageState::Seen) => {}
             }
         }
     }
@@ -198,12 +198,12 @@ impl Auditor {
     ) -> CheckResult {
         let audit = &mut self.shards[usize::from(shard)];
         match (intent, response) {
-            (RequestIntent::List, ParsedResponse::Topics(topics)) => {
+            (RequestIntent::ListTopics, ParsedResponse::Topics(topics)) => {
                 self.listed = true;
                 context.oracle.topics.check_listing(topics)?;
             }
-            (RequestIntent::List, _) => self.listing = false,
-            (RequestIntent::Search { queues, .. }, ParsedResponse::Found(found)) => {
+            (RequestIntent::ListTopics, _) => self.listing = false,
+            (RequestIntent::SearchOffsets { queues, .. }, ParsedResponse::OffsetsByTime(found)) => {
                 audit.waiting = false;
                 audit.ends = collect_end_offsets(context, queues, found)?;
                 audit.next = audit.ends.keys().map(|queue| (*queue, 0)).collect();
@@ -211,8 +211,11 @@ impl Auditor {
                 audit.stage = AuditStage::Reading;
                 finish_if_all_read(context, shard, audit)?;
             }
-            (RequestIntent::Produce { queue, .. }, ParsedResponse::Produced { base, .. }) => {
-                self.probes.insert(*queue, ProbeState::Stored(*base));
+            (
+                RequestIntent::Produce { queue, .. },
+                ParsedResponse::Produced { base_offset: base, .. },
+            ) => {
+                self.probes.insert(*queue, ProbeMessageState::Stored(*base));
             }
             (RequestIntent::Produce { queue, .. }, _) => {
                 self.probes.remove(queue);
@@ -234,7 +237,7 @@ impl Auditor {
         // Continue without waiting for a wake-up, so that the audit does not depend on the
         // incarnation's pace.
         let is_stuck = matches!(response, ParsedResponse::Fetched(fetched) if fetched.iter().all(is_read_failure));
-        if self.listed && !is_stuck && !matches!(response, ParsedResponse::Refused { .. }) {
+        if self.listed && !is_stuck && !matches!(response, ParsedResponse::Rejected { .. }) {
             self.audit_shard(context, shard);
         }
         Ok(())
@@ -243,11 +246,11 @@ impl Auditor {
     fn mark_probes_seen(&mut self, fetched: &[QueueFetchResult]) {
         for one in fetched {
             let expired = one.status == Status::OffsetOutOfRange;
-            if let Some(ProbeState::Stored(offset)) = self.probes.get(&one.queue)
+            if let Some(ProbeMessageState::Stored(offset)) = self.probes.get(&one.queue)
                 && (one.records.iter().any(|record| record.offset == *offset)
                     || expired && *offset < one.min_offset)
             {
-                self.probes.insert(one.queue, ProbeState::Seen);
+                self.probes.insert(one.queue, ProbeMessageState::Seen);
             }
         }
     }
@@ -256,13 +259,17 @@ impl Auditor {
     pub fn handle_disconnect(&mut self, context: &ClientContext<'_>, shard: u16) {
         self.shards[usize::from(shard)].waiting = false;
         self.listing &= shard != 0;
-        self.probes
-            .retain(|queue, probe| *probe != ProbeState::Sent || context.shard_of(*queue) != shard);
+        self.probes.retain(|queue, probe| {
+            *probe != ProbeMessageState::Sent || context.shard_of(*queue) != shard
+        });
     }
 
     /// Starts the audit over after a crash, keeping any violation.
     pub fn restart_audit(&mut self) {
-        *self = Auditor { verdict: self.verdict.clone(), ..Auditor::new(self.shards.len() as u16) };
+        *self = RecoveryAuditor {
+            verdict: self.verdict.clone(),
+            ..RecoveryAuditor::new(self.shards.len() as u16)
+        };
     }
 }
 
@@ -325,7 +332,7 @@ fn finish_if_all_read(
 ) -> CheckResult {
     if audit.next.iter().all(|(queue, next)| *next >= audit.ends[queue]) {
         audit.stage = AuditStage::Done;
-        context.oracle.check_audit(shard, &audit.ends)?;
+        context.oracle.check_after_full_read(shard, &audit.ends)?;
     }
     Ok(())
 }

@@ -62,7 +62,7 @@ impl CompactedTopicClient {
     }
 
     /// Whether the topic was read to its end in this incarnation.
-    pub fn has_read(&self) -> bool {
+    pub fn has_scanned_since_restart(&self) -> bool {
         self.has_read
     }
 
@@ -73,7 +73,7 @@ impl CompactedTopicClient {
 
     /// Creates the topic, continues a scan, or writes a key.
     pub fn wake(&mut self, context: &mut ClientContext<'_>) {
-        if context.phase == WorkloadPhase::Quiet {
+        if context.phase == WorkloadPhase::AuditOnly {
             return;
         }
         let Some(topic) = self.topic else {
@@ -103,7 +103,7 @@ impl CompactedTopicClient {
         let key = (context.random.below(KEYS) + if is_rare { KEYS } else { 0 }) as u32;
         let number = self.table.record_send(key);
         let queue: QueueKey = (topic, key % QUEUES);
-        let body = vec![7; context.random.skewed(1, 4000) as usize];
+        let body = vec![7; context.random.between_skewed_low(1, 4000) as usize];
         let name = format!("key-{key}");
         let spec = MessageSpec {
             body: if is_tombstone(number) { &[] } else { body.as_slice() },
@@ -114,7 +114,7 @@ impl CompactedTopicClient {
         };
         let mut run = Vec::new();
         RecordBuilder::new().append(&mut run, queue.0, queue.1, &spec).expect("within the limits");
-        let intent = RequestIntent::Put { key, number };
+        let intent = RequestIntent::PutCompactedKey { key, number };
         let shard = context.shard_of(queue);
         let request = context.requests.produce(shard, false, queue, 1, SYNC, &run, intent);
         self.activity = ClientActivity::AwaitingResponse;
@@ -127,11 +127,11 @@ impl CompactedTopicClient {
             return;
         }
         let queue = (topic, scan.queue);
-        let targets = vec![FetchTarget { queue, offset: scan.next, generation: 0, wish: None }];
+        let targets = vec![FetchTarget { queue, offset: scan.next, generation: 0, filter: None }];
         let max_bytes = *context.random.pick(&[16 << 10, 1 << 20]);
         let shard = context.shard_of(queue);
         let mut request = context.requests.fetch(shard, 0, 0, 0, max_bytes, 1024, targets);
-        request.intent = RequestIntent::ReadTable;
+        request.intent = RequestIntent::FetchCompacted;
         context.send(request);
     }
 
@@ -143,13 +143,13 @@ impl CompactedTopicClient {
         response: &ParsedResponse,
     ) {
         match (intent, response) {
-            (RequestIntent::MakeTable, ParsedResponse::Topic(Some(topic))) => {
+            (RequestIntent::CreateCompactedTopic, ParsedResponse::Topic(Some(topic))) => {
                 self.topic = Some(topic.id)
             }
-            (RequestIntent::Put { key, number }, ParsedResponse::Produced { .. }) => {
+            (RequestIntent::PutCompactedKey { key, number }, ParsedResponse::Produced { .. }) => {
                 self.table.record_ack(*key, *number);
             }
-            (RequestIntent::ReadTable, response) => {
+            (RequestIntent::FetchCompacted, response) => {
                 return self.handle_fetch_response(context, response);
             }
             _ => {}

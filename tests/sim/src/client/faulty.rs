@@ -40,7 +40,7 @@ impl FaultyClient {
             _ => context.random.pick(&opcodes).code(),
         };
         let known = opcodes.iter().any(|o| o.code() == opcode);
-        let mut table = vec![0; context.random.skewed(0, 400) as usize];
+        let mut table = vec![0; context.random.between_skewed_low(0, 400) as usize];
         context.random.fill(&mut table);
         if let Some(first) = table.first_chunk_mut::<4>().filter(|_| context.random.percent(70)) {
             // A root offset inside the table gets further in the verifier.
@@ -50,11 +50,11 @@ impl FaultyClient {
             // A valid table would finalize an upgrade that the plan leaves unfinalized.
             table.clear();
         }
-        let mut run = vec![0; context.random.skewed(0, 4096) as usize];
+        let mut run = vec![0; context.random.between_skewed_low(0, 4096) as usize];
         context.random.fill(&mut run);
         let one_way = context.random.once_in(8);
         // A few random bytes can form an empty table, which is a valid request.
-        let intent = if known { RequestIntent::Idle } else { RequestIntent::Garbage };
+        let intent = if known { RequestIntent::Unchecked } else { RequestIntent::Invalid };
         let mut request = context.requests.query_shard(shard);
         let flags = if one_way { FLAG_ONE_WAY } else { 0 };
         let correlation = request.correlation;
@@ -87,8 +87,12 @@ impl FaultyClient {
         let max = *context.random.pick(&extremes);
         let request = match context.random.below(5) {
             0 => {
-                let targets =
-                    vec![FetchTarget { queue, offset, generation, wish: Some(SimFilter::Tag(0)) }];
+                let targets = vec![FetchTarget {
+                    queue,
+                    offset,
+                    generation,
+                    filter: Some(SimFilter::Tag(0)),
+                }];
                 context.requests.fetch(shard, group, member, max, max, max.max(1), targets)
             }
             1 => context.requests.commit(
@@ -101,7 +105,7 @@ impl FaultyClient {
             3 => context.requests.search_offsets(shard, offset as i64, vec![queue; 2]),
             _ => context.requests.leave_group(shard, "no\u{0}name", member),
         };
-        let request = SimRequest { intent: RequestIntent::Idle, ..request };
+        let request = SimRequest { intent: RequestIntent::Unchecked, ..request };
         context.send(request);
     }
 
@@ -136,7 +140,7 @@ impl FaultyClient {
                 run[at] ^= 1 << random.below(8);
             }
         }
-        let intent = RequestIntent::Damaged { first, count };
+        let intent = RequestIntent::CorruptProduce { first, count };
         let shard = context.shard_of(queue);
         let request = context.requests.produce(shard, false, queue, records, 0, &run, intent);
         context.send(request);

@@ -40,13 +40,13 @@ impl SimIdempotentProducer {
     }
 
     /// The queue of a pending batch whose topic satisfies `serves`, if any.
-    pub fn pending_queue(&self, serves: impl Fn(u32) -> bool) -> Option<QueueKey> {
+    pub fn queue_with_pending_batch(&self, serves: impl Fn(u32) -> bool) -> Option<QueueKey> {
         self.pending.iter().map(|batch| batch.queue).find(|queue| serves(queue.0))
     }
 
     /// Sends a new batch, and may resend a pending one.
     pub fn wake(&mut self, context: &mut ClientContext<'_>) {
-        if context.phase == WorkloadPhase::Quiet {
+        if context.phase == WorkloadPhase::AuditOnly {
             return;
         }
         if context.phase == WorkloadPhase::Active {
@@ -80,7 +80,7 @@ impl SimIdempotentProducer {
         let flush = *context.random.pick(&[0, 0, 1, 2]);
         let max_count = context.random.between(1, 5) as u32;
         let mut run = build_batch(context, queue, max_count, 300, flush, DeliveryTime::Now);
-        sequences::write(&mut run, self.id, sequence);
+        sequences::set_producer_sequence(&mut run, self.id, sequence);
         let count = context.oracle.messages.count() - first;
         context.oracle.messages.allow_resend(first, count);
         self.pending.push(PendingBatch { queue, sequence, first, count, flush, run });
@@ -90,9 +90,14 @@ impl SimIdempotentProducer {
         }
     }
 
-    fn send(&self, context: &mut ClientContext<'_>, at: usize, again: bool) {
-        let PendingBatch { queue, first, count, flush, run, .. } = &self.pending[at];
-        let intent = RequestIntent::Numbered { queue: *queue, first: *first, count: *count, again };
+    fn send(&self, context: &mut ClientContext<'_>, pending_index: usize, is_resend: bool) {
+        let PendingBatch { queue, first, count, flush, run, .. } = &self.pending[pending_index];
+        let intent = RequestIntent::IdempotentProduce {
+            queue: *queue,
+            first: *first,
+            count: *count,
+            is_resend,
+        };
         let shard = context.shard_of(*queue);
         let request = context.requests.produce(shard, false, *queue, *count, *flush, run, intent);
         context.send(request);
@@ -100,11 +105,11 @@ impl SimIdempotentProducer {
 
     /// Drops a pending batch once its outcome is final.
     pub fn handle_response(&mut self, intent: &RequestIntent, response: &ParsedResponse) {
-        let RequestIntent::Numbered { first, .. } = intent else { return };
+        let RequestIntent::IdempotentProduce { first, .. } = intent else { return };
         let is_known = match response {
             ParsedResponse::Produced { .. } => true,
             // These errors are final: the topic is gone.
-            ParsedResponse::Refused { status, .. } => {
+            ParsedResponse::Rejected { status, .. } => {
                 matches!(status.retry(), Retry::Never | Retry::AfterRefresh)
             }
             _ => false,

@@ -73,7 +73,7 @@ impl SimGroupMember {
         let retry_topic = names::retry_topic(&group);
         SimGroupMember {
             group,
-            filter: plan.wishes[number % 2],
+            filter: plan.group_filters[number % 2],
             topics: (0..plan.topics).map(permanent_topic).chain([retry_topic]).collect(),
             member: 0,
             idle_until_us: 0,
@@ -94,7 +94,7 @@ impl SimGroupMember {
 
     /// Heartbeats, fetches and commits; occasionally stalls, leaves or dies.
     pub fn wake(&mut self, context: &mut ClientContext<'_>) {
-        if context.phase == WorkloadPhase::Quiet || context.now_us < self.idle_until_us {
+        if context.phase == WorkloadPhase::AuditOnly || context.now_us < self.idle_until_us {
             return;
         }
         if self.member == 0 {
@@ -185,8 +185,8 @@ impl SimGroupMember {
             topics: &self.topics,
             session_ms: context.plan.session_ms,
             wait_ms: context.plan.session_ms / 3,
-            version: self.version,
-            held: &held,
+            assignment_version: self.version,
+            owned_queues: &held,
         };
         let shard = shard_of_group(&self.group, context.plan.shards);
         let request = context.requests.heartbeat(shard, &beat);
@@ -221,7 +221,7 @@ impl SimGroupMember {
                     queue: *queue,
                     offset,
                     generation: *generation,
-                    wish: filter,
+                    filter,
                 });
             }
         }
@@ -255,7 +255,8 @@ impl SimGroupMember {
                 let back = SendBackParams { member, attempts, delay_ms, dead_letter };
                 let queue = *queue;
                 let offset = *offset;
-                let intent = RequestIntent::Retry { group, queue, generation, offset, message_id };
+                let intent =
+                    RequestIntent::SendBack { group, queue, generation, offset, message_id };
                 let request = context.requests.send_back(shard, intent, &back);
                 context.send(request);
             }
@@ -267,7 +268,7 @@ impl SimGroupMember {
         let again = context.phase == WorkloadPhase::Settling;
         let mut entries = Vec::new();
         for (queue, owned) in &self.queues {
-            let position = owned.committable_offset(context.commits_unfinished);
+            let position = owned.committable_offset(context.bug_commits_unfinished);
             if let Some(offset) = position.filter(|at| again || Some(*at) != owned.committed)
                 && context.shard_of(*queue) == shard
             {
@@ -292,24 +293,25 @@ impl SimGroupMember {
             return;
         }
         match (intent, response) {
-            (RequestIntent::Beat { member, .. }, _) if *member != self.member => {}
-            (RequestIntent::Beat { .. }, ParsedResponse::Beat { group, version, queues }) => {
+            (RequestIntent::Heartbeat { member, .. }, _) if *member != self.member => {}
+            (
+                RequestIntent::Heartbeat { .. },
+                ParsedResponse::Heartbeat { group, version, queues },
+            ) => {
                 self.heartbeats_in_flight = self.heartbeats_in_flight.saturating_sub(1);
                 self.group_id = *group;
                 // Responses on one connection come in order: the last is the newest.
                 self.version = *version;
                 self.apply_assignment(queues);
             }
-            (RequestIntent::Beat { .. }, _) => {
+            (RequestIntent::Heartbeat { .. }, _) => {
                 self.heartbeats_in_flight = self.heartbeats_in_flight.saturating_sub(1);
                 self.version = 0;
             }
             (RequestIntent::Fetch { .. }, _) => {
                 self.fetching.remove(&shard);
-                if let (
-                    ParsedResponse::Fetched(fetched),
-                    RequestIntent::Fetch { wanted: targets, .. },
-                ) = (response, intent)
+                if let (ParsedResponse::Fetched(fetched), RequestIntent::Fetch { targets, .. }) =
+                    (response, intent)
                 {
                     for one in fetched {
                         let requested = targets.iter().find(|w| w.queue == one.queue);
@@ -332,13 +334,13 @@ impl SimGroupMember {
                     }
                 }
             }
-            (RequestIntent::Retry { queue, generation, offset, .. }, response) => {
+            (RequestIntent::SendBack { queue, generation, offset, .. }, response) => {
                 self.handle_send_back_response(*queue, *generation, *offset, response);
             }
-            (RequestIntent::Offsets { queues, .. }, _) => {
+            (RequestIntent::QueryOffsets { queues, .. }, _) => {
                 self.handle_offsets_response(context, shard, queues, response)
             }
-            (RequestIntent::Search { queues, .. }, _) => {
+            (RequestIntent::SearchOffsets { queues, .. }, _) => {
                 self.handle_search_response(queues, response)
             }
             (RequestIntent::Commit { member, entries, .. }, ParsedResponse::Committed(results))
@@ -381,7 +383,7 @@ impl SimGroupMember {
             let fails =
                 context.phase == WorkloadPhase::Active && context.random.once_in(FAILURE_ONE_IN);
             let retries = &mut context.oracle.retries;
-            if fails && !record.is_broken {
+            if fails && !record.is_corrupt {
                 retries.mark_unfinished((group, fetched.queue, generation), record.offset);
                 let failed = FailedMessage { attempts: record.attempts + 1, sent: false };
                 owned.unfinished.insert(record.offset, failed);
@@ -402,7 +404,7 @@ impl SimGroupMember {
         let Some(owned) = owned else { return };
         match response {
             ParsedResponse::Retried { .. } => drop(owned.unfinished.remove(&offset)),
-            ParsedResponse::Refused { status: Status::Fenced, .. } => {
+            ParsedResponse::Rejected { status: Status::Fenced, .. } => {
                 self.queues.remove(&queue);
                 self.version = 0;
             }
@@ -430,14 +432,20 @@ impl SimGroupMember {
         match status {
             Status::Ok => owned.next = Some(next),
             Status::OffsetOutOfRange => {
-                context.oracle.retries.skip_below((self.group_id, queue, generation), min);
+                context
+                    .oracle
+                    .retries
+                    .drop_unfinished_below((self.group_id, queue, generation), min);
                 owned.next = Some(min);
             }
             // Skip corrupt messages.
             Status::Corrupt => {
                 owned.next = owned.next.map(|requested| next.max(requested + 1));
                 let below = owned.next.unwrap_or(next);
-                context.oracle.retries.skip_below((self.group_id, queue, generation), below);
+                context
+                    .oracle
+                    .retries
+                    .drop_unfinished_below((self.group_id, queue, generation), below);
             }
             Status::Fenced => {
                 self.queues.remove(&queue);
@@ -484,7 +492,7 @@ impl SimGroupMember {
                 owned.querying_offset = false;
             }
         }
-        let ParsedResponse::Found(found) = response else { return };
+        let ParsedResponse::OffsetsByTime(found) = response else { return };
         for (queue, offset, status) in found {
             let owned = self.queues.get_mut(queue).filter(|o| o.next.is_none());
             if let (Some(owned), Status::Ok) = (owned, *status) {

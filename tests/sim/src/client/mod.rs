@@ -27,7 +27,7 @@ pub enum WorkloadPhase {
     /// No more faults; everything that was started must complete.
     Settling,
     /// Only the auditor sends new requests.
-    Quiet,
+    AuditOnly,
 }
 
 /// Open connection ids by client and shard. Ids are never reused.
@@ -70,7 +70,7 @@ pub struct ClientContext<'a> {
     /// The auditor has listed the topics in this incarnation.
     pub topics_listed: bool,
     /// Planted bug: group members commit offsets of messages that they have not finished.
-    pub commits_unfinished: bool,
+    pub bug_commits_unfinished: bool,
     /// The run's plan.
     pub plan: &'a SimulationPlan,
     /// The run's random number generator.
@@ -84,7 +84,7 @@ pub struct ClientContext<'a> {
     /// Requests to send, each on its connection.
     pub outgoing: Vec<(u64, SimRequest)>,
     /// Connections to close.
-    pub closed: Vec<(u64, u16)>,
+    pub connections_to_close: Vec<(u64, u16)>,
 }
 
 impl ClientContext<'_> {
@@ -97,7 +97,7 @@ impl ClientContext<'_> {
     /// Breaks the connection to a shard.
     pub fn close(&mut self, shard: u16) {
         if let Some(connection) = self.connections.close(self.client, shard) {
-            self.closed.push((connection, shard));
+            self.connections_to_close.push((connection, shard));
         }
     }
 
@@ -132,7 +132,7 @@ pub enum SimClient {
     CompactedTopic(compacted::CompactedTopicClient),
     Admin(admin::SimAdmin),
     Faulty(faulty::FaultyClient),
-    Auditor(auditor::Auditor),
+    Auditor(auditor::RecoveryAuditor),
 }
 
 impl SimClient {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The pop consumer groups. The second may have a filter.
 const GROUPS: [&str; 2] = ["poppers", "pickers"];
-/// In the `Pauses` scenario all pop consumers alternately idle and work for this long, µs.
+/// In the `IdlePeriods` scenario all pop consumers alternately idle and work for this long, µs.
 const IDLE_PERIOD_US: u64 = 16_000_000;
 /// Maximum stale receipts that a consumer remembers.
 const MAX_STALE_RECEIPTS: usize = 100;
@@ -45,9 +45,9 @@ impl SimPopConsumer {
         // them.
         let keeps_unmatched = at != 0 && plan.pops_keep_unmatched();
         let filter =
-            plan.pop_wish.filter(|_| at != 0 && !(keeps_unmatched && number > GROUPS.len()));
+            plan.pop_filter.filter(|_| at != 0 && !(keeps_unmatched && number > GROUPS.len()));
         let max_attempts = plan.pop_attempts;
-        let ignores_some = plan.scene == Scenario::Pauses;
+        let ignores_some = plan.scenario == Scenario::IdlePeriods;
         SimPopConsumer {
             group: GROUPS[at],
             filter,
@@ -60,7 +60,7 @@ impl SimPopConsumer {
 
     /// Sends a random request: pop, ack, change of invisible time, or progress query.
     pub fn wake(&mut self, context: &mut ClientContext<'_>) {
-        if context.phase == WorkloadPhase::Quiet {
+        if context.phase == WorkloadPhase::AuditOnly {
             return;
         }
         if self.group_id == 0 {
@@ -76,8 +76,8 @@ impl SimPopConsumer {
             self.waiting.remove(&shard);
         }
         let settling = context.phase == WorkloadPhase::Settling;
-        let is_idle =
-            context.plan.scene == Scenario::Pauses && context.now_us / IDLE_PERIOD_US % 2 == 1;
+        let is_idle = context.plan.scenario == Scenario::IdlePeriods
+            && context.now_us / IDLE_PERIOD_US % 2 == 1;
         if is_idle && !settling {
             return self.query_progress(context, shard);
         }
@@ -103,7 +103,9 @@ impl SimPopConsumer {
         let settling = context.phase == WorkloadPhase::Settling;
         let is_wanted = |queue: &&QueueKey| {
             let end = context.oracle.messages.end_offset(**queue);
-            !settling || context.shard_of(**queue) == shard && self.progress(**queue).1 < end
+            !settling
+                || context.shard_of(**queue) == shard
+                    && self.group_id_and_done_offset(**queue).1 < end
         };
         let queues = context.queues();
         let topics: BTreeSet<u32> = queues.iter().filter(is_wanted).map(|queue| queue.0).collect();
@@ -121,8 +123,8 @@ impl SimPopConsumer {
             invisible_ms: *context.random.pick(&[10_000, 12_000]),
             wait_ms: *context.random.pick(waits),
             // While settling, drop the filter so that unmatched messages are consumed too.
-            wish: self.filter.filter(|_| !(settling && self.keeps_unmatched)),
-            keeps: self.keeps_unmatched,
+            filter: self.filter.filter(|_| !(settling && self.keeps_unmatched)),
+            keeps_unmatched: self.keeps_unmatched,
         };
         let request = context.requests.pop(shard, pop);
         context.send(request);
@@ -187,11 +189,11 @@ impl SimPopConsumer {
     }
 
     /// The group id, and the offset below which the broker last reported the queue as done.
-    pub fn progress(&self, queue: QueueKey) -> (u32, u64) {
+    pub fn group_id_and_done_offset(&self, queue: QueueKey) -> (u32, u64) {
         (self.group_id, self.done_offsets.get(&queue).copied().unwrap_or(0))
     }
 
-    fn retire_receipt(&mut self, receipt: &SimReceipt) {
+    fn mark_receipt_stale(&mut self, receipt: &SimReceipt) {
         let key = (receipt.queue, receipt.offset);
         if self.held.get(&key) == Some(&receipt.nonce) {
             self.held.remove(&key);
@@ -212,8 +214,8 @@ impl SimPopConsumer {
             self.waiting.remove(&shard);
         }
         match (intent, response) {
-            (RequestIntent::Group, ParsedResponse::Group(id)) => self.group_id = *id,
-            (RequestIntent::Group, _) => self.resolving_group = false,
+            (RequestIntent::CreateGroup, ParsedResponse::GroupId(id)) => self.group_id = *id,
+            (RequestIntent::CreateGroup, _) => self.resolving_group = false,
             (RequestIntent::Pop(_), ParsedResponse::Popped(popped)) => {
                 let is_kept =
                     |one: &PoppedEntry| !self.ignores_some || !one.offset.is_multiple_of(5);
@@ -231,21 +233,24 @@ impl SimPopConsumer {
             (RequestIntent::Ack { receipts, .. }, ParsedResponse::Acked(statuses)) => {
                 for (receipt, status) in receipts.iter().zip(statuses) {
                     if matches!(status, Status::Ok | Status::BadReceipt | Status::UnknownTopic) {
-                        self.retire_receipt(receipt);
+                        self.mark_receipt_stale(receipt);
                     }
                 }
             }
-            (RequestIntent::Change { receipts, .. }, ParsedResponse::Changed(results)) => {
+            (
+                RequestIntent::ChangeInvisible { receipts, .. },
+                ParsedResponse::InvisibleChanged(results),
+            ) => {
                 for (receipt, (nonce, status)) in receipts.iter().zip(results) {
                     let had = self.held.get(&(receipt.queue, receipt.offset)).copied();
-                    self.retire_receipt(receipt);
+                    self.mark_receipt_stale(receipt);
                     // Messages released without counting an attempt get no new receipt.
                     if *status == Status::Ok && *nonce != 0 && had == Some(receipt.nonce) {
                         self.held.insert((receipt.queue, receipt.offset), *nonce);
                     }
                 }
             }
-            (RequestIntent::PopsDone { .. }, ParsedResponse::Offsets(offsets)) => {
+            (RequestIntent::QueryPopProgress { .. }, ParsedResponse::Offsets(offsets)) => {
                 for one in offsets.iter().filter(|one| one.status == Status::Ok) {
                     self.done_offsets.insert(one.queue, u64::try_from(one.committed).unwrap_or(0));
                 }

@@ -26,11 +26,11 @@ pub enum DeliveryTime {
     /// At once.
     Now,
     /// Each message after its own random delay of up to this many ms.
-    Within(u64),
+    RandomDelayUpToMs(u64),
     /// All at this time, ms.
-    At(i64),
+    AtWallMs(i64),
     /// When the transaction is committed. Holds the producer group for check-backs.
-    AtCommit(&'static str),
+    OnCommitByProducerGroup(&'static str),
 }
 
 /// Delayed messages that are due in the same millisecond.
@@ -58,15 +58,15 @@ pub struct SimProducer {
 impl SimProducer {
     /// Creates a producer whose window, batch size and body size suit the scenario.
     pub fn new(plan: &SimulationPlan, random: &mut SeededRng) -> SimProducer {
-        let (window, max_batch, max_body_bytes) = match plan.scene {
-            Scenario::Storm => (
+        let (window, max_batch, max_body_bytes) = match plan.scenario {
+            Scenario::MixedFaults => (
                 random.between(1, 16) as u32,
                 *random.pick(&[1, 4, 50]),
                 *random.pick(&[64, 1024, 20 << 10]),
             ),
-            Scenario::Backlog | Scenario::Crowds => (4, 85, 16),
-            Scenario::Pauses => (1, 4, 1024),
-            Scenario::NarrowDisk => (4, 10, *random.pick(&[1 << 10, 8 << 10])),
+            Scenario::Backlog | Scenario::TimerBursts => (4, 85, 16),
+            Scenario::IdlePeriods => (1, 4, 1024),
+            Scenario::SmallDisk => (4, 10, *random.pick(&[1 << 10, 8 << 10])),
         };
         SimProducer {
             window,
@@ -87,7 +87,7 @@ impl SimProducer {
         {
             return;
         }
-        if context.plan.scene != Scenario::Storm {
+        if context.plan.scenario != Scenario::MixedFaults {
             return self.fill_window(context, &queues);
         }
         if context.random.once_in(100) {
@@ -96,7 +96,7 @@ impl SimProducer {
             self.in_flight = 0;
         }
         if context.random.once_in(8) {
-            recall(context);
+            recall_delayed_message(context);
         }
         for _ in 0..context.random.between(1, 3) {
             if self.in_flight < self.window {
@@ -115,8 +115,8 @@ impl SimProducer {
             let mut queue = **context.random.pick(if kept.is_empty() { &expiring } else { &kept });
             let mut count = self.max_batch as u32;
             let mut due = DeliveryTime::Now;
-            match context.plan.scene {
-                Scenario::Crowds => {
+            match context.plan.scenario {
+                Scenario::TimerBursts => {
                     let wall_ms = context.wall_ms;
                     let burst = self.burst.get_or_insert_with(|| TimerBurst {
                         due_ms: wall_ms + context.random.between(100, 3_000) as i64,
@@ -124,33 +124,34 @@ impl SimProducer {
                     });
                     count = count.min(burst.remaining);
                     burst.remaining -= count;
-                    due = DeliveryTime::At(burst.due_ms);
+                    due = DeliveryTime::AtWallMs(burst.due_ms);
                     self.burst = self.burst.filter(|burst| burst.remaining > 0);
                 }
-                Scenario::NarrowDisk => {
+                Scenario::SmallDisk => {
                     if expiring.is_empty() {
                         return;
                     }
-                    let keeps = context.oracle.messages.retained_count() < context.plan.kept
+                    let keeps = context.oracle.messages.non_expiring_count()
+                        < context.plan.max_non_expiring_messages
                         && context.random.once_in(50);
                     if keeps {
                         count = 1;
                         let is_delayed = context.random.percent(30);
                         due = if is_delayed {
-                            DeliveryTime::Within(600_000)
+                            DeliveryTime::RandomDelayUpToMs(600_000)
                         } else {
                             DeliveryTime::Now
                         };
-                        context.oracle.messages.count_retained();
+                        context.oracle.messages.increment_non_expiring_count();
                     } else {
                         queue = **context.random.pick(&expiring);
                         count = context.random.between(1, self.max_batch) as u32;
                     }
                 }
-                Scenario::Pauses if context.random.once_in(5) => {
-                    due = DeliveryTime::Within(DELAY_MS_MAX)
+                Scenario::IdlePeriods if context.random.once_in(5) => {
+                    due = DeliveryTime::RandomDelayUpToMs(DELAY_MS_MAX)
                 }
-                Scenario::Storm | Scenario::Backlog | Scenario::Pauses => {}
+                Scenario::MixedFaults | Scenario::Backlog | Scenario::IdlePeriods => {}
             }
             self.send_batch(context, queue, count, false, DEFAULT_FLUSH, due);
         }
@@ -159,10 +160,14 @@ impl SimProducer {
     fn send_random_batch(&mut self, context: &mut ClientContext<'_>, queue: QueueKey) {
         let one_way = context.random.once_in(20);
         let request_flush = *context.random.pick(&[DEFAULT_FLUSH, DEFAULT_FLUSH, SYNC, ASYNC]);
-        let request_flush = if context.plan.is_async { ASYNC } else { request_flush };
-        let count = context.random.skewed(1, self.max_batch) as u32;
+        let request_flush = if context.plan.sends_only_async { ASYNC } else { request_flush };
+        let count = context.random.between_skewed_low(1, self.max_batch) as u32;
         let is_delayed = context.random.once_in(5) && !context.oracle.topics.is_fifo(queue.0);
-        let due = if is_delayed { DeliveryTime::Within(DELAY_MS_MAX) } else { DeliveryTime::Now };
+        let due = if is_delayed {
+            DeliveryTime::RandomDelayUpToMs(DELAY_MS_MAX)
+        } else {
+            DeliveryTime::Now
+        };
         self.send_batch(context, queue, count, one_way, request_flush, due);
     }
 
@@ -189,7 +194,7 @@ impl SimProducer {
     /// Frees a slot of the send window, and backs off if the disk is full.
     pub fn handle_response(&mut self, now_us: u64, response: &ParsedResponse) {
         self.in_flight = self.in_flight.saturating_sub(1);
-        if matches!(response, ParsedResponse::Refused { status: Status::DiskFull, .. }) {
+        if matches!(response, ParsedResponse::Rejected { status: Status::DiskFull, .. }) {
             self.backoff_until_us = now_us + DISK_FULL_BACKOFF_US;
         }
     }
@@ -201,8 +206,8 @@ impl SimProducer {
 }
 
 /// Recalls a delayed message of any producer.
-fn recall(context: &mut ClientContext<'_>) {
-    let nth = match context.plan.is_async {
+fn recall_delayed_message(context: &mut ClientContext<'_>) {
+    let nth = match context.plan.sends_only_async {
         // The newest ones are only in the staging ring.
         true => u64::from(context.oracle.messages.count().saturating_sub(8)),
         false => context.random.below(1 << 20),
@@ -240,18 +245,21 @@ pub fn build_batch(
         let message_id = context.oracle.messages.id(context.oracle.messages.count());
         let born_ms = context.random.between(1, 1 << 40) as i64;
         let deliver_ms = match due {
-            DeliveryTime::AtCommit(_) if born_ms % 4 == 0 => context.wall_ms + born_ms % 1_000,
-            DeliveryTime::Now | DeliveryTime::AtCommit(_) => 0,
-            DeliveryTime::Within(max_ms) => {
-                context.wall_ms + context.random.skewed(1, max_ms) as i64
+            DeliveryTime::OnCommitByProducerGroup(_) if born_ms % 4 == 0 => {
+                context.wall_ms + born_ms % 1_000
             }
-            DeliveryTime::At(due_ms) => due_ms,
+            DeliveryTime::Now | DeliveryTime::OnCommitByProducerGroup(_) => 0,
+            DeliveryTime::RandomDelayUpToMs(max_ms) => {
+                context.wall_ms + context.random.between_skewed_low(1, max_ms) as i64
+            }
+            DeliveryTime::AtWallMs(due_ms) => due_ms,
         };
-        let half_of = if let DeliveryTime::AtCommit(group) = due { Some(group) } else { None };
+        let half_of =
+            if let DeliveryTime::OnCommitByProducerGroup(group) = due { Some(group) } else { None };
         let attributes =
             MessageAttributes::generate(context.random, context.oracle.topics.is_fifo(queue.0));
         let amount = attributes.amount();
-        let group = attributes.group();
+        let group = attributes.message_group_name();
         let mut properties = vec![("amount", amount.as_str())];
         properties.extend(attributes.region().map(|region| ("region", region)));
         let half_due = half_of.filter(|_| deliver_ms != 0).map(|_| deliver_ms.to_string());
@@ -262,7 +270,7 @@ pub fn build_batch(
             tag: (!tag.is_empty()).then_some(tag),
             keys: &["order-17"],
             properties: &properties,
-            group: group.as_deref(),
+            message_group: group.as_deref(),
             born_ms,
             message_id,
             flush,
@@ -280,7 +288,7 @@ pub fn build_batch(
             payload_checksum: crc32fast::hash(payload),
             payload_bytes: payload.len() as u32,
             tag_hash: spec.tag.map_or(0, record::tag_hash),
-            traits: attributes,
+            attributes,
             born_ms,
             deliver_ms,
             is_half: half_of.is_some(),
@@ -298,7 +306,7 @@ fn max_batch_bytes(plan: &SimulationPlan) -> usize {
 
 /// Random bytes, or what looks like records of this very log.
 fn random_body(random: &mut SeededRng, max: u64, run: &[u8]) -> Vec<u8> {
-    let bytes = random.skewed(0, max) as usize;
+    let bytes = random.between_skewed_low(0, max) as usize;
     if random.once_in(50) && run.len() > 256 {
         return run[..bytes.min(run.len())].to_vec();
     }

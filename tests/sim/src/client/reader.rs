@@ -18,10 +18,10 @@ pub struct SimReader {
 impl SimReader {
     /// Fetches from a random shard; occasionally disconnects.
     pub fn wake(&mut self, context: &mut ClientContext<'_>) {
-        if context.phase == WorkloadPhase::Quiet {
+        if context.phase == WorkloadPhase::AuditOnly {
             return;
         }
-        if context.plan.scene == Scenario::Backlog {
+        if context.plan.scenario == Scenario::Backlog {
             return self.catch_up(context);
         }
         let shard = context.random.below(u64::from(context.plan.shards)) as u16;
@@ -58,7 +58,7 @@ impl SimReader {
         let mut targets = Vec::new();
         for queue in context.queues() {
             let offset = *self.next_offsets.entry(queue).or_insert(0);
-            targets.push(FetchTarget { queue, offset, generation: 0, wish: None });
+            targets.push(FetchTarget { queue, offset, generation: 0, filter: None });
         }
         if !targets.is_empty() {
             let max_bytes = *context.random.pick(&[64 << 10, 256 << 10, 1 << 20]);
@@ -86,7 +86,7 @@ impl SimReader {
             1 => Some(SimFilter::generate(context.random, &TAGS[1..])),
             _ => None,
         };
-        FetchTarget { queue, offset: *next, generation: 0, wish: filter }
+        FetchTarget { queue, offset: *next, generation: 0, filter }
     }
 
     /// Advances the offsets from a fetch response.

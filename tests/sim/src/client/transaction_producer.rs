@@ -23,7 +23,7 @@ pub struct SimTransactionProducer {
 impl SimTransactionProducer {
     /// Polls for check-backs, and begins, resolves or lists transactions.
     pub fn wake(&mut self, context: &mut ClientContext<'_>) {
-        if context.phase == WorkloadPhase::Quiet {
+        if context.phase == WorkloadPhase::AuditOnly {
             return;
         }
         let is_settling = context.phase == WorkloadPhase::Settling;
@@ -31,7 +31,7 @@ impl SimTransactionProducer {
             self.polling_check_backs = true;
             let known = if is_settling { 2 } else { context.random.between(1, 2) as usize };
             let wait_ms = *context.random.pick(if is_settling { &[20] } else { &[0, 20, 500] });
-            let request = context.requests.check_back(&PRODUCER_GROUPS[..known], wait_ms);
+            let request = context.requests.poll_check_backs(&PRODUCER_GROUPS[..known], wait_ms);
             context.send(request);
         }
         let shard = context.random.below(u64::from(context.plan.shards)) as u16;
@@ -69,19 +69,19 @@ impl SimTransactionProducer {
         if matches!(intent, RequestIntent::CheckBack) {
             self.polling_check_backs = false;
         }
-        if context.phase == WorkloadPhase::Quiet {
+        if context.phase == WorkloadPhase::AuditOnly {
             return;
         }
         let is_settling = context.phase == WorkloadPhase::Settling;
         match response {
-            ParsedResponse::Checked(check_backs) => {
+            ParsedResponse::CheckBacks(check_backs) => {
                 for (transaction, _) in check_backs {
                     if is_settling || context.random.percent(50) {
                         resolve_transaction(context, *transaction);
                     }
                 }
             }
-            ParsedResponse::Open { transactions, more } => {
+            ParsedResponse::OpenTransactions { transactions, more } => {
                 let last = transactions.last().filter(|_| *more).map_or(0, |one| one.number);
                 self.list_cursors.insert(shard, last);
                 // The broker has stopped checking back for these transactions.
@@ -116,9 +116,10 @@ fn begin_transaction(context: &mut ClientContext<'_>) {
     let group = *context.random.pick(&PRODUCER_GROUPS);
     let index = context.oracle.messages.count();
     let flush = *context.random.pick(&FLUSH_MODES);
-    let run = build_batch(context, queue, 1, 500, flush, DeliveryTime::AtCommit(group));
+    let run =
+        build_batch(context, queue, 1, 500, flush, DeliveryTime::OnCommitByProducerGroup(group));
     let shard = context.shard_of(queue);
-    let intent = RequestIntent::Begin { index, queue };
+    let intent = RequestIntent::SendHalfMessage { index, queue };
     let request = context.requests.produce(shard, false, queue, 1, flush, &run, intent);
     context.send(request);
 }

@@ -2,7 +2,7 @@
 //! polls have connections of their own.
 
 use crate::clock::SimClock;
-use crate::disk::{CrashKind, DeviceProfile, DiskOp, SegmentFill, SimDisk, StagingOutcome};
+use crate::disk::{CrashKind, DeviceProfile, DiskOp, NewSegmentContent, SimDisk, StagingOutcome};
 use crate::memory::{SimBlock, SimMemory};
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
@@ -24,17 +24,17 @@ const CALL_CONNECTION: u64 = 1;
 pub(super) struct SingleShardBroker {
     pub(super) config: ShardConfig,
     /// `None` while the broker is offline.
-    shard: Option<Shard<SimMemory>>,
+    running_shard: Option<Shard<SimMemory>>,
     disk: SimDisk,
     clock: SimClock,
     out: Outbox<SimBlock>,
-    response: Vec<u8>,
+    call_response: Vec<u8>,
     /// Responses to [`SingleShardBroker::send`], with their connections.
     pub(super) responses: Vec<(u64, Vec<u8>)>,
     /// If set, read completions wait here until the next tick.
-    pub(super) slow_reads: Option<Vec<Input<'static, SimBlock>>>,
+    pub(super) deferred_read_completions: Option<Vec<Input<'static, SimBlock>>>,
     /// The topic as the broker registers it with the name server.
-    pub(super) announced: Option<TopicChange>,
+    pub(super) registered_topic: Option<TopicChange>,
 }
 
 impl SingleShardBroker {
@@ -49,28 +49,28 @@ impl SingleShardBroker {
         let fua = random.percent(50);
         let device = DeviceProfile {
             fua,
-            sector: 4096,
-            fill: SegmentFill::Zeros,
+            sector_bytes: 4096,
+            fill: NewSegmentContent::Zeros,
             capacity: None,
-            watermark: 0,
+            min_free_bytes: 0,
         };
         let disk = SimDisk::new(device, random.fork());
         let clock = SimClock::new();
         SingleShardBroker {
             config,
-            shard: None,
+            running_shard: None,
             disk,
             clock,
             out: Outbox::default(),
-            response: Vec::new(),
+            call_response: Vec::new(),
             responses: Vec::new(),
-            slow_reads: None,
-            announced: None,
+            deferred_read_completions: None,
+            registered_topic: None,
         }
     }
 
     pub(super) fn is_online(&self) -> bool {
-        self.shard.is_some()
+        self.running_shard.is_some()
     }
 
     pub(super) fn start(&mut self) -> CheckResult {
@@ -78,22 +78,22 @@ impl SingleShardBroker {
         let now = self.clock.now();
         let mut files = SimLogFiles::new(&mut self.disk, None);
         let opened = Shard::open(config, SimMemory, &mut files, now, &mut self.out);
-        self.shard = Some(opened.map_err(|error| Violation(format!("no start: {error}")))?);
-        self.tick_until("is not ready", |it| it.shard.as_ref().is_some_and(Shard::is_ready))
+        self.running_shard = Some(opened.map_err(|error| Violation(format!("no start: {error}")))?);
+        self.tick_until("is not ready", |it| it.running_shard.as_ref().is_some_and(Shard::is_ready))
     }
 
     pub(super) fn crash(&mut self, kind: CrashKind) {
-        (self.shard, self.announced) = (None, None);
-        self.slow_reads.iter_mut().for_each(Vec::clear);
+        (self.running_shard, self.registered_topic) = (None, None);
+        self.deferred_read_completions.iter_mut().for_each(Vec::clear);
         self.disk.crash(kind);
     }
 
     /// Returns the response to a request.
     pub(super) fn call(&mut self, request: &[u8]) -> CheckResult<Frame<'_>> {
-        self.response.clear();
+        self.call_response.clear();
         self.send(CALL_CONNECTION, request)?;
-        self.tick_until("does not respond", |it| !it.response.is_empty())?;
-        parse_frame(&self.response)
+        self.tick_until("does not respond", |it| !it.call_response.is_empty())?;
+        parse_frame(&self.call_response)
     }
 
     /// Sends a request, and does not wait.
@@ -104,29 +104,33 @@ impl SingleShardBroker {
 
     /// Advances the clock by `us`, completes slow reads and ticks the shard.
     pub(super) fn tick(&mut self, us: u64) -> CheckResult {
-        self.clock.advance(self.clock.mono_us() + us);
-        let reads = self.slow_reads.as_mut().map(std::mem::take).unwrap_or_default();
+        self.clock.advance_to(self.clock.mono_us() + us);
+        let reads = self.deferred_read_completions.as_mut().map(std::mem::take).unwrap_or_default();
         reads.into_iter().chain([Input::Tick]).try_for_each(|input| self.process_input(input))?;
         // Tick again if the shard is due, as a runtime would right after a round of function calls.
         if self
-            .shard
+            .running_shard
             .as_ref()
             .and_then(Shard::next_wake)
             .is_some_and(|us| us <= self.clock.now().mono_us)
         {
             self.process_input(Input::Tick)?;
         }
-        self.shard.iter().flat_map(Shard::stalled_requests).next().map_or(Ok(()), violation)
+        self.running_shard
+            .iter()
+            .flat_map(Shard::describe_lost_wake_ups)
+            .next()
+            .map_or(Ok(()), violation)
     }
 
     /// Tells the shard whether it has missed no deploy.
-    pub(super) fn confirm_functions(&mut self, is_confirmed: bool) -> CheckResult {
-        self.process_input(Input::FunctionsConfirmed(is_confirmed))
+    pub(super) fn set_functions_up_to_date(&mut self, has_all_deploys: bool) -> CheckResult {
+        self.process_input(Input::FunctionsConfirmed(has_all_deploys))
     }
 
     /// The fuel that the present versions of its functions have used.
     pub(super) fn fuel_used(&self) -> u64 {
-        self.shard.iter().flat_map(Shard::function_usage).map(|usage| usage.fuel).sum()
+        self.running_shard.iter().flat_map(Shard::function_usage).map(|usage| usage.fuel).sum()
     }
 
     fn tick_until(
@@ -145,23 +149,26 @@ impl SingleShardBroker {
 
     fn process_input(&mut self, input: Input<'_, SimBlock>) -> CheckResult {
         let mut inputs = VecDeque::from([input]);
-        while let (Some(input), Some(shard)) = (inputs.pop_front(), &mut self.shard) {
+        while let (Some(input), Some(shard)) = (inputs.pop_front(), &mut self.running_shard) {
             shard.handle(self.clock.now(), input, &mut self.out);
             for action in self.out.actions.drain(..) {
                 match action {
                     Action::Respond { connection, head, slices } => {
-                        let mut bytes = self.out.heads[head].to_vec();
-                        for slice in &self.out.slices[slices] {
+                        let mut bytes = self.out.response_heads[head].to_vec();
+                        for slice in &self.out.record_slices[slices] {
                             bytes.extend_from_slice(slice.bytes());
                         }
                         match connection {
-                            CALL_CONNECTION => self.response.append(&mut bytes),
+                            CALL_CONNECTION => self.call_response.append(&mut bytes),
                             _ => self.responses.push((connection, bytes)),
                         }
                     }
-                    Action::Topic(change) => self.announced = Some(change),
+                    Action::Topic(change) => self.registered_topic = Some(change),
                     action => {
-                        match (execute_disk_action(&mut self.disk, action)?, &mut self.slow_reads) {
+                        match (
+                            execute_disk_action(&mut self.disk, action)?,
+                            &mut self.deferred_read_completions,
+                        ) {
                             (
                                 Some(read @ (Input::Read { .. } | Input::IndexRead { .. })),
                                 Some(slow),
@@ -193,7 +200,7 @@ pub(super) fn execute_disk_action<'a>(
     };
     Ok(Some(match action {
         Action::Write { write, position, block, durable } => {
-            run(DiskOp::Write { write, position, block, durable, covers: 0 })?;
+            run(DiskOp::Write { write, position, block, durable, writes_completed_before: 0 })?;
             Input::Written { write, result: Ok(()) }
         }
         Action::WriteUnits { write, position, blocks, durable } => {
@@ -206,20 +213,20 @@ pub(super) fn execute_disk_action<'a>(
         }
         Action::Stage(unit) => {
             return disk
-                .stage(&unit, StagingOutcome::Takes(2))
+                .stage(&unit, StagingOutcome::SucceedsAfterUs(2))
                 .map(|()| disk.next_ring_completion());
         }
         Action::Sync { sync, from, to } => {
-            run(DiskOp::Sync { sync, from, to, covers: 0 })?;
+            run(DiskOp::Sync { sync, from, to, writes_completed_before: 0 })?;
             Input::Synced { sync, result: Ok(()) }
         }
         Action::MakeSegment { base, bytes } => {
-            run(DiskOp::Make { base, bytes })?;
+            run(DiskOp::CreateSegment { base, bytes })?;
             Input::SegmentReady { base, result: Ok(()) }
         }
         Action::Read { read, position, bytes } => Input::Read {
             read,
-            result: Ok(run(DiskOp::Read { read, position, bytes, early: None })?),
+            result: Ok(run(DiskOp::Read { read, position, bytes, data_read_at_start: None })?),
         },
         Action::WriteIndex { rows } => {
             let written = Input::IndexWritten { base: rows.base, result: Ok(rows.summary()) };
@@ -230,14 +237,14 @@ pub(super) fn execute_disk_action<'a>(
             Input::IndexRead { read, result: Ok(run(DiskOp::ReadIndex { read, base, at, bytes })?) }
         }
         Action::PunchHole { position, bytes } => {
-            run(DiskOp::Punch { position, bytes })?;
+            run(DiskOp::PunchHole { position, bytes })?;
             Input::Punched { position, result: Ok(()) }
         }
         Action::WritePage { block, bytes } => {
-            run(DiskOp::WritePage { block, bytes })?;
+            run(DiskOp::WriteReplicaPage { block, bytes })?;
             Input::PageWritten { result: Ok(()) }
         }
-        Action::RetireSegment { base } => return run(DiskOp::Retire { base }).map(|_| None),
+        Action::RetireSegment { base } => return run(DiskOp::RetireSegment { base }).map(|_| None),
         Action::RaiseFormat(_) | Action::Discarded(_) | Action::Settings(_) => return Ok(None),
         _ => return violation("an action that no single broker with a healthy disk needs"),
     }))

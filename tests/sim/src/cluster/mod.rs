@@ -67,7 +67,7 @@ impl ShardAddress {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum TopologyChange {
+enum ClusterTopologyChange {
     Drain(bool),
     Add,
     Crash,
@@ -78,32 +78,32 @@ enum TopologyChange {
 /// The topic's settings by broker, offline brokers included.
 type SimRoute = BTreeMap<Arc<str>, TopicChange>;
 
-struct OrderingSimulation {
+struct FifoOrderingSimulation {
     random: SeededRng,
     bug: Option<OrderingBug>,
     requests: RequestBuilder,
     brokers: BTreeMap<&'static str, SingleShardBroker>,
-    name_server: SimRoute,
-    producers: [SimRoute; 2],
+    name_server_route: SimRoute,
+    producer_routes: [SimRoute; 2],
     /// The consumer's next offset in each queue.
     offsets: BTreeMap<(&'static str, u32), u64>,
     /// Counts by message group. A message's id has its group and its number there.
-    acknowledged: [u64; MESSAGE_GROUPS],
-    delivered: [u64; MESSAGE_GROUPS],
+    acked_by_message_group: [u64; MESSAGE_GROUPS],
+    delivered_by_message_group: [u64; MESSAGE_GROUPS],
 }
 
 /// Runs one seed. Returns the number of acknowledged messages.
 pub fn run(seed: u64, bug: Option<OrderingBug>) -> CheckResult<u64> {
-    let mut world = OrderingSimulation {
+    let mut world = FifoOrderingSimulation {
         random: SeededRng::new(seed),
         bug,
         requests: RequestBuilder::default(),
         brokers: BTreeMap::new(),
-        name_server: SimRoute::new(),
-        producers: Default::default(),
+        name_server_route: SimRoute::new(),
+        producer_routes: Default::default(),
         offsets: BTreeMap::new(),
-        acknowledged: [0; MESSAGE_GROUPS],
-        delivered: [0; MESSAGE_GROUPS],
+        acked_by_message_group: [0; MESSAGE_GROUPS],
+        delivered_by_message_group: [0; MESSAGE_GROUPS],
     };
     world.set_up()?;
     for _ in 0..STEPS {
@@ -111,7 +111,7 @@ pub fn run(seed: u64, bug: Option<OrderingBug>) -> CheckResult<u64> {
         let producer = world.random.index(2);
         match world.random.below(100) {
             0..10 => world.change_topology(name)?,
-            10..20 => world.producers[producer].clone_from(&world.name_server),
+            10..20 => world.producer_routes[producer].clone_from(&world.name_server_route),
             20..30 => world.consume(name, 2).map(drop)?,
             _ => world.produce(producer)?,
         }
@@ -119,7 +119,7 @@ pub fn run(seed: u64, bug: Option<OrderingBug>) -> CheckResult<u64> {
     world.check_all_delivered()
 }
 
-impl OrderingSimulation {
+impl FifoOrderingSimulation {
     fn broker_names(&self) -> Vec<&'static str> {
         self.brokers.keys().copied().collect()
     }
@@ -141,13 +141,15 @@ impl OrderingSimulation {
         let layout = layout.expect("the names are sorted");
         for name in first {
             self.start_broker(name)?;
-            topic::create(self.broker(name), queues)?;
+            topic::create_fifo_topic(self.broker(name), queues)?;
         }
         if self.has_fixed_layout() {
-            first.iter().try_for_each(|name| topic::fix_layout(self.broker(name), &layout))?;
+            first
+                .iter()
+                .try_for_each(|name| topic::set_fixed_layout(self.broker(name), &layout))?;
         }
         self.send_heartbeats();
-        self.producers.fill(self.name_server.clone());
+        self.producer_routes.fill(self.name_server_route.clone());
         Ok(())
     }
 
@@ -172,13 +174,14 @@ impl OrderingSimulation {
 
     fn send_heartbeats(&mut self) {
         for (name, broker) in &self.brokers {
-            self.name_server.extend(broker.announced.clone().map(|it| ((*name).into(), it)));
+            self.name_server_route
+                .extend(broker.registered_topic.clone().map(|it| ((*name).into(), it)));
         }
     }
 
     fn change_topology(&mut self, name: &'static str) -> CheckResult {
-        use TopologyChange::{Add, Crash, Drain, RestartNameServer, Start};
-        let changes: &[TopologyChange] = match self.bug {
+        use ClusterTopologyChange::{Add, Crash, Drain, RestartNameServer, Start};
+        let changes: &[ClusterTopologyChange] = match self.bug {
             None => &[Drain(true), Drain(false), Add, Crash, Start, Start, RestartNameServer],
             Some(OrderingBug::DrainMovesGroups) => &[Drain(true), Drain(false)],
             Some(OrderingBug::NewBrokerMovesGroups) => &[Add],
@@ -192,7 +195,7 @@ impl OrderingSimulation {
             Crash => self.broker(name).crash(crash),
             Add => self.start_broker(new)?,
             Start => self.start_broker(name)?,
-            RestartNameServer => self.name_server.clear(),
+            RestartNameServer => self.name_server_route.clear(),
         }
         self.send_heartbeats();
         Ok(())
@@ -219,22 +222,23 @@ impl OrderingSimulation {
     /// Sends the next message of a group. It waits for a later step if its broker is offline.
     fn produce(&mut self, producer: usize) -> CheckResult {
         let number = self.random.index(MESSAGE_GROUPS);
-        let route = &self.producers[producer];
+        let route = &self.producer_routes[producer];
         let group = format!("group-{number}");
         let Some((name, id)) = self.select_queue(route, &group) else { return Ok(()) };
         let broker = self.brokers.get_mut(&*name).filter(|broker| broker.is_online());
         let (Some(broker), Some(topic)) = (broker, route.get(&name)) else { return Ok(()) };
-        let message_id = u128::from(self.acknowledged[number] + 1) << 64 | number as u128;
+        let message_id = u128::from(self.acked_by_message_group[number] + 1) << 64 | number as u128;
         let message_id = message_id.to_be_bytes();
         let group = Some(group.as_str());
-        let spec = MessageSpec { body: b"x", message_id, group, ..MessageSpec::default() };
+        let spec =
+            MessageSpec { body: b"x", message_id, message_group: group, ..MessageSpec::default() };
         let queue = (topic.id, id);
         let mut run = Vec::new();
         RecordBuilder::new().append(&mut run, topic.id, id, &spec).expect("within the limits");
         let intent = RequestIntent::Produce { queue, first: 0, count: 1 };
         let request = self.requests.produce(0, false, queue, 1, Flush::Sync.0, &run, intent);
         match parse_response(&broker.call(&request.bytes)?, &request.intent)? {
-            ParsedResponse::Produced { .. } => self.acknowledged[number] += 1,
+            ParsedResponse::Produced { .. } => self.acked_by_message_group[number] += 1,
             error if self.has_fixed_layout() => return violation(format!("{name}: {error:?}")),
             _ => {}
         }
@@ -245,14 +249,14 @@ impl OrderingSimulation {
     /// any.
     fn consume(&mut self, name: &'static str, max_records: u32) -> CheckResult<bool> {
         let broker = self.brokers.get_mut(name).filter(|broker| broker.is_online());
-        let (Some(broker), Some(topic)) = (broker, self.name_server.get(name)) else {
+        let (Some(broker), Some(topic)) = (broker, self.name_server_route.get(name)) else {
             return Ok(false);
         };
-        let before = self.delivered;
+        let before = self.delivered_by_message_group;
         for id in 0..topic.settings.read_queues {
             let next = self.offsets.entry((name, id)).or_default();
             let target =
-                FetchTarget { queue: (topic.id, id), offset: *next, generation: 0, wish: None };
+                FetchTarget { queue: (topic.id, id), offset: *next, generation: 0, filter: None };
             let request = self.requests.fetch(0, 0, 0, 0, 256 << 10, max_records, vec![target]);
             let fetched = match parse_response(&broker.call(&request.bytes)?, &request.intent)? {
                 ParsedResponse::Fetched(fetched) => fetched,
@@ -262,7 +266,7 @@ impl OrderingSimulation {
                 let message_id = u128::from_be_bytes(record.message_id);
                 let number = (message_id >> 64) as u64;
                 let group = message_id as usize;
-                let last = std::mem::replace(&mut self.delivered[group], number);
+                let last = std::mem::replace(&mut self.delivered_by_message_group[group], number);
                 if number != last + 1 {
                     return violation(format!(
                         "out of order: {name}/{id} has {number} of group {group} after {last}"
@@ -271,7 +275,7 @@ impl OrderingSimulation {
                 *next = record.offset + 1;
             }
         }
-        Ok(self.delivered != before)
+        Ok(self.delivered_by_message_group != before)
     }
 
     fn check_all_delivered(&mut self) -> CheckResult<u64> {
@@ -280,7 +284,11 @@ impl OrderingSimulation {
             self.send_heartbeats();
             while self.consume(name, 1000)? {}
         }
-        let OrderingSimulation { acknowledged, delivered, .. } = self;
+        let FifoOrderingSimulation {
+            acked_by_message_group: acknowledged,
+            delivered_by_message_group: delivered,
+            ..
+        } = self;
         if delivered != acknowledged {
             return violation(format!("lost: {delivered:?} of {acknowledged:?} are delivered"));
         }

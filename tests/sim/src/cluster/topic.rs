@@ -29,7 +29,7 @@ fn require_ok(opcode: Opcode, response: Frame<'_>) -> CheckResult<Frame<'_>> {
     }
 }
 
-pub(super) fn create(broker: &mut SingleShardBroker, queues: u32) -> CheckResult {
+pub(super) fn create_fifo_topic(broker: &mut SingleShardBroker, queues: u32) -> CheckResult {
     let created = call_ok(broker, Opcode::CreateTopic, |fbb| {
         let args = TopicArgs {
             name: Some(fbb.create_string(TOPIC_NAME)),
@@ -46,7 +46,10 @@ pub(super) fn create(broker: &mut SingleShardBroker, queues: u32) -> CheckResult
     created.map(drop)
 }
 
-pub(super) fn fix_layout(broker: &mut SingleShardBroker, layout: &TopicLayout) -> CheckResult {
+pub(super) fn set_fixed_layout(
+    broker: &mut SingleShardBroker,
+    layout: &TopicLayout,
+) -> CheckResult {
     let fixed = call_ok(broker, Opcode::AlterTopic, |fbb| {
         let args = TopicArgs {
             name: Some(fbb.create_string(TOPIC_NAME)),
@@ -77,7 +80,7 @@ pub(super) fn query_definitions(broker: &mut SingleShardBroker) -> CheckResult<V
 /// Makes a broker adopt what is newer in a peer's result of [`query_definitions`].
 pub(super) fn merge_definitions(broker: &mut SingleShardBroker, definitions: &[u8]) -> CheckResult {
     let mut request = Vec::new();
-    FrameBuilder::forward(&mut request, Opcode::TakeDefinitions, 1, definitions);
+    FrameBuilder::forward_request(&mut request, Opcode::TakeDefinitions, 1, definitions);
     loop {
         let taken = require_ok(Opcode::TakeDefinitions, broker.call(&request)?)?;
         let taken = read_table::<admin::TakeDefinitionsAnswer<'_>>(taken.table);

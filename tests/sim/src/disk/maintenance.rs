@@ -20,7 +20,7 @@ use std::ops::Range;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Maximum retired files kept for recycling.
-const SPARES_MAX: usize = 2;
+const SPARE_SEGMENTS_MAX: usize = 2;
 
 /// Corruption applied to an index file between incarnations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum IndexFault {
     /// The file is truncated at a random length.
     Truncated,
     /// A bit flips in the part that is read at startup.
-    BitFlipped,
+    BitFlippedInStartupPart,
     /// A bit flips anywhere in the file.
     AnyBitFlipped,
 }
@@ -40,7 +40,7 @@ impl IndexFault {
     pub const ALL: [IndexFault; 4] = [
         IndexFault::Deleted,
         IndexFault::Truncated,
-        IndexFault::BitFlipped,
+        IndexFault::BitFlippedInStartupPart,
         IndexFault::AnyBitFlipped,
     ];
 }
@@ -51,11 +51,11 @@ pub(super) struct DiskMaintenanceState {
     indexes: BTreeMap<u64, Vec<u8>>,
     /// Segments whose retirement was requested in this incarnation.
     retiring: BTreeSet<u64>,
-    spares: Vec<Vec<u8>>,
+    spare_segment_files: Vec<Vec<u8>>,
     /// Holes that no sync has covered, by block.
-    holes: BTreeSet<u64>,
+    unsynced_hole_blocks: BTreeSet<u64>,
     /// Blocks that were ever punched.
-    pub(super) punched: BTreeSet<u64>,
+    pub(super) ever_punched_blocks: BTreeSet<u64>,
     /// Punched blocks that count as free space.
     freed_blocks: BTreeSet<u64>,
     /// Ranges of corrupted write units.
@@ -81,7 +81,7 @@ impl SimDisk {
     }
 
     /// Segments that have an index.
-    pub fn indexes(&self) -> Vec<u64> {
+    pub fn indexed_segment_bases(&self) -> Vec<u64> {
         self.maintenance.indexes.keys().copied().collect()
     }
 
@@ -122,9 +122,9 @@ impl SimDisk {
             IndexFault::Truncated => bytes.truncate(random.index(bytes.len())),
             // An index that was truncated to zero bytes has no bit to flip.
             _ if bytes.is_empty() => {}
-            IndexFault::BitFlipped | IndexFault::AnyBitFlipped => {
+            IndexFault::BitFlippedInStartupPart | IndexFault::AnyBitFlipped => {
                 let read = match fault {
-                    IndexFault::BitFlipped => bytes_read_at_startup(base, bytes),
+                    IndexFault::BitFlippedInStartupPart => bytes_read_at_startup(base, bytes),
                     _ => bytes.len(),
                 };
                 let at = random.index(read);
@@ -148,7 +148,7 @@ impl SimDisk {
             cached.position + begin < end && cached.position + finish > position
         };
         let is_dirty = self.cached.iter().any(overlaps);
-        !is_dirty && segment.view[from..to] == segment.medium[from..to]
+        !is_dirty && segment.visible_bytes[from..to] == segment.durable_bytes[from..to]
     }
 
     pub(super) fn check_maintenance_op(&mut self, op: &DiskOp) -> CheckResult {
@@ -157,21 +157,21 @@ impl SimDisk {
             DiskOp::ReadIndex { base, at, bytes, .. } => {
                 self.check_index_read(*base, *at, u64::from(*bytes))
             }
-            DiskOp::Retire { base } => self.check_retirement(*base),
-            DiskOp::Punch { position, bytes } => self.check_punch(*position, *bytes),
+            DiskOp::RetireSegment { base } => self.check_retirement(*base),
+            DiskOp::PunchHole { position, bytes } => self.check_punch(*position, *bytes),
             DiskOp::Transfer { position, bytes, .. } => {
                 self.check_transfer(*position, u64::from(*bytes))
             }
             DiskOp::Write { .. }
             | DiskOp::Sync { .. }
-            | DiskOp::Make { .. }
+            | DiskOp::CreateSegment { .. }
             | DiskOp::Read { .. } => Ok(()),
-            DiskOp::WritePage { .. } | DiskOp::Mend { .. } => Ok(()),
+            DiskOp::WriteReplicaPage { .. } | DiskOp::Repair { .. } => Ok(()),
         }
     }
 
     fn check_index_write(&self, base: u64, bytes: u64, end: u64) -> CheckResult {
-        let segment = self.segments.get(&base).map(|segment| segment.view.len() as u64);
+        let segment = self.segments.get(&base).map(|segment| segment.visible_bytes.len() as u64);
         if segment != Some(bytes) || end < base || end > base + bytes || self.is_retired(base) {
             return violation(format!(
                 "an index of {base}..{end} of {bytes} bytes, where a segment has {segment:?}"
@@ -207,13 +207,13 @@ impl SimDisk {
         if *first != base {
             return violation(format!("segment {base} is retired before {first}"));
         }
-        let bytes = segment.view.len() as u64;
+        let bytes = segment.visible_bytes.len() as u64;
         let is_written = |op: &DiskOp| match op {
             DiskOp::Write { position, .. } => (base..base + bytes).contains(position),
             _ => false,
         };
         if !self.is_durable(base, bytes)
-            && self.maintenance.holes.range(base..base + bytes).count() == 0
+            && self.maintenance.unsynced_hole_blocks.range(base..base + bytes).count() == 0
             || self.in_flight.values().any(is_written)
         {
             return violation(format!("segment {base} is retired while it is written"));
@@ -225,7 +225,12 @@ impl SimDisk {
     fn check_punch(&self, position: u64, bytes: u64) -> CheckResult {
         self.check_range("a hole", position, bytes)?;
         // A block may be punched again, as part of a longer hole.
-        let is_again = self.maintenance.holes.range(position..position + bytes).next().is_some();
+        let is_again = self
+            .maintenance
+            .unsynced_hole_blocks
+            .range(position..position + bytes)
+            .next()
+            .is_some();
         if !self.is_durable(position, bytes) && !is_again {
             return violation(format!("a hole of {bytes} bytes at {position}, not yet durable"));
         }
@@ -247,20 +252,24 @@ impl SimDisk {
     }
 
     /// Whether an operation has to wait for others that began before it.
-    pub fn must_wait(&self, op_id: u64) -> bool {
+    pub fn is_blocked_by_earlier_op(&self, op_id: u64) -> bool {
         let Some(op) = self.in_flight.get(&op_id) else { return false };
         let before = || self.in_flight.range(..op_id).map(|(_, op)| op);
         let range = match op {
             DiskOp::WriteIndex { .. } => None,
-            DiskOp::Retire { base } => Some((*base, base + self.segments[base].view.len() as u64)),
-            DiskOp::Punch { position, .. } => {
+            DiskOp::RetireSegment { base } => {
+                Some((*base, base + self.segments[base].visible_bytes.len() as u64))
+            }
+            DiskOp::PunchHole { position, .. } => {
                 let (base, segment) = self.segment_at(*position);
-                Some((base, base + segment.view.len() as u64))
+                Some((base, base + segment.visible_bytes.len() as u64))
             }
             _ => return false,
         };
         before().any(|op| match op {
-            DiskOp::WriteIndex { .. } | DiskOp::Retire { .. } | DiskOp::Punch { .. } => true,
+            DiskOp::WriteIndex { .. } | DiskOp::RetireSegment { .. } | DiskOp::PunchHole { .. } => {
+                true
+            }
             DiskOp::Read { position, .. } | DiskOp::Transfer { position, .. } => {
                 range.is_some_and(|(from, to)| (from..to).contains(position))
             }
@@ -277,16 +286,16 @@ impl SimDisk {
                 let to = *at as usize + *bytes as usize;
                 return self.index(*base).and_then(|index| index.get(from..to)).map(<[u8]>::to_vec);
             }
-            DiskOp::Retire { base } => self.retire(*base),
-            DiskOp::Punch { position, bytes } => self.punch(*position, *bytes),
+            DiskOp::RetireSegment { base } => self.retire(*base),
+            DiskOp::PunchHole { position, bytes } => self.punch(*position, *bytes),
             DiskOp::Transfer { position, bytes, .. } => {
                 let mut out = vec![0; *bytes as usize];
                 self.read(*position, &mut out);
                 return Some(out);
             }
-            DiskOp::WritePage { block, bytes } => self.write_page(*block, bytes),
-            DiskOp::Write { .. } | DiskOp::Sync { .. } | DiskOp::Make { .. } => {}
-            DiskOp::Read { .. } | DiskOp::Mend { .. } => {}
+            DiskOp::WriteReplicaPage { block, bytes } => self.write_page(*block, bytes),
+            DiskOp::Write { .. } | DiskOp::Sync { .. } | DiskOp::CreateSegment { .. } => {}
+            DiskOp::Read { .. } | DiskOp::Repair { .. } => {}
         }
         None
     }
@@ -300,7 +309,7 @@ impl SimDisk {
     /// Removes a segment and its index without recycling the file.
     pub fn remove_segment(&mut self, base: u64) {
         self.maintenance.indexes.remove(&base);
-        if self.reuses_removed {
+        if self.recycles_removed_segments {
             self.recycle_segment(base);
         } else {
             self.take_segment(base);
@@ -318,60 +327,63 @@ impl SimDisk {
     /// Removes a segment, and may keep its file for recycling.
     fn recycle_segment(&mut self, base: u64) {
         let (spare, has_holes) = self.take_segment(base);
-        if self.maintenance.spares.len() < SPARES_MAX && !has_holes {
-            self.maintenance.spares.extend(spare);
+        if self.maintenance.spare_segment_files.len() < SPARE_SEGMENTS_MAX && !has_holes {
+            self.maintenance.spare_segment_files.extend(spare);
         }
     }
 
     /// Removes a segment. Returns its content, and whether it had holes that no sync had covered.
     fn take_segment(&mut self, base: u64) -> (Option<Vec<u8>>, bool) {
         let Some(segment) = self.segments.remove(&base) else { return (None, false) };
-        let end = base + segment.view.len() as u64;
+        let end = base + segment.visible_bytes.len() as u64;
         self.discard_cached(base, end);
-        let has_holes = self.maintenance.holes.range(base..end).next().is_some();
-        self.maintenance.holes.retain(|block| !(base..end).contains(block));
+        let has_holes = self.maintenance.unsynced_hole_blocks.range(base..end).next().is_some();
+        self.maintenance.unsynced_hole_blocks.retain(|block| !(base..end).contains(block));
         self.maintenance.freed_blocks.retain(|block| !(base..end).contains(block));
-        (Some(std::rc::Rc::unwrap_or_clone(segment.view)), has_holes)
+        (Some(std::rc::Rc::unwrap_or_clone(segment.visible_bytes)), has_holes)
     }
 
     /// Replaces `content` with a retired file of the same size. Returns whether there was one.
     pub(super) fn take_spare(&mut self, content: &mut Vec<u8>) -> bool {
         let same = |spare: &Vec<u8>| spare.len() == content.len();
-        let Some(at) = self.maintenance.spares.iter().position(same) else { return false };
-        *content = self.maintenance.spares.swap_remove(at);
+        let Some(at) = self.maintenance.spare_segment_files.iter().position(same) else {
+            return false;
+        };
+        *content = self.maintenance.spare_segment_files.swap_remove(at);
         true
     }
 
     /// Punches a hole, without checking that this is allowed.
     pub fn punch(&mut self, position: u64, bytes: u64) {
-        self.write_view(position, &vec![0; bytes as usize]);
+        self.write_visible_bytes(position, &vec![0; bytes as usize]);
         let blocks = (position..position + bytes).step_by(BLOCK_BYTES);
-        self.maintenance.holes.extend(blocks.clone());
-        self.maintenance.punched.extend(blocks.clone());
+        self.maintenance.unsynced_hole_blocks.extend(blocks.clone());
+        self.maintenance.ever_punched_blocks.extend(blocks.clone());
         self.maintenance.freed_blocks.extend(blocks);
     }
 
     /// The range was written, so a sync no longer makes a hole of it.
-    pub(super) fn fill_holes(&mut self, range: &Range<u64>) {
-        self.maintenance.holes.retain(|block| !range.contains(block));
+    pub(super) fn cancel_unsynced_holes(&mut self, range: &Range<u64>) {
+        self.maintenance.unsynced_hole_blocks.retain(|block| !range.contains(block));
     }
 
     /// Makes the holes in the range durable.
     pub(super) fn persist_holes(&mut self, from: u64, to: u64) {
-        let kept: Vec<u64> = self.maintenance.holes.range(from..to).copied().collect();
+        let kept: Vec<u64> =
+            self.maintenance.unsynced_hole_blocks.range(from..to).copied().collect();
         for block in kept {
-            self.maintenance.holes.remove(&block);
-            self.write_medium(block, &[0; BLOCK_BYTES]);
+            self.maintenance.unsynced_hole_blocks.remove(&block);
+            self.write_durable_bytes(block, &[0; BLOCK_BYTES]);
         }
     }
 
     /// Simulates a power loss: each unsynced hole either persists or gets its old content back.
     pub(super) fn lose_unsynced_holes(&mut self) {
         let percent = *self.random.pick(&[0, 50, 100]);
-        for block in std::mem::take(&mut self.maintenance.holes) {
+        for block in std::mem::take(&mut self.maintenance.unsynced_hole_blocks) {
             // A file system reuses freed blocks only once the hole is durable.
             if self.random.percent(percent) || self.is_full() {
-                self.write_medium(block, &[0; BLOCK_BYTES]);
+                self.write_durable_bytes(block, &[0; BLOCK_BYTES]);
             } else {
                 self.maintenance.freed_blocks.remove(&block);
             }
@@ -387,7 +399,7 @@ impl SimDisk {
         for op in ops {
             let is_maintenance = matches!(
                 op,
-                DiskOp::WriteIndex { .. } | DiskOp::Retire { .. } | DiskOp::Punch { .. }
+                DiskOp::WriteIndex { .. } | DiskOp::RetireSegment { .. } | DiskOp::PunchHole { .. }
             );
             if !is_maintenance {
                 continue;
@@ -395,16 +407,16 @@ impl SimDisk {
             match (self.random.below(4), op) {
                 // This operation had not started, so no later one had.
                 (0, _) => break,
-                (1, DiskOp::Retire { base }) => {
+                (1, DiskOp::RetireSegment { base }) => {
                     drop(self.maintenance.indexes.remove(base));
                     break;
                 }
                 // Directory changes may reach the medium out of order.
-                (2, DiskOp::Retire { base }) if kind == CrashKind::PowerLoss => {
+                (2, DiskOp::RetireSegment { base }) if kind == CrashKind::PowerLoss => {
                     self.recycle_segment(*base);
                     break;
                 }
-                (1, DiskOp::Punch { position, bytes }) => {
+                (1, DiskOp::PunchHole { position, bytes }) => {
                     self.punch(*position, BLOCK.min(*bytes));
                     break;
                 }

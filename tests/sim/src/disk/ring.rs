@@ -5,14 +5,14 @@ use super::{CrashKind, SimDisk};
 use crate::memory::SimBlock;
 use crate::{CheckResult, violation};
 use ringmq_core::interface::{BLOCK_BYTES, Block as _, DiskError, Input};
-use ringmq_core::{RingLayout, StagedUnit};
+use ringmq_core::{StagedUnit, StagingRingLayout};
 use std::collections::VecDeque;
 
 #[derive(Debug, Clone)]
 struct RingFile {
-    layout: RingLayout,
-    view: Vec<u8>,
-    medium: Vec<u8>,
+    layout: StagingRingLayout,
+    visible_bytes: Vec<u8>,
+    durable_bytes: Vec<u8>,
 }
 
 #[derive(Debug, Clone)]
@@ -31,12 +31,12 @@ pub(super) struct SimStagingRing {
 
 impl SimStagingRing {
     pub(super) fn bytes(&self) -> usize {
-        self.file.as_ref().map_or(0, |file| file.view.len())
+        self.file.as_ref().map_or(0, |file| file.visible_bytes.len())
     }
 
     /// Whether the ring has these bytes for this position of the log.
     pub(super) fn contains(&self, position: u64, bytes: &[u8]) -> bool {
-        let Some(RingFile { layout, view, .. }) = &self.file else { return false };
+        let Some(RingFile { layout, visible_bytes: view, .. }) = &self.file else { return false };
         let at = |position: u64| view[BLOCK_BYTES + (position % layout.bytes) as usize];
         bytes.iter().zip(position..).all(|(byte, position)| at(position) == *byte)
     }
@@ -46,11 +46,11 @@ impl SimStagingRing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StagingOutcome {
     /// The copy succeeds after this many µs.
-    Takes(u64),
+    SucceedsAfterUs(u64),
     /// The copy fails with an I/O error.
     Fails,
     /// Success is reported, but nothing is copied (only planted bugs do that).
-    IsPretended,
+    FakesSuccess,
 }
 
 fn ring_error(reason: &str) -> DiskError {
@@ -60,18 +60,19 @@ fn ring_error(reason: &str) -> DiskError {
 impl SimDisk {
     /// Executes `Action::OpenRing`: creates the ring file if there is space.
     pub fn open_ring(&mut self, log_id: u64, bytes: u64) {
-        let needed = self.used_bytes() + 2 * bytes + self.device.watermark;
+        let needed = self.used_bytes() + 2 * bytes + self.device.min_free_bytes;
         if self.device.capacity.is_some_and(|capacity| needed > capacity) {
             return self
                 .ring
                 .completions
                 .push_back(RingCompletion::Ready(Err(ring_error("no space"))));
         }
-        let layout = RingLayout { log_id, key: self.random.next_u64(), bytes };
+        let layout = StagingRingLayout { log_id, secret_key: self.random.next_u64(), bytes };
         let mut view = vec![0; layout.file_bytes() as usize];
         let header = layout.header();
         view[..header.len()].copy_from_slice(&header);
-        self.ring.file = Some(RingFile { layout, medium: view.clone(), view });
+        self.ring.file =
+            Some(RingFile { layout, durable_bytes: view.clone(), visible_bytes: view });
         self.ring.is_open = true;
         self.ring.completions.push_back(RingCompletion::Ready(Ok(())));
     }
@@ -80,13 +81,15 @@ impl SimDisk {
     pub fn stage(&mut self, unit: &StagedUnit<SimBlock>, outcome: StagingOutcome) -> CheckResult {
         let bytes = unit.block.bytes().len() as u64;
         self.check_range("staging", unit.position, bytes)?;
-        let Some(RingFile { layout, view, medium }) = &mut self.ring.file else {
+        let Some(RingFile { layout, visible_bytes: view, durable_bytes: medium }) =
+            &mut self.ring.file
+        else {
             return violation("a unit is staged, and there is no ring");
         };
         self.ring.is_open &= outcome != StagingOutcome::Fails;
         let result = match outcome {
             _ if !self.ring.is_open => Err(ring_error("Input/output error (os error 5)")),
-            StagingOutcome::Takes(us) => layout
+            StagingOutcome::SucceedsAfterUs(us) => layout
                 .write_unit(unit, |at, pieces| {
                     let part = pieces.concat();
                     let range = at as usize..at as usize + part.len();
@@ -101,7 +104,7 @@ impl SimDisk {
                     Ok(())
                 })
                 .map(|()| us),
-            StagingOutcome::Fails | StagingOutcome::IsPretended => Ok(0),
+            StagingOutcome::Fails | StagingOutcome::FakesSuccess => Ok(0),
         };
         self.ring.completions.push_back(RingCompletion::Staged(unit.position + bytes, result));
         Ok(())
@@ -117,7 +120,7 @@ impl SimDisk {
 
     /// The ring file as reads see it.
     pub fn ring_file(&self) -> Option<&[u8]> {
-        self.ring.file.as_ref().map(|file| &file.view[..])
+        self.ring.file.as_ref().map(|file| &file.visible_bytes[..])
     }
 
     /// Removes the ring file durably.
@@ -137,13 +140,15 @@ impl SimDisk {
             return;
         };
         let percent = *self.random.pick(&[0, 50, 90, 99, 100]);
-        let sector = self.device.sector;
-        for (old, new) in file.medium.chunks_mut(sector).zip(file.view.chunks(sector)) {
+        let sector = self.device.sector_bytes;
+        for (old, new) in
+            file.durable_bytes.chunks_mut(sector).zip(file.visible_bytes.chunks(sector))
+        {
             if self.random.percent(percent) {
                 old.copy_from_slice(new);
             }
         }
-        file.view.clone_from(&file.medium);
+        file.visible_bytes.clone_from(&file.durable_bytes);
         if self.random.percent(10) {
             self.remove_ring();
         }

@@ -5,22 +5,39 @@ use super::*;
 const BLOCK: u64 = BLOCK_BYTES as u64;
 
 fn disk(fua: bool) -> SimDisk {
-    let device =
-        DeviceProfile { fua, sector: 4096, fill: SegmentFill::Zeros, capacity: None, watermark: 0 };
+    let device = DeviceProfile {
+        fua,
+        sector_bytes: 4096,
+        fill: NewSegmentContent::Zeros,
+        capacity: None,
+        min_free_bytes: 0,
+    };
     let mut disk = SimDisk::new(device, SeededRng::new(1));
-    let created = disk.start(DiskOp::Make { base: 0, bytes: 16 * BLOCK }).unwrap();
+    let created = disk.start(DiskOp::CreateSegment { base: 0, bytes: 16 * BLOCK }).unwrap();
     disk.finish(created);
     disk
 }
 
 fn start_write(disk: &mut SimDisk, at: u64, byte: u8, durable: bool) -> u64 {
     let block = Rc::new(SimBlock::from_bytes(vec![byte; BLOCK_BYTES]));
-    let op = DiskOp::Write { write: at, position: at * BLOCK, block, durable, covers: 0 };
+    let op = DiskOp::Write {
+        write: at,
+        position: at * BLOCK,
+        block,
+        durable,
+        writes_completed_before: 0,
+    };
     disk.start(op).unwrap()
 }
 
 fn start_sync(disk: &mut SimDisk, from: u64, to: u64) -> u64 {
-    disk.start(DiskOp::Sync { sync: 1, from: from * BLOCK, to: to * BLOCK, covers: 0 }).unwrap()
+    disk.start(DiskOp::Sync {
+        sync: 1,
+        from: from * BLOCK,
+        to: to * BLOCK,
+        writes_completed_before: 0,
+    })
+    .unwrap()
 }
 
 fn block_fill_byte(disk: &SimDisk, at: u64) -> u8 {
@@ -108,7 +125,13 @@ fn writing_twice_or_outside_is_a_violation() {
     let block = Rc::new(SimBlock::from_bytes(vec![1; 2 * BLOCK_BYTES]));
     for at in [2, 3, 15, 40] {
         let block = Rc::clone(&block);
-        let op = DiskOp::Write { write: 9, position: at * BLOCK, block, durable: true, covers: 0 };
+        let op = DiskOp::Write {
+            write: 9,
+            position: at * BLOCK,
+            block,
+            durable: true,
+            writes_completed_before: 0,
+        };
         assert!(disk.start(op).is_err(), "{at}");
     }
 }

@@ -17,7 +17,7 @@ pub struct StoredUnit {
     /// The unit's range in the log.
     pub range: Range<u64>,
     /// The log's flushed position when the unit was built.
-    pub flushed: u64,
+    pub flushed_position: u64,
     /// Its messages: where each begins, its queue and offset.
     pub messages: Vec<(u64, QueueKey, u64)>,
     /// The unit has no control records.
@@ -28,7 +28,7 @@ impl SimDisk {
     /// The units of a segment, as reads see them; blocks without a valid unit are skipped.
     pub fn units(&self, base: u64) -> Vec<StoredUnit> {
         let Some(segment) = self.segments.get(&base) else { return Vec::new() };
-        let bytes = &segment.view;
+        let bytes = &segment.visible_bytes;
         let mut at = 0;
         let mut units = Vec::new();
         while at < bytes.len() {
@@ -44,7 +44,7 @@ impl SimDisk {
             }
             let mut unit = StoredUnit {
                 range: position..position + length as u64,
-                flushed: header.flushed.get(),
+                flushed_position: header.flushed_position.get(),
                 messages: Vec::new(),
                 only_messages: true,
             };
@@ -77,7 +77,7 @@ impl SimDisk {
         let mut durable = 0;
         let mut found = Vec::new();
         for unit in all.into_iter().rev() {
-            let flushed = unit.flushed;
+            let flushed = unit.flushed_position;
             let end = unit.range.end;
             if end <= durable
                 && unit.only_messages
@@ -96,24 +96,24 @@ impl SimDisk {
         let mut byte = [0];
         self.read(at, &mut byte);
         byte[0] ^= 1 << bit;
-        self.write_view(at, &byte);
-        self.write_medium(at, &byte);
+        self.write_visible_bytes(at, &byte);
+        self.write_durable_bytes(at, &byte);
         self.maintenance.corrupt_units.push(unit);
     }
 
     /// Overwrites a whole unit with garbage.
     pub fn corrupt_unit(&mut self, unit: Range<u64>, garbage: &[u8]) {
-        self.replace(unit.start, garbage);
+        self.overwrite_durably(unit.start, garbage);
         self.maintenance.corrupt_units.push(unit);
     }
 
     /// Overwrites a corrupt range with repaired units.
     pub fn repair(&mut self, position: u64, units: &[u8]) {
-        self.replace(position, units);
+        self.overwrite_durably(position, units);
         let range = position..position + units.len() as u64;
         let is_left = |unit: &Range<u64>| unit.start >= range.end || range.start >= unit.end;
         self.maintenance.corrupt_units.retain(is_left);
-        self.fill_holes(&range);
+        self.cancel_unsynced_holes(&range);
     }
 
     /// Whether a range overlaps a corrupted unit.
@@ -134,7 +134,11 @@ impl SimDisk {
     }
 
     /// Compares the index of a segment with the segment. Returns the topics of which it leaves out messages.
-    pub fn compare_index(&self, base: u64, index: &[u8]) -> Result<BTreeSet<u32>, String> {
+    pub fn topics_missing_from_index(
+        &self,
+        base: u64,
+        index: &[u8],
+    ) -> Result<BTreeSet<u32>, String> {
         let rows = read_rows(index).map_err(|error| format!("index {base}: {error}"))?;
         let mut on_disk: BTreeMap<u64, (QueueKey, u64)> = BTreeMap::new();
         for unit in self.units(base).into_iter().filter(|unit| unit.range.start < rows.end) {
@@ -144,12 +148,13 @@ impl SimDisk {
         for queue in &rows.queues {
             let entries = queue.entries.iter().flat_map(|chunk| chunk.iter());
             for (entry, offset) in entries.zip(queue.first_offset..) {
-                let at = base + u64::from(entry.place) * ringmq_core::index::PLACE_BYTES;
+                let at = base + u64::from(entry.place_in_segment) * ringmq_core::index::PLACE_BYTES;
                 let indexed = ((queue.id.topic, queue.id.queue), offset);
                 let found = on_disk.remove(&at).or_else(|| self.message_at(at, entry.bytes));
                 // On a full disk a hole may come first, to make space for the index.
                 let block = at - at % ringmq_core::interface::BLOCK_BYTES as u64;
-                let is_in_hole = found.is_none() && self.maintenance.punched.contains(&block);
+                let is_in_hole =
+                    found.is_none() && self.maintenance.ever_punched_blocks.contains(&block);
                 if found != Some(indexed) && !is_in_hole && !self.is_corrupt(at..at + 1) {
                     return Err(format!(
                         "index {base} says {indexed:?} of {at}: there is {found:?}"

@@ -15,7 +15,7 @@ const TOMBSTONE_INTERVAL: u32 = 5;
 #[derive(Debug, Default)]
 pub struct CompactedTopicOracle {
     /// By key: number of the last message that was sent, and of the last one that was acknowledged.
-    keys: BTreeMap<u32, (u32, u32)>,
+    last_sent_and_acked_by_key: BTreeMap<u32, (u32, u32)>,
 }
 
 /// Whether a message deletes its key.
@@ -36,14 +36,14 @@ fn decode_id(id: [u8; 16]) -> (u32, u32) {
 impl CompactedTopicOracle {
     /// Records the next write of a key. Returns its number.
     pub fn record_send(&mut self, key: u32) -> u32 {
-        let (sent, _) = self.keys.entry(key).or_default();
+        let (sent, _) = self.last_sent_and_acked_by_key.entry(key).or_default();
         *sent += 1;
         *sent
     }
 
     /// Records that write `number` of a key was acknowledged.
     pub fn record_ack(&mut self, key: u32, number: u32) {
-        if let Some((_, acknowledged)) = self.keys.get_mut(&key) {
+        if let Some((_, acknowledged)) = self.last_sent_and_acked_by_key.get_mut(&key) {
             *acknowledged = number;
         }
     }
@@ -59,7 +59,9 @@ impl CompactedTopicOracle {
             let (key, number) = decode_id(record.message_id);
             newest.insert(key, number);
         }
-        for (key, (sent, acknowledged)) in self.keys.iter().filter(|(key, _)| is_of_queue(**key)) {
+        for (key, (sent, acknowledged)) in
+            self.last_sent_and_acked_by_key.iter().filter(|(key, _)| is_of_queue(**key))
+        {
             let found = newest.get(key).copied();
             let is_fine = match found {
                 Some(number) => (*acknowledged..=*sent).contains(&number),

@@ -17,7 +17,7 @@ const RECALL_SEARCH_MAX: usize = 64;
 impl MessageHistory {
     fn is_pending_timer(&self) -> bool {
         self.sent.deliver_ms != 0
-            && self.fate == MessageState::Acknowledged
+            && self.state == MessageState::Acknowledged
             && self.offset.is_none()
     }
 }
@@ -30,7 +30,7 @@ impl MessageJournal {
 
     /// Records the highest time that the broker's wall clock has reached.
     pub fn observe_wall_clock(&mut self, wall_ms: i64) {
-        self.wall_ms = self.wall_ms.max(wall_ms);
+        self.max_wall_ms = self.max_wall_ms.max(wall_ms);
     }
 
     /// Whether a shard may deliver delayed messages by itself.
@@ -49,15 +49,15 @@ impl MessageJournal {
     pub fn find_recallable(&self, near: u64) -> Option<RecallTarget> {
         let first = near as usize % self.messages.len().max(1);
         let mut some = self.messages.iter().zip(0..).skip(first).take(RECALL_SEARCH_MAX);
-        let (message, index) =
-            some.find(|(message, _)| message.is_pending_timer() && message.timer.is_some())?;
+        let (message, index) = some
+            .find(|(message, _)| message.is_pending_timer() && message.timer_position.is_some())?;
         Some(RecallTarget {
             index,
             shard: message.sent.shard,
             queue: message.sent.queue,
             message_id: self.id(index),
             due_ms: message.sent.deliver_ms,
-            position: message.timer?,
+            position: message.timer_position?,
         })
     }
 
@@ -67,20 +67,20 @@ impl MessageJournal {
         if message.sent.deliver_ms == 0 {
             return violation(format!("message {index} is committed, and not said where"));
         }
-        message.fate = MessageState::Acknowledged;
+        message.state = MessageState::Acknowledged;
         Ok(())
     }
 
     /// Records that a recall request has reached the shard.
     pub fn record_recall_request(&mut self, index: u32) {
-        self.messages[index as usize].recalls += 1;
+        self.messages[index as usize].recall_requests += 1;
     }
 
     /// Records a successful recall, and checks that the message was not delivered.
     pub fn check_recalled(&mut self, index: u32) -> CheckResult {
         let message = &mut self.messages[index as usize];
         message.recalled = true;
-        if message.offset.is_some() && !message.doubtful {
+        if message.offset.is_some() && !message.may_be_lost {
             return violation(format!("message {index} was delivered and taken back: {message:?}"));
         }
         Ok(())
@@ -93,8 +93,12 @@ impl MessageJournal {
         serves: impl Fn(u32) -> bool,
     ) -> CheckResult {
         let message = &self.messages[index as usize];
-        let is_pending = message.is_pending_timer() && self.wall_ms < message.sent.deliver_ms;
-        if is_pending && message.recalls == 1 && !message.doubtful && serves(message.sent.queue.0) {
+        let is_pending = message.is_pending_timer() && self.max_wall_ms < message.sent.deliver_ms;
+        if is_pending
+            && message.recall_requests == 1
+            && !message.may_be_lost
+            && serves(message.sent.queue.0)
+        {
             return violation(format!("a recall does not find message {index}: {message:?}"));
         }
         Ok(())
@@ -108,13 +112,13 @@ impl MessageJournal {
             return violation(format!("message {index} has another time: {record:?}, {message:?}"));
         }
         // promise: never-early
-        if due_ms != 0 && (self.wall_ms < due_ms || record.store_ms < due_ms) {
-            let wall_ms = self.wall_ms;
+        if due_ms != 0 && (self.max_wall_ms < due_ms || record.store_ms < due_ms) {
+            let wall_ms = self.max_wall_ms;
             return violation(format!(
                 "message {index} came early, the clock never was above {wall_ms}: {record:?}, {message:?}"
             ));
         }
-        if message.recalled && !message.doubtful {
+        if message.recalled && !message.may_be_lost {
             return violation(format!("message {index} was taken back, and came: {message:?}"));
         }
         Ok(())
@@ -123,7 +127,7 @@ impl MessageJournal {
     /// After a crash, marks undelivered delayed messages that need not survive it as in doubt.
     pub(super) fn doubt_delayed_after_crash(&mut self, kind: CrashKind) {
         for message in self.messages.iter_mut().filter(|m| m.sent.deliver_ms != 0) {
-            message.doubtful |= message.offset.is_none() && !message.must_survive(kind);
+            message.may_be_lost |= message.offset.is_none() && !message.must_survive(kind);
         }
     }
 
@@ -132,15 +136,15 @@ impl MessageJournal {
         let delayed = |message: &&mut MessageHistory| {
             message.sent.deliver_ms != 0 && message.sent.shard == shard
         };
-        self.messages.iter_mut().filter(delayed).for_each(|message| message.doubtful = true);
+        self.messages.iter_mut().filter(delayed).for_each(|message| message.may_be_lost = true);
     }
 
     /// Checks that every acknowledged delayed message of a topic that `serves` was seen.
     pub(super) fn check_all_delayed_delivered(&self, serves: impl Fn(u32) -> bool) -> CheckResult {
         let lost = self.messages.iter().zip(0_u32..).find(|(message, _)| {
             message.is_pending_timer()
-                && !message.doubtful
-                && message.recalls == 0
+                && !message.may_be_lost
+                && message.recall_requests == 0
                 && serves(message.sent.queue.0)
         });
         match lost {

@@ -29,7 +29,7 @@ impl PopOracle {
     /// Records an ack request. From now on its message may be done.
     pub fn record_ack_request(&mut self, group: u32, receipt: &SimReceipt) {
         let key = (group, receipt.queue, receipt.offset);
-        let is_old = self.held.get(&key).is_some_and(|held| held.nonce > receipt.nonce);
+        let is_old = self.in_flight.get(&key).is_some_and(|held| held.nonce > receipt.nonce);
         if !is_old {
             let nonce = self.maybe_acked.entry(key).or_default();
             *nonce = receipt.nonce.max(*nonce);
@@ -51,12 +51,15 @@ impl PopOracle {
         for offset in before {
             let key = (group, one.queue, *offset);
             if self.maybe_acked.remove(&key).is_some() {
-                self.done.insert(key, AcceptedAck { event: now.event, at_us: Some(now.at_us) });
-            } else if !self.done.contains_key(&key) && !self.may_be_dead_lettered(&key, now.at_us) {
+                self.accepted_acks
+                    .insert(key, AcceptedAck { event: now.event_number, at_us: Some(now.at_us) });
+            } else if !self.accepted_acks.contains_key(&key)
+                && !self.may_be_dead_lettered(&key, now.at_us)
+            {
                 return violation(format!(
                     "{one:?} is handed out to group {group}, and {offset} before it in its message group is \
                      not done: {:?}",
-                    self.held.get(&key)
+                    self.in_flight.get(&key)
                 ));
             }
         }
@@ -66,7 +69,7 @@ impl PopOracle {
     /// Whether a message may have used up its attempts. Pops whose responses were lost count too:
     /// each held it for its invisible time, or until the next restart.
     fn may_be_dead_lettered(&self, key: &GroupMessageKey, now_us: u64) -> bool {
-        let held = self.held.get(key);
+        let held = self.in_flight.get(key);
         let until_us = held.map_or(0, |held| held.until_us);
         if until_us > now_us {
             return false;

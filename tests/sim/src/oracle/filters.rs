@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 impl MessageJournal {
     fn message_at(&self, queue: QueueKey, offset: u64) -> Option<&MessageHistory> {
-        let slot = self.queues.get(&queue)?.slots.get(offset as usize)?;
+        let slot = self.queues.get(&queue)?.message_index_by_offset.get(offset as usize)?;
         slot.map(|index| &self.messages[index as usize])
     }
 
@@ -38,7 +38,9 @@ impl MessageJournal {
         end: u64,
     ) -> impl Iterator<Item = (u64, &MessageHistory)> {
         let history = self.queues.get(&queue);
-        let slots = history.into_iter().flat_map(move |history| history.slots.iter().zip(0..end));
+        let slots = history
+            .into_iter()
+            .flat_map(move |history| history.message_index_by_offset.iter().zip(0..end));
         slots.filter_map(move |(slot, offset)| {
             let message = &self.messages[(*slot)? as usize];
             let is_lost = history.is_some_and(|history| {
@@ -48,7 +50,7 @@ impl MessageJournal {
                 Some(position) => self.is_corrupt(message.sent.shard, position),
                 None => self.has_corruption(message.sent.shard),
             };
-            (!is_lost && !is_corrupt && !message.doubtful).then_some((offset, message))
+            (!is_lost && !is_corrupt && !message.may_be_lost).then_some((offset, message))
         })
     }
 
@@ -61,7 +63,7 @@ impl MessageJournal {
         filter: Option<SimFilter>,
     ) -> Vec<u64> {
         let is_before = |message: &MessageHistory| {
-            message.sent.traits.lane == message_group
+            message.sent.attributes.message_group == message_group
                 && filter.is_none_or(|filter| message.matches_filter(&filter))
         };
         let intact = self.intact_messages(queue, offset);
@@ -71,7 +73,7 @@ impl MessageJournal {
 
 impl MessageHistory {
     fn matches_filter(&self, filter: &SimFilter) -> bool {
-        filter.matches(&self.sent.traits, self.sent.tag_hash)
+        filter.matches(&self.sent.attributes, self.sent.tag_hash)
     }
 }
 

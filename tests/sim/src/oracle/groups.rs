@@ -18,38 +18,38 @@ use std::collections::BTreeMap;
 type GroupQueueKey = (u32, QueueKey);
 
 #[derive(Debug, Default)]
-struct CommitHistory {
+struct OffsetCommitHistory {
     /// Effective commits acknowledged in this incarnation: time and offset.
-    recent: Vec<(u64, u64)>,
+    recent_times_and_offsets: Vec<(u64, u64)>,
     /// The durable committed offset. Only a reset lowers it.
-    floor: Option<u64>,
+    durable_offset: Option<u64>,
     /// The offset acknowledged shortly before a kill. It is durable once the log has recovered.
-    before_kill: Option<u64>,
+    offset_acked_before_kill: Option<u64>,
     /// Requested offsets that may have taken effect, each with its highest generation.
-    requested: BTreeMap<u64, u32>,
+    generation_by_requested_offset: BTreeMap<u64, u32>,
     /// Resets in flight. Commits delivered before `reset_event` have no effect.
-    resets: u32,
+    resets_in_flight: u32,
     reset_event: u64,
     /// Highest generation assigned before the resets in flight, and before the last completed
     /// reset.
-    assigned_before_reset: u32,
+    generation_before_reset: u32,
     stale_generation: u32,
     /// Highest generation assigned or accepted, and the event in which it first appeared.
-    fence: (u32, u64),
+    max_generation_and_event: (u32, u64),
 }
 
-impl CommitHistory {
+impl OffsetCommitHistory {
     fn min_committed(&self) -> Option<u64> {
-        let recent = self.recent.iter().map(|(_, offset)| *offset).max();
-        recent.max(self.before_kill).max(self.floor)
+        let recent = self.recent_times_and_offsets.iter().map(|(_, offset)| *offset).max();
+        recent.max(self.offset_acked_before_kill).max(self.durable_offset)
     }
 }
 
 /// Checks queue ownership and committed offsets of consumer groups.
 #[derive(Debug, Default)]
 pub struct GroupOracle {
-    owners: BTreeMap<(GroupQueueKey, u32), u128>,
-    committed: BTreeMap<GroupQueueKey, CommitHistory>,
+    owner_by_generation: BTreeMap<(GroupQueueKey, u32), u128>,
+    committed: BTreeMap<GroupQueueKey, OffsetCommitHistory>,
 }
 
 impl GroupOracle {
@@ -63,7 +63,8 @@ impl GroupOracle {
     ) -> CheckResult {
         for (queue, generation) in queues {
             self.check_single_owner(group, *queue, *generation, member)?;
-            let fence = &mut self.committed.entry((group, *queue)).or_default().fence;
+            let fence =
+                &mut self.committed.entry((group, *queue)).or_default().max_generation_and_event;
             if *generation < fence.0 {
                 return violation(format!(
                     "group {group}, queue {queue:?}: generation {generation} is told after {}",
@@ -85,7 +86,7 @@ impl GroupOracle {
         generation: u32,
         member: u128,
     ) -> CheckResult {
-        let owner = *self.owners.entry(((group, queue), generation)).or_insert(member);
+        let owner = *self.owner_by_generation.entry(((group, queue), generation)).or_insert(member);
         if owner != member || generation == 0 {
             return violation(format!(
                 "group {group}, queue {queue:?}, generation {generation}: members {owner:x} and {member:x}"
@@ -97,7 +98,7 @@ impl GroupOracle {
     /// Records a commit request, whose offset may take effect from now on.
     pub fn record_commit_request(&mut self, group: u32, entry: &OffsetCommit) {
         let committed = self.committed.entry((group, entry.queue)).or_default();
-        let generation = committed.requested.entry(entry.offset).or_default();
+        let generation = committed.generation_by_requested_offset.entry(entry.offset).or_default();
         *generation = entry.generation.max(*generation);
     }
 
@@ -110,10 +111,10 @@ impl GroupOracle {
         delivered: u64,
         now: EventTime,
     ) -> CheckResult {
-        let EventTime { at_us: now_us, event } = now;
+        let EventTime { at_us: now_us, event_number: event } = now;
         self.check_single_owner(group, entry.queue, entry.generation, member)?;
         let committed = self.committed.entry((group, entry.queue)).or_default();
-        let (generation, since) = committed.fence;
+        let (generation, since) = committed.max_generation_and_event;
         // promise: one-owner
         if entry.generation < generation && since < delivered {
             return violation(format!(
@@ -122,7 +123,7 @@ impl GroupOracle {
             ));
         }
         if entry.generation > generation {
-            committed.fence = (entry.generation, event);
+            committed.max_generation_and_event = (entry.generation, event);
         }
         if entry.generation <= committed.stale_generation && delivered > committed.reset_event {
             return violation(format!(
@@ -130,8 +131,8 @@ impl GroupOracle {
                 entry.queue, entry.generation, committed.stale_generation
             ));
         }
-        if committed.resets == 0 && delivered > committed.reset_event {
-            committed.recent.push((now_us, entry.offset));
+        if committed.resets_in_flight == 0 && delivered > committed.reset_event {
+            committed.recent_times_and_offsets.push((now_us, entry.offset));
         }
         Ok(())
     }
@@ -139,33 +140,34 @@ impl GroupOracle {
     /// Records a reset request. From now on both the old and the new offset are valid.
     pub fn record_reset_request(&mut self, group: u32, entry: &OffsetCommit) {
         let committed = self.committed.entry((group, entry.queue)).or_default();
-        committed.requested.insert(entry.offset, u32::MAX);
-        if committed.resets == 0 {
-            committed.assigned_before_reset = committed.fence.0;
+        committed.generation_by_requested_offset.insert(entry.offset, u32::MAX);
+        if committed.resets_in_flight == 0 {
+            committed.generation_before_reset = committed.max_generation_and_event.0;
         }
-        committed.resets += 1;
-        committed.floor = committed.floor.map(|floor| floor.min(entry.offset));
-        committed.before_kill = committed.before_kill.map(|killed| killed.min(entry.offset));
-        for (_, offset) in &mut committed.recent {
+        committed.resets_in_flight += 1;
+        committed.durable_offset = committed.durable_offset.map(|floor| floor.min(entry.offset));
+        committed.offset_acked_before_kill =
+            committed.offset_acked_before_kill.map(|killed| killed.min(entry.offset));
+        for (_, offset) in &mut committed.recent_times_and_offsets {
             *offset = entry.offset.min(*offset);
         }
     }
 
-    /// Records the response to a reset; `done` means that it succeeded.
+    /// Records the response to a reset; `succeeded` means that it succeeded.
     pub fn record_reset_response(
         &mut self,
         group: u32,
         entry: &OffsetCommit,
-        done: bool,
+        succeeded: bool,
         event: u64,
     ) {
         let committed = self.committed.entry((group, entry.queue)).or_default();
-        committed.resets = committed.resets.saturating_sub(1);
+        committed.resets_in_flight = committed.resets_in_flight.saturating_sub(1);
         committed.reset_event = event;
-        if done {
-            let stale = committed.assigned_before_reset.max(committed.stale_generation);
+        if succeeded {
+            let stale = committed.generation_before_reset.max(committed.stale_generation);
             committed.stale_generation = stale;
-            committed.requested.retain(|_, generation| *generation > stale);
+            committed.generation_by_requested_offset.retain(|_, generation| *generation > stale);
         }
     }
 
@@ -178,11 +180,11 @@ impl GroupOracle {
 
     /// The known lower bound of a group's committed offset.
     pub fn min_committed(&self, group: u32, queue: QueueKey) -> Option<u64> {
-        self.committed.get(&(group, queue)).and_then(CommitHistory::min_committed)
+        self.committed.get(&(group, queue)).and_then(OffsetCommitHistory::min_committed)
     }
 
     /// Checks a reported committed offset. `floor` is its lower bound when the query arrived.
-    pub fn check_offsets(
+    pub fn check_committed_offset(
         &self,
         group: u32,
         reported: &ReportedOffsets,
@@ -198,7 +200,7 @@ impl GroupOracle {
             ));
         }
         if reported.committed >= 0
-            && !committed.requested.contains_key(&(reported.committed as u64))
+            && !committed.generation_by_requested_offset.contains_key(&(reported.committed as u64))
         {
             return violation(format!("group {group}: {reported:?} was never committed"));
         }
@@ -212,23 +214,24 @@ impl GroupOracle {
     /// younger than `interval_us`.
     pub fn record_crash(&mut self, kind: CrashKind, now_us: u64, interval_us: Option<u64>) {
         for committed in self.committed.values_mut() {
-            committed.resets = 0;
-            let recent = std::mem::take(&mut committed.recent);
+            committed.resets_in_flight = 0;
+            let recent = std::mem::take(&mut committed.recent_times_and_offsets);
             let safe = |at: u64| interval_us.is_some_and(|interval| at + interval < now_us);
             let kept = recent.iter().filter(|(at, _)| safe(*at)).map(|(_, offset)| *offset).max();
             let all = recent.iter().map(|(_, offset)| *offset).max();
-            committed.before_kill = match kind {
-                CrashKind::Kill => committed.before_kill.max(all),
+            committed.offset_acked_before_kill = match kind {
+                CrashKind::Kill => committed.offset_acked_before_kill.max(all),
                 CrashKind::PowerLoss => None,
             };
-            committed.floor = committed.floor.max(kept);
+            committed.durable_offset = committed.durable_offset.max(kept);
         }
     }
 
     /// Records that every shard has recovered, which makes the recovered commits durable.
     pub fn record_recovery(&mut self) {
         for committed in self.committed.values_mut() {
-            committed.floor = committed.floor.max(committed.before_kill.take());
+            committed.durable_offset =
+                committed.durable_offset.max(committed.offset_acked_before_kill.take());
         }
     }
 }

@@ -18,7 +18,7 @@ impl MessageJournal {
     /// Marks `count` messages from index `first` as ones that may be resent.
     pub fn allow_resend(&mut self, first: u32, count: u32) {
         for message in &mut self.messages[first as usize..(first + count) as usize] {
-            message.repeats = true;
+            message.may_be_resent = true;
         }
     }
 
@@ -32,11 +32,11 @@ impl MessageJournal {
         summary: &mut RunSummary,
     ) -> CheckResult {
         let batch = &mut self.messages[sent.start as usize..sent.end as usize];
-        if batch.iter().all(|message| message.fate == MessageState::Acknowledged) {
+        if batch.iter().all(|message| message.state == MessageState::Acknowledged) {
             summary.repeated += 1;
             summary.acknowledged -= u64::from(sent.end - sent.start);
         }
-        batch.iter_mut().for_each(|message| message.fate = MessageState::Open);
+        batch.iter_mut().for_each(|message| message.state = MessageState::Unacknowledged);
         self.check_ack(sent, ack, now_us, disk, summary)
     }
 

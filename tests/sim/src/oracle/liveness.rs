@@ -8,7 +8,7 @@
 //! - so does every other request, even on a full disk.
 //!
 //! These checks are off while the plan slows or fails the disk. Even then, some incarnations end
-//! only when every request has its response: see `ShardSimulation::await_responses`.
+//! only when every request has its response: see `SingleBrokerSimulation::await_responses`.
 
 use super::TrackedRequest;
 use crate::protocol::{FetchTarget, QueueFetchResult, QueueKey, RequestIntent};
@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct LivenessOracle {
     /// By queue: ends up to which messages can be read, and since when this is known.
-    ends: BTreeMap<QueueKey, Vec<(u64, u64)>>,
+    readable_ends_since_us: BTreeMap<QueueKey, Vec<(u64, u64)>>,
     /// Maximum time between a cause and its response, µs; `None`: unchecked.
     max_latency_us: Option<u64>,
 }
@@ -28,12 +28,12 @@ pub struct LivenessOracle {
 impl LivenessOracle {
     /// Starts an incarnation with this bound on response latency.
     pub fn begin_incarnation(&mut self, max_latency_us: Option<u64>) {
-        *self = LivenessOracle { ends: BTreeMap::new(), max_latency_us };
+        *self = LivenessOracle { readable_ends_since_us: BTreeMap::new(), max_latency_us };
     }
 
     /// Records that a queue is readable up to `end`.
     pub fn mark_readable(&mut self, queue: QueueKey, end: u64, now_us: u64) {
-        let ends = self.ends.entry(queue).or_default();
+        let ends = self.readable_ends_since_us.entry(queue).or_default();
         if ends.last().is_none_or(|(last, _)| *last < end) {
             ends.push((end, now_us));
         }
@@ -42,11 +42,11 @@ impl LivenessOracle {
     /// Since when it is known that a fetch could be served.
     fn servable_since(&self, wanted: &[FetchTarget]) -> Option<u64> {
         let readable_since = |wanted: &FetchTarget| {
-            let ends = self.ends.get(&wanted.queue)?;
+            let ends = self.readable_ends_since_us.get(&wanted.queue)?;
             let index = ends.partition_point(|(end, _)| *end <= wanted.offset);
             ends.get(index).map(|(_, at_us)| *at_us)
         };
-        wanted.iter().filter(|wanted| wanted.wish.is_none()).filter_map(readable_since).min()
+        wanted.iter().filter(|wanted| wanted.filter.is_none()).filter_map(readable_since).min()
     }
 
     /// Checks that a fetch makes progress if messages were readable before it arrived.
@@ -73,11 +73,12 @@ impl LivenessOracle {
 
     /// Checks that the response to a delivered request is not overdue at `now_us`.
     pub fn check_deadline(&self, pending: &TrackedRequest, now_us: u64) -> CheckResult {
-        let (Some(max_latency_us), true) = (self.max_latency_us, pending.delivered > 0) else {
+        let (Some(max_latency_us), true) = (self.max_latency_us, pending.delivered_event > 0)
+        else {
             return Ok(());
         };
         let mut due_us = pending.delivered_us + u64::from(pending.wait_ms) * 1000;
-        if let RequestIntent::Fetch { wanted, .. } = &pending.intent
+        if let RequestIntent::Fetch { targets: wanted, .. } = &pending.intent
             && let Some(since) = self.servable_since(wanted)
         {
             due_us = due_us.min(since.max(pending.delivered_us));

@@ -21,20 +21,20 @@ use std::ops::Range;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MessageState {
     /// Sent; may or may not be stored.
-    Open,
+    Unacknowledged,
     /// Stored, according to the broker's acknowledgement.
     Acknowledged,
     /// Definitely rejected: must not be seen.
-    Refused,
+    Rejected,
     /// Missing after a restart: must not come back.
-    Gone,
+    LostInRestart,
 }
 
 /// The broker's acknowledgement of a batch.
 #[derive(Debug, Clone, Copy)]
 pub struct ProduceAck {
     /// Offset of the first message, or `NO_OFFSET` if it is delayed.
-    pub base: u64,
+    pub base_offset: u64,
     /// Number of messages stored.
     pub records: u32,
     /// Log position of the first message.
@@ -51,7 +51,7 @@ pub struct SentMessage {
     pub payload_checksum: u32,
     pub payload_bytes: u32,
     pub tag_hash: u32,
-    pub traits: MessageAttributes,
+    pub attributes: MessageAttributes,
     pub born_ms: i64,
     /// Earliest delivery time; 0: at once.
     pub deliver_ms: i64,
@@ -64,49 +64,49 @@ pub struct SentMessage {
 #[derive(Debug)]
 pub(super) struct MessageHistory {
     pub(super) sent: SentMessage,
-    pub(super) fate: MessageState,
+    pub(super) state: MessageState,
     pub(super) offset: Option<u64>,
     pub(super) position: Option<u64>,
     /// When the message was acknowledged, if in this incarnation.
     acknowledged_us: Option<u64>,
     /// The message must survive any crash: a consumer saw it, or its acknowledgement is older than
     /// the flush interval.
-    pub(super) sure: bool,
+    pub(super) is_durable: bool,
     /// The message may have been lost in a power failure although its offset is below the queue's
     /// end, which corruption may have moved.
-    pub(super) doubtful: bool,
+    pub(super) may_be_lost: bool,
     /// The audit that did not find the message could not read the offsets below this one, which
     /// had expired. A response that was in flight may still have it there.
-    unaudited_below: u64,
+    unaudited_below_offset: u64,
     /// Log position of a delayed message, from its acknowledgement.
-    pub(super) timer: Option<u64>,
+    pub(super) timer_position: Option<u64>,
     /// A half message whose commit nobody has sent, or that was rolled back.
-    hidden: bool,
+    is_uncommitted_half: bool,
     /// An idempotent producer resends the message until it is acknowledged.
-    pub(super) repeats: bool,
+    pub(super) may_be_resent: bool,
     /// Number of recall requests that have reached the shard.
-    pub(super) recalls: u32,
+    pub(super) recall_requests: u32,
     /// A recall has succeeded.
     pub(super) recalled: bool,
 }
 
 impl MessageHistory {
     pub(super) fn must_survive(&self, kind: CrashKind) -> bool {
-        self.sure
-            || self.fate == MessageState::Acknowledged
+        self.is_durable
+            || self.state == MessageState::Acknowledged
                 && (self.sent.sync || kind == CrashKind::Kill)
     }
 
     /// Whether a power loss since the acknowledgement may have dropped the message, which no audit
     /// has checked yet.
     pub(super) fn may_be_lost_in_crash(&self) -> bool {
-        !self.sure && !self.sent.sync && self.acknowledged_us.is_none()
+        !self.is_durable && !self.sent.sync && self.acknowledged_us.is_none()
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct QueueHistory {
-    pub(super) slots: Vec<Option<u32>>,
+    pub(super) message_index_by_offset: Vec<Option<u32>>,
     high_watermark: u64,
     /// Offsets that were reported as corrupt. No other message may get them.
     pub(super) corrupt_offsets: BTreeSet<u64>,
@@ -122,12 +122,12 @@ pub struct MessageJournal {
     pub(super) messages: Vec<MessageHistory>,
     pub(super) queues: BTreeMap<QueueKey, QueueHistory>,
     /// Log ranges by shard: retired or punched ones, and corrupted ones.
-    retired: BTreeMap<u16, Vec<Range<u64>>>,
+    freed_ranges_by_shard: BTreeMap<u16, Vec<Range<u64>>>,
     pub(super) corrupt_ranges: BTreeMap<u16, Vec<Range<u64>>>,
     /// The highest time that the broker's wall clock has reached.
-    pub(super) wall_ms: i64,
-    /// Number of non-expiring messages sent in the `NarrowDisk` scenario.
-    retained_count: u32,
+    pub(super) max_wall_ms: i64,
+    /// Number of non-expiring messages sent in the `SmallDisk` scenario.
+    non_expiring_count: u32,
     /// The highest acknowledged log position.
     log_end: u64,
 }
@@ -139,10 +139,10 @@ impl MessageJournal {
             id_prefix,
             messages: Vec::new(),
             queues: BTreeMap::new(),
-            retired: BTreeMap::new(),
+            freed_ranges_by_shard: BTreeMap::new(),
             corrupt_ranges: BTreeMap::new(),
-            wall_ms: 0,
-            retained_count: 0,
+            max_wall_ms: 0,
+            non_expiring_count: 0,
             log_end: 0,
         }
     }
@@ -157,14 +157,14 @@ impl MessageJournal {
         self.log_end
     }
 
-    /// Number of non-expiring messages sent in the `NarrowDisk` scenario.
-    pub fn retained_count(&self) -> u32 {
-        self.retained_count
+    /// Number of non-expiring messages sent in the `SmallDisk` scenario.
+    pub fn non_expiring_count(&self) -> u32 {
+        self.non_expiring_count
     }
 
     /// Counts one more non-expiring message.
-    pub fn count_retained(&mut self) {
-        self.retained_count += 1;
+    pub fn increment_non_expiring_count(&mut self) {
+        self.non_expiring_count += 1;
     }
 
     /// Whether the acknowledgement of a message promises that it survives power loss.
@@ -193,25 +193,25 @@ impl MessageJournal {
     /// Records a message about to be sent. Its index is [`MessageJournal::count`] before the call.
     pub fn record_send(&mut self, sent: SentMessage) {
         self.messages.push(MessageHistory {
-            hidden: sent.is_half,
+            is_uncommitted_half: sent.is_half,
             sent,
-            fate: MessageState::Open,
+            state: MessageState::Unacknowledged,
             offset: None,
             position: None,
             acknowledged_us: None,
-            sure: false,
-            doubtful: false,
-            unaudited_below: 0,
-            timer: None,
-            repeats: false,
-            recalls: 0,
+            is_durable: false,
+            may_be_lost: false,
+            unaudited_below_offset: 0,
+            timer_position: None,
+            may_be_resent: false,
+            recall_requests: 0,
             recalled: false,
         });
     }
 
     /// The offset after the last one that was seen or acknowledged in a queue.
     pub fn end_offset(&self, queue: QueueKey) -> u64 {
-        self.queues.get(&queue).map_or(0, |q| q.slots.len() as u64)
+        self.queues.get(&queue).map_or(0, |q| q.message_index_by_offset.len() as u64)
     }
 
     /// Checks and records the acknowledgement of the messages with the indexes `sent`.
@@ -223,7 +223,7 @@ impl MessageJournal {
         disk: &SimDisk,
         summary: &mut RunSummary,
     ) -> CheckResult {
-        let ProduceAck { base, records, position } = ack;
+        let ProduceAck { base_offset: base, records, position } = ack;
         let first = sent.start;
         let count = sent.end - first;
         if records != count {
@@ -234,17 +234,17 @@ impl MessageJournal {
         for step in 0..count {
             let index = first + step;
             let message = &mut self.messages[index as usize];
-            if message.fate != MessageState::Open {
+            if message.state != MessageState::Unacknowledged {
                 return violation(format!("message {index} acknowledged: {message:?}"));
             }
-            message.fate = MessageState::Acknowledged;
+            message.state = MessageState::Acknowledged;
             message.acknowledged_us = Some(now_us);
             durable |= message.sent.sync;
             if base == NO_OFFSET {
                 if message.sent.deliver_ms == 0 {
                     return violation(format!("message {index} got no offset: {message:?}"));
                 }
-                message.timer = (step == 0).then_some(position);
+                message.timer_position = (step == 0).then_some(position);
                 continue;
             }
             if step == 0 {
@@ -286,7 +286,7 @@ impl MessageJournal {
                 };
             }
             if !unknown {
-                message.fate = MessageState::Refused;
+                message.state = MessageState::Rejected;
             }
         }
         Ok(())
@@ -298,7 +298,7 @@ impl MessageJournal {
             return violation(format!("a record that nobody sent: {record:?}"));
         };
         // The checksum fails, so a consumer does not mistake the record for what was sent.
-        if record.is_broken {
+        if record.is_corrupt {
             let is_corrupt =
                 self.is_corrupt(self.messages[index as usize].sent.shard, record.position);
             if !is_corrupt {
@@ -315,27 +315,29 @@ impl MessageJournal {
             && sent.payload_checksum == record.payload_checksum
             && sent.payload_bytes == record.payload_bytes
             && sent.tag_hash == record.tag_hash
-            && sent.traits.lane == record.lane
+            && sent.attributes.message_group == record.message_group
             && sent.born_ms == record.born_ms;
         if !same {
             return violation(format!("message {index} came back changed: {record:?}, {sent:?}"));
         }
-        if message.fate == MessageState::Gone && record.offset < message.unaudited_below {
-            message.fate = MessageState::Open;
+        if message.state == MessageState::LostInRestart
+            && record.offset < message.unaudited_below_offset
+        {
+            message.state = MessageState::Unacknowledged;
         }
-        if matches!(message.fate, MessageState::Refused | MessageState::Gone) {
+        if matches!(message.state, MessageState::Rejected | MessageState::LostInRestart) {
             return violation(format!("message {index} is visible: {message:?}"));
         }
         // promise: prefix
-        if message.hidden {
+        if message.is_uncommitted_half {
             return violation(format!("half message {index} is visible: {message:?}, {record:?}"));
         }
-        let may_repeat = message.sent.deliver_ms != 0 && message.doubtful;
+        let may_repeat = message.sent.deliver_ms != 0 && message.may_be_lost;
         if !may_repeat && message.position.is_some_and(|position| position != record.position) {
             return violation(format!("message {index} moved: {message:?}, {record:?}"));
         }
         message.position = Some(record.position);
-        message.sure = true;
+        message.is_durable = true;
         self.bind_offset(index, record.offset)?;
         // promise: prefix (visible-is-durable). A record may have expired since it was read.
         let shard = self.messages[index as usize].sent.shard;
@@ -350,14 +352,14 @@ impl MessageJournal {
     }
 
     /// Sets whether a half message must be invisible to consumers.
-    pub fn set_hidden(&mut self, index: u32, hidden: bool) {
-        self.messages[index as usize].hidden = hidden;
+    pub fn set_half_message_hidden(&mut self, index: u32, hidden: bool) {
+        self.messages[index as usize].is_uncommitted_half = hidden;
     }
 
     /// Records that a half message was committed at `offset`.
     pub fn record_commit(&mut self, index: u32, offset: u64, now_us: u64) -> CheckResult {
         let message = &mut self.messages[index as usize];
-        message.fate = MessageState::Acknowledged;
+        message.state = MessageState::Acknowledged;
         message.acknowledged_us = Some(now_us);
         self.bind_offset(index, offset)
     }
@@ -388,11 +390,11 @@ impl MessageJournal {
             let message = &self.messages[*index as usize];
             let sent = &message.sent;
             sent.is_half
-                && message.fate != MessageState::Refused
+                && message.state != MessageState::Rejected
                 && sent.queue == record.queue
                 && sent.payload_checksum == record.payload_checksum
                 && sent.born_ms == record.born_ms
-                && !record.is_broken
+                && !record.is_corrupt
         };
         match index.filter(is_same) {
             Some(index) => Ok(index),
@@ -404,7 +406,7 @@ impl MessageJournal {
         let message = &mut self.messages[index as usize];
         // If corruption destroyed the record of a delivery, a delayed message may be delivered
         // again.
-        let may_repeat = message.sent.deliver_ms != 0 && message.doubtful;
+        let may_repeat = message.sent.deliver_ms != 0 && message.may_be_lost;
         if !may_repeat && message.offset.is_some_and(|other| other != offset) {
             return violation(format!("message {index} is at {offset} as well: {message:?}"));
         }
@@ -412,14 +414,14 @@ impl MessageJournal {
         let queue = self.queues.entry(message.sent.queue).or_default();
         // promise: fifo
         if queue.corrupt_offsets.contains(&offset)
-            && queue.slots.get(offset as usize) != Some(&Some(index))
+            && queue.message_index_by_offset.get(offset as usize) != Some(&Some(index))
         {
             let message = &self.messages[index as usize];
             return violation(format!(
                 "message {index} has {offset}, which was told to be lost: {message:?}"
             ));
         }
-        let slots = &mut queue.slots;
+        let slots = &mut queue.message_index_by_offset;
         let at = offset as usize;
         if offset > 1 << 20 {
             return violation(format!("message {index} at the absurd offset {offset}"));
@@ -438,7 +440,7 @@ impl MessageJournal {
             {
                 slots[at] = Some(index);
                 let other = &mut self.messages[other as usize];
-                (other.fate, other.offset) = (MessageState::Gone, None);
+                (other.state, other.offset) = (MessageState::LostInRestart, None);
                 Ok(())
             }
             // promise: fifo
@@ -482,12 +484,12 @@ impl MessageJournal {
 
     /// Records that a range of a shard's log was retired or punched at the shard's request.
     pub fn record_retired(&mut self, shard: u16, range: Range<u64>) {
-        self.retired.entry(shard).or_default().push(range);
+        self.freed_ranges_by_shard.entry(shard).or_default().push(range);
     }
 
     /// Whether a position was retired or punched.
     fn is_retired(&self, shard: u16, position: u64) -> bool {
-        let retired = self.retired.get(&shard).into_iter().flatten();
+        let retired = self.freed_ranges_by_shard.get(&shard).into_iter().flatten();
         retired.rev().any(|range| range.contains(&position))
     }
 
@@ -511,20 +513,26 @@ impl MessageJournal {
 
     /// What is known of an offset, for a report.
     pub fn describe(&self, key: QueueKey, offset: u64) -> String {
-        let slot = self.queues.get(&key).and_then(|q| q.slots.get(offset as usize)).copied();
+        let slot = self
+            .queues
+            .get(&key)
+            .and_then(|q| q.message_index_by_offset.get(offset as usize))
+            .copied();
         format!("{:?}", slot.flatten().map(|index| &self.messages[index as usize]))
     }
 
     /// Records that an offset was reported as corrupt. Returns false if it cannot be.
-    pub fn mark_corrupt(&mut self, key: QueueKey, shard: u16, offset: u64) -> bool {
+    pub fn mark_corrupt_if_plausible(&mut self, key: QueueKey, shard: u16, offset: u64) -> bool {
         let may_be = self.may_be_corrupt(key, shard, offset);
         if may_be {
             let queue = self.queues.entry(key).or_default();
             queue.corrupt_offsets.insert(offset);
-            let message = queue.slots.get(offset as usize).copied().flatten();
+            let message = queue.message_index_by_offset.get(offset as usize).copied().flatten();
             let message = message.map(|index| &mut self.messages[index as usize]);
-            if let Some(message) = message.filter(|message| message.doubtful && !message.sure) {
-                message.fate = MessageState::Gone;
+            if let Some(message) =
+                message.filter(|message| message.may_be_lost && !message.is_durable)
+            {
+                message.state = MessageState::LostInRestart;
             }
         }
         may_be
@@ -532,12 +540,17 @@ impl MessageJournal {
 
     /// Whether an offset may be corrupt.
     pub fn may_be_corrupt(&self, key: QueueKey, shard: u16, offset: u64) -> bool {
-        let slot = self.queues.get(&key).and_then(|q| q.slots.get(offset as usize)).copied();
+        let slot = self
+            .queues
+            .get(&key)
+            .and_then(|q| q.message_index_by_offset.get(offset as usize))
+            .copied();
         let message = slot.flatten().map(|index| &self.messages[index as usize]);
         // This includes a delayed message that may have been delivered at another position before.
         let has_corruption = self.has_corruption(shard);
-        let is_doubtful = |m: &MessageHistory| !m.sure || m.sent.deliver_ms != 0 && has_corruption;
-        if message.is_some_and(|m| m.doubtful && is_doubtful(m)) {
+        let is_doubtful =
+            |m: &MessageHistory| !m.is_durable || m.sent.deliver_ms != 0 && has_corruption;
+        if message.is_some_and(|m| m.may_be_lost && is_doubtful(m)) {
             return true;
         }
         match message.map(|message| message.position) {
@@ -556,19 +569,21 @@ impl MessageJournal {
         may_expire: bool,
     ) -> CheckResult {
         let Some(queue) = self.queues.get_mut(&key) else { return Ok(()) };
-        for (slot, offset) in queue.slots.iter().zip(0..offsets.end).skip(offsets.start as usize) {
+        for (slot, offset) in
+            queue.message_index_by_offset.iter().zip(0..offsets.end).skip(offsets.start as usize)
+        {
             let Some(message) = slot.map(|index| &self.messages[index as usize]) else { continue };
             // A delayed message lost in a power failure was delivered again at a later offset.
-            if message.doubtful && message.offset.is_some_and(|at| at != offset) {
+            if message.may_be_lost && message.offset.is_some_and(|at| at != offset) {
                 continue;
             }
-            let retired = self.retired.get(&message.sent.shard);
+            let retired = self.freed_ranges_by_shard.get(&message.sent.shard);
             // A queue whose first records were corrupted begins after them.
             let corrupt = self.corrupt_ranges.get(&message.sent.shard);
             let is_gone = |at: u64| {
                 retired.into_iter().chain(corrupt).flatten().any(|range| range.contains(&at))
             };
-            let is_allowed = may_expire || message.doubtful && !message.sure;
+            let is_allowed = may_expire || message.may_be_lost && !message.is_durable;
             if !is_allowed && message.position.is_some_and(|position| !is_gone(position)) {
                 return violation(format!("queue {key:?} begins at {}: {message:?}", offsets.end));
             }
@@ -577,11 +592,11 @@ impl MessageJournal {
         Ok(())
     }
 
-    /// Records a crash. ASYNC messages acknowledged longer ago than `interval_us` must be durable.
-    pub fn record_crash(&mut self, now_us: u64, interval_us: Option<u64>) {
-        for message in self.messages.iter_mut().filter(|m| m.fate == MessageState::Acknowledged) {
-            if let (Some(at), Some(interval)) = (message.acknowledged_us, interval_us) {
-                message.sure |= at + interval < now_us;
+    /// Records a crash. ASYNC messages acknowledged longer ago than `flush_interval_us` must be durable.
+    pub fn record_crash(&mut self, now_us: u64, flush_interval_us: Option<u64>) {
+        for message in self.messages.iter_mut().filter(|m| m.state == MessageState::Acknowledged) {
+            if let (Some(at), Some(interval)) = (message.acknowledged_us, flush_interval_us) {
+                message.is_durable |= at + interval < now_us;
             }
             message.acknowledged_us = None;
         }
@@ -589,8 +604,8 @@ impl MessageJournal {
 
     /// After `Stop` everything acknowledged is durable.
     pub fn record_clean_stop(&mut self) {
-        for message in self.messages.iter_mut().filter(|m| m.fate == MessageState::Acknowledged) {
-            message.sure = true;
+        for message in self.messages.iter_mut().filter(|m| m.state == MessageState::Acknowledged) {
+            message.is_durable = true;
         }
     }
 
@@ -609,26 +624,27 @@ impl MessageJournal {
         for (key, end) in ends {
             let Some(queue) = self.queues.get_mut(key) else { continue };
             let mut kept = *end as usize;
-            for (offset, slot) in queue.slots.iter_mut().enumerate() {
+            for (offset, slot) in queue.message_index_by_offset.iter_mut().enumerate() {
                 let Some(index) = *slot else { continue };
                 let message = &mut self.messages[index as usize];
                 assert_eq!(message.sent.shard, shard, "queues are asked for at their shards");
                 let at = message.position.map(|position| (position, index));
                 let has_corruption = self.corrupt_ranges.contains_key(&shard);
                 // A message stays in doubt until a consumer sees it.
-                let in_doubt = message.doubtful && !message.sure || !message.must_survive(kind);
+                let in_doubt =
+                    message.may_be_lost && !message.is_durable || !message.must_survive(kind);
                 if (offset as u64) < *end
                     && in_doubt
                     && may_grow
                     && !queue.corrupt_offsets.contains(&(offset as u64))
                 {
-                    (message.fate, message.offset, message.position) =
-                        (MessageState::Open, None, None);
+                    (message.state, message.offset, message.position) =
+                        (MessageState::Unacknowledged, None, None);
                     *slot = None;
                     continue;
                 }
                 if (offset as u64) < *end && has_corruption && in_doubt {
-                    message.doubtful = true;
+                    message.may_be_lost = true;
                     continue;
                 }
                 if (offset as u64) < *end {
@@ -637,12 +653,12 @@ impl MessageJournal {
                         last_survivor = last_survivor.max(at);
                     }
                     // Recovery makes durable what it found before anybody sees it.
-                    message.sure = true;
+                    message.is_durable = true;
                     continue;
                 }
                 // A delayed message may have been delivered and seen since the end offsets were
                 // queried.
-                if message.sent.deliver_ms != 0 && message.sure {
+                if message.sent.deliver_ms != 0 && message.is_durable {
                     kept = kept.max(offset + 1);
                     continue;
                 }
@@ -655,14 +671,14 @@ impl MessageJournal {
                 if let Some(at) = at {
                     first_lost = Some(first_lost.map_or(at, |lost| lost.min(at)));
                 }
-                summary.lost += u64::from(message.fate == MessageState::Acknowledged);
-                message.fate = MessageState::Gone;
-                if message.repeats {
-                    (message.fate, message.offset, message.position) =
-                        (MessageState::Open, None, None);
+                summary.lost += u64::from(message.state == MessageState::Acknowledged);
+                message.state = MessageState::LostInRestart;
+                if message.may_be_resent {
+                    (message.state, message.offset, message.position) =
+                        (MessageState::Unacknowledged, None, None);
                 }
             }
-            queue.slots.truncate(kept);
+            queue.message_index_by_offset.truncate(kept);
             queue.corrupt_offsets.retain(|offset| *offset < *end);
         }
         // promise: prefix
@@ -677,7 +693,7 @@ impl MessageJournal {
 
     /// Checks gaps and order after all of a shard's queues were read. A missing message with an
     /// index under `below` must never appear.
-    pub fn check_audit(
+    pub fn check_after_full_read(
         &mut self,
         shard: u16,
         below: u32,
@@ -687,21 +703,21 @@ impl MessageJournal {
             // A queue that is not in `ends` was not read: its topic may be about to be deleted.
             let read = message.sent.shard == shard && ends.contains_key(&message.sent.queue);
             let may_appear_later =
-                message.sent.deliver_ms != 0 || message.sent.is_half || message.repeats;
+                message.sent.deliver_ms != 0 || message.sent.is_half || message.may_be_resent;
             if read
                 && !may_appear_later
                 && message.offset.is_none()
-                && message.fate == MessageState::Open
+                && message.state == MessageState::Unacknowledged
             {
-                message.fate = MessageState::Gone;
+                message.state = MessageState::LostInRestart;
                 let key = &message.sent.queue;
                 let min_offset = self.queues.get(key).map_or(0, |queue| queue.min_offset);
-                message.unaudited_below = min_offset.min(ends[key]);
+                message.unaudited_below_offset = min_offset.min(ends[key]);
             }
         }
         for (key, end) in ends {
             let Some(queue) = self.queues.get(key) else { continue };
-            let slots = queue.slots.iter().take(*end as usize);
+            let slots = queue.message_index_by_offset.iter().take(*end as usize);
             let min = queue.min_offset as usize;
             let is_hole = |at: &usize| *at >= min && !queue.corrupt_offsets.contains(&(*at as u64));
             let mut holes = slots.enumerate().filter(|(_, slot)| slot.is_none()).map(|(at, _)| at);
@@ -716,11 +732,12 @@ impl MessageJournal {
     /// promise: fifo
     fn check_order(&self, key: QueueKey, queue: &QueueHistory) -> CheckResult {
         let mut last: BTreeMap<u64, u32> = BTreeMap::new();
-        for (offset, index) in queue.slots.iter().enumerate().filter_map(|(o, i)| Some((o, (*i)?)))
+        for (offset, index) in
+            queue.message_index_by_offset.iter().enumerate().filter_map(|(o, i)| Some((o, (*i)?)))
         {
             let message = &self.messages[index as usize];
             let SentMessage { connection, deliver_ms, is_half, .. } = message.sent;
-            if deliver_ms != 0 || is_half || message.repeats {
+            if deliver_ms != 0 || is_half || message.may_be_resent {
                 continue;
             }
             let before = last.insert(connection, index);

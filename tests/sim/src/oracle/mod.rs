@@ -49,12 +49,12 @@ pub struct TrackedRequest {
     /// How long the request may long-poll, ms.
     pub wait_ms: u32,
     /// Number of the event that delivered the request, and its time; 0: still in transit.
-    pub delivered: u64,
+    pub delivered_event: u64,
     pub delivered_us: u64,
     /// The group's known minimum committed offsets at delivery, one per requested queue.
-    pub floors: Vec<Option<u64>>,
+    pub min_committed_at_delivery: Vec<Option<u64>>,
     /// High watermarks that had been reported when a slow response began.
-    pub watermarks: Option<BTreeMap<QueueKey, u64>>,
+    pub watermarks_at_response_start: Option<BTreeMap<QueueKey, u64>>,
 }
 
 /// A point in the simulation.
@@ -63,7 +63,7 @@ pub struct EventTime {
     /// Monotonic time.
     pub at_us: u64,
     /// The event number, which orders events at the same time.
-    pub event: u64,
+    pub event_number: u64,
 }
 
 /// Records all requests and responses of the single-broker simulation, and checks the guarantees.
@@ -81,17 +81,17 @@ pub struct Oracle {
     pub disk_space: DiskSpaceOracle,
     pub summary: RunSummary,
     /// By shard: the worst crash since its queues' ends were last compared.
-    crashes: Vec<Option<CrashKind>>,
+    unchecked_crash_by_shard: Vec<Option<CrashKind>>,
     /// Messages sent before the last crash.
     sent_before_crash: u32,
 }
 
 impl Oracle {
     /// An empty journal.
-    pub fn new(mark: u64, plan: &SimulationPlan) -> Oracle {
+    pub fn new(id_prefix: u64, plan: &SimulationPlan) -> Oracle {
         let forgets = plan.config.transactions_resolved < 100;
         Oracle {
-            messages: MessageJournal::new(mark),
+            messages: MessageJournal::new(id_prefix),
             groups: GroupOracle::default(),
             pops: PopOracle::new(plan.pop_attempts),
             deliveries: GroupDeliveries::default(),
@@ -101,7 +101,7 @@ impl Oracle {
             liveness: LivenessOracle::default(),
             disk_space: DiskSpaceOracle::default(),
             summary: RunSummary::default(),
-            crashes: vec![None; usize::from(plan.shards)],
+            unchecked_crash_by_shard: vec![None; usize::from(plan.shards)],
             sent_before_crash: 0,
         }
     }
@@ -109,23 +109,23 @@ impl Oracle {
     /// Records that a request has reached its shard.
     pub fn record_request(&mut self, pending: &mut TrackedRequest, when: EventTime) {
         pending.delivered_us = when.at_us;
-        pending.delivered = when.event;
+        pending.delivered_event = when.event_number;
         match &pending.intent {
             RequestIntent::Commit { group, entries, .. } => {
                 entries.iter().for_each(|entry| self.groups.record_commit_request(*group, entry));
             }
-            RequestIntent::Reset { group, entry } => {
+            RequestIntent::ResetOffset { group, entry } => {
                 self.groups.record_reset_request(*group, entry);
                 self.retries.record_reset(*group, entry.queue);
                 self.pops.record_reset(*group, entry.queue);
             }
-            RequestIntent::Offsets { group, queues } => {
-                pending.floors =
+            RequestIntent::QueryOffsets { group, queues } => {
+                pending.min_committed_at_delivery =
                     queues.iter().map(|q| self.groups.min_committed(*group, *q)).collect();
             }
-            RequestIntent::Change { group, receipts, ms, uncounted } => {
+            RequestIntent::ChangeInvisible { group, receipts, ms, uncounted } => {
                 let changing = |receipt| {
-                    self.pops.record_change_request(*group, receipt, *ms, *uncounted, when.at_us)
+                    self.pops.record_change_invisible(*group, receipt, *ms, *uncounted, when.at_us)
                 };
                 receipts.iter().for_each(changing);
             }
@@ -133,9 +133,9 @@ impl Oracle {
             RequestIntent::Ack { group, receipts } => {
                 receipts.iter().for_each(|receipt| self.pops.record_ack_request(*group, receipt));
             }
-            RequestIntent::Delete { topic } => self.topics.record_delete_request(*topic),
+            RequestIntent::DeleteTopic { topic } => self.topics.record_delete_request(*topic),
             RequestIntent::Recall { index } => self.messages.record_recall_request(*index),
-            RequestIntent::End { transaction, commits, following } => {
+            RequestIntent::EndTransaction { transaction, commits, following } => {
                 self.record_resolve_request(*transaction, *commits);
                 following.iter().for_each(|next| self.record_resolve_request(*next, true));
             }
@@ -155,12 +155,12 @@ impl Oracle {
             self.pops.record_pop_response();
         }
         self.liveness.check_deadline(pending, when.at_us)?;
-        if let ParsedResponse::Refused { status, message, maybe_stored } = response {
+        if let ParsedResponse::Rejected { status, message, maybe_stored } = response {
             let is_send = matches!(
                 pending.intent,
                 RequestIntent::Produce { .. }
-                    | RequestIntent::Begin { .. }
-                    | RequestIntent::Retry { .. }
+                    | RequestIntent::SendHalfMessage { .. }
+                    | RequestIntent::SendBack { .. }
             );
             if is_send && *maybe_stored {
                 return Ok(());
@@ -171,7 +171,7 @@ impl Oracle {
         match (&pending.intent, response) {
             (
                 RequestIntent::Produce { queue, first, count },
-                ParsedResponse::Produced { base, records, position },
+                ParsedResponse::Produced { base_offset: base, records, position },
             ) => {
                 self.disk_space.record_stored(pending.shard);
                 let messages = &self.messages;
@@ -179,18 +179,18 @@ impl Oracle {
                     self.liveness.mark_readable(*queue, base + u64::from(*records), when.at_us);
                 }
                 let sent = *first..first + count;
-                let ack = ProduceAck { base: *base, records: *records, position: *position };
+                let ack = ProduceAck { base_offset: *base, records: *records, position: *position };
                 self.messages.check_ack(sent, ack, when.at_us, disk, summary)
             }
             (
-                RequestIntent::Numbered { queue, first, count, .. },
-                ParsedResponse::Produced { base, records, position },
+                RequestIntent::IdempotentProduce { queue, first, count, .. },
+                ParsedResponse::Produced { base_offset: base, records, position },
             ) => {
                 if self.messages.is_sync(*first) {
                     self.liveness.mark_readable(*queue, base + u64::from(*records), when.at_us);
                 }
                 let sent = *first..first + count;
-                let ack = ProduceAck { base: *base, records: *records, position: *position };
+                let ack = ProduceAck { base_offset: *base, records: *records, position: *position };
                 self.messages.check_idempotent_ack(sent, ack, when.at_us, disk, summary)
             }
             (RequestIntent::Recall { index }, _) => {
@@ -198,36 +198,43 @@ impl Oracle {
                 self.messages.check_recalled(*index)
             }
             (
-                RequestIntent::Begin { index, queue },
-                ParsedResponse::Produced { base, records, position },
+                RequestIntent::SendHalfMessage { index, queue },
+                ParsedResponse::Produced { base_offset: base, records, position },
             ) => self.check_half_ack(
                 pending,
                 *index,
                 *queue,
-                ProduceAck { base: *base, records: *records, position: *position },
-                when.event,
+                ProduceAck { base_offset: *base, records: *records, position: *position },
+                when.event_number,
                 disk,
             ),
             (
-                RequestIntent::End { transaction, following: named, .. },
-                ParsedResponse::Ended { committed, offset, following },
+                RequestIntent::EndTransaction { transaction, following: named, .. },
+                ParsedResponse::TransactionResolved { committed, offset, following },
             ) => {
                 for (next, offset) in named.iter().zip(following) {
                     self.check_transaction_outcome(*next, true, *offset, when)?;
                 }
                 self.check_transaction_outcome(*transaction, *committed, *offset, when)
             }
-            (RequestIntent::CheckBack, ParsedResponse::Checked(check_backs)) => {
-                self.verify_check_backs(check_backs, when.event)
+            (RequestIntent::CheckBack, ParsedResponse::CheckBacks(check_backs)) => {
+                self.verify_check_backs(check_backs, when.event_number)
             }
-            (RequestIntent::ListOpen { after }, ParsedResponse::Open { transactions, more }) => {
-                self.check_transaction_listing(pending, *after, transactions, *more, when.event)
-            }
-            (RequestIntent::Damaged { .. } | RequestIntent::Garbage, _) => {
+            (
+                RequestIntent::ListOpenTransactions { after },
+                ParsedResponse::OpenTransactions { transactions, more },
+            ) => self.check_transaction_listing(
+                pending,
+                *after,
+                transactions,
+                *more,
+                when.event_number,
+            ),
+            (RequestIntent::CorruptProduce { .. } | RequestIntent::Invalid, _) => {
                 violation(format!("garbage was taken: {:?}, {response:?}", pending.intent))
             }
             (
-                RequestIntent::Fetch { group, wanted: targets, max_bytes, max_records },
+                RequestIntent::Fetch { group, targets, max_bytes, max_records },
                 ParsedResponse::Fetched(queues),
             ) => {
                 let total: usize = queues.iter().map(|q| q.records.len()).sum();
@@ -243,7 +250,7 @@ impl Oracle {
                     return violation(format!("{bytes} bytes where {max_bytes} were wanted"));
                 }
                 self.liveness.check_fetch_progress(pending, targets, queues)?;
-                let known = pending.watermarks.as_ref();
+                let known = pending.watermarks_at_response_start.as_ref();
                 for queue in queues {
                     self.check_fetched(targets, queue, known, disk)?;
                     if queue.status == Status::Ok {
@@ -256,32 +263,36 @@ impl Oracle {
             (
                 RequestIntent::Commit { group, member, entries },
                 ParsedResponse::Committed(results),
-            ) => self.check_commits(*group, *member, entries, results, pending.delivered, when),
+            ) => {
+                self.check_commits(*group, *member, entries, results, pending.delivered_event, when)
+            }
             (
-                RequestIntent::Retry { group, queue, generation, offset, message_id },
+                RequestIntent::SendBack { group, queue, generation, offset, message_id },
                 ParsedResponse::Retried { dead_lettered, deliver_ms },
             ) => {
                 self.summary.retries += 1;
                 self.retries.mark_finished((*group, *queue, *generation), *offset);
-                self.retries.record_ack(message_id, *dead_lettered, *deliver_ms)
+                self.retries.record_send_back_stored(message_id, *dead_lettered, *deliver_ms)
             }
-            (RequestIntent::Reset { group, entry }, response) => {
+            (RequestIntent::ResetOffset { group, entry }, response) => {
                 let done = matches!(response, ParsedResponse::Committed(r) if r.iter().all(|r| r.1 == Status::Ok));
-                self.groups.record_reset_response(*group, entry, done, when.event);
+                self.groups.record_reset_response(*group, entry, done, when.event_number);
                 Ok(())
             }
-            (RequestIntent::Offsets { group, queues }, ParsedResponse::Offsets(reported)) => {
+            (RequestIntent::QueryOffsets { group, queues }, ParsedResponse::Offsets(reported)) => {
                 if queues.len() != reported.len() {
                     return violation(format!("asked for {queues:?}, told {reported:?}"));
                 }
-                for ((reported, key), floor) in reported.iter().zip(queues).zip(&pending.floors) {
+                for ((reported, key), floor) in
+                    reported.iter().zip(queues).zip(&pending.min_committed_at_delivery)
+                {
                     if reported.queue != *key {
                         return violation(format!("asked for {key:?}, told {reported:?}"));
                     }
-                    if reported.status == Status::Ok && !self.is_in_doubt(*key) {
+                    if reported.status == Status::Ok && !self.may_have_corrupt_queue_tail(*key) {
                         self.messages.check_high_watermark(*key, reported.max_offset)?;
                         self.liveness.mark_readable(*key, reported.max_offset, when.at_us);
-                        self.groups.check_offsets(*group, reported, *floor)?;
+                        self.groups.check_committed_offset(*group, reported, *floor)?;
                     } else if reported.status != Status::Ok {
                         self.check_queue_error(*key, reported.status)?;
                     }
@@ -289,10 +300,13 @@ impl Oracle {
                 Ok(())
             }
             (RequestIntent::Pop(pop), ParsedResponse::Popped(popped)) => {
-                let delivered = EventTime { at_us: pending.delivered_us, event: pending.delivered };
+                let delivered = EventTime {
+                    at_us: pending.delivered_us,
+                    event_number: pending.delivered_event,
+                };
                 for (one, record) in popped {
                     self.messages.check_received(record, disk)?;
-                    self.check_matches_filter(pop.wish, record)?;
+                    self.check_matches_filter(pop.filter, record)?;
                     self.pops.check_popped(pop.group, one, pop.invisible_ms, delivered, when)?;
                     self.check_fifo_order(pop, one, record, when)?;
                     self.summary.popped += 1;
@@ -303,32 +317,42 @@ impl Oracle {
                 Ok(())
             }
             (RequestIntent::Ack { group, receipts }, ParsedResponse::Acked(statuses)) => {
-                let delivered = pending.delivered;
+                let delivered = pending.delivered_event;
                 let acked = self.pops.check_acks(*group, receipts, statuses, delivered, when)?;
                 self.summary.acked += acked;
                 Ok(())
             }
             (
-                RequestIntent::Change { group, receipts, ms, .. },
-                ParsedResponse::Changed(results),
+                RequestIntent::ChangeInvisible { group, receipts, ms, .. },
+                ParsedResponse::InvisibleChanged(results),
             ) => {
-                let delivered = EventTime { at_us: pending.delivered_us, event: pending.delivered };
-                self.pops
-                    .check_change_response(*group, receipts, results, *ms, delivered, when.event)
+                let delivered = EventTime {
+                    at_us: pending.delivered_us,
+                    event_number: pending.delivered_event,
+                };
+                self.pops.check_change_invisible_response(
+                    *group,
+                    receipts,
+                    results,
+                    *ms,
+                    delivered,
+                    when.event_number,
+                )
             }
             (
-                RequestIntent::PopsDone { group, wish: filter, .. },
+                RequestIntent::QueryPopProgress { group, filter, .. },
                 ParsedResponse::Offsets(reported),
             ) => reported.iter().try_for_each(|reported| {
                 self.check_pop_progress(*group, *filter, reported, when.at_us)
             }),
-            (RequestIntent::Beat { member, .. }, ParsedResponse::Beat { group, queues, .. }) => {
-                self.groups.check_assignment(*group, *member, queues, when.event)
-            }
-            (RequestIntent::Create { topic }, ParsedResponse::Topic(seen)) => {
+            (
+                RequestIntent::Heartbeat { member, .. },
+                ParsedResponse::Heartbeat { group, queues, .. },
+            ) => self.groups.check_assignment(*group, *member, queues, when.event_number),
+            (RequestIntent::CreateTopic { topic }, ParsedResponse::Topic(seen)) => {
                 self.topics.check_created(*topic, seen.as_ref())
             }
-            (RequestIntent::Delete { topic }, _) => {
+            (RequestIntent::DeleteTopic { topic }, _) => {
                 self.topics.record_deleted(*topic);
                 Ok(())
             }
@@ -354,34 +378,34 @@ impl Oracle {
         }
         match &pending.intent {
             RequestIntent::Produce { first, count, .. }
-            | RequestIntent::Damaged { first, count } => {
+            | RequestIntent::CorruptProduce { first, count } => {
                 self.messages.check_rejection(*first..first + count, status)
             }
             RequestIntent::Recall { index } if status == Status::NotFound => {
                 self.messages.check_recall_not_found(*index, |topic| self.topics.must_serve(topic))
             }
-            RequestIntent::Begin { index, .. } => {
+            RequestIntent::SendHalfMessage { index, .. } => {
                 self.messages.check_rejection(*index..index + 1, status)
             }
-            RequestIntent::Numbered { first, .. } => {
+            RequestIntent::IdempotentProduce { first, .. } => {
                 self.messages.check_idempotent_rejection(*first, status)
             }
-            RequestIntent::End { transaction, .. } => {
+            RequestIntent::EndTransaction { transaction, .. } => {
                 self.check_resolve_error(*transaction, status, when)
             }
-            RequestIntent::Create { topic } if status.retry() == Retry::Never || not_begun => {
+            RequestIntent::CreateTopic { topic } if status.retry() == Retry::Never || not_begun => {
                 self.topics.record_create_rejected(*topic);
                 Ok(())
             }
-            RequestIntent::Delete { topic } if not_begun => {
+            RequestIntent::DeleteTopic { topic } if not_begun => {
                 self.topics.record_delete_rejected(*topic);
                 Ok(())
             }
-            RequestIntent::Reset { group, entry } => {
-                self.groups.record_reset_response(*group, entry, false, when.event);
+            RequestIntent::ResetOffset { group, entry } => {
+                self.groups.record_reset_response(*group, entry, false, when.event_number);
                 Ok(())
             }
-            RequestIntent::Retry { message_id, .. } => {
+            RequestIntent::SendBack { message_id, .. } => {
                 self.retries.check_rejection(message_id, status)
             }
             _ => Ok(()),
@@ -390,13 +414,13 @@ impl Oracle {
 
     /// The last time at which anything that was delayed or sent back is due, ms.
     pub fn last_due_ms(&self) -> i64 {
-        self.messages.last_due_ms().max(self.retries.last_due_ms(self.messages.wall_ms))
+        self.messages.last_due_ms().max(self.retries.last_due_ms(self.messages.max_wall_ms))
     }
 
     /// Whether corruption may have removed the end of a queue that is not audited: one of a group's
     /// own topics.
-    fn is_in_doubt(&self, queue: QueueKey) -> bool {
-        let shard = shard_of_queue(queue.0, queue.1, self.crashes.len() as u16);
+    fn may_have_corrupt_queue_tail(&self, queue: QueueKey) -> bool {
+        let shard = shard_of_queue(queue.0, queue.1, self.unchecked_crash_by_shard.len() as u16);
         self.retries.has_corruption(shard) && !self.topics.is_known(queue.0)
     }
 
@@ -414,11 +438,11 @@ impl Oracle {
             return Ok(());
         }
         self.pops.check_dead_lettering((group, queue, end), now_us)?;
-        let shard = shard_of_queue(queue.0, queue.1, self.crashes.len() as u16);
+        let shard = shard_of_queue(queue.0, queue.1, self.unchecked_crash_by_shard.len() as u16);
         for offset in self.pops.undelivered_offsets(group, queue, end) {
             let is_filtered_out =
                 filter.is_some_and(|filter| self.messages.may_be_skipped(queue, offset, &filter));
-            if !is_filtered_out && !self.messages.mark_corrupt(queue, shard, offset) {
+            if !is_filtered_out && !self.messages.mark_corrupt_if_plausible(queue, shard, offset) {
                 let what = self.messages.describe(queue, offset);
                 return violation(format!(
                     "group {group}, queue {queue:?}: {offset} of {end} is done and nobody got it: {what}"
@@ -466,7 +490,7 @@ impl Oracle {
             };
         }
         let known = known.and_then(|known| known.get(&fetched.queue)).copied();
-        if !self.is_in_doubt(fetched.queue) {
+        if !self.may_have_corrupt_queue_tail(fetched.queue) {
             self.messages.check_high_watermark_since(
                 fetched.queue,
                 fetched.high_watermark,
@@ -478,12 +502,12 @@ impl Oracle {
             if record.queue != fetched.queue || record.offset >= fetched.high_watermark {
                 return violation(format!("{record:?} in an answer for {fetched:.200?}"));
             }
-            self.check_skipped(requested, next, record.offset)?;
+            self.check_skipped_by_filter(requested, next, record.offset)?;
             match self.retries.is_retry_id(&record.message_id) {
                 true => self.retries.check_redelivery(record, disk)?,
                 false => self.messages.check_received(record, disk)?,
             }
-            self.check_matches_filter(requested.wish, record)?;
+            self.check_matches_filter(requested.filter, record)?;
             self.summary.seen += 1;
             next = record.offset + 1;
         }
@@ -496,7 +520,7 @@ impl Oracle {
                 "{requested:?}: {next} is next of {end}, told is {reported}"
             ));
         }
-        self.check_skipped(requested, next, fetched.next_offset)
+        self.check_skipped_by_filter(requested, next, fetched.next_offset)
     }
 
     /// Checks that only messages of a corrupted unit are reported as corrupt.
@@ -510,17 +534,21 @@ impl Oracle {
         if to < from {
             return violation(format!("{requested:?}: damaged, to go on at {to}"));
         }
-        let shard = shard_of_queue(fetched.queue.0, fetched.queue.1, self.crashes.len() as u16);
+        let shard = shard_of_queue(
+            fetched.queue.0,
+            fetched.queue.1,
+            self.unchecked_crash_by_shard.len() as u16,
+        );
         let mut found = false;
         for offset in from..to.max(from + 1) {
-            let filtered = requested.wish.is_some_and(|w| {
+            let filtered = requested.filter.is_some_and(|w| {
                 to > from && self.messages.may_be_skipped(fetched.queue, offset, &w)
             });
             if filtered {
                 // A message that does not match the filter is reported neither as corrupt nor as
                 // intact.
                 found |= self.messages.may_be_corrupt(fetched.queue, shard, offset);
-            } else if self.messages.mark_corrupt(fetched.queue, shard, offset) {
+            } else if self.messages.mark_corrupt_if_plausible(fetched.queue, shard, offset) {
                 found = true;
             } else {
                 return violation(format!(
@@ -529,18 +557,23 @@ impl Oracle {
                 ));
             }
         }
-        if !found && !self.messages.mark_corrupt(fetched.queue, shard, to) {
+        if !found && !self.messages.mark_corrupt_if_plausible(fetched.queue, shard, to) {
             return violation(format!("{requested:?}: told damaged up to {to}, and nothing is"));
         }
         Ok(())
     }
 
     /// Checks that offsets are skipped only by a filter, and only if they do not match it.
-    fn check_skipped(&mut self, requested: &FetchTarget, from: u64, to: u64) -> CheckResult {
+    fn check_skipped_by_filter(
+        &mut self,
+        requested: &FetchTarget,
+        from: u64,
+        to: u64,
+    ) -> CheckResult {
         if from == to {
             return Ok(());
         }
-        let Some(filter) = requested.wish.filter(|_| from < to) else {
+        let Some(filter) = requested.filter.filter(|_| from < to) else {
             return violation(format!("{requested:?}: offset {to} comes where {from} was next"));
         };
         self.summary.left_out += to - from;
@@ -559,7 +592,7 @@ impl Oracle {
         filter: Option<SimFilter>,
         record: &ReceivedRecord,
     ) -> CheckResult {
-        let Some(filter) = filter.filter(|_| !record.is_broken) else { return Ok(()) };
+        let Some(filter) = filter.filter(|_| !record.is_corrupt) else { return Ok(()) };
         match self.messages.matches_filter(record.queue, record.offset, &filter) {
             true => Ok(()),
             false => violation(format!("{record:?} is sent, and wanted was {filter:?}")),
@@ -574,10 +607,15 @@ impl Oracle {
         record: &ReceivedRecord,
         when: EventTime,
     ) -> CheckResult {
-        if record.lane == 0 || record.is_broken {
+        if record.message_group == 0 || record.is_corrupt {
             return Ok(());
         }
-        let before = self.messages.fifo_predecessors(one.queue, one.offset, record.lane, pop.wish);
+        let before = self.messages.fifo_predecessors(
+            one.queue,
+            one.offset,
+            record.message_group,
+            pop.filter,
+        );
         self.summary.ordered += u64::from(!before.is_empty());
         self.pops.check_predecessors_done(pop.group, one, &before, when)
     }
@@ -586,7 +624,7 @@ impl Oracle {
         let requested = targets.iter().find(|targets| targets.queue == fetched.queue);
         if let Some(requested) = requested.filter(|_| group != 0) {
             let offsets = fetched.records.iter().map(|record| record.offset);
-            self.deliveries.record(group, requested.wish, fetched.queue, offsets);
+            self.deliveries.record(group, requested.filter, fetched.queue, offsets);
         }
     }
 
@@ -628,7 +666,7 @@ impl Oracle {
     pub fn record_crash(&mut self, kind: CrashKind, now_us: u64, interval_us: Option<u64>) {
         self.summary.crashes += 1;
         self.summary.power_losses += u64::from(kind == CrashKind::PowerLoss);
-        for crash in &mut self.crashes {
+        for crash in &mut self.unchecked_crash_by_shard {
             *crash = (*crash).max(Some(kind));
         }
         self.sent_before_crash = self.messages.count();
@@ -640,7 +678,7 @@ impl Oracle {
 
     /// Checks the end offsets that a shard reports after a restart, before it accepts new messages.
     pub fn check_recovery(&mut self, shard: u16, ends: &BTreeMap<QueueKey, u64>) -> CheckResult {
-        if let Some(kind) = self.crashes[usize::from(shard)].take() {
+        if let Some(kind) = self.unchecked_crash_by_shard[usize::from(shard)].take() {
             self.messages.check_recovery(shard, kind, ends, &mut self.summary)?;
         }
         // Delayed messages may fall due, and be seen, after the end offsets were queried.
@@ -659,7 +697,11 @@ impl Oracle {
     }
 
     /// Checks the journal after all of a shard's queues were read to these end offsets.
-    pub fn check_audit(&mut self, shard: u16, ends: &BTreeMap<QueueKey, u64>) -> CheckResult {
-        self.messages.check_audit(shard, self.sent_before_crash, ends)
+    pub fn check_after_full_read(
+        &mut self,
+        shard: u16,
+        ends: &BTreeMap<QueueKey, u64>,
+    ) -> CheckResult {
+        self.messages.check_after_full_read(shard, self.sent_before_crash, ends)
     }
 }

@@ -22,11 +22,11 @@ pub(super) struct PopDelivery {
     pub(super) nonce: u64,
     attempt: u16,
     /// The event in which the receipt was issued.
-    moment: u64,
+    issued_event: u64,
     /// End of the invisible time.
     pub(super) until_us: u64,
     /// The message may have been released without counting this attempt.
-    is_back: bool,
+    may_be_released_uncounted: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -39,8 +39,8 @@ pub(super) struct AcceptedAck {
 /// Checks pop consumption: invisible times, receipts, attempts and acknowledgements.
 #[derive(Debug, Default)]
 pub struct PopOracle {
-    pub(super) held: BTreeMap<GroupMessageKey, PopDelivery>,
-    pub(super) done: BTreeMap<GroupMessageKey, AcceptedAck>,
+    pub(super) in_flight: BTreeMap<GroupMessageKey, PopDelivery>,
+    pub(super) accepted_acks: BTreeMap<GroupMessageKey, AcceptedAck>,
     /// Receipt nonces of acks that may or may not have taken effect.
     pub(super) maybe_acked: BTreeMap<GroupMessageKey, u64>,
     /// The highest attempt seen for each message. After `max_attempts` it is dead-lettered.
@@ -49,15 +49,15 @@ pub struct PopOracle {
     /// Pops that reached a shard and whose response was not seen.
     pub(super) pops_without_response: u64,
     pub(super) crashes: u64,
-    seen: BTreeSet<GroupMessageKey>,
+    ever_delivered: BTreeSet<GroupMessageKey>,
     /// Queues whose offset an admin has reset: any message may be redelivered or skipped.
-    reset: BTreeSet<(u32, QueueKey)>,
+    reset_queues: BTreeSet<(u32, QueueKey)>,
     /// The wall clock has jumped in this incarnation.
     clock_jumped: bool,
     /// Maximum time until a message with no attempts left is dead-lettered, µs.
     dead_letter_timeout_us: Option<u64>,
     /// When this incarnation began.
-    began_us: u64,
+    incarnation_start_us: u64,
 }
 
 impl PopOracle {
@@ -77,14 +77,14 @@ impl PopOracle {
         now: EventTime,
     ) -> CheckResult {
         let key = (group, one.queue, one.offset);
-        if self.reset.contains(&(group, one.queue)) {
+        if self.reset_queues.contains(&(group, one.queue)) {
             return Ok(());
         }
-        if self.done.get(&key).is_some_and(|done| done.event < delivered.event) {
+        if self.accepted_acks.get(&key).is_some_and(|done| done.event < delivered.event_number) {
             return violation(format!("{key:?} is handed out after it was acknowledged: {one:?}"));
         }
-        if let Some(held) = self.held.get(&key) {
-            let min_attempt = held.attempt + u16::from(!held.is_back);
+        if let Some(held) = self.in_flight.get(&key) {
+            let min_attempt = held.attempt + u16::from(!held.may_be_released_uncounted);
             if one.nonce <= held.nonce || one.attempt < min_attempt {
                 return violation(format!("{key:?}: {one:?} comes after {held:?}"));
             }
@@ -92,7 +92,7 @@ impl PopOracle {
                 return violation(format!("{key:?} is in two hands at {now:?}: {one:?}, {held:?}"));
             }
         }
-        self.seen.insert(key);
+        self.ever_delivered.insert(key);
         // The redelivery shows that the earlier ack had no effect, or was lost.
         if self.maybe_acked.get(&key).is_some_and(|nonce| *nonce < one.nonce) {
             self.maybe_acked.remove(&key);
@@ -106,15 +106,21 @@ impl PopOracle {
         let attempt = one.attempt;
         // Times are kept in whole milliseconds.
         let until_us = (delivered.at_us + u64::from(invisible_ms) * 1000).saturating_sub(2_000);
-        self.held.insert(
+        self.in_flight.insert(
             key,
-            PopDelivery { nonce, attempt, moment: now.event, until_us, is_back: false },
+            PopDelivery {
+                nonce,
+                attempt,
+                issued_event: now.event_number,
+                until_us,
+                may_be_released_uncounted: false,
+            },
         );
         Ok(())
     }
 
     /// Records a request to change a message's invisible time.
-    pub fn record_change_request(
+    pub fn record_change_invisible(
         &mut self,
         group: u32,
         receipt: &SimReceipt,
@@ -122,10 +128,10 @@ impl PopOracle {
         uncounted: bool,
         now_us: u64,
     ) {
-        if let Some(held) = self.held.get_mut(&(group, receipt.queue, receipt.offset)) {
+        if let Some(held) = self.in_flight.get_mut(&(group, receipt.queue, receipt.offset)) {
             let until_us = (now_us + u64::from(ms) * 1000).saturating_sub(2_000);
             held.until_us = held.until_us.min(until_us);
-            held.is_back |= uncounted && held.nonce <= receipt.nonce;
+            held.may_be_released_uncounted |= uncounted && held.nonce <= receipt.nonce;
         }
     }
 
@@ -133,16 +139,16 @@ impl PopOracle {
     /// `delivered`.
     fn check_receipt(&self, group: u32, receipt: &SimReceipt, delivered: u64) -> CheckResult {
         let key = (group, receipt.queue, receipt.offset);
-        if self.reset.contains(&(group, receipt.queue)) {
+        if self.reset_queues.contains(&(group, receipt.queue)) {
             return Ok(());
         }
-        if let Some(held) = self.held.get(&key)
+        if let Some(held) = self.in_flight.get(&key)
             && held.nonce > receipt.nonce
-            && held.moment < delivered
+            && held.issued_event < delivered
         {
             return violation(format!("an old receipt counts: {receipt:?} after {held:?}"));
         }
-        if self.done.get(&key).is_some_and(|done| done.event < delivered) {
+        if self.accepted_acks.get(&key).is_some_and(|done| done.event < delivered) {
             return violation(format!("a receipt counts twice: {receipt:?}"));
         }
         Ok(())
@@ -163,17 +169,17 @@ impl PopOracle {
         let mut count = 0;
         for (receipt, _) in receipts.iter().zip(statuses).filter(|(_, s)| **s == Status::Ok) {
             self.check_receipt(group, receipt, delivered)?;
-            let done = AcceptedAck { event: now.event, at_us: Some(now.at_us) };
+            let done = AcceptedAck { event: now.event_number, at_us: Some(now.at_us) };
             let key = (group, receipt.queue, receipt.offset);
             self.maybe_acked.remove(&key);
-            self.done.insert(key, done);
+            self.accepted_acks.insert(key, done);
             count += 1;
         }
         Ok(count)
     }
 
     /// Checks the response to a change of invisible time, and records the new nonces.
-    pub fn check_change_response(
+    pub fn check_change_invisible_response(
         &mut self,
         group: u32,
         receipts: &[SimReceipt],
@@ -185,12 +191,12 @@ impl PopOracle {
         for (receipt, (nonce, _)) in
             receipts.iter().zip(results).filter(|(_, (_, status))| *status == Status::Ok)
         {
-            self.check_receipt(group, receipt, delivered.event)?;
-            if let Some(held) = self.held.get_mut(&(group, receipt.queue, receipt.offset))
+            self.check_receipt(group, receipt, delivered.event_number)?;
+            if let Some(held) = self.in_flight.get_mut(&(group, receipt.queue, receipt.offset))
                 && held.nonce < *nonce
             {
                 let until_us = (delivered.at_us + u64::from(ms) * 1000).saturating_sub(2_000);
-                *held = PopDelivery { nonce: *nonce, moment, until_us, ..*held };
+                *held = PopDelivery { nonce: *nonce, issued_event: moment, until_us, ..*held };
             }
         }
         Ok(())
@@ -198,33 +204,37 @@ impl PopOracle {
 
     /// Whether an admin has reset the group's offset in this queue.
     pub(super) fn is_reset(&self, group: u32, queue: QueueKey) -> bool {
-        self.reset.contains(&(group, queue))
+        self.reset_queues.contains(&(group, queue))
     }
 
     /// Records an offset reset, which ends the checks for this group and queue.
     pub fn record_reset(&mut self, group: u32, queue: QueueKey) {
-        self.reset.insert((group, queue));
+        self.reset_queues.insert((group, queue));
     }
 
     /// Offsets below `end` that were never delivered to the group.
     pub fn undelivered_offsets(&self, group: u32, queue: QueueKey, end: u64) -> Vec<u64> {
-        if self.reset.contains(&(group, queue)) {
+        if self.reset_queues.contains(&(group, queue)) {
             return Vec::new();
         }
-        (0..end).filter(|offset| !self.seen.contains(&(group, queue, *offset))).collect()
+        (0..end).filter(|offset| !self.ever_delivered.contains(&(group, queue, *offset))).collect()
     }
 
     /// Checks a queue's first unfinished message: with no attempts left, it must be dead-lettered
     /// soon after its invisible time, even if nobody pops.
     pub fn check_dead_lettering(&self, key: GroupMessageKey, now_us: u64) -> CheckResult {
-        let (Some(timeout_us), Some(held)) = (self.dead_letter_timeout_us, self.held.get(&key))
+        let (Some(timeout_us), Some(held)) =
+            (self.dead_letter_timeout_us, self.in_flight.get(&key))
         else {
             return Ok(());
         };
-        let is_used_up = !held.is_back
+        let is_used_up = !held.may_be_released_uncounted
             && self.attempts.get(&key).is_some_and(|tries| *tries >= self.max_attempts);
         let is_known = !self.clock_jumped && !self.is_reset(key.0, key.1);
-        if is_used_up && is_known && held.until_us.max(self.began_us) + timeout_us < now_us {
+        if is_used_up
+            && is_known
+            && held.until_us.max(self.incarnation_start_us) + timeout_us < now_us
+        {
             return violation(format!(
                 "{key:?} has used up its attempts and its time, and is not done: {held:?}"
             ));
@@ -235,7 +245,7 @@ impl PopOracle {
     /// Starts an incarnation. If it has no faults, messages must be dead-lettered within
     /// `timeout_us`.
     pub fn begin_incarnation(&mut self, timeout_us: Option<u64>, now_us: u64) {
-        (self.dead_letter_timeout_us, self.began_us) = (timeout_us, now_us);
+        (self.dead_letter_timeout_us, self.incarnation_start_us) = (timeout_us, now_us);
     }
 
     /// Records a wall clock jump.
@@ -245,7 +255,7 @@ impl PopOracle {
 
     /// Records a clock jump between incarnations: popped messages may become visible at once.
     pub fn record_offline_clock_jump(&mut self) {
-        self.held.values_mut().for_each(|held| held.until_us = 0);
+        self.in_flight.values_mut().for_each(|held| held.until_us = 0);
     }
 
     /// Records a crash. Records of pops are flushed like ASYNC messages: a power loss may drop
@@ -257,23 +267,28 @@ impl PopOracle {
             |at: u64| interval_us.is_some_and(|interval| at.saturating_add(interval) < now_us);
         match kind {
             CrashKind::PowerLoss => {
-                for (key, _) in self.done.extract_if(.., |_, done| !done.at_us.is_none_or(safe)) {
-                    self.maybe_acked.insert(key, self.held.get(&key).map_or(0, |held| held.nonce));
+                for (key, _) in
+                    self.accepted_acks.extract_if(.., |_, done| !done.at_us.is_none_or(safe))
+                {
+                    self.maybe_acked
+                        .insert(key, self.in_flight.get(&key).map_or(0, |held| held.nonce));
                 }
-                self.held.clear();
+                self.in_flight.clear();
             }
             // The next incarnation may start with another wall time.
-            CrashKind::Kill if jumped => self.held.values_mut().for_each(|held| held.until_us = 0),
+            CrashKind::Kill if jumped => {
+                self.in_flight.values_mut().for_each(|held| held.until_us = 0)
+            }
             CrashKind::Kill => {}
         }
         // While the broker is down nothing is flushed.
-        for done in self.done.values_mut() {
+        for done in self.accepted_acks.values_mut() {
             done.at_us = done.at_us.filter(|at| !safe(*at)).map(|_| u64::MAX);
         }
     }
 
     /// Records that every shard has recovered, which makes the recovered acks durable.
     pub fn record_recovery(&mut self) {
-        self.done.values_mut().for_each(|done| done.at_us = None);
+        self.accepted_acks.values_mut().for_each(|done| done.at_us = None);
     }
 }

@@ -24,19 +24,19 @@ pub type OwnershipKey = (u32, QueueKey, u32);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RetryState {
-    Open,
+    Unacknowledged,
     /// To be delivered at that time, ms.
-    Due(i64),
-    Dead,
-    Refused,
+    DueAtMs(i64),
+    DeadLettered,
+    Rejected,
 }
 
 #[derive(Debug)]
 struct SentBackMessage {
     shard: u16,
     attempts: u16,
-    fate: RetryState,
-    delivered: Option<(QueueKey, u64)>,
+    state: RetryState,
+    redelivered_at_offset: Option<(QueueKey, u64)>,
 }
 
 /// Checks that sent-back messages are redelivered, and that commits do not pass unfinished
@@ -59,8 +59,8 @@ impl RetryOracle {
         self.sent_back.push(SentBackMessage {
             shard,
             attempts,
-            fate: RetryState::Open,
-            delivered: None,
+            state: RetryState::Unacknowledged,
+            redelivered_at_offset: None,
         });
         id
     }
@@ -76,23 +76,29 @@ impl RetryOracle {
     }
 
     /// Records that the broker has stored a sent-back message.
-    pub fn record_ack(&mut self, id: &[u8; 16], dead_lettered: bool, due_ms: i64) -> CheckResult {
+    pub fn record_send_back_stored(
+        &mut self,
+        id: &[u8; 16],
+        dead_lettered: bool,
+        due_ms: i64,
+    ) -> CheckResult {
         let Some(retry) = self.find_mut(id) else { return violation("nobody sent that back") };
-        let fate = if dead_lettered { RetryState::Dead } else { RetryState::Due(due_ms) };
-        if retry.fate != RetryState::Open {
+        let fate =
+            if dead_lettered { RetryState::DeadLettered } else { RetryState::DueAtMs(due_ms) };
+        if retry.state != RetryState::Unacknowledged {
             return violation(format!("acknowledged as {fate:?}: {retry:?}"));
         }
-        retry.fate = fate;
+        retry.state = fate;
         Ok(())
     }
 
     /// Records that a send-back was rejected, and checks that it was not stored.
     pub fn check_rejection(&mut self, id: &[u8; 16], status: Status) -> CheckResult {
         if let Some(retry) = self.find_mut(id) {
-            if retry.delivered.is_some() {
+            if retry.redelivered_at_offset.is_some() {
                 return violation(format!("refused with {status}, but stored: {retry:?}"));
             }
-            retry.fate = RetryState::Refused;
+            retry.state = RetryState::Rejected;
         }
         Ok(())
     }
@@ -105,25 +111,25 @@ impl RetryOracle {
             return violation(format!("a record that nobody sent back: {record:?}"));
         };
         let is_corrupt = corrupt_shards.contains(&retry.shard);
-        if record.is_broken {
+        if record.is_corrupt {
             return match is_corrupt {
                 true => Ok(()),
                 false => violation(format!("a consumer got a broken record: {record:?}")),
             };
         }
-        if record.attempts != retry.attempts || retry.fate == RetryState::Refused {
+        if record.attempts != retry.attempts || retry.state == RetryState::Rejected {
             return violation(format!("{retry:?} is delivered as {record:?}"));
         }
         // promise: never-early
         let due_ms =
-            if let RetryState::Due(due_ms) = retry.fate { due_ms } else { record.deliver_ms };
+            if let RetryState::DueAtMs(due_ms) = retry.state { due_ms } else { record.deliver_ms };
         if record.deliver_ms != due_ms || record.store_ms < due_ms {
             return violation(format!("{retry:?} is delivered early: {record:?}"));
         }
-        if retry.delivered.is_some_and(|before| before != location) && !is_corrupt {
+        if retry.redelivered_at_offset.is_some_and(|before| before != location) && !is_corrupt {
             return violation(format!("{retry:?} is delivered again: {record:?}"));
         }
-        retry.delivered = Some(location);
+        retry.redelivered_at_offset = Some(location);
         if !disk.has_message(record.position, &record.message_id, true) {
             return violation(format!("visible before it is durable: {record:?}"));
         }
@@ -133,11 +139,11 @@ impl RetryOracle {
     /// The latest time at which a retry is due, ms, if the broker's wall clock has never passed
     /// `wall_ms`.
     pub fn last_due_ms(&self, wall_ms: i64) -> i64 {
-        let due = self.sent_back.iter().filter_map(|retry| match retry.fate {
-            RetryState::Due(due_ms) => Some(due_ms),
+        let due = self.sent_back.iter().filter_map(|retry| match retry.state {
+            RetryState::DueAtMs(due_ms) => Some(due_ms),
             // The retry may be stored although its response was lost.
-            RetryState::Open => Some(wall_ms + DELAY_MS_MAX),
-            RetryState::Dead | RetryState::Refused => None,
+            RetryState::Unacknowledged => Some(wall_ms + DELAY_MS_MAX),
+            RetryState::DeadLettered | RetryState::Rejected => None,
         });
         due.max().unwrap_or(i64::MIN)
     }
@@ -146,11 +152,11 @@ impl RetryOracle {
     pub fn max_pending_timers(&self, shard: u16, overdue_ms: i64) -> u64 {
         let may_wait = |retry: &&SentBackMessage| {
             retry.shard == shard
-                && retry.delivered.is_none()
-                && match retry.fate {
-                    RetryState::Open => true,
-                    RetryState::Due(due_ms) => due_ms >= overdue_ms,
-                    RetryState::Dead | RetryState::Refused => false,
+                && retry.redelivered_at_offset.is_none()
+                && match retry.state {
+                    RetryState::Unacknowledged => true,
+                    RetryState::DueAtMs(due_ms) => due_ms >= overdue_ms,
+                    RetryState::DeadLettered | RetryState::Rejected => false,
                 }
         };
         self.sent_back.iter().filter(may_wait).count() as u64
@@ -159,8 +165,8 @@ impl RetryOracle {
     /// Describes an acknowledged retry that has not been delivered, if any.
     pub fn first_undelivered(&self) -> Option<String> {
         let missing = |retry: &&SentBackMessage| {
-            matches!(retry.fate, RetryState::Due(_))
-                && retry.delivered.is_none()
+            matches!(retry.state, RetryState::DueAtMs(_))
+                && retry.redelivered_at_offset.is_none()
                 && !self.corrupt_shards.contains(&retry.shard)
         };
         self.sent_back.iter().find(missing).map(|retry| format!("sent back: {retry:?}"))
@@ -189,7 +195,7 @@ impl RetryOracle {
     }
 
     /// Drops unfinished offsets under `below`, which can no longer be read.
-    pub fn skip_below(&mut self, ownership: OwnershipKey, below: u64) {
+    pub fn drop_unfinished_below(&mut self, ownership: OwnershipKey, below: u64) {
         if let Some(offsets) = self.unfinished.get_mut(&ownership) {
             *offsets = offsets.split_off(&below);
         }

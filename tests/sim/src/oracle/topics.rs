@@ -31,9 +31,9 @@ pub struct ExpectedTopic {
     pub id: Option<u32>,
     pub state: TopicLifecycle,
     /// Its creation was acknowledged, or the name servers were told: it must be served everywhere.
-    pub told: bool,
+    pub is_announced: bool,
     /// The topic has a retention limit.
-    pub expires: bool,
+    pub has_retention_limit: bool,
     /// Its messages have message groups, and come in their order.
     pub is_fifo: bool,
 }
@@ -42,7 +42,7 @@ pub struct ExpectedTopic {
 #[derive(Debug, Default)]
 pub struct TopicOracle {
     all: Vec<ExpectedTopic>,
-    ids: BTreeMap<u32, usize>,
+    index_by_id: BTreeMap<u32, usize>,
 }
 
 impl TopicOracle {
@@ -62,8 +62,8 @@ impl TopicOracle {
             flush,
             id: None,
             state: TopicLifecycle::Creating,
-            told: false,
-            expires,
+            is_announced: false,
+            has_retention_limit: expires,
             is_fifo,
         });
         self.all.len() - 1
@@ -81,7 +81,7 @@ impl TopicOracle {
     }
 
     /// Topics that exist or may still exist, with their ids.
-    pub fn known(&self) -> impl Iterator<Item = (u32, &ExpectedTopic)> {
+    pub fn live_or_deleting(&self) -> impl Iterator<Item = (u32, &ExpectedTopic)> {
         let known =
             |t: &&ExpectedTopic| matches!(t.state, TopicLifecycle::Live | TopicLifecycle::Deleting);
         self.all.iter().filter(known).filter_map(|topic| Some((topic.id?, topic)))
@@ -89,8 +89,8 @@ impl TopicOracle {
 
     /// Whether a queue of this topic must be served.
     pub fn must_serve(&self, id: u32) -> bool {
-        let topic = self.ids.get(&id).map(|index| &self.all[*index]);
-        topic.is_some_and(|topic| topic.told && topic.state == TopicLifecycle::Live)
+        let topic = self.index_by_id.get(&id).map(|index| &self.all[*index]);
+        topic.is_some_and(|topic| topic.is_announced && topic.state == TopicLifecycle::Live)
     }
 
     /// Whether an index must have every message of this topic. A rebuilt index omits expired
@@ -101,23 +101,23 @@ impl TopicOracle {
 
     /// Whether the admins created a topic with this id.
     pub fn is_known(&self, id: u32) -> bool {
-        self.ids.contains_key(&id)
+        self.index_by_id.contains_key(&id)
     }
 
     /// Whether this topic has a retention limit.
     pub fn may_expire(&self, id: u32) -> bool {
-        self.ids.get(&id).is_some_and(|index| self.all[*index].expires)
+        self.index_by_id.get(&id).is_some_and(|index| self.all[*index].has_retention_limit)
     }
 
     /// Whether messages of this topic need message groups.
     pub fn is_fifo(&self, id: u32) -> bool {
-        self.ids.get(&id).is_some_and(|index| self.all[*index].is_fifo)
+        self.index_by_id.get(&id).is_some_and(|index| self.all[*index].is_fifo)
     }
 
     /// Records that a topic was announced to the name servers, so it is on all shards.
     pub fn mark_announced(&mut self, id: u32) {
-        if let Some(index) = self.ids.get(&id) {
-            self.all[*index].told = true;
+        if let Some(index) = self.index_by_id.get(&id) {
+            self.all[*index].is_announced = true;
         }
     }
 
@@ -125,7 +125,7 @@ impl TopicOracle {
     pub fn check_created(&mut self, index: usize, seen: Option<&ReportedTopic>) -> CheckResult {
         let Some(seen) = seen else { return violation("a created topic is not named") };
         self.check_and_mark_live(index, seen)?;
-        self.all[index].told = true;
+        self.all[index].is_announced = true;
         Ok(())
     }
 
@@ -144,7 +144,7 @@ impl TopicOracle {
         if !same || seen.id == 0 {
             return violation(format!("{topic:?} is told as {seen:?}"));
         }
-        let owner = *self.ids.entry(seen.id).or_insert(index);
+        let owner = *self.index_by_id.entry(seen.id).or_insert(index);
         if owner != index {
             return violation(format!("{seen:?} has the id of {:?}", self.all[owner]));
         }

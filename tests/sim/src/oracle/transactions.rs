@@ -24,21 +24,21 @@ use std::collections::BTreeMap;
 #[derive(Debug)]
 struct TrackedTransaction {
     /// Its half message in the journal.
-    index: u32,
+    message_index: u32,
     queue: QueueKey,
     /// The event in which its number was first reported.
-    known: u64,
+    first_reported_event: u64,
     /// A commit or rollback was requested.
-    is_ending: bool,
+    is_resolve_requested: bool,
     /// The event in which it was reported as resolved, and whether it was committed, if known.
-    over: Option<(u64, Option<bool>)>,
+    resolved_event_and_committed: Option<(u64, Option<bool>)>,
 }
 
 /// All transactions whose numbers clients have received, with their outcomes.
 #[derive(Debug, Default)]
 pub struct TransactionJournal {
     /// Transactions by number.
-    all: BTreeMap<u64, TrackedTransaction>,
+    by_number: BTreeMap<u64, TrackedTransaction>,
     /// The broker remembers so few outcomes that it may evict some.
     evicts_outcomes: bool,
 }
@@ -50,24 +50,30 @@ impl TransactionJournal {
         TransactionJournal { evicts_outcomes, ..TransactionJournal::default() }
     }
 
-    /// Picks a transaction's number; with `again`, only one whose commit or rollback got no
+    /// Picks a transaction's number; with `only_unconfirmed`, only one whose commit or rollback got no
     /// response.
-    pub fn pick(&self, nth: u64, again: bool) -> Option<u64> {
-        let is_candidate = |one: &TrackedTransaction| !again || one.is_ending && one.over.is_none();
-        let count = self.all.len().max(1);
-        let mut candidates = self.all.iter().cycle().skip(nth as usize % count).take(count);
+    pub fn pick(&self, nth: u64, only_unconfirmed: bool) -> Option<u64> {
+        let is_candidate = |one: &TrackedTransaction| {
+            !only_unconfirmed
+                || one.is_resolve_requested && one.resolved_event_and_committed.is_none()
+        };
+        let count = self.by_number.len().max(1);
+        let mut candidates = self.by_number.iter().cycle().skip(nth as usize % count).take(count);
         candidates.find(|(_, one)| is_candidate(one)).map(|(number, _)| *number)
     }
 
     /// The transactions after `number` for which no commit or rollback was requested.
     pub fn open_after(&self, number: u64) -> impl Iterator<Item = u64> {
-        self.all.range(number + 1..).filter(|(_, one)| !one.is_ending).map(|(number, _)| *number)
+        self.by_number
+            .range(number + 1..)
+            .filter(|(_, one)| !one.is_resolve_requested)
+            .map(|(number, _)| *number)
     }
 }
 
 impl Oracle {
     fn stored_id(&self, number: u64) -> StoredId {
-        StoredId::from_number(number, self.crashes.len() as u16)
+        StoredId::from_number(number, self.unchecked_crash_by_shard.len() as u16)
     }
 
     /// Checks and records the acknowledgement of a half message.
@@ -76,7 +82,7 @@ impl Oracle {
         pending: &TrackedRequest,
         index: u32,
         queue: QueueKey,
-        ProduceAck { base, position, .. }: ProduceAck,
+        ProduceAck { base_offset: base, position, .. }: ProduceAck,
         event: u64,
         disk: &SimDisk,
     ) -> CheckResult {
@@ -91,7 +97,12 @@ impl Oracle {
         }
         self.summary.transactions += 1;
         let id = StoredId { shard: pending.shard, position };
-        self.register_transaction(id.to_number(self.crashes.len() as u16), index, queue, event)
+        self.register_transaction(
+            id.to_number(self.unchecked_crash_by_shard.len() as u16),
+            index,
+            queue,
+            event,
+        )
     }
 
     /// Records a reported transaction number, which must always name the same half message.
@@ -102,9 +113,15 @@ impl Oracle {
         queue: QueueKey,
         event: u64,
     ) -> CheckResult {
-        let new = TrackedTransaction { index, queue, known: event, is_ending: false, over: None };
-        let known = self.transactions.all.entry(number).or_insert(new);
-        if known.index != index {
+        let new = TrackedTransaction {
+            message_index: index,
+            queue,
+            first_reported_event: event,
+            is_resolve_requested: false,
+            resolved_event_and_committed: None,
+        };
+        let known = self.transactions.by_number.entry(number).or_insert(new);
+        if known.message_index != index {
             return violation(format!(
                 "message {index} is told as transaction {number}: {known:?}"
             ));
@@ -114,10 +131,10 @@ impl Oracle {
 
     /// Records that a commit or rollback has reached its shard.
     pub(super) fn record_resolve_request(&mut self, number: u64, commits: bool) {
-        let Some(one) = self.transactions.all.get_mut(&number) else { return };
-        one.is_ending = true;
-        if commits && !matches!(one.over, Some((_, Some(_)))) {
-            self.messages.set_hidden(one.index, false);
+        let Some(one) = self.transactions.by_number.get_mut(&number) else { return };
+        one.is_resolve_requested = true;
+        if commits && !matches!(one.resolved_event_and_committed, Some((_, Some(_)))) {
+            self.messages.set_half_message_hidden(one.message_index, false);
         }
     }
 
@@ -129,18 +146,18 @@ impl Oracle {
         offset: u64,
         when: EventTime,
     ) -> CheckResult {
-        let Some(one) = self.transactions.all.get_mut(&number) else { return Ok(()) };
+        let Some(one) = self.transactions.by_number.get_mut(&number) else { return Ok(()) };
         // The first commit or rollback decides.
-        if let Some((_, Some(before))) = one.over
+        if let Some((_, Some(before))) = one.resolved_event_and_committed
             && before != committed
         {
             return violation(format!(
                 "transaction {number} was decided, and another end is told ({committed}): {one:?}"
             ));
         }
-        let index = one.index;
+        let index = one.message_index;
         let queue = one.queue;
-        one.over = Some((when.event, Some(committed)));
+        one.resolved_event_and_committed = Some((when.event_number, Some(committed)));
         self.summary.ended += 1;
         if committed {
             if offset == NO_OFFSET {
@@ -154,7 +171,7 @@ impl Oracle {
             self.liveness.mark_readable(queue, offset + 1, when.at_us);
             return self.messages.record_commit(index, offset, when.at_us);
         }
-        self.messages.set_hidden(index, true);
+        self.messages.set_half_message_hidden(index, true);
         self.messages.check_rollback(index)
     }
 
@@ -165,15 +182,15 @@ impl Oracle {
         status: Status,
         when: EventTime,
     ) -> CheckResult {
-        let Some(one) = self.transactions.all.get_mut(&number) else { return Ok(()) };
+        let Some(one) = self.transactions.by_number.get_mut(&number) else { return Ok(()) };
         let is_unknown = matches!(status, Status::NotFound | Status::UnknownTopic);
         if !is_unknown || !self.topics.must_serve(one.queue.0) {
             return Ok(());
         }
-        if !self.transactions.evicts_outcomes || !one.is_ending {
+        if !self.transactions.evicts_outcomes || !one.is_resolve_requested {
             return violation(format!("transaction {number} is {status}: {one:?}"));
         }
-        one.over.get_or_insert((when.event, None));
+        one.resolved_event_and_committed.get_or_insert((when.event_number, None));
         Ok(())
     }
 
@@ -205,18 +222,19 @@ impl Oracle {
             self.register_transaction(one.number, index, queue, event)?;
         }
         let last = if more { open.last().map_or(0, |one| one.number) } else { u64::MAX };
-        let all = self.transactions.all.iter();
+        let all = self.transactions.by_number.iter();
         let all = all.filter(|(number, _)| {
             (after.saturating_add(1)..=last).contains(*number)
                 && self.stored_id(**number).shard == pending.shard
         });
         for (number, one) in all {
             let is_listed = open.iter().any(|listed| listed.number == *number);
-            let is_open = one.known < pending.delivered && !one.is_ending;
+            let is_open =
+                one.first_reported_event < pending.delivered_event && !one.is_resolve_requested;
             if is_open && !is_listed && self.topics.must_serve(one.queue.0) {
                 return violation(format!("transaction {number} is open, and not listed: {one:?}"));
             }
-            let is_over = matches!(one.over, Some((event, Some(_))) if event < pending.delivered);
+            let is_over = matches!(one.resolved_event_and_committed, Some((event, Some(_))) if event < pending.delivered_event);
             if is_over && is_listed {
                 return violation(format!("transaction {number} is over, and listed: {one:?}"));
             }
@@ -225,10 +243,11 @@ impl Oracle {
     }
 
     /// Describes an unresolved transaction of a live topic, if any.
-    pub fn open_transaction(&self) -> Option<String> {
-        let mut all = self.transactions.all.iter();
-        let is_open =
-            |one: &TrackedTransaction| one.over.is_none() && self.topics.must_serve(one.queue.0);
+    pub fn describe_open_transaction(&self) -> Option<String> {
+        let mut all = self.transactions.by_number.iter();
+        let is_open = |one: &TrackedTransaction| {
+            one.resolved_event_and_committed.is_none() && self.topics.must_serve(one.queue.0)
+        };
         let (number, one) = all.find(|(_, one)| is_open(one))?;
         Some(format!("transaction {number} is open: {one:?}"))
     }

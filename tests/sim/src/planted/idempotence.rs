@@ -20,20 +20,20 @@ pub(super) struct SeenBatches {
 
 impl RuntimeBugInjector {
     /// May change the producer id or the sequence number of a batch before its shard sees it.
-    pub(super) fn tamper_sequence(&mut self, queue: QueueKey, again: bool, bytes: &mut [u8]) {
+    pub(super) fn tamper_sequence(&mut self, queue: QueueKey, is_resend: bool, bytes: &mut [u8]) {
         let run_bytes = request_records(bytes).len();
         let at = bytes.len() - run_bytes;
         let run = &mut bytes[at..];
-        let Some((producer, sequence, _)) = sequences::read(run) else { return };
-        if again {
+        let Some((producer, sequence, _)) = sequences::read_producer_sequence(run) else { return };
+        if is_resend {
             if self.triggers(RuntimeBug::BatchForgotten, 2) {
-                sequences::write(run, producer + UNKNOWN_PRODUCER_OFFSET, sequence);
+                sequences::set_producer_sequence(run, producer + UNKNOWN_PRODUCER_OFFSET, sequence);
             }
             return;
         }
         let last = self.batches.last_sequence.insert((producer, queue), sequence);
         if let Some(last) = last.filter(|_| self.triggers(RuntimeBug::NumberReused, 5)) {
-            sequences::write(run, producer, last);
+            sequences::set_producer_sequence(run, producer, last);
         }
     }
 
@@ -51,16 +51,16 @@ impl RuntimeBugInjector {
 
     /// May acknowledge a resent batch at once, without waiting for its first copy to be durable.
     pub(super) fn ack_duplicate_early(&mut self, request: &SimRequest) -> Option<ParsedResponse> {
-        let RequestIntent::Numbered { count, again: true, .. } = request.intent else {
+        let RequestIntent::IdempotentProduce { count, is_resend: true, .. } = request.intent else {
             return None;
         };
-        let (.., id) = sequences::read(request_records(&request.bytes))?;
+        let (.., id) = sequences::read_producer_sequence(request_records(&request.bytes))?;
         let (base, position) = *self.batches.locations.get(&id)?;
         let triggers = self.triggers(RuntimeBug::RepeatAnsweredEarly, 1);
-        triggers.then_some(ParsedResponse::Produced { base, records: count, position })
+        triggers.then_some(ParsedResponse::Produced { base_offset: base, records: count, position })
     }
 }
 
 fn request_records(request: &[u8]) -> &[u8] {
-    frame::parse(request, u32::MAX).ok().flatten().map_or(&[], |frame| frame.run)
+    frame::parse(request, u32::MAX).ok().flatten().map_or(&[], |frame| frame.records)
 }

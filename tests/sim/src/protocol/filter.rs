@@ -17,7 +17,7 @@ pub struct MessageAttributes {
     region: u8,
     amount: u8,
     /// The number of the message group; 0: none.
-    pub lane: u8,
+    pub message_group: u8,
 }
 
 impl MessageAttributes {
@@ -28,7 +28,7 @@ impl MessageAttributes {
         // Message group 1 is busier than the others.
         let last = if random.once_in(5) { 1 } else { MESSAGE_GROUPS };
         let lane = if is_fifo { random.between(1, last) as u8 } else { 0 };
-        MessageAttributes { region, amount, lane }
+        MessageAttributes { region, amount, message_group: lane }
     }
 
     /// The value of the property `region`, if the message has one.
@@ -42,12 +42,12 @@ impl MessageAttributes {
     }
 
     /// The message group.
-    pub fn group(&self) -> Option<String> {
-        (self.lane > 0).then(|| format!("order-{}", self.lane))
+    pub fn message_group_name(&self) -> Option<String> {
+        (self.message_group > 0).then(|| format!("order-{}", self.message_group))
     }
 }
 
-/// The number in a name from [`MessageAttributes::group`]; 0 without a name, 255 for any other
+/// The number in a name from [`MessageAttributes::message_group_name`]; 0 without a name, 255 for any other
 /// name.
 pub fn message_group_number(group: Option<&str>) -> u8 {
     let number = |group: &str| group.strip_prefix("order-")?.parse().ok();
@@ -60,16 +60,16 @@ pub enum SimFilter {
     /// Matches the tag with this hash.
     Tag(u32),
     /// Matches this region.
-    From(u8),
+    RegionIs(u8),
     /// Matches any other region. A message without a region evaluates to unknown, and does not
     /// match.
-    NotFrom(u8),
+    RegionIsNot(u8),
     /// Matches messages without a region, or with a larger amount than this.
-    NowhereOrAbove(u8),
+    NoRegionOrAmountAbove(u8),
     /// Matches amounts in this inclusive range.
-    Between(u8, u8),
+    AmountBetween(u8, u8),
     /// Matches this tag, given as name and hash, with at least this amount.
-    TaggedAtLeast(&'static str, u32, u8),
+    TagAndMinAmount(&'static str, u32, u8),
 }
 
 impl SimFilter {
@@ -78,13 +78,16 @@ impl SimFilter {
         let region = random.between(1, REGIONS.len() as u64 - 1) as u8;
         let amount = random.below(AMOUNT_LIMIT) as u8;
         match random.below(5) {
-            0 => SimFilter::From(region),
-            1 => SimFilter::NotFrom(region),
-            2 => SimFilter::NowhereOrAbove(amount),
-            3 => SimFilter::Between(amount, amount + random.skewed(1, AMOUNT_LIMIT) as u8),
+            0 => SimFilter::RegionIs(region),
+            1 => SimFilter::RegionIsNot(region),
+            2 => SimFilter::NoRegionOrAmountAbove(amount),
+            3 => SimFilter::AmountBetween(
+                amount,
+                amount + random.between_skewed_low(1, AMOUNT_LIMIT) as u8,
+            ),
             _ => {
                 let tag = *random.pick(tags);
-                SimFilter::TaggedAtLeast(tag, crc32fast::hash(tag.as_bytes()), amount)
+                SimFilter::TagAndMinAmount(tag, crc32fast::hash(tag.as_bytes()), amount)
             }
         }
     }
@@ -94,11 +97,15 @@ impl SimFilter {
         let name = |region: &u8| REGIONS[usize::from(*region)];
         Some(match self {
             SimFilter::Tag(_) => return None,
-            SimFilter::From(region) => format!("region = '{}'", name(region)),
-            SimFilter::NotFrom(region) => format!("NOT region = '{}'", name(region)),
-            SimFilter::NowhereOrAbove(amount) => format!("region IS NULL OR amount > {amount}"),
-            SimFilter::Between(low, high) => format!("amount BETWEEN {low} AND {high}"),
-            SimFilter::TaggedAtLeast(tag, _, low) => format!("TAGS = '{tag}' AND amount >= {low}"),
+            SimFilter::RegionIs(region) => format!("region = '{}'", name(region)),
+            SimFilter::RegionIsNot(region) => format!("NOT region = '{}'", name(region)),
+            SimFilter::NoRegionOrAmountAbove(amount) => {
+                format!("region IS NULL OR amount > {amount}")
+            }
+            SimFilter::AmountBetween(low, high) => format!("amount BETWEEN {low} AND {high}"),
+            SimFilter::TagAndMinAmount(tag, _, low) => {
+                format!("TAGS = '{tag}' AND amount >= {low}")
+            }
         })
     }
 
@@ -106,13 +113,17 @@ impl SimFilter {
     pub fn matches(&self, attributes: &MessageAttributes, tag_hash: u32) -> bool {
         match self {
             SimFilter::Tag(tag) => *tag == tag_hash,
-            SimFilter::From(region) => attributes.region == *region,
-            SimFilter::NotFrom(region) => attributes.region != 0 && attributes.region != *region,
-            SimFilter::NowhereOrAbove(amount) => {
+            SimFilter::RegionIs(region) => attributes.region == *region,
+            SimFilter::RegionIsNot(region) => {
+                attributes.region != 0 && attributes.region != *region
+            }
+            SimFilter::NoRegionOrAmountAbove(amount) => {
                 attributes.region == 0 || attributes.amount > *amount
             }
-            SimFilter::Between(low, high) => (*low..=*high).contains(&attributes.amount),
-            SimFilter::TaggedAtLeast(_, tag, low) => tag_hash == *tag && attributes.amount >= *low,
+            SimFilter::AmountBetween(low, high) => (*low..=*high).contains(&attributes.amount),
+            SimFilter::TagAndMinAmount(_, tag, low) => {
+                tag_hash == *tag && attributes.amount >= *low
+            }
         }
     }
 }
@@ -127,8 +138,11 @@ mod tests {
         for _ in 0..100 {
             let is_fifo = random.percent(50);
             let attributes = MessageAttributes::generate(&mut random, is_fifo);
-            assert_eq!(message_group_number(attributes.group().as_deref()), attributes.lane);
-            assert_eq!(is_fifo, attributes.lane > 0);
+            assert_eq!(
+                message_group_number(attributes.message_group_name().as_deref()),
+                attributes.message_group
+            );
+            assert_eq!(is_fifo, attributes.message_group > 0);
         }
         assert_eq!(message_group_number(Some("another")), u8::MAX);
     }

@@ -24,7 +24,7 @@ pub struct FetchTarget {
     pub offset: u64,
     pub generation: u32,
     /// The queue's filter, if any.
-    pub wish: Option<SimFilter>,
+    pub filter: Option<SimFilter>,
 }
 
 /// One queue in a commit or reset.
@@ -46,9 +46,9 @@ pub struct PopParams {
     pub max_bytes: u32,
     pub invisible_ms: u32,
     pub wait_ms: u32,
-    pub wish: Option<SimFilter>,
+    pub filter: Option<SimFilter>,
     /// Messages that do not match the filter stay available to other consumers of the group.
-    pub keeps: bool,
+    pub keeps_unmatched: bool,
 }
 
 /// Identifies one delivery of a popped message.
@@ -80,25 +80,25 @@ pub enum RequestIntent {
         first: u32,
         count: u32,
     },
-    /// Like `Produce`, from an idempotent producer. `again`: the batch is being resent.
-    Numbered {
+    /// Like `Produce`, from an idempotent producer. `is_resend`: the batch is being resent.
+    IdempotentProduce {
         queue: QueueKey,
         first: u32,
         count: u32,
-        again: bool,
+        is_resend: bool,
     },
     /// Recalls a delayed message of the journal.
     Recall {
         index: u32,
     },
     /// A corrupt batch, which must be rejected.
-    Damaged {
+    CorruptProduce {
         first: u32,
         count: u32,
     },
     Fetch {
         group: u32,
-        wanted: Vec<FetchTarget>,
+        targets: Vec<FetchTarget>,
         max_bytes: u32,
         max_records: u32,
     },
@@ -107,19 +107,19 @@ pub enum RequestIntent {
         member: u128,
         entries: Vec<OffsetCommit>,
     },
-    Reset {
+    ResetOffset {
         group: u32,
         entry: OffsetCommit,
     },
-    Offsets {
+    QueryOffsets {
         group: u32,
         queues: Vec<QueueKey>,
     },
-    Search {
+    SearchOffsets {
         at_ms: i64,
         queues: Vec<QueueKey>,
     },
-    Beat {
+    Heartbeat {
         group: String,
         member: u128,
     },
@@ -127,46 +127,46 @@ pub enum RequestIntent {
         member: u128,
     },
     /// A message that a member sends back, under an id of its own.
-    Retry {
+    SendBack {
         group: u32,
         queue: QueueKey,
         generation: u32,
         offset: u64,
         message_id: [u8; 16],
     },
-    Create {
+    CreateTopic {
         topic: usize,
     },
-    Delete {
+    DeleteTopic {
         topic: usize,
     },
-    List,
+    ListTopics,
     /// Creates a group, or looks up its id.
-    Group,
+    CreateGroup,
     Pop(PopParams),
     Ack {
         group: u32,
         receipts: Vec<SimReceipt>,
     },
-    Change {
+    ChangeInvisible {
         group: u32,
         receipts: Vec<SimReceipt>,
         ms: u32,
         uncounted: bool,
     },
     /// Queries the offsets up to which a pop group is done.
-    PopsDone {
+    QueryPopProgress {
         group: u32,
-        wish: Option<SimFilter>,
+        filter: Option<SimFilter>,
         queues: Vec<QueueKey>,
     },
     /// Sends a half message of the journal.
-    Begin {
+    SendHalfMessage {
         index: u32,
         queue: QueueKey,
     },
     /// Commits or rolls back a transaction.
-    End {
+    EndTransaction {
         transaction: u64,
         commits: bool,
         following: Vec<u64>,
@@ -174,22 +174,22 @@ pub enum RequestIntent {
     /// A producer's long poll for check-backs.
     CheckBack,
     /// Lists the open transactions after number `after`.
-    ListOpen {
+    ListOpenTransactions {
         after: u64,
     },
     /// Creates a compacted topic, or looks up its id.
-    MakeTable,
+    CreateCompactedTopic,
     /// Writes a key of a compacted topic.
-    Put {
+    PutCompactedKey {
         key: u32,
         number: u32,
     },
     /// Fetches from a queue of a compacted topic.
-    ReadTable,
+    FetchCompacted,
     /// Any request whose response is parsed but not checked.
-    Idle,
+    Unchecked,
     /// An invalid request, which must not succeed.
-    Garbage,
+    Invalid,
 }
 
 /// A delayed message that can be recalled.
@@ -229,13 +229,13 @@ pub struct ReceivedRecord {
     pub payload_bytes: u32,
     pub tag_hash: u32,
     /// The number of the message group; 0: none.
-    pub lane: u8,
+    pub message_group: u8,
     pub born_ms: i64,
     pub deliver_ms: i64,
     pub store_ms: i64,
     pub attempts: u16,
     /// The payload fails its checksum.
-    pub is_broken: bool,
+    pub is_corrupt: bool,
 }
 
 /// One queue of a fetch response.
@@ -286,22 +286,22 @@ pub struct ReportedTopic {
 #[derive(Debug, Clone)]
 #[allow(missing_docs)]
 pub enum ParsedResponse {
-    Refused {
+    Rejected {
         status: Status,
         message: String,
         maybe_stored: bool,
     },
     Done,
     Produced {
-        base: u64,
+        base_offset: u64,
         records: u32,
         position: u64,
     },
     Fetched(Vec<QueueFetchResult>),
     Committed(Vec<(QueueKey, Status)>),
     Offsets(Vec<ReportedOffsets>),
-    Found(Vec<(QueueKey, u64, Status)>),
-    Beat {
+    OffsetsByTime(Vec<(QueueKey, u64, Status)>),
+    Heartbeat {
         group: u32,
         version: u64,
         queues: Vec<(QueueKey, u32)>,
@@ -312,21 +312,21 @@ pub enum ParsedResponse {
     },
     Topic(Option<ReportedTopic>),
     Topics(Vec<ReportedTopic>),
-    Group(u32),
+    GroupId(u32),
     Popped(Vec<(PoppedEntry, ReceivedRecord)>),
     Acked(Vec<Status>),
     /// The new nonces after a change of invisible time.
-    Changed(Vec<(u64, Status)>),
+    InvisibleChanged(Vec<(u64, Status)>),
     /// The outcome of a transaction.
-    Ended {
+    TransactionResolved {
         committed: bool,
         offset: u64,
         following: Vec<u64>,
     },
     /// Check-backs: unresolved transactions with their half messages.
-    Checked(Vec<(u64, ReceivedRecord)>),
+    CheckBacks(Vec<(u64, ReceivedRecord)>),
     /// Open transactions.
-    Open {
+    OpenTransactions {
         transactions: Vec<ListedTransaction>,
         more: bool,
     },

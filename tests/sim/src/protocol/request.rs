@@ -6,7 +6,7 @@ use super::{
 };
 use ringmq_schema::admin::{self, GroupSettingsArgs, TopicArgs};
 use ringmq_schema::build::{FrameBuilder, MessageSpec, RecordBuilder};
-use ringmq_schema::compacted::write_permission;
+use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::consume::{self, MemberId};
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::FLAG_ONE_WAY;
@@ -40,7 +40,15 @@ impl RequestBuilder {
         let flags = if one_way { FLAG_ONE_WAY } else { 0 };
         let mut bytes = Vec::new();
         let frames = &mut self.frames;
-        frames.request_head(&mut bytes, opcode, flags, shard, correlation, run.len(), build);
+        frames.request_without_records(
+            &mut bytes,
+            opcode,
+            flags,
+            shard,
+            correlation,
+            run.len(),
+            build,
+        );
         bytes.extend_from_slice(run);
         SimRequest { shard, correlation, one_way, bytes, wait_ms: 0, intent }
     }
@@ -100,17 +108,18 @@ impl RequestBuilder {
         wait_ms: u32,
         max_bytes: u32,
         max_records: u32,
-        wanted: Vec<FetchTarget>,
+        targets: Vec<FetchTarget>,
     ) -> SimRequest {
-        let intent = RequestIntent::Fetch { group, wanted: wanted.clone(), max_bytes, max_records };
+        let intent =
+            RequestIntent::Fetch { group, targets: targets.clone(), max_bytes, max_records };
         // Every fourth fetch is `checked`, so an unreadable batch is eventually fetched again with
         // the broker's verification.
         let correlation = self.correlation + 1;
         let mut request = self.request(Opcode::Fetch, shard, false, &[], intent, |fbb| {
             let mut selectors = Vec::new();
             let mut queues = Vec::new();
-            for one in &wanted {
-                let filter = one.wish.map_or(0, |selector| {
+            for one in &targets {
+                let filter = one.filter.map_or(0, |selector| {
                     selectors.push(selector);
                     selectors.len() as u16
                 });
@@ -174,7 +183,7 @@ impl RequestBuilder {
 
     /// Builds a request that resets a group's offset, the only way to lower it.
     pub fn reset_offset(&mut self, shard: u16, group: u32, entry: OffsetCommit) -> SimRequest {
-        let intent = RequestIntent::Reset { group, entry };
+        let intent = RequestIntent::ResetOffset { group, entry };
         self.request(Opcode::ResetOffsets, shard, false, &[], intent, |fbb| {
             let entries = Some(fbb.create_vector(&[commit_entry(&entry)]));
             consume::ResetOffsets::create(fbb, &consume::ResetOffsetsArgs { group, entries })
@@ -183,7 +192,7 @@ impl RequestBuilder {
 
     /// Builds a query for committed and available offsets.
     pub fn query_offsets(&mut self, shard: u16, group: u32, queues: Vec<QueueKey>) -> SimRequest {
-        let intent = RequestIntent::Offsets { group, queues: queues.clone() };
+        let intent = RequestIntent::QueryOffsets { group, queues: queues.clone() };
         self.request(Opcode::QueryOffsets, shard, false, &[], intent, |fbb| {
             let queues: Vec<_> =
                 queues.iter().map(|(t, q)| consume::QueueRef::new(*t, *q)).collect();
@@ -197,7 +206,7 @@ impl RequestBuilder {
 
     /// Builds a query for offsets by time.
     pub fn search_offsets(&mut self, shard: u16, at_ms: i64, queues: Vec<QueueKey>) -> SimRequest {
-        let intent = RequestIntent::Search { at_ms, queues: queues.clone() };
+        let intent = RequestIntent::SearchOffsets { at_ms, queues: queues.clone() };
         self.request(Opcode::SearchOffsets, shard, false, &[], intent, |fbb| {
             let queues: Vec<_> =
                 queues.iter().map(|(t, q)| consume::OffsetAt::new(*t, *q, at_ms)).collect();
@@ -208,8 +217,10 @@ impl RequestBuilder {
 
     /// Builds a group heartbeat, which long-polls for a new assignment.
     pub fn heartbeat(&mut self, shard: u16, heartbeat: &HeartbeatParams<'_>) -> SimRequest {
-        let intent =
-            RequestIntent::Beat { group: heartbeat.group.to_owned(), member: heartbeat.member };
+        let intent = RequestIntent::Heartbeat {
+            group: heartbeat.group.to_owned(),
+            member: heartbeat.member,
+        };
         let mut request = self.request(Opcode::GroupHeartbeat, shard, false, &[], intent, |fbb| {
             let group = Some(fbb.create_string(heartbeat.group));
             let client = Some(fbb.create_string("simulated"));
@@ -226,7 +237,7 @@ impl RequestBuilder {
                 .collect();
             let subscriptions = Some(fbb.create_vector(&subscriptions));
             let held: Vec<_> = heartbeat
-                .held
+                .owned_queues
                 .iter()
                 .map(|((t, q), generation)| consume::OwnedQueue::new(*t, *q, *generation, 0))
                 .collect();
@@ -239,7 +250,7 @@ impl RequestBuilder {
                 model: consume::Model::Clustering,
                 subscriptions,
                 session_timeout_ms: heartbeat.session_ms,
-                known_version: heartbeat.version,
+                known_version: heartbeat.assignment_version,
                 wait_ms: heartbeat.wait_ms,
                 held,
                 longest: None,
@@ -277,7 +288,8 @@ impl RequestBuilder {
         intent: RequestIntent,
         params: &SendBackParams,
     ) -> SimRequest {
-        let RequestIntent::Retry { group, queue, generation, offset, message_id } = intent else {
+        let RequestIntent::SendBack { group, queue, generation, offset, message_id } = intent
+        else {
             unreachable!("only what is sent back is sent so")
         };
         let mut run = Vec::new();
@@ -312,23 +324,30 @@ impl RequestBuilder {
         retention: RetentionLimits,
         is_fifo: bool,
     ) -> SimRequest {
-        self.request(Opcode::CreateTopic, 0, false, &[], RequestIntent::Create { topic }, |fbb| {
-            let name = Some(fbb.create_string(name));
-            let fifo = admin::MessageType::Fifo;
-            let args = TopicArgs {
-                name,
-                read_queues: queues,
-                write_queues: queues,
-                permission: 6,
-                message_type: if is_fifo { fifo } else { admin::MessageType::Unspecified },
-                flush,
-                retention_bytes: retention.bytes,
-                retention_ms: retention.ms,
-                ..TopicArgs::default()
-            };
-            let topic = Some(admin::Topic::create(fbb, &args));
-            admin::CreateTopic::create(fbb, &admin::CreateTopicArgs { topic })
-        })
+        self.request(
+            Opcode::CreateTopic,
+            0,
+            false,
+            &[],
+            RequestIntent::CreateTopic { topic },
+            |fbb| {
+                let name = Some(fbb.create_string(name));
+                let fifo = admin::MessageType::Fifo;
+                let args = TopicArgs {
+                    name,
+                    read_queues: queues,
+                    write_queues: queues,
+                    permission: 6,
+                    message_type: if is_fifo { fifo } else { admin::MessageType::Unspecified },
+                    flush,
+                    retention_bytes: retention.bytes,
+                    retention_ms: retention.ms,
+                    ..TopicArgs::default()
+                };
+                let topic = Some(admin::Topic::create(fbb, &args));
+                admin::CreateTopic::create(fbb, &admin::CreateTopicArgs { topic })
+            },
+        )
     }
 
     /// Builds a request that creates a compacted topic.
@@ -338,37 +357,51 @@ impl RequestBuilder {
         queues: u32,
         retention: RetentionLimits,
     ) -> SimRequest {
-        self.request(Opcode::CreateTopic, 0, false, &[], RequestIntent::MakeTable, |fbb| {
-            let name = Some(fbb.create_string(name));
-            let args = TopicArgs {
-                name,
-                read_queues: queues,
-                write_queues: queues,
-                permission: write_permission(6, true),
-                retention_bytes: retention.bytes,
-                retention_ms: retention.ms,
-                latest_per_key: true,
-                ..TopicArgs::default()
-            };
-            let topic = Some(admin::Topic::create(fbb, &args));
-            admin::CreateTopic::create(fbb, &admin::CreateTopicArgs { topic })
-        })
+        self.request(
+            Opcode::CreateTopic,
+            0,
+            false,
+            &[],
+            RequestIntent::CreateCompactedTopic,
+            |fbb| {
+                let name = Some(fbb.create_string(name));
+                let args = TopicArgs {
+                    name,
+                    read_queues: queues,
+                    write_queues: queues,
+                    permission: encode_permission(6, true),
+                    retention_bytes: retention.bytes,
+                    retention_ms: retention.ms,
+                    latest_per_key: true,
+                    ..TopicArgs::default()
+                };
+                let topic = Some(admin::Topic::create(fbb, &args));
+                admin::CreateTopic::create(fbb, &admin::CreateTopicArgs { topic })
+            },
+        )
     }
 
     /// Builds a request that deletes a topic.
     pub fn delete_topic(&mut self, topic: usize, name: &str) -> SimRequest {
-        self.request(Opcode::DeleteTopic, 0, false, &[], RequestIntent::Delete { topic }, |fbb| {
-            let name = Some(fbb.create_string(name));
-            admin::DeleteTopic::create(
-                fbb,
-                &admin::DeleteTopicArgs { name, no_trash: false, change: 0 },
-            )
-        })
+        self.request(
+            Opcode::DeleteTopic,
+            0,
+            false,
+            &[],
+            RequestIntent::DeleteTopic { topic },
+            |fbb| {
+                let name = Some(fbb.create_string(name));
+                admin::DeleteTopic::create(
+                    fbb,
+                    &admin::DeleteTopicArgs { name, no_trash: false, change: 0 },
+                )
+            },
+        )
     }
 
     /// Builds a request that lists all topics.
     pub fn list_topics(&mut self) -> SimRequest {
-        self.request(Opcode::ListTopics, 0, false, &[], RequestIntent::List, |fbb| {
+        self.request(Opcode::ListTopics, 0, false, &[], RequestIntent::ListTopics, |fbb| {
             admin::ListTopics::create(fbb, &admin::ListTopicsArgs { prefix: None })
         })
     }
@@ -376,7 +409,7 @@ impl RequestBuilder {
     /// Builds a request that creates a group unless it exists, with `max_attempts` deliveries per
     /// message.
     pub fn create_group(&mut self, name: &str, max_attempts: u16) -> SimRequest {
-        self.request(Opcode::CreateGroup, 0, false, &[], RequestIntent::Group, |fbb| {
+        self.request(Opcode::CreateGroup, 0, false, &[], RequestIntent::CreateGroup, |fbb| {
             let name = Some(fbb.create_string(name));
             let settings = GroupSettingsArgs { max_attempts, ..GroupSettingsArgs::default() };
             let settings = Some(admin::GroupSettings::create(fbb, &settings));
@@ -394,7 +427,7 @@ impl RequestBuilder {
                 } = pop;
                 let mut tags = None;
                 let mut sql = None;
-                match pop.wish {
+                match pop.filter {
                     Some(SimFilter::Tag(tag)) => tags = Some(fbb.create_vector(&[tag])),
                     Some(filter) => sql = filter.sql().map(|text| fbb.create_string(&text)),
                     None => {}
@@ -409,7 +442,7 @@ impl RequestBuilder {
                     wait_ms,
                     tags,
                     sql,
-                    keep_unwanted: pop.keeps,
+                    keep_unwanted: pop.keeps_unmatched,
                     ..wire_pop::PopArgs::default()
                 };
                 wire_pop::Pop::create(fbb, &args)
@@ -445,7 +478,7 @@ impl RequestBuilder {
         uncounted: bool,
     ) -> SimRequest {
         let wire: Vec<wire_pop::Receipt> = receipts.iter().map(wire_receipt).collect();
-        let intent = RequestIntent::Change { group, receipts, ms, uncounted };
+        let intent = RequestIntent::ChangeInvisible { group, receipts, ms, uncounted };
         self.request(Opcode::ChangeInvisible, shard, false, &[], intent, |fbb| {
             let receipts = Some(fbb.create_vector(&wire));
             let args = wire_pop::ChangeInvisibleArgs {
@@ -465,17 +498,17 @@ impl RequestBuilder {
         &mut self,
         shard: u16,
         group: u32,
-        wish: Option<SimFilter>,
+        filter: Option<SimFilter>,
         queues: Vec<QueueKey>,
     ) -> SimRequest {
         let mut request = self.query_offsets(shard, group, queues.clone());
-        request.intent = RequestIntent::PopsDone { group, wish, queues };
+        request.intent = RequestIntent::QueryPopProgress { group, filter, queues };
         request
     }
 
     /// Builds a query for a shard's statistics.
     pub fn query_shard(&mut self, shard: u16) -> SimRequest {
-        self.request(Opcode::QueryShard, shard, false, &[], RequestIntent::Idle, |fbb| {
+        self.request(Opcode::QueryShard, shard, false, &[], RequestIntent::Unchecked, |fbb| {
             admin::QueryShard::create(fbb, &admin::QueryShardArgs {})
         })
     }
@@ -508,8 +541,8 @@ pub struct HeartbeatParams<'a> {
     pub topics: &'a [String],
     pub session_ms: u32,
     pub wait_ms: u32,
-    pub version: u64,
-    pub held: &'a [(QueueKey, u32)],
+    pub assignment_version: u64,
+    pub owned_queues: &'a [(QueueKey, u32)],
 }
 
 fn encode_filter(

@@ -32,7 +32,7 @@ pub fn parse_response(frame: &Frame<'_>, intent: &RequestIntent) -> CheckResult<
         if message.is_empty() {
             return violation(format!("a refusal {status} without a message"));
         }
-        return Ok(ParsedResponse::Refused {
+        return Ok(ParsedResponse::Rejected {
             status,
             message,
             maybe_stored: rejection.maybe_stored(),
@@ -44,66 +44,70 @@ pub fn parse_response(frame: &Frame<'_>, intent: &RequestIntent) -> CheckResult<
         && !matches!(
             intent,
             RequestIntent::Fetch { .. }
-                | RequestIntent::ReadTable
+                | RequestIntent::FetchCompacted
                 | RequestIntent::Pop(_)
                 | RequestIntent::CheckBack
         )
-        && !frame.run.is_empty()
+        && !frame.records.is_empty()
     {
         return violation(format!("the response to {opcode:?} has records"));
     }
     Ok(match intent {
         RequestIntent::Produce { .. }
-        | RequestIntent::Numbered { .. }
-        | RequestIntent::Begin { .. }
-        | RequestIntent::Put { .. }
-        | RequestIntent::Damaged { .. } => {
+        | RequestIntent::IdempotentProduce { .. }
+        | RequestIntent::SendHalfMessage { .. }
+        | RequestIntent::PutCompactedKey { .. }
+        | RequestIntent::CorruptProduce { .. } => {
             let response = table!(produce::ProduceAnswer, frame);
             let base = response.base_offset();
             let records = response.records();
-            ParsedResponse::Produced { base, records, position: response.position() }
+            ParsedResponse::Produced { base_offset: base, records, position: response.position() }
         }
-        RequestIntent::Fetch { .. } | RequestIntent::ReadTable => parse_fetch(frame)?,
-        RequestIntent::Commit { .. } | RequestIntent::Reset { .. } => {
+        RequestIntent::Fetch { .. } | RequestIntent::FetchCompacted => parse_fetch(frame)?,
+        RequestIntent::Commit { .. } | RequestIntent::ResetOffset { .. } => {
             let response = table!(consume::CommitOffsetsAnswer, frame);
             let entries = response.entries().into_iter().flatten();
             let one =
                 |e: &consume::CommitResult| ((e.topic(), e.queue()), Status::from_code(e.status()));
             ParsedResponse::Committed(entries.map(one).collect())
         }
-        RequestIntent::Offsets { .. } | RequestIntent::PopsDone { .. } => {
+        RequestIntent::QueryOffsets { .. } | RequestIntent::QueryPopProgress { .. } => {
             let response = table!(consume::QueryOffsetsAnswer, frame);
             ParsedResponse::Offsets(
                 response.queues().into_iter().flatten().map(parse_offsets).collect(),
             )
         }
-        RequestIntent::Search { .. } => {
+        RequestIntent::SearchOffsets { .. } => {
             let response = table!(consume::SearchOffsetsAnswer, frame);
             let queues = response.queues().into_iter().flatten();
             let one = |q: &consume::FoundOffset| {
                 ((q.topic(), q.queue()), q.offset(), Status::from_code(q.status()))
             };
-            ParsedResponse::Found(queues.map(one).collect())
+            ParsedResponse::OffsetsByTime(queues.map(one).collect())
         }
-        RequestIntent::Beat { .. } => {
+        RequestIntent::Heartbeat { .. } => {
             let response = table!(consume::GroupHeartbeatAnswer, frame);
             let queues = response.queues().into_iter().flatten();
             let queues = queues.map(|q| ((q.topic(), q.queue()), q.generation())).collect();
-            ParsedResponse::Beat { group: response.group(), version: response.version(), queues }
+            ParsedResponse::Heartbeat {
+                group: response.group(),
+                version: response.version(),
+                queues,
+            }
         }
-        RequestIntent::Retry { .. } => {
+        RequestIntent::SendBack { .. } => {
             let response = table!(ringmq_schema::retry::RetryLaterAnswer, frame);
             let dead_lettered = response.dead_lettered();
             let deliver_ms = response.deliver_ms();
             ParsedResponse::Retried { dead_lettered, deliver_ms }
         }
-        RequestIntent::Create { .. } | RequestIntent::MakeTable => {
+        RequestIntent::CreateTopic { .. } | RequestIntent::CreateCompactedTopic => {
             let response = table!(admin::TopicAnswer, frame);
             ParsedResponse::Topic(response.topic().map(parse_topic))
         }
-        RequestIntent::Group => {
+        RequestIntent::CreateGroup => {
             let response = table!(admin::GroupAnswer, frame);
-            ParsedResponse::Group(response.group().map_or(0, |group| group.id()))
+            ParsedResponse::GroupId(response.group().map_or(0, |group| group.id()))
         }
         RequestIntent::Pop(params) => parse_pop(frame, params.topic)?,
         RequestIntent::Ack { .. } => {
@@ -111,26 +115,26 @@ pub fn parse_response(frame: &Frame<'_>, intent: &RequestIntent) -> CheckResult<
             let statuses = response.statuses().into_iter().flatten();
             ParsedResponse::Acked(statuses.map(Status::from_code).collect())
         }
-        RequestIntent::Change { .. } => {
+        RequestIntent::ChangeInvisible { .. } => {
             let response = table!(pop::ChangeInvisibleAnswer, frame);
             let receipts = response.receipts().into_iter().flatten();
             let one = |c: &pop::Changed| (c.nonce(), Status::from_code(c.status()));
-            ParsedResponse::Changed(receipts.map(one).collect())
+            ParsedResponse::InvisibleChanged(receipts.map(one).collect())
         }
-        RequestIntent::List => {
+        RequestIntent::ListTopics => {
             let response = table!(admin::ListTopicsAnswer, frame);
             ParsedResponse::Topics(
                 response.topics().into_iter().flatten().map(parse_topic).collect(),
             )
         }
-        RequestIntent::End { .. } => transactions::parse_outcome(frame)?,
+        RequestIntent::EndTransaction { .. } => transactions::parse_outcome(frame)?,
         RequestIntent::CheckBack => transactions::parse_check_backs(frame)?,
-        RequestIntent::ListOpen { .. } => transactions::parse_listing(frame)?,
+        RequestIntent::ListOpenTransactions { .. } => transactions::parse_listing(frame)?,
         RequestIntent::Recall { .. }
         | RequestIntent::Leave { .. }
-        | RequestIntent::Delete { .. }
-        | RequestIntent::Idle
-        | RequestIntent::Garbage => ParsedResponse::Done,
+        | RequestIntent::DeleteTopic { .. }
+        | RequestIntent::Unchecked
+        | RequestIntent::Invalid => ParsedResponse::Done,
     })
 }
 
@@ -157,7 +161,7 @@ fn parse_topic(topic: admin::Topic<'_>) -> ReportedTopic {
 fn parse_fetch(frame: &Frame<'_>) -> CheckResult<ParsedResponse> {
     let response = table!(consume::FetchAnswer, frame);
     let mut all: BTreeMap<QueueKey, Vec<ReceivedRecord>> = BTreeMap::new();
-    for record in record::records(frame.run) {
+    for record in record::records(frame.records) {
         let record = parse_record(record)?;
         all.entry(record.queue).or_default().push(record);
     }
@@ -187,7 +191,7 @@ fn parse_fetch(frame: &Frame<'_>) -> CheckResult<ParsedResponse> {
 
 fn parse_pop(frame: &Frame<'_>, topic: u32) -> CheckResult<ParsedResponse> {
     let response = table!(pop::PopAnswer, frame);
-    let mut records = record::records(frame.run);
+    let mut records = record::records(frame.records);
     let mut popped = Vec::new();
     for one in response.records().into_iter().flatten() {
         let Some(next) = records.next() else {
@@ -239,11 +243,11 @@ pub(super) fn parse_record(
         payload_checksum: crc32fast::hash(record.payload),
         payload_bytes: record.payload.len() as u32,
         tag_hash: header.tag_hash.get(),
-        lane,
+        message_group: lane,
         born_ms: header.born_ms.get(),
         deliver_ms: header.deliver_ms.get(),
         store_ms: header.store_ms.get(),
         attempts: header.attempts.get(),
-        is_broken,
+        is_corrupt: is_broken,
     })
 }

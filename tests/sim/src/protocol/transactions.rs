@@ -23,7 +23,7 @@ impl RequestBuilder {
         let outcome = if commits { Outcome::Committed } else { Outcome::RolledBack };
         let named: Vec<_> =
             following.iter().map(|it| transaction::TransactionRef::new(*it, 0, 0)).collect();
-        let intent = RequestIntent::End { transaction, commits, following };
+        let intent = RequestIntent::EndTransaction { transaction, commits, following };
         self.request(Opcode::EndTransaction, shard, false, &[], intent, |fbb| {
             let following = Some(fbb.create_vector(&named));
             EndTransaction::create(
@@ -34,7 +34,7 @@ impl RequestBuilder {
     }
 
     /// Builds a long poll for check-backs of these producer groups.
-    pub fn check_back(&mut self, groups: &[&str], wait_ms: u32) -> SimRequest {
+    pub fn poll_check_backs(&mut self, groups: &[&str], wait_ms: u32) -> SimRequest {
         let intent = RequestIntent::CheckBack;
         let mut request = self.request(Opcode::CheckBack, 0, false, &[], intent, |fbb| {
             let groups: Vec<_> = groups.iter().map(|group| fbb.create_string(group)).collect();
@@ -47,7 +47,7 @@ impl RequestBuilder {
 
     /// Builds a request that lists at most `max` open transactions of a shard.
     pub fn list_transactions(&mut self, shard: u16, after: u64, max: u32) -> SimRequest {
-        let intent = RequestIntent::ListOpen { after };
+        let intent = RequestIntent::ListOpenTransactions { after };
         self.request(Opcode::ListTransactions, shard, false, &[], intent, |fbb| {
             ListTransactions::create(fbb, &ListTransactionsArgs { after, max, only: 0 })
         })
@@ -62,19 +62,19 @@ pub(super) fn parse_outcome(frame: &Frame<'_>) -> CheckResult<ParsedResponse> {
         other => return violation(format!("a transaction was ended, and is {other:?}")),
     };
     let following = response.following_offsets().into_iter().flatten().collect();
-    Ok(ParsedResponse::Ended { committed, offset: response.offset(), following })
+    Ok(ParsedResponse::TransactionResolved { committed, offset: response.offset(), following })
 }
 
 pub(super) fn parse_check_backs(frame: &Frame<'_>) -> CheckResult<ParsedResponse> {
     let response = table!(CheckBackAnswer, frame);
     let halves: Vec<_> =
-        record::records(frame.run).map(parse_record).collect::<CheckResult<_>>()?;
+        record::records(frame.records).map(parse_record).collect::<CheckResult<_>>()?;
     let numbers: Vec<u64> =
         response.transactions().into_iter().flatten().map(|one| one.transaction()).collect();
     if numbers.len() != halves.len() {
         return violation(format!("{numbers:?} came with {} half messages", halves.len()));
     }
-    Ok(ParsedResponse::Checked(numbers.into_iter().zip(halves).collect()))
+    Ok(ParsedResponse::CheckBacks(numbers.into_iter().zip(halves).collect()))
 }
 
 pub(super) fn parse_listing(frame: &Frame<'_>) -> CheckResult<ParsedResponse> {
@@ -85,7 +85,7 @@ pub(super) fn parse_listing(frame: &Frame<'_>) -> CheckResult<ParsedResponse> {
         message_id: (u128::from(one.id_high()) << 64 | u128::from(one.id_low())).to_be_bytes(),
         is_given_up: one.is_given_up(),
     };
-    Ok(ParsedResponse::Open {
+    Ok(ParsedResponse::OpenTransactions {
         transactions: transactions.map(one).collect(),
         more: response.more(),
     })

@@ -1,7 +1,7 @@
 //! Executes a broker's actions. A crash may come before any of them.
 
 use super::ReplicaSimulation;
-use super::compare::has_old_units;
+use super::compare::has_stale_valid_units;
 use super::events::BrokerEvent;
 use crate::disk::{CrashKind, DiskOp, StagingOutcome};
 use crate::memory::SimBlock;
@@ -29,7 +29,7 @@ impl ReplicaSimulation {
         let mut outcome = OutboxOutcome::Running;
         let mut settings = None;
         for action in out.actions.drain(..) {
-            if let Some(left) = &mut self.brokers[broker].crashes_in {
+            if let Some(left) = &mut self.brokers[broker].actions_until_crash {
                 if *left == 0 {
                     outcome = OutboxOutcome::Crashed;
                     break;
@@ -47,7 +47,9 @@ impl ReplicaSimulation {
                     outcome = OutboxOutcome::Stopped;
                 }
                 Action::Settings(new) => settings = Some(new),
-                action => self.execute_action(broker, action, &out.heads, &out.slices)?,
+                action => {
+                    self.execute_action(broker, action, &out.response_heads, &out.record_slices)?
+                }
             }
         }
         out.clear();
@@ -86,7 +88,7 @@ impl ReplicaSimulation {
                 }
                 self.start_disk_op(
                     broker,
-                    DiskOp::Write { write, position, block, durable, covers: 0 },
+                    DiskOp::Write { write, position, block, durable, writes_completed_before: 0 },
                 )
             }
             Action::WriteUnits { write, position, blocks, durable } => {
@@ -100,31 +102,31 @@ impl ReplicaSimulation {
             }
             Action::OpenRing { log_id, bytes } => {
                 self.brokers[broker].disk.open_ring(log_id, bytes);
-                self.schedule_within(broker, self.plan.device_us, BrokerEvent::RingDone);
+                self.schedule_within(broker, self.plan.device_us, BrokerEvent::StagingRingDone);
                 Ok(())
             }
             Action::Stage(unit) => {
                 self.trace(|| format!("broker {broker} stages {}", unit.position));
-                self.staged += 1;
-                self.schedule_within(broker, 3, BrokerEvent::RingDone);
-                self.brokers[broker].disk.stage(&unit, StagingOutcome::Takes(2))
+                self.staged_units += 1;
+                self.schedule_within(broker, 3, BrokerEvent::StagingRingDone);
+                self.brokers[broker].disk.stage(&unit, StagingOutcome::SucceedsAfterUs(2))
             }
-            Action::Sync { sync, from, to } => {
-                self.start_disk_op(broker, DiskOp::Sync { sync, from, to, covers: 0 })
-            }
+            Action::Sync { sync, from, to } => self
+                .start_disk_op(broker, DiskOp::Sync { sync, from, to, writes_completed_before: 0 }),
             Action::MakeSegment { base, bytes } => {
-                self.start_disk_op(broker, DiskOp::Make { base, bytes })
+                self.start_disk_op(broker, DiskOp::CreateSegment { base, bytes })
             }
-            Action::Read { read, position, bytes } => {
-                self.start_disk_op(broker, DiskOp::Read { read, position, bytes, early: None })
-            }
+            Action::Read { read, position, bytes } => self.start_disk_op(
+                broker,
+                DiskOp::Read { read, position, bytes, data_read_at_start: None },
+            ),
             Action::WriteIndex { rows } => self.start_disk_op(broker, DiskOp::WriteIndex { rows }),
             Action::ReadIndex { read, base, at, bytes } => {
                 self.start_disk_op(broker, DiskOp::ReadIndex { read, base, at, bytes })
             }
             Action::RetireSegment { base } => {
                 self.oracle.record_retired(&self.brokers[broker].disk, base);
-                self.start_disk_op(broker, DiskOp::Retire { base })
+                self.start_disk_op(broker, DiskOp::RetireSegment { base })
             }
             Action::ReadFromReplica { address, position, bytes } => {
                 self.request_repair_range(broker, &address, position, bytes);
@@ -132,7 +134,7 @@ impl ReplicaSimulation {
             }
             Action::WriteRepair { position, block } => {
                 let block = self.tamper_repair(block);
-                self.start_disk_op(broker, DiskOp::Mend { position, block })
+                self.start_disk_op(broker, DiskOp::Repair { position, block })
             }
             Action::Report(finding) => {
                 self.trace(|| format!("broker {broker} reports {finding:?}"));
@@ -148,14 +150,14 @@ impl ReplicaSimulation {
             }
             Action::PunchHole { position, bytes } => {
                 self.oracle.record_punched(position..position + bytes);
-                self.start_disk_op(broker, DiskOp::Punch { position, bytes })
+                self.start_disk_op(broker, DiskOp::PunchHole { position, bytes })
             }
             Action::Transfer { connection, head, position, bytes } => {
                 let head = heads[head].to_vec();
                 self.start_disk_op(broker, DiskOp::Transfer { connection, head, position, bytes })
             }
             Action::WritePage { block, bytes } => {
-                self.start_disk_op(broker, DiskOp::WritePage { block, bytes })
+                self.start_disk_op(broker, DiskOp::WriteReplicaPage { block, bytes })
             }
             Action::Respond { connection, head, slices: range } => {
                 let mut bytes = heads[head].to_vec();
@@ -165,7 +167,7 @@ impl ReplicaSimulation {
                 self.route_responses(broker, connection, &bytes)
             }
             Action::ToMaster { head } => {
-                if let Some(link) = self.brokers[broker].link {
+                if let Some(link) = self.brokers[broker].master_link {
                     self.for_each_frame(&heads[head], |world, frame| {
                         world.check_promise(broker, link, frame)?;
                         world.send_frame(link, true, frame.to_vec());
@@ -176,10 +178,10 @@ impl ReplicaSimulation {
             }
             Action::DisconnectMaster { reason } => {
                 self.trace(|| format!("broker {broker} leaves its master: {reason}"));
-                if let Some(link) = self.brokers[broker].link.take() {
+                if let Some(link) = self.brokers[broker].master_link.take() {
                     self.close_link(link, true);
                 }
-                self.schedule_within(broker, 500_000, BrokerEvent::Connect);
+                self.schedule_within(broker, 500_000, BrokerEvent::ConnectToMaster);
                 Ok(())
             }
             Action::Peer { to, message } => violation(format!(
@@ -204,9 +206,9 @@ impl ReplicaSimulation {
             DiskOp::Write { durable: false, .. }
             | DiskOp::Read { .. }
             | DiskOp::ReadIndex { .. } => 1,
-            DiskOp::Make { .. }
-            | DiskOp::Retire { .. }
-            | DiskOp::Punch { .. }
+            DiskOp::CreateSegment { .. }
+            | DiskOp::RetireSegment { .. }
+            | DiskOp::PunchHole { .. }
             | DiskOp::WriteIndex { .. } => 10,
             _ => 3,
         };
@@ -223,7 +225,7 @@ impl ReplicaSimulation {
     /// Completes a disk operation, and reports it to the broker.
     pub(super) fn complete_disk_op(&mut self, broker: usize, id: u64) -> CheckResult {
         let disk = &mut self.brokers[broker].disk;
-        if disk.must_wait(id) {
+        if disk.is_blocked_by_earlier_op(id) {
             self.schedule_within(broker, self.plan.device_us, BrokerEvent::DiskDone { op: id });
             return Ok(());
         }
@@ -240,14 +242,14 @@ impl ReplicaSimulation {
                     true => self.announce_topics_early(block.bytes()),
                     false => {
                         let disk = &mut self.brokers[broker].disk;
-                        self.planted.after_slave_write(disk, position, block.bytes());
+                        self.planted.maybe_append_slave_own_unit(disk, position, block.bytes());
                     }
                 }
                 Input::Written { write, result: Ok(()) }
             }
             DiskOp::Sync { sync, .. } => Input::Synced { sync, result: Ok(()) },
-            DiskOp::Make { base, .. } => {
-                if has_old_units(&self.brokers[broker].disk, base) {
+            DiskOp::CreateSegment { base, .. } => {
+                if has_stale_valid_units(&self.brokers[broker].disk, base) {
                     return violation(format!(
                         "broker {broker} makes segment {base} of its old self"
                     ));
@@ -261,20 +263,20 @@ impl ReplicaSimulation {
             DiskOp::WriteIndex { rows } => {
                 let disk = &self.brokers[broker].disk;
                 if let Some(Err(error)) =
-                    disk.index(rows.base).map(|i| disk.compare_index(rows.base, i))
+                    disk.index(rows.base).map(|i| disk.topics_missing_from_index(rows.base, i))
                 {
                     return violation(format!("broker {broker}: {error}"));
                 }
                 Input::IndexWritten { base: rows.base, result: Ok(rows.summary()) }
             }
-            DiskOp::Punch { position, .. } => Input::Punched { position, result: Ok(()) },
-            DiskOp::WritePage { .. } => Input::PageWritten { result: Ok(()) },
-            DiskOp::Mend { .. } => Input::RepairWritten { result: Ok(()) },
+            DiskOp::PunchHole { position, .. } => Input::Punched { position, result: Ok(()) },
+            DiskOp::WriteReplicaPage { .. } => Input::PageWritten { result: Ok(()) },
+            DiskOp::Repair { .. } => Input::RepairWritten { result: Ok(()) },
             DiskOp::Transfer { connection, mut head, .. } => {
                 head.extend(read.expect("transfers bring their run"));
                 return self.route_responses(broker, connection, &head);
             }
-            DiskOp::Retire { .. } => return Ok(()),
+            DiskOp::RetireSegment { .. } => return Ok(()),
         };
         self.process_input(broker, input)
     }
@@ -300,12 +302,12 @@ impl ReplicaSimulation {
 
     /// Checks that a master offers its slaves all that it has acknowledged, even after its disk has
     /// failed.
-    fn check_offer(&mut self, broker: usize, bytes: &[u8]) -> CheckResult {
+    fn check_acked_offered_to_slaves(&mut self, broker: usize, bytes: &[u8]) -> CheckResult {
         let Ok(Some(response)) = frame::parse(bytes, u32::MAX) else { return Ok(()) };
         let is = |opcode| {
             response.header.opcode() == Some(opcode) && response.header.status() == Status::Ok
         };
-        let acknowledged = &mut self.brokers[broker].acknowledged;
+        let acknowledged = &mut self.brokers[broker].max_acked_position;
         if is(Opcode::Produce)
             && let Ok(sent) = frame::read_table::<ProduceAnswer<'_>>(response.table)
             && sent.status() == SendStatus::SendOk
@@ -324,7 +326,9 @@ impl ReplicaSimulation {
     }
 
     fn route_responses(&mut self, broker: usize, connection: u64, bytes: &[u8]) -> CheckResult {
-        self.for_each_frame(bytes, |world, frame| world.check_offer(broker, frame))?;
+        self.for_each_frame(bytes, |world, frame| {
+            world.check_acked_offered_to_slaves(broker, frame)
+        })?;
         self.for_each_frame(bytes, |world, frame| match world.links.contains_key(&connection) {
             true => {
                 world.send_frame(connection, false, frame.to_vec());

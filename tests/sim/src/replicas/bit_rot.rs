@@ -13,7 +13,7 @@ use crate::disk::SimDisk;
 use crate::memory::SimBlock;
 use crate::random::SeededRng;
 use ringmq_core::interface::{
-    AwaitedRepair, BLOCK_BYTES, CorruptionEvent, DiskError, Input, OtherReplicas,
+    BLOCK_BYTES, CorruptionEvent, DiskError, Input, StartupRepairNeed, StartupRepairReplicas,
 };
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_schema::record::{HEADER_BYTES, RecordKind, UNIT_HEADER_BYTES, UnitHeader, records};
@@ -29,11 +29,11 @@ const NEWEST_CANDIDATE_UNITS: usize = 32;
 pub(super) struct BitRotInjector {
     random: SeededRng,
     /// Decides what rots on further replicas.
-    spread: SeededRng,
+    other_replicas_rng: SeededRng,
     is_enabled: bool,
     /// Position and length of the unit corrupted last, until all replicas have it again.
-    unit: Option<(u64, u64)>,
-    count: u64,
+    corrupt_unit: Option<(u64, u64)>,
+    corrupted_units: u64,
     pub(super) repaired_at_start: u64,
     /// The slave that is promoted when its master has stopped.
     pub(super) successor: Option<usize>,
@@ -44,18 +44,18 @@ impl BitRotInjector {
     pub(super) fn new(is_enabled: bool, seed: u64) -> BitRotInjector {
         BitRotInjector {
             random: SeededRng::new(seed),
-            spread: SeededRng::new(!seed),
+            other_replicas_rng: SeededRng::new(!seed),
             is_enabled,
-            unit: None,
-            count: 0,
+            corrupt_unit: None,
+            corrupted_units: 0,
             repaired_at_start: 0,
             successor: None,
         }
     }
 
     /// Number of units corrupted so far.
-    pub(super) fn count(&self) -> u64 {
-        self.count
+    pub(super) fn corrupted_units(&self) -> u64 {
+        self.corrupted_units
     }
 
     /// Whether this run has bit rot.
@@ -70,11 +70,11 @@ impl BitRotInjector {
 pub(super) struct RepairSources {
     disks: Vec<Option<SimDisk>>,
     /// A replica is offline, so the start is aborted and repeated later.
-    pub(super) is_waiting: bool,
+    pub(super) awaits_offline_replica: bool,
     pub(super) repaired: u64,
 }
 
-impl OtherReplicas for RepairSources {
+impl StartupRepairReplicas for RepairSources {
     fn addresses(&mut self) -> Vec<String> {
         (0..self.disks.len()).map(|number| number.to_string()).collect()
     }
@@ -87,11 +87,11 @@ impl OtherReplicas for RepairSources {
         Ok(range)
     }
 
-    fn wait_for_retry(&mut self, _: AwaitedRepair) -> Result<bool, DiskError> {
-        self.is_waiting = self.disks.iter().any(Option::is_none);
+    fn wait_for_retry(&mut self, _: StartupRepairNeed) -> Result<bool, DiskError> {
+        self.awaits_offline_replica = self.disks.iter().any(Option::is_none);
         let operation = "repair".to_owned();
         let reason = "a replica is offline".to_owned();
-        if self.is_waiting { Err(DiskError { operation, reason }) } else { Ok(false) }
+        if self.awaits_offline_replica { Err(DiskError { operation, reason }) } else { Ok(false) }
     }
 
     fn report(&mut self, finding: CorruptionEvent) {
@@ -157,14 +157,15 @@ impl ReplicaSimulation {
             disk.corrupt_unit(unit.clone(), &garbage);
         }
         self.trace(|| format!("{part:?} of kind {kind} in {unit:?} rots at broker {broker}"));
-        self.bit_rot.unit = Some((unit.start, unit.end - unit.start));
-        self.bit_rot.count += 1;
+        self.bit_rot.corrupt_unit = Some((unit.start, unit.end - unit.start));
+        self.bit_rot.corrupted_units += 1;
         self.oracle.record_corruption(unit);
         // By chance, only one seed in hundreds has the other replicas offline for as long as readers wait.
         if broker == self.master && self.planted.is(ReplicationBug::SkipsWhileOffline) {
             let until_us = self.now_us + 3000 * self.plan.config.replication.repair_wait_ms;
             for other in 0..self.brokers.len() {
-                self.partitions.extend([((broker, other), until_us), ((other, broker), until_us)]);
+                self.partitioned_until_us
+                    .extend([((broker, other), until_us), ((other, broker), until_us)]);
             }
             self.rewind_consumer();
         }
@@ -184,12 +185,12 @@ impl ReplicaSimulation {
         first: usize,
         parts: impl Iterator<Item = &'a CorruptionTarget>,
     ) {
-        if !self.bit_rot.spread.percent(40) {
+        if !self.bit_rot.other_replicas_rng.percent(40) {
             return;
         }
         for (broker, target) in (0..self.brokers.len()).filter(|other| *other != first).zip(parts) {
             if self.corruption_candidates(broker).iter().any(|own| own.2.end > target.2.end) {
-                let random = &mut self.bit_rot.spread;
+                let random = &mut self.bit_rot.other_replicas_rng;
                 let (_, part, unit) = target;
                 let at = random.between(part.start, part.end - 1);
                 let bit = random.below(8);
@@ -205,12 +206,13 @@ impl ReplicaSimulation {
         let core = self.brokers[self.master].core.as_ref();
         let watermark = core.map_or(0, |core| core.metrics().watermark);
         let disk = &self.brokers[broker].disk;
-        let pages = disk.page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
+        let pages = disk.replica_page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
         let Some((page, _)) = pages.max_by_key(|(_, counter)| *counter) else { return Vec::new() };
         let units = disk.segments().into_iter().flat_map(|segment| disk.units(segment.base));
         let units: Vec<_> = units.filter(|unit| unit.range.end <= watermark).collect();
         // The units of a slave describe the disk of its master.
-        let marked = units.iter().filter(|_| page.is_master).map(|unit| unit.flushed).max();
+        let marked =
+            units.iter().filter(|_| page.is_master).map(|unit| unit.flushed_position).max();
         let durable = page.durable.0.max(marked.unwrap_or(0));
         let is_everywhere = |at: u64| {
             !self.oracle.is_deleted(at)
@@ -234,7 +236,7 @@ impl ReplicaSimulation {
     }
 
     /// The replicas that a broker can repair from while it starts.
-    pub(super) fn other_replicas(&mut self, broker: usize, is_slave: bool) -> RepairSources {
+    pub(super) fn repair_sources(&mut self, broker: usize, is_slave: bool) -> RepairSources {
         if is_slave || !self.bit_rot.is_enabled || self.planted.is(ReplicationBug::LeadsUnrepaired)
         {
             return RepairSources::default();
@@ -249,24 +251,24 @@ impl ReplicaSimulation {
 
     /// Whether the last corrupted unit still needs repair. Updates the oracle if not.
     pub(super) fn has_unrepaired_unit(&mut self) -> bool {
-        let Some((at, bytes)) = self.bit_rot.unit else { return false };
+        let Some((at, bytes)) = self.bit_rot.corrupt_unit else { return false };
         let has_it =
             |disk: &SimDisk| !disk.contains_range(at, bytes) || unit_at(disk, at).is_some();
         let is_intact = self.brokers.iter().all(|broker| has_it(&broker.disk));
         if is_intact {
-            self.bit_rot.unit = None;
+            self.bit_rot.corrupt_unit = None;
             self.oracle.mark_repaired();
         } else if self.oracle.is_deleted(at) {
-            self.bit_rot.unit = None;
+            self.bit_rot.corrupt_unit = None;
             self.oracle.mark_unrepairable();
         }
-        self.bit_rot.unit.is_some()
+        self.bit_rot.corrupt_unit.is_some()
     }
 
     /// Whether the scrubber has yet to repair the corrupt unit. It does not read the active
     /// segment, where only a reader or a start finds it.
     pub(super) fn awaits_scrubber(&mut self) -> bool {
-        let Some((at, _)) = self.bit_rot.unit.filter(|_| self.has_unrepaired_unit()) else {
+        let Some((at, _)) = self.bit_rot.corrupt_unit.filter(|_| self.has_unrepaired_unit()) else {
             return false;
         };
         self.brokers.iter().all(|broker| {
@@ -285,7 +287,7 @@ impl ReplicaSimulation {
         bytes: u32,
     ) {
         let source = address.parse().unwrap_or(self.master);
-        let event = BrokerEvent::ReplicaResponse { source, position, bytes };
+        let event = BrokerEvent::RepairRangeResponse { source, position, bytes };
         self.schedule_within(broker, 4 * self.plan.network_us, event);
     }
 
@@ -329,9 +331,9 @@ impl ReplicaSimulation {
                 header.position.get(),
                 header.epoch.get(),
                 shard,
-                header.flushed.get(),
+                header.flushed_position.get(),
                 header.log_id.get(),
-                header.snapshot.get(),
+                header.snapshot_position.get(),
                 header.epoch_id.get() ^ 1,
             );
             bytes[at..at + UNIT_HEADER_BYTES].copy_from_slice(other.as_bytes());

@@ -33,24 +33,24 @@ pub(super) struct SimReplica {
     /// The broker is frozen until this time.
     pub(super) paused_until_us: u64,
     /// The connection to its master.
-    pub(super) link: Option<u64>,
+    pub(super) master_link: Option<u64>,
     /// Where its log ended when it started.
     pub(super) log_end_at_start: u64,
     /// Whether it was ready as a master in this incarnation.
-    pub(super) served: bool,
+    pub(super) has_served_as_master: bool,
     /// Whether the power failed since it last served.
     pub(super) lost_power: bool,
     /// It lost its disk, and its master does not know.
-    pub(super) is_replaced: bool,
+    pub(super) has_unreported_disk_loss: bool,
     /// Actions left until the broker crashes.
-    pub(super) crashes_in: Option<u64>,
+    pub(super) actions_until_crash: Option<u64>,
     /// A write has failed in this incarnation.
-    pub(super) has_failed: bool,
+    pub(super) has_failed_write: bool,
     /// Highest position of a message that it has acknowledged in this incarnation.
-    pub(super) acknowledged: u64,
+    pub(super) max_acked_position: u64,
     clock: SimClock,
     /// How fast its clock runs, in thousandths.
-    clock_rate: u64,
+    clock_rate_permille: u64,
 }
 
 impl SimReplica {
@@ -67,37 +67,37 @@ impl SimReplica {
             tick_us: None,
             turn_end_scheduled: false,
             paused_until_us: 0,
-            link: None,
+            master_link: None,
             log_end_at_start: 0,
-            served: false,
+            has_served_as_master: false,
             lost_power: false,
-            is_replaced: false,
-            crashes_in: None,
-            has_failed: false,
-            acknowledged: 0,
+            has_unreported_disk_loss: false,
+            actions_until_crash: None,
+            has_failed_write: false,
+            max_acked_position: 0,
             clock: SimClock::new(),
-            clock_rate: random.between(950, 1050),
+            clock_rate_permille: random.between(950, 1050),
         }
     }
 
     /// The replica's own time at simulation time `world_us`.
     pub(super) fn now(&mut self, world_us: u64) -> Now {
-        self.clock.advance(CLOCK_START_US + world_us * self.clock_rate / 1000);
+        self.clock.advance_to(CLOCK_START_US + world_us * self.clock_rate_permille / 1000);
         self.clock.now()
     }
 
     /// The simulation time at which the replica's clock reaches `own_us`.
     pub(super) fn to_simulation_us(&self, own_us: u64) -> u64 {
-        own_us.saturating_sub(CLOCK_START_US).saturating_mul(1000) / self.clock_rate + 1
+        own_us.saturating_sub(CLOCK_START_US).saturating_mul(1000) / self.clock_rate_permille + 1
     }
 
     /// Limits the drift between any two clocks to less than a twentieth, as leases require.
     pub(super) fn limit_clock_drift(&mut self) {
-        self.clock_rate = 976 + (self.clock_rate - 950) * 48 / 100;
+        self.clock_rate_permille = 976 + (self.clock_rate_permille - 950) * 48 / 100;
     }
 
     pub(super) fn jump_wall_clock(&mut self, ms: i64) {
-        self.clock.jump(ms);
+        self.clock.jump_wall_clock(ms);
     }
 
     /// Whether the replica is running as a master.
@@ -109,7 +109,7 @@ impl SimReplica {
 impl ReplicaSimulation {
     /// Starts a broker in its designated role. It may crash during recovery.
     pub(super) fn start_broker(&mut self, broker: usize) -> CheckResult {
-        let is_slave = self.choose_start_role(broker);
+        let is_slave = self.decide_starts_as_slave(broker);
         let forgets = self.planted.may_revert_page(broker);
         let fails = self.faults_enabled() && (forgets || self.random.percent(15));
         let calls = fails.then(|| self.random.below(40));
@@ -117,7 +117,7 @@ impl ReplicaSimulation {
         self.incarnations += 1;
         let incarnation = self.incarnations;
         let now_us = self.now_us;
-        let mut others = self.other_replicas(broker, is_slave);
+        let mut others = self.repair_sources(broker, is_slave);
         let replica = &mut self.brokers[broker];
         replica.incarnation = incarnation;
         replica.config.replication.epoch_id = epoch_id;
@@ -134,7 +134,7 @@ impl ReplicaSimulation {
             now,
             &mut replica.out,
         );
-        let failed = files.crashed || others.is_waiting;
+        let failed = files.crashed || others.awaits_offline_replica;
         let reason = files.index_mismatch.take();
         self.bit_rot.repaired_at_start += others.repaired;
         if let Some(reason) = reason {
@@ -173,8 +173,8 @@ impl ReplicaSimulation {
             format!("broker {broker} starts as {role}, log ends at {}", stats.flushed)
         });
         self.brokers[broker].log_end_at_start = stats.flushed;
-        let known = &self.brokers[broker].config.replication.settings;
-        let logged = core.shared_settings().filter(|logged| logged.number >= known.number);
+        let known = &self.brokers[broker].config.replication.replica_set_settings;
+        let logged = core.replica_set_settings().filter(|logged| logged.version >= known.version);
         self.brokers[broker].core = Some(core);
         match before {
             Some(before) => {
@@ -189,7 +189,7 @@ impl ReplicaSimulation {
                     // Another master was elected, and this broker now has that master's log.
                     self.last_master = self.brokers.len();
                 }
-                self.schedule_within(broker, 1_000, BrokerEvent::Connect);
+                self.schedule_within(broker, 1_000, BrokerEvent::ConnectToMaster);
             }
             // With a controller, another master may still be serving.
             None if self.elections.is_some() => {}
@@ -229,18 +229,18 @@ impl ReplicaSimulation {
         let now = replica.now(now_us);
         let Some(core) = replica.core.as_mut() else { return Ok(()) };
         core.handle(now, input, &mut replica.out);
-        if let Some(reason) = core.failure().filter(|_| !replica.has_failed) {
+        if let Some(reason) = core.failure().filter(|_| !replica.has_failed_write) {
             return violation(format!("broker {broker} stopped writing on its own: {reason}"));
         }
         let stalled = match core {
-            ShardReplica::Slave(slave) if is_tick => slave.stalled(),
+            ShardReplica::Slave(slave) if is_tick => slave.stalled_requests(),
             _ => Vec::new(),
         };
         if !stalled.is_empty() {
             return violation(format!("slave {broker} forgot a reader: {stalled:?}"));
         }
-        if !replica.served && core.is_ready() {
-            replica.served = true;
+        if !replica.has_served_as_master && core.is_ready() {
+            replica.has_served_as_master = true;
             if self.brokers[broker].is_master() {
                 self.check_master_epoch(broker)?;
             }
@@ -273,19 +273,22 @@ impl ReplicaSimulation {
         if self.brokers[broker].is_master() {
             self.record_master_end(broker)?;
             let written = self.brokers[broker].core.as_ref().map_or(0, |it| it.metrics().written);
-            let mut slaves = self.brokers.iter().filter_map(|it| it.link.and(it.core.as_ref()));
+            let mut slaves =
+                self.brokers.iter().filter_map(|it| it.master_link.and(it.core.as_ref()));
             let is_overtaken = slaves.any(|slave| slave.metrics().flushed > written);
-            self.overtaken[usize::from(self.elections.is_some())] += u64::from(is_overtaken);
+            self.masters_behind_slave[usize::from(self.elections.is_some())] +=
+                u64::from(is_overtaken);
         }
         let replica = &mut self.brokers[broker];
         replica.core = None;
-        replica.has_failed = false;
-        replica.acknowledged = 0;
+        replica.has_failed_write = false;
+        replica.max_acked_position = 0;
         replica.out = Outbox::default();
         replica.disk.crash(kind);
-        (replica.incarnation, replica.tick_us, replica.turn_end_scheduled, replica.link) =
+        (replica.incarnation, replica.tick_us, replica.turn_end_scheduled, replica.master_link) =
             (0, None, false, None);
-        (replica.served, replica.crashes_in, replica.paused_until_us) = (false, None, 0);
+        (replica.has_served_as_master, replica.actions_until_crash, replica.paused_until_us) =
+            (false, None, 0);
         self.close_links_of(broker);
         self.disconnect_clients(broker);
         self.drop_role_change(broker);

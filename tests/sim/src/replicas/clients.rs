@@ -29,9 +29,9 @@ pub(super) const FIRST_CLIENT_CONNECTION: u64 = 1 << 40;
 #[derive(Debug, Default)]
 pub(super) struct ReplicaSetClient {
     /// Requests in transit to the broker.
-    pub(super) requests: VecDeque<SimRequest>,
+    pub(super) requests_in_transit: VecDeque<SimRequest>,
     /// Requests without a response, by correlation id.
-    pub(super) waiting: BTreeMap<u64, RequestIntent>,
+    pub(super) awaiting_response: BTreeMap<u64, RequestIntent>,
     /// A consumer's next offset in each queue.
     pub(super) offsets: BTreeMap<QueueKey, u64>,
     /// The broker that the client is connected to: a slave, or a master that was elected.
@@ -40,9 +40,9 @@ pub(super) struct ReplicaSetClient {
 
 impl ReplicaSimulation {
     pub(super) fn wake_client(&mut self, client: usize) -> CheckResult {
-        let at_us = self.now_us + self.random.between(1, 2 * self.plan.pace_us);
+        let at_us = self.now_us + self.random.between(1, 2 * self.plan.request_interval_us);
         self.events.schedule(at_us, ReplicaSimEvent::Wake { client });
-        if client == self.slave_reader() {
+        if client == self.slave_reader_client() {
             self.read_from_slave();
             return Ok(());
         }
@@ -50,7 +50,7 @@ impl ReplicaSimulation {
         if !self.brokers[server].is_master() {
             return Ok(());
         }
-        let waiting = self.clients[client].waiting.len();
+        let waiting = self.clients[client].awaiting_response.len();
         let request = match client {
             ADMIN | READER if waiting > 0 => return Ok(()),
             ADMIN => self.next_admin_request(),
@@ -64,14 +64,14 @@ impl ReplicaSimulation {
         };
         let Some(request) = request else { return Ok(()) };
         let state = &mut self.clients[client];
-        state.waiting.insert(request.correlation, request.intent.clone());
-        state.requests.push_back(request);
+        state.awaiting_response.insert(request.correlation, request.intent.clone());
+        state.requests_in_transit.push_back(request);
         self.schedule_within(server, 2 * self.plan.network_us, BrokerEvent::Request { client });
         Ok(())
     }
 
     fn next_admin_request(&mut self) -> Option<SimRequest> {
-        if !self.has_listed {
+        if !self.has_listed_topics {
             return Some(self.requests.list_topics());
         }
         // Topics are created in order.
@@ -106,7 +106,7 @@ impl ReplicaSimulation {
             queue,
             offset: offsets.get(&queue).copied().unwrap_or(0),
             generation: 0,
-            wish: None,
+            filter: None,
         };
         let wanted: Vec<FetchTarget> = queues.into_iter().map(wanted).collect();
         if wanted.is_empty() {
@@ -123,11 +123,11 @@ impl ReplicaSimulation {
         let queues = self.queues();
         let queue = *self.random.pick(&queues);
         let deliver_ms = self.pick_delivery_time(queue);
-        let count = if deliver_ms > 0 { 1 } else { self.random.skewed(1, 40) as u32 };
+        let count = if deliver_ms > 0 { 1 } else { self.random.between_skewed_low(1, 40) as u32 };
         let mut run = Vec::new();
         let mut builder = RecordBuilder::new();
         for run_count in 0..count {
-            let mut body = vec![0; self.random.skewed(1, 6_000) as usize];
+            let mut body = vec![0; self.random.between_skewed_low(1, 6_000) as usize];
             self.random.fill(&mut body);
             let message_id = self.oracle.next_id(run_count);
             let spec =
@@ -145,8 +145,10 @@ impl ReplicaSimulation {
 
     /// Delivers a client's next request to the broker.
     pub(super) fn deliver_request(&mut self, broker: usize, client: usize) -> CheckResult {
-        let Some(request) = self.clients[client].requests.pop_front() else { return Ok(()) };
-        if matches!(request.intent, RequestIntent::Idle) {
+        let Some(request) = self.clients[client].requests_in_transit.pop_front() else {
+            return Ok(());
+        };
+        if matches!(request.intent, RequestIntent::Unchecked) {
             return self.deliver_settings_change(broker, request.correlation);
         }
         let connection = FIRST_CLIENT_CONNECTION + client as u64;
@@ -166,7 +168,7 @@ impl ReplicaSimulation {
 
     /// Disconnects the clients of a broker that went down.
     pub(super) fn disconnect_clients(&mut self, broker: usize) {
-        let reader = self.slave_reader();
+        let reader = self.slave_reader_client();
         if self.clients[reader].broker == broker {
             self.clients[reader].disconnect();
         }
@@ -178,7 +180,7 @@ impl ReplicaSimulation {
         others
             .filter(|(_, client)| !has_controller || client.broker == broker)
             .for_each(|(_, client)| client.disconnect());
-        self.has_listed = false;
+        self.has_listed_topics = false;
         if self.random.percent(50) {
             self.rewind_consumer();
         }
@@ -204,7 +206,7 @@ impl ReplicaSimulation {
         let parsed = frame::parse(bytes, u32::MAX);
         let frame = parsed.expect("brokers answer frames").expect("brokers answer whole frames");
         let correlation = frame.header.correlation.get();
-        let Some(intent) = self.clients[client].waiting.remove(&correlation) else {
+        let Some(intent) = self.clients[client].awaiting_response.remove(&correlation) else {
             return violation(format!(
                 "broker {broker} answers what nobody asked: {:?}",
                 frame.header
@@ -212,8 +214,8 @@ impl ReplicaSimulation {
         };
         let response = parse_response(&frame, &intent)?;
         self.trace(|| format!("broker {broker} answers client {client}: {response:.200?}"));
-        if client == self.slave_reader() {
-            let RequestIntent::Fetch { wanted, .. } = intent else { return Ok(()) };
+        if client == self.slave_reader_client() {
+            let RequestIntent::Fetch { targets: wanted, .. } = intent else { return Ok(()) };
             return self.handle_slave_response(broker, &wanted, response);
         }
         if Some(client) == self.pop_client() {
@@ -225,12 +227,12 @@ impl ReplicaSimulation {
         match (intent, response) {
             (
                 RequestIntent::Produce { queue, first, .. },
-                ParsedResponse::Produced { base, records, position },
+                ParsedResponse::Produced { base_offset: base, records, position },
             ) => {
                 let status = send_status(&frame);
                 self.check_ack(broker, queue, base, first..first + records, position, status)
             }
-            (RequestIntent::Fetch { wanted, .. }, ParsedResponse::Fetched(fetched)) => {
+            (RequestIntent::Fetch { targets: wanted, .. }, ParsedResponse::Fetched(fetched)) => {
                 for fetched in &fetched {
                     let Some(wanted) = wanted.iter().find(|one| one.queue == fetched.queue) else {
                         return violation(format!("an answer about {:?}", fetched.queue));
@@ -241,13 +243,13 @@ impl ReplicaSimulation {
                 }
                 Ok(())
             }
-            (RequestIntent::List, ParsedResponse::Topics(topics)) => {
+            (RequestIntent::ListTopics, ParsedResponse::Topics(topics)) => {
                 for (name, id) in &self.topics {
                     if !topics.iter().any(|topic| topic.name == *name && topic.id == *id) {
                         return violation(format!("topic {name} is gone from broker {broker}"));
                     }
                 }
-                let announced = &self.oracle.announced;
+                let announced = &self.oracle.announced_topics;
                 if let Some(name) =
                     announced.iter().find(|name| !topics.iter().any(|topic| topic.name == **name))
                 {
@@ -256,10 +258,10 @@ impl ReplicaSimulation {
                     ));
                 }
                 self.topics.extend(topics.into_iter().map(|topic| (topic.name, topic.id)));
-                self.has_listed = true;
+                self.has_listed_topics = true;
                 Ok(())
             }
-            (RequestIntent::Create { .. }, ParsedResponse::Topic(Some(topic))) => {
+            (RequestIntent::CreateTopic { .. }, ParsedResponse::Topic(Some(topic))) => {
                 self.topics.insert(topic.name, topic.id);
                 Ok(())
             }

@@ -38,7 +38,7 @@ pub(super) fn unit_at(disk: &SimDisk, position: u64) -> Option<&[u8]> {
 
 /// The length of a unit's content, and whether it seals its segment. Padding after its prefix is
 /// undefined, and a torn write may leave other bytes there.
-fn content_extent(unit: &[u8]) -> (usize, bool) {
+fn content_len_and_is_sealed(unit: &[u8]) -> (usize, bool) {
     let mut at = UNIT_HEADER_BYTES;
     while at < unit.len() {
         let Ok((next, found)) = record::read_at(unit, at) else { break };
@@ -54,9 +54,9 @@ fn content_extent(unit: &[u8]) -> (usize, bool) {
 
 /// Where two logs first differ below `end`.
 struct LogDivergence {
-    at: u64,
+    position: u64,
     /// End of the last unit that both have.
-    common: u64,
+    common_prefix_end: u64,
 }
 
 /// Returns the first divergence, or how far the first log reaches. A slave never gets what its
@@ -86,7 +86,7 @@ fn compare_logs(
                 return Ok(reached);
             };
             is_after_hole = false;
-            let (content, is_last) = content_extent(unit);
+            let (content, is_last) = content_len_and_is_sealed(unit);
             let mut is_compared = false;
             for block in (at..at + unit.len() as u64).step_by(BLOCK_BYTES) {
                 let from = (block - at) as usize;
@@ -97,7 +97,7 @@ fn compare_logs(
                     continue;
                 }
                 if !is_same {
-                    return Err(LogDivergence { at, common: reached });
+                    return Err(LogDivergence { position: at, common_prefix_end: reached });
                 }
                 is_compared = true;
             }
@@ -122,7 +122,7 @@ pub(super) fn intact_end(disk: &SimDisk, oracle: &ReplicationOracle) -> u64 {
         end = segment.base + segment.bytes;
         while at < end {
             match unit_at(disk, at) {
-                Some(unit) if content_extent(unit).1 => break,
+                Some(unit) if content_len_and_is_sealed(unit).1 => break,
                 Some(unit) => (at, is_after_hole) = (at + unit.len() as u64, false),
                 None if oracle.is_hole_or_corrupt(at) => (at, is_after_hole) = (at + BLOCK, true),
                 // The last unit of this segment was punched.
@@ -136,7 +136,7 @@ pub(super) fn intact_end(disk: &SimDisk, oracle: &ReplicationOracle) -> u64 {
 
 /// Whether a new segment holds a unit that is valid at its position. A restart would take it for a
 /// part of the log.
-pub(super) fn has_old_units(disk: &SimDisk, base: u64) -> bool {
+pub(super) fn has_stale_valid_units(disk: &SimDisk, base: u64) -> bool {
     let segment = disk.segments().into_iter().find(|segment| segment.base == base);
     let end = segment.map_or(base, |segment| base + segment.bytes);
     (base..end).step_by(BLOCK_BYTES).any(|at| unit_at(disk, at).is_some())
@@ -162,7 +162,7 @@ impl ReplicaSimulation {
     pub(super) fn check_logs(&mut self) -> CheckResult {
         let master = self.master;
         // Before it serves, the master may have more than the others.
-        if !self.brokers[master].is_master() || !self.brokers[master].served {
+        if !self.brokers[master].is_master() || !self.brokers[master].has_served_as_master {
             return Ok(());
         }
         self.check_in_sync_slaves(master)?;
@@ -177,7 +177,7 @@ impl ReplicaSimulation {
                 continue;
             };
             let end = shard.metrics().watermark.min(replica.metrics().flushed);
-            if let Err(LogDivergence { at, .. }) =
+            if let Err(LogDivergence { position: at, .. }) =
                 compare_logs(&leader.disk, &follower.disk, end, &self.oracle)
             {
                 return violation(format!(
@@ -209,7 +209,7 @@ impl ReplicaSimulation {
         if !self.brokers[master].is_master() || !self.follows_current_master(slave) {
             return Ok(());
         }
-        let (Ok(common) | Err(LogDivergence { common, .. })) =
+        let (Ok(common) | Err(LogDivergence { common_prefix_end: common, .. })) =
             compare_logs(before, &self.brokers[master].disk, u64::MAX, &self.oracle);
         // What the master has deleted cannot be compared.
         if self.brokers[master].disk.segments().first().is_some_and(|first| common <= first.base) {
@@ -235,7 +235,7 @@ impl ReplicaSimulation {
         before: &SimDisk,
     ) -> CheckResult {
         let disk = &self.brokers[slave].disk;
-        let pages = before.page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
+        let pages = before.replica_page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
         let newest = pages.max_by_key(|(_, counter)| *counter);
         if newest.as_ref().is_some_and(|(page, _)| page.truncation != PendingTruncation::None) {
             return Ok(());
@@ -248,7 +248,7 @@ impl ReplicaSimulation {
         let end = if self.oracle.is_hole_or_corrupt(end) { end } else { u64::MAX };
         match compare_logs(before, disk, end, &self.oracle) {
             Ok(_) => Ok(()),
-            Err(LogDivergence { at, .. }) => violation(format!(
+            Err(LogDivergence { position: at, .. }) => violation(format!(
                 "slave {slave} died while it cut its log, has lost what was at {at}, and its page did not say so"
             )),
         }

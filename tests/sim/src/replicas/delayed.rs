@@ -28,14 +28,14 @@ pub(super) struct DeliveryLocation {
 pub(super) struct DelayedMessageOracle {
     due_ms: BTreeMap<u32, i64>,
     /// Log positions of acknowledged messages.
-    stored: BTreeMap<u32, u64>,
+    acked_positions: BTreeMap<u32, u64>,
     /// Where a consumer received each message.
-    seen: BTreeMap<u32, DeliveryLocation>,
+    deliveries: BTreeMap<u32, DeliveryLocation>,
 }
 
 impl DelayedMessageOracle {
     pub(super) fn delivered_count(&self) -> u64 {
-        self.seen.len() as u64
+        self.deliveries.len() as u64
     }
 
     pub(super) fn contains(&self, number: u32) -> bool {
@@ -43,7 +43,7 @@ impl DelayedMessageOracle {
     }
 
     pub(super) fn record_ack(&mut self, number: u32, position: u64) {
-        self.stored.insert(number, position);
+        self.acked_positions.insert(number, position);
     }
 
     /// Checks a message that a consumer receives at this location for the first time.
@@ -54,23 +54,25 @@ impl DelayedMessageOracle {
     ) -> CheckResult {
         let DeliveryLocation { queue, offset, .. } = delivery;
         let Some(due_ms) = self.due_ms.get(&number) else { return Ok(()) };
-        if let Some(before) = self.seen.insert(number, delivery) {
+        if let Some(before) = self.deliveries.insert(number, delivery) {
             return violation(format!(
                 "delayed message {number} comes at offset {offset} of {queue:?}, and came at {before:?}"
             ));
         }
         // A message that is already due on arrival joins its queue at once, at the position where
         // it was stored.
-        let Some(position) = self.stored.get(&number) else { return Ok(()) };
+        let Some(position) = self.acked_positions.get(&number) else { return Ok(()) };
         let overtakes = |(other, location): &(&u32, &DeliveryLocation)| {
-            let is_later =
-                self.stored.get(other).is_some_and(|at| at > position && *at != location.position);
+            let is_later = self
+                .acked_positions
+                .get(other)
+                .is_some_and(|at| at > position && *at != location.position);
             location.queue == queue
                 && location.offset < offset
                 && is_later
                 && self.due_ms[other] > *due_ms
         };
-        match self.seen.iter().find(overtakes) {
+        match self.deliveries.iter().find(overtakes) {
             None => Ok(()),
             Some((other, _)) => violation(format!(
                 "delayed message {other} was stored later than {number}, is due later, and comes first"
@@ -82,7 +84,8 @@ impl DelayedMessageOracle {
 impl ReplicaSimulation {
     /// Chooses and records the next message's delivery time; 0: it is not delayed.
     pub(super) fn pick_delivery_time(&mut self, queue: QueueKey) -> i64 {
-        if !self.bit_rot.is_enabled() || self.expires(queue) || !self.random.once_in(3) {
+        if !self.bit_rot.is_enabled() || self.has_retention_limit(queue) || !self.random.once_in(3)
+        {
             return 0;
         }
         let now_ms = self.brokers[self.master].now(self.now_us).wall_ms;
@@ -95,14 +98,14 @@ impl ReplicaSimulation {
     pub(super) fn drop_lost_delayed(&mut self, master: usize) {
         let disk = &self.brokers[master].disk;
         let oracle = &self.oracle;
-        self.delayed.stored.retain(|number, at| {
+        self.delayed.acked_positions.retain(|number, at| {
             *at < oracle.watermark || disk.has_message(*at, &message_id_of(*number), true)
         });
     }
 
     /// Describes a delayed message that was acknowledged, and that no consumer got.
     pub(super) fn first_undelivered_delayed(&self) -> Option<String> {
-        let DelayedMessageOracle { stored, seen, .. } = &self.delayed;
+        let DelayedMessageOracle { acked_positions: stored, deliveries: seen, .. } = &self.delayed;
         let (number, at) = stored.iter().find(|(number, _)| !seen.contains_key(number))?;
         Some(format!("delayed message {number} at {at} is not delivered"))
     }

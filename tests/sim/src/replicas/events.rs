@@ -17,19 +17,19 @@ pub(super) enum BrokerEvent {
         op: u64,
     },
     /// A staging ring operation has completed.
-    RingDone,
+    StagingRingDone,
     /// The next request of a client comes in.
     Request {
         client: usize,
     },
     /// The slave connects to its master.
-    Connect,
+    ConnectToMaster,
     /// A connection is found to be closed.
     Closed {
         link: u64,
     },
     /// Another replica returns a requested range, or is offline.
-    ReplicaResponse {
+    RepairRangeResponse {
         source: usize,
         position: u64,
         bytes: u32,

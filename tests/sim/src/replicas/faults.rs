@@ -14,7 +14,7 @@ impl ReplicaSimulation {
         if !self.faults_enabled() {
             return Ok(());
         }
-        let at_us = self.now_us + self.random.between(1, 2 * self.plan.trouble_every_us);
+        let at_us = self.now_us + self.random.between(1, 2 * self.plan.fault_interval_us);
         self.events.schedule(at_us, ReplicaSimEvent::Fault);
         self.inject_bit_rot()?;
         if self.inject_controller_fault()? {
@@ -31,7 +31,7 @@ impl ReplicaSimulation {
             }
             1 if is_up => {
                 let actions = self.random.below(200);
-                self.brokers[broker].crashes_in = Some(actions);
+                self.brokers[broker].actions_until_crash = Some(actions);
             }
             2 if is_up => {
                 self.trace(|| format!("broker {broker} is told to stop"));
@@ -54,11 +54,11 @@ impl ReplicaSimulation {
             10 if self.brokers[self.master].is_master() => {
                 self.trace(|| "the master is cut off, and dies soon".to_owned());
                 for other in 0..self.brokers.len() {
-                    self.partitions.insert((self.master, other), now_us + 1_000_000);
-                    self.partitions.insert((other, self.master), now_us + 1_000_000);
+                    self.partitioned_until_us.insert((self.master, other), now_us + 1_000_000);
+                    self.partitioned_until_us.insert((other, self.master), now_us + 1_000_000);
                 }
                 let actions = self.random.below(400);
-                self.brokers[self.master].crashes_in = Some(actions);
+                self.brokers[self.master].actions_until_crash = Some(actions);
             }
             // No clock jumps in these runs: delayed messages could fall due after the end.
             5 if self.bit_rot.is_enabled() => {}
@@ -78,7 +78,7 @@ impl ReplicaSimulation {
                 let us = *self.random.pick(&[10_000, 500_000, 3_000_000]);
                 let until_us = now_us + self.random.below(us);
                 self.trace(|| format!("nothing gets from {broker} to {other} until {until_us}"));
-                self.partitions.insert((broker, other), until_us);
+                self.partitioned_until_us.insert((broker, other), until_us);
             }
         }
         Ok(())
@@ -90,12 +90,12 @@ impl ReplicaSimulation {
         let replica = &mut self.brokers[broker];
         let DiskOp::Write { write, .. } = *replica.disk.op(op_id) else { return Ok(false) };
         if !replica.is_master()
-            || replica.crashes_in.is_none()
+            || replica.actions_until_crash.is_none()
             || !replica.incarnation.is_multiple_of(3)
         {
             return Ok(false);
         }
-        replica.has_failed = true;
+        replica.has_failed_write = true;
         let (_, error) = replica.disk.fail(op_id);
         self.trace(|| format!("a write of broker {broker} fails"));
         self.schedule_within(broker, 500_000, BrokerEvent::Killed);
@@ -134,10 +134,10 @@ impl ReplicaSimulation {
         self.start_broker(broker)?;
         // A master may crash again before it has served anybody. Its in-sync slaves can still be
         // promoted.
-        let (percent, max_actions) = self.planted.startup_crash_odds();
+        let (percent, max_actions) = self.planted.start_crash_percent_and_actions();
         if broker == self.master && self.faults_enabled() && self.random.percent(percent) {
             let actions = self.random.below(max_actions);
-            self.brokers[broker].crashes_in = Some(actions);
+            self.brokers[broker].actions_until_crash = Some(actions);
         }
         Ok(())
     }
@@ -173,8 +173,8 @@ impl ReplicaSimulation {
         if !self.planted.is(ReplicationBug::EmptyIsPromoted) {
             self.promotable.retain(|candidate| *candidate != broker);
         }
-        self.brokers[broker].is_replaced = true;
-        self.brokers[broker].config.replication.settings = Default::default();
+        self.brokers[broker].has_unreported_disk_loss = true;
+        self.brokers[broker].config.replication.replica_set_settings = Default::default();
         // Messages that only this former master had are gone with its disk.
         if self.elections.is_some() && self.last_master == broker {
             self.last_master = self.brokers.len();

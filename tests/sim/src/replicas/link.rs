@@ -19,7 +19,7 @@ pub(super) struct SimReplicationLink {
     to_master: VecDeque<Vec<u8>>,
     to_slave: VecDeque<Vec<u8>>,
     /// End position and send time of the last data sent to the slave.
-    pub(super) sent: (u64, u64),
+    pub(super) last_sent_end_and_us: (u64, u64),
     /// The slave has closed the link. What it had sent may still arrive.
     closed_by_slave: bool,
 }
@@ -27,7 +27,7 @@ pub(super) struct SimReplicationLink {
 impl ReplicaSimulation {
     /// Until when nothing gets from one broker to another.
     pub(super) fn partitioned_until(&self, from: usize, to: usize) -> u64 {
-        self.partitions.get(&(from, to)).copied().unwrap_or(0)
+        self.partitioned_until_us.get(&(from, to)).copied().unwrap_or(0)
     }
 
     /// Whether nothing gets from one broker to another, or back.
@@ -46,10 +46,10 @@ impl ReplicaSimulation {
             || self.is_partitioned(slave, master)
             || self.brokers[master].core.is_none()
         {
-            self.schedule_within(slave, 200_000, BrokerEvent::Connect);
+            self.schedule_within(slave, 200_000, BrokerEvent::ConnectToMaster);
             return Ok(());
         }
-        if self.brokers[slave].link.is_some() {
+        if self.brokers[slave].master_link.is_some() {
             return Ok(());
         }
         self.next_link += 1;
@@ -61,12 +61,12 @@ impl ReplicaSimulation {
             master,
             to_master,
             to_slave,
-            sent: (0, 0),
+            last_sent_end_and_us: (0, 0),
             closed_by_slave: false,
         };
         self.links.insert(link, connection);
-        self.brokers[slave].link = Some(link);
-        self.record_link(slave, master);
+        self.brokers[slave].master_link = Some(link);
+        self.record_slave_master(slave, master);
         self.trace(|| format!("broker {slave} connects to {master}: link {link}"));
         self.process_input(slave, Input::MasterConnected)
     }
@@ -83,8 +83,10 @@ impl ReplicaSimulation {
                     header.opcode() == Some(Opcode::ReplicateEpochs)
                         && header.status() == Status::Ok
                 };
-                self.brokers[connection.slave].is_replaced &= !header.is_some_and(is_handshake);
-                connection.sent = replicated_end(&frame).unwrap_or(connection.sent);
+                self.brokers[connection.slave].has_unreported_disk_loss &=
+                    !header.is_some_and(is_handshake);
+                connection.last_sent_end_and_us =
+                    parse_end_and_send_time(&frame).unwrap_or(connection.last_sent_end_and_us);
                 connection.to_slave.push_back(frame);
             }
         }
@@ -109,14 +111,14 @@ impl ReplicaSimulation {
         let connection = self.links.get_mut(&link).expect("it was just there");
         let next = if to_master { &mut connection.to_master } else { &mut connection.to_slave };
         let Some(mut bytes) = next.pop_front() else { return Ok(()) };
-        if self.tamper_frame(link, to_master, &mut bytes) {
+        if self.tamper_frame_breaks_link(link, to_master, &mut bytes) {
             self.close_link(link, false);
             return Ok(());
         }
         let parsed = frame::parse(&bytes, u32::MAX);
         let frame = parsed.expect("brokers send frames").expect("brokers send whole frames");
         if !to_master {
-            return match self.brokers[to].link == Some(link) {
+            return match self.brokers[to].master_link == Some(link) {
                 true => self.process_input(to, Input::FromMaster { frame }),
                 false => Ok(()),
             };
@@ -162,7 +164,7 @@ impl ReplicaSimulation {
 
     /// Tells one side that its link is closed.
     pub(super) fn notify_link_closed(&mut self, broker: usize, link: u64) -> CheckResult {
-        if self.brokers[broker].link != Some(link) {
+        if self.brokers[broker].master_link != Some(link) {
             // What the slave had sent before arrives first.
             let slave = self.links.get(&link).map_or(broker, |link| link.slave);
             let blocked_until_us = self.partitioned_until(slave, broker);
@@ -173,17 +175,17 @@ impl ReplicaSimulation {
             self.links.remove(&link);
             return self.process_input(broker, Input::ConnectionClosed { connection: link });
         }
-        self.brokers[broker].link = None;
-        self.schedule_within(broker, 500_000, BrokerEvent::Connect);
+        self.brokers[broker].master_link = None;
+        self.schedule_within(broker, 500_000, BrokerEvent::ConnectToMaster);
         self.process_input(broker, Input::MasterDisconnected)
     }
 }
 
 /// The end position and the send time in a `ReplicateFetch` response.
-fn replicated_end(bytes: &[u8]) -> Option<(u64, u64)> {
+fn parse_end_and_send_time(bytes: &[u8]) -> Option<(u64, u64)> {
     let frame = frame::parse(bytes, u32::MAX).ok().flatten()?;
     let is_fetch = frame.header.opcode() == Some(Opcode::ReplicateFetch);
     let response = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table).ok()?;
-    let end = response.position() + response.gap_bytes() + frame.run.len() as u64;
+    let end = response.position() + response.gap_bytes() + frame.records.len() as u64;
     (is_fetch && frame.header.status() == Status::Ok).then_some((end, response.sent_us()))
 }

@@ -36,14 +36,14 @@ mod planted;
 mod pop_consumer;
 mod readers;
 
-use crate::disk::{CrashKind, SegmentFill, SimDisk};
+use crate::disk::{CrashKind, NewSegmentContent, SimDisk};
 use crate::protocol::RequestBuilder;
 use crate::random::SeededRng;
 use crate::{CheckResult, panic_text, violation};
 use bit_rot::BitRotInjector;
 use broker::SimReplica;
 use clients::ReplicaSetClient;
-use controller::ElectionState;
+use controller::SimControlPlane;
 use delayed::DelayedMessageOracle;
 use events::{BrokerEvent, ReplicaEventQueue, ReplicaSimEvent};
 use link::SimReplicationLink;
@@ -71,43 +71,44 @@ const SETTLE_TIMEOUT_US: u64 = 60_000_000;
 pub struct ReplicaRunSummary {
     pub events: u64,
     /// Starts of brokers.
-    pub lives: u64,
+    pub broker_starts: u64,
     pub links: u64,
     pub acknowledged: u64,
     pub seen: u64,
     /// Messages acknowledged as ASYNC or by an `async_master`, and lost with their master.
-    pub lost: u64,
+    pub lost_async_messages: u64,
     /// Units that masters copied to their staging rings.
-    pub staged: u64,
+    pub staged_units: u64,
     /// Masters that ended while a slave had more than their disk: without a controller, and with one.
-    pub overtaken: [u64; 2],
+    pub masters_behind_slave: [u64; 2],
     /// Units that were corrupted on one disk, and repaired.
-    pub rotten: u64,
+    pub corrupted_units: u64,
     /// Corrupt units that a master repaired at startup.
     pub repaired_at_start: u64,
     /// Delayed messages that a consumer got.
-    pub delayed: u64,
+    pub delayed_deliveries: u64,
     /// Runs with a controller.
-    pub governed: u64,
+    pub runs_with_controller: u64,
     /// Masters that a controller elected.
-    pub elected: u64,
+    pub masters_elected: u64,
 }
 
 impl std::ops::AddAssign for ReplicaRunSummary {
     fn add_assign(&mut self, other: ReplicaRunSummary) {
         self.events += other.events;
-        self.lives += other.lives;
+        self.broker_starts += other.broker_starts;
         self.links += other.links;
         self.acknowledged += other.acknowledged;
         self.seen += other.seen;
-        self.lost += other.lost;
-        self.staged += other.staged;
-        self.overtaken = [0, 1].map(|at| self.overtaken[at] + other.overtaken[at]);
-        self.rotten += other.rotten;
+        self.lost_async_messages += other.lost_async_messages;
+        self.staged_units += other.staged_units;
+        self.masters_behind_slave =
+            [0, 1].map(|at| self.masters_behind_slave[at] + other.masters_behind_slave[at]);
+        self.corrupted_units += other.corrupted_units;
         self.repaired_at_start += other.repaired_at_start;
-        self.delayed += other.delayed;
-        self.governed += other.governed;
-        self.elected += other.elected;
+        self.delayed_deliveries += other.delayed_deliveries;
+        self.runs_with_controller += other.runs_with_controller;
+        self.masters_elected += other.masters_elected;
     }
 }
 
@@ -130,7 +131,7 @@ pub struct ReplicaSimulation {
     links: BTreeMap<u64, SimReplicationLink>,
     next_link: u64,
     /// Network partitions: until when nothing gets from one broker to another.
-    partitions: BTreeMap<(usize, usize), u64>,
+    partitioned_until_us: BTreeMap<(usize, usize), u64>,
     clients: Vec<ReplicaSetClient>,
     /// Topic ids by name.
     topics: BTreeMap<String, u32>,
@@ -138,18 +139,18 @@ pub struct ReplicaSimulation {
     has_mixed_workload: bool,
     pop_consumer: PopConsumerState,
     operator: Option<SimOperator>,
-    has_listed: bool,
+    has_listed_topics: bool,
     is_producing: bool,
     requests: RequestBuilder,
     oracle: ReplicationOracle,
-    lost: u64,
-    staged: u64,
-    overtaken: [u64; 2],
+    lost_async_messages: u64,
+    staged_units: u64,
+    masters_behind_slave: [u64; 2],
     planted: ReplicationBugInjector,
     bit_rot: BitRotInjector,
     delayed: DelayedMessageOracle,
     /// Controller state, if the name servers elect the master.
-    elections: Option<ElectionState>,
+    elections: Option<SimControlPlane>,
     is_traced: bool,
 }
 
@@ -166,10 +167,10 @@ impl ReplicaSimulation {
         let mut plan = ReplicaSetPlan::generate(&mut random);
         let is_reused = bug == Some(ReplicationBug::CutIsReused);
         if is_reused {
-            plan.device.fill = SegmentFill::Recycled;
+            plan.device.fill = NewSegmentContent::Recycled;
         }
         let has_controller = bug.map_or(seed % 2 == 1, ReplicationBug::needs_controller);
-        let silence_ms = plan.config.replication.silence_ms;
+        let silence_ms = plan.config.replication.slave_silence_ms_max;
         // Derived from the log id: one more random draw would change every seed's run.
         let log_id = plan.config.log_id;
         let has_bit_rot = bug.map_or((log_id / 2).is_multiple_of(4), ReplicationBug::needs_bit_rot);
@@ -189,14 +190,14 @@ impl ReplicaSimulation {
             bug.map_or(seed % 3 == 1, |bug| bug == ReplicationBug::SettingsStayLocal);
         let broker = |n: usize| {
             let mut config = plan.config.clone();
-            config.replication.replica = n as u32;
+            config.replication.replica_number = n as u32;
             config.replication.address = n.to_string();
             config.replication.replica_id = random.next_u64() | 1;
             if has_operator {
                 config.replication.retention = RetentionLimits([random.below(3), 0, 0]);
             }
             let mut disk = SimDisk::new(plan.device, random.fork());
-            disk.reuse_removed(is_reused);
+            disk.set_recycle_removed_segments(is_reused);
             let mut broker = SimReplica::new(config, disk, &mut random);
             if has_controller {
                 broker.limit_clock_drift();
@@ -215,7 +216,7 @@ impl ReplicaSimulation {
             incarnations: 0,
             links: BTreeMap::new(),
             next_link: 0,
-            partitions: BTreeMap::new(),
+            partitioned_until_us: BTreeMap::new(),
             clients: (0..plan.producers
                 + 3
                 + usize::from(has_mixed_workload)
@@ -226,17 +227,17 @@ impl ReplicaSimulation {
             has_mixed_workload,
             pop_consumer: PopConsumerState::default(),
             operator: has_operator.then(SimOperator::default),
-            has_listed: false,
+            has_listed_topics: false,
             is_producing: true,
             requests: RequestBuilder::default(),
             oracle: ReplicationOracle::default(),
-            lost: 0,
-            staged: 0,
-            overtaken: [0; 2],
+            lost_async_messages: 0,
+            staged_units: 0,
+            masters_behind_slave: [0; 2],
             planted: ReplicationBugInjector::new(bug, random.fork()),
             bit_rot: BitRotInjector::new(has_bit_rot, log_id),
             delayed: DelayedMessageOracle::default(),
-            elections: has_controller.then(|| ElectionState::new(plan.brokers, silence_ms)),
+            elections: has_controller.then(|| SimControlPlane::new(plan.brokers, silence_ms)),
             is_traced,
             random,
             plan,
@@ -252,7 +253,7 @@ impl ReplicaSimulation {
 
     /// Whether faults are still being injected.
     fn faults_enabled(&self) -> bool {
-        self.now_us < self.plan.trouble_us
+        self.now_us < self.plan.fault_phase_us
     }
 
     fn run(mut self) -> CheckResult<ReplicaRunSummary> {
@@ -260,18 +261,18 @@ impl ReplicaSimulation {
         self.trace(|| format!("{plan:?}"));
         (0..self.brokers.len())
             .for_each(|broker| self.events.schedule(0, ReplicaSimEvent::Restart { broker }));
-        let idle = (!plan.reads_from_slaves()).then(|| self.slave_reader());
+        let idle = (!plan.reads_from_slaves()).then(|| self.slave_reader_client());
         let clients = (0..self.clients.len()).filter(|client| Some(*client) != idle);
         clients.for_each(|client| self.events.schedule(1, ReplicaSimEvent::Wake { client }));
-        self.events.schedule(self.plan.trouble_every_us, ReplicaSimEvent::Fault);
+        self.events.schedule(self.plan.fault_interval_us, ReplicaSimEvent::Fault);
         if self.elections.is_some() {
             self.events.schedule(1, ReplicaSimEvent::PollController);
         }
         let mut count = 0;
-        self.run_until(self.plan.trouble_us, &mut count, |_| None)?;
+        self.run_until(self.plan.fault_phase_us, &mut count, |_| None)?;
         self.trace(|| "the trouble is over".to_owned());
-        self.partitions.clear();
-        self.brokers.iter_mut().for_each(|broker| broker.crashes_in = None);
+        self.partitioned_until_us.clear();
+        self.brokers.iter_mut().for_each(|broker| broker.actions_until_crash = None);
         self.run_until(self.now_us + 1_000_000, &mut count, |_| None)?;
         self.is_producing = false;
         let end_us = self.now_us + SETTLE_TIMEOUT_US;
@@ -282,27 +283,27 @@ impl ReplicaSimulation {
         self.run_until(end_us, &mut count, |world| {
             Some(world.first_unconsumed().or_else(|| world.first_undelivered_delayed()))
         })?;
-        let (acknowledged, seen) = self.oracle.counts();
+        let (acknowledged, seen) = self.oracle.acked_and_consumed_counts();
         let lives = self.incarnations;
         let links = self.next_link;
-        let lost = self.lost;
-        let rotten = self.bit_rot.count();
+        let lost = self.lost_async_messages;
+        let rotten = self.bit_rot.corrupted_units();
         let governed = u64::from(self.elections.is_some());
-        let elected = self.elections.as_ref().map_or(0, ElectionState::count);
+        let elected = self.elections.as_ref().map_or(0, SimControlPlane::completed_elections);
         Ok(ReplicaRunSummary {
             events: count,
-            lives,
+            broker_starts: lives,
             links,
             acknowledged,
             seen,
-            lost,
-            staged: self.staged,
-            overtaken: self.overtaken,
-            rotten,
+            lost_async_messages: lost,
+            staged_units: self.staged_units,
+            masters_behind_slave: self.masters_behind_slave,
+            corrupted_units: rotten,
             repaired_at_start: self.bit_rot.repaired_at_start,
-            delayed: self.delayed.delivered_count(),
-            governed,
-            elected,
+            delayed_deliveries: self.delayed.delivered_count(),
+            runs_with_controller: governed,
+            masters_elected: elected,
         })
     }
 
@@ -344,7 +345,7 @@ impl ReplicaSimulation {
         let end =
             |broker: &SimReplica| broker.core.as_ref().map_or(0, |core| core.metrics().flushed);
         let ends: Vec<u64> = self.brokers.iter().map(end).collect();
-        let waiting = self.producers().map(|client| client.waiting.len()).sum::<usize>();
+        let waiting = self.producers().map(|client| client.awaiting_response.len()).sum::<usize>();
         if self.awaits_scrubber() {
             return Some("what rotted on one disk is not repaired".to_owned());
         }
@@ -390,14 +391,14 @@ impl ReplicaSimulation {
                 // An earlier tick has replaced this one.
                 BrokerEvent::Tick { .. } => Ok(()),
                 BrokerEvent::DiskDone { op } => self.complete_disk_op(broker, op),
-                BrokerEvent::RingDone => {
+                BrokerEvent::StagingRingDone => {
                     let input = self.brokers[broker].disk.next_ring_completion();
                     input.map_or(Ok(()), |input| self.process_input(broker, input))
                 }
                 BrokerEvent::Request { client } => self.deliver_request(broker, client),
-                BrokerEvent::Connect => self.connect_to_master(broker),
+                BrokerEvent::ConnectToMaster => self.connect_to_master(broker),
                 BrokerEvent::Closed { link } => self.notify_link_closed(broker, link),
-                BrokerEvent::ReplicaResponse { source: of, position, bytes } => {
+                BrokerEvent::RepairRangeResponse { source: of, position, bytes } => {
                     self.deliver_repair_range(broker, of, position, bytes)
                 }
                 BrokerEvent::Stop => self.process_input(broker, Input::Stop),

@@ -11,7 +11,7 @@ use super::planted::ReplicationBug;
 use crate::protocol::{OffsetCommit, ParsedResponse, QueueKey, RequestIntent, SimRequest};
 use crate::{CheckResult, violation};
 use ringmq_core::interface::Input;
-use ringmq_core::settings::{SettingsChange, SharedSettings};
+use ringmq_core::settings::{ReplicaSetSettings, SettingOverridesRequest};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
@@ -25,12 +25,12 @@ const ACT_ONE_IN: u64 = 10;
 
 /// The highest acknowledged and the highest sent value of a quantity that only rises.
 #[derive(Debug, Clone, Copy, Default)]
-struct MonotonicBounds {
+struct AckedToSentRange {
     acknowledged: Option<u64>,
     sent: Option<u64>,
 }
 
-impl MonotonicBounds {
+impl AckedToSentRange {
     fn allows(self, reported: Option<u64>) -> bool {
         (self.acknowledged..=self.sent).contains(&reported)
     }
@@ -40,8 +40,8 @@ impl MonotonicBounds {
 #[derive(Debug, Default)]
 pub(super) struct SimOperator {
     group: Option<u32>,
-    offsets: BTreeMap<QueueKey, MonotonicBounds>,
-    setting: MonotonicBounds,
+    offsets: BTreeMap<QueueKey, AckedToSentRange>,
+    setting: AckedToSentRange,
 }
 
 impl ReplicaSimulation {
@@ -50,14 +50,14 @@ impl ReplicaSimulation {
         self.operator.as_ref().map(|_| self.clients.len() - 1)
     }
 
-    /// The operator's next request. One with [`RequestIntent::Idle`] stands for a change of
+    /// The operator's next request. One with [`RequestIntent::Unchecked`] stands for a change of
     /// settings.
     pub(super) fn next_operator_request(&mut self) -> Option<SimRequest> {
         if !self.random.once_in(ACT_ONE_IN) {
             return None;
         }
         let mut queues = self.queues();
-        queues.retain(|queue| !self.expires(*queue));
+        queues.retain(|queue| !self.has_retention_limit(*queue));
         let operator = self.operator.as_mut()?;
         if queues.is_empty() {
             return None;
@@ -95,8 +95,13 @@ impl ReplicaSimulation {
         let value = operator.setting.sent.map(|sent| sent.to_string());
         let connection = FIRST_CLIENT_CONNECTION + client as u64;
         let overrides = vec![(SETTING.into(), value)];
-        let change =
-            SettingsChange { connection, correlation, overrides, dry_run: false, response };
+        let change = SettingOverridesRequest {
+            connection,
+            correlation,
+            overrides,
+            dry_run: false,
+            success_frame: response,
+        };
         self.process_input(broker, Input::ChangeSettings(Box::new(change)))
     }
 
@@ -107,18 +112,18 @@ impl ReplicaSimulation {
         intent: RequestIntent,
         response: ParsedResponse,
     ) -> CheckResult {
-        let in_force = &self.brokers[master].config.replication.settings;
+        let in_force = &self.brokers[master].config.replication.replica_set_settings;
         let in_force = in_force.overrides.get(SETTING).and_then(|value| value.parse().ok());
         let Some(operator) = &mut self.operator else { return Ok(()) };
         match (intent, response) {
-            (_, ParsedResponse::Group(group)) => operator.group = Some(group),
-            (_, ParsedResponse::Refused { status: Status::UnknownGroup, .. }) => {
+            (_, ParsedResponse::GroupId(group)) => operator.group = Some(group),
+            (_, ParsedResponse::Rejected { status: Status::UnknownGroup, .. }) => {
                 return violation(format!("broker {master} does not know the operator's group"));
             }
-            (RequestIntent::Idle, ParsedResponse::Done) => {
+            (RequestIntent::Unchecked, ParsedResponse::Done) => {
                 operator.setting.acknowledged = operator.setting.sent
             }
-            (RequestIntent::Reset { entry, .. }, ParsedResponse::Committed(all))
+            (RequestIntent::ResetOffset { entry, .. }, ParsedResponse::Committed(all))
                 if all[0].1 == Status::Ok =>
             {
                 operator.offsets.entry(entry.queue).or_default().acknowledged = Some(entry.offset);
@@ -148,13 +153,15 @@ impl ReplicaSimulation {
     pub(super) fn apply_settings(
         &mut self,
         broker: usize,
-        settings: Arc<SharedSettings>,
+        settings: Arc<ReplicaSetSettings>,
     ) -> CheckResult {
         let one = &mut self.brokers[broker];
-        if self.planted.is(ReplicationBug::SettingsStayLocal) && !(one.is_master() && one.served) {
+        if self.planted.is(ReplicationBug::SettingsStayLocal)
+            && !(one.is_master() && one.has_served_as_master)
+        {
             return Ok(());
         }
-        one.config.replication.settings = settings;
+        one.config.replication.replica_set_settings = settings;
         let config = Box::new(one.config.clone());
         self.process_input(broker, Input::Settings(config))
     }
@@ -163,12 +170,14 @@ impl ReplicaSimulation {
     pub(super) fn first_stale_settings(&self) -> Option<String> {
         self.operator.as_ref()?;
         let master = &self.brokers[self.master].config.replication;
-        let is_promised = master.settings.masters.get(&master.replica) == Some(&master.retention);
+        let is_promised =
+            master.replica_set_settings.retention_by_master.get(&master.replica_number)
+                == Some(&master.retention);
         self.brokers.iter().map(|broker| &broker.config.replication).find_map(|own| {
-            let is_behind = own.settings != master.settings
+            let is_behind = own.replica_set_settings != master.replica_set_settings
                 || own.retention.0[0] < master.retention.0[0] && !is_promised;
-            let replica = own.replica;
-            let settings = &own.settings;
+            let replica = own.replica_number;
+            let settings = &own.replica_set_settings;
             is_behind.then(|| format!("replica {replica} has {settings:?}: {master:?}"))
         })
     }

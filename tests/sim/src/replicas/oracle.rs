@@ -16,7 +16,7 @@ use crate::disk::SimDisk;
 use crate::protocol::{FetchTarget, QueueFetchResult, QueueKey};
 use crate::{CheckResult, violation};
 use ringmq_core::ShardReplica;
-use ringmq_core::hole::SegmentHoles;
+use ringmq_core::hole::PunchedSegmentHoles;
 use ringmq_core::interface::{BLOCK_BYTES, Input, Outbox};
 use ringmq_schema::admin::QueryShardAnswer;
 use ringmq_schema::error::Status;
@@ -42,7 +42,7 @@ struct AckedMessage {
     queue: QueueKey,
     offset: u64,
     /// All in-sync replicas had the message when it was acknowledged.
-    is_everywhere: bool,
+    is_on_all_in_sync: bool,
 }
 
 /// The journal against which replication and failover are checked.
@@ -50,20 +50,20 @@ struct AckedMessage {
 pub(super) struct ReplicationOracle {
     sent: Vec<ProducedMessage>,
     /// Acknowledged messages by log position.
-    stored: BTreeMap<u64, AckedMessage>,
+    acked_by_position: BTreeMap<u64, AckedMessage>,
     /// Number and position of each message that a consumer got.
-    seen: BTreeMap<QueueKey, BTreeMap<u64, (u32, u64)>>,
+    consumed_by_offset: BTreeMap<QueueKey, BTreeMap<u64, (u32, u64)>>,
     /// Everything below was on all in-sync replicas when the last master ended.
     pub(super) watermark: u64,
-    /// Everything before this position may be deleted, and so may the `punched` blocks.
+    /// Everything before this position may be deleted, and so may the `punched_blocks` blocks.
     retired_to: u64,
-    punched: BTreeSet<u64>,
+    punched_blocks: BTreeSet<u64>,
     /// Blocks that are corrupt on one disk and not yet repaired.
-    corrupt: BTreeSet<u64>,
+    corrupt_blocks: BTreeSet<u64>,
     /// Corrupt blocks that the other replicas have already deleted.
     unrepairable: BTreeSet<u64>,
     /// Topics that were announced outside the shard.
-    pub(super) announced: BTreeSet<String>,
+    pub(super) announced_topics: BTreeSet<String>,
 }
 
 impl ReplicationOracle {
@@ -95,7 +95,7 @@ impl ReplicationOracle {
     }
 
     pub(super) fn record_punched(&mut self, range: Range<u64>) {
-        self.punched.extend(range.step_by(BLOCK_BYTES));
+        self.punched_blocks.extend(range.step_by(BLOCK_BYTES));
     }
 
     /// Records the holes in a unit that a master writes. Their ranges are gone for slaves, even if
@@ -104,8 +104,8 @@ impl ReplicationOracle {
         let mut at = UNIT_HEADER_BYTES;
         while let Ok((next, found)) = record::read_at(unit, at) {
             let hole = found.filter(|found| found.header.prefix.kind == RecordKind::Hole as u8);
-            let hole = hole.and_then(|found| SegmentHoles::decode(found.payload));
-            for (position, bytes) in hole.into_iter().flat_map(|hole| hole.ranges) {
+            let hole = hole.and_then(|found| PunchedSegmentHoles::decode(found.payload));
+            for (position, bytes) in hole.into_iter().flat_map(|hole| hole.freed_ranges) {
                 self.record_punched(position..position + bytes);
             }
             at = next;
@@ -114,28 +114,30 @@ impl ReplicationOracle {
 
     /// Records that blocks are corrupt on one disk.
     pub(super) fn record_corruption(&mut self, range: Range<u64>) {
-        self.corrupt.extend(range.step_by(BLOCK_BYTES));
+        self.corrupt_blocks.extend(range.step_by(BLOCK_BYTES));
     }
 
     /// Records that the corrupt blocks are intact on all replicas again.
     pub(super) fn mark_repaired(&mut self) {
-        self.corrupt.clear();
+        self.corrupt_blocks.clear();
     }
 
     /// Records that another replica has deleted the corrupt blocks, so they cannot be repaired.
     pub(super) fn mark_unrepairable(&mut self) {
-        self.unrepairable.append(&mut self.corrupt);
+        self.unrepairable.append(&mut self.corrupt_blocks);
     }
 
     /// Whether a block is in a hole of any broker, or corrupt on one.
     pub(super) fn is_hole_or_corrupt(&self, block: u64) -> bool {
-        [&self.punched, &self.corrupt, &self.unrepairable].iter().any(|all| all.contains(&block))
+        [&self.punched_blocks, &self.corrupt_blocks, &self.unrepairable]
+            .iter()
+            .any(|all| all.contains(&block))
     }
 
     /// Whether a position was deleted somewhere.
     pub(super) fn is_deleted(&self, position: u64) -> bool {
         let block = position - position % BLOCK_BYTES as u64;
-        position < self.retired_to || self.punched.contains(&block)
+        position < self.retired_to || self.punched_blocks.contains(&block)
     }
 
     fn may_be_missing(&self, position: u64) -> bool {
@@ -144,13 +146,20 @@ impl ReplicationOracle {
     }
 
     /// Number and position of a message that a consumer got.
-    pub(super) fn seen_at(&self, queue: QueueKey, offset: u64) -> Option<(u32, u64)> {
-        self.seen.get(&queue)?.get(&offset).copied()
+    pub(super) fn consumed_number_and_position(
+        &self,
+        queue: QueueKey,
+        offset: u64,
+    ) -> Option<(u32, u64)> {
+        self.consumed_by_offset.get(&queue)?.get(&offset).copied()
     }
 
     /// The numbers of acknowledged and of consumed messages.
-    pub(super) fn counts(&self) -> (u64, u64) {
-        (self.stored.len() as u64, self.seen.values().map(|queue| queue.len() as u64).sum())
+    pub(super) fn acked_and_consumed_counts(&self) -> (u64, u64) {
+        (
+            self.acked_by_position.len() as u64,
+            self.consumed_by_offset.values().map(|queue| queue.len() as u64).sum(),
+        )
     }
 }
 
@@ -160,7 +169,7 @@ pub(super) fn message_id_of(number: u32) -> [u8; 16] {
 
 impl ReplicaSimulation {
     /// Whether messages of a queue expire.
-    pub(super) fn expires(&self, queue: QueueKey) -> bool {
+    pub(super) fn has_retention_limit(&self, queue: QueueKey) -> bool {
         self.plan.retention_ms > 0 && self.topics.get("t1") == Some(&queue.0)
     }
 
@@ -168,10 +177,10 @@ impl ReplicaSimulation {
     pub(super) fn first_unconsumed(&self) -> Option<String> {
         let unseen = |(position, stored): &(&u64, &AckedMessage)| {
             !self.oracle.is_deleted(**position)
-                && !self.expires(stored.queue)
-                && self.oracle.seen_at(stored.queue, stored.offset).is_none()
+                && !self.has_retention_limit(stored.queue)
+                && self.oracle.consumed_number_and_position(stored.queue, stored.offset).is_none()
         };
-        let (position, stored) = self.oracle.stored.iter().find(unseen)?;
+        let (position, stored) = self.oracle.acked_by_position.iter().find(unseen)?;
         Some(format!("{stored:?} at {position} is not seen"))
     }
 
@@ -188,7 +197,8 @@ impl ReplicaSimulation {
         let Some(ShardReplica::Master(shard)) = &mut one.core else { return Vec::new() };
         let mut out = Outbox::default();
         shard.handle(now, Input::Request { connection: u64::MAX, frame }, &mut out);
-        let response = frame::parse(&out.heads, u32::MAX).expect("an answer").expect("a whole one");
+        let response =
+            frame::parse(&out.response_heads, u32::MAX).expect("an answer").expect("a whole one");
         let response =
             frame::read_table::<QueryShardAnswer<'_>>(response.table).expect("it verifies");
         let slaves = response.slaves().into_iter().flatten();
@@ -196,7 +206,9 @@ impl ReplicaSimulation {
             slaves.filter(|slave| slave.is_member()).map(|slave| slave.replica() as usize);
         // The master may not know yet that a disk was replaced. Operators do.
         let knows = !self.planted.is(ReplicationBug::EmptyIsPromoted);
-        members.filter(|member| !(knows && self.brokers[*member].is_replaced)).collect()
+        members
+            .filter(|member| !(knows && self.brokers[*member].has_unreported_disk_loss))
+            .collect()
     }
 
     /// Checks that a batch which a master acknowledges is on the required disks, and records it.
@@ -250,8 +262,10 @@ impl ReplicaSimulation {
             if !self.brokers[master].disk.has_message(at, &message_id_of(number), is_durable) {
                 return violation(format!("message {number} at {at} is acknowledged too early"));
             }
-            if let Some((seen, _)) =
-                self.oracle.seen_at(queue, offset).filter(|(n, _)| *n != number)
+            if let Some((seen, _)) = self
+                .oracle
+                .consumed_number_and_position(queue, offset)
+                .filter(|(n, _)| *n != number)
             {
                 return violation(format!(
                     "offset {offset} of {queue:?} is given to message {number}, and a consumer saw {seen} there"
@@ -260,9 +274,10 @@ impl ReplicaSimulation {
             if self.delayed.contains(number) {
                 self.delayed.record_ack(number, at);
             } else {
-                self.oracle
-                    .stored
-                    .insert(at, AckedMessage { number, queue, offset, is_everywhere });
+                self.oracle.acked_by_position.insert(
+                    at,
+                    AckedMessage { number, queue, offset, is_on_all_in_sync: is_everywhere },
+                );
             }
             at += sent.bytes;
         }
@@ -279,7 +294,7 @@ impl ReplicaSimulation {
         let mut replicas = self.in_sync_slaves(master);
         replicas.push(master);
         self.check_records(&replicas, fetched)?;
-        self.check_seen(master, target, fetched)
+        self.check_consumed_still_returned(master, target, fetched)
     }
 
     /// Checks that all `replicas` have the fetched records, and that no consumer got others at
@@ -298,7 +313,7 @@ impl ReplicaSimulation {
             if sent.is_none_or(|sent| sent.checksum != record.payload_checksum) {
                 return violation(format!("a consumer gets what nobody sent: {record:?}"));
             }
-            match self.oracle.seen_at(queue, offset) {
+            match self.oracle.consumed_number_and_position(queue, offset) {
                 Some(before) if before == (number, at) => continue,
                 Some(before) => {
                     return violation(format!(
@@ -319,13 +334,13 @@ impl ReplicaSimulation {
             }
             self.delayed
                 .check_delivery(number, DeliveryLocation { queue, offset, position: at })?;
-            self.oracle.seen.entry(queue).or_default().insert(offset, (number, at));
+            self.oracle.consumed_by_offset.entry(queue).or_default().insert(offset, (number, at));
         }
         Ok(())
     }
 
     /// Checks that a fetch returns every message seen earlier in the offset range that it covers.
-    pub(super) fn check_seen(
+    pub(super) fn check_consumed_still_returned(
         &self,
         broker: usize,
         target: &FetchTarget,
@@ -333,14 +348,15 @@ impl ReplicaSimulation {
     ) -> CheckResult {
         let queue = fetched.queue;
         // A slave may have a hole before its tables know of it, and nobody repairs what has expired.
-        let may_fail = !self.brokers[broker].is_master() || self.bit_rot.count() > 0;
-        let first = self.oracle.seen_at(queue, target.offset);
-        let is_deleted = first.map_or(self.expires(queue), |(_, at)| self.oracle.is_deleted(at));
+        let may_fail = !self.brokers[broker].is_master() || self.bit_rot.corrupted_units() > 0;
+        let first = self.oracle.consumed_number_and_position(queue, target.offset);
+        let is_deleted =
+            first.map_or(self.has_retention_limit(queue), |(_, at)| self.oracle.is_deleted(at));
         let end = match fetched.status {
             Status::Ok => fetched.next_offset,
             Status::ReadFailed | Status::Corrupt if may_fail && is_deleted => fetched.next_offset,
             // The consumer waits for a repair.
-            Status::ReadFailed if self.bit_rot.count() > 0 => target.offset,
+            Status::ReadFailed if self.bit_rot.corrupted_units() > 0 => target.offset,
             Status::Corrupt => {
                 return violation(format!(
                     "broker {broker} makes a consumer skip what is not lost: {fetched:?}"
@@ -350,10 +366,14 @@ impl ReplicaSimulation {
             _ => u64::MAX,
         };
         let oracle = &self.oracle;
-        let seen = oracle.seen.get(&queue).into_iter().flat_map(|seen| seen.range(target.offset..));
+        let seen = oracle
+            .consumed_by_offset
+            .get(&queue)
+            .into_iter()
+            .flat_map(|seen| seen.range(target.offset..));
         for (offset, (number, at)) in seen.take_while(|(offset, _)| **offset < end) {
             let is_present = fetched.records.iter().any(|record| record.offset == *offset);
-            let has_expired = *offset < fetched.min_offset && self.expires(queue);
+            let has_expired = *offset < fetched.min_offset && self.has_retention_limit(queue);
             if !is_present && !oracle.is_deleted(*at) && !has_expired {
                 return violation(format!(
                     "a consumer saw message {number} at offset {offset} of {queue:?}, and it is gone: {fetched:?}"
@@ -368,7 +388,7 @@ impl ReplicaSimulation {
     pub(super) fn record_master_end(&mut self, master: usize) -> CheckResult {
         let one = &self.brokers[master];
         let watermark = one.core.as_ref().map_or(0, |core| core.metrics().watermark);
-        if one.served {
+        if one.has_served_as_master {
             self.promotable = match self.planted.is(ReplicationBug::ShrinksUntold) {
                 true => self.ever_in_sync.iter().copied().collect(),
                 false => self.in_sync_slaves(master),
@@ -392,15 +412,15 @@ impl ReplicaSimulation {
         let disk = &self.brokers[master].disk;
         let lost_power = self.brokers[master].lost_power;
         let mut lost = Vec::new();
-        for (at, stored) in &self.oracle.stored {
-            let AckedMessage { number, queue, offset, is_everywhere } = *stored;
+        for (at, stored) in &self.oracle.acked_by_position {
+            let AckedMessage { number, queue, offset, is_on_all_in_sync: is_everywhere } = *stored;
             if self.oracle.may_be_missing(*at)
                 || disk.has_message(*at, &message_id_of(number), true)
             {
                 continue;
             }
             let is_below = *at < self.oracle.watermark;
-            let is_seen = self.oracle.seen_at(queue, offset).is_some();
+            let is_seen = self.oracle.consumed_number_and_position(queue, offset).is_some();
             let must_be_there = match is_another {
                 true => is_everywhere,
                 false => !lost_power || self.oracle.sent[number as usize].is_sync,
@@ -413,8 +433,8 @@ impl ReplicaSimulation {
             }
             lost.push(*at);
         }
-        self.lost += lost.len() as u64;
-        lost.iter().for_each(|at| _ = self.oracle.stored.remove(at));
+        self.lost_async_messages += lost.len() as u64;
+        lost.iter().for_each(|at| _ = self.oracle.acked_by_position.remove(at));
         self.brokers[master].lost_power = false;
         Ok(())
     }

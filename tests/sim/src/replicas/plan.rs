@@ -1,6 +1,6 @@
 //! What a seed decides beforehand about a replica set.
 
-use crate::disk::{DeviceProfile, SegmentFill};
+use crate::disk::{DeviceProfile, NewSegmentContent};
 use crate::plan::random_shard_config;
 use crate::random::SeededRng;
 use ringmq_core::config::ShardConfig;
@@ -16,14 +16,14 @@ pub(super) struct ReplicaSetPlan {
     pub(super) device_us: u64,
     pub(super) network_us: u64,
     /// Average time between two requests of a client.
-    pub(super) pace_us: u64,
+    pub(super) request_interval_us: u64,
     pub(super) producers: usize,
     pub(super) topics: usize,
     /// Messages of the whole run.
     pub(super) messages: u64,
     /// For how long there are faults, and how far apart they are.
-    pub(super) trouble_us: u64,
-    pub(super) trouble_every_us: u64,
+    pub(super) fault_phase_us: u64,
+    pub(super) fault_interval_us: u64,
     /// Messages of every other topic expire after this time, ms; 0: never.
     pub(super) retention_ms: u64,
 }
@@ -45,20 +45,20 @@ impl ReplicaSetPlan {
         let replication = &mut config.replication;
         replication.is_sync_master = random.percent(60);
         replication.heartbeat_ms = *random.pick(&[50, 200]);
-        replication.silence_ms = *random.pick(&[300, 600]);
-        replication.lag_ms = *random.pick(&[500, 2_000]);
-        replication.timeout_ms = *random.pick(&[200, 3_000]);
+        replication.slave_silence_ms_max = *random.pick(&[300, 600]);
+        replication.slave_lag_ms_max = *random.pick(&[500, 2_000]);
+        replication.slave_ack_timeout_ms = *random.pick(&[200, 3_000]);
         let device = DeviceProfile {
             fua: random.percent(60),
-            sector: *random.pick(&[512, 4096, 4096]),
+            sector_bytes: *random.pick(&[512, 4096, 4096]),
             fill: *random.pick(&[
-                SegmentFill::Zeros,
-                SegmentFill::Garbage,
-                SegmentFill::Recycled,
-                SegmentFill::Recycled,
+                NewSegmentContent::Zeros,
+                NewSegmentContent::Garbage,
+                NewSegmentContent::Recycled,
+                NewSegmentContent::Recycled,
             ]),
             capacity: None,
-            watermark: 0,
+            min_free_bytes: 0,
         };
         ReplicaSetPlan {
             brokers: *random.pick(&[2, 2, 3]),
@@ -66,12 +66,12 @@ impl ReplicaSetPlan {
             device,
             device_us: *random.pick(&[10, 50, 400]),
             network_us: *random.pick(&[20, 200, 2_000]),
-            pace_us: *random.pick(&[500, 5_000, 20_000]),
+            request_interval_us: *random.pick(&[500, 5_000, 20_000]),
             producers: random.between(1, 3) as usize,
             topics: random.between(1, 3) as usize,
             messages: random.between(200, 3_000),
-            trouble_us: random.between(1_000_000, 15_000_000),
-            trouble_every_us: *random.pick(&[100_000, 500_000, 2_000_000]),
+            fault_phase_us: random.between(1_000_000, 15_000_000),
+            fault_interval_us: *random.pick(&[100_000, 500_000, 2_000_000]),
             retention_ms: *random.pick(&[0, 0, 500, 2_000]),
         }
     }

@@ -172,16 +172,22 @@ pub(super) struct ReplicationBugInjector {
     random: SeededRng,
     frames: FrameBuilder,
     /// Each broker's replica page as it was before a truncation.
-    pages: BTreeMap<usize, Vec<u8>>,
+    pages_before_truncation: BTreeMap<usize, Vec<u8>>,
     /// The first pop nonce of each incarnation of a master.
-    nonces: BTreeMap<u64, u64>,
+    first_nonce_by_incarnation: BTreeMap<u64, u64>,
 }
 
 impl ReplicationBugInjector {
     pub(super) fn new(bug: Option<ReplicationBug>, random: SeededRng) -> ReplicationBugInjector {
         let pages = BTreeMap::new();
         let nonces = BTreeMap::new();
-        ReplicationBugInjector { bug, random, frames: FrameBuilder::new(), pages, nonces }
+        ReplicationBugInjector {
+            bug,
+            random,
+            frames: FrameBuilder::new(),
+            pages_before_truncation: pages,
+            first_nonce_by_incarnation: nonces,
+        }
     }
 
     pub(super) fn is(&self, bug: ReplicationBug) -> bool {
@@ -207,7 +213,7 @@ impl ReplicationBugInjector {
 
     /// How often a master crashes at its start, in percent, and after how many actions at most. Two
     /// epochs have the same number only then.
-    pub(super) fn startup_crash_odds(&self) -> (u64, u64) {
+    pub(super) fn start_crash_percent_and_actions(&self) -> (u64, u64) {
         if self.is(ReplicationBug::EpochIdsIgnored) { (70, 30) } else { (20, 30) }
     }
 
@@ -217,11 +223,11 @@ impl ReplicationBugInjector {
             DiskOp::Write { durable, .. } if self.is(ReplicationBug::TakenIsDurable) => {
                 *durable = self.random.percent(50);
             }
-            DiskOp::WritePage { bytes, .. } => {
+            DiskOp::WriteReplicaPage { bytes, .. } => {
                 let Some((mut page, counter)) = ReplicaPage::decode(bytes) else { return };
                 if let PendingTruncation::Truncate(to) = page.truncation {
                     if self.is(ReplicationBug::CutIsForgotten) {
-                        self.pages.insert(slave, disk.page().to_vec());
+                        self.pages_before_truncation.insert(slave, disk.replica_page().to_vec());
                     }
                     page.truncation = PendingTruncation::Truncate(self.truncation_point(disk, to));
                 } else if self.is(ReplicationBug::BelievesMaster) {
@@ -273,10 +279,10 @@ impl ReplicationBugInjector {
             ..ReplicateFetchAnswerArgs::default()
         };
         let mut tampered = Vec::new();
-        self.frames.response(&mut tampered, opcode, correlation, frame.run.len(), |fbb| {
+        self.frames.response(&mut tampered, opcode, correlation, frame.records.len(), |fbb| {
             ReplicateFetchAnswer::create(fbb, &args)
         });
-        tampered.extend_from_slice(frame.run);
+        tampered.extend_from_slice(frame.records);
         tampered
     }
 
@@ -288,14 +294,20 @@ impl ReplicationBugInjector {
     ) -> Vec<(PoppedEntry, ReceivedRecord)> {
         if self.is(ReplicationBug::NoncesRepeat) {
             for (one, _) in &mut popped {
-                one.nonce -= *self.nonces.entry(incarnation).or_insert(one.nonce);
+                one.nonce -=
+                    *self.first_nonce_by_incarnation.entry(incarnation).or_insert(one.nonce);
             }
         }
         popped
     }
 
     /// May append a unit of the slave's own that repeats the last message it wrote.
-    pub(super) fn after_slave_write(&mut self, disk: &mut SimDisk, position: u64, units: &[u8]) {
+    pub(super) fn maybe_append_slave_own_unit(
+        &mut self,
+        disk: &mut SimDisk,
+        position: u64,
+        units: &[u8],
+    ) {
         if !self.is(ReplicationBug::SlaveFiresTimers) {
             return;
         }
@@ -314,7 +326,7 @@ impl ReplicationBugInjector {
 
     /// Restores the replica page from before the truncation, after a crash during startup.
     pub(super) fn revert_page(&mut self, broker: usize, disks: [&mut SimDisk; 2]) {
-        let Some(page) = self.pages.remove(&broker) else { return };
+        let Some(page) = self.pages_before_truncation.remove(&broker) else { return };
         for disk in disks {
             for (block, bytes) in (0..).zip(page.chunks(BLOCK_BYTES)) {
                 disk.write_page(block, bytes);
@@ -324,12 +336,12 @@ impl ReplicationBugInjector {
 
     /// Drops the saved page after a successful start.
     pub(super) fn drop_saved_page(&mut self, broker: usize) {
-        self.pages.remove(&broker);
+        self.pages_before_truncation.remove(&broker);
     }
 
     /// Whether a crash during this broker's start would revert its replica page.
     pub(super) fn may_revert_page(&self, broker: usize) -> bool {
-        self.pages.contains_key(&broker)
+        self.pages_before_truncation.contains_key(&broker)
     }
 }
 
@@ -349,16 +361,16 @@ fn duplicate_last_message(unit: &[u8], position: u64) -> Option<Vec<u8>> {
     let (record_header, _) = RecordHeader::mut_from_prefix(&mut message).ok()?;
     record_header.position = (position + UNIT_HEADER_BYTES as u64).into();
     record_header.offset = (record_header.offset.get() + 1).into();
-    record_header.seal();
+    record_header.update_checksum();
     let bytes = (UNIT_HEADER_BYTES + message.len()).next_multiple_of(BLOCK_BYTES);
     let header = UnitHeader::new(
         bytes as u32,
         position,
         header.epoch.get(),
         header.shard.get() as u16,
-        header.flushed.get(),
+        header.flushed_position.get(),
         header.log_id.get(),
-        header.snapshot.get(),
+        header.snapshot_position.get(),
         header.epoch_id.get(),
     );
     let mut unit = [header.as_bytes(), &message].concat();
@@ -383,7 +395,9 @@ impl ReplicaSimulation {
         let core = self.brokers[slave].core.as_ref();
         let end = core.map_or(0, |core| core.metrics().flushed);
         for &FetchTarget { queue, offset, .. } in targets {
-            let before = offset.checked_sub(1).and_then(|last| self.oracle.seen_at(queue, last));
+            let before = offset
+                .checked_sub(1)
+                .and_then(|last| self.oracle.consumed_number_and_position(queue, last));
             let has_result = fetched.iter().any(|got| got.queue == queue);
             if !has_result && before.is_some_and(|(_, position)| position >= end) {
                 fetched.push(QueueFetchResult {
@@ -406,11 +420,13 @@ impl ReplicaSimulation {
         {
             if found.is_some_and(|found| found.header.prefix.kind == RecordKind::Topic as u8) {
                 let created =
-                    self.clients[ADMIN].waiting.values().filter_map(|intent| match intent {
-                        RequestIntent::Create { topic } => Some(format!("t{topic}")),
-                        _ => None,
-                    });
-                self.oracle.announced.extend(created);
+                    self.clients[ADMIN].awaiting_response.values().filter_map(
+                        |intent| match intent {
+                            RequestIntent::CreateTopic { topic } => Some(format!("t{topic}")),
+                            _ => None,
+                        },
+                    );
+                self.oracle.announced_topics.extend(created);
             }
             at = next;
         }
@@ -418,7 +434,12 @@ impl ReplicaSimulation {
 
     /// Applies the planted bug to a replication frame. Returns whether the connection breaks
     /// instead.
-    pub(super) fn tamper_frame(&mut self, link: u64, to_master: bool, bytes: &mut Vec<u8>) -> bool {
+    pub(super) fn tamper_frame_breaks_link(
+        &mut self,
+        link: u64,
+        to_master: bool,
+        bytes: &mut Vec<u8>,
+    ) -> bool {
         if self.planted.bug.is_none() {
             return false;
         }
@@ -442,7 +463,8 @@ impl ReplicaSimulation {
         let Ok(request) = frame::read_table::<ReplicateFetch<'_>>(frame.table) else {
             return false;
         };
-        let Some((master, sent)) = self.links.get(&link).map(|link| (link.master, link.sent))
+        let Some((master, sent)) =
+            self.links.get(&link).map(|link| (link.master, link.last_sent_end_and_us))
         else {
             return false;
         };

@@ -21,14 +21,14 @@ const ATTEMPTS_MAX: u16 = 1_000;
 pub(super) struct PopConsumerState {
     group: Option<u32>,
     /// Receipts to acknowledge next.
-    receipts: Vec<SimReceipt>,
-    nonces: BTreeSet<u64>,
+    receipts_to_ack: Vec<SimReceipt>,
+    seen_nonces: BTreeSet<u64>,
 }
 
 impl ReplicaSimulation {
     /// The pop consumer's client index, if the run has one.
     pub(super) fn pop_client(&self) -> Option<usize> {
-        self.has_mixed_workload.then(|| self.slave_reader() + 1)
+        self.has_mixed_workload.then(|| self.slave_reader_client() + 1)
     }
 
     /// The pop consumer's next request: group creation, ack or pop.
@@ -39,7 +39,7 @@ impl ReplicaSimulation {
         let Some(group) = self.pop_consumer.group else {
             return Some(self.requests.create_group("poppers", ATTEMPTS_MAX));
         };
-        let receipts = std::mem::take(&mut self.pop_consumer.receipts);
+        let receipts = std::mem::take(&mut self.pop_consumer.receipts_to_ack);
         if !receipts.is_empty() && self.random.percent(80) {
             return Some(self.requests.ack(0, group, receipts));
         }
@@ -54,8 +54,8 @@ impl ReplicaSimulation {
             max_bytes: 64 << 10,
             invisible_ms: INVISIBLE_MS_MIN,
             wait_ms: *self.random.pick(&[0, 50]),
-            wish: None,
-            keeps: false,
+            filter: None,
+            keeps_unmatched: false,
         };
         Some(self.requests.pop(0, pop))
     }
@@ -67,11 +67,11 @@ impl ReplicaSimulation {
         response: ParsedResponse,
     ) -> CheckResult {
         let popped = match response {
-            ParsedResponse::Group(group) => {
+            ParsedResponse::GroupId(group) => {
                 self.pop_consumer.group = Some(group);
                 return Ok(());
             }
-            ParsedResponse::Refused { status: Status::UnknownGroup, .. } => {
+            ParsedResponse::Rejected { status: Status::UnknownGroup, .. } => {
                 return violation(format!("broker {master} does not know the group that pops"));
             }
             ParsedResponse::Popped(popped) if !popped.is_empty() => popped,
@@ -81,18 +81,20 @@ impl ReplicaSimulation {
         let (messages, records): (Vec<PoppedEntry>, Vec<ReceivedRecord>) =
             popped.into_iter().unzip();
         let nonces: BTreeSet<u64> = messages.iter().map(|one| one.nonce).collect();
-        if let Some(nonce) = nonces.iter().find(|nonce| self.pop_consumer.nonces.contains(nonce)) {
+        if let Some(nonce) =
+            nonces.iter().find(|nonce| self.pop_consumer.seen_nonces.contains(nonce))
+        {
             return violation(format!(
                 "broker {master} gives the receipts of a pop the nonce {nonce}, which an earlier pop had"
             ));
         }
-        self.pop_consumer.nonces.extend(nonces);
+        self.pop_consumer.seen_nonces.extend(nonces);
         let receipt = |one: &PoppedEntry| SimReceipt {
             queue: one.queue,
             offset: one.offset,
             nonce: one.nonce,
         };
-        self.pop_consumer.receipts = messages.iter().map(receipt).collect();
+        self.pop_consumer.receipts_to_ack = messages.iter().map(receipt).collect();
         let mut replicas = self.in_sync_slaves(master);
         replicas.push(master);
         for record in records {

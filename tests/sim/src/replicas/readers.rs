@@ -16,14 +16,14 @@ const SWITCH_ONE_IN: u64 = 30;
 
 impl ReplicaSimulation {
     /// The slave reader's client index.
-    pub(super) fn slave_reader(&self) -> usize {
+    pub(super) fn slave_reader_client(&self) -> usize {
         2 + self.plan.producers
     }
 
     /// Sends the reader's next fetch to a slave.
     pub(super) fn read_from_slave(&mut self) {
-        let client = self.slave_reader();
-        if !self.clients[client].waiting.is_empty() {
+        let client = self.slave_reader_client();
+        if !self.clients[client].awaiting_response.is_empty() {
             return;
         }
         if self.random.once_in(SWITCH_ONE_IN) {
@@ -40,8 +40,8 @@ impl ReplicaSimulation {
         let Some(request) = self.next_fetch_request(client) else { return };
         let one = &mut self.clients[client];
         one.broker = at;
-        one.waiting.insert(request.correlation, request.intent.clone());
-        one.requests.push_back(request);
+        one.awaiting_response.insert(request.correlation, request.intent.clone());
+        one.requests_in_transit.push_back(request);
         self.schedule_within(at, 2 * self.plan.network_us, BrokerEvent::Request { client });
     }
 
@@ -61,7 +61,7 @@ impl ReplicaSimulation {
             };
             self.check_slave_fetch(slave, wanted, got)?;
             let next = got.next_offset.max(got.min_offset);
-            let client = self.slave_reader();
+            let client = self.slave_reader_client();
             self.clients[client].offsets.insert(got.queue, next);
         }
         Ok(())
@@ -84,14 +84,14 @@ impl ReplicaSimulation {
         replicas.extend(has_master.then_some(master));
         replicas.push(slave);
         self.check_records(&replicas, got)?;
-        self.check_seen(slave, wanted, got)
+        self.check_consumed_still_returned(slave, wanted, got)
     }
 }
 
 impl ReplicaSetClient {
     /// Drops all pending requests, because the client's broker went down.
     pub(super) fn disconnect(&mut self) {
-        self.requests.clear();
-        self.waiting.clear();
+        self.requests_in_transit.clear();
+        self.awaiting_response.clear();
     }
 }

@@ -1,7 +1,7 @@
 //! The shard's interface: delivers its inputs, and executes the actions that it emits.
 
 use super::events::SimEvent;
-use super::{ShardSimulation, trace};
+use super::{SingleBrokerSimulation, trace};
 use crate::disk::{DiskOp, StagingOutcome};
 use crate::memory::SimBlock;
 use crate::oracle::EventTime;
@@ -13,40 +13,43 @@ use ringmq_core::route::{BrokerRoute, TopicChange, TopicRoutes};
 use ringmq_schema::frame;
 use std::rc::Rc;
 
-impl ShardSimulation {
+impl SingleBrokerSimulation {
     /// Passes an input to a shard, and executes the resulting actions unless they are batched.
     pub(super) fn process_input(&mut self, shard: u16, input: Input<'_, SimBlock>) -> CheckResult {
         let mut now = self.clock.now();
         self.oracle.messages.observe_wall_clock(now.wall_ms);
         now.wall_ms += self.planted.wall_clock_lead_ms();
         now.mono_us += self.fake_elapsed_us;
-        let defers_outbox =
-            self.plan.batched && matches!(input, Input::Request { .. } | Input::LateRequest { .. });
+        let defers_outbox = self.plan.executes_outbox_per_turn
+            && matches!(input, Input::Request { .. } | Input::LateRequest { .. });
         let is_tick = matches!(input, Input::Tick);
         let slot = &mut self.shards[usize::from(shard)];
         let Some(core) = slot.core.as_mut() else { return Ok(()) };
         if is_tick && self.incarnation % 2 == 1 {
             // The clock's low bits stand for the varying memory use of other processes.
             let bytes = [0, 64 << 10, 1 << 20, 1 << 20][now.mono_us as usize % 4];
-            let spare = ringmq_core::SpareMemory { bytes, keep_us: 50_000 };
+            let spare =
+                ringmq_core::TailCacheAllowance { extra_bytes: bytes, max_cached_age_us: 50_000 };
             core.handle(now, Input::SpareMemory(spare), &mut slot.out);
         }
         core.handle(now, input, &mut slot.out);
-        if !slot.faulted
+        if !slot.has_failed_disk_op
             && let Some(reason) = core.failure()
         {
             return violation(format!("shard {shard} stopped writing on its own: {reason}"));
         }
         // promise: live. Stalled fetches that the shard detected itself are missed wake-ups too.
-        if is_tick && (core.metrics().stalled_fetches > 0 || !core.stalled_requests().is_empty()) {
+        if is_tick
+            && (core.metrics().stalled_fetches > 0 || !core.describe_lost_wake_ups().is_empty())
+        {
             return violation(format!(
                 "shard {shard} forgot a fetch: {:?}",
-                core.stalled_requests()
+                core.describe_lost_wake_ups()
             ));
         }
         if !defers_outbox {
             self.execute_outbox(shard)?;
-            self.check_draining(shard, is_tick)?;
+            self.check_ring_drains_to_disk(shard, is_tick)?;
         }
         self.schedule_tick(shard);
         Ok(())
@@ -81,7 +84,7 @@ impl ShardSimulation {
                 }
                 *left -= 1;
             }
-            self.execute_action(shard, action, &out.heads, &out.slices)?;
+            self.execute_action(shard, action, &out.response_heads, &out.record_slices)?;
         }
         out.clear();
         self.shards[usize::from(shard)].out = out;
@@ -98,14 +101,14 @@ impl ShardSimulation {
         match action {
             Action::Write { write, position, block, durable } => {
                 let slot = &mut self.shards[usize::from(shard)];
-                if slot.earlier_writes > 0 {
-                    slot.earlier_writes -= 1;
-                } else if slot.poisoned {
+                if slot.writes_issued_before_failure > 0 {
+                    slot.writes_issued_before_failure -= 1;
+                } else if slot.must_not_write {
                     return violation(format!("shard {shard} writes after a failed write or sync"));
                 }
                 self.start_disk_op(
                     shard,
-                    DiskOp::Write { write, position, block, durable, covers: 0 },
+                    DiskOp::Write { write, position, block, durable, writes_completed_before: 0 },
                 )
             }
             Action::WriteUnits { write, position, blocks, durable } => {
@@ -120,26 +123,26 @@ impl ShardSimulation {
             Action::OpenRing { log_id, bytes } => {
                 self.shards[usize::from(shard)].disk.open_ring(log_id, bytes);
                 self.schedule_ring_completion(shard, self.plan.device_us);
-                self.check_new_ring()
+                self.check_format_allows_ring()
             }
             Action::Stage(unit) => {
                 let end = unit.position + unit.block.bytes().len() as u64;
-                self.check_staged(shard, unit.position..end)?;
+                self.check_staging_limits(shard, unit.position..end)?;
                 let outcome = self.pick_staging_outcome();
                 trace!(self, "shard {shard} stages {}: {outcome:?}", unit.position);
                 self.oracle.summary.staged += 1;
                 self.schedule_ring_completion(shard, 3);
                 self.shards[usize::from(shard)].disk.stage(&unit, outcome)
             }
-            Action::Sync { sync, from, to } => {
-                self.start_disk_op(shard, DiskOp::Sync { sync, from, to, covers: 0 })
-            }
+            Action::Sync { sync, from, to } => self
+                .start_disk_op(shard, DiskOp::Sync { sync, from, to, writes_completed_before: 0 }),
             Action::MakeSegment { base, bytes } => {
-                self.start_disk_op(shard, DiskOp::Make { base, bytes })
+                self.start_disk_op(shard, DiskOp::CreateSegment { base, bytes })
             }
-            Action::Read { read, position, bytes } => {
-                self.start_disk_op(shard, DiskOp::Read { read, position, bytes, early: None })
-            }
+            Action::Read { read, position, bytes } => self.start_disk_op(
+                shard,
+                DiskOp::Read { read, position, bytes, data_read_at_start: None },
+            ),
             Action::WriteIndex { rows } => self.start_disk_op(shard, DiskOp::WriteIndex { rows }),
             Action::ReadIndex { read, base, at, bytes } => {
                 self.start_disk_op(shard, DiskOp::ReadIndex { read, base, at, bytes })
@@ -168,7 +171,7 @@ impl ShardSimulation {
             Action::Topic(change) => self.handle_topic_change(shard, change),
             Action::WatchRoute { topic } => {
                 self.send_routes(shard, &topic);
-                self.watched.insert((shard, topic));
+                self.route_watches.insert((shard, topic));
                 Ok(())
             }
             Action::MemberLeft { .. } | Action::Report(_) | Action::User(_) => Ok(()),
@@ -193,23 +196,25 @@ impl ShardSimulation {
     fn pick_staging_outcome(&mut self) -> StagingOutcome {
         let faults = self.incarnation_plan.faults;
         if self.planted.fakes_staging() {
-            StagingOutcome::IsPretended
-        } else if faults.beside > 0 && self.random.once_in(10 * faults.beside) {
+            StagingOutcome::FakesSuccess
+        } else if faults.maintenance_error > 0 && self.random.once_in(10 * faults.maintenance_error)
+        {
             StagingOutcome::Fails
-        } else if faults.slow > 0 && self.random.once_in(faults.slow) {
-            StagingOutcome::Takes(10_000)
+        } else if faults.slow_disk_op > 0 && self.random.once_in(faults.slow_disk_op) {
+            StagingOutcome::SucceedsAfterUs(10_000)
         } else {
-            StagingOutcome::Takes(2)
+            StagingOutcome::SucceedsAfterUs(2)
         }
     }
 
     fn schedule_ring_completion(&mut self, shard: u16, within_us: u64) {
         let at_us = self.clock.mono_us() + self.random.between(1, within_us);
-        self.events.schedule(at_us, SimEvent::RingDone { incarnation: self.incarnation, shard });
+        self.events
+            .schedule(at_us, SimEvent::StagingRingDone { incarnation: self.incarnation, shard });
     }
 
     pub(super) fn start_disk_op(&mut self, shard: u16, mut op: DiskOp) -> CheckResult {
-        let early = self.planted.on_op_start(&mut op);
+        let early = self.planted.tamper_op_completes_early(&mut op);
         let mut latency_us = self.pick_latency_us(&op);
         if let (true, DiskOp::Write { write, .. }) = (early, &op) {
             let incarnation = self.incarnation;
@@ -221,13 +226,13 @@ impl ShardSimulation {
             latency_us *= 20;
         }
         trace!(self, "shard {shard} starts {}, takes {latency_us} µs", describe_op(&op));
-        if matches!(op, DiskOp::Make { .. }) {
+        if matches!(op, DiskOp::CreateSegment { .. }) {
             self.oracle.summary.segments += 1;
         }
         let slot = &mut self.shards[usize::from(shard)];
         let id = slot.disk.start(op)?;
         if early {
-            slot.reported_early.insert(id);
+            slot.ops_reported_early.insert(id);
         }
         let at_us = self.clock.mono_us() + latency_us;
         self.events
@@ -241,11 +246,13 @@ impl ShardSimulation {
             | DiskOp::Read { .. }
             | DiskOp::ReadIndex { .. } => 1,
             DiskOp::Write { .. } | DiskOp::Sync { .. } | DiskOp::Transfer { .. } => 3,
-            DiskOp::WritePage { .. } | DiskOp::Mend { .. } => 3,
-            DiskOp::Make { .. } | DiskOp::Retire { .. } | DiskOp::Punch { .. } => 10,
+            DiskOp::WriteReplicaPage { .. } | DiskOp::Repair { .. } => 3,
+            DiskOp::CreateSegment { .. }
+            | DiskOp::RetireSegment { .. }
+            | DiskOp::PunchHole { .. } => 10,
             DiskOp::WriteIndex { .. } => 20,
         };
-        let slow = self.incarnation_plan.faults.slow;
+        let slow = self.incarnation_plan.faults.slow_disk_op;
         let slow = slow > 0 && self.random.once_in(slow);
         let tail = if self.random.once_in(50) { 10 } else { 1 };
         let base = self.plan.device_us * factor * tail * if slow { 100 } else { 1 };
@@ -260,7 +267,7 @@ impl ShardSimulation {
     pub(super) fn complete_disk_op(&mut self, shard: u16, id: u64) -> CheckResult {
         let faults = self.incarnation_plan.faults;
         let slot = &mut self.shards[usize::from(shard)];
-        if slot.disk.must_wait(id) {
+        if slot.disk.is_blocked_by_earlier_op(id) {
             let at_us = self.clock.mono_us() + self.random.between(1, self.plan.device_us);
             self.events.schedule(
                 at_us,
@@ -270,12 +277,16 @@ impl ShardSimulation {
         }
         let op = slot.disk.op(id);
         let one_in = match op {
-            DiskOp::Write { .. } => faults.write,
-            DiskOp::Sync { .. } => faults.sync,
-            DiskOp::Make { .. } => faults.make,
-            DiskOp::Read { .. } | DiskOp::ReadIndex { .. } | DiskOp::Transfer { .. } => faults.read,
-            DiskOp::WriteIndex { .. } | DiskOp::Punch { .. } => faults.beside,
-            DiskOp::Retire { .. } | DiskOp::WritePage { .. } | DiskOp::Mend { .. } => 0,
+            DiskOp::Write { .. } => faults.write_error,
+            DiskOp::Sync { .. } => faults.sync_error,
+            DiskOp::CreateSegment { .. } => faults.create_segment_error,
+            DiskOp::Read { .. } | DiskOp::ReadIndex { .. } | DiskOp::Transfer { .. } => {
+                faults.read_error
+            }
+            DiskOp::WriteIndex { .. } | DiskOp::PunchHole { .. } => faults.maintenance_error,
+            DiskOp::RetireSegment { .. }
+            | DiskOp::WriteReplicaPage { .. }
+            | DiskOp::Repair { .. } => 0,
         };
         if self.planted.misdirects_write()
             && let DiskOp::Write { position, block, .. } = op
@@ -288,17 +299,17 @@ impl ShardSimulation {
                 *position = at;
             }
         }
-        let early = slot.reported_early.remove(&id);
+        let early = slot.ops_reported_early.remove(&id);
         let fails = one_in > 0 && self.random.once_in(one_in);
         if !early && (fails || slot.disk.is_too_full_for(id)) {
             return self.fail_disk_op(shard, id);
         }
         if self.planted.skips_op(slot.disk.op(id)) {
-            let op = slot.disk.skip(id);
+            let op = slot.disk.finish_without_executing(id);
             return self.report_disk_op(shard, op, None);
         }
         if self.planted.drops_completion(slot.disk.op(id)) {
-            drop(slot.disk.skip(id));
+            drop(slot.disk.finish_without_executing(id));
             return Ok(());
         }
         let (op, read) = slot.disk.finish(id);
@@ -317,7 +328,7 @@ impl ShardSimulation {
             DiskOp::Sync { sync, .. } => {
                 self.process_input(shard, Input::Synced { sync, result: Ok(()) })
             }
-            DiskOp::Make { base, .. } => {
+            DiskOp::CreateSegment { base, .. } => {
                 self.process_input(shard, Input::SegmentReady { base, result: Ok(()) })
             }
             DiskOp::Read { read: id, position, .. } => {
@@ -336,16 +347,16 @@ impl ShardSimulation {
         let slot = &mut self.shards[usize::from(shard)];
         self.oracle.summary.failed_operations += 1;
         let (op, error) = slot.disk.fail(id);
-        slot.faulted |=
-            matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. } | DiskOp::Make { .. });
+        slot.has_failed_disk_op |=
+            matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. } | DiskOp::CreateSegment { .. });
         // promise: ack-is-durable. After a failed write or sync nothing is written any more.
-        if !slot.poisoned {
+        if !slot.must_not_write {
             let is_write = |action: &&Action<SimBlock>| {
                 matches!(action, Action::Write { .. } | Action::WriteUnits { .. })
             };
-            slot.earlier_writes = slot.out.actions.iter().filter(is_write).count();
+            slot.writes_issued_before_failure = slot.out.actions.iter().filter(is_write).count();
         }
-        slot.poisoned |= matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. });
+        slot.must_not_write |= matches!(op, DiskOp::Write { .. } | DiskOp::Sync { .. });
         trace!(self, "shard {shard} FAILS {}", describe_op(&op));
         match op {
             DiskOp::Write { write, .. } => {
@@ -354,7 +365,7 @@ impl ShardSimulation {
             DiskOp::Sync { sync, .. } => {
                 self.process_input(shard, Input::Synced { sync, result: Err(error) })
             }
-            DiskOp::Make { base, .. } => {
+            DiskOp::CreateSegment { base, .. } => {
                 self.process_input(shard, Input::SegmentReady { base, result: Err(error) })
             }
             DiskOp::Read { read, .. } => {
@@ -409,10 +420,10 @@ impl ShardSimulation {
         let mut response = parse_response(&frame, &pending.intent)?;
         self.planted.tamper_response(&pending.intent, &mut response);
         trace!(self, "shard {shard} answers {correlation}: {response:.200?}");
-        let when = EventTime { at_us: self.clock.mono_us(), event: self.event_number };
+        let when = EventTime { at_us: self.clock.mono_us(), event_number: self.event_number };
         let disk = &self.shards[usize::from(shard)].disk;
         self.oracle.check_response(&pending, &response, when, disk)?;
-        self.record_awaited(&pending, &response);
+        self.record_awaited_by_fetch(&pending, &response);
         let link = self.connections.get_mut(&connection).expect("it was just there");
         link.responses.push_back((pending.intent, response));
         let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
@@ -447,7 +458,7 @@ impl ShardSimulation {
             self.topics.insert(topic.clone(), change);
         }
         for shard in 0..self.plan.shards {
-            if self.watched.contains(&(shard, topic.clone())) {
+            if self.route_watches.contains(&(shard, topic.clone())) {
                 self.send_routes(shard, &topic);
             }
         }
@@ -464,7 +475,7 @@ impl ShardSimulation {
                 shards: self.plan.shards,
                 read_queues: change.settings.read_queues,
             });
-            if self.plan.other_broker {
+            if self.plan.has_peer_broker {
                 let broker = "broker-b".to_owned();
                 let topic = 77;
                 let shards = 2;
@@ -488,7 +499,7 @@ pub(crate) fn describe_op(op: &DiskOp) -> String {
             format!("{how} write {write} of {} bytes at {position}", block.bytes().len())
         }
         DiskOp::Sync { sync, from, to, .. } => format!("sync {sync} of {from}..{to}"),
-        DiskOp::Make { base, bytes } => format!("segment {base} of {bytes} bytes"),
+        DiskOp::CreateSegment { base, bytes } => format!("segment {base} of {bytes} bytes"),
         DiskOp::Read { read, position, bytes, .. } => {
             format!("read {read} of {bytes} bytes at {position}")
         }
@@ -496,12 +507,12 @@ pub(crate) fn describe_op(op: &DiskOp) -> String {
         DiskOp::ReadIndex { read, base, at, bytes } => {
             format!("read {read} of {bytes} bytes at {at} of index {base}")
         }
-        DiskOp::Retire { base } => format!("retirement of segment {base}"),
-        DiskOp::Punch { position, bytes } => format!("hole of {bytes} bytes at {position}"),
+        DiskOp::RetireSegment { base } => format!("retirement of segment {base}"),
+        DiskOp::PunchHole { position, bytes } => format!("hole of {bytes} bytes at {position}"),
         DiskOp::Transfer { connection, position, bytes, .. } => {
             format!("transfer of {bytes} bytes at {position} to connection {connection}")
         }
-        DiskOp::Mend { position, .. } => format!("repair at {position}"),
-        DiskOp::WritePage { block, .. } => format!("block {block} of the replica page"),
+        DiskOp::Repair { position, .. } => format!("repair at {position}"),
+        DiskOp::WriteReplicaPage { block, .. } => format!("block {block} of the replica page"),
     }
 }

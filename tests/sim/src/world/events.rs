@@ -43,7 +43,7 @@ pub(super) enum SimEvent {
         op: u64,
     },
     /// A staging ring operation has completed.
-    RingDone {
+    StagingRingDone {
         incarnation: u32,
         shard: u16,
     },
@@ -77,7 +77,7 @@ pub(super) enum SimEvent {
 }
 
 /// Messages between two shards, in their order.
-pub(super) type PeerQueue = std::collections::VecDeque<PeerMessage>;
+pub(super) type InterShardQueue = std::collections::VecDeque<PeerMessage>;
 
 #[derive(Debug)]
 struct ScheduledEvent {

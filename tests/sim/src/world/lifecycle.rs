@@ -3,12 +3,12 @@
 
 use super::events::SimEvent;
 use super::recovery::SimLogFiles;
-use super::{ShardSimulation, trace};
+use super::{SingleBrokerSimulation, trace};
 use crate::client::{SimClient, WorkloadPhase};
 use crate::disk::CrashKind;
 use crate::memory::SimMemory;
 use crate::oracle::TrackedRequest;
-use crate::plan::{FaultRates, IncarnationPlan, Scenario};
+use crate::plan::{FaultRatesOneIn, IncarnationPlan, Scenario};
 use crate::{CheckResult, RunSummary, violation};
 use ringmq_core::Shard;
 use ringmq_core::interface::{Input, Outbox};
@@ -25,26 +25,26 @@ const FREE_SPACE_POLL_US: u64 = 100_000;
 /// Long polls end and shards stop in this time.
 const DRAIN_TIMEOUT_US: u64 = 20_000_000;
 
-impl ShardSimulation {
+impl SingleBrokerSimulation {
     /// Runs all incarnations and the final audit.
     pub fn run(mut self) -> CheckResult<RunSummary> {
         trace!(self, "{:#?}", self.plan);
         for client in 0..self.clients.len() {
             self.events.schedule(self.clock.mono_us() + client as u64, SimEvent::Wake { client });
         }
-        for incarnation in self.plan.lives.clone() {
-            let end = incarnation.end;
-            let length_us = incarnation.pace_us * incarnation.steps;
+        for incarnation in self.plan.incarnations.clone() {
+            let end = incarnation.crash_kind;
+            let length_us = incarnation.client_step_us * incarnation.steps;
             self.begin_incarnation(incarnation)?;
             let end_us = self.clock.mono_us() + length_us;
             for until_us in [end_us - length_us / 8, end_us] {
                 self.run_until(until_us, |_| false)?;
-                if self.plan.is_async {
-                    self.check_file_copy()?;
+                if self.plan.sends_only_async {
+                    self.check_mismatched_ring_harmless()?;
                 }
             }
             self.check_deadlines()?;
-            if self.incarnation_plan.rests {
+            if self.incarnation_plan.quiesces_before_crash {
                 self.await_responses()?;
             }
             self.crash(end);
@@ -54,7 +54,7 @@ impl ShardSimulation {
         let wall_ms = self.clock.now().wall_ms;
         let left_ms = self.oracle.last_due_ms().saturating_sub(wall_ms);
         if left_ms > 0 {
-            self.clock.jump(left_ms);
+            self.clock.jump_wall_clock(left_ms);
             self.oracle.pops.record_offline_clock_jump();
         }
         self.begin_incarnation(self.fault_free_plan())?;
@@ -80,19 +80,19 @@ impl ShardSimulation {
     /// The plan for an incarnation in which no operation fails.
     fn fault_free_plan(&self) -> IncarnationPlan {
         IncarnationPlan {
-            pace_us: 10_000,
+            client_step_us: 10_000,
             steps: 0,
             crash_at_action: None,
-            end: CrashKind::Kill,
-            rests: false,
-            recovery_calls: None,
-            between: self.plan.lives[0].between,
-            faults: FaultRates::default(),
+            crash_kind: CrashKind::Kill,
+            quiesces_before_crash: false,
+            recovery_crash_after_calls: None,
+            corruption_before_start: self.plan.incarnations[0].corruption_before_start,
+            faults: FaultRatesOneIn::default(),
         }
     }
 
     fn begin_incarnation(&mut self, incarnation: IncarnationPlan) -> CheckResult {
-        let mut calls = incarnation.recovery_calls;
+        let mut calls = incarnation.recovery_crash_after_calls;
         self.incarnation_plan = incarnation;
         loop {
             self.incarnation += 1;
@@ -105,16 +105,22 @@ impl ShardSimulation {
             calls = None;
         }
         // A shard that stopped writing, or waits for a segment, holds up what needs all of them.
-        let FaultRates { slow, make, write, sync, .. } = self.incarnation_plan.faults;
+        let FaultRatesOneIn {
+            slow_disk_op: slow,
+            create_segment_error: make,
+            write_error: write,
+            sync_error: sync,
+            ..
+        } = self.incarnation_plan.faults;
         let is_healthy = slow + make + write + sync == 0;
         let max_latency_us = is_healthy.then_some(RESPONSE_TIMEOUT_US + 10 * self.device_us_max());
         self.oracle.liveness.begin_incarnation(max_latency_us);
-        let is_quiet = self.plan.scene != Scenario::Storm;
+        let is_quiet = self.plan.scenario != Scenario::MixedFaults;
         self.oracle
             .pops
             .begin_incarnation(is_quiet.then_some(TIMER_SLACK_US), self.clock.mono_us());
         self.oracle.disk_space.begin_incarnation(
-            (self.plan.scene == Scenario::NarrowDisk).then_some(MAX_DISK_FULL_US),
+            (self.plan.scenario == Scenario::SmallDisk).then_some(MAX_DISK_FULL_US),
         );
         self.began_us = self.clock.mono_us();
         self.oracle.groups.record_recovery();
@@ -142,7 +148,9 @@ impl ShardSimulation {
         let mut open = self.pending.values().filter(is_open);
         open.try_for_each(|pending| liveness.check_deadline(pending, now_us))?;
         let has_run_long_enough = now_us > TIMER_SLACK_US + self.began_us;
-        if !matches!(self.plan.scene, Scenario::Crowds | Scenario::Pauses) || !has_run_long_enough {
+        if !matches!(self.plan.scenario, Scenario::TimerBursts | Scenario::IdlePeriods)
+            || !has_run_long_enough
+        {
             return Ok(());
         }
         for (shard, slot) in (0..).zip(&self.shards) {
@@ -163,7 +171,7 @@ impl ShardSimulation {
     /// whatever failed before.
     fn await_responses(&mut self) -> CheckResult {
         let faults = std::mem::take(&mut self.incarnation_plan.faults);
-        self.phase = WorkloadPhase::Quiet;
+        self.phase = WorkloadPhase::AuditOnly;
         let last = self.pending.keys().next_back().copied().unwrap_or(0);
         let end_us = self.clock.mono_us() + DRAIN_TIMEOUT_US;
         let is_done =
@@ -184,7 +192,7 @@ impl ShardSimulation {
     fn outstanding_requests(&self, last: u64) -> impl Iterator<Item = &TrackedRequest> {
         let waits = move |pending: &&TrackedRequest| {
             let link = self.connections.get(&pending.connection);
-            pending.delivered > 0 && link.is_some_and(|link| link.open)
+            pending.delivered_event > 0 && link.is_some_and(|link| link.open)
         };
         self.pending.range(..=last).map(|(_, pending)| pending).filter(waits)
     }
@@ -211,14 +219,14 @@ impl ShardSimulation {
         let ms = std::mem::take(&mut self.clock_jump_ms);
         if ms != 0 {
             trace!(self, "the wall clock comes back");
-            self.clock.jump(-ms);
+            self.clock.jump_wall_clock(-ms);
             self.oracle.pops.record_clock_jump();
             self.oracle.pops.record_offline_clock_jump();
         }
     }
 
     /// Opens every shard; false if the machine crashed during recovery.
-    fn open_shards(&mut self, mut calls: Option<u64>) -> CheckResult<bool> {
+    fn open_shards(&mut self, mut calls_until_crash: Option<u64>) -> CheckResult<bool> {
         let mut now = self.clock.now();
         now.mono_us += self.fake_elapsed_us;
         trace!(self, "life {} begins", self.incarnation);
@@ -230,13 +238,13 @@ impl ShardSimulation {
             config.shard = number as u16;
             config.log_id = slot.log_id;
             self.planted.before_restart(&mut slot.disk);
-            let mut files = SimLogFiles::new(&mut slot.disk, calls);
+            let mut files = SimLogFiles::new(&mut slot.disk, calls_until_crash);
             match Shard::open(config, SimMemory, &mut files, now, &mut slot.out) {
                 Ok(core) => slot.core = Some(core),
                 Err(_) if files.crashed => return Ok(false),
                 Err(error) => return violation(format!("shard {number} does not open: {error}")),
             }
-            calls = files.calls_left();
+            calls_until_crash = files.calls_left();
             if let Some(error) = &files.index_mismatch {
                 return violation(error.clone());
             }
@@ -254,7 +262,10 @@ impl ShardSimulation {
     fn crash(&mut self, kind: CrashKind) {
         trace!(self, "life {} ends: {kind:?}", self.incarnation);
         let faults = self.incarnation_plan.faults;
-        let flushes = faults.write == 0 && faults.sync == 0 && faults.slow == 0 && faults.make == 0;
+        let flushes = faults.write_error == 0
+            && faults.sync_error == 0
+            && faults.slow_disk_op == 0
+            && faults.create_segment_error == 0;
         let slack_us = 5_000 + 5 * self.device_us_max();
         let interval_us = flushes.then_some(self.plan.config.async_flush_ms * 1000 + slack_us);
         self.oracle.record_crash(kind, self.clock.mono_us(), interval_us);
@@ -263,12 +274,12 @@ impl ShardSimulation {
             slot.core = None;
             slot.out = Outbox::default();
             slot.disk.crash(kind);
-            slot.reported_early.clear();
+            slot.ops_reported_early.clear();
             slot.staging = Default::default();
             slot.turn_end_scheduled = false;
             slot.tick_us = None;
-            slot.faulted = false;
-            (slot.poisoned, slot.earlier_writes) = (false, 0);
+            slot.has_failed_disk_op = false;
+            (slot.must_not_write, slot.writes_issued_before_failure) = (false, 0);
             slot.stopped = false;
             slot.had_space = true;
         }
@@ -277,9 +288,9 @@ impl ShardSimulation {
         self.connection_ids.close_all();
         self.peers.clear();
         self.topics.clear();
-        self.watched.clear();
+        self.route_watches.clear();
         self.clients.iter_mut().for_each(SimClient::abandon_requests);
-        self.clock.advance(self.clock.mono_us() + self.random.below(3_000_000));
+        self.clock.advance_to(self.clock.mono_us() + self.random.below(3_000_000));
     }
 
     /// Runs without faults until all started work has completed.
@@ -316,7 +327,7 @@ impl ShardSimulation {
                 return Some(format!("{open} transactions are open on shard {shard}"));
             }
         }
-        if let Some(open) = self.oracle.open_transaction() {
+        if let Some(open) = self.oracle.describe_open_transaction() {
             return Some(open);
         }
         let is_permanent = |topic: u32| {
@@ -325,18 +336,18 @@ impl ShardSimulation {
         };
         for client in &self.clients {
             if let SimClient::CompactedTopic(table_client) = client
-                && !table_client.has_read()
+                && !table_client.has_scanned_since_restart()
             {
                 return Some(format!("a table was not read: {table_client:?}"));
             }
             if let SimClient::IdempotentProducer(producer) = client
-                && let Some(queue) = producer.pending_queue(is_permanent)
+                && let Some(queue) = producer.queue_with_pending_batch(is_permanent)
             {
                 return Some(format!("a batch for queue {queue:?} is not acknowledged"));
             }
             if let SimClient::PopConsumer(consumer) = client {
                 for queue in queues.iter().filter(|(topic, _)| is_permanent(*topic)) {
-                    let (group, done) = consumer.progress(*queue);
+                    let (group, done) = consumer.group_id_and_done_offset(*queue);
                     let end = self.oracle.messages.end_offset(*queue);
                     if group == 0 || done < end {
                         return Some(format!(
@@ -366,14 +377,14 @@ impl ShardSimulation {
     /// Waits for all responses, and stops the shards if the plan says so. Returns the kind of the
     /// final crash.
     fn shut_down(&mut self) -> CheckResult<CrashKind> {
-        self.phase = WorkloadPhase::Quiet;
+        self.phase = WorkloadPhase::AuditOnly;
         let end_us = self.clock.mono_us() + DRAIN_TIMEOUT_US;
         if !self.run_until(end_us, |world| world.pending.is_empty())? {
             let examples: Vec<_> = self.pending.iter().take(3).collect();
             let count = self.pending.len();
             return violation(format!("{count} requests have no answer, among them {examples:?}"));
         }
-        if !self.plan.stops {
+        if !self.plan.ends_with_clean_stop {
             return Ok(*self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]));
         }
         for shard in 0..self.plan.shards {

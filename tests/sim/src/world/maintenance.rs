@@ -2,7 +2,7 @@
 //! file to socket.
 
 use super::events::SimEvent;
-use super::{ShardSimulation, trace};
+use super::{SingleBrokerSimulation, trace};
 use crate::disk::DiskOp;
 use crate::memory::SimBlock;
 use crate::protocol::{ParsedResponse, RequestIntent, parse_response};
@@ -14,9 +14,9 @@ use ringmq_schema::record;
 use ringmq_schema::zerocopy::FromBytes;
 use std::rc::Rc;
 
-impl ShardSimulation {
+impl SingleBrokerSimulation {
     pub(super) fn retire_segment(&mut self, shard: u16, base: u64) -> CheckResult {
-        self.start_disk_op(shard, DiskOp::Retire { base })?;
+        self.start_disk_op(shard, DiskOp::RetireSegment { base })?;
         let files = self.shards[usize::from(shard)].disk.segments();
         let end = files.iter().find(|file| file.base == base).map(|file| file.base + file.bytes);
         self.oracle.summary.retired += 1;
@@ -26,8 +26,8 @@ impl ShardSimulation {
 
     pub(super) fn punch_hole(&mut self, shard: u16, position: u64, bytes: u64) -> CheckResult {
         let requested = position..position + bytes;
-        let bytes = self.planted.hole_bytes(bytes);
-        self.start_disk_op(shard, DiskOp::Punch { position, bytes })?;
+        let bytes = self.planted.tamper_hole_length(bytes);
+        self.start_disk_op(shard, DiskOp::PunchHole { position, bytes })?;
         self.oracle.summary.holes += 1;
         self.oracle.messages.record_retired(shard, requested);
         Ok(())
@@ -45,12 +45,12 @@ impl ShardSimulation {
         let correlation = FrameHeader::read_from_prefix(head).map(|(header, _)| header.correlation);
         let pending = correlation.ok().and_then(|number| self.pending.get_mut(&number.get()));
         if let Some(pending) = pending
-            && let RequestIntent::Fetch { wanted, .. } = &pending.intent
+            && let RequestIntent::Fetch { targets: wanted, .. } = &pending.intent
         {
             // Other clients may see a higher watermark while this response is in flight.
             let messages = &self.oracle.messages;
             let watermarks = wanted.iter().map(|w| (w.queue, messages.reported_watermark(w.queue)));
-            pending.watermarks = Some(watermarks.collect());
+            pending.watermarks_at_response_start = Some(watermarks.collect());
         }
         self.oracle.summary.transfers += 1;
         self.start_disk_op(shard, op)
@@ -70,7 +70,7 @@ impl ShardSimulation {
                 drop(rows);
                 let disk = &self.shards[usize::from(shard)].disk;
                 if let Some(index) = disk.index(base) {
-                    let omitted = disk.compare_index(base, index).map_err(Violation)?;
+                    let omitted = disk.topics_missing_from_index(base, index).map_err(Violation)?;
                     if let Some(topic) =
                         omitted.into_iter().find(|topic| self.oracle.topics.must_be_indexed(*topic))
                     {
@@ -97,7 +97,7 @@ impl ShardSimulation {
                 let block = Rc::new(SimBlock::from_bytes(page));
                 self.process_input(shard, Input::IndexRead { read: number, result: Ok(block) })
             }
-            DiskOp::Punch { position, .. } => {
+            DiskOp::PunchHole { position, .. } => {
                 self.process_input(shard, Input::Punched { position, result: Ok(()) })
             }
             DiskOp::Transfer { connection, head, position, .. } => {
@@ -115,11 +115,11 @@ impl ShardSimulation {
                 }
                 self.emit_response(shard, connection, &bytes)
             }
-            DiskOp::Retire { .. } | DiskOp::Write { .. } | DiskOp::Sync { .. } => Ok(()),
-            DiskOp::Make { .. }
+            DiskOp::RetireSegment { .. } | DiskOp::Write { .. } | DiskOp::Sync { .. } => Ok(()),
+            DiskOp::CreateSegment { .. }
             | DiskOp::Read { .. }
-            | DiskOp::WritePage { .. }
-            | DiskOp::Mend { .. } => Ok(()),
+            | DiskOp::WriteReplicaPage { .. }
+            | DiskOp::Repair { .. } => Ok(()),
         }
     }
 
@@ -138,18 +138,18 @@ impl ShardSimulation {
             DiskOp::ReadIndex { read, .. } => {
                 self.process_input(shard, Input::IndexRead { read, result: Err(error) })
             }
-            DiskOp::Punch { position, .. } => {
+            DiskOp::PunchHole { position, .. } => {
                 self.process_input(shard, Input::Punched { position, result: Err(error) })
             }
             DiskOp::Transfer { connection, .. } => {
                 self.abort_connection(shard, connection);
                 Ok(())
             }
-            DiskOp::Retire { .. } | DiskOp::Write { .. } | DiskOp::Sync { .. } => Ok(()),
-            DiskOp::Make { .. }
+            DiskOp::RetireSegment { .. } | DiskOp::Write { .. } | DiskOp::Sync { .. } => Ok(()),
+            DiskOp::CreateSegment { .. }
             | DiskOp::Read { .. }
-            | DiskOp::WritePage { .. }
-            | DiskOp::Mend { .. } => Ok(()),
+            | DiskOp::WriteReplicaPage { .. }
+            | DiskOp::Repair { .. } => Ok(()),
         }
     }
 
@@ -175,7 +175,7 @@ impl ShardSimulation {
         let message = "an unreadable run".to_owned();
         link.responses.push_back((
             pending.intent,
-            ParsedResponse::Refused { status, message, maybe_stored: false },
+            ParsedResponse::Rejected { status, message, maybe_stored: false },
         ));
         let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
         self.events
@@ -196,8 +196,8 @@ impl ShardSimulation {
     pub(super) fn corrupt_files(&mut self, shard: u16) {
         let random = &mut self.random;
         let slot = &mut self.shards[usize::from(shard)];
-        let faults = self.incarnation_plan.between;
-        if random.percent(faults.rot_percent) {
+        let faults = self.incarnation_plan.corruption_before_start;
+        if random.percent(faults.log_bit_rot_percent) {
             let units = slot.disk.corruptible_units();
             if !units.is_empty() {
                 let unit = random.pick(&units).range.clone();
@@ -213,7 +213,7 @@ impl ShardSimulation {
         }
         let corrupted: Vec<u64> = slot
             .disk
-            .indexes()
+            .indexed_segment_bases()
             .into_iter()
             .filter(|_| random.percent(faults.indexes_percent))
             .collect();

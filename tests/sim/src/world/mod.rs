@@ -13,7 +13,7 @@ pub(crate) mod recovery;
 mod staging;
 
 use crate::client::admin::SimAdmin;
-use crate::client::auditor::Auditor;
+use crate::client::auditor::RecoveryAuditor;
 use crate::client::compacted::CompactedTopicClient;
 use crate::client::faulty::FaultyClient;
 use crate::client::idempotent_producer::SimIdempotentProducer;
@@ -32,7 +32,7 @@ use crate::planted::{RuntimeBug, RuntimeBugInjector};
 use crate::protocol::{ParsedResponse, RequestBuilder, RequestIntent, SimRequest};
 use crate::random::SeededRng;
 use crate::{CheckResult, violation};
-use events::{PeerQueue, SimEvent, SimEventQueue};
+use events::{InterShardQueue, SimEvent, SimEventQueue};
 use ringmq_core::Shard;
 use ringmq_core::interface::{Input, Outbox};
 use ringmq_core::route::TopicChange;
@@ -53,17 +53,17 @@ struct SimulatedShard {
     out: Outbox<SimBlock>,
     turn_end_scheduled: bool,
     tick_us: Option<u64>,
-    /// An operation has failed in this incarnation; `poisoned`: one after which nothing may be
+    /// An operation has failed in this incarnation; `must_not_write`: one after which nothing may be
     /// written.
-    faulted: bool,
-    poisoned: bool,
+    has_failed_disk_op: bool,
+    must_not_write: bool,
     /// Writes in the outbox that the shard had issued before that operation failed.
-    earlier_writes: usize,
+    writes_issued_before_failure: usize,
     stopped: bool,
     /// Whether the disk had enough free space at the last check.
     had_space: bool,
     /// Operations reported as complete before they were.
-    reported_early: BTreeSet<u64>,
+    ops_reported_early: BTreeSet<u64>,
     staging: staging::StagingHistory,
 }
 
@@ -78,7 +78,7 @@ struct SimConnection {
 }
 
 /// One run of a single broker: its shards, disks, clients and oracle.
-pub struct ShardSimulation {
+pub struct SingleBrokerSimulation {
     plan: SimulationPlan,
     random: SeededRng,
     clock: SimClock,
@@ -96,17 +96,17 @@ pub struct ShardSimulation {
     fake_elapsed_us: u64,
     shards: Vec<SimulatedShard>,
     /// The files of shard 0 at an earlier time.
-    file_copy: Option<SimDisk>,
+    earlier_disk_copy: Option<SimDisk>,
     connection_ids: ClientConnections,
     connections: BTreeMap<u64, SimConnection>,
     clients: Vec<SimClient>,
     oracle: Oracle,
     requests: RequestBuilder,
     pending: BTreeMap<u64, TrackedRequest>,
-    peers: BTreeMap<(u16, u16), PeerQueue>,
+    peers: BTreeMap<(u16, u16), InterShardQueue>,
     /// The topics that a name server would know, and the shards that watch their routes.
     topics: BTreeMap<String, TopicChange>,
-    watched: BTreeSet<(u16, String)>,
+    route_watches: BTreeSet<(u16, String)>,
     planted: RuntimeBugInjector,
     trace: bool,
     crashing: bool,
@@ -127,9 +127,9 @@ macro_rules! trace {
 }
 use trace;
 
-impl ShardSimulation {
+impl SingleBrokerSimulation {
     /// Creates the simulation for a seed.
-    pub fn new(seed: u64, bug: Option<RuntimeBug>, trace: bool) -> ShardSimulation {
+    pub fn new(seed: u64, bug: Option<RuntimeBug>, trace: bool) -> SingleBrokerSimulation {
         let mut random = SeededRng::new(seed);
         let plan = SimulationPlan::generate(seed, &mut random);
         let mut slots = Vec::new();
@@ -141,27 +141,27 @@ impl ShardSimulation {
                 out: Outbox::default(),
                 turn_end_scheduled: false,
                 tick_us: None,
-                faulted: false,
-                poisoned: false,
-                earlier_writes: 0,
+                has_failed_disk_op: false,
+                must_not_write: false,
+                writes_issued_before_failure: 0,
                 stopped: false,
                 had_space: true,
-                reported_early: BTreeSet::new(),
+                ops_reported_early: BTreeSet::new(),
                 staging: Default::default(),
             });
         }
-        ShardSimulation {
+        SingleBrokerSimulation {
             clock: SimClock::new(),
             events: SimEventQueue::new(random.fork()),
             incarnation: 0,
-            incarnation_plan: plan.lives[0].clone(),
+            incarnation_plan: plan.incarnations[0].clone(),
             phase: WorkloadPhase::Active,
             up: false,
             began_us: 0,
             clock_jump_ms: 0,
             fake_elapsed_us: 0,
             shards: slots,
-            file_copy: None,
+            earlier_disk_copy: None,
             connection_ids: ClientConnections::default(),
             connections: BTreeMap::new(),
             clients: create_clients(&plan, &mut random),
@@ -170,7 +170,7 @@ impl ShardSimulation {
             pending: BTreeMap::new(),
             peers: BTreeMap::new(),
             topics: BTreeMap::new(),
-            watched: BTreeSet::new(),
+            route_watches: BTreeSet::new(),
             planted: RuntimeBugInjector::new(bug, random.fork()),
             trace,
             crashing: false,
@@ -181,7 +181,7 @@ impl ShardSimulation {
         }
     }
 
-    fn auditor(&self) -> &Auditor {
+    fn auditor(&self) -> &RecoveryAuditor {
         match &self.clients[AUDITOR] {
             SimClient::Auditor(auditor) => auditor,
             other => unreachable!("the first client is the auditor, not {other:?}"),
@@ -192,7 +192,7 @@ impl ShardSimulation {
     fn run_until(
         &mut self,
         end_us: u64,
-        done: impl Fn(&ShardSimulation) -> bool,
+        done: impl Fn(&SingleBrokerSimulation) -> bool,
     ) -> CheckResult<bool> {
         loop {
             if self.event_number.is_multiple_of(16) && done(self) {
@@ -204,16 +204,16 @@ impl ShardSimulation {
             match self.events.next_us() {
                 Some(at_us) if at_us <= end_us => {}
                 _ => {
-                    self.clock.advance(end_us.max(self.clock.mono_us()));
+                    self.clock.advance_to(end_us.max(self.clock.mono_us()));
                     return Ok(done(self));
                 }
             }
             let (at_us, event) = self.events.pop().expect("it was just there");
-            self.clock.advance(at_us.max(self.clock.mono_us()));
+            self.clock.advance_to(at_us.max(self.clock.mono_us()));
             self.event_number += 1;
             self.oracle.summary.events += 1;
             let is_idle =
-                self.phase == WorkloadPhase::Quiet && matches!(event, SimEvent::Wake { .. });
+                self.phase == WorkloadPhase::AuditOnly && matches!(event, SimEvent::Wake { .. });
             self.idle_wakes += u64::from(is_idle);
             if self.event_number - self.idle_wakes > EVENTS_MAX {
                 return violation("the world does not come to rest");
@@ -259,7 +259,7 @@ impl ShardSimulation {
             SimEvent::DiskDone { incarnation, shard, op } if is_current(incarnation) => {
                 return self.complete_disk_op(shard, op);
             }
-            SimEvent::RingDone { incarnation, shard } if is_current(incarnation) => {
+            SimEvent::StagingRingDone { incarnation, shard } if is_current(incarnation) => {
                 let input = self.shards[usize::from(shard)].disk.next_ring_completion();
                 return input.map_or(Ok(()), |input| self.process_input(shard, input));
             }
@@ -291,7 +291,7 @@ impl ShardSimulation {
     }
 
     fn wake_client(&mut self, client: usize) -> CheckResult {
-        let pace_us = self.incarnation_plan.pace_us;
+        let pace_us = self.incarnation_plan.client_step_us;
         let audits = client == AUDITOR && !self.auditor().is_done();
         let pace_us = if audits { pace_us.min(1000) } else { pace_us };
         let next_us = self.clock.mono_us() + self.random.between(1, 2 * pace_us);
@@ -307,16 +307,19 @@ impl ShardSimulation {
     /// May inject a clock jump or a full disk.
     fn inject_host_faults(&mut self) {
         let faults = self.incarnation_plan.faults;
-        if faults.clock > 0 && self.random.once_in(faults.clock) {
+        if faults.clock_jump > 0 && self.random.once_in(faults.clock_jump) {
             let ms = self.random.between(0, 10_000_000) as i64 - 5_000_000;
             trace!(self, "the wall clock jumps by {ms} ms");
-            self.clock.jump(ms);
+            self.clock.jump_wall_clock(ms);
             self.oracle.pops.record_clock_jump();
         }
-        if faults.leap > 0 && self.clock_jump_ms == 0 && self.random.once_in(faults.leap) {
+        if faults.transient_clock_jump > 0
+            && self.clock_jump_ms == 0
+            && self.random.once_in(faults.transient_clock_jump)
+        {
             self.clock_jump_ms = self.random.between(4, 40) as i64 * DAY_MS;
             trace!(self, "the wall clock leaps ahead by {} days", self.clock_jump_ms / DAY_MS);
-            self.clock.jump(self.clock_jump_ms);
+            self.clock.jump_wall_clock(self.clock_jump_ms);
             self.oracle.summary.leaps += 1;
             self.oracle.pops.record_clock_jump();
             if self.planted.trusts_clock_jumps() {
@@ -325,11 +328,11 @@ impl ShardSimulation {
             let back_us = self.clock.mono_us() + self.random.below(5_000_000);
             self.events.schedule(back_us, SimEvent::UndoClockJump);
         }
-        if faults.full > 0 && self.random.once_in(faults.full) {
+        if faults.disk_full_toggle > 0 && self.random.once_in(faults.disk_full_toggle) {
             let shard = self.random.below(u64::from(self.plan.shards)) as u16;
             let incarnation = self.incarnation;
             let now_us = self.clock.mono_us();
-            let until_us = now_us + self.random.below(20 * self.incarnation_plan.pace_us);
+            let until_us = now_us + self.random.below(20 * self.incarnation_plan.client_step_us);
             self.events.schedule(
                 now_us,
                 SimEvent::DiskSpaceChanged { incarnation, shard, has_space: false },
@@ -352,7 +355,7 @@ impl ShardSimulation {
             now_us: self.clock.mono_us(),
             wall_ms: self.clock.now().wall_ms - self.clock_jump_ms,
             phase: self.phase,
-            commits_unfinished: self.planted.commits_unfinished(),
+            bug_commits_unfinished: self.planted.commits_unfinished(),
             topics_listed: listed,
             plan: &self.plan,
             random: &mut self.random,
@@ -360,10 +363,10 @@ impl ShardSimulation {
             requests: &mut self.requests,
             connections: &mut self.connection_ids,
             outgoing: Vec::new(),
-            closed: Vec::new(),
+            connections_to_close: Vec::new(),
         };
         act(&mut self.clients[client], &mut context);
-        let ClientContext { outgoing: out, closed, .. } = context;
+        let ClientContext { outgoing: out, connections_to_close: closed, .. } = context;
         for (connection, shard) in closed {
             self.close_connection(connection, shard);
         }
@@ -401,10 +404,10 @@ impl ShardSimulation {
             one_way: request.one_way,
             intent: request.intent.clone(),
             wait_ms: request.wait_ms,
-            delivered: 0,
+            delivered_event: 0,
             delivered_us: 0,
-            floors: Vec::new(),
-            watermarks: None,
+            min_committed_at_delivery: Vec::new(),
+            watermarks_at_response_start: None,
         };
         self.pending.insert(request.correlation, pending);
         link.requests.push_back(request);
@@ -421,7 +424,7 @@ impl ShardSimulation {
     fn deliver_request(&mut self, connection: u64) -> CheckResult {
         let Some(link) = self.connections.get(&connection) else { return Ok(()) };
         let Some(next) = link.requests.front() else { return Ok(()) };
-        if self.must_wait(link.shard, &next.intent) {
+        if self.must_hold_back_request(link.shard, &next.intent) {
             let now_us = self.clock.mono_us();
             let link = self.connections.get_mut(&connection).expect("it was just there");
             link.held_since_us.get_or_insert(now_us);
@@ -441,7 +444,7 @@ impl ShardSimulation {
         if let Some(response) = self.planted.intercept_request(&request) {
             return self.fake_response(connection, &request, response);
         }
-        let when = EventTime { at_us: self.clock.mono_us(), event: self.event_number };
+        let when = EventTime { at_us: self.clock.mono_us(), event_number: self.event_number };
         if let Some(pending) = self.pending.get_mut(&request.correlation) {
             self.oracle.record_request(pending, when);
         }
@@ -477,7 +480,7 @@ impl ShardSimulation {
         response: ParsedResponse,
     ) -> CheckResult {
         let Some(pending) = self.pending.remove(&request.correlation) else { return Ok(()) };
-        let when = EventTime { at_us: self.clock.mono_us(), event: self.event_number };
+        let when = EventTime { at_us: self.clock.mono_us(), event_number: self.event_number };
         let disk = &self.shards[usize::from(request.shard)].disk;
         self.oracle.check_response(&pending, &response, when, disk)?;
         let link = self.connections.get_mut(&connection).expect("its request came on it");
@@ -491,17 +494,17 @@ impl ShardSimulation {
 
     /// Whether to hold back a write: until the auditor knows the recovered state, or while the
     /// shard is congested.
-    fn must_wait(&self, shard: u16, intent: &RequestIntent) -> bool {
+    fn must_hold_back_request(&self, shard: u16, intent: &RequestIntent) -> bool {
         let Some(core) = &self.shards[usize::from(shard)].core else { return true };
         match intent {
             RequestIntent::Produce { .. }
-            | RequestIntent::Numbered { .. }
-            | RequestIntent::Begin { .. }
-            | RequestIntent::End { .. } => {
+            | RequestIntent::IdempotentProduce { .. }
+            | RequestIntent::SendHalfMessage { .. }
+            | RequestIntent::EndTransaction { .. } => {
                 !self.auditor().knows_end_offsets(shard)
-                    || self.plan.heeds_congestion && core.is_congested()
+                    || self.plan.heeds_congestion && core.is_write_backlog_full()
             }
-            RequestIntent::Create { .. } | RequestIntent::Delete { .. } => {
+            RequestIntent::CreateTopic { .. } | RequestIntent::DeleteTopic { .. } => {
                 !self.auditor().has_listed_topics()
             }
             _ => false,
@@ -525,22 +528,28 @@ impl ShardSimulation {
 }
 
 fn create_clients(plan: &SimulationPlan, random: &mut SeededRng) -> Vec<SimClient> {
-    let mut clients =
-        vec![SimClient::Auditor(Auditor::new(plan.shards)), SimClient::Admin(SimAdmin::new(plan))];
+    let mut clients = vec![
+        SimClient::Auditor(RecoveryAuditor::new(plan.shards)),
+        SimClient::Admin(SimAdmin::new(plan)),
+    ];
     clients
         .extend((0..plan.producers).map(|_| SimClient::Producer(SimProducer::new(plan, random))));
     clients.extend((0..plan.readers).map(|_| SimClient::Reader(SimReader::default())));
     clients.extend((0..plan.members).map(|n| SimClient::Member(SimGroupMember::new(n, plan))));
-    clients.extend((0..plan.poppers).map(|n| SimClient::PopConsumer(SimPopConsumer::new(n, plan))));
     clients.extend(
-        (0..plan.transactors)
+        (0..plan.pop_consumers).map(|n| SimClient::PopConsumer(SimPopConsumer::new(n, plan))),
+    );
+    clients.extend(
+        (0..plan.transactional_producers)
             .map(|_| SimClient::TransactionProducer(SimTransactionProducer::default())),
     );
     clients.extend(
-        (0..plan.repeaters).map(|n| SimClient::IdempotentProducer(SimIdempotentProducer::new(n))),
+        (0..plan.idempotent_producers)
+            .map(|n| SimClient::IdempotentProducer(SimIdempotentProducer::new(n))),
     );
-    let table_client = |n| SimClient::CompactedTopic(CompactedTopicClient::new(n, plan.table_keep));
-    clients.extend((0..plan.keepers).map(table_client));
-    clients.extend((0..plan.vandals).map(|_| SimClient::Faulty(FaultyClient)));
+    let table_client =
+        |n| SimClient::CompactedTopic(CompactedTopicClient::new(n, plan.compacted_retention));
+    clients.extend((0..plan.compacted_topic_clients).map(table_client));
+    clients.extend((0..plan.invalid_request_clients).map(|_| SimClient::Faulty(FaultyClient)));
     clients
 }

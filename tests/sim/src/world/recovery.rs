@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 pub(crate) struct SimLogFiles<'a> {
     disk: &'a mut SimDisk,
     /// Calls left until the machine crashes.
-    calls: Option<u64>,
+    calls_until_crash: Option<u64>,
     /// Whether the machine has crashed.
     pub(crate) crashed: bool,
     /// Set if recovery wrote an index that does not match its segment.
@@ -19,11 +19,11 @@ pub(crate) struct SimLogFiles<'a> {
 }
 
 impl<'a> SimLogFiles<'a> {
-    /// Wraps a disk. After `calls` calls, every further one fails.
-    pub(crate) fn new(disk: &'a mut SimDisk, calls: Option<u64>) -> SimLogFiles<'a> {
+    /// Wraps a disk. After `calls_until_crash` calls, every further one fails.
+    pub(crate) fn new(disk: &'a mut SimDisk, calls_until_crash: Option<u64>) -> SimLogFiles<'a> {
         SimLogFiles {
             disk,
-            calls,
+            calls_until_crash,
             crashed: false,
             index_mismatch: None,
             omitted_topics: BTreeSet::new(),
@@ -32,11 +32,11 @@ impl<'a> SimLogFiles<'a> {
 
     /// Calls left until the crash, which carry over to the next shard.
     pub(crate) fn calls_left(&self) -> Option<u64> {
-        self.calls
+        self.calls_until_crash
     }
 
-    fn count_call(&mut self, operation: &str) -> Result<(), DiskError> {
-        let Some(calls) = &mut self.calls else { return Ok(()) };
+    fn count_call_or_crash(&mut self, operation: &str) -> Result<(), DiskError> {
+        let Some(calls) = &mut self.calls_until_crash else { return Ok(()) };
         if *calls > 0 {
             *calls -= 1;
             return Ok(());
@@ -56,25 +56,25 @@ impl<'a> SimLogFiles<'a> {
 
 impl LogFiles for SimLogFiles<'_> {
     fn segments(&mut self) -> Result<Vec<SegmentFile>, DiskError> {
-        self.count_call("list")?;
+        self.count_call_or_crash("list")?;
         Ok(self.disk.segments())
     }
 
     fn read(&mut self, position: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        self.count_call("read")?;
+        self.count_call_or_crash("read")?;
         self.assert_in_segment("read", position, out.len() as u64);
         self.disk.read(position, out);
         Ok(())
     }
 
-    fn wipe(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
+    fn write_zeros(&mut self, position: u64, bytes: u64) -> Result<(), DiskError> {
         self.assert_in_segment("wipe", position, bytes);
         let unit = BLOCK_BYTES as u64;
         assert!(
             position.is_multiple_of(unit) && bytes.is_multiple_of(unit),
             "wipe of {bytes} bytes at {position} is not aligned"
         );
-        if let Err(error) = self.count_call("wipe") {
+        if let Err(error) = self.count_call_or_crash("wipe") {
             self.disk.wipe_partially(position, bytes);
             return Err(error);
         }
@@ -84,18 +84,18 @@ impl LogFiles for SimLogFiles<'_> {
 
     fn write_repair(&mut self, position: u64, units: &[u8]) -> Result<(), DiskError> {
         self.assert_in_segment("repair", position, units.len() as u64);
-        self.count_call("repair")?;
+        self.count_call_or_crash("repair")?;
         self.disk.repair(position, units);
         Ok(())
     }
 
     fn index_bytes(&mut self, base: u64) -> Result<Option<u64>, DiskError> {
-        self.count_call("look at an index")?;
+        self.count_call_or_crash("look at an index")?;
         Ok(self.disk.index(base).map(|index| index.len() as u64))
     }
 
     fn read_index(&mut self, base: u64, at: u64, out: &mut [u8]) -> Result<(), DiskError> {
-        self.count_call("read an index")?;
+        self.count_call_or_crash("read an index")?;
         let range = at as usize..at as usize + out.len();
         let Some(bytes) = self.disk.index(base).and_then(|index| index.get(range)) else {
             let operation = format!("read {} bytes at {at} of index {base}", out.len());
@@ -106,11 +106,11 @@ impl LogFiles for SimLogFiles<'_> {
     }
 
     fn write_index(&mut self, base: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        match self.disk.compare_index(base, bytes) {
+        match self.disk.topics_missing_from_index(base, bytes) {
             Ok(topics) => self.omitted_topics.extend(topics),
             Err(mismatch) => self.index_mismatch = Some(mismatch),
         }
-        if let Err(error) = self.count_call("write an index") {
+        if let Err(error) = self.count_call_or_crash("write an index") {
             self.disk.maybe_write_index(base, bytes);
             return Err(error);
         }
@@ -124,7 +124,7 @@ impl LogFiles for SimLogFiles<'_> {
     }
 
     fn remove_index(&mut self, base: u64) -> Result<(), DiskError> {
-        if let Err(error) = self.count_call("remove an index") {
+        if let Err(error) = self.count_call_or_crash("remove an index") {
             self.disk.maybe_remove_index(base);
             return Err(error);
         }
@@ -133,7 +133,7 @@ impl LogFiles for SimLogFiles<'_> {
     }
 
     fn remove_segment(&mut self, base: u64) -> Result<(), DiskError> {
-        if let Err(error) = self.count_call("remove a segment") {
+        if let Err(error) = self.count_call_or_crash("remove a segment") {
             self.disk.maybe_remove_segment(base);
             return Err(error);
         }
@@ -142,11 +142,11 @@ impl LogFiles for SimLogFiles<'_> {
     }
 
     fn replica_page(&mut self) -> Result<Vec<u8>, DiskError> {
-        Ok(self.disk.page().to_vec())
+        Ok(self.disk.replica_page().to_vec())
     }
 
     fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        if let Err(error) = self.count_call("write the replica page") {
+        if let Err(error) = self.count_call_or_crash("write the replica page") {
             self.disk.write_page_torn(block, bytes);
             return Err(error);
         }
@@ -154,18 +154,18 @@ impl LogFiles for SimLogFiles<'_> {
         Ok(())
     }
 
-    fn read_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+    fn read_staging_ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
         Ok(self.disk.ring_file().map(<[u8]>::to_vec))
     }
 
-    fn remove_ring(&mut self) -> Result<(), DiskError> {
-        self.count_call("remove the ring")?;
+    fn remove_staging_ring(&mut self) -> Result<(), DiskError> {
+        self.count_call_or_crash("remove the ring")?;
         self.disk.remove_ring();
         Ok(())
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {
-        self.count_call("sync")?;
+        self.count_call_or_crash("sync")?;
         self.disk.sync_all();
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! promise: ack-is-durable. Checks the staging ring at each step, because few crashes come in the moment
 //! in which a mistake would lose a message.
 
-use super::ShardSimulation;
+use super::SingleBrokerSimulation;
 use super::recovery::SimLogFiles;
 use crate::disk::SimDisk;
 use crate::memory::SimMemory;
@@ -20,15 +20,15 @@ const WINDOW_UNITS: u64 = 4;
 #[derive(Default)]
 pub(super) struct StagingHistory {
     /// Units that may not be durable yet, each with the time of its copy.
-    units: VecDeque<(Range<u64>, u64)>,
+    staged_ranges_and_us: VecDeque<(Range<u64>, u64)>,
     /// Recent samples of time and flushed position.
-    flushed: VecDeque<(u64, u64)>,
+    flushed_position_samples: VecDeque<(u64, u64)>,
     /// Position of an acknowledged message that a consumer waits for.
-    awaited: Option<u64>,
+    position_awaited_by_fetch: Option<u64>,
 }
 
-impl ShardSimulation {
-    pub(super) fn check_new_ring(&self) -> CheckResult {
+impl SingleBrokerSimulation {
+    pub(super) fn check_format_allows_ring(&self) -> CheckResult {
         if self.plan.config.format_max < DataFormat::STAGING {
             return violation("an upgrade that is not finalized gets a ring");
         }
@@ -37,13 +37,15 @@ impl ShardSimulation {
 
     /// Checks that staging a unit stays within the ring, the flush interval and the disk's recent
     /// throughput.
-    pub(super) fn check_staged(&mut self, shard: u16, unit: Range<u64>) -> CheckResult {
+    pub(super) fn check_staging_limits(&mut self, shard: u16, unit: Range<u64>) -> CheckResult {
         let now_us = self.clock.mono_us();
         let config = &self.plan.config;
         let promised_us = config.async_flush_ms * 1000;
         let slot = &mut self.shards[usize::from(shard)];
         let Some(stats) = slot.core.as_ref().map(Shard::metrics) else { return Ok(()) };
-        let StagingHistory { units, flushed, .. } = &mut slot.staging;
+        let StagingHistory {
+            staged_ranges_and_us: units, flushed_position_samples: flushed, ..
+        } = &mut slot.staging;
         units.push_back((unit.clone(), now_us));
         units.retain(|(it, _)| it.end > stats.flushed);
         flushed.push_back((now_us, stats.flushed));
@@ -72,28 +74,35 @@ impl ShardSimulation {
     }
 
     /// Records an acknowledged message for which an earlier fetch waits.
-    pub(super) fn record_awaited(&mut self, send: &TrackedRequest, response: &ParsedResponse) {
-        let (RequestIntent::Produce { queue, .. }, ParsedResponse::Produced { base, position, .. }) =
-            (&send.intent, response)
+    pub(super) fn record_awaited_by_fetch(
+        &mut self,
+        send: &TrackedRequest,
+        response: &ParsedResponse,
+    ) {
+        let (
+            RequestIntent::Produce { queue, .. },
+            ParsedResponse::Produced { base_offset: base, position, .. },
+        ) = (&send.intent, response)
         else {
             return;
         };
         let waits = |fetch: &TrackedRequest| {
-            (1..send.delivered).contains(&fetch.delivered)
-                && matches!(&fetch.intent, RequestIntent::Fetch { wanted, .. }
+            (1..send.delivered_event).contains(&fetch.delivered_event)
+                && matches!(&fetch.intent, RequestIntent::Fetch { targets: wanted, .. }
                     if wanted.iter().any(|it| it.queue == *queue && it.offset == *base))
         };
         if *base != NO_OFFSET && self.pending.values().any(waits) {
-            self.shards[usize::from(send.shard)].staging.awaited = Some(*position);
+            self.shards[usize::from(send.shard)].staging.position_awaited_by_fetch =
+                Some(*position);
         }
     }
 
     /// Checks that the disk is not idle while a staged unit is awaited or overdue.
-    pub(super) fn check_draining(&mut self, shard: u16, is_tick: bool) -> CheckResult {
+    pub(super) fn check_ring_drains_to_disk(&mut self, shard: u16, is_tick: bool) -> CheckResult {
         let slot = &mut self.shards[usize::from(shard)];
-        let awaited = slot.staging.awaited.take();
-        let units = &mut slot.staging.units;
-        let is_idle = slot.disk.is_idle() && !slot.faulted && !self.crashing;
+        let awaited = slot.staging.position_awaited_by_fetch.take();
+        let units = &mut slot.staging.staged_ranges_and_us;
+        let is_idle = slot.disk.is_idle() && !slot.has_failed_disk_op && !self.crashing;
         if !is_idle || units.is_empty() || !is_tick && awaited.is_none() {
             return Ok(());
         }
@@ -111,11 +120,11 @@ impl ShardSimulation {
 
     /// Copies the files of shard 0, and pairs their ring and their log with those of the last copy. The
     /// wrong ring neither corrupts nor shortens a log.
-    pub(super) fn check_file_copy(&mut self) -> CheckResult {
+    pub(super) fn check_mismatched_ring_harmless(&mut self) -> CheckResult {
         let slot = &self.shards[0];
         let mut newer = slot.disk.clone();
         newer.finish_all();
-        let Some(older) = self.file_copy.replace(newer.clone()) else { return Ok(()) };
+        let Some(older) = self.earlier_disk_copy.replace(newer.clone()) else { return Ok(()) };
         let config = ShardConfig { log_id: slot.log_id, ..self.plan.config.clone() };
         let now = self.clock.now();
         let open = |mut disk: SimDisk| {

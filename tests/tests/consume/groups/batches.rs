@@ -61,7 +61,7 @@ fn a_failed_batch_is_retried_one_message_at_a_time() {
 
 #[derive(Default)]
 struct OrderlyBatchJournal {
-    running: BTreeSet<String>,
+    running_message_groups: BTreeSet<String>,
     overlap_count: usize,
     consumed: BTreeMap<String, Vec<u64>>,
 }
@@ -83,11 +83,12 @@ fn orderly_batches_keep_each_message_group_in_order_through_failures() {
                 let groups: BTreeSet<String> = batch.iter().map(group).collect();
                 for group in &groups {
                     let mut journal = journal.lock().unwrap();
-                    journal.overlap_count += usize::from(!journal.running.insert(group.clone()));
+                    journal.overlap_count +=
+                        usize::from(!journal.running_message_groups.insert(group.clone()));
                 }
                 let_time_pass(Duration::from_millis(batch[0].offset() % 4)).await;
                 let mut journal = journal.lock().unwrap();
-                journal.running.retain(|group| !groups.contains(group));
+                journal.running_message_groups.retain(|group| !groups.contains(group));
                 if batch.iter().any(|it| it.offset() % 31 == 0 && it.delivery_attempt() < 3) {
                     return Err("not yet");
                 }

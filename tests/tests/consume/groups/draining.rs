@@ -19,7 +19,7 @@ const SHORT_WAIT: Duration = Duration::from_millis(300);
 
 /// Sends `count` messages of the message group "slow" and then ten others to one queue, and returns
 /// when these ten are consumed. Calls for "slow" wait for the gate.
-async fn start_with_blocked_group(
+async fn start_with_blocked_message_group(
     client: &Client,
     count: u32,
     gate: &Arc<Semaphore>,
@@ -48,7 +48,7 @@ async fn start_with_blocked_group(
 fn closing_lets_slow_message_groups_catch_up_so_that_nothing_is_repeated() {
     with_cluster(async |_, client| {
         let gate = Arc::new(Semaphore::new(0));
-        let consumer = start_with_blocked_group(client, 20, &gate).await;
+        let consumer = start_with_blocked_message_group(client, 20, &gate).await;
         let opening = async {
             let_time_pass(SHORT_WAIT).await;
             gate.add_permits(1);
@@ -62,7 +62,8 @@ fn closing_lets_slow_message_groups_catch_up_so_that_nothing_is_repeated() {
 fn a_stuck_message_group_blocks_no_other_and_fails_the_close() {
     with_cluster(async |cluster, _| {
         let client = cluster.client().await;
-        let consumer = start_with_blocked_group(&client, 2500, &Arc::new(Semaphore::new(0))).await;
+        let consumer =
+            start_with_blocked_message_group(&client, 2500, &Arc::new(Semaphore::new(0))).await;
         assert_eq!(consumer.close(SHORT_WAIT).await.unwrap_err().kind(), ErrorKind::Timeout);
         assert_eq!(committed_total(&client, "g").await, 0);
     });
@@ -108,7 +109,7 @@ fn the_timeout_of_a_shutdown_applies_to_a_consumer_that_was_just_dropped() {
     with_cluster(async |cluster, observer| {
         let client = cluster.client().await;
         let gate = Arc::new(Semaphore::new(0));
-        drop(start_with_blocked_group(&client, 1, &gate).await);
+        drop(start_with_blocked_message_group(&client, 1, &gate).await);
         let opening = async {
             // Wait longer than a dropped consumer waits for its listener calls.
             let_time_pass(Duration::from_secs(4)).await;

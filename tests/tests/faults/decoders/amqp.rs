@@ -1,7 +1,7 @@
 //! Inputs for the AMQP decoder: frames, values and message sections, decoded and converted to
 //! stored messages.
 
-use super::{InputShape, concat_parts, key_name, with_u32_length};
+use super::{DecoderScalingCase, concat_parts, key_name, with_u32_length};
 use ringmq_gateway_amqp::fuzzing::read_amqp;
 
 const NULL: &[u8] = &[0x40];
@@ -16,49 +16,57 @@ const APPLICATION_PROPERTIES: u8 = 0x74;
 const DATA: u8 = 0x75;
 const VALUE: u8 = 0x77;
 
-pub(super) fn shapes() -> Vec<InputShape> {
-    let shape = |name, size, input| InputShape::new(name, read_amqp, size, input);
+pub(super) fn scaling_cases() -> Vec<DecoderScalingCase> {
+    let shape = |name, size, input| DecoderScalingCase::new(name, read_amqp, size, input);
     vec![
         shape("AMQP: properties of different names", 200, |n| {
-            send_stream(&described(APPLICATION_PROPERTIES, &map(n, |at| string(&key_name(at)))))
+            encode_connection_with_send(&described(
+                APPLICATION_PROPERTIES,
+                &map(n, |at| string(&key_name(at))),
+            ))
         }),
         shape("AMQP: properties of one name", 200, |n| {
-            send_stream(&described(APPLICATION_PROPERTIES, &map(n, |_| string("k"))))
+            encode_connection_with_send(&described(
+                APPLICATION_PROPERTIES,
+                &map(n, |_| string("k")),
+            ))
         }),
         shape("AMQP: annotations", 200, |n| {
-            send_with_annotations(&map(n, |at| symbol(&key_name(at))))
+            encode_send_with_annotations(&map(n, |at| symbol(&key_name(at))))
         }),
         shape("AMQP: keys that are lists", 100, |n| {
-            send_with_annotations(&map(n, |at| list(&[&uint(at)])))
+            encode_send_with_annotations(&map(n, |at| list(&[&uint(at)])))
         }),
         shape("AMQP: keys that are maps", 100, |n| {
-            send_with_annotations(&map(n, |at| map(1, |_| uint(at))))
+            encode_send_with_annotations(&map(n, |at| map(1, |_| uint(at))))
         }),
         shape("AMQP: keys that are NaN", 200, |n| {
-            send_with_annotations(&map(n, |at| {
+            encode_send_with_annotations(&map(n, |at| {
                 [0x72, 0x7f, 0xc0, (at >> 8) as u8, at as u8].to_vec()
             }))
         }),
         shape("AMQP: a long list", 400, |n| {
-            send_with_annotation(&compound(LIST, n, &NULL.repeat(n)))
+            encode_send_with_annotation(&compound(LIST, n, &NULL.repeat(n)))
         }),
         shape("AMQP: a long list, deeply nested", 400, |n| {
             let long = compound(LIST, n, &NULL.repeat(n));
-            send_with_annotation(&(0..12).fold(long, |inside, _| list(&[&inside])))
+            encode_send_with_annotation(&(0..12).fold(long, |inside, _| list(&[&inside])))
         }),
         shape("AMQP: an array of numbers", 400, |n| {
-            send_with_annotation(&compound(ARRAY, n, &vec![0x50; n + 1]))
+            encode_send_with_annotation(&compound(ARRAY, n, &vec![0x50; n + 1]))
         }),
-        shape("AMQP: an array of symbols", 400, |n| send_with_annotation(&symbols(n))),
+        shape("AMQP: an array of symbols", 400, |n| encode_send_with_annotation(&symbols(n))),
         shape("AMQP: a list with a wrong count", 2_000, |n| {
-            send_with_annotation(&compound(LIST, n - 1, &NULL.repeat(n)))
+            encode_send_with_annotation(&compound(LIST, n - 1, &NULL.repeat(n)))
         })
         .expect_error("a count of values"),
         shape("AMQP: data sections", 200, |n| {
-            send_stream(&described(DATA, b"\xa0\x01x").repeat(n))
+            encode_connection_with_send(&described(DATA, b"\xa0\x01x").repeat(n))
         }),
         shape("AMQP: repeated sections of properties", 50, |n| {
-            send_stream(&described(APPLICATION_PROPERTIES, &map(1, |_| string("k"))).repeat(n))
+            encode_connection_with_send(
+                &described(APPLICATION_PROPERTIES, &map(1, |_| string("k"))).repeat(n),
+            )
         }),
         shape("AMQP: properties of an open", 200, |n| {
             let properties = map(n, |at| symbol(&key_name(at)));
@@ -69,21 +77,24 @@ pub(super) fn shapes() -> Vec<InputShape> {
         }),
         shape("AMQP: filters of a source", 200, |n| {
             let filters = map(n, |at| symbol(&key_name(at)));
-            attach_stream(TRUE, &[&[&string("q")[..]], &[NULL; 6][..], &[&filters]].concat())
+            encode_open_begin_attach(
+                TRUE,
+                &[&[&string("q")[..]], &[NULL; 6][..], &[&filters]].concat(),
+            )
         }),
         shape("AMQP: messages in one read", 10, |n| {
             let message = |at| transfer(at, FALSE, &described(VALUE, NULL));
-            [attach_stream(FALSE, &[]), concat_parts(n, message)].concat()
+            [encode_open_begin_attach(FALSE, &[]), concat_parts(n, message)].concat()
         }),
         shape("AMQP: transfers of one message", 50, |n| {
             let message = data_section(1_000 * n);
             let parts: Vec<_> = message.chunks(1_000).map(|part| transfer(0, TRUE, part)).collect();
-            [attach_stream(FALSE, &[]), parts.concat(), transfer(0, FALSE, b"")].concat()
+            [encode_open_begin_attach(FALSE, &[]), parts.concat(), transfer(0, FALSE, b"")].concat()
         }),
         shape("AMQP: empty frames", 1_000, |n| {
             [open(&[&string("c")]), frame(b"").repeat(n)].concat()
         }),
-        shape("AMQP: a frame in pieces", 50_000, |n| send_stream(&data_section(n)))
+        shape("AMQP: a frame in pieces", 50_000, |n| encode_connection_with_send(&data_section(n)))
             .in_chunks_of(32),
     ]
 }
@@ -137,7 +148,7 @@ fn open(fields: &[&[u8]]) -> Vec<u8> {
 }
 
 /// Encodes open, begin, and the attach of a link whose source has these fields.
-fn attach_stream(is_receiver: &[u8], source: &[&[u8]]) -> Vec<u8> {
+fn encode_open_begin_attach(is_receiver: &[u8], source: &[&[u8]]) -> Vec<u8> {
     let begin = list(&[NULL, &uint(0), &uint(100), &uint(100)]);
     let source = described(0x28, &list(source));
     let target = described(0x29, &list(&[&string("q")]));
@@ -152,15 +163,15 @@ fn transfer(delivery: usize, has_more: &[u8], payload: &[u8]) -> Vec<u8> {
 }
 
 /// The byte stream of a connection that sends one message with these sections.
-fn send_stream(sections: &[u8]) -> Vec<u8> {
-    [attach_stream(FALSE, &[]), transfer(0, FALSE, sections)].concat()
+fn encode_connection_with_send(sections: &[u8]) -> Vec<u8> {
+    [encode_open_begin_attach(FALSE, &[]), transfer(0, FALSE, sections)].concat()
 }
 
 /// The gateway decodes annotations, and encodes them again as a property.
-fn send_with_annotations(map: &[u8]) -> Vec<u8> {
-    send_stream(&described(ANNOTATIONS, map))
+fn encode_send_with_annotations(map: &[u8]) -> Vec<u8> {
+    encode_connection_with_send(&described(ANNOTATIONS, map))
 }
 
-fn send_with_annotation(value: &[u8]) -> Vec<u8> {
-    send_with_annotations(&compound(MAP, 2, &[&symbol("a"), value].concat()))
+fn encode_send_with_annotation(value: &[u8]) -> Vec<u8> {
+    encode_send_with_annotations(&compound(MAP, 2, &[&symbol("a"), value].concat()))
 }

@@ -14,9 +14,9 @@ use ringmq_test_support::counting;
 use std::hint::black_box;
 
 const SIZE_FACTOR: usize = 10;
-const RATIO_MAX: f64 = 15.0;
+const INSTRUCTION_RATIO_MAX: f64 = 15.0;
 /// Below this, fixed costs could hide a quadratic part.
-const RATIO_MIN: f64 = 5.0;
+const INSTRUCTION_RATIO_MIN: f64 = 5.0;
 /// The maximum size of one socket read in the gateway.
 const READ_BYTES: usize = 64 << 10;
 
@@ -28,41 +28,48 @@ const COUNTED_ARG: &str = "is-counted";
 type DecodeFn = fn(&[u8], usize) -> Result<(), String>;
 
 /// A pattern of decoder input that can be generated in any size.
-struct InputShape {
+struct DecoderScalingCase {
     name: &'static str,
     decoder: DecodeFn,
-    /// The argument to `input` that generates the smaller input.
-    size: usize,
-    input: fn(usize) -> Vec<u8>,
+    /// The argument to `generate_input` that generates the smaller input.
+    base_size: usize,
+    generate_input: fn(usize) -> Vec<u8>,
     chunk_bytes: usize,
     /// A substring of the error, if the decoder must reject both sizes.
     expected_error: Option<&'static str>,
 }
 
-impl InputShape {
+impl DecoderScalingCase {
     fn new(
         name: &'static str,
         decoder: DecodeFn,
         size: usize,
         input: fn(usize) -> Vec<u8>,
-    ) -> InputShape {
-        InputShape { name, decoder, size, input, chunk_bytes: READ_BYTES, expected_error: None }
+    ) -> DecoderScalingCase {
+        DecoderScalingCase {
+            name,
+            decoder,
+            base_size: size,
+            generate_input: input,
+            chunk_bytes: READ_BYTES,
+            expected_error: None,
+        }
     }
 
-    fn in_chunks_of(self, chunk_bytes: usize) -> InputShape {
-        InputShape { chunk_bytes, ..self }
+    fn in_chunks_of(self, chunk_bytes: usize) -> DecoderScalingCase {
+        DecoderScalingCase { chunk_bytes, ..self }
     }
 
-    fn expect_error(self, error: &'static str) -> InputShape {
-        InputShape { expected_error: Some(error), ..self }
+    fn expect_error(self, error: &'static str) -> DecoderScalingCase {
+        DecoderScalingCase { expected_error: Some(error), ..self }
     }
 
     fn decode_both_sizes(&self) {
-        let inputs = [self.size, self.size * SIZE_FACTOR].map(self.input);
+        let inputs = [self.base_size, self.base_size * SIZE_FACTOR].map(self.generate_input);
         // Warm up, so that one-time initialization is not counted.
         let _ = (self.decoder)(&inputs[0], self.chunk_bytes);
         for input in inputs {
-            match (counted_decoding(self, &input), self.expected_error) {
+            match (decode_for_instruction_count(self, &input), self.expected_error) {
                 (Ok(()), None) => {}
                 (Err(error), Some(expected)) if error.contains(expected) => {}
                 (decoded, _) => panic!("{}, {} bytes: {decoded:?}", self.name, input.len()),
@@ -72,7 +79,7 @@ impl InputShape {
 }
 
 #[inline(never)]
-fn counted_decoding(shape: &InputShape, input: &[u8]) -> Result<(), String> {
+fn decode_for_instruction_count(shape: &DecoderScalingCase, input: &[u8]) -> Result<(), String> {
     (shape.decoder)(input, shape.chunk_bytes)
 }
 
@@ -109,25 +116,31 @@ fn with_u32_length(bytes: impl AsRef<[u8]>) -> Vec<u8> {
 }
 
 /// A control that shows that the test can fail: for each byte, its decoder scans all earlier ones.
-fn quadratic_control() -> InputShape {
+fn quadratic_control() -> DecoderScalingCase {
     let decoder: DecodeFn = |bytes, _| {
         black_box((0..bytes.len()).filter(|at| !black_box(&bytes[..*at]).contains(&1)).count());
         Ok(())
     };
-    InputShape::new("control: a quadratic decoder", decoder, 500, |size| vec![0; size])
+    DecoderScalingCase::new("control: a quadratic decoder", decoder, 500, |size| vec![0; size])
 }
 
 #[test]
 fn ten_times_the_input_takes_at_most_15_times_the_instructions() {
-    let all = [mqtt::shapes(), websocket::shapes(), amqp::shapes(), rocketmq::shapes()];
-    let shapes: Vec<InputShape> = all.into_iter().flatten().chain([quadratic_control()]).collect();
+    let all = [
+        mqtt::scaling_cases(),
+        websocket::scaling_cases(),
+        amqp::scaling_cases(),
+        rocketmq::scaling_cases(),
+    ];
+    let shapes: Vec<DecoderScalingCase> =
+        all.into_iter().flatten().chain([quadratic_control()]).collect();
     if std::env::args().any(|arg| arg == COUNTED_ARG) {
-        return shapes.iter().for_each(InputShape::decode_both_sizes);
+        return shapes.iter().for_each(DecoderScalingCase::decode_both_sizes);
     }
-    let function = std::any::type_name_of_val(&counted_decoding);
+    let function = std::any::type_name_of_val(&decode_for_instruction_count);
     let args = ["--exact", "--nocapture", TEST_NAME, COUNTED_ARG];
     let dir = tempfile::tempdir().unwrap();
-    let counts = counting::count_calls(function, &args, dir.path());
+    let counts = counting::count_instructions_per_call(function, &args, dir.path());
     assert_eq!(counts.len(), 2 * shapes.len());
     let mut superlinear = Vec::new();
     let mut too_small = Vec::new();
@@ -136,8 +149,8 @@ fn ten_times_the_input_takes_at_most_15_times_the_instructions() {
         let large = counts[1];
         let ratio = large as f64 / small as f64;
         println!("{small:>10} {large:>11} {ratio:>5.1}  {}", shape.name);
-        superlinear.extend((ratio > RATIO_MAX).then_some(shape.name));
-        too_small.extend((ratio < RATIO_MIN).then_some(shape.name));
+        superlinear.extend((ratio > INSTRUCTION_RATIO_MAX).then_some(shape.name));
+        too_small.extend((ratio < INSTRUCTION_RATIO_MIN).then_some(shape.name));
     }
     assert_eq!(superlinear, [quadratic_control().name], "only the control may be superlinear");
     assert!(too_small.is_empty(), "these need a larger size: {too_small:?}");

@@ -1,31 +1,33 @@
 //! Inputs for the MQTT decoder: packets, decoded and converted to stored messages.
 
-use super::{InputShape, concat_parts, key_name, with_u16_length as string, with_varint_length};
+use super::{
+    DecoderScalingCase, concat_parts, key_name, with_u16_length as string, with_varint_length,
+};
 use ringmq_gateway_mqtt::fuzzing::read_mqtt;
 
 /// A count of user properties that is still within the limit when multiplied by ten.
 const ALLOWED_PROPERTIES: usize = 12;
 
-pub(super) fn shapes() -> Vec<InputShape> {
-    let shape = |name, size, input| InputShape::new(name, read_mqtt, size, input);
+pub(super) fn scaling_cases() -> Vec<DecoderScalingCase> {
+    let shape = |name, size, input| DecoderScalingCase::new(name, read_mqtt, size, input);
     vec![
         shape("MQTT: properties of one name", ALLOWED_PROPERTIES, |n| {
-            with_properties(n, |_| long_name(0))
+            encode_publish_with_properties(n, |_| long_name(0))
         }),
         shape("MQTT: properties of different names", ALLOWED_PROPERTIES, |n| {
-            with_properties(n, long_name)
+            encode_publish_with_properties(n, long_name)
         }),
         shape("MQTT: properties named like repeated ones", ALLOWED_PROPERTIES, |n| {
             let key =
                 |at| if at < n / 2 { format!("{}#{}", long_name(0), at + 2) } else { long_name(0) };
-            with_properties(n, key)
+            encode_publish_with_properties(n, key)
         }),
         shape("MQTT: too many properties of one name", 200, |n| {
-            with_properties(n, |_| key_name(0))
+            encode_publish_with_properties(n, |_| key_name(0))
         })
         .expect_error("user properties"),
         shape("MQTT: too many properties of different names", 200, |n| {
-            with_properties(n, key_name)
+            encode_publish_with_properties(n, key_name)
         })
         .expect_error("user properties"),
         shape("MQTT: a repeated content type", 200, |n| {
@@ -39,14 +41,18 @@ pub(super) fn shapes() -> Vec<InputShape> {
             packet(0x10, &[b"\0\x04MQTT\x05\x06\0\0\0", &string("c"), &will])
         })
         .expect_error("user properties"),
-        shape("MQTT: different filters", 200, |n| subscribe(n, key_name)),
-        shape("MQTT: equal filters", 200, |n| subscribe(n, |_| "$share/g/a/+/#".to_owned())),
+        shape("MQTT: different filters", 200, |n| encode_connect_and_subscribe(n, key_name)),
+        shape("MQTT: equal filters", 200, |n| {
+            encode_connect_and_subscribe(n, |_| "$share/g/a/+/#".to_owned())
+        }),
         shape("MQTT: filters of an UNSUBSCRIBE", 200, |n| {
             let filters = concat_parts(n, |at| string(key_name(at)));
             [connect(5, &[0]), packet(0xa2, &[&[0, 1, 0], &filters])].concat()
         }),
-        shape("MQTT: too many levels of a filter", 500, |n| subscribe(1, |_| "+/".repeat(n)))
-            .expect_error("the filter has"),
+        shape("MQTT: too many levels of a filter", 500, |n| {
+            encode_connect_and_subscribe(1, |_| "+/".repeat(n))
+        })
+        .expect_error("the filter has"),
         shape("MQTT: too many levels of a topic", 500, |n| {
             [connect(4, &[]), packet(0x32, &[&string("a/".repeat(n)), &[0, 1]])].concat()
         })
@@ -98,11 +104,11 @@ fn properties(count: usize, key: impl Fn(usize) -> String) -> Vec<u8> {
     }))
 }
 
-fn with_properties(count: usize, key: impl Fn(usize) -> String) -> Vec<u8> {
+fn encode_publish_with_properties(count: usize, key: impl Fn(usize) -> String) -> Vec<u8> {
     [connect(5, &[0]), publish(&properties(count, key), b"")].concat()
 }
 
-fn subscribe(count: usize, filter: impl Fn(usize) -> String) -> Vec<u8> {
+fn encode_connect_and_subscribe(count: usize, filter: impl Fn(usize) -> String) -> Vec<u8> {
     let filters = concat_parts(count, |at| [string(filter(at)), vec![1]].concat());
     [connect(5, &[0]), packet(0x82, &[&[0, 1, 0], &filters])].concat()
 }

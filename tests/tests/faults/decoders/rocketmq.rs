@@ -1,7 +1,8 @@
 //! RocketMQ's remoting frames, the stored messages that `ringmq mirror` reads, and gRPC messages.
 
 use super::{
-    InputShape, concat_parts, key_name, with_u16_length, with_u32_length, with_varint_length,
+    DecoderScalingCase, concat_parts, key_name, with_u16_length, with_u32_length,
+    with_varint_length,
 };
 use ringmq_gateway_mirror::fuzzing::read_messages;
 use ringmq_gateway_rocketmq::fuzzing::{read_frames, read_grpc};
@@ -12,10 +13,11 @@ const BINARY: u8 = 1;
 /// A gzip member that holds `x`.
 const GZIP: &[u8] = b"\x1f\x8b\x08\0\0\0\0\0\0\x03\xab\0\0\x83\x16\xdc\x8c\x01\0\0\0";
 
-pub(super) fn shapes() -> Vec<InputShape> {
-    let remoting_shape = |name, size, input| InputShape::new(name, read_frames, size, input);
+pub(super) fn scaling_cases() -> Vec<DecoderScalingCase> {
+    let remoting_shape =
+        |name, size, input| DecoderScalingCase::new(name, read_frames, size, input);
     let grpc_shape =
-        |name, size, input| InputShape::new(name, |bytes, _| read_grpc(bytes), size, input);
+        |name, size, input| DecoderScalingCase::new(name, |bytes, _| read_grpc(bytes), size, input);
     vec![
         remoting_shape("remoting: JSON fields of different names", 200, |n| {
             ext_fields_frame(&json_object(n, key_name))
@@ -60,7 +62,7 @@ pub(super) fn shapes() -> Vec<InputShape> {
             frame(JSON, br#"{"code":10}"#, &vec![0; n])
         })
         .in_chunks_of(64),
-        InputShape::new(
+        DecoderScalingCase::new(
             "mirror: stored messages",
             |bytes, _| read_messages(bytes),
             100,
@@ -75,14 +77,24 @@ pub(super) fn shapes() -> Vec<InputShape> {
         grpc_shape("gRPC: too many properties", 200, |n| user_properties(n, key_name))
             .expect_error("properties, and at most"),
         grpc_shape("gRPC: keys", 200, |n| {
-            grpc_message(&field(3, concat_parts(n, |at| field(2, key_name(at)))))
+            grpc_message(&protobuf_bytes_field(
+                3,
+                concat_parts(n, |at| protobuf_bytes_field(2, key_name(at))),
+            ))
         }),
         grpc_shape("gRPC: system properties that are merged", 200, |n| {
-            grpc_message(&concat_parts(n, |at| field(3, field(2, key_name(at)))))
+            grpc_message(&concat_parts(n, |at| {
+                protobuf_bytes_field(3, protobuf_bytes_field(2, key_name(at)))
+            }))
         }),
-        grpc_shape("gRPC: unknown fields", 400, |n| grpc_message(&field(15, "x").repeat(n))),
+        grpc_shape("gRPC: unknown fields", 400, |n| {
+            grpc_message(&protobuf_bytes_field(15, "x").repeat(n))
+        }),
         grpc_shape("gRPC: gzip members", 10, |n| {
-            grpc_message(&[field(3, [5 << 3, 2]), field(4, GZIP.repeat(n))].concat())
+            grpc_message(
+                &[protobuf_bytes_field(3, [5 << 3, 2]), protobuf_bytes_field(4, GZIP.repeat(n))]
+                    .concat(),
+            )
         }),
     ]
 }
@@ -108,15 +120,25 @@ fn properties_frame(text: String) -> Vec<u8> {
 }
 
 /// Encodes a length-delimited Protocol Buffers field.
-fn field(number: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
+fn protobuf_bytes_field(number: u8, bytes: impl AsRef<[u8]>) -> Vec<u8> {
     [vec![number << 3 | 2], with_varint_length(bytes.as_ref())].concat()
 }
 
 /// A message with a topic, an ID, and these fields.
 fn grpc_message(fields: &[u8]) -> Vec<u8> {
-    [&field(1, field(2, "t")), &field(3, field(3, "id")), fields].concat()
+    [
+        &protobuf_bytes_field(1, protobuf_bytes_field(2, "t")),
+        &protobuf_bytes_field(3, protobuf_bytes_field(3, "id")),
+        fields,
+    ]
+    .concat()
 }
 
 fn user_properties(count: usize, key: impl Fn(usize) -> String) -> Vec<u8> {
-    grpc_message(&concat_parts(count, |at| field(2, [field(1, key(at)), field(2, "v")].concat())))
+    grpc_message(&concat_parts(count, |at| {
+        protobuf_bytes_field(
+            2,
+            [protobuf_bytes_field(1, key(at)), protobuf_bytes_field(2, "v")].concat(),
+        )
+    }))
 }

@@ -1,7 +1,7 @@
 //! The WebSocket handshake, and frames that carry MQTT.
 
 use super::mqtt::{connect, publish, publish_packets};
-use super::{InputShape, concat_parts, key_name, with_u16_length};
+use super::{DecoderScalingCase, concat_parts, key_name, with_u16_length};
 use ringmq_gateway_mqtt::fuzzing::read_websocket;
 
 const FINAL: u8 = 0x80;
@@ -9,8 +9,8 @@ const BINARY: u8 = 2;
 const CLOSE: u8 = 8;
 const PING: u8 = 9;
 
-pub(super) fn shapes() -> Vec<InputShape> {
-    let shape = |name, size, input| InputShape::new(name, read_websocket, size, input);
+pub(super) fn scaling_cases() -> Vec<DecoderScalingCase> {
+    let shape = |name, size, input| DecoderScalingCase::new(name, read_websocket, size, input);
     vec![
         shape("WebSocket: a long header", 6_000, stream_with_cookie),
         shape("WebSocket: a long header in pieces", 6_000, stream_with_cookie).in_chunks_of(200),

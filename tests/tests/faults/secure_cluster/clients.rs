@@ -19,7 +19,7 @@ pub(super) struct ProtocolClients<'a> {
     /// The section of the manual that has the ports.
     pub(super) manual: &'a ManualSection,
     /// The host name in the gateway's certificate, and its address.
-    pub(super) gateway: (&'a str, IpAddr),
+    pub(super) gateway_name_and_ip: (&'a str, IpAddr),
     /// The access keys of `shop` and `billing`.
     pub(super) keys: &'a [AccessKeyPair; 2],
 }
@@ -39,11 +39,14 @@ impl ProtocolClients<'_> {
 
     fn tunnel_to(&self, address: SocketAddr) -> TlsTunnel {
         let trusted = TestCertificates::from_directory(&self.workstation.home.join("tls"));
-        TlsTunnel::open(address, trusted.connector(None).with_server_name(self.gateway.0).unwrap())
+        TlsTunnel::open(
+            address,
+            trusted.connector(None).with_server_name(self.gateway_name_and_ip.0).unwrap(),
+        )
     }
 
     fn tunnel(&self, protocol: &str) -> TlsTunnel {
-        self.tunnel_to((self.gateway.1, self.manual.port(protocol)).into())
+        self.tunnel_to((self.gateway_name_and_ip.1, self.manual.port(protocol)).into())
     }
 
     fn remoting_round_trip(&self, body: &str) {
@@ -64,7 +67,7 @@ impl ProtocolClients<'_> {
         eventually_ok("remoting sends", || {
             let sent = send_signed_body(&mut broker, shop, "orders", body.as_bytes());
             (sent.code == 0).then_some(()).ok_or_else(|| format!("{sent:?}"))?;
-            offset = sent.number("queueOffset").to_string();
+            offset = sent.numeric_field("queueOffset").to_string();
             Ok(())
         });
         let pull = [
@@ -96,24 +99,27 @@ impl ProtocolClients<'_> {
             status if status.number_at(1) == GRPC_OK => Ok(()),
             status => Err(status.text_at(2)),
         };
-        let system = ProtoMessage::new().text(3, "id").number(6, 1);
-        let message = ProtoMessage::new().resource(1, "orders").nested(3, &system).text(4, body);
-        let send = ProtoMessage::new().nested(1, &message);
+        let system = ProtoMessage::new().with_bytes(3, "id").with_varint(6, 1);
+        let message = ProtoMessage::new()
+            .with_resource(1, "orders")
+            .with_nested(3, &system)
+            .with_bytes(4, body);
+        let send = ProtoMessage::new().with_nested(1, &message);
         eventually_ok("gRPC sends", || is_ok(&shop.call_unary("SendMessage", &send)));
         let receive = ProtoMessage::new()
-            .resource(1, "billing")
-            .nested(2, &ProtoMessage::new().resource(1, "orders"));
-        let [invisible, poll] = [30, 1].map(|seconds| ProtoMessage::new().number(1, seconds));
-        let receive = receive.number(4, 1).nested(5, &invisible).nested(7, &poll);
+            .with_resource(1, "billing")
+            .with_nested(2, &ProtoMessage::new().with_resource(1, "orders"));
+        let [invisible, poll] = [30, 1].map(|seconds| ProtoMessage::new().with_varint(1, seconds));
+        let receive = receive.with_varint(4, 1).with_nested(5, &invisible).with_nested(7, &poll);
         eventually_ok("gRPC receives", || {
             let response = billing.call("ReceiveMessage", &receive)?;
             is_ok(&response[0])?;
             let message = response[1].nested_at(2);
-            let receipt = ProtoMessage::new().text(2, message.nested_at(3).text_at(12));
+            let receipt = ProtoMessage::new().with_bytes(2, message.nested_at(3).text_at(12));
             let ack = ProtoMessage::new()
-                .resource(1, "billing")
-                .resource(2, "orders")
-                .nested(3, &receipt);
+                .with_resource(1, "billing")
+                .with_resource(2, "orders")
+                .with_nested(3, &receipt);
             is_ok(&billing.call_unary("AckMessage", &ack))?;
             (message.text_at(4) == body).then_some(()).ok_or_else(|| message.text_at(4))
         });
@@ -128,11 +134,11 @@ impl ProtocolClients<'_> {
         });
         let link = shop.attach_sender("orders");
         let outcome = shop.send(link, body, &[], None);
-        assert!(matches!(outcome, Some(AmqpValue::Of(ACCEPTED, _))), "{outcome:?}");
+        assert!(matches!(outcome, Some(AmqpValue::Described(ACCEPTED, _))), "{outcome:?}");
         billing.attach_receiver("orders::billing", 100);
         eventually("AMQP receives", || {
             let received = billing.receive().unwrap();
-            billing.settle(received.delivery, ACCEPTED, None);
+            billing.settle(received.delivery_id, ACCEPTED, None);
             received.body == AmqpValue::Text(body.to_owned())
         });
         billing.close();
@@ -142,7 +148,10 @@ impl ProtocolClients<'_> {
         let tunnel = self.tunnel("MQTT");
         let [mut shop, mut billing] = ["shop", "billing"].map(|user| {
             let mut client = MqttTestClient::open(tunnel.address, Version::V5_0);
-            assert_eq!(client.handshake(user, Some((user, &self.workstation.password(user)))), 0);
+            assert_eq!(
+                client.handshake_connack_code(user, Some((user, &self.workstation.password(user)))),
+                0
+            );
             client
         });
         assert_eq!(billing.subscribe("tills/#", 1), 1);

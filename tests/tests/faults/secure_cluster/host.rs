@@ -11,7 +11,7 @@ pub(super) struct VirtualHost {
     pub(super) name: &'static str,
     pub(super) home: PathBuf,
     /// The parent process of the host's PID 1.
-    unshare: Child,
+    unshare_process: Child,
 }
 
 impl VirtualHost {
@@ -33,7 +33,7 @@ impl VirtualHost {
             .unwrap();
         let mut lines = BufReader::new(unshare.stdout.as_mut().unwrap()).lines();
         let has_booted = lines.any(|line| line.unwrap() == "booted");
-        let host = VirtualHost { name, home, unshare };
+        let host = VirtualHost { name, home, unshare_process: unshare };
         assert!(has_booted, "{name} does not boot");
         host
     }
@@ -46,7 +46,7 @@ impl VirtualHost {
              trap 'export -p > ~/.exported' EXIT\n\
              {commands}"
         );
-        let namespaces = format!("/proc/{}/ns", self.unshare.id());
+        let namespaces = format!("/proc/{}/ns", self.unshare_process.id());
         Command::new("nsenter")
             .arg(format!("--net={namespaces}/net"))
             .arg(format!("--mount={namespaces}/mnt"))
@@ -95,8 +95,8 @@ impl VirtualHost {
 
     /// Terminates PID 1, so that the kernel kills the host's other processes.
     pub(super) fn power_off(&mut self) {
-        drop(self.unshare.stdin.take());
-        let _ = self.unshare.wait();
+        drop(self.unshare_process.stdin.take());
+        let _ = self.unshare_process.wait();
     }
 }
 

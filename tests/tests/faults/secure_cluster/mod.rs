@@ -136,7 +136,7 @@ fn set_up_dashboard_and_sign_in(workstation: &VirtualHost, host: &VirtualHost) {
 
 /// Waits for a master with an in-sync slave. Returns its replica number, which is also its host's
 /// index.
-fn wait_for_master(workstation: &VirtualHost) -> usize {
+fn wait_for_master_number(workstation: &VirtualHost) -> usize {
     let mut master = None;
     eventually_ok("there is a master with a slave in sync", || {
         let output = workstation.output("ringmq cluster controller -o json")?;
@@ -167,21 +167,25 @@ fn the_manual_leads_from_empty_hosts_to_a_secure_replicated_cluster() {
     let manual = &ManualSection::read("security.md", "Gateways");
     let keys = &set_up_gateways(workstation, &hosts[..2], manual);
     set_up_dashboard_and_sign_in(workstation, &hosts[0]);
-    let clients =
-        |at| ProtocolClients { workstation, manual, gateway: (HOSTS[at], host_address(at)), keys };
+    let clients = |at| ProtocolClients {
+        workstation,
+        manual,
+        gateway_name_and_ip: (HOSTS[at], host_address(at)),
+        keys,
+    };
     let (orders, mqtt) = clients(0).send_and_receive("before");
 
     let [_, _, _, _, failover] =
         ManualSection::read("replication.md", "Set up a replica set").code_blocks();
     let (before, after) = failover.split_once("# Power off the master's host.\n").unwrap();
     workstation.run(before);
-    let lost = wait_for_master(workstation);
+    let lost = wait_for_master_number(workstation);
     // Without power, a host does not close its connections.
     run_ip(&format!("-n {} link set dev net0 down", network.hosts[lost]));
     hosts[lost].power_off();
     let output = workstation.run(after);
     assert_eq!(output.lines().last(), after.trim_end().rsplit("# ").next(), "{output}");
-    assert_ne!(wait_for_master(workstation), lost);
+    assert_ne!(wait_for_master_number(workstation), lost);
 
     let (later_orders, later_mqtt) = clients(usize::from(lost == 0)).send_and_receive("after");
     let orders = [&["hello".to_owned()][..], &orders, &later_orders].concat();

@@ -1,7 +1,7 @@
 //! Records what the clients of a fault run observe, and checks it against the guarantees.
 
 use super::amqp::checker::{FIFO_QUEUE, SHARED_QUEUE};
-use super::{TEAMS, USERS, amqp, mqtt};
+use super::{PASSWORD_TEAMS, TEAMS, amqp, mqtt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Instant;
@@ -13,7 +13,7 @@ pub(super) type TeamQueue = (&'static str, &'static str, u32);
 
 /// The interval in which an orderly consumer could rely on its lock.
 #[derive(Clone)]
-pub(super) struct LockInterval {
+pub(super) struct QueueLockInterval {
     pub(super) queue: TeamQueue,
     pub(super) client: &'static str,
     pub(super) from: Instant,
@@ -29,14 +29,14 @@ pub(super) struct TrafficLedger {
     /// Messages whose send error stated that they were not stored.
     pub(super) not_stored: BTreeSet<String>,
     /// The messages that orderly consumers got from each queue, in order of first delivery.
-    pub(super) ordered: BTreeMap<TeamQueue, Vec<String>>,
+    pub(super) orderly_deliveries: BTreeMap<TeamQueue, Vec<String>>,
     /// Consumed messages, by kind of consumer.
-    pub(super) consumed: BTreeMap<&'static str, BTreeSet<String>>,
-    pub(super) lock_intervals: Vec<LockInterval>,
+    pub(super) consumed_by_consumer_kind: BTreeMap<&'static str, BTreeSet<String>>,
+    pub(super) lock_intervals: Vec<QueueLockInterval>,
     /// How often each team has completed each operation.
     pub(super) operation_counts: BTreeMap<(&'static str, &'static str), u64>,
     /// Messages that reached a client of another team.
-    pub(super) leaks: Vec<String>,
+    pub(super) cross_team_leaks: Vec<String>,
     pub(super) mqtt: mqtt::checker::MqttHistory,
     pub(super) amqp: amqp::checker::AmqpHistory,
 }
@@ -48,32 +48,32 @@ pub(super) struct FaultRunVerdict {
     lock_intervals: usize,
     pub(super) lost: Vec<String>,
     pub(super) out_of_order: Vec<String>,
-    pub(super) overlaps: Vec<String>,
-    leaks: Vec<String>,
+    pub(super) lock_overlaps: Vec<String>,
+    cross_team_leaks: Vec<String>,
     /// Operations that did not resume after the faults.
-    pub(super) stuck: Vec<String>,
-    pub(super) duplicates: Vec<String>,
+    pub(super) stuck_operations: Vec<String>,
+    pub(super) qos2_duplicates: Vec<String>,
     /// MQTT messages from before or after a subscription.
-    pub(super) unsubscribed: Vec<String>,
+    pub(super) outside_subscription: Vec<String>,
     /// Persistent sessions that were not present at a reconnect.
     pub(super) lost_sessions: Vec<String>,
     pub(super) violations: Vec<String>,
-    /// How much of each kind of MQTT and AMQP traffic was checked. `too_few` lists the kinds of
+    /// How much of each kind of MQTT and AMQP traffic was checked. `coverage_gaps` lists the kinds of
     /// which a team had too little.
-    checked: BTreeMap<&'static str, usize>,
-    too_few: Vec<String>,
+    checked_count_by_kind: BTreeMap<&'static str, usize>,
+    coverage_gaps: Vec<String>,
 }
 
-/// The additional operations of the teams in `USERS`, over remoting, MQTT and AMQP.
+/// The additional operations of the teams in `PASSWORD_TEAMS`, over remoting, MQTT and AMQP.
 const USER_OPERATIONS: [&str; 9] =
     ["send", "check", "reply", "publish", "lamp-1", "lamp-2", "transfer", FIFO_QUEUE, SHARED_QUEUE];
 
 /// The consumers that each message of a team must reach.
 fn consumer_kinds(team: &str) -> &'static [&'static str] {
-    if USERS.contains(&team) { &["orderly", "pop"] } else { &["receive"] }
+    if PASSWORD_TEAMS.contains(&team) { &["orderly", "pop"] } else { &["receive"] }
 }
 
-pub(super) fn parse_body(body: &str) -> (&str, u64) {
+pub(super) fn parse_team_and_number(body: &str) -> (&str, u64) {
     body.split_once(':').map_or((body, 0), |(team, number)| (team, number.parse().unwrap_or(0)))
 }
 
@@ -86,26 +86,27 @@ impl TrafficLedger {
         body: &str,
     ) {
         *self.operation_counts.entry((team, operation)).or_default() += 1;
-        if parse_body(body).0 != team {
-            self.leaks.push(format!("{team} got {body} by {operation}"));
+        if parse_team_and_number(body).0 != team {
+            self.cross_team_leaks.push(format!("{team} got {body} by {operation}"));
         }
     }
 
     /// Records a delivery. Returns whether it is the message's first to this kind of consumer.
-    pub(super) fn record_consumed(
+    pub(super) fn record_consumed_is_first(
         &mut self,
         team: &'static str,
         kind: &'static str,
         body: &str,
     ) -> bool {
         self.record_operation(team, kind, body);
-        self.consumed.entry(kind).or_default().insert(body.to_owned())
+        self.consumed_by_consumer_kind.entry(kind).or_default().insert(body.to_owned())
     }
 
     /// Checks that each team has completed every operation at least once since `before`.
     pub(super) fn check_progress_since(&self, before: &TrafficLedger) -> Result<(), String> {
         for team in TEAMS {
-            let others: &[&str] = if USERS.contains(&team) { &USER_OPERATIONS } else { &["send"] };
+            let others: &[&str] =
+                if PASSWORD_TEAMS.contains(&team) { &USER_OPERATIONS } else { &["send"] };
             for operation in consumer_kinds(team).iter().chain(others) {
                 if self.operation_counts.get(&(team, operation))
                     <= before.operation_counts.get(&(team, operation))
@@ -122,44 +123,48 @@ impl TrafficLedger {
     pub(super) fn verdict(&self, before: &TrafficLedger, min_messages: usize) -> FaultRunVerdict {
         let acknowledged = self.acknowledged.len();
         let lock_intervals = self.lock_intervals.len();
-        let leaks = self.leaks.clone();
+        let leaks = self.cross_team_leaks.clone();
         let stuck = Vec::from_iter(self.check_progress_since(before).err());
         let not_stored = self.not_stored.len();
         let mut verdict = FaultRunVerdict {
             acknowledged,
             not_stored,
             lock_intervals,
-            leaks,
-            stuck,
+            cross_team_leaks: leaks,
+            stuck_operations: stuck,
             ..FaultRunVerdict::default()
         };
         for body in self.acknowledged.keys() {
-            let is_missing =
-                |kind: &&&str| !self.consumed.get(**kind).is_some_and(|all| all.contains(body));
+            let is_missing = |kind: &&&str| {
+                !self.consumed_by_consumer_kind.get(**kind).is_some_and(|all| all.contains(body))
+            };
             verdict.lost.extend(
-                consumer_kinds(parse_body(body).0)
+                consumer_kinds(parse_team_and_number(body).0)
                     .iter()
                     .filter(is_missing)
                     .map(|kind| format!("{body} by {kind}")),
             );
         }
-        for (queue, bodies) in &self.ordered {
+        for (queue, bodies) in &self.orderly_deliveries {
             let mut last = 0;
             for body in bodies {
                 let Some(Some(sent_to)) = self.acknowledged.get(body) else { continue };
-                if sent_to != queue || parse_body(body).1 < last {
+                if sent_to != queue || parse_team_and_number(body).1 < last {
                     verdict
                         .out_of_order
                         .push(format!("{body} for {sent_to:?} after {last} in {queue:?}"));
                 }
-                last = last.max(parse_body(body).1);
+                last = last.max(parse_team_and_number(body).1);
             }
         }
-        let refuted = self.consumed.values().flat_map(|all| all.intersection(&self.not_stored));
+        let refuted = self
+            .consumed_by_consumer_kind
+            .values()
+            .flat_map(|all| all.intersection(&self.not_stored));
         verdict
             .violations
             .extend(refuted.map(|body| format!("{body} is stored despite its error")));
-        verdict.overlaps = self.lock_overlaps();
+        verdict.lock_overlaps = self.lock_overlaps();
         self.mqtt.check(min_messages, &mut verdict);
         self.amqp.check(min_messages, &mut verdict);
         verdict
@@ -167,7 +172,7 @@ impl TrafficLedger {
 
     /// The times at which two orderly consumers relied on the lock of one queue.
     pub(super) fn lock_overlaps(&self) -> Vec<String> {
-        let mut intervals: Vec<&LockInterval> = self.lock_intervals.iter().collect();
+        let mut intervals: Vec<&QueueLockInterval> = self.lock_intervals.iter().collect();
         intervals.sort_by_key(|interval| (interval.queue, interval.from));
         let pairs = intervals.iter().zip(intervals.iter().skip(1));
         pairs
@@ -192,33 +197,33 @@ impl FaultRunVerdict {
         count: usize,
         min_messages: usize,
     ) {
-        *self.checked.entry(kind).or_default() += count;
-        self.too_few.extend(
+        *self.checked_count_by_kind.entry(kind).or_default() += count;
+        self.coverage_gaps.extend(
             (count < min_messages).then(|| format!("{team}: {count} of {min_messages} {kind}")),
         );
     }
 
     /// Whether waiting longer could not improve the verdict.
-    pub(super) fn is_final(&self) -> bool {
-        self.lost.is_empty() && self.stuck.is_empty()
+    pub(super) fn has_nothing_to_wait_for(&self) -> bool {
+        self.lost.is_empty() && self.stuck_operations.is_empty()
     }
 
     pub(super) fn check_coverage(&self) -> Result<(), String> {
-        self.too_few.first().cloned().map_or(Ok(()), Err)
+        self.coverage_gaps.first().cloned().map_or(Ok(()), Err)
     }
 
     fn findings(&self) -> [(&'static str, &[String]); 10] {
         [
             ("lost", &self.lost),
             ("out of order", &self.out_of_order),
-            ("with two orderly consumers", &self.overlaps),
-            ("leaked", &self.leaks),
-            ("stuck", &self.stuck),
-            ("twice with QoS 2", &self.duplicates),
-            ("outside a subscription", &self.unsubscribed),
+            ("with two orderly consumers", &self.lock_overlaps),
+            ("leaked", &self.cross_team_leaks),
+            ("stuck", &self.stuck_operations),
+            ("twice with QoS 2", &self.qos2_duplicates),
+            ("outside a subscription", &self.outside_subscription),
             ("forgotten sessions", &self.lost_sessions),
             ("protocol violations", &self.violations),
-            ("too few", &self.too_few),
+            ("too few", &self.coverage_gaps),
         ]
     }
 
@@ -232,7 +237,7 @@ impl fmt::Display for FaultRunVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} acknowledged, {} locks", self.acknowledged, self.lock_intervals)?;
         write!(f, ", {} reported as not stored", self.not_stored)?;
-        for (kind, count) in &self.checked {
+        for (kind, count) in &self.checked_count_by_kind {
             write!(f, ", {count} {kind}")?;
         }
         for (name, found) in self.findings() {
@@ -251,13 +256,17 @@ fn a_run_without_traffic_or_with_a_leak_fails() {
     ledger.record_operation("red", FIFO_QUEUE, "blue:1");
     let verdict = ledger.verdict(&TrafficLedger::default(), 15);
     assert_eq!(verdict.finding_kinds(), ["leaked", "stuck", "too few"]);
-    assert_eq!(verdict.too_few.len(), 2 * verdict.checked.len(), "each kind of each user");
+    assert_eq!(
+        verdict.coverage_gaps.len(),
+        2 * verdict.checked_count_by_kind.len(),
+        "each kind of each user"
+    );
 }
 
 #[test]
 fn a_message_that_arrives_although_it_was_reported_as_not_stored_fails_a_run() {
     let mut ledger = TrafficLedger::default();
     ledger.not_stored.insert("http:1".to_owned());
-    ledger.record_consumed("http", "receive", "http:1");
+    ledger.record_consumed_is_first("http", "receive", "http:1");
     assert_eq!(ledger.verdict(&TrafficLedger::default(), 0).violations.len(), 1);
 }

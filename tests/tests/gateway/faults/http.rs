@@ -12,7 +12,7 @@ const TEAM: &str = "http";
 /// Both gateways use this port, each on its own IP address.
 pub(super) const PORT: u16 = 8083;
 
-struct BalancedHttpClient<'a> {
+struct RandomGatewayHttpClient<'a> {
     context: &'a FaultRunContext,
     random: SeededRng,
     connections: [Option<HttpTestClient>; 2],
@@ -25,12 +25,12 @@ pub(super) fn start<'a>(
 ) {
     for work in [produce, consume] {
         let balancer =
-            BalancedHttpClient { context, random: random.fork(), connections: [None, None] };
+            RandomGatewayHttpClient { context, random: random.fork(), connections: [None, None] };
         scope.spawn(move || work(balancer));
     }
 }
 
-impl BalancedHttpClient<'_> {
+impl RandomGatewayHttpClient<'_> {
     fn post(&mut self, path: &str, body: &str) -> Option<HttpResponse> {
         let at = self.random.index(2);
         let address = SocketAddr::new(self.context.gateways[at].ip(), PORT);
@@ -48,10 +48,10 @@ impl BalancedHttpClient<'_> {
 }
 
 /// Sends each message once, alone or in a batch, and records the outcome that the response claims.
-fn produce(mut balancer: BalancedHttpClient<'_>) {
+fn produce(mut balancer: RandomGatewayHttpClient<'_>) {
     let context = balancer.context;
     let mut bodies = (1..).map(|number| format!("{TEAM}:{number}"));
-    while context.is_running_after(200) && context.is_producing.load(Relaxed) {
+    while context.sleep_then_is_running(200) && context.is_producing.load(Relaxed) {
         let bodies: Vec<_> = bodies.by_ref().take(1 + balancer.random.index(2)).collect();
         let lines: Vec<_> = bodies.iter().map(|body| json!({ "body": body }).to_string()).collect();
         let response = match &bodies[..] {
@@ -78,9 +78,9 @@ fn produce(mut balancer: BalancedHttpClient<'_>) {
 
 /// Receives and settles messages. Those that it releases, or extends and abandons, must be
 /// redelivered.
-fn consume(mut balancer: BalancedHttpClient<'_>) {
+fn consume(mut balancer: RandomGatewayHttpClient<'_>) {
     let context = balancer.context;
-    while context.is_running_after(200) {
+    while context.sleep_then_is_running(200) {
         let response = balancer.post("groups/http/receive?topic=http&max=32&invisible=10s", "");
         let Some(response) = response.filter(|response| response.status == 200) else { continue };
         let messages = response.messages();
@@ -88,7 +88,11 @@ fn consume(mut balancer: BalancedHttpClient<'_>) {
         let verbs = ["ack", "ack", "release", "extend?invisible=1s"];
         let verb = if is_first { *balancer.random.pick(&verbs) } else { "ack" };
         for message in messages.iter().filter(|_| verb == "ack") {
-            context.ledger().record_consumed(TEAM, "receive", message["body"].as_str().unwrap());
+            context.ledger().record_consumed_is_first(
+                TEAM,
+                "receive",
+                message["body"].as_str().unwrap(),
+            );
         }
         balancer.post(&format!("groups/http/{verb}"), &receipt_handles_body(messages));
     }

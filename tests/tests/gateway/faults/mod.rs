@@ -22,7 +22,7 @@ use ringmq::{MessageType, TopicSpec};
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
 use ringmq_tests::{print_uncaptured, rounds};
-use session::{BROKERS, FaultRunContext, PASSWORD, PlantedBug};
+use session::{BROKERS, FaultRunContext, PASSWORD, SimulatedGatewayBug};
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -31,12 +31,12 @@ use std::time::{Duration, Instant};
 /// with their names.
 const TEAMS: [&str; 4] = ["red", "blue", "grpc", "http"];
 /// The teams that log in with a password, and use MQTT and AMQP too.
-const USERS: [&str; 2] = ["red", "blue"];
+const PASSWORD_TEAMS: [&str; 2] = ["red", "blue"];
 /// The number of MQTT and AMQP messages of each kind that a user needs before the first fault. By
 /// the end, it needs one for every two seconds of faults.
 const WARM_UP_MESSAGES: usize = 15;
 /// The maximum number of servers that are down at once, except in a total outage.
-const DOWN_MAX: usize = 3;
+const MAX_SERVERS_DOWN: usize = 3;
 /// How long recovery may take. A queue lock from before a broker's restart may last for a minute.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 /// The number of concurrent runs. They are idle most of the time.
@@ -107,7 +107,7 @@ fn start_cluster(mut set: SupervisedCluster) -> SupervisedCluster {
         });
         step("a topic", &|set| set.runtime.block_on(admin.create_topic(topic.clone())));
     }
-    for (team, broker) in USERS.into_iter().zip(BROKERS) {
+    for (team, broker) in PASSWORD_TEAMS.into_iter().zip(BROKERS) {
         let spec = |name| TopicSpec::new(format!("{team}-{name}"));
         let single = |name| spec(name).queues(1).on_broker(broker);
         let many = spec("many").queues(session::QUEUES);
@@ -149,8 +149,8 @@ fn inject_faults(
     let mut is_injecting = true;
     while is_injecting || !down.is_empty() {
         down.extract_if(.., |(_, at)| Instant::now() >= *at)
-            .for_each(|(server, _)| set.start(server));
-        set.supervise();
+            .for_each(|(server, _)| set.start_or_resume(server));
+        set.restart_exited_servers();
         let server = *random.pick(&servers);
         is_injecting =
             started.elapsed() < length || started.elapsed() < 2 * length && lacks_traffic();
@@ -161,7 +161,7 @@ fn inject_faults(
                 servers.iter().map(|server| (*server, Instant::now() + ms(random, 4000))).collect();
             (total_outage_at, faults) = (total_outage_at + Duration::from_secs(120), faults + 1);
         } else if is_injecting
-            && down.len() < DOWN_MAX
+            && down.len() < MAX_SERVERS_DOWN
             && down.iter().all(|(other, _)| *other != server)
             && random.percent(20)
         {
@@ -184,7 +184,7 @@ fn inject_faults(
 /// passed. `faults` returns how many messages of each kind the run needs.
 fn run_with_faults(
     seed: u64,
-    planted: Option<PlantedBug>,
+    planted: Option<SimulatedGatewayBug>,
     recovery_timeout: Duration,
     faults: impl FnOnce(&mut SupervisedCluster, &mut SeededRng, &FaultRunContext) -> usize,
 ) -> FaultRunVerdict {
@@ -201,7 +201,7 @@ fn run_with_faults(
 fn run_on_cluster(
     mut set: SupervisedCluster,
     seed: u64,
-    planted: Option<PlantedBug>,
+    planted: Option<SimulatedGatewayBug>,
     recovery_timeout: Duration,
     faults: impl FnOnce(&mut SupervisedCluster, &mut SeededRng, &FaultRunContext) -> usize,
 ) -> FaultRunVerdict {
@@ -226,7 +226,7 @@ fn run_on_cluster(
             RECOVERY_TIMEOUT,
             "each kind of traffic flows",
             || {
-                set.supervise();
+                set.restart_exited_servers();
                 // Computing a verdict is slow, and blocks the clients on the ledger's lock.
                 sleep(Duration::from_millis(200));
                 is_warm(&context.ledger())
@@ -238,13 +238,13 @@ fn run_on_cluster(
         let started = Instant::now();
         let mut wait = |is_done: &dyn Fn(&TrafficLedger) -> bool| {
             while !is_done(&context.ledger()) && started.elapsed() < recovery_timeout {
-                set.supervise();
+                set.restart_exited_servers();
                 sleep(Duration::from_millis(200));
             }
         };
         wait(&|ledger| ledger.check_progress_since(&before).is_ok());
         context.is_producing.store(false, Relaxed);
-        wait(&|ledger| ledger.verdict(&before, min_messages).is_final());
+        wait(&|ledger| ledger.verdict(&before, min_messages).has_nothing_to_wait_for());
         assert!(!set.log().contains("panicked"), "a server has panicked");
         context.ledger().verdict(&before, min_messages)
     })
@@ -278,11 +278,11 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
 }
 
 /// Makes the clients simulate a gateway bug, and asserts that the verdict reports it.
-fn assert_bug_detected(planted: PlantedBug, is_detected: fn(&FaultRunVerdict) -> bool) {
+fn assert_bug_detected(planted: SimulatedGatewayBug, is_detected: fn(&FaultRunVerdict) -> bool) {
     let verdict = run_with_faults(1, Some(planted), Duration::from_secs(10), |set, _, context| {
         context.is_bug_active.store(true, Relaxed);
         ringmq_tests::wait::eventually_within(RECOVERY_TIMEOUT, "the fault has struck", || {
-            set.supervise();
+            set.restart_exited_servers();
             context.bug_has_taken_effect().then_some(()).ok_or_else(String::new)
         });
         context.is_bug_active.store(false, Relaxed);
@@ -293,11 +293,15 @@ fn assert_bug_detected(planted: PlantedBug, is_detected: fn(&FaultRunVerdict) ->
 
 #[test]
 fn the_checker_detects_planted_bugs() {
-    assert_bug_detected(PlantedBug::LocalLocks, |verdict| !verdict.overlaps.is_empty());
+    assert_bug_detected(SimulatedGatewayBug::LocalLocks, |verdict| {
+        !verdict.lock_overlaps.is_empty()
+    });
     if rounds("RINGMQ_GATEWAY_PLANTED", 1, 3) > 1 {
-        assert_bug_detected(PlantedBug::PortsByDiscovery, |verdict| {
+        assert_bug_detected(SimulatedGatewayBug::PortsByDiscovery, |verdict| {
             !verdict.lost.is_empty() || !verdict.out_of_order.is_empty()
         });
-        assert_bug_detected(PlantedBug::OfflineIsDeleted, |verdict| !verdict.lost.is_empty());
+        assert_bug_detected(SimulatedGatewayBug::OfflineIsDeleted, |verdict| {
+            !verdict.lost.is_empty()
+        });
     }
 }

@@ -24,7 +24,7 @@ const OUTAGE: Duration = Duration::from_secs(3);
 const GATEWAYS: [ServerId; 2] = [ServerId::Gateway(0), ServerId::Gateway(1)];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum MoveStep {
+enum QueueMoveStep {
     Freeze,
     Open,
     Copy,
@@ -40,29 +40,29 @@ enum MoveFault {
     Partition,
 }
 
-impl MoveStep {
-    const ALL: [MoveStep; 6] = [
-        MoveStep::Freeze,
-        MoveStep::Open,
-        MoveStep::Copy,
-        MoveStep::Tail,
-        MoveStep::Reserve,
-        MoveStep::Release,
+impl QueueMoveStep {
+    const ALL: [QueueMoveStep; 6] = [
+        QueueMoveStep::Freeze,
+        QueueMoveStep::Open,
+        QueueMoveStep::Copy,
+        QueueMoveStep::Tail,
+        QueueMoveStep::Reserve,
+        QueueMoveStep::Release,
     ];
 
     /// The step to which a request from the source broker belongs.
-    fn from_frame(frame: &Frame<'_>) -> Option<MoveStep> {
+    fn from_frame(frame: &Frame<'_>) -> Option<QueueMoveStep> {
         match frame.header.opcode()? {
             Opcode::AcceptMove => {
                 match read_table::<AcceptMove<'_>>(frame.table).ok()?.entry().stage() {
-                    Stage::Copying => Some(MoveStep::Reserve),
-                    _ => Some(MoveStep::Open),
+                    Stage::Copying => Some(QueueMoveStep::Reserve),
+                    _ => Some(QueueMoveStep::Open),
                 }
             }
             Opcode::ImportRun => match read_table::<ImportRun<'_>>(frame.table).ok()?.kind() {
-                Import::Copy => Some(MoveStep::Copy),
-                Import::State => Some(MoveStep::Freeze),
-                Import::Tail | Import::Timers => Some(MoveStep::Tail),
+                Import::Copy => Some(QueueMoveStep::Copy),
+                Import::State => Some(QueueMoveStep::Freeze),
+                Import::Tail | Import::Timers => Some(QueueMoveStep::Tail),
                 _ => None,
             },
             _ => None,
@@ -70,19 +70,19 @@ impl MoveStep {
     }
 }
 
-struct MoveDriver<'a> {
+struct QueueMoveFaultDriver<'a> {
     set: &'a mut SupervisedCluster,
     /// One proxy in front of each replica.
     proxies: &'a [BrokerProxy],
-    faults: VecDeque<(MoveStep, MoveFault)>,
+    faults_to_inject: VecDeque<(QueueMoveStep, MoveFault)>,
     /// The offsets that the group `auditor` has committed.
-    committed: BTreeMap<Queue, u64>,
+    committed_offsets: BTreeMap<Queue, u64>,
     moves: usize,
     /// How many replica sets were started.
-    sets: usize,
+    started_replica_sets: usize,
 }
 
-impl MoveDriver<'_> {
+impl QueueMoveFaultDriver<'_> {
     fn retry_admin<T>(
         &mut self,
         what: &str,
@@ -94,11 +94,11 @@ impl MoveDriver<'_> {
     }
 
     /// Retires a broker in favour of another or, without names, rebalances.
-    fn run_moves(&mut self, retired: Option<(&str, &str)>) {
+    fn retire_or_rebalance(&mut self, retire_from_to: Option<(&str, &str)>) {
         loop {
             self.arm_next_fault();
             let planned = self.retry_admin("the plan is begun", async |admin| {
-                let plan = match retired {
+                let plan = match retire_from_to {
                     Some((broker, to)) => admin.plan_retirement(broker, &[to]).await?,
                     None => admin.plan_rebalance(&[]).await?,
                 };
@@ -106,16 +106,18 @@ impl MoveDriver<'_> {
             });
             self.moves += planned;
             self.wait_for_moves();
-            if planned == 0 || retired.is_none() {
+            if planned == 0 || retire_from_to.is_none() {
                 return;
             }
         }
     }
 
     fn arm_next_fault(&self) {
-        let step = self.faults.front().map(|(step, _)| *step);
+        let step = self.faults_to_inject.front().map(|(step, _)| *step);
         self.proxies.iter().for_each(|it| {
-            it.partition_at(move |frame| step.is_some() && MoveStep::from_frame(frame) == step)
+            it.partition_before_request(move |frame| {
+                step.is_some() && QueueMoveStep::from_frame(frame) == step
+            })
         });
     }
 
@@ -123,24 +125,24 @@ impl MoveDriver<'_> {
         let admin = self.set.client().admin();
         let mut started = Instant::now();
         loop {
-            self.set.supervise();
-            let online = REPLICA_SETS.iter().take(self.sets);
+            self.set.restart_exited_servers();
+            let online = REPLICA_SETS.iter().take(self.started_replica_sets);
             let listed: Result<Vec<_>, _> =
                 online.map(|it| self.set.runtime.block_on(admin.moves_of(it))).collect();
             let listed = listed.map(|all| all.concat());
             assert!(started.elapsed() < RECOVERY_TIMEOUT, "the moves do not end: {listed:?}");
-            let is_next = |step| self.faults.front().is_some_and(|it| it.0 == step);
+            let is_next = |step| self.faults_to_inject.front().is_some_and(|it| it.0 == step);
             let mut releasing = listed
                 .iter()
                 .flatten()
                 .filter(|it| it.stage == MoveStage::Switching && it.waits_for.is_some());
-            let triggered = match releasing.next().filter(|_| is_next(MoveStep::Release)) {
+            let triggered = match releasing.next().filter(|_| is_next(QueueMoveStep::Release)) {
                 Some(one) => self.master_index(&one.to).map(|target| (one.from.clone(), target)),
                 None => self
                     .proxies
                     .iter()
                     .enumerate()
-                    .find_map(|(at, it)| Some((it.partitioned_by()?, at))),
+                    .find_map(|(at, it)| Some((it.broker_that_fired_trigger()?, at))),
             };
             if let Some((source, target)) = triggered {
                 self.inject_fault(&source, target);
@@ -160,13 +162,13 @@ impl MoveDriver<'_> {
 
     fn inject_fault(&mut self, source: &str, target: usize) {
         let Some((source, (step, fault))) =
-            self.master_index(source).zip(self.faults.front().copied())
+            self.master_index(source).zip(self.faults_to_inject.front().copied())
         else {
             return;
         };
         eprintln!("[test] {fault:?} in step {step:?}, from replica {source} to {target}");
-        self.faults.pop_front();
-        self.proxies.iter().for_each(|it| it.partition_at(|_| false));
+        self.faults_to_inject.pop_front();
+        self.proxies.iter().for_each(|it| it.partition_before_request(|_| false));
         let victim =
             ServerId::Replica(if matches!(fault, MoveFault::KillSource) { source } else { target });
         if !matches!(fault, MoveFault::Partition) {
@@ -177,7 +179,7 @@ impl MoveDriver<'_> {
         }
         sleep(OUTAGE);
         self.proxies[target].set_partitioned(false);
-        self.set.start(victim);
+        self.set.start_or_resume(victim);
         self.check_and_commit_offsets();
         self.arm_next_fault();
     }
@@ -191,14 +193,14 @@ impl MoveDriver<'_> {
             let found = self
                 .retry_admin("the offset is read", async |_| group.committed(&stats.queue).await);
             assert!(
-                found >= self.committed.get(&stats.queue).copied(),
+                found >= self.committed_offsets.get(&stats.queue).copied(),
                 "{} went back",
                 stats.queue
             );
             self.retry_admin("it is committed", async |_| {
                 group.commit(&stats.queue, stats.max_offset).await
             });
-            self.committed.insert(stats.queue, stats.max_offset);
+            self.committed_offsets.insert(stats.queue, stats.max_offset);
         }
     }
 
@@ -208,7 +210,7 @@ impl MoveDriver<'_> {
         self.set.wait_until("a device connects", |_| {
             std::net::TcpStream::connect(address).map_err(|it| it.to_string())?;
             let mut device = MqttTestClient::open(address, Version::V5_0);
-            let code = device.handshake(client, Some(("root", PASSWORD)));
+            let code = device.handshake_connack_code(client, Some(("root", PASSWORD)));
             (code == 0).then_some(device).ok_or(format!("code {code}"))
         })
     }
@@ -231,7 +233,7 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
     }
     let kinds = [MoveFault::KillSource, MoveFault::Partition, MoveFault::KillTarget];
     let count = rounds("RINGMQ_MOVE_FAULTS", 3, 18) as usize;
-    let faults = (0..count).map(|n| (MoveStep::ALL[n % 6], kinds[(n + n / 6) % 3])).collect();
+    let faults = (0..count).map(|n| (QueueMoveStep::ALL[n % 6], kinds[(n + n / 6) % 3])).collect();
     let verdict = run_on_cluster(start_cluster(set), 1, None, RECOVERY_TIMEOUT, |set, _, _| {
         let traffic = ChaosTraffic::start(set);
         let started = Instant::now();
@@ -242,41 +244,47 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
             .block_on(slow.listen(|_| std::future::pending::<Result<(), String>>()))
             .unwrap();
         let (committed, none) = Default::default();
-        let mut operator =
-            MoveDriver { set, proxies: &proxies, faults: none, committed, moves: 0, sets: 2 };
+        let mut operator = QueueMoveFaultDriver {
+            set,
+            proxies: &proxies,
+            faults_to_inject: none,
+            committed_offsets: committed,
+            moves: 0,
+            started_replica_sets: 2,
+        };
         operator.retry_admin("a topic", async |admin| {
             admin.create_topic(TopicSpec::new("lamp").queues(1)).await
         });
         operator.connect_mqtt("lamp").publish_retained("lamp", b"on");
         traffic.wait_for_more_acks(operator.set);
         let retired = if count > kinds.len() {
-            operator.run_moves(Some((b, a)));
-            replicas[6..].iter().for_each(|it| operator.set.start(*it));
-            operator.sets = 3;
+            operator.retire_or_rebalance(Some((b, a)));
+            replicas[6..].iter().for_each(|it| operator.set.start_or_resume(*it));
+            operator.started_replica_sets = 3;
             &REPLICA_SETS[..2]
         } else {
             &REPLICA_SETS[..1]
         };
-        operator.faults = faults;
+        operator.faults_to_inject = faults;
         for cycle in 0.. {
-            for broker in &REPLICA_SETS[..operator.sets] {
+            for broker in &REPLICA_SETS[..operator.started_replica_sets] {
                 operator.retry_admin("it is in service", async |admin| admin.undrain(broker).await);
             }
-            operator.run_moves(None);
+            operator.retire_or_rebalance(None);
             for broker in retired {
-                operator.run_moves(Some((broker, REPLICA_SETS[retired.len()])));
+                operator.retire_or_rebalance(Some((broker, REPLICA_SETS[retired.len()])));
             }
-            if operator.faults.is_empty() {
+            if operator.faults_to_inject.is_empty() {
                 break;
             }
-            assert!(cycle < count, "no move reached {:?}", operator.faults[0]);
+            assert!(cycle < count, "no move reached {:?}", operator.faults_to_inject[0]);
         }
         operator.set.kill(&[&replicas[..3 * retired.len()], &GATEWAYS].concat());
         for broker in retired {
             operator
                 .retry_admin("it is forgotten", async |admin| admin.forget_broker(broker).await);
         }
-        GATEWAYS.iter().for_each(|it| operator.set.start(*it));
+        GATEWAYS.iter().for_each(|it| operator.set.start_or_resume(*it));
         let mut device = operator.connect_mqtt("panel");
         device.subscribe("lamp", 1);
         assert_eq!(device.next_message().unwrap().body, b"on");

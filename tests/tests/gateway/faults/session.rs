@@ -23,7 +23,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A gateway bug whose effect the clients simulate, to test the checker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PlantedBug {
+pub(super) enum SimulatedGatewayBug {
     /// The port of one broker serves the other.
     PortsByDiscovery,
     /// A gateway grants a lock that a client has at the other one.
@@ -41,7 +41,7 @@ pub(super) struct FaultRunContext {
     /// The faults have ended. Clients then keep their connections, so that a stuck one is detected.
     pub(super) faults_ended: AtomicBool,
     is_running: AtomicBool,
-    planted: Option<PlantedBug>,
+    planted: Option<SimulatedGatewayBug>,
     pub(super) is_bug_active: AtomicBool,
     bug_hits: AtomicU64,
 }
@@ -56,7 +56,10 @@ impl Drop for StopClientsGuard<'_> {
 }
 
 impl FaultRunContext {
-    pub(super) fn new(set: &SupervisedCluster, planted: Option<PlantedBug>) -> FaultRunContext {
+    pub(super) fn new(
+        set: &SupervisedCluster,
+        planted: Option<SimulatedGatewayBug>,
+    ) -> FaultRunContext {
         FaultRunContext {
             gateways: [0, 1].map(|number| set.address(ServerId::Gateway(number))),
             name_servers: ServerId::NAME_SERVERS.map(|server| set.address(server)),
@@ -83,12 +86,12 @@ impl FaultRunContext {
     }
 
     /// Sleeps for `ms`, and returns whether the run is still active.
-    pub(super) fn is_running_after(&self, ms: u64) -> bool {
+    pub(super) fn sleep_then_is_running(&self, ms: u64) -> bool {
         std::thread::sleep(Duration::from_millis(ms));
         self.is_running.load(Relaxed)
     }
 
-    pub(super) fn hits_bug(&self, bug: PlantedBug) -> bool {
+    pub(super) fn trigger_bug_if_active(&self, bug: SimulatedGatewayBug) -> bool {
         let strikes = self.planted == Some(bug) && self.is_bug_active.load(Relaxed);
         self.bug_hits.fetch_add(u64::from(strikes), Relaxed);
         strikes
@@ -98,9 +101,9 @@ impl FaultRunContext {
     pub(super) fn bug_has_taken_effect(&self) -> bool {
         match self.planted {
             // Two consumers seldom want the same queue at once, and one overlap is proof.
-            Some(PlantedBug::LocalLocks) => !self.ledger().lock_overlaps().is_empty(),
+            Some(SimulatedGatewayBug::LocalLocks) => !self.ledger().lock_overlaps().is_empty(),
             // A loss is only detected at the end, so trigger these bugs often enough to cause one.
-            Some(PlantedBug::PortsByDiscovery | PlantedBug::OfflineIsDeleted) => {
+            Some(SimulatedGatewayBug::PortsByDiscovery | SimulatedGatewayBug::OfflineIsDeleted) => {
                 self.bug_hits.load(Relaxed) >= 40
             }
             None => false,
@@ -197,8 +200,8 @@ impl<'a> RemotingSession<'a> {
         if !self.route.contains_key(broker) || self.random.once_in(200) {
             self.refresh_route();
         }
-        let is_swapped =
-            code == super::traffic::SEND && self.context.hits_bug(PlantedBug::PortsByDiscovery);
+        let is_swapped = code == super::traffic::SEND
+            && self.context.trigger_bug_if_active(SimulatedGatewayBug::PortsByDiscovery);
         let address =
             *self.route.get(BROKERS.into_iter().find(|other| (*other == broker) != is_swapped)?)?;
         let key = access_key(self.team);

@@ -1,8 +1,10 @@
 //! The clients of a fault run. Both remoting teams use the same client ids.
 
 use super::super::remoting_faults::encode_properties;
-use super::checker::{LockInterval, TeamQueue};
-use super::session::{BROKERS, FaultRunContext, PlantedBug, QUEUES, RemotingSession, TIMEOUT};
+use super::checker::{QueueLockInterval, TeamQueue};
+use super::session::{
+    BROKERS, FaultRunContext, QUEUES, RemotingSession, SimulatedGatewayBug, TIMEOUT,
+};
 use ringmq_tests::grpc::{GrpcTestClient, ProtoMessage};
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::remoting::{RemotingFrame, decode_messages};
@@ -88,7 +90,7 @@ fn handle_server_requests(session: &mut RemotingSession<'_>) {
 fn produce(mut session: RemotingSession<'_>) {
     let context = session.context;
     let team = session.team;
-    for number in (1..).take_while(|_| context.is_running_after(100)) {
+    for number in (1..).take_while(|_| context.sleep_then_is_running(100)) {
         let team_queue @ (_, broker, queue) = random_queue(&mut session);
         if !context.is_producing.load(Relaxed) {
             // Any request keeps the heartbeats going.
@@ -125,13 +127,17 @@ fn produce(mut session: RemotingSession<'_>) {
 fn pop(mut session: RemotingSession<'_>) {
     let team = session.team;
     let group = format!("{}-pop", session.team);
-    while session.context.is_running_after(200) {
+    while session.context.sleep_then_is_running(200) {
         let broker = *session.random.pick(&BROKERS);
         let group_fields = [("consumerGroup", &*group), ("topic", team), ("queueId", "-1")];
         let limits = [("maxMsgNums", "32"), ("invisibleTime", "10000"), ("initMode", "0")];
         let popped = session.call_ok(broker, POP, &[group_fields, limits].concat(), b"");
         for message in popped.iter().flat_map(|popped| decode_messages(&popped.body)) {
-            session.context.ledger().record_consumed(team, "pop", &body_text(&message.body));
+            session.context.ledger().record_consumed_is_first(
+                team,
+                "pop",
+                &body_text(&message.body),
+            );
             if let Some(requester) = message.properties.get("REPLY_TO_CLIENT") {
                 let props = encode_properties(&[("REPLY_TO_CLIENT", requester)]);
                 session.call(
@@ -152,7 +158,7 @@ fn pop(mut session: RemotingSession<'_>) {
 
 /// Competes for all queues with the other consumer, as both do while their lists of members differ.
 fn consume_in_order(mut session: RemotingSession<'_>) {
-    while session.context.is_running_after(100) {
+    while session.context.sleep_then_is_running(100) {
         let team_queue @ (team, broker, queue) = random_queue(&mut session);
         let queue = json!({ "brokerName": broker, "queueId": queue, "topic": team });
         let lock = json!({ "consumerGroup": format!("{team}-orderly"), "clientId": session.id, "mqSet": [queue] });
@@ -161,14 +167,19 @@ fn consume_in_order(mut session: RemotingSession<'_>) {
         let is_locked = session
             .call_ok(broker, LOCK, &[], lock.as_bytes())
             .is_some_and(|response| response.json()["lockOKMQSet"] != json!([]));
-        if is_locked || session.context.hits_bug(PlantedBug::LocalLocks) {
+        if is_locked || session.context.trigger_bug_if_active(SimulatedGatewayBug::LocalLocks) {
             let from = Instant::now();
             let valid_until = requested_at + LOCK_VALIDITY;
-            consume_locked(&mut session, team_queue, valid_until);
+            consume_locked_queue(&mut session, team_queue, valid_until);
             let client = session.id;
             let until = Instant::now().min(valid_until);
             session.context.ledger().lock_intervals.extend(
-                (from < until).then_some(LockInterval { queue: team_queue, client, from, until }),
+                (from < until).then_some(QueueLockInterval {
+                    queue: team_queue,
+                    client,
+                    from,
+                    until,
+                }),
             );
             session.call(broker, UNLOCK, &[], lock.as_bytes());
         }
@@ -176,7 +187,7 @@ fn consume_in_order(mut session: RemotingSession<'_>) {
     }
 }
 
-fn consume_locked(
+fn consume_locked_queue(
     session: &mut RemotingSession<'_>,
     team_queue @ (team, broker, queue): TeamQueue,
     valid_until: Instant,
@@ -184,13 +195,13 @@ fn consume_locked(
     let group = format!("{team}-orderly");
     let queue = queue.to_string();
     let queue_fields = [("consumerGroup", &*group), ("topic", team), ("queueId", &queue)];
-    let start = if session.context.hits_bug(PlantedBug::OfflineIsDeleted) {
+    let start = if session.context.trigger_bug_if_active(SimulatedGatewayBug::OfflineIsDeleted) {
         MAX_OFFSET
     } else {
         QUERY_OFFSET
     };
     let mut offset =
-        session.call_ok(broker, start, &queue_fields, b"")?.number("offset").to_string();
+        session.call_ok(broker, start, &queue_fields, b"")?.numeric_field("offset").to_string();
     for _ in 0..session.random.between(1, 4) {
         let pull = [
             ("queueOffset", &*offset),
@@ -204,11 +215,11 @@ fn consume_locked(
         for message in decode_messages(&pulled.body) {
             let mut ledger = session.context.ledger();
             let body = body_text(&message.body);
-            if ledger.record_consumed(team, "orderly", &body) {
-                ledger.ordered.entry(team_queue).or_default().push(body);
+            if ledger.record_consumed_is_first(team, "orderly", &body) {
+                ledger.orderly_deliveries.entry(team_queue).or_default().push(body);
             }
         }
-        offset = pulled.number("nextBeginOffset").to_string();
+        offset = pulled.numeric_field("nextBeginOffset").to_string();
     }
     session
         .call(broker, COMMIT, &[&queue_fields[..], &[("commitOffset", &*offset)]].concat(), b"")
@@ -229,22 +240,22 @@ fn run_grpc_client(context: &FaultRunContext, mut random: SeededRng) {
             parts.first().is_some_and(|first| first.nested_at(1).number_at(1) == GRPC_OK)
         })
     };
-    let queue = ProtoMessage::new().resource(1, "grpc");
-    let invisible = ProtoMessage::new().number(1, 10);
+    let queue = ProtoMessage::new().with_resource(1, "grpc");
+    let invisible = ProtoMessage::new().with_varint(1, 10);
     let receive = ProtoMessage::new()
-        .resource(1, "grpc")
-        .nested(2, &queue)
-        .number(4, 32)
-        .nested(5, &invisible)
-        .nested(7, &ProtoMessage::new());
-    for number in (1..).take_while(|_| context.is_running_after(200)) {
+        .with_resource(1, "grpc")
+        .with_nested(2, &queue)
+        .with_varint(4, 32)
+        .with_nested(5, &invisible)
+        .with_nested(7, &ProtoMessage::new());
+    for number in (1..).take_while(|_| context.sleep_then_is_running(200)) {
         let body = format!("grpc:{number}");
         let message = ProtoMessage::new()
-            .resource(1, "grpc")
-            .nested(3, &ProtoMessage::new().text(3, &body))
-            .text(4, &body);
+            .with_resource(1, "grpc")
+            .with_nested(3, &ProtoMessage::new().with_bytes(3, &body))
+            .with_bytes(4, &body);
         if context.is_producing.load(Relaxed)
-            && call("SendMessage", &ProtoMessage::new().nested(1, &message)).is_some()
+            && call("SendMessage", &ProtoMessage::new().with_nested(1, &message)).is_some()
         {
             let mut ledger = context.ledger();
             ledger.record_operation("grpc", "send", &body);
@@ -253,11 +264,14 @@ fn run_grpc_client(context: &FaultRunContext, mut random: SeededRng) {
         for message in
             call("ReceiveMessage", &receive).iter().flatten().flat_map(|part| part.repeated_at(2))
         {
-            context.ledger().record_consumed("grpc", "receive", &message.text_at(4));
-            let entry = ProtoMessage::new().text(2, message.nested_at(3).text_at(12));
+            context.ledger().record_consumed_is_first("grpc", "receive", &message.text_at(4));
+            let entry = ProtoMessage::new().with_bytes(2, message.nested_at(3).text_at(12));
             if call(
                 "AckMessage",
-                &ProtoMessage::new().resource(1, "grpc").resource(2, "grpc").nested(3, &entry),
+                &ProtoMessage::new()
+                    .with_resource(1, "grpc")
+                    .with_resource(2, "grpc")
+                    .with_nested(3, &entry),
             )
             .is_none()
             {

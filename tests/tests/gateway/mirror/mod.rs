@@ -9,7 +9,7 @@ use ringmq_tests::cli::{self, CommandOutput, ringmq};
 use ringmq_tests::mirror::{MirrorCheckReport, encode_batch};
 use ringmq_tests::test_cluster::{TestCluster, read_topic};
 use serde_json::json;
-use source::{MockSource, MockSourceState, stored_ms};
+use source::{MockRocketMqSource, MockSourceState, future_store_timestamp_ms};
 use std::net::SocketAddr;
 
 const SCHEDULE_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
@@ -18,8 +18,8 @@ const REAL_TOPIC_T: &str = "REAL_TOPIC=t REAL_QID=0";
 
 /// The target cluster of a mirror, and the address of its source.
 struct MirrorFixture {
-    site: TestCluster,
-    from: SocketAddr,
+    target_cluster: TestCluster,
+    source_address: SocketAddr,
 }
 
 fn start_target() -> TestCluster {
@@ -31,27 +31,27 @@ fn start_target() -> TestCluster {
 
 impl MirrorFixture {
     /// Fills a mock source, and mirrors it once.
-    fn from_mock(fill: impl FnOnce(&mut MockSourceState)) -> (MirrorFixture, MockSource) {
+    fn from_mock(fill: impl FnOnce(&mut MockSourceState)) -> (MirrorFixture, MockRocketMqSource) {
         let site = start_target();
-        let source = MockSource::start(site.runtime());
+        let source = MockRocketMqSource::start(site.runtime());
         fill(&mut source.state());
-        let migration = MirrorFixture { site, from: source.address };
+        let migration = MirrorFixture { target_cluster: site, source_address: source.address };
         migration.run_mirror("");
         (migration, source)
     }
 
     fn run_mirror(&self, flags: &str) -> CommandOutput {
-        let line = format!("mirror {} --until-end {flags}", self.from);
-        let output = ringmq(&self.site.namesrv(), line.trim_end());
+        let line = format!("mirror {} --until-end {flags}", self.source_address);
+        let output = ringmq(&self.target_cluster.namesrv(), line.trim_end());
         assert_eq!(output.code, Some(0), "{output:?}");
         output
     }
 
     /// Runs `ringmq mirror check`, and expects exactly these findings to block.
     #[track_caller]
-    fn check(&self, flags: &str, blocking: &[(&str, u64)]) -> MirrorCheckReport {
-        let line = format!("{} --wait 0s {flags}", self.from);
-        let report = MirrorCheckReport::run(&self.site.namesrv(), line.trim_end());
+    fn check_expecting_blockers(&self, flags: &str, blocking: &[(&str, u64)]) -> MirrorCheckReport {
+        let line = format!("{} --wait 0s {flags}", self.source_address);
+        let report = MirrorCheckReport::run(&self.target_cluster.namesrv(), line.trim_end());
         assert_eq!(Vec::from_iter(report.blocking_counts()), blocking, "{}", report.0);
         assert_eq!(report.is_safe(), blocking.is_empty());
         report
@@ -61,9 +61,9 @@ impl MirrorFixture {
     /// consumers`, which needs no quiet period.
     #[track_caller]
     fn expect_complete(&self) -> MirrorCheckReport {
-        let report = self.check("--before consumers", &[]);
+        let report = self.check_expecting_blockers("--before consumers", &[]);
         assert_eq!(
-            report.places("left_behind") + &report.places("cannot_tell"),
+            report.places_with_verdict("left_behind") + &report.places_with_verdict("cannot_tell"),
             "",
             "{}",
             report.0
@@ -73,15 +73,15 @@ impl MirrorFixture {
 
     /// Runs the command that a report advises.
     #[track_caller]
-    fn follow_advice(&self, report: &MirrorCheckReport) {
+    fn run_advised_command(&self, report: &MirrorCheckReport) {
         let findings = report.0["findings"].to_string();
         let command = findings.split('`').find_map(|part| part.strip_prefix("ringmq ")).unwrap();
-        cli::json(&self.site.namesrv(), &format!("{command} --yes"));
+        cli::json(&self.target_cluster.namesrv(), &format!("{command} --yes"));
     }
 
     /// The bodies in a topic with one queue that the group `g` is still to consume.
-    fn unconsumed(&self, topic: &str) -> Vec<String> {
-        self.site.run(async |client| {
+    fn unconsumed_bodies(&self, topic: &str) -> Vec<String> {
+        self.target_cluster.run(async |client| {
             let queue = Queue::new(topic, "broker-a", 0);
             let offset = client.group_access("g").committed(&queue).await.unwrap().unwrap();
             let records =
@@ -101,14 +101,14 @@ fn timers_and_pops_that_the_source_does_not_list_block_until_it_has_delivered_th
         source.response_body(61)["timingCount"] =
             json!({ "t": { "count": 25 }, "rmq_sys_REVIVE_LOG_trade": { "count": 1 } });
     });
-    let report = migration.check("", &[("popped-messages", 1), ("timers", 25)]);
-    assert_eq!(report.places("left_behind"), "timers");
-    assert_eq!(report.places("cannot_tell"), "popped-messages");
+    let report = migration.check_expecting_blockers("", &[("popped-messages", 1), ("timers", 25)]);
+    assert_eq!(report.places_with_verdict("left_behind"), "timers");
+    assert_eq!(report.places_with_verdict("cannot_tell"), "popped-messages");
     // The counts by topic can be too low, or too high.
     source.state().response_body(28)["table"]["timerOffsetBehind"] = "2".into();
-    migration.check("--accept popped-messages", &[("timers", 27)]);
+    migration.check_expecting_blockers("--accept popped-messages", &[("timers", 27)]);
     source.state().response_body(61)["timingCount"] = json!({ "other": { "count": 100 } });
-    migration.check("--topic t --accept popped-messages", &[("timers", 28)]);
+    migration.check_expecting_blockers("--topic t --accept popped-messages", &[("timers", 28)]);
     source.state().response_body(28)["table"] =
         json!({ "timerCongestNum": "0", "timerOffsetBehind": "0" });
     migration.expect_complete();
@@ -123,12 +123,16 @@ fn delay_levels_that_the_source_does_not_list_block_until_it_has_delivered_them(
             .into_iter()
             .for_each(|queue| source.store(SCHEDULE_TOPIC, queue, "1", REAL_TOPIC_T));
     });
-    assert!(migration.check("", &[("delay-levels", 3)]).mentions("--delay-levels \"1s 1s"));
+    assert!(
+        migration
+            .check_expecting_blockers("", &[("delay-levels", 3)])
+            .mentions("--delay-levels \"1s 1s")
+    );
     source.state().response_body(45)["offsetTable"] = json!({ "19": 1, "20": 2 });
-    assert_eq!(migration.expect_complete().places("copied"), "delay-levels,offsets");
+    assert_eq!(migration.expect_complete().places_with_verdict("copied"), "delay-levels,offsets");
     // RocketMQ up to 4.7.0 does not list the schedule topic's queues.
     source.state().declare_topic(SCHEDULE_TOPIC, 0);
-    migration.check("", &[("delay-levels", 1)]);
+    migration.check_expecting_blockers("", &[("delay-levels", 1)]);
 }
 
 #[test]
@@ -139,15 +143,20 @@ fn an_idle_producer_is_reported_and_a_source_that_cannot_list_it_is_not_queried(
         source.response_body(328)["data"] =
             json!({ "nightly": producers, "CLIENT_INNER_PRODUCER": producers });
     });
-    let report = migration.check("", &[("producers", 1)]);
+    let report = migration.check_expecting_blockers("", &[("producers", 1)]);
     assert!(report.mentions("group nightly are connected to broker r, from 127.0.0.9:4711"));
-    assert_eq!(report.0["topics"][0]["newest_stored_ms"], stored_ms());
+    assert_eq!(report.0["topics"][0]["newest_stored_ms"], future_store_timestamp_ms());
     // RocketMQ 4.8.0 never responds to a request that it does not know.
     source.state().version = 373;
-    source.state().bodies.remove(&328);
-    source.state().unknown_codes.clear();
-    assert_eq!(migration.check("", &[("producers", 1)]).places("cannot_tell"), "producers");
-    assert!(source.state().unknown_codes.is_empty());
+    source.state().response_body_by_code.remove(&328);
+    source.state().unsupported_codes_received.clear();
+    assert_eq!(
+        migration
+            .check_expecting_blockers("", &[("producers", 1)])
+            .places_with_verdict("cannot_tell"),
+        "producers"
+    );
+    assert!(source.state().unsupported_codes_received.is_empty());
 }
 
 #[test]
@@ -161,7 +170,7 @@ fn stored_batches_arrive_as_their_messages() {
     });
     store(&mut source.state(), ["4", "5", "6"]);
     migration.run_mirror("");
-    assert_eq!(migration.unconsumed("t"), ["3", "4", "5", "6"]);
+    assert_eq!(migration.unconsumed_bodies("t"), ["3", "4", "5", "6"]);
     assert_eq!(migration.expect_complete().0["findings"], json!([]));
 }
 
@@ -171,10 +180,10 @@ fn a_backlog_whose_copies_are_gone_blocks_until_it_is_consumed_in_the_source() {
         ["1", "2", "3"].iter().for_each(|body| source.store("t", 0, body, ""));
         source.commit("g", "t", 1);
     });
-    assert_eq!(ringmq(&migration.site.namesrv(), "topic purge t --yes").code, Some(0));
+    assert_eq!(ringmq(&migration.target_cluster.namesrv(), "topic purge t --yes").code, Some(0));
     source.state().store("t", 0, "4", "");
     migration.run_mirror("");
-    migration.check("--before consumers", &[("offsets", 2)]);
+    migration.check_expecting_blockers("--before consumers", &[("offsets", 2)]);
     source.state().commit("g", "t", 3);
     migration.run_mirror("");
     migration.expect_complete();
@@ -189,16 +198,17 @@ fn an_offset_in_a_dead_letter_topic_is_reported_before_its_consumers_move() {
         source.commit("repair", "%DLQ%g", 5);
         source.commit("g", "%RETRY%g", 2);
     });
-    let report = migration.check("--before consumers", &[("dead-letter-offsets", 5)]);
-    assert_eq!(report.places("copied"), "dead-letters,offsets");
-    migration.follow_advice(&report);
+    let report =
+        migration.check_expecting_blockers("--before consumers", &[("dead-letter-offsets", 5)]);
+    assert_eq!(report.places_with_verdict("copied"), "dead-letters,offsets");
+    migration.run_advised_command(&report);
     let dlq = Queue::new("%DLQ%g", "broker-a", 0);
     let committed = migration
-        .site
+        .target_cluster
         .run(async |client| client.group_access("repair").committed(&dlq).await.unwrap());
     assert_eq!(committed, Some(0));
     source.state().commit("repair", "%DLQ%g", 0);
-    migration.check("--before consumers", &[("dead-letter-offsets", 1)]);
+    migration.check_expecting_blockers("--before consumers", &[("dead-letter-offsets", 1)]);
 }
 
 #[test]
@@ -234,7 +244,7 @@ fn uncopied_data_blocks_until_each_category_is_accepted_by_name() {
             );
         }
     });
-    assert_eq!(migration.unconsumed("trade"), ["1"], "a topic with the cluster's name");
+    assert_eq!(migration.unconsumed_bodies("trade"), ["1"], "a topic with the cluster's name");
     // These records are flagged as compressed, but are not.
     source.state().store_record(("t".into(), 0), 1, 1, b"3", "");
     source.state().store_record((SCHEDULE_TOPIC.into(), 0), 1, 1, b"4", REAL_TOPIC_T);
@@ -255,23 +265,26 @@ fn uncopied_data_blocks_until_each_category_is_accepted_by_name() {
         ("traces", 1),
     ];
     let names = blocking.map(|(name, _)| name);
-    let blocked = migration.check("", &blocking);
-    migration.check(&format!("--accept {}", names[1..].join(",")), &blocking[..1]);
+    let blocked = migration.check_expecting_blockers("", &blocking);
+    migration
+        .check_expecting_blockers(&format!("--accept {}", names[1..].join(",")), &blocking[..1]);
     let all = format!("--accept {}", names.join(","));
-    assert_eq!(migration.check(&all, &[]).0["places"], blocked.0["places"]);
+    assert_eq!(migration.check_expecting_blockers(&all, &[]).0["places"], blocked.0["places"]);
 
     // Neither a backlog nor an offline broker can be accepted.
     source.state().store("t", 0, "5", "");
-    migration.check(&all, &[("behind", 1)]);
+    migration.check_expecting_blockers(&all, &[("behind", 1)]);
     source.state().response_body(106)["brokerAddrTable"]["r"]["brokerAddrs"] = json!({});
-    let offline = migration.check(&all, &[("offline", 1)]);
-    assert_eq!(offline.places("empty") + &offline.places("copied"), "");
+    let offline = migration.check_expecting_blockers(&all, &[("offline", 1)]);
+    assert_eq!(offline.places_with_verdict("empty") + &offline.places_with_verdict("copied"), "");
     let manual = include_str!("../../../../docs/operating/migration.md");
-    for place in offline.places("cannot_tell").split(',') {
+    for place in offline.places_with_verdict("cannot_tell").split(',') {
         assert!(manual.contains(&format!("`{place}`")), "the manual lacks {place}");
     }
-    let output =
-        ringmq(&migration.site.namesrv(), &format!("mirror check {} --accept all", source.address));
+    let output = ringmq(
+        &migration.target_cluster.namesrv(),
+        &format!("mirror check {} --accept all", source.address),
+    );
     assert!(output.code == Some(2) && output.stderr.contains("hidden-queues"), "{output:?}");
 }
 
@@ -284,9 +297,11 @@ fn a_group_with_an_invalid_name_is_skipped_and_reported() {
         source.commit("order.service", "t", 1);
     });
     assert!(migration.run_mirror("").stderr.contains("order.service"));
-    assert_eq!(migration.unconsumed("t"), ["1"]);
-    assert!(migration.check("", &[("skipped-groups", 2)]).mentions("at most 120"));
-    migration.check("--topic t", &[("skipped-groups", 1)]);
+    assert_eq!(migration.unconsumed_bodies("t"), ["1"]);
+    assert!(
+        migration.check_expecting_blockers("", &[("skipped-groups", 2)]).mentions("at most 120")
+    );
+    migration.check_expecting_blockers("--topic t", &[("skipped-groups", 1)]);
 }
 
 #[test]
@@ -296,7 +311,7 @@ fn the_orderly_setting_of_a_group_is_copied_and_followed() {
     });
     let is_orderly = || {
         migration
-            .site
+            .target_cluster
             .run(async |client| client.admin().describe_group("g").await.unwrap().settings.orderly)
     };
     assert!(is_orderly());
@@ -306,7 +321,7 @@ fn the_orderly_setting_of_a_group_is_copied_and_followed() {
         assert_eq!(is_orderly(), orderly);
     }
     // A new broker, whose name comes first, has created the group with defaults.
-    let added = MockSource::start(migration.site.runtime());
+    let added = MockRocketMqSource::start(migration.target_cluster.runtime());
     source.state().response_body(106)["brokerAddrTable"]["a"] =
         json!({ "cluster": "trade", "brokerAddrs": { "0": added.address.to_string() } });
     migration.run_mirror("");
@@ -319,12 +334,18 @@ fn a_group_that_is_orderly_only_in_the_source_blocks_its_consumers() {
     for group in ["g", "new"] {
         source.state().group_config(group)["consumeMessageOrderly"] = true.into();
     }
-    assert!(migration.check("--before consumers", &[("order", 2)]).mentions("start the mirror"));
+    assert!(
+        migration
+            .check_expecting_blockers("--before consumers", &[("order", 2)])
+            .mentions("start the mirror")
+    );
     migration.run_mirror("");
     // The mirror does not overwrite a setting that was changed in the target.
-    cli::json(&migration.site.namesrv(), "group alter g --orderly off");
+    cli::json(&migration.target_cluster.namesrv(), "group alter g --orderly off");
     migration.run_mirror("");
-    migration.follow_advice(&migration.check("--before consumers", &[("order", 1)]));
+    migration.run_advised_command(
+        &migration.check_expecting_blockers("--before consumers", &[("order", 1)]),
+    );
     migration.expect_complete();
 }
 
@@ -336,8 +357,9 @@ fn a_source_that_does_not_list_commits_decides_transactions_in_its_next_round() 
     // The half messages are listed from the first round on.
     for queues in [0, 1] {
         source.state().declare_topic(HALF_TOPIC, queues);
-        let report = migration.check("--before producers", &[("open-transactions", 3)]);
-        assert_eq!(report.places("cannot_tell"), "open-transactions");
+        let report =
+            migration.check_expecting_blockers("--before producers", &[("open-transactions", 3)]);
+        assert_eq!(report.places_with_verdict("cannot_tell"), "open-transactions");
         assert!(report.mentions("next check-back round decides, within 60 s"));
     }
     source.state().commit("CID_RMQ_SYS_TRANS", HALF_TOPIC, 3);
@@ -347,7 +369,9 @@ fn a_source_that_does_not_list_commits_decides_transactions_in_its_next_round() 
     source.state().declare_topic("RMQ_SYS_TRANS_OP_HALF_TOPIC", 1);
     source.state().store("RMQ_SYS_TRANS_OP_HALF_TOPIC", 0, "0,2,", "");
     assert_eq!(
-        migration.check("", &[("open-transactions", 1)]).places("left_behind"),
+        migration
+            .check_expecting_blockers("", &[("open-transactions", 1)])
+            .places_with_verdict("left_behind"),
         "open-transactions"
     );
 }
@@ -368,12 +392,14 @@ fn a_gateway_is_a_source_of_messages_and_offsets() {
             client.group_access("g").commit(&queue, 1).await.unwrap();
         }
     });
-    let migration = MirrorFixture { site: start_target(), from: old.gateway().address() };
+    let migration =
+        MirrorFixture { target_cluster: start_target(), source_address: old.gateway().address() };
     migration.run_mirror("--topic t");
-    assert_eq!(migration.unconsumed("t"), ["2", "3"]);
+    assert_eq!(migration.unconsumed_bodies("t"), ["2", "3"]);
     migration.run_mirror("");
-    let report = migration.check("--before consumers --accept broadcast-offsets", &[]);
-    assert_eq!(report.places("copied"), "messages,offsets");
+    let report =
+        migration.check_expecting_blockers("--before consumers --accept broadcast-offsets", &[]);
+    assert_eq!(report.places_with_verdict("copied"), "messages,offsets");
     let hidden = "hidden-queues,delay-levels,timers,retries,popped-messages,open-transactions,broadcast-offsets";
-    assert_eq!(report.places("cannot_tell"), hidden);
+    assert_eq!(report.places_with_verdict("cannot_tell"), hidden);
 }

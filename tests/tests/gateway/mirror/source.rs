@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 /// The store timestamp of every message. It is in the future, so delayed messages are not due.
-pub(super) fn stored_ms() -> u64 {
+pub(super) fn future_store_timestamp_ms() -> u64 {
     static STORED_MS: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| {
         std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 + 3_600_000
     });
@@ -20,22 +20,22 @@ pub(super) fn stored_ms() -> u64 {
 }
 
 /// The records of a queue, each with the offset that follows it.
-type QueueRecords = Vec<(u64, Vec<u8>)>;
+type RecordsWithNextOffset = Vec<(u64, Vec<u8>)>;
 
 #[derive(Default)]
 pub(super) struct MockSourceState {
     pub(super) version: u32,
     pub(super) settings: String,
     /// JSON response bodies, by request code.
-    pub(super) bodies: BTreeMap<u64, Value>,
+    pub(super) response_body_by_code: BTreeMap<u64, Value>,
     /// The request codes that the mock received and does not support.
-    pub(super) unknown_codes: Vec<u64>,
-    queues: BTreeMap<(String, u64), QueueRecords>,
+    pub(super) unsupported_codes_received: Vec<u64>,
+    queues: BTreeMap<(String, u64), RecordsWithNextOffset>,
 }
 
 impl MockSourceState {
     pub(super) fn response_body(&mut self, code: u64) -> &mut Value {
-        self.bodies.entry(code).or_default()
+        self.response_body_by_code.entry(code).or_default()
     }
 
     pub(super) fn declare_topic(&mut self, topic: &str, queues: u32) -> &mut Value {
@@ -82,7 +82,7 @@ impl MockSourceState {
             number(flags, 4),
             number(1_700_000_000_000, 8),
             vec![0; 8],
-            number(stored_ms(), 8),
+            number(future_store_timestamp_ms(), 8),
             vec![0; 20],
             sized(body, 4),
             sized(queue.0.as_bytes(), 1),
@@ -103,7 +103,8 @@ impl MockSourceState {
         let number = |name: &str| text(name).parse::<u64>().unwrap_or_default();
         let queue = (text("topic").to_owned(), number("queueId"));
         let end = self.max_offset(&queue);
-        let listed = self.bodies[&21]["topicConfigTable"][&queue.0]["readQueueNums"].as_u64();
+        let listed =
+            self.response_body_by_code[&21]["topicConfigTable"][&queue.0]["readQueueNums"].as_u64();
         let success = |body: Vec<u8>| (0, json!({}), body);
         let failure = |code| (code, json!({}), Vec::new());
         match code {
@@ -127,23 +128,25 @@ impl MockSourceState {
                 success(format!(r#"{{"offsetTable":{{{key}:{value}}}}}"#).into())
             }
             203 => failure(206),
-            _ if self.bodies.contains_key(&code) => success(self.bodies[&code].to_string().into()),
+            _ if self.response_body_by_code.contains_key(&code) => {
+                success(self.response_body_by_code[&code].to_string().into())
+            }
             _ => {
-                self.unknown_codes.push(code);
+                self.unsupported_codes_received.push(code);
                 failure(3)
             }
         }
     }
 }
 
-pub(super) struct MockSource {
+pub(super) struct MockRocketMqSource {
     pub(super) address: SocketAddr,
     state: Arc<Mutex<MockSourceState>>,
 }
 
-impl MockSource {
+impl MockRocketMqSource {
     /// Serves the empty topic `t` and its group `g` until the runtime ends.
-    pub(super) fn start(runtime: &TestRuntime) -> MockSource {
+    pub(super) fn start(runtime: &TestRuntime) -> MockRocketMqSource {
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap();
         let mut state = MockSourceState { version: 441, ..MockSourceState::default() };
@@ -161,7 +164,7 @@ impl MockSource {
                 tokio::spawn(serve(stream, Arc::clone(&shared)));
             }
         });
-        MockSource { address, state }
+        MockRocketMqSource { address, state }
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, MockSourceState> {

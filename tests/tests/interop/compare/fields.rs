@@ -1,7 +1,7 @@
 //! `gateway/rocketmq/fields.toml` has exactly the fields of RocketMQ's classes, and the manual's page is
 //! generated from it. `INSTA_UPDATE=always` rewrites the page.
 
-use super::{ClientProgram, GENERATED};
+use super::{ClientProgram, GENERATED_CLIENT_KIND};
 use crate::reference::{ReferenceServer, java_command};
 use ringmq_tests::print_uncaptured;
 use serde::Deserialize;
@@ -21,14 +21,14 @@ the Java clients 5.5.0 (remoting) and 5.2.2 (gRPC). A *refused* field causes an 
 /// whitespace.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct ClassFields {
+struct RocketMqClassFieldSupport {
     honoured: String,
     refused: String,
     no_effect: String,
     note: String,
 }
 
-impl ClassFields {
+impl RocketMqClassFieldSupport {
     fn columns(&self) -> [&str; 3] {
         [&self.honoured, &self.refused, &self.no_effect]
     }
@@ -43,7 +43,7 @@ fn read_repo_file(file: &str) -> String {
 }
 
 /// Loads `fields.toml`: classes by name, grouped by the page's headings.
-fn load_sections() -> BTreeMap<String, BTreeMap<String, ClassFields>> {
+fn load_sections() -> BTreeMap<String, BTreeMap<String, RocketMqClassFieldSupport>> {
     toml::from_str(&read_repo_file("gateway/rocketmq/fields.toml")).unwrap()
 }
 
@@ -69,8 +69,10 @@ fn supported_requests() -> Vec<String> {
 #[test]
 fn every_field_of_rocketmqs_classes_is_accounted_for() {
     let clients = ClientProgram::for_reference(ReferenceServer::RocketMq);
-    let Some(client) = clients.iter().find(|client| client.kind() == GENERATED) else {
-        return print_uncaptured(format_args!("the client {GENERATED} is not selected"));
+    let Some(client) = clients.iter().find(|client| client.kind() == GENERATED_CLIENT_KIND) else {
+        return print_uncaptured(format_args!(
+            "the client {GENERATED_CLIENT_KIND} is not selected"
+        ));
     };
     let home = tempfile::tempdir().unwrap();
     let output = java_command(&client.artifact, home.path())

@@ -9,7 +9,7 @@ mod load;
 mod native;
 mod servers;
 
-pub use servers::{ComparedBroker, InstalledPeer};
+pub use servers::{ComparedBroker, InstalledComparedBroker};
 
 use super::bench_env::BenchEnv;
 use anyhow::{Context as _, ensure};
@@ -57,7 +57,7 @@ pub struct BrokerUnderTest {
     pub name: String,
     driver: Box<dyn LoadDriver>,
     /// Number of acknowledged messages, by topic.
-    acknowledged: HashMap<String, u64>,
+    acked_count_by_topic: HashMap<String, u64>,
     dir: tempfile::TempDir,
 }
 
@@ -65,7 +65,7 @@ impl BrokerUnderTest {
     /// Starts a peer, or RingMQ.
     pub fn start(
         env: &BenchEnv,
-        peer: Option<&InstalledPeer>,
+        peer: Option<&InstalledComparedBroker>,
         setup: DurabilitySetup,
     ) -> anyhow::Result<BrokerUnderTest> {
         let dir = env.temp_dir()?;
@@ -76,7 +76,7 @@ impl BrokerUnderTest {
         };
         let name = peer.map_or("RingMQ", |peer| &peer.name).to_owned();
         let peer = peer.map(|installed| installed.peer);
-        Ok(BrokerUnderTest { peer, name, driver, acknowledged: HashMap::new(), dir })
+        Ok(BrokerUnderTest { peer, name, driver, acked_count_by_topic: HashMap::new(), dir })
     }
 
     /// Executes a request and verifies its counts.
@@ -116,7 +116,7 @@ impl BrokerUnderTest {
         {
             ensure!(count == messages, "received {count} of {messages} messages");
         }
-        let acknowledged = self.acknowledged.entry(topic.to_owned()).or_default();
+        let acknowledged = self.acked_count_by_topic.entry(topic.to_owned()).or_default();
         *acknowledged += match request {
             GeneratorRequest::Send { .. } => count,
             GeneratorRequest::EndToEnd { .. } => CALLERS + count,

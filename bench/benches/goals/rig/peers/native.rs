@@ -3,7 +3,7 @@
 use super::load::{self, Consumer, QUEUES, TIMEOUT, Topic};
 use super::protocol::{GeneratorRequest, GeneratorResponse};
 use super::{DurabilitySetup, LoadDriver};
-use crate::rig::consumer::subscribe;
+use crate::rig::consumer::create_idle_group_at_start;
 use crate::rig::server::{self, ServerProcess};
 use anyhow::ensure;
 use bytes::Bytes;
@@ -77,7 +77,7 @@ impl LoadDriver for RingmqDriver {
         request: GeneratorRequest,
     ) -> anyhow::Result<GeneratorResponse> {
         if request == GeneratorRequest::Subscribe {
-            self.runtime.block_on(subscribe(&self.client, topic, topic))?;
+            self.runtime.block_on(create_idle_group_at_start(&self.client, topic, topic))?;
             return Ok(GeneratorResponse::default());
         }
         let client = self.client.clone();

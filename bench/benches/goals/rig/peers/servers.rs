@@ -28,14 +28,14 @@ pub enum ComparedBroker {
 }
 
 /// A compared broker that is installed and ready to start.
-pub struct InstalledPeer {
+pub struct InstalledComparedBroker {
     pub peer: ComparedBroker,
     /// The broker's name and version.
     pub name: String,
     /// The class path of server and generator; for NATS and Iggy, the generator.
-    program: String,
+    class_path_or_generator: String,
     /// Iggy's server.
-    server: PathBuf,
+    iggy_server_path: PathBuf,
 }
 
 impl ComparedBroker {
@@ -49,7 +49,7 @@ impl ComparedBroker {
     }
 
     /// Finds or downloads the server, and builds the generator. `iggy` has Iggy's binaries.
-    pub fn install(self, iggy: Option<&Path>) -> anyhow::Result<InstalledPeer> {
+    pub fn install(self, iggy: Option<&Path>) -> anyhow::Result<InstalledComparedBroker> {
         let mut server = PathBuf::new();
         let (name, program) = match self {
             ComparedBroker::Kafka => {
@@ -66,11 +66,16 @@ impl ComparedBroker {
                 (format!("Iggy {}", iggy_version(&server)?), build_iggy_generator()?)
             }
         };
-        Ok(InstalledPeer { peer: self, name, program, server })
+        Ok(InstalledComparedBroker {
+            peer: self,
+            name,
+            class_path_or_generator: program,
+            iggy_server_path: server,
+        })
     }
 }
 
-impl InstalledPeer {
+impl InstalledComparedBroker {
     /// Starts servers and generator, with all their files in `home`.
     pub(super) fn start(
         &self,
@@ -79,10 +84,14 @@ impl InstalledPeer {
     ) -> anyhow::Result<LoadGeneratorProcess> {
         let is_durable = setup == DurabilitySetup::Durable;
         let started = match self.peer {
-            ComparedBroker::Kafka => start_kafka(&self.program, home, setup),
-            ComparedBroker::Nats => start_nats(&self.program, home, setup),
-            ComparedBroker::Rocketmq => start_rocketmq(&self.program, home, is_durable),
-            ComparedBroker::Iggy => start_iggy(&self.server, &self.program, home, is_durable),
+            ComparedBroker::Kafka => start_kafka(&self.class_path_or_generator, home, setup),
+            ComparedBroker::Nats => start_nats(&self.class_path_or_generator, home, setup),
+            ComparedBroker::Rocketmq => {
+                start_rocketmq(&self.class_path_or_generator, home, is_durable)
+            }
+            ComparedBroker::Iggy => {
+                start_iggy(&self.iggy_server_path, &self.class_path_or_generator, home, is_durable)
+            }
         };
         started.with_context(|| format!("starting {}", self.name))
     }

@@ -3,14 +3,14 @@
 use super::ReadOnlyShard;
 use crate::discard::DiscardPermit;
 use crate::format::WRITTEN_BY_NEWER_VERSION;
-use crate::hole::SegmentHoles;
+use crate::hole::PunchedSegmentHoles;
 use crate::index::IndexEntry;
 use crate::interface::Memory;
 use crate::log::Segment;
 use crate::peer::{QueueId, RegistryOp};
 use crate::position::{LogPosition, QueueOffset};
 use crate::state::snapshot::{self, SnapshotItem};
-use crate::state::{ApplyContext, records as state};
+use crate::state::{RecordReplayContext, records as state};
 use ringmq_schema::record::{
     self, FLAG_DELAYED, RecordKind, RecordRef, UNIT_HEADER_BYTES, UnitHeader,
 };
@@ -24,13 +24,13 @@ impl<M: Memory> ReadOnlyShard<M> {
         segment: Segment,
         unit: &[u8],
         next: LogPosition,
-    ) -> Vec<SegmentHoles> {
+    ) -> Vec<PunchedSegmentHoles> {
         let mut at = UNIT_HEADER_BYTES;
         let mut holes = Vec::new();
         let (position, epoch) = UnitHeader::read(unit)
             .map_or((u64::MAX, 0), |header| (header.position.get(), header.epoch.get()));
         if position == 0 {
-            (self.has_state, self.is_complete) = (true, true);
+            (self.applies_state_records, self.are_tables_complete) = (true, true);
         }
         self.shard.cx.log.begin_replicated_unit(segment);
         while at < unit.len()
@@ -49,7 +49,7 @@ impl<M: Memory> ReadOnlyShard<M> {
         &mut self,
         segment: Segment,
         found: &RecordRef<'_>,
-        holes: &mut Vec<SegmentHoles>,
+        holes: &mut Vec<PunchedSegmentHoles>,
     ) {
         let header = found.header;
         let kind = RecordKind::from_code(header.prefix.kind);
@@ -59,20 +59,20 @@ impl<M: Memory> ReadOnlyShard<M> {
         let cx = &mut self.shard.cx;
         cx.log.index_replicated(None, found);
         let Some(kind) = kind else {
-            self.fault = Some(WRITTEN_BY_NEWER_VERSION);
+            self.invalid_record_reason = Some(WRITTEN_BY_NEWER_VERSION);
             return;
         };
         let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
         match kind {
             RecordKind::Snapshot => self.apply_snapshot_slice(found.payload),
             RecordKind::Epoch | RecordKind::Half | RecordKind::TransactionEnd => {}
-            _ if !self.has_state => {}
+            _ if !self.applies_state_records => {}
             RecordKind::Timer if header.offset.get() == 0 => {
                 cx.state.delayed.increment(queue, header.store_ms.get());
             }
             RecordKind::Timer => {}
             RecordKind::TimerEnd => {
-                let ended = state::read_timer_end(found.payload);
+                let ended = state::read_timer_recall(found.payload);
                 ended.into_iter().for_each(|(_, queue)| cx.state.delayed.decrement(queue));
             }
             kind => self.apply_state_record(kind, found, holes),
@@ -86,7 +86,7 @@ impl<M: Memory> ReadOnlyShard<M> {
         let slot = match cx.state.queues.slot(id) {
             Some(slot) => slot,
             // It was appended before the deletion of its topic took effect.
-            None if self.is_complete && cx.state.registry.is_deleted(id.topic) => {
+            None if self.are_tables_complete && cx.state.registry.is_deleted(id.topic) => {
                 cx.log.index_replicated(None, found);
                 return;
             }
@@ -98,33 +98,39 @@ impl<M: Memory> ReadOnlyShard<M> {
         }
         let queue = cx.state.queues.at_mut(slot);
         let offset = QueueOffset(header.offset.get());
-        if queue.next == 0 && queue.chunks.is_empty() && queue.stretches.is_empty() {
+        if queue.next == 0 && queue.memory_chunks.is_empty() && queue.indexed_ranges.is_empty() {
             queue.begin_at(offset);
         }
         if offset < queue.next_offset() {
-            self.fault = Some("its queue offset was given before");
+            self.invalid_record_reason = Some("its queue offset was given before");
             return;
         }
         // The skipped messages were in a hole.
-        queue.skip_to(offset);
+        queue.skip_lost_offsets_to(offset);
         let entry = IndexEntry {
-            place: put.place,
-            row: put.row,
+            place_in_segment: put.place_in_segment,
+            log_order_row: put.log_order_row,
             bytes: header.prefix.length.get(),
             tag_hash: header.tag_hash.get(),
-            latest_ms: header.store_ms.get(),
+            max_store_ms: header.store_ms.get(),
         };
         if queue.push(segment.number, entry) {
-            cx.sealing.touch(segment.number, slot);
+            cx.sealing.note_queue_in_segment(segment.number, slot);
         }
-        queue.visible = queue.next;
-        cx.woken.append(&mut queue.waiting);
+        queue.visible_end = queue.next;
+        cx.woken_waiters.append(&mut queue.waiters);
     }
 
     /// Applies a slice of a snapshot. The tables of a new replica begin with one. Later slices may
     /// bring topics and groups that this shard was missing at the master.
     fn apply_snapshot_slice(&mut self, payload: &[u8]) {
-        let ReadOnlyShard { shard, has_state, is_complete, fault, .. } = self;
+        let ReadOnlyShard {
+            shard,
+            applies_state_records: has_state,
+            are_tables_complete: is_complete,
+            invalid_record_reason: fault,
+            ..
+        } = self;
         let state = &mut shard.cx.state;
         let was_complete = *is_complete;
         let read = snapshot::read_slice(payload, |item| {
@@ -140,12 +146,12 @@ impl<M: Memory> ReadOnlyShard<M> {
                 SnapshotItem::Registry { .. }
                 | SnapshotItem::Change(_)
                 | SnapshotItem::Trashed(_)
-                | SnapshotItem::Freed(_) => true,
-                SnapshotItem::Recalled(_)
-                | SnapshotItem::Fired(_)
-                | SnapshotItem::Relocated(..)
+                | SnapshotItem::TrashFreed(_) => true,
+                SnapshotItem::TimerRecalled(_)
+                | SnapshotItem::TimersFiredThrough(_)
+                | SnapshotItem::TimersRelocated(..)
                 | SnapshotItem::Straggler(..) => false,
-                SnapshotItem::Half(..)
+                SnapshotItem::OpenTransaction(..)
                 | SnapshotItem::Resolved(..)
                 | SnapshotItem::Producer(..)
                 | SnapshotItem::CompactedKey(..) => false,
@@ -162,12 +168,15 @@ impl<M: Memory> ReadOnlyShard<M> {
             let topics = state.queues.topics();
             let gone = topics.filter(|topic| state.registry.is_deleted(*topic));
             for topic in gone.collect::<BTreeSet<u32>>() {
-                shard.cx.woken.extend(state.forget_topic(topic, &mut DiscardPermit::replay()));
+                shard
+                    .cx
+                    .woken_waiters
+                    .extend(state.forget_topic(topic, &mut DiscardPermit::for_replay()));
             }
             let slots = 0..state.queues.slot_count();
-            slots.for_each(|slot| state.queues.at_mut(slot).begin_at_first());
-            let holes: Vec<SegmentHoles> = state.holes.iter().cloned().collect();
-            holes.iter().for_each(|hole| self.expire_hole(hole));
+            slots.for_each(|slot| state.queues.at_mut(slot).advance_min_to_first_record());
+            let holes: Vec<PunchedSegmentHoles> = state.holes.iter().cloned().collect();
+            holes.iter().for_each(|hole| self.expire_messages_in_hole(hole));
         }
     }
 
@@ -175,7 +184,7 @@ impl<M: Memory> ReadOnlyShard<M> {
         &mut self,
         kind: RecordKind,
         found: &RecordRef<'_>,
-        holes: &mut Vec<SegmentHoles>,
+        holes: &mut Vec<PunchedSegmentHoles>,
     ) {
         let cx = &mut self.shard.cx;
         // Wake the requests that wait on the affected queues.
@@ -195,27 +204,31 @@ impl<M: Memory> ReadOnlyShard<M> {
             _ => Vec::new(),
         };
         for slot in changed {
-            cx.woken.append(&mut cx.state.queues.at_mut(slot).waiting);
+            cx.woken_waiters.append(&mut cx.state.queues.at_mut(slot).waiters);
         }
         let segments = &BTreeMap::new();
         let is_corrupt = !self.corrupt_ranges.is_empty();
-        if let Err(fault) = cx.state.apply(kind, found, ApplyContext { segments, is_corrupt }) {
-            self.fault = Some(fault);
+        if let Err(fault) = cx.state.apply(
+            kind,
+            found,
+            RecordReplayContext { segment_ends_by_base: segments, log_has_corruption: is_corrupt },
+        ) {
+            self.invalid_record_reason = Some(fault);
         }
         if kind == RecordKind::Hole
-            && let Some(hole) = SegmentHoles::decode(found.payload)
+            && let Some(hole) = PunchedSegmentHoles::decode(found.payload)
         {
-            self.expire_hole(&hole);
+            self.expire_messages_in_hole(&hole);
             holes.push(hole);
         }
     }
 
     /// Expires the messages in a hole that is about to be punched.
-    fn expire_hole(&mut self, hole: &SegmentHoles) {
+    fn expire_messages_in_hole(&mut self, hole: &PunchedSegmentHoles) {
         let cx = &mut self.shard.cx;
         if let Some(segment) = cx.log.segment_of(hole.base) {
-            hole.topics.iter().for_each(|topic| {
-                cx.state.expire_through(*topic, segment.number, &mut DiscardPermit::replay());
+            hole.expired_topics.iter().for_each(|topic| {
+                cx.state.expire_through(*topic, segment.number, &mut DiscardPermit::for_replay());
             });
         }
         let holes = &cx.state.holes;

@@ -1,20 +1,20 @@
 //! Tests that members and gateway consumers of one group never use a queue at the same time.
 
-use crate::groups::assignment::TopicPlacement;
+use crate::groups::assignment::TopicQueuesOnBroker;
 use crate::groups::averagely::assign_averagely;
 use crate::groups::client_rebalance::{ClientRebalance, GATEWAY_TIMEOUT_US, GatewayConsumers};
 use crate::groups::members::{ConsumerGroupState, MemberHeartbeat};
 use crate::groups::subscriptions::TopicSubscription;
 use crate::peer::{GroupMemberId, QueueId};
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 use std::collections::{BTreeMap, BTreeSet};
 
 const GRACE_US: u64 = 2_000_000;
 /// Queues on the broker of the test. Another broker has five.
 const QUEUES: u32 = 7;
 
-fn placements() -> [TopicPlacement; 2] {
-    [("a", QUEUES), ("b", 5)].map(|(broker, queues)| TopicPlacement {
+fn placements() -> [TopicQueuesOnBroker; 2] {
+    [("a", QUEUES), ("b", 5)].map(|(broker, queues)| TopicQueuesOnBroker {
         places: Default::default(),
         topic_name: "t".to_owned(),
         broker: broker.to_owned(),
@@ -60,7 +60,7 @@ impl RebalanceSimulation {
     fn send_heartbeat(&mut self, member: GroupMemberId) {
         let state = self.group.members.get(&member);
         let (known_version, queues) =
-            state.map(|s| (s.version, s.queues.clone())).unwrap_or_default();
+            state.map(|s| (s.version, s.assigned_queues.clone())).unwrap_or_default();
         let held: BTreeSet<QueueId> = queues.iter().map(|(queue, _)| *queue).collect();
         self.members.insert(member, held.clone());
         let topic = "t".to_owned();
@@ -76,7 +76,7 @@ impl RebalanceSimulation {
             session_timeout_us: 10_000_000,
             known_version,
             wait_us: 0,
-            held,
+            held_queues: held,
             connection: 1,
             correlation: 1,
         };
@@ -89,9 +89,9 @@ impl RebalanceSimulation {
         let SimulatedGateway { consumers, known_version, .. } = &self.gateways[index];
         let gateway = GatewayConsumers {
             consumers: consumers.keys().cloned().collect(),
-            locked: BTreeSet::new(),
+            locked_queues: BTreeSet::new(),
             known_version: *known_version,
-            pending: None,
+            pending_poll: None,
             connection: 2,
             closed_us: None,
             seen_us: self.now_us,
@@ -120,16 +120,20 @@ impl RebalanceSimulation {
         self.rebalance.set_members(self.group.clustering_members().collect());
         let consumers: Vec<_> =
             self.rebalance.sorted_consumer_ids().into_iter().map(|(_, member)| member).collect();
-        self.group.compute_target(&placements(), "a", is_shared.then_some(&consumers));
+        self.group.compute_target_assignment(&placements(), "a", is_shared.then_some(&consumers));
         loop {
             let requested = self.group.reconcile(self.now_us, is_shared.then_some(&self.rebalance));
             if requested.is_empty() {
                 return;
             }
             for ownership in requested {
-                assert_eq!(self.users(ownership.queue), 0, "{ownership:?} is still used");
+                assert_eq!(
+                    self.queue_user_count(ownership.queue),
+                    0,
+                    "{ownership:?} is still used"
+                );
                 self.owners.insert(ownership.queue, ownership.member);
-                self.group.on_assigned(&ownership);
+                self.group.on_ownership_recorded(&ownership);
                 if ownership.member == 0 {
                     self.rebalance.record_release();
                 }
@@ -138,7 +142,7 @@ impl RebalanceSimulation {
     }
 
     /// Number of members that use a queue, and one more if consumers of gateways do.
-    fn users(&self, queue: QueueId) -> usize {
+    fn queue_user_count(&self, queue: QueueId) -> usize {
         let members = self.members.values().filter(|used| used.contains(&queue)).count();
         let mut consumers = self.gateways.iter().flat_map(|gateway| gateway.consumers.values());
         members + usize::from(consumers.any(|used| used.contains(&queue)))
@@ -151,7 +155,7 @@ impl RebalanceSimulation {
         match random % 9 {
             0 if self.members.len() < 4 => {
                 self.joined += 1;
-                self.send_heartbeat(mix(self.joined).into());
+                self.send_heartbeat(mix_bits(self.joined).into());
             }
             1 if !self.members.is_empty() => {
                 let member = *self.members.keys().nth(pick % self.members.len()).unwrap();
@@ -161,7 +165,7 @@ impl RebalanceSimulation {
             2 if self.gateways[gateway].consumers.len() < 3 => {
                 self.joined += 1;
                 // Some ids are before those of members, and some after.
-                let id = format!("{:x}@{}", mix(self.joined) % 16, self.joined);
+                let id = format!("{:x}@{}", mix_bits(self.joined) % 16, self.joined);
                 self.gateways[gateway].consumers.insert(id, BTreeSet::new());
                 self.report_consumers(gateway);
             }
@@ -183,7 +187,7 @@ impl RebalanceSimulation {
         }
         self.settle();
         for queue in (0..QUEUES).map(|queue| QueueId { topic: 1, queue }) {
-            assert!(self.users(queue) <= 1, "{queue:?} has two users");
+            assert!(self.queue_user_count(queue) <= 1, "{queue:?} has two users");
         }
     }
 }
@@ -195,7 +199,7 @@ fn members_and_other_consumers_never_use_one_queue_at_a_time() {
     for seed in 0..300 {
         let mut sim = RebalanceSimulation::new();
         for step in 0..200 {
-            sim.step(mix(seed << 32 | step));
+            sim.step(mix_bits(seed << 32 | step));
         }
         // Membership no longer changes; let everyone converge.
         for _ in 0..4 {
@@ -215,10 +219,14 @@ fn members_and_other_consumers_never_use_one_queue_at_a_time() {
         let consumers: usize = sim.gateways.iter().map(|it| it.consumers.len()).sum();
         let has_users = !sim.members.is_empty() || consumers > 0;
         for queue in (0..QUEUES).map(|queue| QueueId { topic: 1, queue }) {
-            assert_eq!(sim.users(queue), usize::from(has_users), "seed {seed}: {queue:?}");
+            assert_eq!(
+                sim.queue_user_count(queue),
+                usize::from(has_users),
+                "seed {seed}: {queue:?}"
+            );
         }
         mixed += u32::from(!sim.members.is_empty() && consumers > 0);
-        moved += sim.rebalance.released;
+        moved += sim.rebalance.released_queue_count;
     }
     assert!(mixed > 50 && moved > 1000, "{mixed} {moved}: the test does what it is for");
 }
@@ -229,9 +237,9 @@ fn a_slow_gateway_delays_members_until_its_timeout_and_a_lock_for_longer() {
     let queue = |queue| QueueId { topic: 1, queue };
     let gateway = |kept: &[QueueId], known_version| GatewayConsumers {
         consumers: BTreeSet::from(["c".to_owned()]),
-        locked: kept.iter().copied().collect(),
+        locked_queues: kept.iter().copied().collect(),
         known_version,
-        pending: None,
+        pending_poll: None,
         connection: 1,
         closed_us: None,
         seen_us: 0,
@@ -255,8 +263,8 @@ fn a_slow_gateway_delays_members_until_its_timeout_and_a_lock_for_longer() {
             && rebalance.has_released(queue(1), since_us, version, 5)
     );
     assert!(
-        !rebalance.expire(GATEWAY_TIMEOUT_US, GRACE_US)
-            && rebalance.expire(GATEWAY_TIMEOUT_US + 1, GRACE_US)
+        !rebalance.remove_expired_gateways(GATEWAY_TIMEOUT_US, GRACE_US)
+            && rebalance.remove_expired_gateways(GATEWAY_TIMEOUT_US + 1, GRACE_US)
     );
     assert!(rebalance.is_empty());
 }
@@ -268,9 +276,9 @@ fn ids_are_sorted_as_java_does() {
     let ids = ["\u{FF21}", "\u{1F600}", "10.0.0.9@1", "z"].map(str::to_owned);
     let gateway = GatewayConsumers {
         consumers: ids.into(),
-        locked: BTreeSet::new(),
+        locked_queues: BTreeSet::new(),
         known_version: 0,
-        pending: None,
+        pending_poll: None,
         connection: 1,
         closed_us: None,
         seen_us: 0,

@@ -10,21 +10,21 @@ use super::scan::UnitScanner;
 use crate::config::ShardConfig;
 use crate::interface::{LogFiles, SegmentFile};
 use crate::log::error::OpenError;
-use crate::log::ring_file::StagedUnits;
+use crate::log::ring_file::RecoveredRingUnits;
 
 /// Writes the staged units that are missing from the log, and removes the ring. After a crash
 /// meanwhile, the next start repeats it. Returns the bytes that a gap cuts off from the log.
-pub(crate) fn replay_ring(
+pub(crate) fn replay_staging_ring(
     config: &ShardConfig,
     files: &mut dyn LogFiles,
 ) -> Result<u64, OpenError> {
-    let Some(file) = files.read_ring()? else { return Ok(0) };
-    let mut staged = StagedUnits::read(&file, Some(config.log_id))?;
+    let Some(file) = files.read_staging_ring()? else { return Ok(0) };
+    let mut staged = RecoveredRingUnits::read(&file, Some(config.log_id))?;
     let segments = list_segments(files)?;
     let mut scan = UnitScanner::new(config, 0, true);
     let ranges =
         Vec::from_iter(segments.iter().map(|it| SegmentFile { base: it.base, bytes: it.bytes }));
-    let dropped_bytes = staged.reconcile(&ranges, |index, position, out| {
+    let dropped_bytes = staged.retain_units_continuing_log(&ranges, |index, position, out| {
         let read = scan.window.get(files, segments[index], position, out.len());
         read.map(|bytes| out.copy_from_slice(bytes))
     })?;
@@ -49,6 +49,6 @@ pub(crate) fn replay_ring(
     for (position, run) in missing {
         files.write_repair(position, &run)?;
     }
-    files.remove_ring()?;
+    files.remove_staging_ring()?;
     Ok(dropped_bytes)
 }

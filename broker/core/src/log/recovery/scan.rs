@@ -52,18 +52,18 @@ impl ScanBuffer {
 /// The result of reading a write unit at a position.
 pub(crate) enum ScannedUnit {
     /// A valid unit: its length, and whether it is the last of its segment.
-    Valid { bytes: u64, seal: bool },
+    Valid { bytes: u64, is_last_in_segment: bool },
     /// No valid unit of this log begins here; has the reason.
     Invalid(&'static str),
 }
 
 /// Summary of the unit headers after a position. They are read once.
 #[derive(Debug, Clone, Copy)]
-struct LookAheadSummary {
+struct LaterUnitHeadersSummary {
     /// Highest `flushed`.
-    flushed: u64,
+    max_flushed: u64,
     /// End of the last unit, by its header.
-    end: u64,
+    last_unit_end: u64,
     epoch: u32,
 }
 
@@ -78,10 +78,10 @@ pub(crate) struct UnitScanner {
     /// much can have been in flight.
     wipe_bytes: u64,
     /// The log is known to be durable up to here. The units after it tell more if this replica
-    /// wrote them (`is_own`): on a slave they describe the disk of its master.
-    durable: u64,
-    is_own: bool,
-    ahead: Option<LookAheadSummary>,
+    /// wrote them (`was_written_as_master`): on a slave they describe the disk of its master.
+    known_durable: u64,
+    was_written_as_master: bool,
+    ahead: Option<LaterUnitHeadersSummary>,
 }
 
 impl UnitScanner {
@@ -93,8 +93,8 @@ impl UnitScanner {
             epoch: 0,
             records: 0,
             wipe_bytes: (config.units_in_flight * config.unit_bytes) as u64,
-            durable,
-            is_own,
+            known_durable: durable,
+            was_written_as_master: is_own,
             ahead: None,
         }
     }
@@ -121,7 +121,9 @@ impl UnitScanner {
         // The whole unit is checked before any record of it is replayed.
         let seal = match check_unit(unit, true) {
             Ok(seal) => seal,
-            Err(WRITTEN_BY_NEWER_VERSION) => return Err(OpenError::Newer { position }),
+            Err(WRITTEN_BY_NEWER_VERSION) => {
+                return Err(OpenError::WrittenByNewerVersion { position });
+            }
             Err(what) => return Ok(ScannedUnit::Invalid(what)),
         };
         let mut at = UNIT_HEADER_BYTES;
@@ -134,19 +136,19 @@ impl UnitScanner {
                 if let Err(what) = replay.replay_record(segment, &record, position >= from) {
                     let position = position + at as u64;
                     return Err(match what {
-                        WRITTEN_BY_NEWER_VERSION => OpenError::Newer { position },
-                        _ => OpenError::Impossible { position, what: what.to_owned() },
+                        WRITTEN_BY_NEWER_VERSION => OpenError::WrittenByNewerVersion { position },
+                        _ => OpenError::ImpossibleRecord { position, what: what.to_owned() },
                     });
                 }
             }
             at = next;
         }
         self.epoch = epoch;
-        Ok(ScannedUnit::Valid { bytes, seal })
+        Ok(ScannedUnit::Valid { bytes, is_last_in_segment: seal })
     }
 
     /// Hands the intact records of a corrupt range to `replay`. They change the tables from position `from` on.
-    pub(crate) fn salvage(
+    pub(crate) fn replay_intact_records(
         &mut self,
         files: &mut dyn LogFiles,
         segment: Segment,
@@ -172,7 +174,7 @@ impl UnitScanner {
                         // starting.
                         let _ = replay.replay_record(segment, &found, range.from >= from);
                     }
-                    SalvageStep::NeedsBytes(end) => break end.next_multiple_of(block),
+                    SalvageStep::NeedsBytesUntil(end) => break end.next_multiple_of(block),
                     SalvageStep::End => return Ok(()),
                 }
             };
@@ -211,9 +213,9 @@ impl UnitScanner {
                 UnitHeader::read(block).filter(|h| header_matches(h, log_id, shard, position));
             let bytes = header.map_or(0, |header| u64::from(header.unit_bytes.get()));
             if let Some(header) = header
-                && header.snapshot.get() < position
+                && header.snapshot_position.get() < position
             {
-                names.push(header.snapshot.get());
+                names.push(header.snapshot_position.get());
             }
             position += bytes.next_multiple_of(BLOCK_BYTES as u64).max(BLOCK_BYTES as u64);
         }
@@ -250,7 +252,7 @@ impl UnitScanner {
         if bytes == 0 || !bytes.is_multiple_of(BLOCK_BYTES as u64) {
             return Ok(Err("the write unit's length is no multiple of 4096"));
         }
-        if bytes > segment.end() - position || header.flushed.get() > position {
+        if bytes > segment.end() - position || header.flushed_position.get() > position {
             return Ok(Err("the write unit's length or durable end cannot be"));
         }
         Ok(Ok(bytes))
@@ -263,43 +265,48 @@ impl UnitScanner {
         files: &mut dyn LogFiles,
         segments: &VecDeque<Segment>,
     ) -> Result<u64, OpenError> {
-        if !self.is_own {
-            return Ok(self.durable);
+        if !self.was_written_as_master {
+            return Ok(self.known_durable);
         }
         for segment in segments.iter().rev() {
             // In the first segment, intact units may follow a corrupt first one.
             if segment.number == 0 || self.has_valid_unit(files, *segment, segment.base)? {
-                let flushed = self.look_ahead(files, segments, segment.base)?.flushed;
+                let flushed =
+                    self.scan_later_unit_headers(files, segments, segment.base)?.max_flushed;
                 self.ahead = None;
                 return Ok(flushed);
             }
         }
-        Ok(self.durable)
+        Ok(self.known_durable)
     }
 
     /// Up to where the log was durable, according to the units after the corruption at `end`.
-    pub(crate) fn durable_end(
+    pub(crate) fn durable_end_from_later_units(
         &mut self,
         files: &mut dyn LogFiles,
         segments: &VecDeque<Segment>,
         end: u64,
     ) -> Result<u64, OpenError> {
-        Ok(self.look_ahead(files, segments, end)?.flushed)
+        Ok(self.scan_later_unit_headers(files, segments, end)?.max_flushed)
     }
 
     /// Examines every block after `end` once, because the lengths of units cannot be trusted there.
-    fn look_ahead(
+    fn scan_later_unit_headers(
         &mut self,
         files: &mut dyn LogFiles,
         segments: &VecDeque<Segment>,
         end: u64,
-    ) -> Result<LookAheadSummary, OpenError> {
+    ) -> Result<LaterUnitHeadersSummary, OpenError> {
         if let Some(ahead) = self.ahead {
             return Ok(ahead);
         }
         let log_id = self.log_id;
         let shard = self.shard;
-        let mut ahead = LookAheadSummary { flushed: self.durable, end, epoch: self.epoch };
+        let mut ahead = LaterUnitHeadersSummary {
+            max_flushed: self.known_durable,
+            last_unit_end: end,
+            epoch: self.epoch,
+        };
         for segment in segments.iter().filter(|s| s.end() > end) {
             let mut position = segment.base.max(end);
             while position < segment.end() {
@@ -307,10 +314,11 @@ impl UnitScanner {
                 if let Some(header) = UnitHeader::read(block)
                     && header_matches(header, log_id, shard, position)
                 {
-                    ahead.end = ahead.end.max(position + u64::from(header.unit_bytes.get()));
+                    ahead.last_unit_end =
+                        ahead.last_unit_end.max(position + u64::from(header.unit_bytes.get()));
                     ahead.epoch = ahead.epoch.max(header.epoch.get());
-                    if self.is_own && position >= self.durable {
-                        ahead.flushed = ahead.flushed.max(header.flushed.get());
+                    if self.was_written_as_master && position >= self.known_durable {
+                        ahead.max_flushed = ahead.max_flushed.max(header.flushed_position.get());
                     }
                 }
                 position += BLOCK_BYTES as u64;
@@ -322,7 +330,7 @@ impl UnitScanner {
 
     /// The next intact unit after the corruption at `end`, or else the end of the segment. A
     /// slave's log may end within the segment with a hole, and then continues there.
-    pub(crate) fn next_unit(
+    pub(crate) fn next_intact_unit_position(
         &mut self,
         files: &mut dyn LogFiles,
         segment: Segment,
@@ -335,8 +343,8 @@ impl UnitScanner {
             }
             position += BLOCK_BYTES as u64;
         }
-        let ends_here = end < self.durable && self.durable < segment.end();
-        Ok(if ends_here { self.durable } else { segment.end() })
+        let ends_here = end < self.known_durable && self.known_durable < segment.end();
+        Ok(if ends_here { self.known_durable } else { segment.end() })
     }
 
     /// Whether anything was written after the last valid unit, which ends at `end`.
@@ -346,7 +354,7 @@ impl UnitScanner {
         segments: &VecDeque<Segment>,
         end: u64,
     ) -> Result<bool, OpenError> {
-        if self.look_ahead(files, segments, end)?.end > end {
+        if self.scan_later_unit_headers(files, segments, end)?.last_unit_end > end {
             return Ok(true);
         }
         // The header of the unit may be what is corrupt.
@@ -365,12 +373,12 @@ impl UnitScanner {
         segments: &VecDeque<Segment>,
         end: u64,
     ) -> Result<u64, OpenError> {
-        let ahead = self.look_ahead(files, segments, end)?;
-        let torn_end = ahead.end.max(end);
+        let ahead = self.scan_later_unit_headers(files, segments, end)?;
+        let torn_end = ahead.last_unit_end.max(end);
         let wipe_end = torn_end.max(end + self.wipe_bytes);
         for segment in segments.iter().filter(|s| s.end() > end && s.base < wipe_end) {
             let from = segment.base.max(end);
-            files.wipe(from, wipe_end.min(segment.end()) - from)?;
+            files.write_zeros(from, wipe_end.min(segment.end()) - from)?;
         }
         self.epoch = self.epoch.max(ahead.epoch);
         Ok(torn_end - end)
@@ -402,7 +410,7 @@ pub(crate) fn check_first_block(
              data directory",
             header.shard, header.log_id
         );
-        return Err(OpenError::Foreign { base, what });
+        return Err(OpenError::ForeignSegment { base, what });
     }
     let Ok((prefix, _)) = RecordPrefix::ref_from_prefix(block) else { return Ok(()) };
     let is_unit = prefix.magic == record::MAGIC && prefix.kind == RecordKind::Unit as u8;
@@ -413,7 +421,7 @@ pub(crate) fn check_first_block(
             prefix.version,
             record::VERSION
         );
-        return Err(OpenError::Foreign { base, what });
+        return Err(OpenError::ForeignSegment { base, what });
     }
     Ok(())
 }

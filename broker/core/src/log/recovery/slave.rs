@@ -31,13 +31,13 @@ pub(crate) struct RecoveredSlaveLog {
     /// A torn or corrupt write lies at `end`. It must be truncated before the log is written.
     pub(crate) has_torn_tail: bool,
     /// A position just inside the last hole record that was read; 0: there was none.
-    pub(crate) last_hole: u64,
+    pub(crate) last_hole_record: u64,
 }
 
 /// Ignores all records, but remembers the position of the last hole record.
-struct LastHoleFinder(u64);
+struct LastHoleRecordFinder(u64);
 
-impl ReplayVisitor for LastHoleFinder {
+impl ReplayVisitor for LastHoleRecordFinder {
     fn begin_segment(&mut self, segment: Segment, _: &mut dyn LogFiles) -> Result<u64, OpenError> {
         Ok(segment.base)
     }
@@ -69,7 +69,7 @@ pub(crate) fn recover_slave_log(
     files: &mut dyn LogFiles,
     page: &ReplicaPage,
 ) -> Result<RecoveredSlaveLog, OpenError> {
-    let replay = &mut LastHoleFinder(0);
+    let replay = &mut LastHoleRecordFinder(0);
     let mut segments = list_segments(files)?;
     let mut scan = UnitScanner::new(config, page.durable.0, page.is_master);
     let durable_end = scan.known_durable_end(files, &segments)?;
@@ -91,13 +91,13 @@ pub(crate) fn recover_slave_log(
         }
         while end < segment.end() {
             match scan.replay_unit(files, *segment, end, end, replay)? {
-                ScannedUnit::Valid { bytes, seal } => {
+                ScannedUnit::Valid { bytes, is_last_in_segment: seal } => {
                     end = if seal { segment.end() } else { end + bytes };
                     ends_without_unit = false;
                 }
                 // A hole, or corruption.
                 ScannedUnit::Invalid(_) if end < durable_end => {
-                    end = scan.next_unit(files, *segment, end)?.min(durable_end);
+                    end = scan.next_intact_unit_position(files, *segment, end)?.min(durable_end);
                     ends_without_unit = true;
                 }
                 ScannedUnit::Invalid(_) => break 'segments,
@@ -107,7 +107,7 @@ pub(crate) fn recover_slave_log(
     // A corrupt last unit does not tell its epoch. With an older one, no election would count this log.
     let last = ends_without_unit.then(|| page.epochs.at(LogPosition(end - 1))).flatten();
     let epoch = scan.epoch.max(last.map_or(0, |epoch| epoch.number));
-    let is_torn = scan.durable_end(files, &segments, end)? <= end;
+    let is_torn = scan.durable_end_from_later_units(files, &segments, end)? <= end;
     let has_torn_tail =
         is_torn && page.sync_replication && scan.has_data_after(files, &segments, end)?;
     let truncates = is_torn && !has_torn_tail;
@@ -129,7 +129,7 @@ pub(crate) fn recover_slave_log(
         epoch,
         torn_bytes,
         has_torn_tail,
-        last_hole: replay.0.min(end),
+        last_hole_record: replay.0.min(end),
     })
 }
 
@@ -189,12 +189,12 @@ pub(crate) fn replay_slave_log(
         end = if segment.base < from && indexed_to >= from { from } else { segment.base };
         while end < segment.end().min(until) {
             match scan.replay_unit(files, *segment, end, from, replay)? {
-                ScannedUnit::Valid { bytes, seal } => {
+                ScannedUnit::Valid { bytes, is_last_in_segment: seal } => {
                     content_end = end + bytes;
                     end = if seal { segment.end() } else { content_end };
                 }
                 ScannedUnit::Invalid(reason) => {
-                    let to = scan.next_unit(files, *segment, end)?;
+                    let to = scan.next_intact_unit_position(files, *segment, end)?;
                     let range = CorruptRange { from: end, to, reason };
                     replay.corrupt_range(&range);
                     corrupt_ranges.push(range);

@@ -8,7 +8,7 @@ use crate::state::in_flight::QueuePopState;
 use crate::state::pop_ops::PopOp;
 use crate::state::pop_ops::PopOpWriter;
 use crate::state::pop_ops::read_pop_ops;
-use ringmq_schema::placement::mix;
+use ringmq_schema::placement::mix_bits;
 
 const QUEUE: QueueId = QueueId { topic: 3, queue: 1 };
 
@@ -22,18 +22,18 @@ struct NaivePopModel {
 impl NaivePopModel {
     fn is_first_in_lane(&self, offset: u64, message: &InFlightMessage) -> bool {
         let earlier = |(other, candidate): &(u64, InFlightMessage)| {
-            candidate.lane == message.lane && *other < offset
+            candidate.ordering_key_hash == message.ordering_key_hash && *other < offset
         };
-        message.lane == 0 || !self.messages.iter().any(earlier)
+        message.ordering_key_hash == 0 || !self.messages.iter().any(earlier)
     }
 
     fn expired(&self, now_ms: i64) -> Vec<(u64, InFlightMessage)> {
         let is_due = |(offset, message): &&(u64, InFlightMessage)| {
-            message.until_ms <= now_ms && self.is_first_in_lane(*offset, message)
+            message.invisible_until_ms <= now_ms && self.is_first_in_lane(*offset, message)
         };
         let mut due: Vec<(u64, InFlightMessage)> =
             self.messages.iter().filter(is_due).copied().collect();
-        due.sort_by_key(|(offset, message)| (message.until_ms, *offset));
+        due.sort_by_key(|(offset, message)| (message.invisible_until_ms, *offset));
         due
     }
 }
@@ -43,7 +43,7 @@ struct SeededRng(u64);
 impl SeededRng {
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_add(1);
-        mix(self.0) % end
+        mix_bits(self.0) % end
     }
 }
 
@@ -64,35 +64,46 @@ fn random_operations_agree_with_a_naive_model() {
             let now_ms = step * 10;
             let lane = if seed % 2 == 0 { 0 } else { random.below(4) };
             let op = match random.below(10) {
-                0 => PopOp::Next { next: model.next + random.below(3) },
+                0 => PopOp::AdvanceTo { next: model.next + random.below(3) },
                 1..=4 => {
                     let until_ms = now_ms + random.below(100) as i64;
-                    let message =
-                        InFlightMessage { until_ms, nonce: step as u64 + 1, lane, attempt: 1 };
-                    PopOp::Out { offset: model.next, message }
+                    let message = InFlightMessage {
+                        invisible_until_ms: until_ms,
+                        receipt_nonce: step as u64 + 1,
+                        ordering_key_hash: lane,
+                        attempt: 1,
+                    };
+                    PopOp::InFlight { offset: model.next, message }
                 }
                 5..=6 if !model.expired(now_ms).is_empty() => {
                     let (offset, message) = model.expired(now_ms)[0];
                     let attempt = message.attempt + 1;
                     let until_ms = now_ms + 50;
-                    PopOp::Out { offset, message: InFlightMessage { until_ms, attempt, ..message } }
+                    PopOp::InFlight {
+                        offset,
+                        message: InFlightMessage {
+                            invisible_until_ms: until_ms,
+                            attempt,
+                            ..message
+                        },
+                    }
                 }
-                7 if step % 50 == 0 => PopOp::Begin { next: random.below(model.next + 1) },
-                _ if model.messages.is_empty() => PopOp::Next { next: model.next },
+                7 if step % 50 == 0 => PopOp::StartAt { next: random.below(model.next + 1) },
+                _ if model.messages.is_empty() => PopOp::AdvanceTo { next: model.next },
                 _ => {
                     let at = random.below(model.messages.len() as u64) as usize;
                     PopOp::Done { offset: model.messages[at].0 }
                 }
             };
             match op {
-                PopOp::Begin { next } => model = NaivePopModel { next, messages: Vec::new() },
-                PopOp::Next { next } => model.next = model.next.max(next),
-                PopOp::Out { offset, message } => {
+                PopOp::StartAt { next } => model = NaivePopModel { next, messages: Vec::new() },
+                PopOp::AdvanceTo { next } => model.next = model.next.max(next),
+                PopOp::InFlight { offset, message } => {
                     model.messages.retain(|(other, _)| *other != offset);
                     model.messages.push((offset, message));
                     model.next = model.next.max(offset + 1);
                 }
-                PopOp::Used { .. } => {}
+                PopOp::LastUsed { .. } => {}
                 PopOp::Done { offset } => model.messages.retain(|(other, _)| *other != offset),
             }
             state.apply(op);
@@ -104,11 +115,12 @@ fn random_operations_agree_with_a_naive_model() {
             assert_eq!(state.first_unacked_offset(), min_offset.unwrap_or(model.next), "{context}");
             let expired: Vec<_> = state.expired(now_ms).collect();
             assert_eq!(expired, model.expired(now_ms), "{context}");
-            let exhausted: Vec<_> = state.exhausted(now_ms).collect();
+            let exhausted: Vec<_> = state.expired_out_of_attempts(now_ms).collect();
             let is_exhausted = |(_, message): &&(u64, InFlightMessage)| message.attempt >= 2;
             let expected: Vec<_> = expired.iter().filter(is_exhausted).copied().collect();
             assert_eq!(exhausted, expected, "{context}");
-            let earliest = model.expired(i64::MAX).first().map(|(_, message)| message.until_ms);
+            let earliest =
+                model.expired(i64::MAX).first().map(|(_, message)| message.invisible_until_ms);
             assert_eq!(state.next_visible_ms(), earliest, "{context}");
             if step % 37 == 0 {
                 logged = std::mem::replace(&mut ops, PopOpWriter::new(7, 0)).finish();
@@ -121,7 +133,7 @@ fn random_operations_agree_with_a_naive_model() {
                 assert_eq!(replayed.in_flight(), state.len(), "{context}");
                 replayed.set_attempts_max(7, 2);
                 let next = state.next_exhausted_ms().map(|ms| (ms, (7, QUEUE)));
-                assert_eq!(replayed.next_exhausted(|_| false), next, "{context}");
+                assert_eq!(replayed.next_dead_letter_due(|_| false), next, "{context}");
             }
         }
         for end in 0..logged.len() {
@@ -134,11 +146,16 @@ fn random_operations_agree_with_a_naive_model() {
 #[test]
 fn a_stale_receipt_is_invalid() {
     let mut pops = PopTable::default();
-    pops.open(5, Now::default());
+    pops.init_clock_and_nonces(5, Now::default());
     let mut state = QueuePopState::default();
-    let out = |nonce, attempt| PopOp::Out {
+    let out = |nonce, attempt| PopOp::InFlight {
         offset: 4,
-        message: InFlightMessage { until_ms: 10, nonce, lane: 0, attempt },
+        message: InFlightMessage {
+            invisible_until_ms: 10,
+            receipt_nonce: nonce,
+            ordering_key_hash: 0,
+            attempt,
+        },
     };
     let first = pops.new_nonce();
     let second = pops.new_nonce();
@@ -151,17 +168,22 @@ fn a_stale_receipt_is_invalid() {
     assert!(state.find_by_receipt(4, second).is_some());
     state.apply(PopOp::Done { offset: 4 });
     assert!(state.find_by_receipt(4, second).is_none());
-    pops.open(6, Now::default());
+    pops.init_clock_and_nonces(6, Now::default());
     assert!(pops.new_nonce() > second, "whatever a power loss took back");
 }
 
 #[test]
 fn only_the_first_message_of_a_message_group_is_delivered() {
     let mut state = QueuePopState::default();
-    let delivered = InFlightMessage { until_ms: 100, nonce: 1, lane: 9, attempt: 1 };
-    state.apply(PopOp::Out { offset: 0, message: delivered });
-    state.apply(PopOp::Out { offset: 1, message: InFlightMessage::held_back(9) });
-    state.apply(PopOp::Out { offset: 2, message: InFlightMessage::held_back(9) });
+    let delivered = InFlightMessage {
+        invisible_until_ms: 100,
+        receipt_nonce: 1,
+        ordering_key_hash: 9,
+        attempt: 1,
+    };
+    state.apply(PopOp::InFlight { offset: 0, message: delivered });
+    state.apply(PopOp::InFlight { offset: 1, message: InFlightMessage::held_back(9) });
+    state.apply(PopOp::InFlight { offset: 2, message: InFlightMessage::held_back(9) });
     assert!(state.is_lane_busy(9) && state.has_blocked_messages() && !state.is_lane_busy(0));
     assert_eq!(state.expired(99).count(), 0);
     assert!(state.find_by_receipt(1, 0).is_none(), "it was not handed out");
@@ -179,9 +201,9 @@ fn time_moves_forward_whatever_the_wall_clock_does() {
     let mut pops = PopTable::default();
     let now = |mono_ms: u64, wall_ms| Now { mono_us: mono_ms * 1000, wall_ms };
     pops.observe_time(5_000);
-    pops.open(1, now(10, 4_000));
+    pops.init_clock_and_nonces(1, now(10, 4_000));
     assert_eq!(pops.now_ms(now(10, 4_000)), 5_000, "the clock was set back while it was down");
     assert_eq!(pops.now_ms(now(30, 1_000_000)), 5_020);
-    pops.open(2, now(0, 7_000));
+    pops.init_clock_and_nonces(2, now(0, 7_000));
     assert_eq!(pops.now_ms(now(1, -1)), 7_001);
 }

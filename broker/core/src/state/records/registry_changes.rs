@@ -2,11 +2,11 @@
 
 use super::VERSION;
 use crate::peer::{
-    DefinitionOrigin, FunctionModule, GroupSettings, GroupStart, RegistryChange, RegistryEntries,
-    RegistryOp, RetryBackoff, TopicSettings,
+    DefinitionOrigin, FunctionModule, GroupSettings, GroupStartTime, RegistryChange,
+    RegistryFieldEntries, RegistryOp, RetryBackoff, TopicSettings,
 };
 use crate::reader::ByteReader;
-use crate::settings::SharedSettings;
+use crate::settings::ReplicaSetSettings;
 use crate::topic_moves::TopicMoves;
 use ringmq_access::User;
 use ringmq_schema::entries::FieldEntries;
@@ -65,7 +65,7 @@ const FUNCTION: u8 = 21;
 /// Tag of a deleted function: `u32 0`, the name.
 const FUNCTION_DELETED: u8 = 22;
 
-/// Tag of a [`GroupStart`].
+/// Tag of a [`GroupStartTime`].
 const GROUP_START: u8 = 40;
 
 impl ByteReader<'_> {
@@ -81,14 +81,19 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
     let mut out = vec![VERSION];
     out.extend_from_slice(&change.version.to_le_bytes());
     if change.origin != DefinitionOrigin::default() {
-        let DefinitionOrigin { life, changed, everywhere, has_local_settings: own } = change.origin;
+        let DefinitionOrigin {
+            created_stamp: life,
+            changed_stamp: changed,
+            is_cluster_wide: everywhere,
+            has_local_settings: own,
+        } = change.origin;
         out.push(TAG_ORIGIN);
         out.extend_from_slice(&life.to_le_bytes());
         out.extend_from_slice(&changed.to_le_bytes());
         out.push(u8::from(everywhere) | u8::from(own) << 1);
     }
-    if change.entries.are_stored {
-        let entries = change.entries.all.to_bytes();
+    if change.entries.are_persisted {
+        let entries = change.entries.fields.to_bytes();
         out.push(TAG_ENTRIES);
         out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
         out.extend_from_slice(&entries);
@@ -99,13 +104,13 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
                 _ if settings.has_flow_control() || settings.moves.is_some() => TOPIC_WITH_SETTINGS,
                 TopicSettings { layout: Some(_), .. } => TOPIC_WITH_SETTINGS,
                 TopicSettings { latest_per_key: true, .. } => COMPACTED_TOPIC,
-                TopicSettings { closes_from: 0, .. } => TOPIC,
+                TopicSettings { first_closing_queue: 0, .. } => TOPIC,
                 _ => CLOSING_TOPIC,
             };
             out.push(tag);
             out.extend_from_slice(&id.to_le_bytes());
             if tag != TOPIC {
-                out.extend_from_slice(&settings.closes_from.to_le_bytes());
+                out.extend_from_slice(&settings.first_closing_queue.to_le_bytes());
             }
             out.extend_from_slice(&settings.read_queues.to_le_bytes());
             out.extend_from_slice(&settings.write_queues.to_le_bytes());
@@ -155,11 +160,11 @@ pub(crate) fn write_change(change: &RegistryChange) -> Vec<u8> {
             out.push(GROUP_START);
             start.encode(&mut out);
         }
-        RegistryOp::Drained(is_drained) => {
+        RegistryOp::BrokerDrained(is_drained) => {
             out.push(8);
             out.extend_from_slice(&u32::from(*is_drained).to_le_bytes());
         }
-        RegistryOp::Settings(settings) => {
+        RegistryOp::ReplicaSetSettings(settings) => {
             out.extend_from_slice(&[SETTINGS, 0, 0, 0, 0]);
             out.extend_from_slice(&settings.to_bytes());
         }
@@ -204,18 +209,18 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
         let changed = reader.u64()?;
         let flags = reader.u8()?;
         origin = DefinitionOrigin {
-            life,
-            changed,
-            everywhere: flags & 1 != 0,
+            created_stamp: life,
+            changed_stamp: changed,
+            is_cluster_wide: flags & 1 != 0,
             has_local_settings: flags & 2 != 0,
         };
         tag = reader.u8()?;
     }
-    let mut entries = RegistryEntries::default();
+    let mut entries = RegistryFieldEntries::default();
     if tag == TAG_ENTRIES {
         let bytes = reader.u32()?;
-        entries.all = FieldEntries::from_bytes(reader.take(bytes as usize)?)?;
-        entries.are_stored = true;
+        entries.fields = FieldEntries::from_bytes(reader.take(bytes as usize)?)?;
+        entries.are_persisted = true;
         tag = reader.u8()?;
     }
     let id = reader.u32()?;
@@ -238,7 +243,7 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
                 retention_ms,
                 retention_bytes,
                 flush,
-                closes_from,
+                first_closing_queue: closes_from,
                 latest_per_key: tag == COMPACTED_TOPIC,
                 layout: None,
                 moves: None,
@@ -275,9 +280,11 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
             RegistryOp::Group { id, name: reader.trailing_name()?, settings }
         }
         7 => RegistryOp::DeletedElsewhere { is_group: id != 0, name: reader.trailing_name()? },
-        8 => RegistryOp::Drained(id != 0),
-        GROUP_START => RegistryOp::GroupStart(Arc::new(GroupStart::decode(id, &mut reader)?)),
-        SETTINGS => RegistryOp::Settings(Arc::new(SharedSettings::from_bytes(reader.0)?)),
+        8 => RegistryOp::BrokerDrained(id != 0),
+        GROUP_START => RegistryOp::GroupStart(Arc::new(GroupStartTime::decode(id, &mut reader)?)),
+        SETTINGS => {
+            RegistryOp::ReplicaSetSettings(Arc::new(ReplicaSetSettings::from_bytes(reader.0)?))
+        }
         FUNCTION => {
             let wasm = reader.take(id as usize)?;
             let bytes = reader.u32()?;
@@ -390,7 +397,8 @@ mod tests {
     fn sample_user() -> User {
         let keys = ringmq_access::scram::ScramKeys::new("secret");
         let quotas = ringmq_access::UserQuotas { connections: 1, bytes_in: 2, bytes_out: 3 };
-        let key = ringmq_access::AccessKey { name: "AK".to_owned(), sealed: vec![1, 2, 3] };
+        let key =
+            ringmq_access::AccessKey { name: "AK".to_owned(), encrypted_secret: vec![1, 2, 3] };
         let name = "ann".to_owned();
         let rules = Vec::new();
         let access_keys = vec![key];
@@ -402,7 +410,7 @@ mod tests {
             quotas,
             limits: Default::default(),
             access_keys,
-            created: 0,
+            creation_stamp: 0,
         }
     }
 
@@ -416,7 +424,7 @@ mod tests {
             retention_ms: 5,
             retention_bytes: 6,
             flush: 1,
-            closes_from: 0,
+            first_closing_queue: 0,
             latest_per_key: false,
             layout: None,
             moves: None,
@@ -444,7 +452,7 @@ mod tests {
         let group = |retry| with_note(retry, "");
         let growing = RetryBackoff::Exponential { first_ms: 10, factor_percent: 150, max_ms: 1000 };
         let layout = Some(TopicLayout::new(vec![("a".into(), 4), ("b".into(), 2)]).unwrap());
-        let fixed = TopicSettings { layout, closes_from: 5, ..settings.clone() };
+        let fixed = TopicSettings { layout, first_closing_queue: 5, ..settings.clone() };
         let changes = [
             RegistryOp::Topic {
                 id: 7,
@@ -453,7 +461,7 @@ mod tests {
             RegistryOp::Topic { id: 7, settings: fixed },
             RegistryOp::Topic {
                 id: 7,
-                settings: TopicSettings { closes_from: 3, ..settings.clone() },
+                settings: TopicSettings { first_closing_queue: 3, ..settings.clone() },
             },
             RegistryOp::Topic {
                 id: 7,
@@ -478,11 +486,11 @@ mod tests {
             with_note(RetryBackoff::Default, "odd"),
             RegistryOp::GroupDeleted { id: 1 },
             RegistryOp::DeletedElsewhere { is_group: true, name: "g".to_owned() },
-            RegistryOp::Drained(true),
-            RegistryOp::Settings(Arc::new(SharedSettings {
-                number: 2,
+            RegistryOp::BrokerDrained(true),
+            RegistryOp::ReplicaSetSettings(Arc::new(ReplicaSetSettings {
+                version: 2,
                 overrides: [("retention".to_owned(), "30d".to_owned())].into(),
-                masters: [(1, crate::settings::RetentionLimits([3, 4, 5]))].into(),
+                retention_by_master: [(1, crate::settings::RetentionLimits([3, 4, 5]))].into(),
             })),
             RegistryOp::User { name: "ann".to_owned(), user: None },
             RegistryOp::Function { name: "f".to_owned(), module: None },
@@ -492,8 +500,12 @@ mod tests {
             },
             RegistryOp::User { name: "ann".to_owned(), user: Some(Arc::new(sample_user())) },
         ];
-        let known =
-            DefinitionOrigin { life: 7, changed: 9, everywhere: true, has_local_settings: true };
+        let known = DefinitionOrigin {
+            created_stamp: 7,
+            changed_stamp: 9,
+            is_cluster_wide: true,
+            has_local_settings: true,
+        };
         let with_both_origins =
             |change: RegistryOp| [(DefinitionOrigin::default(), change.clone()), (known, change)];
         for (origin, change) in changes.into_iter().flat_map(with_both_origins) {

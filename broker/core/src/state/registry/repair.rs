@@ -21,8 +21,8 @@ impl MetadataRegistry {
     pub(crate) fn full_copy(&self) -> FullRegistry {
         FullRegistry {
             version: self.version,
-            last_topic: self.last_topic,
-            last_group: self.last_group,
+            last_topic_id: self.last_topic_id,
+            last_group_id: self.last_group_id,
             changes: self.all_entries().collect(),
         }
     }
@@ -31,7 +31,7 @@ impl MetadataRegistry {
     fn all_entries(&self) -> impl Iterator<Item = RegistryChange> {
         let topics_and_groups = self.topics_after(0).chain(self.groups_after(0));
         topics_and_groups
-            .chain(self.broker_changes())
+            .chain(self.drain_and_settings_changes())
             .chain(self.accounts.changes_after_name(""))
             .chain(self.functions.changes().cloned())
             .chain(self.starts.changes_since(0))
@@ -46,9 +46,11 @@ impl MetadataRegistry {
             let local_version = match &change.change {
                 RegistryOp::Topic { id, .. } => self.topics.get(id).map(|topic| topic.version),
                 RegistryOp::Group { id, .. } => self.groups.get(id).map(|group| group.version),
-                RegistryOp::Drained(_) => Some(self.drained.0),
+                RegistryOp::BrokerDrained(_) => Some(self.drained.0),
                 RegistryOp::GroupStart(start) => self.starts.version(start.group, &start.topic),
-                RegistryOp::Settings(_) => self.settings.as_ref().map(|(version, _)| *version),
+                RegistryOp::ReplicaSetSettings(_) => {
+                    self.settings.as_ref().map(|(version, _)| *version)
+                }
                 RegistryOp::Function { name, .. } => {
                     self.functions.last_change(name).map(|it| it.version)
                 }
@@ -72,7 +74,7 @@ impl MetadataRegistry {
     /// Applies the restored topics and groups once they are durable.
     pub(crate) fn finish_restoring(&mut self, full: &FullRegistry, missing: &[RegistryChange]) {
         assert!(std::mem::take(&mut self.is_restoring), "begun before");
-        self.restore_header(full.version, full.last_topic, full.last_group);
+        self.restore_header(full.version, full.last_topic_id, full.last_group_id);
         missing.iter().for_each(|change| self.restore(change));
     }
 }
@@ -92,7 +94,7 @@ mod tests {
             retention_ms: version,
             retention_bytes: 0,
             flush: 0,
-            closes_from: 0,
+            first_closing_queue: 0,
             latest_per_key: false,
             layout: None,
             moves: None,
@@ -129,7 +131,7 @@ mod tests {
         assert!(all.iter().all(|change| home.apply(change)));
         // The group and both new topics are lost, but not the deletion of one of them.
         assert!(other.apply(&all[0]));
-        other.skip_to(4);
+        other.skip_lost_changes_to(4);
         assert!(other.apply(&all[4]));
         assert!(!other.is_deleted(2) && !other.is_deleted(3), "nobody knows");
         assert!(other.apply(&all[5]));

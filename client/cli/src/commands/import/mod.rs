@@ -227,7 +227,7 @@ fn convert(text: &str) -> Result<ImportedConfig, usize> {
     import
         .notes
         .extend(import.left_out.iter().any(is_elected).then(|| ELECTED_ROLE_NOTE.to_owned()));
-    import.notes.extend(import.left_out.iter().filter_map(lost_restriction_note));
+    import.notes.extend(import.left_out.iter().filter_map(dropped_access_restriction_note));
     let is_unset = |key: &str| import.settings.iter().all(|setting| setting.key != key);
     let defaults = DIFFERING_DEFAULTS.iter().filter(|(key, _)| is_unset(key));
     import.notes.extend(defaults.map(|(_, note)| (*note).to_owned()));
@@ -235,7 +235,7 @@ fn convert(text: &str) -> Result<ImportedConfig, usize> {
 }
 
 /// Returns a note if a skipped property restricted what clients may do.
-fn lost_restriction_note(
+fn dropped_access_restriction_note(
     SkippedProperty { key, value, line, why: reason }: &SkippedProperty,
 ) -> Option<String> {
     let restricts = match &**key {

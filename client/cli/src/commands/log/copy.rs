@@ -17,7 +17,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use ringmq_args::{GlobalOptions, LogCopyArgs};
+use ringmq_args::{GlobalOptions, LogBackupRestoreArgs};
 use ringmq_broker::file_names::IDENTITY;
 use ringmq_terminal::failure::CommandError;
 
@@ -26,7 +26,7 @@ use super::scan::{self, ShardScan};
 use super::shard_copy::ShardCopy;
 use super::verify;
 
-pub(super) fn run(args: &LogCopyArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+pub(super) fn run(args: &LogBackupRestoreArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let from = LogDirectory::find(&args.from)?;
     if !args.from.join(IDENTITY).is_file() {
         let message = format!("{} has no {IDENTITY}", args.from.display());
@@ -42,13 +42,20 @@ pub(super) fn run(args: &LogCopyArgs, global: &GlobalOptions) -> Result<(), Comm
             "mount its disk, or give it up with `ringmq log salvage`",
         ));
     }
-    let is_new = prepare_destination(&args.from, &args.to)?;
+    let is_new = create_empty_destination(&args.from, &args.to)?;
     let started_at = Instant::now();
     let copied = copy_directory(&from, args, global)
         .inspect_err(|_| remove_incomplete_copy(&args.to, is_new))?;
     let segments = copied.iter().flat_map(|shard| &shard.report.segments);
     let total = segments.map(|segment| segment.bytes).sum();
-    verify::print_report("copy", from.in_use, total, &copied, started_at.elapsed(), global)?;
+    verify::print_report(
+        "copy",
+        from.is_open_by_broker,
+        total,
+        &copied,
+        started_at.elapsed(),
+        global,
+    )?;
     if !global.quiet {
         eprintln!("a broker can use {} as its data directory", args.to.display());
     }
@@ -56,8 +63,8 @@ pub(super) fn run(args: &LogCopyArgs, global: &GlobalOptions) -> Result<(), Comm
 }
 
 /// Creates the new directory. It must be empty and outside of the original. Returns false if it existed.
-pub(super) fn prepare_destination(from: &Path, to: &Path) -> Result<bool, CommandError> {
-    check_outside(from, to)?;
+pub(super) fn create_empty_destination(from: &Path, to: &Path) -> Result<bool, CommandError> {
+    check_not_inside_source(from, to)?;
     let is_new = !to.exists();
     fs::create_dir_all(to).map_err(|error| write_error(to, &error))?;
     if !list_entries(to)?.is_empty() {
@@ -66,7 +73,7 @@ pub(super) fn prepare_destination(from: &Path, to: &Path) -> Result<bool, Comman
     Ok(is_new)
 }
 
-pub(super) fn check_outside(from: &Path, to: &Path) -> Result<(), CommandError> {
+pub(super) fn check_not_inside_source(from: &Path, to: &Path) -> Result<(), CommandError> {
     let absolute = std::path::absolute(to)?;
     let parent = absolute.ancestors().find_map(|path| fs::canonicalize(path).ok());
     if parent
@@ -99,14 +106,14 @@ pub(super) fn remove_incomplete_copy(to: &Path, is_new: bool) {
 
 fn copy_directory(
     from: &LogDirectory,
-    args: &LogCopyArgs,
+    args: &LogBackupRestoreArgs,
     global: &GlobalOptions,
 ) -> Result<Vec<ShardScan>, CommandError> {
     let bar = scan::progress_bar(from.bytes(), global.quiet);
     let mut shards = Vec::new();
     for shard_dir in &from.shards {
         let to = args.to.join(shard_dir.path.file_name().unwrap_or_default());
-        shards.push(ShardCopy::begin(shard_dir, &to, from.in_use)?);
+        shards.push(ShardCopy::begin(shard_dir, &to, from.is_open_by_broker)?);
     }
     for shard in &mut shards {
         shard.copy_full_segments(&bar)?;
@@ -126,11 +133,11 @@ fn copy_directory(
 
 fn copy_file(name: &str, from: &Path, to: &Path) -> Result<(), CommandError> {
     let text = fs::read(from.join(name)).map_err(|error| read_error(from, &error))?;
-    write_file(name, &text, to)
+    write_file_durably(name, &text, to)
 }
 
 /// Writes a file durably, after all else in its directory.
-pub(super) fn write_file(name: &str, text: &[u8], to: &Path) -> Result<(), CommandError> {
+pub(super) fn write_file_durably(name: &str, text: &[u8], to: &Path) -> Result<(), CommandError> {
     sync(to)
         .and_then(|()| ringmq_text::atomic_file::replace(&to.join(name), text))
         .map(drop)

@@ -72,7 +72,7 @@ pub(super) fn run(first: &Path, second: &Path, global: &GlobalOptions) -> Result
 
 fn diff_shard(a: &ShardDirectory, b: &ShardDirectory) -> Result<ShardDiffRow, CommandError> {
     let mut row = ShardDiffRow { shard: a.shard, ..ShardDiffRow::default() };
-    if a.log != b.log {
+    if a.log_identity != b.log_identity {
         row.why = Some("they are copies of different logs".to_owned());
         return Ok(row);
     }
@@ -82,9 +82,9 @@ fn diff_shard(a: &ShardDirectory, b: &ShardDirectory) -> Result<ShardDiffRow, Co
         else {
             continue;
         };
-        let segment_a = ReplicaSegment::reader(a, *file, path)?;
-        let segment_b = ReplicaSegment::reader(b, *other, other_path)?;
-        let log_id = a.log.map(|log| log.id);
+        let segment_a = ReplicaSegment::open(a, *file, path)?;
+        let segment_b = ReplicaSegment::open(b, *other, other_path)?;
+        let log_id = a.log_identity.map(|log| log.id);
         if row.why.is_none() {
             compare_segment(log_id, &segment_a, &segment_b, &mut row);
         }
@@ -99,12 +99,12 @@ struct ReplicaSegment {
 }
 
 impl ReplicaSegment {
-    fn reader(
+    fn open(
         shard_dir: &ShardDirectory,
         file: SegmentFile,
         path: &Path,
     ) -> Result<ReplicaSegment, CommandError> {
-        let open = SegmentReader::open(path, file.base, &shard_dir.staged)
+        let open = SegmentReader::open(path, file.base, &shard_dir.staging_ring_units)
             .map_err(|error| read_error(path, &error))?;
         Ok(ReplicaSegment { file, reader: open })
     }

@@ -10,7 +10,7 @@ use ringmq_broker::file_names::{
     COMPLETE, FORMAT_MAX, IDENTITY, LOCK, OVERRIDES_FILE, PEERS, REMOVED_PEERS, base_of, shard_name,
 };
 use ringmq_core::offline::LogIdentity;
-use ringmq_core::{SegmentFile, StagedUnits};
+use ringmq_core::{RecoveredRingUnits, SegmentFile};
 use ringmq_terminal::failure::{CommandError, CommandExit};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -41,12 +41,12 @@ pub(super) struct ShardDirectory {
     pub(super) path: PathBuf,
     pub(super) shard: u32,
     /// The log's identity; `None` without `ringmq.toml`.
-    pub(super) log: Option<LogIdentity>,
+    pub(super) log_identity: Option<LogIdentity>,
     /// Segment files, sorted by base position.
     pub(super) segments: Vec<(SegmentFile, PathBuf)>,
     /// The units in the staging ring before the segments were listed, if a broker would replay
     /// them.
-    pub(super) staged: Arc<StagedUnits>,
+    pub(super) staging_ring_units: Arc<RecoveredRingUnits>,
     /// `ringmq.toml` lists this shard, but its directory does not exist, or has lost its log.
     pub(super) missing: bool,
 }
@@ -57,14 +57,14 @@ pub(super) struct LogDirectory {
     pub(super) identity: Option<DirectoryIdentity>,
     pub(super) shards: Vec<ShardDirectory>,
     /// Whether a broker uses it, so that its files change while they are read.
-    pub(super) in_use: bool,
+    pub(super) is_open_by_broker: bool,
 }
 
 impl LogDirectory {
     /// Opens a directory for reading, and warns if a broker uses it.
     pub(super) fn open(path: &Path, global: &GlobalOptions) -> Result<LogDirectory, CommandError> {
         let directory = LogDirectory::find(path)?;
-        if directory.in_use && !global.quiet {
+        if directory.is_open_by_broker && !global.quiet {
             eprintln!(
                 "warning: a broker has {} open; what it writes now may look like a torn tail",
                 path.display()
@@ -91,7 +91,11 @@ impl LogDirectory {
                 })
                 .collect::<Result<_, CommandError>>()?;
             let in_use = is_in_use(path);
-            return Ok(LogDirectory { identity: Some(identity), shards, in_use });
+            return Ok(LogDirectory {
+                identity: Some(identity),
+                shards,
+                is_open_by_broker: in_use,
+            });
         }
         let shard = path.file_name().and_then(|name| name.to_str()).and_then(shard_number);
         let shard_dir = ShardDirectory::open(path, shard.unwrap_or(0), None)?;
@@ -104,7 +108,11 @@ impl LogDirectory {
             return Err(CommandError::not_found(message, ADVICE));
         }
         let Some(parent) = path.parent() else {
-            return Ok(LogDirectory { identity: None, shards: vec![shard_dir], in_use: false });
+            return Ok(LogDirectory {
+                identity: None,
+                shards: vec![shard_dir],
+                is_open_by_broker: false,
+            });
         };
         let identity = read_identity(parent).unwrap_or_else(|failure| {
             eprintln!(
@@ -114,8 +122,12 @@ impl LogDirectory {
             None
         });
         let in_use = is_in_use(parent) || is_locked(path);
-        let log = identity.as_ref().and_then(|identity| identity.log(shard_dir.shard));
-        Ok(LogDirectory { identity, shards: vec![ShardDirectory { log, ..shard_dir }], in_use })
+        let log = identity.as_ref().and_then(|identity| identity.log_identity(shard_dir.shard));
+        Ok(LogDirectory {
+            identity,
+            shards: vec![ShardDirectory { log_identity: log, ..shard_dir }],
+            is_open_by_broker: in_use,
+        })
     }
 
     /// Bytes of all segments.
@@ -125,7 +137,7 @@ impl LogDirectory {
 }
 
 impl DirectoryIdentity {
-    fn log(&self, shard: u32) -> Option<LogIdentity> {
+    fn log_identity(&self, shard: u32) -> Option<LogIdentity> {
         let id = u64::from_str_radix(self.log_ids.get(shard as usize)?, 16).ok()?;
         Some(LogIdentity { id, shard })
     }
@@ -134,8 +146,8 @@ impl DirectoryIdentity {
 impl ShardDirectory {
     /// Reads the list of segments again.
     pub(super) fn reload(&self) -> Result<ShardDirectory, CommandError> {
-        let ShardDirectory { path, shard, log, .. } = self;
-        Ok(ShardDirectory { log: *log, ..ShardDirectory::open(path, *shard, None)? })
+        let ShardDirectory { path, shard, log_identity: log, .. } = self;
+        Ok(ShardDirectory { log_identity: *log, ..ShardDirectory::open(path, *shard, None)? })
     }
 
     pub(super) fn open(
@@ -143,7 +155,7 @@ impl ShardDirectory {
         shard: u32,
         identity: Option<&DirectoryIdentity>,
     ) -> Result<ShardDirectory, CommandError> {
-        let log = identity.and_then(|identity| identity.log(shard));
+        let log = identity.and_then(|identity| identity.log_identity(shard));
         let staged = read_staged_units(path, log.map(|log| log.id))?;
         let mut segments = Vec::new();
         let path = path.to_owned();
@@ -153,9 +165,9 @@ impl ShardDirectory {
                 return Ok(ShardDirectory {
                     path,
                     shard,
-                    log,
+                    log_identity: log,
                     segments,
-                    staged: Arc::default(),
+                    staging_ring_units: Arc::default(),
                     missing: true,
                 });
             }
@@ -176,7 +188,14 @@ impl ShardDirectory {
         segments.sort_by_key(|(file, _)| file.base);
         let staged = replayable_units(staged, &segments);
         let missing = segments.is_empty() && path.with_file_name(COMPLETE).exists();
-        Ok(ShardDirectory { path, shard, log, segments, staged, missing })
+        Ok(ShardDirectory {
+            path,
+            shard,
+            log_identity: log,
+            segments,
+            staging_ring_units: staged,
+            missing,
+        })
     }
 }
 
@@ -229,7 +248,7 @@ pub(super) fn read_identity(path: &Path) -> Result<Option<DirectoryIdentity>, Co
     }
     let identity: DirectoryIdentity =
         toml::from_str(&text).map_err(|error| corrupt(error.message().to_owned()))?;
-    if (0..identity.shards).any(|shard| identity.log(u32::from(shard)).is_none()) {
+    if (0..identity.shards).any(|shard| identity.log_identity(u32::from(shard)).is_none()) {
         return Err(corrupt(format!("{} shards need a log id each", identity.shards)));
     }
     Ok(Some(identity))

@@ -73,12 +73,12 @@ pub(super) fn run(args: &LogDumpArgs, global: &GlobalOptions) -> Result<(), Comm
             "name the segment with the highest number that is not above this position",
         ));
     }
-    let staged = ShardDirectory::open(&path.with_file_name("."), 0, None)?.staged;
+    let staged = ShardDirectory::open(&path.with_file_name("."), 0, None)?.staging_ring_units;
     let mut walk = LogWalker::new(None, VerifyLevel::Everything);
     let mut out = DumpWriter {
         out: BufWriter::with_capacity(64 << 10, io::stdout().lock()),
         format: global.output,
-        from: args.from,
+        start_position: args.from,
         remaining_lines: args.limit.unwrap_or(u64::MAX),
         write_error: None,
         epoch: 0,
@@ -111,7 +111,7 @@ pub(super) fn run(args: &LogDumpArgs, global: &GlobalOptions) -> Result<(), Comm
 struct DumpWriter<W: io::Write> {
     out: W,
     format: OutputFormat,
-    from: u64,
+    start_position: u64,
     remaining_lines: u64,
     write_error: Option<io::Error>,
     epoch: u32,
@@ -133,8 +133,8 @@ impl<W: io::Write> DumpWriter<W> {
         let Some(line) = self.event_line(event) else { return ControlFlow::Continue(()) };
         // A corrupt range is listed if it ends after `from`, a record if it begins there or later.
         let before = match line.damage {
-            Some(_) => line.position + line.length_bytes <= self.from,
-            None => line.position < self.from,
+            Some(_) => line.position + line.length_bytes <= self.start_position,
+            None => line.position < self.start_position,
         };
         if before {
             return ControlFlow::Continue(());
@@ -177,7 +177,7 @@ impl<W: io::Write> DumpWriter<W> {
                 unit: Some(DumpUnitFields {
                     log_id: format!("{:016x}", header.log_id),
                     shard: header.shard.get(),
-                    durable_position: header.flushed.get(),
+                    durable_position: header.flushed_position.get(),
                 }),
                 ..control(header.position.get(), "unit", u64::from(header.unit_bytes.get()))
             }),

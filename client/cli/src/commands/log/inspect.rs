@@ -81,7 +81,7 @@ const COLUMNS: &[ListColumn<SegmentRow>] = &[
 
 pub(super) fn run(path: &Path, global: &GlobalOptions) -> Result<(), CommandError> {
     let directory = LogDirectory::open(path, global)?;
-    let scans = scan::all_shards(&directory, VerifyLevel::Headers, global)?;
+    let scans = scan::scan_all_shards(&directory, VerifyLevel::Headers, global)?;
     let mut rows: Vec<SegmentRow> = scans.iter().flat_map(segment_rows).collect();
     let totals = totals_row(&rows);
     if global.output == OutputFormat::Json {
@@ -94,7 +94,7 @@ pub(super) fn run(path: &Path, global: &GlobalOptions) -> Result<(), CommandErro
         });
         let identity = &directory.identity;
         let shards = shards.collect();
-        let in_use = directory.in_use;
+        let in_use = directory.is_open_by_broker;
         let document =
             InspectDocument { identity, in_use, shards, segments: &rows, totals: &totals };
         output::json("log", &document)?;

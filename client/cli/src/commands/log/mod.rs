@@ -18,7 +18,7 @@ mod trash;
 mod truncated;
 mod verify;
 
-use ringmq_args::{GlobalOptions, LogCopyArgs, LogVerb};
+use ringmq_args::{GlobalOptions, LogBackupRestoreArgs, LogVerb};
 use ringmq_commands::block_on_command;
 use ringmq_terminal::failure::CommandError;
 
@@ -43,7 +43,7 @@ pub(super) fn run(verb: &LogVerb, global: &GlobalOptions) -> Result<(), CommandE
     }
 }
 
-fn copy(args: &LogCopyArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+fn copy(args: &LogBackupRestoreArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let advice = "back up with `ringmq log copy DIR s3://BUCKET/PREFIX`, and restore with `ringmq log \
                   copy s3://BUCKET/PREFIX NEW_DIR`";
     let usage_error = |message: &str| Err(CommandError::usage(message, advice));

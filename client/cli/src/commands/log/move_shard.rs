@@ -17,7 +17,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
-use ringmq_args::{GlobalOptions, LogMoveArgs};
+use ringmq_args::{GlobalOptions, MoveShardToDiskArgs};
 use ringmq_broker::file_names::{IDENTITY, LOCK, shard_name};
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output;
@@ -31,7 +31,7 @@ use super::shard_copy::SparseFileWriter;
 /// Bytes of one read.
 const CHUNK_BYTES: usize = 1 << 20;
 
-pub(super) fn run(args: &LogMoveArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+pub(super) fn run(args: &MoveShardToDiskArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let data_dir = fs::canonicalize(&args.dir).map_err(|error| read_error(&args.dir, &error))?;
     let Some(identity) = read_identity(&data_dir)? else {
         let message = format!("{} has no {IDENTITY}", data_dir.display());
@@ -54,12 +54,13 @@ pub(super) fn run(args: &LogMoveArgs, global: &GlobalOptions) -> Result<(), Comm
     })?;
     let _lock = lock_data_directory(&data_dir, &from)?;
     let to = prepare_destination(&args.to, &data_dir)?.join(&name);
-    let shard_move = ShardMove { entry, from, to };
+    let shard_move = ShardDiskMove { path_in_data_dir: entry, from, to };
     shard_move.clean_up()?;
     // A bind mount gives one directory two paths.
     let inode = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
     let is_already_moved = shard_move.from == shard_move.to
-        || shard_move.to != shard_move.entry && inode(&shard_move.from) == inode(&shard_move.to);
+        || shard_move.to != shard_move.path_in_data_dir
+            && inode(&shard_move.from) == inode(&shard_move.to);
     if !is_already_moved {
         let moved = shard_move.copy(global).and_then(|()| shard_move.switch_to_copy());
         moved.and(shard_move.clean_up())?;
@@ -130,17 +131,17 @@ fn prepare_destination(to: &Path, data_dir: &Path) -> Result<PathBuf, CommandErr
     Ok(found)
 }
 
-struct ShardMove {
+struct ShardDiskMove {
     /// The path `shard-NNNN` in the data directory.
-    entry: PathBuf,
+    path_in_data_dir: PathBuf,
     from: PathBuf,
     to: PathBuf,
 }
 
-impl ShardMove {
+impl ShardDiskMove {
     /// Copies the files to a temporary directory beside the destination.
     fn copy(&self, global: &GlobalOptions) -> Result<(), CommandError> {
-        if self.to != self.entry && fs::symlink_metadata(&self.to).is_ok() {
+        if self.to != self.path_in_data_dir && fs::symlink_metadata(&self.to).is_ok() {
             let message = format!(
                 "{} exists, but this shard is in {}",
                 self.to.display(),
@@ -203,14 +204,14 @@ impl ShardMove {
                 rustix::fs::renameat_with(CWD, from, CWD, to, flags).map_err(io::Error::from);
             renamed.and_then(|()| sync_with_parent(to)).map_err(|error| write_error(to, &error))
         };
-        let next = with_moving_suffix(&self.entry);
-        if self.to != self.entry {
+        let next = with_moving_suffix(&self.path_in_data_dir);
+        if self.to != self.path_in_data_dir {
             rename(&with_moving_suffix(&self.to), &self.to, RenameFlags::NOREPLACE)?;
             std::os::unix::fs::symlink(&self.to, &next)
                 .map_err(|error| write_error(&next, &error))?;
         }
-        rename(&next, &self.entry, RenameFlags::EXCHANGE)?;
-        if self.from != self.entry {
+        rename(&next, &self.path_in_data_dir, RenameFlags::EXCHANGE)?;
+        if self.from != self.path_in_data_dir {
             rename(&self.from, &with_moving_suffix(&self.from), RenameFlags::NOREPLACE)?;
         }
         Ok(())
@@ -219,8 +220,11 @@ impl ShardMove {
     /// Removes the paths with the suffix `.moving`.
     fn clean_up(&self) -> Result<(), CommandError> {
         // If the last switch is not durable yet, a power loss would bring back what is removed here.
-        sync_with_parent(&self.entry).map_err(|error| write_error(&self.entry, &error))?;
-        for path in [&self.entry, &self.from, &self.to].map(|path| with_moving_suffix(path)) {
+        sync_with_parent(&self.path_in_data_dir)
+            .map_err(|error| write_error(&self.path_in_data_dir, &error))?;
+        for path in
+            [&self.path_in_data_dir, &self.from, &self.to].map(|path| with_moving_suffix(path))
+        {
             // This does not follow a link.
             match fs::remove_dir_all(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {

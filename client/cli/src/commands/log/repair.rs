@@ -30,12 +30,12 @@ pub(super) async fn run(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let directory = LogDirectory::open(path, global)?;
-    if directory.in_use {
+    if directory.is_open_by_broker {
         let message = format!("a broker has {} open", path.display());
         return Err(CommandError::new(message, "stop it, repair its log, and start it again"));
     }
     let admin = connect_admin(global).await?;
-    let scans = scan::all_shards(&directory, VerifyLevel::Everything, global)?;
+    let scans = scan::scan_all_shards(&directory, VerifyLevel::Everything, global)?;
     let mut repaired = 0;
     let mut unrepaired = Vec::new();
     for (shard_dir, scanned) in directory.shards.iter().zip(&scans) {
@@ -112,7 +112,7 @@ async fn repair_range(
     if next != bytes[length..] {
         return Err(CommandError::new(format!("{from} has a different log after it"), ""));
     }
-    if !is_intact(shard_dir.log, begin, &bytes[..length]) {
+    if !is_intact(shard_dir.log_identity, begin, &bytes[..length]) {
         return Err(CommandError::new(format!("{from} has no intact copy either"), ""));
     }
     let written = handle.write_all_at(&bytes[..length], begin - file.base);
@@ -135,10 +135,13 @@ fn is_intact(log: Option<LogIdentity>, position: u64, bytes: &[u8]) -> bool {
         bytes.get(at..at + out.len()).map(|found| out.copy_from_slice(found)).is_some()
     };
     let mut is_whole = true;
-    let _ =
-        LogWalker::new(log, VerifyLevel::Everything).segment(segment, &mut read, &mut |event| {
+    let _ = LogWalker::new(log, VerifyLevel::Everything).walk_segment(
+        segment,
+        &mut read,
+        &mut |event| {
             is_whole &= !matches!(event, WalkEvent::Corruption(_) | WalkEvent::Free { .. });
             ControlFlow::Continue(())
-        });
+        },
+    );
     is_whole
 }

@@ -1,12 +1,12 @@
 //! `log salvage`: abandons the shards of a lost disk, so that the broker starts with the others.
 
-use ringmq_args::{GlobalOptions, LogSalvageArgs};
+use ringmq_args::{GlobalOptions, SalvageLostDiskArgs};
 use ringmq_broker::SalvagePlan;
 use ringmq_terminal::failure::CommandError;
 
 const MANUAL: &str = "see docs/operating/disks.md#salvage-the-other-disks";
 
-pub(super) fn run(args: &LogSalvageArgs, global: &GlobalOptions) -> Result<(), CommandError> {
+pub(super) fn run(args: &SalvageLostDiskArgs, global: &GlobalOptions) -> Result<(), CommandError> {
     let failure = |error| CommandError::new(format!("{error:#}"), MANUAL);
     let salvage = SalvagePlan::plan(&args.dir, &args.extra_dirs).map_err(failure)?;
     let mut lost: Vec<String> =

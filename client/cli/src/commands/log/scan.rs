@@ -10,7 +10,7 @@ use ringmq_core::offline::{
     CorruptionClass, CorruptionImpact, LogVerifier, LogWalker, VerificationReport, VerifyLevel,
     WalkEvent,
 };
-use ringmq_core::{SegmentFile, StagedUnits};
+use ringmq_core::{RecoveredRingUnits, SegmentFile};
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output;
 use serde::Serialize;
@@ -27,16 +27,16 @@ pub(super) struct ShardScan {
 }
 
 /// Reads all shards, with a progress bar on a terminal.
-pub(super) fn all_shards(
+pub(super) fn scan_all_shards(
     directory: &LogDirectory,
     check: VerifyLevel,
     global: &GlobalOptions,
 ) -> Result<Vec<ShardScan>, CommandError> {
-    all_shards_with(directory, check, global, &mut |_| {})
+    scan_all_shards_with(directory, check, global, &mut |_| {})
 }
 
 /// Scans all shards, and passes each event to `visit`.
-pub(super) fn all_shards_with(
+pub(super) fn scan_all_shards_with(
     directory: &LogDirectory,
     check: VerifyLevel,
     global: &GlobalOptions,
@@ -45,8 +45,8 @@ pub(super) fn all_shards_with(
     let bar = progress_bar(directory.bytes(), global.quiet);
     let mut scans = Vec::new();
     for shard_dir in &directory.shards {
-        let mut scanned = scan_shard(shard_dir, directory.in_use, check, &bar, visit)?;
-        if directory.in_use && scanned.report.is_corrupt() {
+        let mut scanned = scan_shard(shard_dir, directory.is_open_by_broker, check, &bar, visit)?;
+        if directory.is_open_by_broker && scanned.report.is_corrupt() {
             // A unit that was read while it was written looks corrupt, and so does a segment that
             // was retired meanwhile. Real corruption is found again by a second scan.
             let rescan = scan_shard(&shard_dir.reload()?, true, check, &bar, visit)?;
@@ -73,18 +73,24 @@ fn scan_shard(
     bar: &ProgressBar,
     visit: &mut dyn FnMut(&WalkEvent<'_>),
 ) -> Result<ShardScan, CommandError> {
-    let mut walk = LogWalker::new(shard_dir.log, check);
+    let mut walk = LogWalker::new(shard_dir.log_identity, check);
     let mut survey = LogVerifier::default();
     let mut segments = shard_dir.segments.clone();
     let mut end = 0;
     for round in 0..2 {
         for (file, path) in &segments {
-            let walked =
-                walk_segment(&mut walk, *file, path, &shard_dir.staged, bar, &mut |event| {
+            let walked = walk_segment(
+                &mut walk,
+                *file,
+                path,
+                &shard_dir.staging_ring_units,
+                bar,
+                &mut |event| {
                     survey.handle_event(&event);
                     visit(&event);
                     ControlFlow::Continue(())
-                });
+                },
+            );
             match walked {
                 // A running broker has retired the segment.
                 Err(_) if in_use && !path.exists() => {}
@@ -113,7 +119,7 @@ pub(super) fn walk_segment(
     walk: &mut LogWalker,
     file: SegmentFile,
     path: &Path,
-    staged: &Arc<StagedUnits>,
+    staged: &Arc<RecoveredRingUnits>,
     bar: &ProgressBar,
     visit: &mut dyn FnMut(WalkEvent<'_>) -> ControlFlow<()>,
 ) -> Result<ControlFlow<()>, CommandError> {
@@ -130,7 +136,7 @@ pub(super) fn walk_segment(
             false
         }
     };
-    let flow = walk.segment(file, &mut read, visit);
+    let flow = walk.walk_segment(file, &mut read, visit);
     bar.set_position(bar_start + file.bytes);
     Ok(flow)
 }

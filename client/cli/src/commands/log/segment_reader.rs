@@ -11,35 +11,35 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ringmq_broker::file_names::STAGING_RING;
-use ringmq_core::{SegmentFile, StagedUnits};
+use ringmq_core::{RecoveredRingUnits, SegmentFile};
 use ringmq_terminal::failure::CommandError;
 
 /// Reads the staging ring in a shard's directory, if there is one.
 pub(super) fn read_staged_units(
     shard_dir: &Path,
     log_id: Option<u64>,
-) -> Result<StagedUnits, CommandError> {
+) -> Result<RecoveredRingUnits, CommandError> {
     let path = shard_dir.join(STAGING_RING);
     match fs::read(&path) {
-        Ok(file) => StagedUnits::read(&file, log_id).map_err(|error| {
+        Ok(file) => RecoveredRingUnits::read(&file, log_id).map_err(|error| {
             CommandError::new(
                 format!("{}: {error}", shard_dir.display()),
                 "then repeat the command",
             )
         }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(StagedUnits::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(RecoveredRingUnits::default()),
         Err(error) => Err(super::directory::read_error(&path, &error)),
     }
 }
 
 /// The staged units that a broker would replay into these segments.
 pub(super) fn replayable_units(
-    mut staged: StagedUnits,
+    mut staged: RecoveredRingUnits,
     segments: &[(SegmentFile, PathBuf)],
-) -> Arc<StagedUnits> {
+) -> Arc<RecoveredRingUnits> {
     let ranges = Vec::from_iter(segments.iter().map(|(range, _)| *range));
     let mut open: Option<(usize, io::Result<File>)> = None;
-    let Ok(_) = staged.reconcile(&ranges, |index, position, out| {
+    let Ok(_) = staged.retain_units_continuing_log(&ranges, |index, position, out| {
         let (range, path) = &segments[index];
         open.take_if(|(opened, _)| *opened != index);
         let (_, file) = open.get_or_insert_with(|| (index, File::open(path)));
@@ -56,14 +56,14 @@ pub(super) fn replayable_units(
 pub(super) struct SegmentReader {
     pub(super) file: File,
     base: u64,
-    staged: Arc<StagedUnits>,
+    staged: Arc<RecoveredRingUnits>,
 }
 
 impl SegmentReader {
     pub(super) fn open(
         path: &Path,
         base: u64,
-        staged: &Arc<StagedUnits>,
+        staged: &Arc<RecoveredRingUnits>,
     ) -> io::Result<SegmentReader> {
         Ok(SegmentReader { file: File::open(path)?, base, staged: Arc::clone(staged) })
     }
@@ -71,7 +71,7 @@ impl SegmentReader {
     /// Fills `out`, starting at a log position.
     pub(super) fn read(&self, position: u64, out: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(out, position - self.base)?;
-        self.staged.overlay(position, out);
+        self.staged.overlay_on_log_bytes(position, out);
         Ok(())
     }
 }

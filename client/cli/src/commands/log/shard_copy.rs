@@ -45,14 +45,14 @@ pub(super) struct ShardCopy {
     from: ShardDirectory,
     to: PathBuf,
     /// Whether a broker writes to the original.
-    in_use: bool,
-    walk: LogWalker,
-    survey: LogVerifier,
+    is_source_live: bool,
+    walker: LogWalker,
+    verifier: LogVerifier,
     copied: Vec<SegmentFile>,
     /// Base position of the next segment to copy.
     next_base: u64,
     /// Where the copy begins: the broker needs nothing before this position.
-    start: u64,
+    start_position: u64,
 }
 
 /// The result of an attempt to copy a segment.
@@ -61,7 +61,7 @@ enum SegmentCopyOutcome {
     /// A part of the segment is corrupt.
     Corrupt,
     /// The broker has retired the segment.
-    Retired,
+    RemovedByBroker,
 }
 
 impl ShardCopy {
@@ -74,19 +74,19 @@ impl ShardCopy {
         Ok(ShardCopy {
             from: from.clone(),
             to: to.to_owned(),
-            in_use,
-            walk: LogWalker::new(from.log, VerifyLevel::Everything),
-            survey: LogVerifier::default(),
+            is_source_live: in_use,
+            walker: LogWalker::new(from.log_identity, VerifyLevel::Everything),
+            verifier: LogVerifier::default(),
             copied: Vec::new(),
             next_base: 0,
-            start: 0,
+            start_position: 0,
         })
     }
 
     /// Copies the full segments.
     pub(super) fn copy_full_segments(&mut self, bar: &ProgressBar) -> Result<(), CommandError> {
-        let ShardDirectory { segments, staged, .. } = self.from.reload()?;
-        self.from.staged = staged;
+        let ShardDirectory { segments, staging_ring_units: staged, .. } = self.from.reload()?;
+        self.from.staging_ring_units = staged;
         let last = self.active_segment_index(&segments);
         for (file, path) in segments.iter().take(last) {
             self.copy_segment(*file, path, bar)?;
@@ -99,11 +99,11 @@ impl ShardCopy {
         let mut rounds = LAST_SEGMENT_ROUNDS_MAX;
         loop {
             rounds -= 1;
-            let ShardDirectory { segments, staged, .. } = self.from.reload()?;
-            self.from.staged = staged;
+            let ShardDirectory { segments, staging_ring_units: staged, .. } = self.from.reload()?;
+            self.from.staging_ring_units = staged;
             let last = self.active_segment_index(&segments);
             if let Some((first, _)) = segments.first() {
-                self.start = self.start.max(first.base);
+                self.start_position = self.start_position.max(first.base);
             }
             for (file, path) in segments.iter().take(last) {
                 self.copy_segment(*file, path, bar)?;
@@ -111,25 +111,25 @@ impl ShardCopy {
             let Some((file, path)) = segments.get(last) else { break };
             let next = self.next_base;
             let copied = self.copied.len();
-            let before = (self.walk.clone(), self.survey.clone());
+            let before = (self.walker.clone(), self.verifier.clone());
             self.copy_segment(*file, path, bar)?;
             // If the broker has begun another segment, that one may record a hole in this one.
-            if !self.in_use || rounds == 0 || !self.has_next_segment(*file) {
+            if !self.is_source_live || rounds == 0 || !self.has_next_segment_begun(*file) {
                 break;
             }
-            (self.walk, self.survey) = before;
+            (self.walker, self.verifier) = before;
             self.next_base = next;
             self.copied.truncate(copied);
         }
-        let flushed = self.walk.flushed();
-        let log = self.walk.log();
-        let mut report = std::mem::take(&mut self.survey).finish(flushed);
-        report.segments.retain(|segment| segment.base >= self.start);
+        let flushed = self.walker.flushed();
+        let log = self.walker.log();
+        let mut report = std::mem::take(&mut self.verifier).finish(flushed);
+        report.segments.retain(|segment| segment.base >= self.start_position);
         report.losses.retain(|loss| {
-            loss.class == CorruptionClass::Interior && loss.corruption.from >= self.start
+            loss.class == CorruptionClass::Interior && loss.corruption.from >= self.start_position
         });
         let (before, kept): (Vec<_>, Vec<_>) =
-            self.copied.iter().partition(|segment| segment.base < self.start);
+            self.copied.iter().partition(|segment| segment.base < self.start_position);
         let end = report.end;
         let write = || -> io::Result<()> {
             for SegmentFile { base, .. } in before {
@@ -141,7 +141,11 @@ impl ShardCopy {
                 if at + 1 < kept.len() && segment_end(file) <= end {
                     self.copy_index(base)?;
                 } else {
-                    clear_tail(&self.to.join(file_name(base)), end.saturating_sub(base), bytes)?;
+                    zero_and_preallocate_tail(
+                        &self.to.join(file_name(base)),
+                        end.saturating_sub(base),
+                        bytes,
+                    )?;
                 }
             }
             sync(&self.to)
@@ -170,19 +174,19 @@ impl ShardCopy {
             return Ok(());
         }
         // The broker may be writing to the last segment and to the one before.
-        let near_end = self.in_use && !self.is_two_behind(file);
+        let near_end = self.is_source_live && !self.has_segment_after_next_begun(file);
         let mut tries = if near_end { TAIL_ATTEMPTS_MAX } else { 1 };
         loop {
             tries -= 1;
-            let before = (tries > 0).then(|| (self.walk.clone(), self.survey.clone()));
+            let before = (tries > 0).then(|| (self.walker.clone(), self.verifier.clone()));
             let copied = self.try_copy_segment(file, path, bar)?;
             match (copied, before) {
                 (SegmentCopyOutcome::Corrupt, Some((walk, survey))) => {
-                    (self.walk, self.survey) = (walk, survey);
+                    (self.walker, self.verifier) = (walk, survey);
                     std::thread::sleep(RETRY_BACKOFF);
                 }
-                (SegmentCopyOutcome::Retired, _) => {
-                    self.start = segment_end(file);
+                (SegmentCopyOutcome::RemovedByBroker, _) => {
+                    self.start_position = segment_end(file);
                     break;
                 }
                 _ => break,
@@ -194,13 +198,13 @@ impl ShardCopy {
     }
 
     /// Whether the log has reached the next segment.
-    fn has_next_segment(&self, file: SegmentFile) -> bool {
+    fn has_next_segment_begun(&self, file: SegmentFile) -> bool {
         let next = segment_end(file);
         starts_with_own_unit(&self.from.path.join(file_name(next)), next, &self.from)
     }
 
     /// Whether the log has reached the segment after the next.
-    fn is_two_behind(&self, file: SegmentFile) -> bool {
+    fn has_segment_after_next_begun(&self, file: SegmentFile) -> bool {
         let next = segment_end(file);
         let Ok(metadata) = fs::metadata(self.from.path.join(file_name(next))) else { return false };
         let after = next.saturating_add(metadata.len());
@@ -216,10 +220,10 @@ impl ShardCopy {
         let target = self.to.join(file_name(file.base));
         let mut out =
             SparseFileWriter::create(&target).map_err(|error| write_error(&target, &error))?;
-        let from = match SegmentReader::open(path, file.base, &self.from.staged) {
+        let from = match SegmentReader::open(path, file.base, &self.from.staging_ring_units) {
             Ok(from) => from,
-            Err(error) if error.kind() == io::ErrorKind::NotFound && self.in_use => {
-                return Ok(SegmentCopyOutcome::Retired);
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.is_source_live => {
+                return Ok(SegmentCopyOutcome::RemovedByBroker);
             }
             Err(error) => return Err(read_error(path, &error)),
         };
@@ -237,9 +241,9 @@ impl ShardCopy {
             }
             true
         };
-        let survey = &mut self.survey;
+        let survey = &mut self.verifier;
         let mut corrupt_positions = Vec::new();
-        let _ = self.walk.segment(file, &mut read, &mut |event| {
+        let _ = self.walker.walk_segment(file, &mut read, &mut |event| {
             if let WalkEvent::Corruption(corruption) = event {
                 corrupt_positions.push(corruption.from);
             }
@@ -252,11 +256,11 @@ impl ShardCopy {
         };
         written.map_err(|error| write_error(&target, &error))?;
         bar.set_position(bar_start + file.bytes);
-        if self.in_use && !is_same_file(&from.file, path) {
-            return Ok(SegmentCopyOutcome::Retired);
+        if self.is_source_live && !is_same_file(&from.file, path) {
+            return Ok(SegmentCopyOutcome::RemovedByBroker);
         }
         // Data above the durable end was never acknowledged, so corruption there is ignored.
-        let is_corrupt = corrupt_positions.iter().any(|from| *from < self.walk.flushed());
+        let is_corrupt = corrupt_positions.iter().any(|from| *from < self.walker.flushed());
         Ok(if is_corrupt { SegmentCopyOutcome::Corrupt } else { SegmentCopyOutcome::Intact })
     }
 
@@ -283,12 +287,12 @@ fn segment_end(file: SegmentFile) -> u64 {
 /// not.
 fn starts_with_own_unit(path: &Path, base: u64, shard_dir: &ShardDirectory) -> bool {
     let mut block = [0; UNIT_HEADER_BYTES];
-    let read =
-        SegmentReader::open(path, base, &shard_dir.staged).and_then(|it| it.read(base, &mut block));
+    let read = SegmentReader::open(path, base, &shard_dir.staging_ring_units)
+        .and_then(|it| it.read(base, &mut block));
     let header = read.ok().and_then(|()| UnitHeader::read(&block));
     header.is_some_and(|header| {
         header.position.get() == base
-            && shard_dir.log.is_none_or(|log| log.id == header.log_id.get())
+            && shard_dir.log_identity.is_none_or(|log| log.id == header.log_id.get())
     })
 }
 
@@ -300,7 +304,7 @@ fn is_same_file(file: &File, path: &Path) -> bool {
 
 /// Removes everything after the end of the log from its last segment, and reserves the space for
 /// later writes.
-pub(super) fn clear_tail(path: &Path, end: u64, bytes: u64) -> io::Result<()> {
+pub(super) fn zero_and_preallocate_tail(path: &Path, end: u64, bytes: u64) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     let end = end.min(bytes);
     file.set_len(end)?;

@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use indicatif::ProgressBar;
 use ringmq::Queue;
 use ringmq_args::values::format_utc;
-use ringmq_args::{GlobalOptions, LogTrashArgs, TruncatedKind};
+use ringmq_args::{ExportedMessageKind, GlobalOptions, LogTrashArgs};
 use ringmq_core::DataFormat;
 use ringmq_core::offline::{LogWalker, TrashEntry, TrashScan, VerifyLevel, WalkEvent};
 use ringmq_schema::record::RecordRef;
@@ -92,7 +92,7 @@ pub(super) fn run(args: &LogTrashArgs, global: &GlobalOptions) -> Result<(), Com
 fn trash_row(shard: u32, entry: &TrashEntry) -> LogTrashRow {
     let trashed = &entry.contents;
     let committed = trashed.offsets.iter().map(|it| CommittedOffsetRow {
-        name: it.name.clone(),
+        name: it.group_or_topic_name.clone(),
         queue: it.queue,
         offset: it.offset,
     });
@@ -101,8 +101,8 @@ fn trash_row(shard: u32, entry: &TrashEntry) -> LogTrashRow {
         kind: if trashed.object.is_group() { "group" } else { "topic" },
         name: trashed.name.clone(),
         reason: trashed.reason.label(),
-        messages: trashed.messages(),
-        trashed_ms: entry.at_ms,
+        messages: trashed.message_count(),
+        trashed_ms: entry.discarded_ms,
         committed: committed.collect(),
     }
 }
@@ -111,7 +111,7 @@ fn export_topic(
     shards: &[(&ShardDirectory, TrashScan)],
     broker: &str,
     topic: &str,
-    export_kind: TruncatedKind,
+    export_kind: ExportedMessageKind,
 ) -> Result<(), CommandError> {
     let mut out = BufWriter::new(io::stdout());
     let mut found = BTreeMap::<_, u64>::new();
@@ -119,8 +119,9 @@ fn export_topic(
     for (shard_dir, trash) in shards {
         let entries: Vec<_> =
             trash.entries().filter(|entry| entry.contents.name == topic).collect();
-        let mut remaining: Vec<_> = entries.iter().map(|entry| entry.contents.messages()).collect();
-        let is_pinned = |base| entries.iter().any(|entry| entry.pinned.contains(&base));
+        let mut remaining: Vec<_> =
+            entries.iter().map(|entry| entry.contents.message_count()).collect();
+        let is_pinned = |base| entries.iter().any(|entry| entry.pinned_log_range.contains(&base));
         visit_records(shard_dir, &is_pinned, &ProgressBar::hidden(), &mut |record| {
             // Entries overlap if a crash interrupted the deletion.
             let mut is_trashed = false;
@@ -162,16 +163,22 @@ fn visit_records(
     bar: &ProgressBar,
     visit: &mut dyn FnMut(&RecordRef<'_>) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
-    let mut walk = LogWalker::new(shard_dir.log, VerifyLevel::Everything);
+    let mut walk = LogWalker::new(shard_dir.log_identity, VerifyLevel::Everything);
     for (file, path) in shard_dir.segments.iter().filter(|(file, _)| is_selected(file.base)) {
         let mut visited = Ok(());
-        let walked =
-            scan::walk_segment(&mut walk, *file, path, &shard_dir.staged, bar, &mut |event| {
+        let walked = scan::walk_segment(
+            &mut walk,
+            *file,
+            path,
+            &shard_dir.staging_ring_units,
+            bar,
+            &mut |event| {
                 if let WalkEvent::Record { record, .. } = event {
                     visited = visit(&record);
                 }
                 if visited.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-            });
+            },
+        );
         visited?;
         // A running broker may have deleted the segment.
         if path.exists() {

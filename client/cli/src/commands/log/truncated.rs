@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use ringmq::Queue;
 use ringmq_args::values::format_utc;
-use ringmq_args::{GlobalOptions, LogTruncatedArgs, TruncatedKind};
+use ringmq_args::{ExportedMessageKind, GlobalOptions, ListTruncatedMessagesArgs};
 use ringmq_broker::file_names::{IDENTITY, TRUNCATED};
 use ringmq_commands::connect_admin;
-use ringmq_core::offline::topic_in;
+use ringmq_core::offline::topic_id_and_name_in;
 use ringmq_inspect::record_json::JsonRecord;
 use ringmq_schema::record::{self, RecordKind, RecordRef};
 use ringmq_terminal::failure::{CommandError, print_note};
@@ -53,10 +53,10 @@ struct ExportLine<'a> {
 }
 
 pub(super) async fn run(
-    args: &LogTruncatedArgs,
+    args: &ListTruncatedMessagesArgs,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let (broker, files) = find_files(&args.dir)?;
+    let (broker, files) = broker_name_and_truncated_files(&args.dir)?;
     let mut names = BTreeMap::new();
     let mut unreachable = None;
     if let Some(broker) = broker.as_ref().filter(|_| !files.is_empty()) {
@@ -131,20 +131,20 @@ fn placeholder_name(topic_id: u32) -> String {
     format!("id:{topic_id}")
 }
 
-pub(super) fn message_kind(record: &RecordRef<'_>) -> Option<TruncatedKind> {
+pub(super) fn message_kind(record: &RecordRef<'_>) -> Option<ExportedMessageKind> {
     match RecordKind::from_code(record.header.prefix.kind)? {
-        RecordKind::Message => Some(TruncatedKind::Normal),
-        RecordKind::Timer => Some(TruncatedKind::Delayed),
-        RecordKind::Half => Some(TruncatedKind::Half),
+        RecordKind::Message => Some(ExportedMessageKind::Normal),
+        RecordKind::Timer => Some(ExportedMessageKind::Delayed),
+        RecordKind::Half => Some(ExportedMessageKind::Half),
         _ => None,
     }
 }
 
-pub(super) fn kind_label(kind: TruncatedKind) -> &'static str {
+pub(super) fn kind_label(kind: ExportedMessageKind) -> &'static str {
     match kind {
-        TruncatedKind::Normal => "normal",
-        TruncatedKind::Delayed => "delayed",
-        TruncatedKind::Half => "half",
+        ExportedMessageKind::Normal => "normal",
+        ExportedMessageKind::Delayed => "delayed",
+        ExportedMessageKind::Half => "half",
     }
 }
 
@@ -170,7 +170,9 @@ fn list_files(directory: &Path) -> Result<TruncatedFiles, CommandError> {
 }
 
 /// Returns the broker's name, if `path` is its data directory, and the files of truncated records.
-fn find_files(path: &Path) -> Result<(Option<String>, TruncatedFiles), CommandError> {
+fn broker_name_and_truncated_files(
+    path: &Path,
+) -> Result<(Option<String>, TruncatedFiles), CommandError> {
     if path.is_dir()
         && let Some(identity) = read_identity(path)?
     {
@@ -212,7 +214,7 @@ fn visit_records(
         for found in intact_records(&bytes) {
             let header = found.header;
             skipped -= found.bytes.len();
-            names.extend(topic_in(&found));
+            names.extend(topic_id_and_name_in(&found));
             if seen.insert((*shard, header.position.get(), header.header_checksum.get())) {
                 visit(*shard, &found, names.get(&header.topic.get()))?;
             }
@@ -272,10 +274,10 @@ pub(super) fn summarize_export(
     found: &[(&str, u64)],
     state: &str,
     topic: &str,
-    kind: TruncatedKind,
+    kind: ExportedMessageKind,
 ) -> Result<(), CommandError> {
     let exported = kind_label(kind);
-    if kind != TruncatedKind::Normal {
+    if kind != ExportedMessageKind::Normal {
         print_note(&format!(
             "`ringmq topic produce` delivers {exported} messages at once, as normal ones"
         ));
@@ -307,7 +309,7 @@ mod tests {
             let payload = [queue; 40];
             let mut header = RecordHeader::new(RecordKind::Message, payload.len());
             header.payload_checksum = ringmq_schema::checksum::crc32(&payload).into();
-            header.seal();
+            header.update_checksum();
             [header.as_bytes(), &payload].concat()
         };
         let file = [0, 1, 2].map(stored).concat();

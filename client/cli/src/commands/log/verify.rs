@@ -67,10 +67,10 @@ const CORRUPTION_COLUMNS: &[ListColumn<CorruptRangeRow>] = &[
 pub(super) fn run(path: &Path, global: &GlobalOptions) -> Result<(), CommandError> {
     let directory = LogDirectory::open(path, global)?;
     let started_at = Instant::now();
-    let scans = scan::all_shards(&directory, VerifyLevel::Everything, global)?;
+    let scans = scan::scan_all_shards(&directory, VerifyLevel::Everything, global)?;
     print_report(
         "verify",
-        directory.in_use,
+        directory.is_open_by_broker,
         directory.bytes(),
         &scans,
         started_at.elapsed(),

@@ -16,8 +16,8 @@ const TOPIC_COLUMNS: &[ListColumn<TopicComparison>] = &[
     ListColumn::text("TOPIC", |row: &TopicComparison| row.topic.clone()),
     ListColumn::number("QUEUES", |row: &TopicComparison| row.queues.to_string()),
     ListColumn::number("IN SOURCE", |row: &TopicComparison| row.messages.to_string()),
-    ListColumn::number("EQUAL", |row: &TopicComparison| row.equal.to_string()),
-    ListColumn::number("STILL TO COPY", |row: &TopicComparison| row.behind.to_string()),
+    ListColumn::number("EQUAL", |row: &TopicComparison| row.identical_copies.to_string()),
+    ListColumn::number("STILL TO COPY", |row: &TopicComparison| row.uncopied_messages.to_string()),
     ListColumn::number("DELAYED COPIED", |row: &TopicComparison| {
         format!("{} of {}", row.delayed_copied, row.delayed)
     }),
@@ -39,7 +39,7 @@ const PLACE_COLUMNS: &[ListColumn<(SourcePlace, PlaceVerdict)>] = &[
 const GROUP_COLUMNS: &[ListColumn<GroupComparison>] = &[
     ListColumn::text("GROUP", |row: &GroupComparison| row.group.clone()),
     ListColumn::text("CONSUMERS", |row: &GroupComparison| {
-        let place = match (row.is_in_source, row.is_in_target) {
+        let place = match (row.has_source_consumers, row.has_target_consumers) {
             (true, true) => "both",
             (true, false) => "source",
             (false, true) => "here",
@@ -48,7 +48,7 @@ const GROUP_COLUMNS: &[ListColumn<GroupComparison>] = &[
         place.to_owned()
     }),
     ListColumn::number("OFFSETS CURRENT", |row: &GroupComparison| {
-        format!("{} of {}", row.offsets_current, row.queues)
+        format!("{} of {}", row.queues_with_synced_offset, row.queues)
     }),
     ListColumn::number("RETRIES PENDING", |row: &GroupComparison| row.retries_pending.to_string()),
     ListColumn::number("DEAD LETTERS PENDING", |row: &GroupComparison| {
@@ -71,7 +71,7 @@ pub(super) async fn run(
     let accepted =
         accept.iter().map(|name| parse_source_place(name)).collect::<Result<Vec<_>, _>>()?;
     let client = connect(global).await?;
-    let comparison = mirror.check(&client, step, wait, &accepted).await;
+    let comparison = mirror.check_migration_step(&client, step, wait, &accepted).await;
     let comparison = comparison.map_err(|error| {
         CommandError::new(
             format!("{error:#}"),
@@ -96,7 +96,7 @@ pub(super) async fn run(
                 .filter(|finding| finding_level(finding, step) == Some(label));
             text.extend(findings.map(|finding| {
                 let option = finding
-                    .accept
+                    .waivable_as
                     .map(|place| format!(" (--accept {})", place.name))
                     .unwrap_or_default();
                 format!("{label}: {}{option}\n", output::sanitize_line(&finding.text, usize::MAX))
@@ -141,7 +141,7 @@ fn verdict_value(verdict: PlaceVerdict) -> &'static str {
 
 /// The level at which a finding is shown; `None` if it only concerns a completed step.
 fn finding_level(finding: &MigrationFinding, step: MigrationStep) -> Option<&'static str> {
-    match finding.blocks {
+    match finding.blocked_steps {
         [] => Some("note"),
         blocks if blocks.contains(&step) => Some("blocks"),
         _ => (step != MigrationStep::Stop).then_some("later"),
@@ -151,22 +151,22 @@ fn finding_level(finding: &MigrationFinding, step: MigrationStep) -> Option<&'st
 fn as_json(comparison: &ClusterComparison, step: MigrationStep) -> Value {
     let topics = comparison.topics.iter().map(|row| {
         json!({
-            "topic": row.topic, "queues": row.queues, "messages": row.messages, "equal": row.equal,
-            "behind": row.behind, "delayed": row.delayed, "delayed_copied": row.delayed_copied,
+            "topic": row.topic, "queues": row.queues, "messages": row.messages, "equal": row.identical_copies,
+            "behind": row.uncopied_messages, "delayed": row.delayed, "delayed_copied": row.delayed_copied,
             "newest_stored_ms": row.newest_ms,
         })
     });
     let groups = comparison.groups.iter().map(|row| {
         json!({
-            "group": row.group, "consumers_in_source": row.is_in_source, "consumers_here": row.is_in_target,
-            "queues": row.queues, "offsets_current": row.offsets_current,
+            "group": row.group, "consumers_in_source": row.has_source_consumers, "consumers_here": row.has_target_consumers,
+            "queues": row.queues, "offsets_current": row.queues_with_synced_offset,
             "retries_pending": row.retries_pending, "dead_letters_pending": row.dead_letters_pending,
         })
     });
     let findings = comparison.findings.iter().filter_map(|it| {
         Some(json!({
             "level": finding_level(it, step)?, "kind": it.kind, "count": it.count, "text": it.text,
-            "accept": it.accept.map(|place| place.name),
+            "accept": it.waivable_as.map(|place| place.name),
         }))
     });
     let places = SourcePlace::ALL

@@ -73,12 +73,12 @@ pub(super) async fn run(
         let TopicProgress {
             topic,
             copied,
-            behind,
+            lag_messages: behind,
             missed,
-            unknown_queues,
-            delayed,
-            retries,
-            dead_letters,
+            unreadable_queues: unknown_queues,
+            copied_delayed: delayed,
+            copied_retries: retries,
+            copied_dead_letters: dead_letters,
             ..
         } = progress;
         MirrorTopicRow {
@@ -125,30 +125,37 @@ fn mirror_from_args(
         },
         topics: source.topics.clone(),
         removed_brokers: source.removed_brokers.clone(),
-        until_end: args.until_end,
+        stop_at_initial_end: args.until_end,
         skip_invalid: args.skip_invalid,
         max_outage: args.max_outage.or(args.until_end.then_some(DEFAULT_MAX_OUTAGE)),
-        idle_group: args.idle_group,
+        group_idle_timeout: args.idle_group,
     })
 }
 
 /// Prints the progress of the topics that have changed. It never returns.
-async fn report_progress(board: &MirrorProgress) {
+async fn report_progress(progress: &MirrorProgress) {
     let mut printed = Vec::new();
     let mut next = Instant::now() + Duration::from_secs(1);
     loop {
         tokio::time::sleep_until(next).await;
         next += PROGRESS_INTERVAL;
-        let is_complete = board.offline_brokers().is_empty();
+        let is_complete = progress.offline_brokers().is_empty();
         let lines: Vec<String> =
-            board.topics().iter().map(|progress| progress_line(progress, is_complete)).collect();
+            progress.topics().iter().map(|progress| progress_line(progress, is_complete)).collect();
         lines.iter().filter(|line| !printed.contains(*line)).for_each(|line| eprintln!("{line}"));
         printed = lines;
     }
 }
 
 fn progress_line(progress: &TopicProgress, is_complete: bool) -> String {
-    let TopicProgress { topic, copied, behind, lag, unknown_queues, .. } = progress;
+    let TopicProgress {
+        topic,
+        copied,
+        lag_messages: behind,
+        lag,
+        unreadable_queues: unknown_queues,
+        ..
+    } = progress;
     let rest = match (*behind, is_complete && *unknown_queues == 0) {
         (0, true) => "0 still to copy".to_owned(),
         (0, false) => "the rest is unknown".to_owned(),

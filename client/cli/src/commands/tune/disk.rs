@@ -42,7 +42,7 @@ fn check_file_system(mount: Option<&MountEntry>) -> HostFinding {
         "the log is written with direct I/O into existing blocks, which ext4 and XFS do in place",
     );
     let Some(mount) = mount else { return finding.unknown("/proc/self/mountinfo cannot be read") };
-    let found = format!("{} at {}", mount.fs_type, mount.point);
+    let found = format!("{} at {}", mount.fs_type, mount.mount_point);
     let remedy =
         "format a separate disk with mkfs.xfs, mount it, and name it with --data-dir".to_owned();
     match mount.fs_type.as_str() {
@@ -69,7 +69,7 @@ fn check_mount_options(mount: Option<&MountEntry>) -> HostFinding {
     );
     let Some(mount) = mount else { return finding.unknown("/proc/self/mountinfo cannot be read") };
     let has = |option: &str| mount.options.iter().any(|known| known == option);
-    let point = &mount.point;
+    let point = &mount.mount_point;
     let remount = |option: &str| format!("mount -o remount,{option} {point} (and in /etc/fstab)");
     if has("nobarrier") || has("barrier=0") {
         let found = "nobarrier: acknowledged messages may be lost when the power fails";
@@ -128,7 +128,7 @@ fn check_scheduler(host: &HostFiles, disk: &BlockDevice) -> HostFinding {
         "the broker orders its own writes; a scheduler delays them to sort them again",
     );
     let path = format!("{}/queue/scheduler", disk.path);
-    let Some(chosen) = host.read_selected(&path) else {
+    let Some(chosen) = host.read_bracketed_choice(&path) else {
         return finding.unknown(format!("{}: unknown", disk.name));
     };
     let found = format!("{}: {chosen}", disk.name);

@@ -14,7 +14,7 @@ pub(super) struct HostFiles {
 pub(super) struct MountEntry {
     /// The device number, as `major:minor`.
     pub(super) device: String,
-    pub(super) point: String,
+    pub(super) mount_point: String,
     pub(super) fs_type: String,
     pub(super) source: String,
     /// Options of the mount and of the file system, each once.
@@ -60,7 +60,7 @@ impl HostFiles {
     }
 
     /// The selected option of a sysfs file, which is in brackets: `none [mq-deadline] kyber`.
-    pub(super) fn read_selected(&self, path: &str) -> Option<String> {
+    pub(super) fn read_bracketed_choice(&self, path: &str) -> Option<String> {
         let text = self.read_text(path)?;
         let chosen = text.split_once('[').and_then(|(_, rest)| rest.split_once(']'));
         Some(chosen.map_or(text.clone(), |(chosen, _)| chosen.to_owned()))
@@ -69,10 +69,12 @@ impl HostFiles {
     /// The innermost mount of an absolute path.
     pub(super) fn mount_of(&self, directory: &Path) -> Option<MountEntry> {
         let mounts = self.read_text("proc/self/mountinfo")?;
-        let candidates =
-            mounts.lines().filter_map(parse_mount).filter(|m| directory.starts_with(&m.point));
+        let candidates = mounts
+            .lines()
+            .filter_map(parse_mount)
+            .filter(|m| directory.starts_with(&m.mount_point));
         // Among mounts at the same point, the last one hides the others.
-        candidates.max_by_key(|mount| mount.point.len())
+        candidates.max_by_key(|mount| mount.mount_point.len())
     }
 
     /// The disks below a mount: the disk of a partition, or all disks of a mapped device or an
@@ -133,5 +135,5 @@ fn parse_mount(line: &str) -> Option<MountEntry> {
             options.push(option.to_owned());
         }
     }
-    Some(MountEntry { device, point, fs_type, source, options })
+    Some(MountEntry { device, mount_point: point, fs_type, source, options })
 }

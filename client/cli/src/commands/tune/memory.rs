@@ -61,12 +61,12 @@ fn check_huge_pages(host: &HostFiles) -> HostFinding {
         "with `always`, the kernel may stop a thread to form a huge page, and caches take more memory",
     );
     let path = "sys/kernel/mm/transparent_hugepage";
-    match host.read_selected(&format!("{path}/enabled")) {
+    match host.read_bracketed_choice(&format!("{path}/enabled")) {
         None => finding.unknown("unknown"),
         Some(chosen) if chosen == "always" => {
             finding.warn(chosen, format!("echo madvise > /{path}/enabled"))
         }
-        Some(chosen) => match host.read_selected(&format!("{path}/defrag")) {
+        Some(chosen) => match host.read_bracketed_choice(&format!("{path}/defrag")) {
             Some(defrag) if defrag == "always" => finding.warn(
                 format!("{chosen}, defrag always"),
                 format!("echo defer+madvise > /{path}/defrag"),

@@ -17,20 +17,25 @@ use std::time::SystemTime;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PageCursor {
     /// When the first page was shown. Times such as `-10m` count from then on all pages.
-    started_ms: u64,
+    search_started_ms: u64,
     /// Store time of a message next to the cursor. It only guides the key index.
-    near_ms: Option<u64>,
+    store_time_hint_ms: Option<u64>,
     /// For each broker and queue, the offset of the first message after the cursor.
     offsets: BTreeMap<Arc<str>, BTreeMap<u32, u64>>,
     /// No page was shown yet.
-    is_new: bool,
+    is_first_page: bool,
 }
 
 impl PageCursor {
     /// The cursor of a new search.
     pub(crate) fn new() -> PageCursor {
         let started_ms = unix_ms(SystemTime::now());
-        PageCursor { started_ms, near_ms: None, offsets: BTreeMap::new(), is_new: true }
+        PageCursor {
+            search_started_ms: started_ms,
+            store_time_hint_ms: None,
+            offsets: BTreeMap::new(),
+            is_first_page: true,
+        }
     }
 
     pub(crate) fn parse(text: &str) -> Option<PageCursor> {
@@ -52,19 +57,24 @@ impl PageCursor {
                 queues.insert(id, u64::from_str_radix(offset, 16).ok()?);
             }
         }
-        Some(PageCursor { started_ms: time(started)?, near_ms, offsets, is_new: false })
+        Some(PageCursor {
+            search_started_ms: time(started)?,
+            store_time_hint_ms: near_ms,
+            offsets,
+            is_first_page: false,
+        })
     }
 
-    pub(crate) fn is_new(&self) -> bool {
-        self.is_new
+    pub(crate) fn is_first_page(&self) -> bool {
+        self.is_first_page
     }
 
-    pub(crate) fn started_at(&self) -> SystemTime {
-        from_unix_ms(self.started_ms)
+    pub(crate) fn search_started_at(&self) -> SystemTime {
+        from_unix_ms(self.search_started_ms)
     }
 
-    pub(super) fn near_ms(&self) -> Option<u64> {
-        self.near_ms
+    pub(super) fn store_time_hint_ms(&self) -> Option<u64> {
+        self.store_time_hint_ms
     }
 
     pub(super) fn offset(&self, queue: &Queue) -> Option<u64> {
@@ -73,7 +83,11 @@ impl PageCursor {
 
     /// A cursor for the next page, with the same offsets so far.
     pub(super) fn for_next_page(&self, ms: Option<u64>) -> PageCursor {
-        PageCursor { near_ms: ms.or(self.near_ms), is_new: false, ..self.clone() }
+        PageCursor {
+            store_time_hint_ms: ms.or(self.store_time_hint_ms),
+            is_first_page: false,
+            ..self.clone()
+        }
     }
 
     pub(super) fn set_offset(&mut self, queue: &Queue, offset: u64) {
@@ -83,8 +97,8 @@ impl PageCursor {
 
 impl fmt::Display for PageCursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:x}.", self.started_ms)?;
-        if let Some(ms) = self.near_ms {
+        write!(f, "{:x}.", self.search_started_ms)?;
+        if let Some(ms) = self.store_time_hint_ms {
             write!(f, "{ms:x}")?;
         }
         for (broker, offsets) in &self.offsets {

@@ -23,7 +23,7 @@ pub(super) async fn find_window<T>(scan: &TopicScan<'_, T>) -> Option<KeyIndexWi
         Some(SeekTo::Time(at)) => Some(unix_ms(at)),
         _ => None,
     };
-    let near_ms = scan.cursor.near_ms();
+    let near_ms = scan.cursor.store_time_hint_ms();
     match scan.direction {
         ScanDirection::Newer => find_window_after(scan, near_ms.or(time(scan.from))).await,
         ScanDirection::Older => {

@@ -58,7 +58,7 @@ pub(super) struct TopicScan<'a, T> {
 pub(super) struct PageBoundary {
     pub(super) cursor: PageCursor,
     /// Messages of the range beyond this boundary, whether they match or not.
-    pub(super) beyond: u64,
+    pub(super) messages_beyond: u64,
 }
 
 /// A page of messages.
@@ -68,9 +68,9 @@ pub(super) struct ScannedPage<T> {
     pub(super) older: PageBoundary,
     pub(super) newer: PageBoundary,
     /// The budget ran out before the page was full.
-    pub(super) is_cut_short: bool,
+    pub(super) is_budget_exhausted: bool,
     /// Store time of the last message that was examined.
-    pub(super) reached: Option<SystemTime>,
+    pub(super) last_examined_store_time: Option<SystemTime>,
     /// Warnings about what could not be read.
     pub(super) gaps: Vec<String>,
 }
@@ -78,23 +78,23 @@ pub(super) struct ScannedPage<T> {
 /// The work that one request may cause.
 struct ScanBudget {
     messages: usize,
-    bytes: u64,
+    bytes_left: u64,
     deadline: Instant,
 }
 
 impl ScanBudget {
     fn new(limits: SearchLimits) -> ScanBudget {
         let deadline = Instant::now() + limits.browse_time;
-        ScanBudget { messages: limits.browse_messages, bytes: limits.browse_bytes, deadline }
+        ScanBudget { messages: limits.browse_messages, bytes_left: limits.browse_bytes, deadline }
     }
 
     fn spend(&mut self, messages: usize, bytes: usize) {
         self.messages = self.messages.saturating_sub(messages.max(1));
-        self.bytes = self.bytes.saturating_sub(bytes as u64);
+        self.bytes_left = self.bytes_left.saturating_sub(bytes as u64);
     }
 
     fn is_spent(&self) -> bool {
-        self.messages == 0 || self.bytes == 0 || Instant::now() >= self.deadline
+        self.messages == 0 || self.bytes_left == 0 || Instant::now() >= self.deadline
     }
 }
 
@@ -116,9 +116,9 @@ fn memory_bytes(record: &Record) -> usize {
 struct MergedMessages<T> {
     messages: Vec<T>,
     /// Store times of the first and of the last message that was examined.
-    first_ms: Option<u64>,
-    last_ms: Option<u64>,
-    is_cut_short: bool,
+    first_examined_store_ms: Option<u64>,
+    last_examined_store_ms: Option<u64>,
+    is_budget_exhausted: bool,
 }
 
 impl<T> TopicScan<'_, T> {
@@ -126,17 +126,21 @@ impl<T> TopicScan<'_, T> {
     pub(super) async fn read_page(&self) -> ringmq::Result<ScannedPage<T>> {
         let mut readers: Vec<QueueScanner<T>> =
             self.queues.iter().cloned().map(QueueScanner::new).collect();
-        self.step_all_queues(&mut readers, ReaderStep::Locate).await;
+        self.step_all_queues(&mut readers, ReaderStep::LocateOffsets).await;
         // Query the key index after the queues' end offsets, so that it covers every message before
         // them. Skip it after a failure: it would wait for the unresponsive broker.
         if readers.iter().all(|reader| reader.failure.is_none())
             && let Some(window) = key_index::find_window(self).await
         {
-            self.step_all_queues(&mut readers, ReaderStep::Index(&window)).await;
+            self.step_all_queues(&mut readers, ReaderStep::LoadIndexWindow(&window)).await;
         }
-        self.step_all_queues(&mut readers, ReaderStep::Fill).await;
-        let MergedMessages { mut messages, first_ms, last_ms, is_cut_short } =
-            self.merge(&mut readers).await;
+        self.step_all_queues(&mut readers, ReaderStep::ReadAhead).await;
+        let MergedMessages {
+            mut messages,
+            first_examined_store_ms: first_ms,
+            last_examined_store_ms: last_ms,
+            is_budget_exhausted: is_cut_short,
+        } = self.merge(&mut readers).await;
         let mut failures = readers.iter().filter_map(|reader| reader.failure.as_ref());
         if let Some(error) = failures.find(|error| error.kind() == ErrorKind::Denied) {
             return Err(error.clone());
@@ -148,19 +152,26 @@ impl<T> TopicScan<'_, T> {
                 (last_ms, first_ms)
             }
         };
-        let side = |ms| PageBoundary { cursor: self.cursor.for_next_page(ms), beyond: 0 };
+        let side = |ms| PageBoundary { cursor: self.cursor.for_next_page(ms), messages_beyond: 0 };
         let mut older = side(older_ms);
         let mut newer = side(newer_ms);
         for reader in &readers {
-            let Some((range, page)) = reader.covered_ranges() else { continue };
+            let Some((range, page)) = reader.search_and_page_ranges() else { continue };
             older.cursor.set_offset(&reader.queue, page.start);
-            older.beyond += page.start - range.start;
+            older.messages_beyond += page.start - range.start;
             newer.cursor.set_offset(&reader.queue, page.end);
-            newer.beyond += range.end - page.end;
+            newer.messages_beyond += range.end - page.end;
         }
         let reached = last_ms.map(from_unix_ms);
         let gaps = gap_warnings(&readers);
-        Ok(ScannedPage { messages, older, newer, is_cut_short, reached, gaps })
+        Ok(ScannedPage {
+            messages,
+            older,
+            newer,
+            is_budget_exhausted: is_cut_short,
+            last_examined_store_time: reached,
+            gaps,
+        })
     }
 
     /// Runs a step for all queues. An unresponsive broker does not delay the others.
@@ -190,9 +201,9 @@ impl<T> TopicScan<'_, T> {
     async fn merge(&self, readers: &mut [QueueScanner<T>]) -> MergedMessages<T> {
         let mut merged = MergedMessages {
             messages: Vec::new(),
-            first_ms: None,
-            last_ms: None,
-            is_cut_short: false,
+            first_examined_store_ms: None,
+            last_examined_store_ms: None,
+            is_budget_exhausted: false,
         };
         let mut budget = ScanBudget::new(self.limits);
         let mut heads = BinaryHeap::new();
@@ -202,12 +213,12 @@ impl<T> TopicScan<'_, T> {
             // The next message is known only when the head of every queue has been read.
             while let Some(at) = headless.pop() {
                 let reader = &mut readers[at];
-                while reader.needs_fill(self.direction) {
+                while reader.needs_read_ahead(self.direction) {
                     if budget.is_spent() {
-                        merged.is_cut_short = true;
+                        merged.is_budget_exhausted = true;
                         return merged;
                     }
-                    let (messages, bytes) = reader.run_step(self, ReaderStep::Fill).await;
+                    let (messages, bytes) = reader.run_step(self, ReaderStep::ReadAhead).await;
                     budget.spend(messages, bytes);
                 }
                 if let Some(ms) = reader.next_stored_ms() {
@@ -217,8 +228,8 @@ impl<T> TopicScan<'_, T> {
             let Some((.., at)) = heads.pop() else { break };
             headless.push(at);
             if let Some(entry) = readers[at].pop(self.direction) {
-                merged.first_ms.get_or_insert(entry.stored_ms);
-                merged.last_ms = Some(entry.stored_ms);
+                merged.first_examined_store_ms.get_or_insert(entry.stored_ms);
+                merged.last_examined_store_ms = Some(entry.stored_ms);
                 merged.messages.extend(entry.extracted);
             }
         }

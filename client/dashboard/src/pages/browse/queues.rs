@@ -8,7 +8,7 @@ use std::sync::Arc;
 pub(crate) struct TopicQueues {
     /// All queues, sorted, including those of offline brokers.
     pub(crate) all: Vec<Queue>,
-    offline: BTreeSet<Arc<str>>,
+    offline_brokers: BTreeSet<Arc<str>>,
     /// Replica sets that have been offline since the name servers started: their topics are unknown.
     pub(crate) unregistered_sets: Vec<String>,
 }
@@ -31,13 +31,13 @@ impl TopicQueues {
             offline_brokers.into_iter().filter(|set| set.shards == 0).map(|set| set.broker);
         let unregistered_sets =
             unregistered_sets.filter(|set| !hosts.contains(set.as_str())).collect();
-        Ok(TopicQueues { all, offline, unregistered_sets })
+        Ok(TopicQueues { all, offline_brokers: offline, unregistered_sets })
     }
 
     /// Returns the readable queues among `chosen`, and a warning for each offline broker.
-    pub(crate) fn online(&self, chosen: &[Queue]) -> (Vec<Queue>, Vec<String>) {
+    pub(crate) fn online_queues_and_warnings(&self, chosen: &[Queue]) -> (Vec<Queue>, Vec<String>) {
         let (missing, online): (Vec<Queue>, Vec<Queue>) =
-            chosen.iter().cloned().partition(|queue| self.offline.contains(queue.host()));
+            chosen.iter().cloned().partition(|queue| self.offline_brokers.contains(queue.host()));
         let missing: BTreeSet<&str> = missing.iter().map(|queue| &**queue.host()).collect();
         let unregistered = self
             .unregistered_sets

@@ -1,9 +1,9 @@
 //! Reads one queue for a page, towards its newer or its older messages.
 //!
 //! Invariants:
-//! - `start`, `position` and `edge` lie in `range` or at its end, and follow each other in the
+//! - `start`, `position` and `read_ahead_end` lie in `search_range` or at its end, and follow each other in the
 //!   direction of the scan;
-//! - `ahead` has every message between `position` and `edge` that may match.
+//! - `read_ahead` has every message between `position` and `read_ahead_end` that may match.
 
 use super::key_index::KeyIndexWindow;
 use super::{ScanDirection, TopicScan, from_unix_ms, memory_bytes, unix_ms};
@@ -22,11 +22,11 @@ const READ_BYTES: usize = 4 << 20;
 #[derive(Clone, Copy)]
 pub(super) enum ReaderStep<'a> {
     /// Finds the offsets of the range and of the cursor.
-    Locate,
+    LocateOffsets,
     /// Loads the result of the key index query.
-    Index(&'a KeyIndexWindow),
+    LoadIndexWindow(&'a KeyIndexWindow),
     /// Reads ahead.
-    Fill,
+    ReadAhead,
 }
 
 /// A message that was read ahead.
@@ -38,22 +38,22 @@ pub(super) struct ScannedMessage<T> {
 }
 
 /// The number of messages and of bytes that were read.
-type ReadCost = (usize, usize);
+type MessagesAndBytesRead = (usize, usize);
 
 /// How far a page has read one queue, and the messages that it has read ahead.
 pub(super) struct QueueScanner<T> {
     pub(super) queue: Queue,
     /// Offsets of the search; `None` until they are located.
-    range: Option<Range<u64>>,
+    search_range: Option<Range<u64>>,
     /// Offsets of the page's start, of its current position, and of the read-ahead's end.
-    start: u64,
+    page_start_offset: u64,
     position: u64,
-    edge: u64,
-    ahead: VecDeque<ScannedMessage<T>>,
+    read_ahead_end: u64,
+    read_ahead: VecDeque<ScannedMessage<T>>,
     /// Number of offsets that the next read covers.
     span: u64,
     /// Offsets that need not be read, with the messages among them that have the key.
-    indexed: Option<(Range<u64>, Vec<ScannedMessage<T>>)>,
+    key_index_hits: Option<(Range<u64>, Vec<ScannedMessage<T>>)>,
     pub(super) corrupt: Option<Range<u64>>,
     /// The broker returned nothing at an offset that it had a moment ago, as after a failover.
     pub(super) is_stalled: bool,
@@ -75,13 +75,13 @@ impl<T> QueueScanner<T> {
     pub(super) fn new(queue: Queue) -> QueueScanner<T> {
         QueueScanner {
             queue,
-            range: None,
-            start: 0,
+            search_range: None,
+            page_start_offset: 0,
             position: 0,
-            edge: 0,
-            ahead: VecDeque::new(),
+            read_ahead_end: 0,
+            read_ahead: VecDeque::new(),
             span: 1,
-            indexed: None,
+            key_index_hits: None,
             corrupt: None,
             is_stalled: false,
             failure: None,
@@ -89,28 +89,31 @@ impl<T> QueueScanner<T> {
     }
 
     /// The offset ranges of the search and of this page.
-    pub(super) fn covered_ranges(&self) -> Option<(Range<u64>, Range<u64>)> {
-        let page = self.start.min(self.position)..self.start.max(self.position);
-        Some((self.range.clone()?, page))
+    pub(super) fn search_and_page_ranges(&self) -> Option<(Range<u64>, Range<u64>)> {
+        let page =
+            self.page_start_offset.min(self.position)..self.page_start_offset.max(self.position);
+        Some((self.search_range.clone()?, page))
     }
 
     /// Whether the queue has a next message that was not read yet.
-    pub(super) fn needs_fill(&self, direction: ScanDirection) -> bool {
-        let has_more =
-            self.range.as_ref().is_some_and(|range| contains_next(range, self.edge, direction));
-        has_more && self.ahead.is_empty() && self.failure.is_none() && !self.is_stalled
+    pub(super) fn needs_read_ahead(&self, direction: ScanDirection) -> bool {
+        let has_more = self
+            .search_range
+            .as_ref()
+            .is_some_and(|range| contains_next(range, self.read_ahead_end, direction));
+        has_more && self.read_ahead.is_empty() && self.failure.is_none() && !self.is_stalled
     }
 
     /// Store time of the next message.
     pub(super) fn next_stored_ms(&self) -> Option<u64> {
-        self.ahead.front().map(|entry| entry.stored_ms)
+        self.read_ahead.front().map(|entry| entry.stored_ms)
     }
 
     /// Moves the page past the next message.
     pub(super) fn pop(&mut self, direction: ScanDirection) -> Option<ScannedMessage<T>> {
-        let entry = self.ahead.pop_front()?;
+        let entry = self.read_ahead.pop_front()?;
         self.position = match direction {
-            _ if self.ahead.is_empty() => self.edge,
+            _ if self.read_ahead.is_empty() => self.read_ahead_end,
             ScanDirection::Newer => entry.offset + 1,
             ScanDirection::Older => entry.offset,
         };
@@ -122,14 +125,14 @@ impl<T> QueueScanner<T> {
         &mut self,
         scan: &TopicScan<'_, T>,
         step: ReaderStep<'_>,
-    ) -> ReadCost {
+    ) -> MessagesAndBytesRead {
         let result = match step {
             _ if self.failure.is_some() => return (0, 0),
-            ReaderStep::Locate => self.locate_offsets(scan).await.map(|()| (0, 0)),
-            ReaderStep::Index(window) => {
+            ReaderStep::LocateOffsets => self.locate_offsets(scan).await.map(|()| (0, 0)),
+            ReaderStep::LoadIndexWindow(window) => {
                 self.load_index_window(scan, window).await.map(|()| (0, 0))
             }
-            ReaderStep::Fill => self.fill(scan).await,
+            ReaderStep::ReadAhead => self.fill_read_ahead(scan).await,
         };
         result.unwrap_or_else(|error| {
             self.failure = Some(error);
@@ -156,13 +159,13 @@ impl<T> QueueScanner<T> {
         let start = match scan.cursor.offset(queue) {
             Some(offset) => offset,
             None if scan.from.is_some() => first,
-            None if scan.cursor.is_new() => end,
+            None if scan.cursor.is_first_page() => end,
             // The queue is new, or was offline: it joins where the search began.
-            None => admin.find_offset(queue, SeekTo::Time(scan.cursor.started_at())).await?,
+            None => admin.find_offset(queue, SeekTo::Time(scan.cursor.search_started_at())).await?,
         };
         let start = start.clamp(first, end);
-        (self.start, self.position, self.edge) = (start, start, start);
-        self.range = Some(first..end);
+        (self.page_start_offset, self.position, self.read_ahead_end) = (start, start, start);
+        self.search_range = Some(first..end);
         Ok(())
     }
 
@@ -171,7 +174,7 @@ impl<T> QueueScanner<T> {
         scan: &TopicScan<'_, T>,
         window: &KeyIndexWindow,
     ) -> ringmq::Result<()> {
-        let Some(range) = self.range.clone().filter(|range| !range.is_empty()) else {
+        let Some(range) = self.search_range.clone().filter(|range| !range.is_empty()) else {
             return Ok(());
         };
         let mut offsets = range.clone();
@@ -189,45 +192,54 @@ impl<T> QueueScanner<T> {
         let mut entries: Vec<ScannedMessage<T>> =
             own.map(|record| ScannedMessage::from_record(scan, record)).collect();
         entries.sort_by_key(|entry| entry.offset);
-        self.indexed = Some((offsets, entries));
+        self.key_index_hits = Some((offsets, entries));
         Ok(())
     }
 
-    async fn fill(&mut self, scan: &TopicScan<'_, T>) -> ringmq::Result<ReadCost> {
+    async fn fill_read_ahead(
+        &mut self,
+        scan: &TopicScan<'_, T>,
+    ) -> ringmq::Result<MessagesAndBytesRead> {
         let direction = scan.direction;
-        let edge = self.edge;
-        let Some(range) = self.range.clone().filter(|_| self.needs_fill(direction)) else {
+        let edge = self.read_ahead_end;
+        let Some(range) = self.search_range.clone().filter(|_| self.needs_read_ahead(direction))
+        else {
             return Ok((0, 0));
         };
-        let indexed = self.indexed.take_if(|(offsets, _)| contains_next(offsets, edge, direction));
+        let indexed =
+            self.key_index_hits.take_if(|(offsets, _)| contains_next(offsets, edge, direction));
         let (offsets, mut entries, cost) = match indexed {
             Some((offsets, entries)) => (offsets, entries, (0, 0)),
             None => self.read(scan, range).await?,
         };
         entries.retain(|entry| (entry.offset >= edge) == (direction == ScanDirection::Newer));
-        self.edge = match direction {
+        self.read_ahead_end = match direction {
             ScanDirection::Newer => offsets.end,
             ScanDirection::Older => {
                 entries.reverse();
                 offsets.start
             }
         };
-        self.ahead = entries.into();
-        if self.ahead.is_empty() {
-            self.position = self.edge;
+        self.read_ahead = entries.into();
+        if self.read_ahead.is_empty() {
+            self.position = self.read_ahead_end;
         }
         Ok(cost)
     }
 
-    /// Reads the next offset range beyond `edge`, and returns it with all its messages.
+    /// Reads the next offset range beyond `read_ahead_end`, and returns it with all its messages.
     async fn read(
         &mut self,
         scan: &TopicScan<'_, T>,
         range: Range<u64>,
-    ) -> ringmq::Result<(Range<u64>, Vec<ScannedMessage<T>>, ReadCost)> {
+    ) -> ringmq::Result<(Range<u64>, Vec<ScannedMessage<T>>, MessagesAndBytesRead)> {
         let requested = match scan.direction {
-            ScanDirection::Newer => self.edge..self.edge.saturating_add(self.span).min(range.end),
-            ScanDirection::Older => self.edge.saturating_sub(self.span).max(range.start)..self.edge,
+            ScanDirection::Newer => {
+                self.read_ahead_end..self.read_ahead_end.saturating_add(self.span).min(range.end)
+            }
+            ScanDirection::Older => {
+                self.read_ahead_end.saturating_sub(self.span).max(range.start)..self.read_ahead_end
+            }
         };
         let mut next = requested.start;
         let mut entries = Vec::new();
@@ -246,7 +258,11 @@ impl<T> QueueScanner<T> {
             };
             if pulled.next_offset <= next {
                 self.is_stalled = true;
-                return Ok((self.edge..self.edge, Vec::new(), (entries.len(), bytes)));
+                return Ok((
+                    self.read_ahead_end..self.read_ahead_end,
+                    Vec::new(),
+                    (entries.len(), bytes),
+                ));
             }
             next = pulled.next_offset;
             bytes += pulled.records.iter().map(memory_bytes).sum::<usize>();
@@ -263,7 +279,7 @@ impl<T> QueueScanner<T> {
             // edge.
             ScanDirection::Older if next < requested.end => {
                 self.span = 1;
-                (self.edge..self.edge, Vec::new(), cost)
+                (self.read_ahead_end..self.read_ahead_end, Vec::new(), cost)
             }
             ScanDirection::Older => (requested, entries, cost),
         })

@@ -69,11 +69,11 @@ pub(super) struct PopEngine {
     pub(super) routes: Arc<RouteCache>,
     pub(super) rpc: BrokerRpc,
     group_starts: GroupStartTracker,
-    pub(super) receipts: AckSender,
+    pub(super) ack_sender: AckSender,
     targets: PopTargetCache,
     pub(super) trace: Option<Arc<MessageTracer>>,
     /// Has a receiver for each message that the application holds.
-    pub(super) in_process: watch::Sender<()>,
+    pub(super) held_message_tracker: watch::Sender<()>,
     state: Mutex<PopEngineState>,
     /// Notified when messages arrived, a request ended, or the consumer was closed.
     changed: Notify,
@@ -85,53 +85,56 @@ type PopConnectionSlot = Arc<tokio::sync::Mutex<Option<Arc<Connection>>>>;
 
 /// The result of starting the consumer group at a pop target.
 #[derive(Debug, Clone, Copy)]
-struct StartedGroup {
+struct GroupStartAtTarget {
     /// The group's id on the broker.
     group_id: u32,
     /// The broker incarnation to which this applies.
-    instance: u64,
+    broker_incarnation: u64,
     /// The broker has recorded the group's start offsets in the topic.
     has_start_offsets: bool,
 }
 
 #[derive(Default)]
 struct PopEngineState {
-    ready: VecDeque<Received>,
+    prefetched: VecDeque<Received>,
     /// Connections of this consumer only. Closing them ends the waiting long polls.
     connections: HashMap<(Arc<str>, u16), PopConnectionSlot>,
     /// Targets where the group has started.
-    started: HashMap<PopTargetKey, StartedGroup>,
+    group_start_by_target: HashMap<PopTargetKey, GroupStartAtTarget>,
     requests: InFlightPops,
     /// Until when a rate limit holds back a priority topic on a broker. It is not popped meanwhile:
     /// a lower priority would get what the limit allows next.
-    throttled: HashMap<(Arc<str>, u32), Instant>,
+    throttled_until_by_topic: HashMap<(Arc<str>, u32), Instant>,
     /// Targets whose last request got no response.
     unresponsive: HashSet<PopTargetKey>,
-    rotation: usize,
+    round_robin_counter: usize,
     tasks: JoinSet<()>,
     /// No `receive` has begun since the last `suspend`.
     is_suspended: bool,
     /// A task releases the messages that streams leave waiting.
-    has_sweeper: bool,
+    has_stale_release_task: bool,
     is_closed: bool,
     /// The result of closing in the first stage of a shutdown.
-    drained: Option<Result<()>>,
+    close_result: Option<Result<()>>,
 }
 
 /// Keeps a counter of `receive` calls incremented until it is dropped.
-struct CallCountGuard<'a> {
+struct ReceiveCallCountGuard<'a> {
     engine: &'a PopEngine,
     count: fn(&mut InFlightPops) -> &mut usize,
 }
 
-impl CallCountGuard<'_> {
-    fn new(engine: &PopEngine, count: fn(&mut InFlightPops) -> &mut usize) -> CallCountGuard<'_> {
+impl ReceiveCallCountGuard<'_> {
+    fn new(
+        engine: &PopEngine,
+        count: fn(&mut InFlightPops) -> &mut usize,
+    ) -> ReceiveCallCountGuard<'_> {
         *count(&mut engine.lock().requests) += 1;
-        CallCountGuard { engine, count }
+        ReceiveCallCountGuard { engine, count }
     }
 }
 
-impl Drop for CallCountGuard<'_> {
+impl Drop for ReceiveCallCountGuard<'_> {
     fn drop(&mut self) {
         *(self.count)(&mut self.engine.lock().requests) -= 1;
     }
@@ -147,10 +150,10 @@ impl PopEngine {
             settings,
             routes: client.inner.routes(),
             rpc,
-            receipts: AckSender::new(pool, timeout),
+            ack_sender: AckSender::new(pool, timeout),
             targets: PopTargetCache::default(),
             trace: client.inner.trace().cloned(),
-            in_process: watch::Sender::new(()),
+            held_message_tracker: watch::Sender::new(()),
             state: Mutex::default(),
             changed: Notify::new(),
             runtime: Handle::current(),
@@ -174,7 +177,7 @@ impl PopEngine {
                 self.routes.get(&subscription.topic).await?;
             }
             let topics = self.settings.subscriptions.iter().map(|subscription| &subscription.topic);
-            self.group_starts.start_on_all(&self.routes, topics).await?;
+            self.group_starts.record_start_on_all_brokers(&self.routes, topics).await?;
             self.targets.invalidate();
             let targets = self.targets();
             let mut starts = Vec::new();
@@ -201,7 +204,7 @@ impl PopEngine {
 
     /// Starts the group at a target, and retries while the shard does not know the topic or the
     /// group yet.
-    async fn start_group_with_retry(&self, target: &PopTarget) -> Result<StartedGroup> {
+    async fn start_group_with_retry(&self, target: &PopTarget) -> Result<GroupStartAtTarget> {
         let deadline = Instant::now() + self.rpc.timeout;
         loop {
             match self.start_group(target).await {
@@ -218,13 +221,14 @@ impl PopEngine {
     }
 
     /// Starts the group at a target, unless that was done in this incarnation of the broker.
-    async fn start_group(&self, target: &PopTarget) -> Result<StartedGroup> {
-        if let Some(started) = self.lock().started.get(&target.key())
-            && started.instance == target.instance
+    async fn start_group(&self, target: &PopTarget) -> Result<GroupStartAtTarget> {
+        if let Some(started) = self.lock().group_start_by_target.get(&target.key())
+            && started.broker_incarnation == target.broker_incarnation
         {
             return Ok(*started);
         }
-        let group_id = self.rpc.group_id(&target.broker, &self.settings.group).await?;
+        let group_id =
+            self.rpc.get_or_create_group_id(&target.broker, &self.settings.group).await?;
         let has_start_offsets = self.record_start_offsets(target, group_id).await?;
         let mut queues = Vec::new();
         if let ConsumeFrom::Time(_) = self.settings.from {
@@ -240,9 +244,13 @@ impl PopEngine {
                 }
             }
         }
-        let started = StartedGroup { group_id, instance: target.instance, has_start_offsets };
+        let started = GroupStartAtTarget {
+            group_id,
+            broker_incarnation: target.broker_incarnation,
+            has_start_offsets,
+        };
         self.send_pop(target, started, &queues, 0, Duration::ZERO).await?;
-        self.lock().started.insert(target.key(), started);
+        self.lock().group_start_by_target.insert(target.key(), started);
         Ok(started)
     }
 
@@ -252,10 +260,10 @@ impl PopEngine {
         if self.settings.from != ConsumeFrom::Last {
             return Ok(false);
         }
-        let route = self.routes.cached(&target.topic);
+        let route = self.routes.cached_if_online(&target.topic);
         match route.as_ref().and_then(|route| route.master(&target.broker)) {
             Some(broker) => {
-                self.group_starts.start_on_broker(broker, &target.topic, group_id).await
+                self.group_starts.record_start_on_broker(broker, &target.topic, group_id).await
             }
             None => {
                 let text = "the topic's route does not name the broker at the moment";
@@ -275,11 +283,11 @@ impl PopEngine {
         let pool: &ConnectionPool = &self.rpc.pool;
         if let Some(connection) = slot.as_ref()
             && !connection.is_closed()
-            && pool.is_current(&target.broker, connection)
+            && pool.is_at_current_address(&target.broker, connection)
         {
             return Ok(Arc::clone(connection));
         }
-        let connection = pool.open(&target.broker, target.shard).await?;
+        let connection = pool.open_unpooled(&target.broker, target.shard).await?;
         // Checked after opening: either `stop` sees the connection, or this sees that the consumer
         // is closed.
         if let Some(earlier) = slot.replace(Arc::clone(&connection)) {
@@ -295,7 +303,7 @@ impl PopEngine {
     async fn send_pop(
         &self,
         target: &PopTarget,
-        started: StartedGroup,
+        started: GroupStartAtTarget,
         queues: &[PopQueue],
         max_records: u32,
         wait: Duration,
@@ -318,13 +326,13 @@ impl PopEngine {
         &self,
         connection: &Connection,
         target: &PopTarget,
-        started: StartedGroup,
+        started: GroupStartAtTarget,
         queues: &[PopQueue],
         max_records: u32,
         wait: Duration,
     ) -> Result<ResponseFrame> {
         let keep_unwanted = self.settings.keep_unmatched && !target.filter.is_all();
-        if keep_unwanted && !connection.keeps_unmatched() {
+        if keep_unwanted && !connection.can_keep_unmatched_messages() {
             let text = "the broker is too old to keep messages for other filters: upgrade it to 0.2.0 or later";
             return Err(Error::new(ErrorKind::Unsupported, "receive", text).on(target.name()));
         }
@@ -342,7 +350,7 @@ impl PopEngine {
         let called = connection.call(request, wait + self.rpc.timeout, |fbb| {
             let tags = target.filter.tag_hashes().map(|hashes| fbb.create_vector(&hashes));
             let sql = target.filter.sql_text().map(|text| fbb.create_string(text));
-            let binds_by = self.settings.binds_by.map(|name| fbb.create_string(name));
+            let binds_by = self.settings.sticky_property.map(|name| fbb.create_string(name));
             let args = PopArgs {
                 group: started.group_id,
                 topic: target.topic_id,
@@ -352,7 +360,7 @@ impl PopEngine {
                 sql,
                 max_records,
                 max_bytes: RESPONSE_BYTES_MAX,
-                invisible_ms: self.settings.invisible.as_millis() as u32,
+                invisible_ms: self.settings.invisible_time.as_millis() as u32,
                 wait_ms: wait.as_millis() as u32,
                 keep_unwanted,
                 end_waiting: max_records == 0,
@@ -417,13 +425,13 @@ impl PopEngine {
     /// Waits for the short poll of a call that was dropped, or for a release. Returns whether there
     /// was one.
     async fn await_short_poll(&self, target: &PopTargetKey) -> bool {
-        if !self.lock().requests.is_busy(target) {
+        if !self.lock().requests.must_await_immediate_request(target) {
             return false;
         }
         let ended = async {
             loop {
                 let changed = self.changed.notified();
-                if !self.lock().requests.is_busy(target) {
+                if !self.lock().requests.must_await_immediate_request(target) {
                     return;
                 }
                 changed.await;
@@ -441,7 +449,7 @@ impl PopEngine {
         if let Some(S::UnknownTopic | S::UnknownQueue | S::UnknownGroup | S::NotMaster) =
             error.status()
         {
-            self.lock().started.remove(&target.key());
+            self.lock().group_start_by_target.remove(&target.key());
             // The known route stays valid while no name server responds.
             let _ = self.routes.refresh(&target.topic).await;
             self.targets.invalidate();
@@ -458,11 +466,13 @@ impl PopEngine {
         let group_id = started.group_id;
         let response = self.send_pop(target, started, &[], max as u32, wait).await?;
         // The invisible time began when the broker recorded it, just before it responded.
-        let until = Instant::now() + self.settings.invisible;
+        let until = Instant::now() + self.settings.invisible_time;
         let table = response.read::<PopAnswer<'_>>("receive")?;
         if target.priority.is_some() && table.throttled_ms() > 0 {
             let resume = Instant::now() + Duration::from_millis(table.throttled_ms().into());
-            self.lock().throttled.insert((Arc::clone(&target.broker), target.topic_id), resume);
+            self.lock()
+                .throttled_until_by_topic
+                .insert((Arc::clone(&target.broker), target.topic_id), resume);
         }
         let record_bytes = response.records();
         let is_full = table.records().is_some_and(|records| records.len() >= max.max(1))
@@ -493,7 +503,7 @@ impl PopEngine {
                     received.push(Received::new(record, receipt, group_id, target, until, engine));
                 }
                 // Another tag with the same hash: the group's filter does not select it.
-                Ok(_) => self.receipts.ack_in_background(target.ack_target(group_id), receipt),
+                Ok(_) => self.ack_sender.ack_in_background(target.ack_target(group_id), receipt),
                 // An unreadable message is redelivered until its attempts are used up.
                 Err(error) => {
                     let offset = popped.offset();
@@ -506,7 +516,7 @@ impl PopEngine {
 
     /// Waits for the route of a queue that has moved to the shard since the pop was sent.
     async fn await_moved_queue(&self, target: &PopTarget, number: u32) -> Result<Arc<Queue>> {
-        let find = |route: &TopicRoute| route.queue_at(&target.broker, number);
+        let find = |route: &TopicRoute| route.queue_by_host_number(&target.broker, number);
         let deadline = Instant::now() + self.rpc.timeout;
         let route =
             self.routes.get_until(&target.topic, deadline, |route| find(route).is_some()).await?;
@@ -528,10 +538,10 @@ impl PopEngine {
             state.unresponsive.remove(&target.key());
             if !state.is_closed {
                 let count = received.len();
-                state.ready.extend(received);
+                state.prefetched.extend(received);
                 if target.priority.is_some() {
                     // Long polls may have brought messages of several priorities.
-                    let ready = state.ready.make_contiguous();
+                    let ready = state.prefetched.make_contiguous();
                     ready.sort_by_key(|it| {
                         std::cmp::Reverse(it.target.priority.unwrap_or(u32::MAX))
                     });
@@ -539,17 +549,17 @@ impl PopEngine {
                 return Ok(count);
             }
         }
-        release_all(&self.receipts, received).await;
+        release_all(&self.ack_sender, received).await;
         Err(self.closed_error())
     }
 
-    pub(super) fn take_ready(self: &Arc<Self>, max: usize) -> Vec<Received> {
+    pub(super) fn take_prefetched(self: &Arc<Self>, max: usize) -> Vec<Received> {
         let mut state = self.lock();
         let mut stale = Vec::new();
-        let mut taken = Vec::with_capacity(max.min(state.ready.len()));
-        let half_over = Instant::now() + self.settings.invisible / 2;
+        let mut taken = Vec::with_capacity(max.min(state.prefetched.len()));
+        let half_over = Instant::now() + self.settings.invisible_time / 2;
         while taken.len() < max
-            && let Some(message) = state.ready.pop_front()
+            && let Some(message) = state.prefetched.pop_front()
         {
             if message.invisible_until() >= half_over {
                 taken.push(message.begin_delivery());
@@ -565,28 +575,31 @@ impl PopEngine {
     /// passed: only the next round, which begins with the highest priority, clears it.
     fn throttled_until(&self, target: &PopTarget) -> Option<Instant> {
         target.priority?;
-        self.lock().throttled.get(&(Arc::clone(&target.broker), target.topic_id)).copied()
+        self.lock()
+            .throttled_until_by_topic
+            .get(&(Arc::clone(&target.broker), target.topic_id))
+            .copied()
     }
 
     /// Advances the round-robin counter of targets.
     fn next_rotation(&self) -> usize {
         let mut state = self.lock();
-        state.rotation = state.rotation.wrapping_add(1);
-        state.rotation
+        state.round_robin_counter = state.round_robin_counter.wrapping_add(1);
+        state.round_robin_counter
     }
 
-    /// Returns at most `max` messages. Each request asks for `pop_max`.
+    /// Returns at most `max` messages. Each request asks for `max_per_pop`.
     pub(super) async fn receive(
         self: &Arc<Self>,
         max: usize,
-        pop_max: usize,
+        max_per_pop: usize,
         wait: Duration,
     ) -> Result<Vec<Received>> {
         self.rpc.pool.check_open("receive")?;
         let wait = crate::deadline::capped(wait);
         let deadline = Instant::now() + wait;
         let mut retry = RetryDeadline::new(wait);
-        let _call = CallCountGuard::new(self, |requests| &mut requests.calls);
+        let _call = ReceiveCallCountGuard::new(self, |requests| &mut requests.receive_calls);
         self.lock().is_suspended = false;
         loop {
             let routes = self.routes.changes();
@@ -599,9 +612,9 @@ impl PopEngine {
             } else {
                 Vec::new()
             };
-            self.lock().throttled.retain(|_, resume| *resume > Instant::now());
+            self.lock().throttled_until_by_topic.retain(|_, resume| *resume > Instant::now());
             for at in 0..targets.len() {
-                let taken = self.take_ready(max);
+                let taken = self.take_prefetched(max);
                 if !taken.is_empty() {
                     return Ok(taken);
                 }
@@ -610,7 +623,7 @@ impl PopEngine {
                     .get(at)
                     .unwrap_or_else(|| &targets[self.next_rotation() % targets.len()]);
                 let key = target.key();
-                if self.await_short_poll(&key).await && !self.lock().ready.is_empty() {
+                if self.await_short_poll(&key).await && !self.lock().prefetched.is_empty() {
                     popped += 1;
                     continue;
                 }
@@ -619,7 +632,7 @@ impl PopEngine {
                 {
                     continue;
                 }
-                let popping = self.spawn_pop(target, pop_max, Duration::ZERO);
+                let popping = self.spawn_pop(target, max_per_pop, Duration::ZERO);
                 let is_ranked = target.priority.is_some() && !self.lock().requests.has_overdue();
                 let timeout = if is_ranked { PRIORITY_TIMEOUT } else { HEAD_START };
                 match tokio::time::timeout(timeout, popping).await {
@@ -630,7 +643,7 @@ impl PopEngine {
                     Err(_) => self.lock().requests.mark_overdue(&key),
                 }
             }
-            let taken = self.take_ready(max);
+            let taken = self.take_prefetched(max);
             if !taken.is_empty() {
                 return Ok(taken);
             }
@@ -655,7 +668,7 @@ impl PopEngine {
                 .filter(|target| self.throttled_until(target).is_none())
                 .cloned()
                 .collect();
-            let taken = self.wait_for_messages(&open, max, pop_max, until, routes).await?;
+            let taken = self.wait_for_messages(&open, max, max_per_pop, until, routes).await?;
             if !taken.is_empty() {
                 return Ok(taken);
             }
@@ -668,11 +681,12 @@ impl PopEngine {
         self: &Arc<Self>,
         targets: &[Arc<PopTarget>],
         max: usize,
-        pop_max: usize,
+        max_per_pop: usize,
         deadline: Instant,
         mut routes: watch::Receiver<u64>,
     ) -> Result<Vec<Received>> {
-        let _waiting = CallCountGuard::new(self, |requests| &mut requests.waiting);
+        let _waiting =
+            ReceiveCallCountGuard::new(self, |requests| &mut requests.long_polling_receive_calls);
         targets.iter().for_each(|target| self.lock().requests.clear_failure(&target.key()));
         loop {
             let changed = self.changed.notified();
@@ -680,8 +694,8 @@ impl PopEngine {
             changed.as_mut().enable();
             // Only after enabling the notification, or a request that ends meanwhile would leave
             // its target without a poll.
-            self.start_long_polls(targets, pop_max, deadline);
-            let taken = self.take_ready(max);
+            self.start_long_polls(targets, max_per_pop, deadline);
+            let taken = self.take_prefetched(max);
             let (has_requests, has_more) = {
                 let state = self.lock();
                 let keys = || targets.iter().map(|target| target.key());
@@ -704,8 +718,8 @@ impl PopEngine {
             };
             tokio::select! {
                 () = changed => {}
-                _ = routes.changed() => return Ok(self.take_ready(max)),
-                () = tokio::time::sleep_until(until.into()) => return Ok(self.take_ready(max)),
+                _ = routes.changed() => return Ok(self.take_prefetched(max)),
+                () = tokio::time::sleep_until(until.into()) => return Ok(self.take_prefetched(max)),
             }
         }
     }

@@ -18,18 +18,18 @@ const STALE_DIVISOR: u32 = 10;
 
 impl PopEngine {
     pub(in super::super) fn prefetched_count(&self) -> usize {
-        self.lock().ready.len()
+        self.lock().prefetched.len()
     }
 
     /// Releases stale messages from now on, also while the application blocks its runtime.
-    pub(in super::super) fn start_sweeper(self: &Arc<Self>) -> Result<()> {
-        if std::mem::replace(&mut self.lock().has_sweeper, true) {
+    pub(in super::super) fn start_stale_prefetch_sweeper(self: &Arc<Self>) -> Result<()> {
+        if std::mem::replace(&mut self.lock().has_stale_release_task, true) {
             return Ok(());
         }
-        let background = self.rpc.pool.background()?;
+        let background = self.rpc.pool.background_context()?;
         let receipts = AckSender::new(background.pool, self.rpc.timeout);
-        let stale_after = self.settings.invisible / STALE_DIVISOR;
-        let left_min = self.settings.invisible - stale_after;
+        let stale_after = self.settings.invisible_time / STALE_DIVISOR;
+        let left_min = self.settings.invisible_time - stale_after;
         let engine = Arc::downgrade(self);
         background.runtime.spawn(async move {
             loop {
@@ -37,8 +37,8 @@ impl PopEngine {
                 let Some(engine) = engine.upgrade() else { return };
                 let mut state = engine.lock();
                 // All are released, so that no later message overtakes a stale one.
-                if state.ready.iter().any(|message| message.time_left() < left_min) {
-                    let messages = std::mem::take(&mut state.ready).into();
+                if state.prefetched.iter().any(|message| message.time_left() < left_min) {
+                    let messages = std::mem::take(&mut state.prefetched).into();
                     engine.release_on(&Handle::current(), &receipts, &mut state, messages);
                 }
             }
@@ -54,7 +54,7 @@ impl PopEngine {
         messages: Vec<Received>,
     ) {
         if !messages.is_empty() {
-            self.release_on(&self.runtime, &self.receipts, state, messages);
+            self.release_on(&self.runtime, &self.ack_sender, state, messages);
         }
     }
 

@@ -15,18 +15,18 @@ const IN_FLIGHT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl PopEngine {
     /// Ends all long polls and waiting calls, without waiting for anything.
-    pub(in super::super) fn stop(self: &Arc<Self>) {
-        let ready = self.end_calls();
+    pub(in super::super) fn stop_without_waiting(self: &Arc<Self>) {
+        let ready = self.close_and_take_prefetched();
         self.disconnect();
         self.spawn_release(&mut self.lock(), ready);
     }
 
     /// Ends all waiting calls. Returns messages that were received and not handed out.
-    fn end_calls(&self) -> Vec<Received> {
+    fn close_and_take_prefetched(&self) -> Vec<Received> {
         let ready = {
             let mut state = self.lock();
             state.is_closed = true;
-            std::mem::take(&mut state.ready)
+            std::mem::take(&mut state.prefetched)
         };
         self.changed.notify_waiters();
         ready.into()
@@ -37,14 +37,14 @@ impl PopEngine {
     async fn finish_requests(&self) {
         loop {
             let targets = self.targets();
-            let ending = targets.iter().map(|target| self.end_polls(target));
+            let ending = targets.iter().map(|target| self.end_long_polls(target));
             let ended = futures_util::future::join_all(ending).await;
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             {
                 let state = self.lock();
-                let waits = |key: &PopTargetKey| state.requests.has_polls(key);
+                let waits = |key: &PopTargetKey| state.requests.has_long_polls(key);
                 if !state.requests.has_immediate() && !ended.iter().flatten().any(waits) {
                     return;
                 }
@@ -55,14 +55,15 @@ impl PopEngine {
     }
 
     /// Asks a broker to complete the long polls at a target. Returns the target if it does so.
-    async fn end_polls(&self, target: &PopTarget) -> Option<PopTargetKey> {
+    async fn end_long_polls(&self, target: &PopTarget) -> Option<PopTargetKey> {
         let (started, slot) = {
             let state = self.lock();
-            state.requests.has_polls(&target.key()).then_some(())?;
+            state.requests.has_long_polls(&target.key()).then_some(())?;
             let slot = state.connections.get(&(Arc::clone(&target.broker), target.shard))?;
-            (*state.started.get(&target.key())?, Arc::clone(slot))
+            (*state.group_start_by_target.get(&target.key())?, Arc::clone(slot))
         };
-        let connection = slot.try_lock().ok()?.clone().filter(|open| open.supports_end_pops())?;
+        let connection =
+            slot.try_lock().ok()?.clone().filter(|open| open.can_end_pop_long_polls())?;
         self.send_pop_on(&connection, target, started, &[], 0, Duration::ZERO).await.ok()?;
         Some(target.key())
     }
@@ -80,7 +81,7 @@ impl PopEngine {
         }
         if taken.is_empty() {
             let _ = tokio::time::timeout_at(deadline, self.finish_requests()).await;
-            taken = self.take_ready(max);
+            taken = self.take_prefetched(max);
         }
         Ok(taken)
     }
@@ -90,29 +91,34 @@ impl PopEngine {
         let targets = self.targets();
         let state = self.lock();
         let failed = targets.iter().filter(|target| state.unresponsive.contains(&target.key()));
-        failed.map(|it| Arc::clone(&it.broker)).chain(state.requests.awaited_brokers()).collect()
+        failed
+            .map(|it| Arc::clone(&it.broker))
+            .chain(state.requests.brokers_owing_response())
+            .collect()
     }
 
     /// Ends the long polls, and releases prefetched messages.
-    pub(in super::super) fn suspend(self: &Arc<Self>) -> BoxFuture<'_, ()> {
+    pub(in super::super) fn end_polls_and_release_prefetched(
+        self: &Arc<Self>,
+    ) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let _ = tokio::time::timeout(IN_FLIGHT_TIMEOUT, self.finish_requests()).await;
             let mut state = self.lock();
             state.is_suspended = true;
-            self.release_ready(&mut state);
+            self.release_prefetched(&mut state);
         })
     }
 
-    /// Releases messages that arrived too late for `suspend`.
+    /// Releases messages that arrived too late for `end_polls_and_release_prefetched`.
     pub(super) fn release_if_suspended(self: &Arc<Self>) {
         let mut state = self.lock();
-        if state.is_suspended && state.requests.calls == 0 {
-            self.release_ready(&mut state);
+        if state.is_suspended && state.requests.receive_calls == 0 {
+            self.release_prefetched(&mut state);
         }
     }
 
-    fn release_ready(self: &Arc<Self>, state: &mut PopEngineState) {
-        let ready = std::mem::take(&mut state.ready);
+    fn release_prefetched(self: &Arc<Self>, state: &mut PopEngineState) {
+        let ready = std::mem::take(&mut state.prefetched);
         self.spawn_release(state, ready.into());
     }
 
@@ -131,7 +137,7 @@ impl PopEngine {
 
     pub(in super::super) fn close(&self, timeout: Duration) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            let ready = self.end_calls();
+            let ready = self.close_and_take_prefetched();
             let ending = async {
                 // A broker that does not respond must not hold this up.
                 let _ = tokio::time::timeout(
@@ -144,7 +150,7 @@ impl PopEngine {
                 while tasks.join_next().await.is_some() {}
                 // Messages that cannot be released are redelivered when their invisible time is
                 // over.
-                let mut released = release_all(&self.receipts, ready).await;
+                let mut released = release_all(&self.ack_sender, ready).await;
                 // An outdated receipt means that its message is already available to the group
                 // again.
                 released.retain(
@@ -167,9 +173,9 @@ impl PopEngine {
 
     /// Closes, and keeps the first result for [`Closeable::report_failures`].
     async fn close_once(&self, timeout: Duration) {
-        if self.lock().drained.is_none() {
+        if self.lock().close_result.is_none() {
             let closed = self.close(timeout).await;
-            self.lock().drained.get_or_insert(closed);
+            self.lock().close_result.get_or_insert(closed);
         }
     }
 }
@@ -179,7 +185,7 @@ impl Closeable for PopEngine {
         Box::pin(async move {
             // Prefetched messages are released first, so that they do not expire during the wait.
             self.close_once(until.saturating_duration_since(Instant::now())).await;
-            let _ = tokio::time::timeout_at(until.into(), self.in_process.closed()).await;
+            let _ = tokio::time::timeout_at(until.into(), self.held_message_tracker.closed()).await;
         })
     }
 
@@ -191,8 +197,8 @@ impl Closeable for PopEngine {
     }
 
     fn report_failures(&self) -> Result<()> {
-        self.lock().drained.clone().transpose()?;
-        let count = self.in_process.receiver_count();
+        self.lock().close_result.clone().transpose()?;
+        let count = self.held_message_tracker.receiver_count();
         if count == 0 {
             return Ok(());
         }

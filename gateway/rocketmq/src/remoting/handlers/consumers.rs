@@ -136,23 +136,25 @@ impl HeartbeatSubscription {
 pub(super) fn handle_heartbeat(call: &RemotingCall) -> HandlerResult {
     let body: HeartbeatBody = call.json_body()?;
     // A member gets a share of the queues, whether it may read them or not.
-    body.consumer_data_set.iter().try_for_each(|one| call.check_group(&one.group_name))?;
+    body.consumer_data_set.iter().try_for_each(|one| call.authorize_consume(&one.group_name))?;
     let producers = body.producer_data_set.into_iter().map(|producer| producer.group_name);
     let mut heartbeat =
-        ClientHeartbeat { producers: producers.collect(), ..ClientHeartbeat::default() };
+        ClientHeartbeat { producer_groups: producers.collect(), ..ClientHeartbeat::default() };
     for consumer in &body.consumer_data_set {
         let of_topic =
             |s: &HeartbeatSubscription| Ok((s.topic.clone(), (s.filter(), s.version()?)));
         let subscriptions: Result<GroupSubscriptions, RemotingError> =
             consumer.subscription_data_set.iter().map(of_topic).collect();
-        heartbeat.consumers.insert(consumer.group_name.clone(), subscriptions?);
-        let holder = call.sender.lock_holder(&body.client_id, &consumer.group_name);
-        call.link.consumer_state().set_holder(&consumer.group_name, holder);
-        heartbeat.modes.insert(consumer.group_name.clone(), consumer.consume_mode()?);
+        heartbeat.subscriptions_by_group.insert(consumer.group_name.clone(), subscriptions?);
+        let holder = call.sender.queue_lock_holder_id(&body.client_id, &consumer.group_name);
+        call.connection.consumer_state().set_lock_holder(&consumer.group_name, holder);
+        heartbeat
+            .consume_modes_by_group
+            .insert(consumer.group_name.clone(), consumer.consume_mode()?);
     }
     let language = call.header.language.as_str();
     let version = format!("{REMOTING_VERSION_PREFIX}{}", call.header.version);
-    let channel = ClientChannel::Remoting(Arc::clone(&call.link));
+    let channel = ClientChannel::Remoting(Arc::clone(&call.connection));
     let registered = call.rocketmq.clients.handle_heartbeat(
         ClientIdentity { id: &body.client_id, sender: &call.sender },
         &channel,
@@ -168,7 +170,7 @@ pub(super) fn handle_unregister(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
     let producer = fields.get("producerGroup");
     let consumer = fields.get("consumerGroup");
-    consumer.map_or(Ok(()), |group| call.check_group(group))?;
+    consumer.map_or(Ok(()), |group| call.authorize_consume(group))?;
     call.rocketmq.clients.leave_groups(
         ClientIdentity { id: fields.required("clientID")?, sender: &call.sender },
         producer,
@@ -211,13 +213,13 @@ pub(super) async fn member_ids(
             )
         })?;
     }
-    ids.extend(clients.consumers(group));
+    ids.extend(clients.remoting_consumer_ids(group));
     Ok(ids.into_iter().collect())
 }
 
 pub(super) async fn list_members(call: &RemotingCall) -> HandlerResult {
     let group = call.header.fields.required("consumerGroup")?;
-    call.check_group(group)?;
+    call.authorize_consume(group)?;
     let ids = member_ids(call, group).await?;
     if ids.is_empty() {
         let text = format!("no consumer for this group, {group}");

@@ -13,13 +13,13 @@ use crate::RocketMqGateway;
 use crate::codec::batch::{BatchEntry, next_entry};
 use crate::codec::compressed::COMPRESSED;
 use crate::codec::frame::{self, HeaderEncoding, RawFrame, RemotingFrame};
-use crate::codec::plain_send::{self, PlainSend, PropertyList};
+use crate::codec::plain_send::{self, FastPathSendRequest, PropertyList};
 use crate::codec::properties::{self as names, PropertyRole};
-use crate::codec::stored::{offset_ids, put_offset_id};
+use crate::codec::stored::{offset_message_ids, put_offset_message_id};
 use crate::codec::{commit_log_offset, json, signature};
 use crate::ports::BrokerPort;
 use crate::remoting::connection::{InFlightGuard, RemotingConnection};
-use crate::remoting::send_order::{SendOrder, key_of};
+use crate::remoting::send_order::{PerQueueSendOrder, key_of};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use ringmq::gateway::{BuiltRecords, COMPRESSED_BYTES_MIN, ID_PROPERTY, needs_id_property};
@@ -60,14 +60,14 @@ pub(in crate::remoting) struct FastSends<'a> {
 struct PendingFastSend<'a> {
     delivery: Delivery,
     user_client: Arc<UserClient>,
-    response: SendResponseContext,
+    response: FastSendResponseContext,
     _in_flight: InFlightGuard,
     _permit: SemaphorePermit<'a>,
 }
 
 /// What a response needs of its request.
 #[derive(Default)]
-struct SendResponseContext {
+struct FastSendResponseContext {
     encoding: HeaderEncoding,
     opaque: i32,
     /// The message's `UNIQ_KEY`, or empty for a batch. Those of the Java client have up to 56
@@ -92,7 +92,7 @@ impl<'a> FastSends<'a> {
     pub(in crate::remoting) fn try_unparsed(
         &mut self,
         frame: &RawFrame<'_>,
-        order: &SendOrder,
+        order: &PerQueueSendOrder,
         context: &mut Context<'_>,
     ) -> Option<()> {
         // A signature covers all fields, so verifying it needs the parsed header.
@@ -106,44 +106,44 @@ impl<'a> FastSends<'a> {
     pub(in crate::remoting) fn try_parsed(
         &mut self,
         frame: &RemotingFrame,
-        order: &SendOrder,
+        order: &PerQueueSendOrder,
         context: &mut Context<'_>,
     ) -> Option<()> {
-        self.try_send(&as_plain(frame)?, Some(frame), order, context)
+        self.try_send(&as_fast_path_send(frame)?, Some(frame), order, context)
     }
 
     fn try_send(
         &mut self,
-        send: &PlainSend<'_>,
+        send: &FastPathSendRequest<'_>,
         parsed: Option<&RemotingFrame>,
-        order: &SendOrder,
+        order: &PerQueueSendOrder,
         context: &mut Context<'_>,
     ) -> Option<()> {
         let topic = send.topic;
         // The topics for retries and dead letters begin with a percent sign.
         if topic.starts_with('%')
             || !has_short_bodies(send.body, send.is_batch)
-            || !order.is_clear(|| key_of(topic, send.queue))
+            || !order.has_no_earlier_sends(|| key_of(topic, send.queue_id))
         {
             return None;
         }
-        let queue = u32::try_from(send.queue).ok()?;
-        let broker = send.broker.or(self.link.broker.as_deref())?;
-        self.rocketmq.known_broker(broker)?;
-        let _in_flight = self.link.admit(self.rocketmq.config.requests_max).ok()?;
+        let queue = u32::try_from(send.queue_id).ok()?;
+        let broker = send.broker.or(self.link.port_broker.as_deref())?;
+        self.rocketmq.cached_broker_port(broker)?;
+        let _in_flight = self.link.admit_request(self.rocketmq.config.requests_max).ok()?;
         let _permit = self.budget.try_acquire_many(send.body.len() as u32).ok()?;
         let user_client = match self.rocketmq.config.access {
             true => self.authenticate(parsed?, send)?,
             false => Arc::clone(&self.rocketmq.own_client),
         };
-        let PlainSend { encoding, opaque, .. } = *send;
+        let FastPathSendRequest { encoding, opaque, .. } = *send;
         let mut response =
-            SendResponseContext { encoding, opaque, ..SendResponseContext::default() };
+            FastSendResponseContext { encoding, opaque, ..FastSendResponseContext::default() };
         let delivery = SCRATCH.with_borrow_mut(|(builder, run)| {
             run.clear();
             let mut writer = SendRecordWriter {
                 builder,
-                run,
+                encoded_records: run,
                 born_host: &self.link.born_host,
                 born_ms: send.born_ms,
                 flush: None,
@@ -151,7 +151,8 @@ impl<'a> FastSends<'a> {
             writer.append_request(send, &mut response)?;
             let flush = writer.flush?;
             let count = response.record_starts.len() as u32 + 1;
-            let records = BuiltRecords { run: writer.run, count, flush, topic, broker, queue };
+            let records =
+                BuiltRecords { run: writer.encoded_records, count, flush, topic, broker, queue };
             ringmq::gateway::forward(&user_client.any_type_producer, records, context)
         })?;
         add_once(&mut self.to_flush, &user_client);
@@ -161,9 +162,13 @@ impl<'a> FastSends<'a> {
 
     /// Verifies the signature, and returns the user's client. Brokers check the user's permissions
     /// and quotas.
-    fn authenticate(&self, frame: &RemotingFrame, send: &PlainSend<'_>) -> Option<Arc<UserClient>> {
+    fn authenticate(
+        &self,
+        frame: &RemotingFrame,
+        send: &FastPathSendRequest<'_>,
+    ) -> Option<Arc<UserClient>> {
         // The signature costs more than all the rest, and the general path would verify it again.
-        if send.properties.iter().any(|(key, _)| names::role(key) == PropertyRole::Directive) {
+        if send.properties.iter().any(|(key, _)| names::role(key) == PropertyRole::SendDirective) {
             return None;
         }
         let signed = signature::extract(&frame.header, &frame.body);
@@ -183,9 +188,10 @@ impl<'a> FastSends<'a> {
             let Some(result) = ringmq::gateway::try_result(&send.delivery) else { return true };
             add_once(to_flush, &send.user_client);
             match result {
-                Ok(receipt) => match rocketmq.known_broker(receipt.broker()) {
+                Ok(receipt) => match rocketmq.cached_broker_port(receipt.broker()) {
                     Some(broker) => send.response.write(responses, link, &receipt, &broker),
-                    None => mem::take(&mut send.response).write_later(rocketmq, link, receipt),
+                    None => mem::take(&mut send.response)
+                        .respond_after_port_lookup(rocketmq, link, receipt),
                 },
                 Err(error) => send.response.write_error(responses, link, error.into()),
             }
@@ -200,17 +206,18 @@ impl<'a> FastSends<'a> {
     }
 }
 
-fn as_plain(frame: &RemotingFrame) -> Option<PlainSend<'_>> {
+fn as_fast_path_send(frame: &RemotingFrame) -> Option<FastPathSendRequest<'_>> {
     let header = SendHeader::from_frame(&frame.header);
-    if frame.header.is_one_way() || header.flags().ok()? & (COMPRESSED | TRANSACTION_MASK) != 0 {
+    if frame.header.is_one_way() || header.sys_flags().ok()? & (COMPRESSED | TRANSACTION_MASK) != 0
+    {
         return None;
     }
-    Some(PlainSend {
+    Some(FastPathSendRequest {
         encoding: frame.header.encoding,
         opaque: frame.header.opaque,
         topic: header.topic().ok()?,
         broker: named_broker(&frame.header),
-        queue: header.queue_id().ok()?,
+        queue_id: header.queue_id().ok()?,
         born_ms: header.born_ms().ok()?,
         user_flag: header.user_flag().ok()?,
         properties: names::parse(header.properties()).collect(),
@@ -232,13 +239,14 @@ fn has_short_bodies(body: &[u8], is_batch: bool) -> bool {
     }
     let mut rest = body;
     let mut entries = iter::from_fn(|| next_entry(&mut rest));
-    send::is_light(body) && entries.all(|entry| entry.body.len() < COMPRESSED_BYTES_MIN)
+    send::is_batch_cheap_to_parse(body)
+        && entries.all(|entry| entry.body.len() < COMPRESSED_BYTES_MIN)
 }
 
 /// Builds the records of one request from slices of its frame.
 struct SendRecordWriter<'a> {
     builder: &'a mut RecordBuilder,
-    run: &'a mut Vec<u8>,
+    encoded_records: &'a mut Vec<u8>,
     born_host: &'a str,
     born_ms: i64,
     /// The flush mode, which all messages of the request must share.
@@ -248,8 +256,8 @@ struct SendRecordWriter<'a> {
 impl SendRecordWriter<'_> {
     fn append_request(
         &mut self,
-        send: &PlainSend<'_>,
-        response: &mut SendResponseContext,
+        send: &FastPathSendRequest<'_>,
+        response: &mut FastSendResponseContext,
     ) -> Option<()> {
         if !send.is_batch {
             let key =
@@ -259,14 +267,14 @@ impl SendRecordWriter<'_> {
         }
         let mut rest = send.body;
         // Growing would copy the records.
-        self.run.reserve(rest.len() + rest.len() / 4);
+        self.encoded_records.reserve(rest.len() + rest.len() / 4);
         loop {
             let BatchEntry { body, flag, properties } = next_entry(&mut rest)?;
             self.append_message(body, flag, names::parse(std::str::from_utf8(properties).ok()?))?;
             if rest.is_empty() {
                 return Some(());
             }
-            response.record_starts.push(self.run.len() as u32);
+            response.record_starts.push(self.encoded_records.len() as u32);
         }
     }
 
@@ -284,7 +292,7 @@ impl SendRecordWriter<'_> {
             flag,
             born_host: Some(self.born_host),
             born_ms: self.born_ms,
-            lenient: true,
+            has_lenient_limits: true,
             ..MessageSpec::default()
         };
         let mut unique_key = None;
@@ -293,7 +301,7 @@ impl SendRecordWriter<'_> {
             match names::role(key) {
                 PropertyRole::Tag => spec.tag = Some(value),
                 PropertyRole::Keys => keys.extend(names::keys(value)),
-                PropertyRole::Id if unique_key.is_none() => {
+                PropertyRole::MessageId if unique_key.is_none() => {
                     unique_key = Some(value);
                     let id = MessageId::of(value);
                     spec.message_id = id.0;
@@ -301,16 +309,16 @@ impl SendRecordWriter<'_> {
                         properties.push((ID_PROPERTY, value));
                     }
                 }
-                PropertyRole::Group => spec.group = Some(value),
-                PropertyRole::Wait if value == "false" => {
+                PropertyRole::MessageGroup => spec.message_group = Some(value),
+                PropertyRole::WaitForFlush if value == "false" => {
                     flush = Flush::Async;
                     spec.flush = produce::Flush::Async.0;
                 }
-                PropertyRole::Wait | PropertyRole::Receipt => {}
+                PropertyRole::WaitForFlush | PropertyRole::PopReceipt => {}
                 // The unique key replaces this property.
                 PropertyRole::Plain if key == ID_PROPERTY && unique_key.is_none() => {}
                 PropertyRole::Plain => properties.push((key, value)),
-                PropertyRole::Id | PropertyRole::Directive => return None,
+                PropertyRole::MessageId | PropertyRole::SendDirective => return None,
             }
         }
         if unique_key.is_none() || *self.flush.get_or_insert(flush) != flush {
@@ -318,12 +326,12 @@ impl SendRecordWriter<'_> {
         }
         spec.keys = &keys;
         spec.properties = &properties;
-        self.builder.append(self.run, 0, 0, &spec).ok()?;
+        self.builder.append(self.encoded_records, 0, 0, &spec).ok()?;
         unique_key
     }
 }
 
-impl SendResponseContext {
+impl FastSendResponseContext {
     fn write(
         &self,
         out: &mut Vec<u8>,
@@ -334,10 +342,10 @@ impl SendResponseContext {
         let number = |start: &u32| {
             first.stored_id().map_or(0, |mut id| {
                 id.position += u64::from(*start);
-                commit_log_offset::encode(&id, &first.queue, broker.shards)
+                commit_log_offset::encode(&id, &first.queue, broker.shard_count)
             })
         };
-        let host = SocketAddr::new(link.host, broker.port);
+        let host = SocketAddr::new(link.gateway_ip, broker.port);
         let key = Some(&*self.unique_key).filter(|key| !key.is_empty());
         if let Some(key) = key
             && self.encoding == HeaderEncoding::Json
@@ -346,14 +354,14 @@ impl SendResponseContext {
         {
             let queue_id = first.queue.id;
             let queue_offset = first.offset().unwrap_or(0);
-            let put_id = |out: &mut Vec<u8>| put_offset_id(out, host, number(&0));
+            let put_id = |out: &mut Vec<u8>| put_offset_message_id(out, host, number(&0));
             return frame::append_head_with(out, HeaderEncoding::Json, 0, |out| {
                 plain_send::write_response(out, self.opaque, queue_id, queue_offset, key, put_id);
             });
         }
         let key = key.and_then(|key| std::str::from_utf8(key).ok());
         let starts = iter::once(&0).chain(&self.record_starts);
-        let ids = offset_ids(host, starts.map(number));
+        let ids = offset_message_ids(host, starts.map(number));
         let header = frame::RemotingHeader::response(
             self.encoding,
             self.opaque,
@@ -379,7 +387,7 @@ impl SendResponseContext {
 
     /// Responds from a task, because the queue has moved to a broker that has no port yet.
     #[cold]
-    fn write_later(
+    fn respond_after_port_lookup(
         self,
         rocketmq: &Arc<RocketMqGateway>,
         link: &Arc<RemotingConnection>,
@@ -389,7 +397,7 @@ impl SendResponseContext {
         let link = Arc::clone(link);
         tokio::spawn(async move {
             let mut out = Vec::new();
-            match rocketmq.find_broker(first.broker()).await {
+            match rocketmq.find_broker_port(first.broker()).await {
                 Ok(Some(broker)) => self.write(&mut out, &link, &first, &broker),
                 Ok(None) => {
                     self.write_error(&mut out, &link, RemotingError::offline(first.broker()))

@@ -37,7 +37,7 @@ impl LockedQueue {
 async fn parse_request(call: &RemotingCall) -> Result<(LockRequest, GroupConsumer), RemotingError> {
     let lock: LockRequest = call.json_body()?;
     let group = &lock.consumer_group;
-    call.check_group(group)?;
+    call.authorize_consume(group)?;
     if lock.mq_set.len() > QUEUES_PER_REQUEST_MAX {
         return Err(RemotingError::invalid(format!(
             "at most {QUEUES_PER_REQUEST_MAX} queues can be locked at once"
@@ -49,7 +49,9 @@ async fn parse_request(call: &RemotingCall) -> Result<(LockRequest, GroupConsume
             "the queues are of several brokers: ask each at its address",
         ));
     }
-    call.link.consumer_state().set_holder(group, call.sender.lock_holder(&lock.client_id, group));
+    call.connection
+        .consumer_state()
+        .set_lock_holder(group, call.sender.queue_lock_holder_id(&lock.client_id, group));
     let consumer = call.consumer(group);
     Ok((lock, consumer))
 }
@@ -58,30 +60,30 @@ pub(super) async fn lock(call: &RemotingCall) -> HandlerResult {
     let (LockRequest { consumer_group: group, client_id, mut mq_set }, consumer) =
         parse_request(call).await?;
     let rocketmq = &call.rocketmq;
-    let locks = &call.rocketmq.locks;
+    let locks = &call.rocketmq.queue_locks;
     let mut queues: Vec<Queue> = mq_set.iter().map(LockedQueue::queue).collect();
-    locks.retain_fitting(&group, &mut queues);
+    locks.retain_within_lock_limit(&group, &mut queues);
     let locked = if queues.is_empty() {
         HashSet::new()
-    } else if consumer.foreign.has_state_at(&queues[0]).await? {
+    } else if consumer.external_member.has_state_at(&queues[0]).await? {
         let locked = consumer
-            .foreign
+            .external_member
             .lock(&queues, Some(rocketmq.config.lock_time), call.header.opaque)
             .await?;
         locked.iter().for_each(|queue| locks.record_granted(&group, &client_id, queue));
         locked
     } else {
-        lock_locally(call, &consumer, &client_id, queues).await
+        lock_in_gateway_only(call, &consumer, &client_id, queues).await
     };
     locked.iter().for_each(|queue| {
-        call.link.consumer_state().record_lock(&group, queue, call.header.opaque)
+        call.connection.consumer_state().record_lock(&group, queue, call.header.opaque)
     });
     mq_set.retain(|it| locked.contains(&it.queue()));
     Ok(json!({ "lockOKMQSet": mq_set }).into())
 }
 
 /// Locks queues of a broker of 0.2.0, for this gateway alone.
-async fn lock_locally(
+async fn lock_in_gateway_only(
     call: &RemotingCall,
     consumer: &GroupConsumer,
     client: &str,
@@ -89,7 +91,7 @@ async fn lock_locally(
 ) -> HashSet<Queue> {
     let rocketmq = &call.rocketmq;
     let group = &consumer.group;
-    if rocketmq.membership.is_mixed(group) {
+    if rocketmq.membership.has_native_members(group) {
         let offsets = join_all(queues.iter().map(|queue| consumer.access.committed(queue))).await;
         let is_owned = |offset: &ringmq::Result<_>| {
             offset.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced)
@@ -99,7 +101,7 @@ async fn lock_locally(
         // Brokers leave these queues to their consumers until they are unlocked.
         rocketmq.clients.mark_changed(group);
     }
-    queues.into_iter().filter(|queue| rocketmq.locks.lock(group, client, queue)).collect()
+    queues.into_iter().filter(|queue| rocketmq.queue_locks.lock(group, client, queue)).collect()
 }
 
 pub(super) async fn unlock(call: &RemotingCall) -> HandlerResult {
@@ -109,7 +111,11 @@ pub(super) async fn unlock(call: &RemotingCall) -> HandlerResult {
     let mut queues = mq_set.iter().map(LockedQueue::queue).collect::<Vec<_>>();
     // promise: one-owner. The client relies on the lock that it asked for afterwards.
     queues.retain(|queue| {
-        !call.link.consumer_state().is_before_lock(&group, queue, call.header.opaque)
+        !call.connection.consumer_state().was_sent_before_last_lock(
+            &group,
+            queue,
+            call.header.opaque,
+        )
     });
     // Afterwards the offsets that came with pulls would be fenced.
     for committed in
@@ -119,12 +125,12 @@ pub(super) async fn unlock(call: &RemotingCall) -> HandlerResult {
             tracing::debug!(%error, "an offset was not committed");
         }
     }
-    queues.iter().for_each(|queue| rocketmq.locks.unlock(&group, &client_id, queue));
-    if rocketmq.membership.is_mixed(&group) {
+    queues.iter().for_each(|queue| rocketmq.queue_locks.unlock(&group, &client_id, queue));
+    if rocketmq.membership.has_native_members(&group) {
         rocketmq.clients.mark_changed(&group);
     }
-    if !queues.is_empty() && consumer.foreign.has_state_at(&queues[0]).await? {
-        consumer.foreign.lock(&queues, None, call.header.opaque).await?;
+    if !queues.is_empty() && consumer.external_member.has_state_at(&queues[0]).await? {
+        consumer.external_member.lock(&queues, None, call.header.opaque).await?;
     }
     Ok(Default::default())
 }

@@ -46,7 +46,7 @@ pub(super) async fn by_key(call: &RemotingCall) -> HandlerResult {
     let storing = call.storing_broker(newest.broker()).await?;
     let fields = HeaderFields::default()
         .with("indexLastUpdateTimestamp", unix_ms(newest.stored_at()))
-        .with("indexLastUpdatePhyoffset", newest.stored_id().number(storing.shards));
+        .with("indexLastUpdatePhyoffset", newest.stored_id().number(storing.shard_count));
     Ok(RemotingResponse { fields, ..messages_response(call, &records).await? })
 }
 
@@ -60,7 +60,7 @@ fn time_field(call: &RemotingCall, name: &str) -> Result<SystemTime, RemotingErr
 /// The message at the commit log offset from an offset message id.
 pub(super) async fn by_commit_log_offset(call: &RemotingCall) -> HandlerResult {
     let number = call.header.fields.number("offset")?;
-    let id = call.stored_id(number).await?;
+    let id = call.resolve_commit_log_offset(number).await?;
     match call.user_client().admin.message(None, id).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
             let text = format!("can not find message by the offset, {number}");
@@ -73,6 +73,6 @@ pub(super) async fn by_commit_log_offset(call: &RemotingCall) -> HandlerResult {
 async fn messages_response(call: &RemotingCall, records: &[Record]) -> HandlerResult {
     let mut body = Vec::new();
     let all = records.iter().map(|record| (record, ""));
-    call.append_records(&mut body, &all.collect::<Vec<_>>()).await?;
+    call.append_records_until_full(&mut body, &all.collect::<Vec<_>>()).await?;
     Ok(RemotingResponse { body: body.into(), ..RemotingResponse::default() })
 }

@@ -41,7 +41,7 @@ use ringmq::gateway::Foreign;
 use ringmq::{GroupAccess, Record, StoredMessageId};
 use ringmq_access::Action;
 use ringmq_gateway_base::receivers::ReceiverError;
-use ringmq_gateway_base::stalls::LARGE_BYTES;
+use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use ringmq_gateway_base::users::UserClient;
 use serde::de::DeserializeOwned;
 use std::future::ready;
@@ -54,7 +54,7 @@ use std::time::Instant;
 pub(crate) struct RemotingCall {
     pub(crate) rocketmq: Arc<RocketMqGateway>,
     pub(crate) sender: RequestPrincipal,
-    pub(crate) link: Arc<RemotingConnection>,
+    pub(crate) connection: Arc<RemotingConnection>,
     pub(crate) header: RemotingHeader,
     pub(crate) body: Bytes,
     pub(crate) arrived: Instant,
@@ -76,7 +76,9 @@ type HandlerResult = Result<RemotingResponse, RemotingError>;
 impl From<ReceiverError> for RemotingError {
     fn from(error: ReceiverError) -> RemotingError {
         match error {
-            ReceiverError::Full(_) => RemotingError::new(response::SYSTEM_BUSY, error.to_string()),
+            ReceiverError::ConsumerLimitReached(_) => {
+                RemotingError::new(response::SYSTEM_BUSY, error.to_string())
+            }
             ReceiverError::Cluster(error) => error.into(),
         }
     }
@@ -140,20 +142,21 @@ impl RemotingCall {
     }
 
     /// Reads and commits for a group, with the rights of the sender.
-    fn group(&self, name: &str) -> GroupAccess {
+    fn group_access(&self, name: &str) -> GroupAccess {
         self.rocketmq.group_access(&self.sender.user_client, name)
     }
 
     /// The client of this connection, as a consumer of a group.
     fn consumer(&self, group: &str) -> GroupConsumer {
-        let access = self.group(group);
-        let foreign = Foreign::new(access.clone(), self.link.consumer_state().holder(group));
-        GroupConsumer { group: group.to_owned(), access, foreign }
+        let access = self.group_access(group);
+        let foreign =
+            Foreign::new(access.clone(), self.connection.consumer_state().lock_holder(group));
+        GroupConsumer { group: group.to_owned(), access, external_member: foreign }
     }
 
     /// Checks that the sender may consume for a group, before it is told what the gateway itself knows
     /// of the group.
-    fn check_group(&self, group: &str) -> Result<(), RemotingError> {
+    fn authorize_consume(&self, group: &str) -> Result<(), RemotingError> {
         if self.sender.may_consume(group) {
             return Ok(());
         }
@@ -163,12 +166,12 @@ impl RemotingCall {
     }
 
     /// Checks that the sender may do this with a topic.
-    async fn check_topic(&self, action: Action, topic: &str) -> Result<(), RemotingError> {
+    async fn authorize_topic(&self, action: Action, topic: &str) -> Result<(), RemotingError> {
         Ok(self.sender.authorize(&self.rocketmq, action, topic).await?)
     }
 
     /// Replaces an error that would tell whether a topic exists which the sender may not see.
-    async fn conceal_topic(&self, error: RemotingError) -> RemotingError {
+    async fn hide_topic_existence(&self, error: RemotingError) -> RemotingError {
         let named = || self.header.fields.get("topic");
         let (action, topic) = match self.header.code {
             code if is_send(code) => {
@@ -181,27 +184,28 @@ impl RemotingCall {
         };
         let is_hidden = |topic: &&str| !topic.is_empty() && !self.sender.may_see(topic);
         let Some(topic) = topic.filter(is_hidden) else { return error };
-        self.check_topic(action, topic).await.err().unwrap_or(error)
+        self.authorize_topic(action, topic).await.err().unwrap_or(error)
     }
 
     /// Handles the request, and converts an error to a response.
     pub(crate) async fn handle(&self) -> RemotingResponse {
-        tracing::trace!(request = self.header.code, fields = ?self.header.fields, peer = %self.link.peer);
-        let is_large = self.body.len() > LARGE_BYTES && !send::is_light_batch(self)
-            || send::SendHeader::from_call(self).may_expand(&self.body);
+        tracing::trace!(request = self.header.code, fields = ?self.header.fields, peer = %self.connection.peer);
+        let is_large = self.body.len() > OFFLOAD_THRESHOLD_BYTES
+            && !send::is_cheap_batch_request(self)
+            || send::SendHeader::from_call(self).may_be_slow_to_decompress(&self.body);
         // Some requests are handled by `dispatch` itself.
         let work = pin!(async { self.dispatch().await });
         let result = self.rocketmq.metrics.stalls.offload_if(is_large, work).await;
         let result = match result {
             Err(error) if self.rocketmq.config.access => {
-                Err(Box::pin(self.conceal_topic(error)).await)
+                Err(Box::pin(self.hide_topic_existence(error)).await)
             }
             result => result,
         };
         result.unwrap_or_else(|error| {
             let code = error.code;
             let remark = &error.remark;
-            tracing::debug!(request = self.header.code, code, remark, peer = %self.link.peer, "refused");
+            tracing::debug!(request = self.header.code, code, remark, peer = %self.connection.peer, "refused");
             error.into()
         })
     }
@@ -259,7 +263,7 @@ impl RemotingCall {
     async fn target_broker(&self) -> Result<Arc<str>, RemotingError> {
         if let Some(named) = named_broker(&self.header) {
             // No other broker stands in: it has other messages at the same offsets.
-            if self.rocketmq.known_broker(named).is_none() {
+            if self.rocketmq.cached_broker_port(named).is_none() {
                 let topic = long_or_short_field(&self.header, "topic", "b");
                 // The queues of a retired broker keep its name.
                 let has_moved = match topic {
@@ -270,14 +274,14 @@ impl RemotingCall {
                 };
                 if !has_moved {
                     self.rocketmq
-                        .find_broker(named)
+                        .find_broker_port(named)
                         .await?
                         .ok_or_else(|| RemotingError::offline(named))?;
                 }
             }
             return Ok(named.into());
         }
-        if let Some(broker) = &self.link.broker {
+        if let Some(broker) = &self.connection.port_broker {
             return Ok(Arc::clone(broker));
         }
         self.rocketmq.only_broker().ok_or_else(|| {
@@ -291,22 +295,29 @@ impl RemotingCall {
     async fn storing_broker(&self, broker: &str) -> Result<StoringBroker, RemotingError> {
         let broker_port = self
             .rocketmq
-            .find_broker(broker)
+            .find_broker_port(broker)
             .await?
             .ok_or_else(|| RemotingError::offline(broker))?;
-        let host = SocketAddr::new(self.link.host, broker_port.port);
-        Ok(StoringBroker { host, shards: broker_port.shards, cluster: broker_port.cluster })
+        let host = SocketAddr::new(self.connection.gateway_ip, broker_port.port);
+        Ok(StoringBroker {
+            host,
+            shard_count: broker_port.shard_count,
+            cluster: broker_port.cluster,
+        })
     }
 
     /// The message at this commit log offset, on the target broker unless the offset identifies
     /// another.
-    async fn stored_id(&self, number: u64) -> Result<StoredMessageId, RemotingError> {
+    async fn resolve_commit_log_offset(
+        &self,
+        number: u64,
+    ) -> Result<StoredMessageId, RemotingError> {
         if commit_log_offset::has_broker(number) {
             let text =
                 || format!("the broker of the message at offset {number} is offline or retired");
             return self
                 .rocketmq
-                .resolve_moved_offset(number)
+                .resolve_broker_tagged_offset(number)
                 .await?
                 .ok_or_else(|| RemotingError::new(response::SYSTEM_ERROR, text()));
         }
@@ -314,21 +325,21 @@ impl RemotingCall {
         Ok(StoredMessageId::from_number(
             &*broker,
             number,
-            self.storing_broker(&broker).await?.shards,
+            self.storing_broker(&broker).await?.shard_count,
         ))
     }
 
     /// The message id in `field`, which guards against a restored or replaced broker that reuses
     /// commit log offsets. `None`: the client sends no id, or an offset id, which only repeats
     /// `number`.
-    fn message_id(&self, field: &str, number: u64) -> Option<ringmq::MessageId> {
+    fn expected_message_id(&self, field: &str, number: u64) -> Option<ringmq::MessageId> {
         let id = self.header.fields.get(field).filter(|id| !id.is_empty())?;
         let is_offset_id = id.to_ascii_uppercase().ends_with(&format!("{number:016X}"));
         (!is_offset_id).then(|| ringmq::MessageId::of(id))
     }
 
     /// Appends records to a response until it is full. Returns how many it took: at least one.
-    async fn append_records(
+    async fn append_records_until_full(
         &self,
         body: &mut Vec<u8>,
         records: &[(&Record, &str)],
@@ -349,7 +360,7 @@ impl RemotingCall {
             self.rocketmq
                 .metrics
                 .stalls
-                .offload_if(record.body().len() > LARGE_BYTES, append)
+                .offload_if(record.body().len() > OFFLOAD_THRESHOLD_BYTES, append)
                 .await;
             if appended > 0 && body.len() > max_bytes {
                 body.truncate(previous_len);

@@ -44,7 +44,7 @@ fn key(topic: &str, group: &str) -> String {
 
 pub(super) async fn set(call: &RemotingCall) -> HandlerResult {
     let SetModeRequest { topic, consumer_group, mode } = call.json_body()?;
-    call.check_group(&consumer_group)?;
+    call.authorize_consume(&consumer_group)?;
     if topic.starts_with(RETRY_PREFIX) {
         return Err(RemotingError::invalid("retry topics have no mode of their own"));
     }

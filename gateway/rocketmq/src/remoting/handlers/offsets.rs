@@ -29,7 +29,7 @@ pub(super) async fn requested_queue(call: &RemotingCall) -> Result<Queue, Remoti
 }
 
 /// Whether the queue is in a retry topic, which clients use before it exists.
-pub(super) fn may_be_absent(queue: &Queue) -> bool {
+pub(super) fn is_retry_queue(queue: &Queue) -> bool {
     queue.topic.starts_with(RETRY_PREFIX)
 }
 
@@ -40,16 +40,16 @@ pub(super) async fn detect_recreated_topic(
     consumer: &GroupConsumer,
     queue: &Queue,
 ) -> bool {
-    let topic = consumer.foreign.topic_id(queue).await;
+    let topic = consumer.external_member.topic_id(queue).await;
     topic.is_some_and(|topic| {
-        call.link.consumer_state().update_topic_id(&consumer.group, queue, topic)
+        call.connection.consumer_state().update_topic_id(&consumer.group, queue, topic)
     })
 }
 
 async fn find_offset(call: &RemotingCall, to: SeekTo) -> Result<u64, RemotingError> {
     let queue = requested_queue(call).await?;
     match call.user_client().admin.find_offset(&queue, to).await {
-        Err(error) if error.kind() == ErrorKind::NotFound && may_be_absent(&queue) => Ok(0),
+        Err(error) if error.kind() == ErrorKind::NotFound && is_retry_queue(&queue) => Ok(0),
         found => Ok(found?),
     }
 }
@@ -99,10 +99,10 @@ pub(super) async fn query_consumer_offset(call: &RemotingCall) -> HandlerResult 
     };
     let name = fields.required("consumerGroup")?;
     detect_recreated_topic(call, &call.consumer(name), &queue).await;
-    match committed_after_release(call, name, &queue).await {
+    match committed_offset_once_released(call, name, &queue).await {
         Ok(Some(committed)) => return offset_response(committed),
         Ok(None) => call.rocketmq.expect_start_offset(name, &queue),
-        Err(error) if error.kind() == ErrorKind::NotFound && may_be_absent(&queue) => {
+        Err(error) if error.kind() == ErrorKind::NotFound && is_retry_queue(&queue) => {
             return none();
         }
         Err(error) => return Err(error.into()),
@@ -116,12 +116,12 @@ pub(super) async fn query_consumer_offset(call: &RemotingCall) -> HandlerResult 
         .consume_mode(name)
         .is_some_and(|mode| mode.consume_from != FROM_FIRST);
     // Also in a young queue: after a commit there, all other queues would count as new.
-    let first = if may_skip && !may_be_absent(&queue) {
-        call.consumer(name).foreign.begin(&queue).await
+    let first = if may_skip && !is_retry_queue(&queue) {
+        call.consumer(name).external_member.begin(&queue).await
     } else {
         Ok(None)
     };
-    if call.rocketmq.is_young_queue(&queue).await? {
+    if call.rocketmq.new_group_reads_whole_queue(&queue).await? {
         offset_response(0)
     } else {
         first?.map_or_else(none, offset_response)
@@ -130,17 +130,18 @@ pub(super) async fn query_consumer_offset(call: &RemotingCall) -> HandlerResult 
 
 /// The committed offset. If a native member is about to release the queue, this waits for it a
 /// moment: the client would try again only much later.
-async fn committed_after_release(
+async fn committed_offset_once_released(
     call: &RemotingCall,
     group: &str,
     queue: &Queue,
 ) -> ringmq::Result<Option<u64>> {
     let started = Instant::now();
     loop {
-        let committed = call.rocketmq.result(&call.consumer(group), queue).await;
+        let committed =
+            call.rocketmq.committed_offset_for_resume(&call.consumer(group), queue).await;
         let is_owned = committed.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced);
-        let may_wait =
-            started.elapsed() < RELEASE_TIMEOUT && call.rocketmq.membership.is_mixed(group);
+        let may_wait = started.elapsed() < RELEASE_TIMEOUT
+            && call.rocketmq.membership.has_native_members(group);
         if !is_owned || !may_wait {
             return committed;
         }
@@ -154,13 +155,15 @@ pub(super) async fn commit(call: &RemotingCall) -> HandlerResult {
     let offset: i64 = fields.number("commitOffset")?;
     let group = fields.required("consumerGroup")?;
     let consumer = call.consumer(group);
-    let topic = consumer.foreign.topic_id(&queue).await;
-    if topic.is_some_and(|topic| call.link.consumer_state().is_outdated(group, &queue, topic)) {
+    let topic = consumer.external_member.topic_id(&queue).await;
+    if topic.is_some_and(|topic| {
+        call.connection.consumer_state().is_offset_of_deleted_topic(group, &queue, topic)
+    }) {
         // This commit would skip messages of the new topic. The next pull tells the consumer.
         return Ok(Default::default());
     }
     match call.rocketmq.commit(&consumer, &queue, offset.max(0) as u64, call.arrived).await {
-        Err(error) if error.kind() == ErrorKind::NotFound && may_be_absent(&queue) => {}
+        Err(error) if error.kind() == ErrorKind::NotFound && is_retry_queue(&queue) => {}
         committed => committed?,
     }
     Ok(Default::default())

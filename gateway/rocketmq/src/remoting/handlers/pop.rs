@@ -42,14 +42,14 @@ struct AssignmentRequest {
 /// another mode.
 pub(super) async fn query_assignment(call: &RemotingCall) -> HandlerResult {
     let AssignmentRequest { topic, consumer_group, client_id } = call.json_body()?;
-    call.check_group(&consumer_group)?;
+    call.authorize_consume(&consumer_group)?;
     if topic.starts_with(RETRY_PREFIX) {
         // A retry topic has only messages from when the group pulled. After this error, the client
         // pulls there.
         let text = format!("{topic} has queues as always");
         return Err(RemotingError::new(response::REQUEST_CODE_NOT_SUPPORTED, text));
     }
-    call.check_topic(Action::Subscribe, &topic).await?;
+    call.authorize_topic(Action::Subscribe, &topic).await?;
     let route = ringmq::gateway::by_name(&call.rocketmq.admin.route(&topic).await?);
     // A broker outside the layout of a fixed topic has no queues.
     let masters = || route.brokers.iter().filter(|on| on.broker_id == 0 && on.read_queues > 0);
@@ -89,8 +89,8 @@ pub(super) async fn handle_pop(call: &RemotingCall) -> HandlerResult {
         group: fields.required("consumerGroup")?.to_owned(),
         topic: fields.required("topic")?.to_owned(),
         filter: from_expression(fields.get("expType"), fields.get("exp").unwrap_or("*")),
-        invisible: Duration::from_millis(invisible_ms),
-        from: (fields.get("initMode") == Some(FROM_FIRST)).then_some(ConsumeFrom::First),
+        invisible_time: Duration::from_millis(invisible_ms),
+        consume_from: (fields.get("initMode") == Some(FROM_FIRST)).then_some(ConsumeFrom::First),
     };
     if fields.is_true("order")
         && !call.user_client().admin.describe_group(&subscription.group).await?.settings.orderly
@@ -98,9 +98,9 @@ pub(super) async fn handle_pop(call: &RemotingCall) -> HandlerResult {
         let text = "an orderly pop needs an orderly group: set consumeMessageOrderly";
         return Err(RemotingError::invalid(text));
     }
-    call.link.wait_for_drain(rocketmq.config.answer_bytes_max).await;
+    call.connection.wait_for_drain(rocketmq.config.answer_bytes_max).await;
     let consumer =
-        rocketmq.receivers.consumer_for(rocketmq, call.user_client(), &subscription).await?;
+        rocketmq.consumer_pool.consumer_for(rocketmq, call.user_client(), &subscription).await?;
     let mut received = consumer.receive(max.clamp(1, POP_RECORDS_MAX), wait).await?;
     let code = if received.is_empty() { response::POLLING_TIMEOUT } else { response::SUCCESS };
     let popped_ms = unix_ms(SystemTime::now());
@@ -108,7 +108,7 @@ pub(super) async fn handle_pop(call: &RemotingCall) -> HandlerResult {
     let receipts: Vec<_> =
         received.iter().map(|one| format_receipt(one, popped_ms, invisible_ms)).collect();
     let all = received.iter().zip(&receipts).map(|(one, text)| (one.record(), text.as_str()));
-    let appended = call.append_records(&mut body, &all.collect::<Vec<_>>()).await?;
+    let appended = call.append_records_until_full(&mut body, &all.collect::<Vec<_>>()).await?;
     consumer.release(received.split_off(appended)).await;
     let fields = pop_time_fields(popped_ms, invisible_ms).with("restNum", 0);
     // With this field, clients use the receipts that the messages carry.
@@ -141,7 +141,7 @@ fn parse_receipt(call: &RemotingCall) -> Result<ReceiptHandle, RemotingError> {
 }
 
 pub(super) async fn acknowledge(call: &RemotingCall) -> HandlerResult {
-    let group = call.group(call.header.fields.required("consumerGroup")?);
+    let group = call.group_access(call.header.fields.required("consumerGroup")?);
     group.ack(&parse_receipt(call)?).await?;
     Ok(RemotingResponse::default())
 }
@@ -154,7 +154,7 @@ pub(super) async fn change_invisible_time(call: &RemotingCall) -> HandlerResult 
             "suspend is not supported: each delivery is an attempt",
         ));
     }
-    let group = call.group(fields.required("consumerGroup")?);
+    let group = call.group_access(fields.required("consumerGroup")?);
     let invisible_ms: u64 = fields.number("invisibleTime")?;
     group.hide(&parse_receipt(call)?, Duration::from_millis(invisible_ms)).await?;
     Ok(pop_time_fields(unix_ms(SystemTime::now()), invisible_ms).into())

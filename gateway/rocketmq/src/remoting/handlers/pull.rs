@@ -1,6 +1,6 @@
 //! Pull requests, with long polling.
 
-use super::offsets::{detect_recreated_topic, may_be_absent, requested_queue};
+use super::offsets::{detect_recreated_topic, is_retry_queue, requested_queue};
 use super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
 use crate::clients::{BROADCASTING, ClientChannel};
 use crate::codec::codes::response;
@@ -48,17 +48,17 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
         let committed: i64 = fields.number_or("commitOffset", 0)?;
         rocketmq.schedule_commit(&consumer, &queue, committed.max(0) as u64);
     }
-    if rocketmq.is_fenced(group, &queue) {
+    if rocketmq.is_owned_by_other_member(group, &queue) {
         // Fails while another member owns the queue.
         let committed = consumer.access.committed(&queue).await?.unwrap_or(offset);
-        rocketmq.clear_fenced(group, &queue);
+        rocketmq.clear_owned_by_other_member(group, &queue);
         if committed > offset {
             return Ok(pull_response(response::PULL_OFFSET_MOVED, committed, 0..0));
         }
     }
     // Backpressure: nothing is fetched for a client that does not read its responses.
-    let is_slow = || call.link.unsent_bytes() > rocketmq.config.answer_bytes_max;
-    call.link.wait_for_drain(rocketmq.config.answer_bytes_max).await;
+    let is_slow = || call.connection.unsent_bytes() > rocketmq.config.answer_bytes_max;
+    call.connection.wait_for_drain(rocketmq.config.answer_bytes_max).await;
     rocketmq.commit_start_offset(&consumer, &queue, offset).await;
     let deadline = Instant::now() + wait;
     let mut is_broadcasting = false;
@@ -74,12 +74,12 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
             if is_broadcasting {
                 consumer.access.pull(queue, filter, offset, max, left).await.map(Fetched::Records)
             } else {
-                consumer.foreign.pull((queue, filter), offset, max, left).await
+                consumer.external_member.pull((queue, filter), offset, max, left).await
             }
         };
         let pulled = tokio::select! {
             biased;
-            moved = rocketmq.resets.wait_for_reset(group, &queue) => {
+            moved = rocketmq.offset_resets.wait_for_reset(group, &queue) => {
                 return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, 0..0));
             }
             pulled = pulling => pulled,
@@ -89,17 +89,17 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
             // queue.
             Ok(Fetched::Reset(_)) if broadcasts() => is_broadcasting = true,
             Ok(Fetched::Reset(moved)) => {
-                rocketmq.resets.void_commits(group, &queue);
+                rocketmq.offset_resets.void_commits(group, &queue);
                 return Ok(pull_response(response::PULL_OFFSET_MOVED, moved, 0..0));
             }
             Err(error) if error.kind() == ErrorKind::Fenced && !is_broadcasting => {
                 is_broadcasting = broadcasts();
                 if !is_broadcasting {
-                    rocketmq.mark_fenced(group, &queue);
+                    rocketmq.mark_owned_by_other_member(group, &queue);
                     return Err(error.into());
                 }
             }
-            Err(error) if error.kind() == ErrorKind::NotFound && may_be_absent(&queue) => {
+            Err(error) if error.kind() == ErrorKind::NotFound && is_retry_queue(&queue) => {
                 if left.is_zero() {
                     return Ok(pull_response(response::PULL_NOT_FOUND, offset, 0..0));
                 }
@@ -133,7 +133,7 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
     }
     let mut body = Vec::new();
     let all = records.iter().map(|record| (record, ""));
-    let appended = call.append_records(&mut body, &all.collect::<Vec<_>>()).await?;
+    let appended = call.append_records_until_full(&mut body, &all.collect::<Vec<_>>()).await?;
     let next_offset = records.get(appended).map_or(next_offset, Record::offset);
     Ok(RemotingResponse {
         body: body.into(),
@@ -154,7 +154,7 @@ fn resolve_filter(
     {
         return Ok(from_expression(fields.get("expressionType"), expression));
     }
-    let channel = ClientChannel::Remoting(Arc::clone(&call.link));
+    let channel = ClientChannel::Remoting(Arc::clone(&call.connection));
     let topic = &*queue.topic;
     let version = fields.number_or("subVersion", 0)?;
     match call.rocketmq.clients.pull_filter(&channel, group, topic, version) {

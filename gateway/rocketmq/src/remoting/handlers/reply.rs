@@ -38,16 +38,19 @@ const FIELDS: [(&str, &str); 10] = [
 /// A request message whose reply the gateway awaits at a broker.
 pub(super) struct AwaitedReply {
     /// The request's properties, with the reply address.
-    pub(super) properties: String,
-    slot: ReplySlot,
-    client: String,
+    pub(super) request_properties: String,
+    reply_slot: ReplySlot,
+    requester_client_id: String,
     ttl: Duration,
     /// A request is in flight until its reply.
-    running: InFlightGuard,
+    in_flight_guard: InFlightGuard,
 }
 
 /// The client id and the timeout of a request. One that a consumer forwards has its address already.
-pub(super) fn request_of<'a>(properties: &'a str, language: &str) -> Option<(&'a str, Duration)> {
+pub(super) fn requester_id_and_ttl<'a>(
+    properties: &'a str,
+    language: &str,
+) -> Option<(&'a str, Duration)> {
     let id =
         names::get(properties, names::REPLY_TO).filter(|id| !id.contains(ADDRESS_SEPARATOR))?;
     let ttl: u64 = names::get(properties, names::TTL)?.parse().ok()?;
@@ -65,18 +68,30 @@ impl AwaitedReply {
         ttl: Duration,
     ) -> Result<AwaitedReply, RemotingError> {
         let config = &call.rocketmq.config;
-        let running = call.link.admit(config.requests_max)?;
+        let running = call.connection.admit_request(config.requests_max)?;
         let slot = ReplySlot::open(&call.user_client().client, queue, config.send_timeout).await?;
         let reply_to = format!("{id}{ADDRESS_SEPARATOR}{}", slot.address());
         let properties = names::with_value(header.properties(), names::REPLY_TO, &reply_to);
-        Ok(AwaitedReply { properties, slot, client: id.to_owned(), ttl, running })
+        Ok(AwaitedReply {
+            request_properties: properties,
+            reply_slot: slot,
+            requester_client_id: id.to_owned(),
+            ttl,
+            in_flight_guard: running,
+        })
     }
 
     /// Hands the reply to the client, if it comes in time.
     pub(super) fn spawn_delivery(self, call: &RemotingCall) {
-        let AwaitedReply { mut slot, client, ttl, running, .. } = self;
+        let AwaitedReply {
+            reply_slot: mut slot,
+            requester_client_id: client,
+            ttl,
+            in_flight_guard: running,
+            ..
+        } = self;
         let rocketmq = Arc::clone(&call.rocketmq);
-        let link = Arc::clone(&call.link);
+        let link = Arc::clone(&call.connection);
         let sender = call.sender.clone();
         tokio::spawn(async move {
             let _running = running;
@@ -92,8 +107,9 @@ impl AwaitedReply {
             let add = |fields: HeaderFields, (name, value)| fields.with(name, value);
             let fields = reply.properties().into_iter().fold(HeaderFields::default(), add);
             // The client may have connected again.
-            let reconnected =
-                link.is_closed().then(|| rocketmq.clients.link(&client, Some(&sender)));
+            let reconnected = link
+                .is_closed()
+                .then(|| rocketmq.clients.remoting_connection(&client, Some(&sender)));
             reconnected.flatten().unwrap_or(link).send_one_way(
                 PUSH_REPLY_MESSAGE,
                 fields,
@@ -111,9 +127,9 @@ pub(super) async fn forward_reply(call: &RemotingCall) -> HandlerResult {
         .ok_or_else(|| RemotingError::invalid("the reply does not name a waiting client"))?;
     let (id, address) =
         waiting.split_once(ADDRESS_SEPARATOR).map_or((waiting, None), |(id, at)| (id, Some(at)));
-    let host = std::net::SocketAddr::new(call.link.host, 0);
+    let host = std::net::SocketAddr::new(call.connection.gateway_ip, 0);
     let mut fields = HeaderFields::default()
-        .with("bornHost", call.link.peer)
+        .with("bornHost", call.connection.peer)
         .with("storeHost", host)
         .with("storeTimestamp", unix_ms(SystemTime::now()))
         .with("properties", names::with_value(header.properties(), names::REPLY_TO, id));
@@ -137,7 +153,7 @@ pub(super) async fn forward_reply(call: &RemotingCall) -> HandlerResult {
         }
     } else {
         // The request came through a gateway of 0.2.0.
-        let link = call.rocketmq.clients.link(id, None).ok_or_else(gone)?;
+        let link = call.rocketmq.clients.remoting_connection(id, None).ok_or_else(gone)?;
         link.send_one_way(PUSH_REPLY_MESSAGE, fields, &call.body);
     }
     let sent = HeaderFields::default().with("msgId", "0".repeat(32));

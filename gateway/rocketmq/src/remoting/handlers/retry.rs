@@ -8,7 +8,7 @@ use super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
 use crate::codec::codes::response;
 use crate::codec::fields::HeaderFields;
 use crate::codec::properties as names;
-use crate::codec::stored::offset_id;
+use crate::codec::stored::offset_message_id;
 use crate::queue;
 use ringmq::gateway::Return;
 use ringmq::{ErrorKind, MessageId};
@@ -39,16 +39,16 @@ pub(super) async fn handle_send_back(call: &RemotingCall) -> HandlerResult {
     let group = fields.required("group")?;
     let number = fields.number("offset")?;
 
-    call.check_group(group)?;
+    call.authorize_consume(group)?;
     // The request identifies the message by commit log offset, not by topic. It is returned with
     // the sender's permissions.
     let record = find_message(call, number).await?;
-    if call.check_topic(Action::Get, &record.queue().topic).await.is_err() {
+    if call.authorize_topic(Action::Get, &record.queue().topic).await.is_err() {
         let text = format!("the user may not read the message at offset {number}");
         return Err(RemotingError::new(response::NO_PERMISSION, text));
     }
     if call
-        .message_id("originMsgId", number)
+        .expected_message_id("originMsgId", number)
         .is_some_and(|expected| expected != record.message_id())
     {
         // Java's client then sends its own copy.
@@ -60,18 +60,27 @@ pub(super) async fn handle_send_back(call: &RemotingCall) -> HandlerResult {
     let retries = record.delivery_attempt().saturating_sub(1) as i32;
     let is_dead = (level < 0 || max >= 0).then_some(level < 0 || retries >= max);
     let options = Return { pause: level_backoff(call, level), is_dead, error: SEND_BACK_REASON };
-    call.consumer(group).foreign.return_message(&record, options).await?;
+    call.consumer(group).external_member.return_message(&record, options).await?;
     Ok(RemotingResponse::default())
 }
 
 /// The message at this commit log offset. If its queue has moved since it was pulled, its id finds
 /// it.
-async fn find_message(call: &RemotingCall, number: u64) -> Result<ringmq::Record, RemotingError> {
+async fn find_message(
+    call: &RemotingCall,
+    commit_log_offset: u64,
+) -> Result<ringmq::Record, RemotingError> {
     let admin = &call.rocketmq.admin;
-    let found = async { Ok(admin.message(None, call.stored_id(number).await?).await?) }.await;
+    let found = async {
+        Ok(admin.message(None, call.resolve_commit_log_offset(commit_log_offset).await?).await?)
+    }
+    .await;
     if found.is_err()
-        && let Some((topic, id)) =
-            call.header.fields.get("originTopic").zip(call.message_id("originMsgId", number))
+        && let Some((topic, id)) = call
+            .header
+            .fields
+            .get("originTopic")
+            .zip(call.expected_message_id("originMsgId", commit_log_offset))
         && admin.route(topic).await.is_ok_and(|route| route.has_moves())
     {
         return Ok(admin.message(Some(topic), id).await?);
@@ -99,7 +108,7 @@ pub(super) async fn handle_retry_send(
         let text = format!("only messages that were consumed before can be sent to {topic}");
         return Err(RemotingError::new(response::MESSAGE_ILLEGAL, text));
     };
-    call.check_group(group)?;
+    call.authorize_consume(group)?;
     // Orderly consumers leave out the namespace, which the group has too.
     let namespace = group.split_inclusive('%').next().filter(|namespace| namespace.ends_with('%'));
     let missing = namespace.filter(|namespace| !origin.starts_with(namespace));
@@ -113,7 +122,7 @@ pub(super) async fn handle_retry_send(
     };
     let queue = match &found {
         Some(record) => record.queue().clone(),
-        None => any_queue(call, &origin).await?,
+        None => any_online_queue(call, &origin).await?,
     };
     let own =
         names::parse(header.properties()).filter(|(key, _)| !DELIVERY_PROPERTIES.contains(key));
@@ -121,19 +130,19 @@ pub(super) async fn handle_retry_send(
     let message = own.fold(header.single_message(call, &queue)?, add);
     // The offset of another message would mislead an operator who looks for the original.
     let offset = found.as_ref().filter(|it| it.body() == message.body()).map(|it| it.offset());
-    let (attempts, max) = header.attempts()?;
+    let (attempts, max) = header.reconsume_times_and_max()?;
     // As in RocketMQ: a group with locks is orderly, and its clients 4.x count one attempt less. Brokers
     // know the locks that other gateways took.
-    let is_dead = attempts > max || !call.rocketmq.locks.locked_queues(group).is_empty();
+    let is_dead = attempts > max || !call.rocketmq.queue_locks.locked_queues(group).is_empty();
     let is_dead = (is_dead || max < i32::MAX).then_some(is_dead);
     let level = property(names::DELAY).and_then(|level| level.parse().ok()).unwrap_or(0);
     let copy = (&message, u32::try_from(attempts).unwrap_or(0));
     let options = Return { pause: level_backoff(call, level), is_dead, error: SEND_BACK_REASON };
-    call.consumer(group).foreign.return_copy(copy, (&queue, offset), options).await?;
+    call.consumer(group).external_member.return_copy(copy, (&queue, offset), options).await?;
     let storing = call.storing_broker(queue.host()).await?;
-    let id = offset_id(
+    let id = offset_message_id(
         storing.host,
-        found.map_or(0, |record| record.stored_id().number(storing.shards)),
+        found.map_or(0, |record| record.stored_id().number(storing.shard_count)),
     );
     let fields =
         HeaderFields::default().with("msgId", id).with("queueId", 0).with("queueOffset", 0);
@@ -141,7 +150,10 @@ pub(super) async fn handle_retry_send(
 }
 
 /// A queue of a topic at a broker that is online.
-async fn any_queue(call: &RemotingCall, topic: &str) -> Result<ringmq::Queue, RemotingError> {
+async fn any_online_queue(
+    call: &RemotingCall,
+    topic: &str,
+) -> Result<ringmq::Queue, RemotingError> {
     // The cached route needs no name server, but has only writable queues.
     let mut cached = call.user_client().any_type_producer.queues(topic).await?;
     let target = call.target_broker().await.ok();

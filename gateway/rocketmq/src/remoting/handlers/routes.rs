@@ -2,7 +2,7 @@
 
 use super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
 use crate::codec::codes::response;
-use crate::layout::route_brokers;
+use crate::layout::masters_for_client_route;
 use ringmq::{BrokerRoute, ErrorKind};
 use ringmq_access::Action;
 use ringmq_schema::names::RETRY_PREFIX;
@@ -53,12 +53,12 @@ pub(super) async fn topic_route(call: &RemotingCall) -> HandlerResult {
         RemotingError::new(response::TOPIC_NOT_EXIST, text)
     };
     if topic != TEMPLATE_TOPIC
-        && !call.rocketmq.is_cluster(topic)
-        && let Err(denied) = call.check_topic(Action::Get, topic).await
+        && !call.rocketmq.is_known_cluster_name(topic)
+        && let Err(denied) = call.authorize_topic(Action::Get, topic).await
     {
         // After an error, a client keeps the route that it has. With another one, it would move its sharding
         // keys to other queues once it has the right again.
-        let has_route = call.link.routed_topics().contains(topic);
+        let has_route = call.connection.routed_topics().contains(topic);
         let is_final = denied.code == response::NO_PERMISSION;
         return if has_route || !is_final { Err(denied) } else { placeholder_route(call).await };
     }
@@ -71,17 +71,17 @@ pub(super) async fn topic_route(call: &RemotingCall) -> HandlerResult {
         match admin.route(topic).await {
             Ok(route) => {
                 if call.rocketmq.config.access {
-                    call.link.routed_topics().insert(topic.into());
+                    call.connection.routed_topics().insert(topic.into());
                 }
                 let mut entries: Vec<BrokerRouteEntry> =
-                    route_brokers(&route).iter().map(BrokerRouteEntry::from).collect();
+                    masters_for_client_route(&route).iter().map(BrokerRouteEntry::from).collect();
                 // Consumers send failed messages to their retry topic, so it is shown as writable.
                 // The gateway returns them on their behalf.
                 for entry in entries.iter_mut().filter(|_| topic.starts_with(RETRY_PREFIX)) {
                     (entry.write_queues, entry.permission) = (entry.read_queues, READ_WRITE);
                 }
                 if route.layout().is_some() {
-                    check_ports(call, &entries).await?;
+                    check_all_brokers_have_ports(call, &entries).await?;
                 }
                 entries
             }
@@ -98,7 +98,8 @@ pub(super) async fn topic_route(call: &RemotingCall) -> HandlerResult {
             }
             // Clients create a topic on the brokers of this route.
             Err(error)
-                if error.kind() == ErrorKind::NotFound && call.rocketmq.is_cluster(topic) =>
+                if error.kind() == ErrorKind::NotFound
+                    && call.rocketmq.is_known_cluster_name(topic) =>
             {
                 let mut entries =
                     entries_for_all_masters(call, |_| 1, READ_WRITE | INHERIT).await?;
@@ -116,7 +117,7 @@ pub(super) async fn topic_route(call: &RemotingCall) -> HandlerResult {
 }
 
 /// Checks that no broker will be left out of a route. Clients keep their route after an error.
-async fn check_ports(
+async fn check_all_brokers_have_ports(
     call: &RemotingCall,
     entries: &[BrokerRouteEntry],
 ) -> Result<(), RemotingError> {
@@ -192,7 +193,7 @@ async fn entries_for_all_masters(
 async fn broker_address(call: &RemotingCall, entry: &BrokerRouteEntry) -> Option<String> {
     let broker = entry.broker.as_str().into();
     let broker_port = call.rocketmq.ensure_port(&broker, entry.shards, &entry.cluster).await?;
-    Some(std::net::SocketAddr::new(call.link.host, broker_port.port).to_string())
+    Some(std::net::SocketAddr::new(call.connection.gateway_ip, broker_port.port).to_string())
 }
 
 fn broker_json(cluster: &str, name: &str, address: &str) -> Value {

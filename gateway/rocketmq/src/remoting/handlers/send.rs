@@ -10,7 +10,7 @@ use crate::codec::compressed::{COMPRESSED, decompress};
 use crate::codec::fields::HeaderFields;
 use crate::codec::frame::{self, RemotingFrame};
 use crate::codec::properties as names;
-use crate::codec::stored::{offset_id, offset_ids};
+use crate::codec::stored::{offset_message_id, offset_message_ids};
 use crate::queue;
 use crate::recall;
 use crate::remoting::send_order::{QueueKey, key_of};
@@ -19,7 +19,7 @@ use ringmq::gateway::{
     COMPRESSED_BYTES_MIN, lenient, send_batch_in_turn, send_in_turn, unattended,
 };
 use ringmq::{ErrorKind, Message, Queue, SendReceipt, SendStatus};
-use ringmq_gateway_base::stalls::LARGE_BYTES;
+use ringmq_gateway_base::stalls::OFFLOAD_THRESHOLD_BYTES;
 use ringmq_schema::names::RETRY_PREFIX;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -48,7 +48,7 @@ const ONE_WAY_BACKOFF: Duration = Duration::from_millis(100);
 pub(super) struct SendHeader<'a> {
     fields: &'a HeaderFields,
     code: i32,
-    is_short: bool,
+    has_short_field_names: bool,
 }
 
 impl<'a> SendHeader<'a> {
@@ -61,12 +61,12 @@ impl<'a> SendHeader<'a> {
         SendHeader {
             fields: &header.fields,
             code: header.code,
-            is_short: !is_long.contains(&header.code),
+            has_short_field_names: !is_long.contains(&header.code),
         }
     }
 
     pub(super) fn field_name(&self, short: &'static str, long: &'static str) -> &'static str {
-        if self.is_short { short } else { long }
+        if self.has_short_field_names { short } else { long }
     }
 
     fn number<T: FromStr>(
@@ -93,15 +93,15 @@ impl<'a> SendHeader<'a> {
         call: &RemotingCall,
         queue: &Queue,
     ) -> Result<Message, RemotingError> {
-        let body = decompress(self.flags()?, call.body.clone())
+        let body = decompress(self.sys_flags()?, call.body.clone())
             .map_err(|error| RemotingError::new(response::MESSAGE_ILLEGAL, error))?;
         Ok(base_message(call, queue, body, self.user_flag()?, self.born_at()?))
     }
 
     /// Whether decompressing the body may take long.
-    pub(super) fn may_expand(&self, body: &[u8]) -> bool {
+    pub(super) fn may_be_slow_to_decompress(&self, body: &[u8]) -> bool {
         body.len() > SMALL_COMPRESSED_BYTES
-            && self.flags().is_ok_and(|flags| flags & COMPRESSED != 0)
+            && self.sys_flags().is_ok_and(|flags| flags & COMPRESSED != 0)
     }
 
     pub(super) fn user_flag(&self) -> Result<i32, RemotingError> {
@@ -113,7 +113,7 @@ impl<'a> SendHeader<'a> {
         self.number("e", "queueId")
     }
 
-    pub(super) fn flags(&self) -> Result<i32, RemotingError> {
+    pub(super) fn sys_flags(&self) -> Result<i32, RemotingError> {
         self.number("f", "sysFlag")
     }
 
@@ -122,7 +122,7 @@ impl<'a> SendHeader<'a> {
     }
 
     /// How often the message was consumed, and how often it may be.
-    pub(super) fn attempts(&self) -> Result<(i32, i32), RemotingError> {
+    pub(super) fn reconsume_times_and_max(&self) -> Result<(i32, i32), RemotingError> {
         let attempts = self.fields.number_or(self.field_name("j", "reconsumeTimes"), 0)?;
         let max = self.fields.number_or(self.field_name("l", "maxReconsumeTimes"), i32::MAX)?;
         Ok((attempts, max))
@@ -132,7 +132,7 @@ impl<'a> SendHeader<'a> {
     async fn target_queue(&self, call: &RemotingCall) -> Result<Queue, RemotingError> {
         let topic = self.topic()?;
         let broker = call.target_broker().await?;
-        self.prepare_topic(call, topic).await?;
+        self.create_topic_if_missing(call, topic).await?;
         let id = self.queue_id()?;
         if let Ok(id) = u32::try_from(id) {
             return Ok(queue(topic, &broker, id));
@@ -154,7 +154,11 @@ impl<'a> SendHeader<'a> {
 
     /// Creates a missing topic with the queues that its producer already hashes over: as many as it
     /// asks for, and at most those of the template's route.
-    async fn prepare_topic(&self, call: &RemotingCall, topic: &str) -> Result<(), RemotingError> {
+    async fn create_topic_if_missing(
+        &self,
+        call: &RemotingCall,
+        topic: &str,
+    ) -> Result<(), RemotingError> {
         let requested = self.fields.get(self.field_name("d", "defaultTopicQueueNums"));
         let requested = requested
             .and_then(|requested| requested.parse::<u32>().ok())
@@ -211,7 +215,7 @@ fn base_message(
     unattended(lenient(message), call.header.is_one_way())
         .flag(flag)
         .born(born)
-        .born_host(&call.link.born_host)
+        .born_host(&call.connection.born_host)
 }
 
 /// Adds the properties of RocketMQ to a message, and delays it as they say.
@@ -283,7 +287,7 @@ pub(super) async fn handle_send(call: &RemotingCall) -> HandlerResult {
         return Box::pin(retry::handle_retry_send(call, &header)).await;
     }
     let queue = header.target_queue(call).await?;
-    check_broker(call, &queue).await?;
+    fail_fast_if_broker_offline(call, &queue).await?;
     // The name is long, so this search is much faster than parsing the properties.
     let has_priority = header.properties().contains(names::PRIORITY);
     let queue = if has_priority {
@@ -292,17 +296,17 @@ pub(super) async fn handle_send(call: &RemotingCall) -> HandlerResult {
         queue
     };
     let message = header.single_message(call, &queue)?;
-    let message = match reply::request_of(header.properties(), &call.header.language) {
+    let message = match reply::requester_id_and_ttl(header.properties(), &call.header.language) {
         Some((id, ttl)) => {
             let awaited = Box::pin(AwaitedReply::open(call, &header, &queue, id, ttl)).await?;
-            let message = with_properties(call, message, &awaited.properties)?;
+            let message = with_properties(call, message, &awaited.request_properties)?;
             // Also if the send fails: the request may be stored.
             awaited.spawn_delivery(call);
             message
         }
         None => with_properties(call, message, header.properties())?,
     };
-    if header.flags()? & TRANSACTION_MASK == HALF {
+    if header.sys_flags()? & TRANSACTION_MASK == HALF {
         // A half message needs no ordering: its commit gives it a position in the queue.
         unblock_later_sends(call);
         return Box::pin(begin_transaction(call, &header, message)).await;
@@ -346,12 +350,19 @@ async fn queue_for_priority(
     if count == 0 {
         return Ok(chosen);
     }
-    Ok(Queue::new(chosen.topic, chosen.broker, ringmq_schema::priority::queue(priority, count)))
+    Ok(Queue::new(
+        chosen.topic,
+        chosen.broker,
+        ringmq_schema::priority::queue_for_priority(priority, count),
+    ))
 }
 
 /// Rejects a message for a broker that is offline, if others accept messages of the topic: the
 /// client then chooses one of those at once. Otherwise the message waits for its broker.
-async fn check_broker(call: &RemotingCall, queue: &Queue) -> Result<(), RemotingError> {
+async fn fail_fast_if_broker_offline(
+    call: &RemotingCall,
+    queue: &Queue,
+) -> Result<(), RemotingError> {
     if call.rocketmq.only_broker().is_some() {
         return Ok(());
     }
@@ -400,9 +411,9 @@ async fn response_for_receipts(
     let number = |receipt: &SendReceipt| {
         receipt
             .stored_id()
-            .map_or(0, |id| commit_log_offset::encode(&id, &receipt.queue, storing.shards))
+            .map_or(0, |id| commit_log_offset::encode(&id, &receipt.queue, storing.shard_count))
     };
-    let ids = offset_ids(storing.host, receipts.iter().map(number));
+    let ids = offset_message_ids(storing.host, receipts.iter().map(number));
     let unique_key = names::get(properties, names::UNIQ_KEY);
     let mut fields: HeaderFields =
         with_response_fields(first, &ids, unique_key, |fields| fields.iter().copied().collect());
@@ -452,7 +463,7 @@ pub(super) fn with_response_fields<T>(
 pub(super) async fn handle_batch(call: &RemotingCall) -> HandlerResult {
     let header = SendHeader::from_call(call);
     let queue = header.target_queue(call).await?;
-    check_broker(call, &queue).await?;
+    fail_fast_if_broker_offline(call, &queue).await?;
     let mut messages = Vec::new();
     let born = header.born_at()?;
     let mut rest = call.body.clone();
@@ -482,20 +493,20 @@ pub(crate) fn is_short_send(frame: &RemotingFrame) -> bool {
     let header = SendHeader::from_frame(&frame.header);
     matches!(frame.header.code, request::SEND_MESSAGE | request::SEND_MESSAGE_V2)
         && frame.body.len() + header.properties().len() < COMPRESSED_BYTES_MIN
-        && header.flags().is_ok_and(|flags| flags & COMPRESSED == 0)
+        && header.sys_flags().is_ok_and(|flags| flags & COMPRESSED == 0)
         && !header.is_batch()
 }
 
 /// Whether a request is a batch that takes less time than handing it to another thread is worth.
-pub(super) fn is_light_batch(call: &RemotingCall) -> bool {
-    call.header.code == request::SEND_BATCH_MESSAGE && is_light(&call.body)
+pub(super) fn is_cheap_batch_request(call: &RemotingCall) -> bool {
+    call.header.code == request::SEND_BATCH_MESSAGE && is_batch_cheap_to_parse(&call.body)
 }
 
 /// Whether a batch is short, and has few bytes besides bodies, which need no parsing.
-pub(super) fn is_light(mut batch: &[u8]) -> bool {
+pub(super) fn is_batch_cheap_to_parse(mut batch: &[u8]) -> bool {
     let bytes = batch.len();
     let bodies = std::iter::from_fn(|| next_entry(&mut batch)).map(|entry| entry.body.len());
-    bytes <= LIGHT_BATCH_BYTES && bytes - bodies.sum::<usize>() <= LARGE_BYTES
+    bytes <= LIGHT_BATCH_BYTES && bytes - bodies.sum::<usize>() <= OFFLOAD_THRESHOLD_BYTES
 }
 
 /// Stores the half message of a transaction.
@@ -521,7 +532,10 @@ async fn begin_transaction(
     let fields = HeaderFields::default()
         .with(
             "msgId",
-            offset_id(storing.host, commit_log_offset::encode(&id, begun.queue(), storing.shards)),
+            offset_message_id(
+                storing.host,
+                commit_log_offset::encode(&id, begun.queue(), storing.shard_count),
+            ),
         )
         .with("queueId", header.queue_id()?.max(0))
         .with("queueOffset", 0)
@@ -535,8 +549,8 @@ async fn begin_transaction(
 pub(super) async fn end_transaction(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
     let number = fields.number("commitLogOffset")?;
-    let id = call.stored_id(number).await?;
-    let message_id = call.message_id("msgId", number);
+    let id = call.resolve_commit_log_offset(number).await?;
+    let message_id = call.expected_message_id("msgId", number);
     if let end @ (COMMIT | ROLLBACK) = fields.number::<i32>("commitOrRollback")? {
         let admin = &call.user_client().admin;
         ringmq::gateway::end_transaction(admin, &id, message_id, end == COMMIT).await?;
@@ -570,10 +584,10 @@ mod tests {
 
     #[test]
     fn a_batch_is_light_if_it_is_short_and_mostly_bodies() {
-        assert!(is_light(&batch_of(200, 1024, 100)));
-        assert!(!is_light(&batch_of(300, 1024, 100)));
-        assert!(!is_light(&batch_of(5000, 1, 0)));
-        assert!(!is_light(&batch_of(4, 1024, 30_000)));
-        assert!(!is_light(&[0; 100_000]));
+        assert!(is_batch_cheap_to_parse(&batch_of(200, 1024, 100)));
+        assert!(!is_batch_cheap_to_parse(&batch_of(300, 1024, 100)));
+        assert!(!is_batch_cheap_to_parse(&batch_of(5000, 1, 0)));
+        assert!(!is_batch_cheap_to_parse(&batch_of(4, 1024, 30_000)));
+        assert!(!is_batch_cheap_to_parse(&[0; 100_000]));
     }
 }

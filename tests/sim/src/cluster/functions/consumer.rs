@@ -31,10 +31,10 @@ pub(super) struct FilteringConsumer {
     mode: ConsumeMode,
     selector: SqlSelector,
     /// The request in flight, and the deploy after which it was sent.
-    in_flight: Option<(RequestIntent, usize)>,
+    request_and_deploy_index: Option<(RequestIntent, usize)>,
     next_offsets: [u64; QUEUES as usize],
     /// Received messages by queue and offset, with the deploy after which each was requested.
-    received: BTreeMap<(u32, u64), usize>,
+    deploy_index_by_received: BTreeMap<(u32, u64), usize>,
 }
 
 impl FilteringConsumer {
@@ -42,19 +42,19 @@ impl FilteringConsumer {
         FilteringConsumer {
             mode,
             selector,
-            in_flight: None,
+            request_and_deploy_index: None,
             next_offsets: Default::default(),
-            received: BTreeMap::new(),
+            deploy_index_by_received: BTreeMap::new(),
         }
     }
 
     pub(super) fn delivered_count(&self) -> u64 {
-        self.received.len() as u64
+        self.deploy_index_by_received.len() as u64
     }
 
     /// The broker has crashed. Fetches begin again, so they read from disk.
     pub(super) fn disconnect(&mut self) {
-        (self.in_flight, self.next_offsets) = Default::default();
+        (self.request_and_deploy_index, self.next_offsets) = Default::default();
     }
 
     /// Builds the next request, unless one is in flight.
@@ -65,14 +65,19 @@ impl FilteringConsumer {
         journal: &DeployJournal,
         random: &mut SeededRng,
     ) -> Option<Vec<u8>> {
-        if self.in_flight.is_some() {
+        if self.request_and_deploy_index.is_some() {
             return None;
         }
         let wait_ms = *random.pick(&[0, 50, 15_000]);
         let max_records = *random.pick(&[1, 5, 32]);
         let request = match self.mode {
-            ConsumeMode::Fetch => {
-                requests.request(Opcode::Fetch, 0, false, &[], RequestIntent::ReadTable, |fbb| {
+            ConsumeMode::Fetch => requests.request(
+                Opcode::Fetch,
+                0,
+                false,
+                &[],
+                RequestIntent::FetchCompacted,
+                |fbb| {
                     let sql = Some(fbb.create_string(self.selector.sql()));
                     let filter = TagFilter::create(fbb, &TagFilterArgs { hashes: None, sql });
                     let queue = |(id, offset)| FetchQueue::new(topic, id, offset, 0, 1, 0);
@@ -89,8 +94,8 @@ impl FilteringConsumer {
                             ..FetchArgs::default()
                         },
                     )
-                })
-            }
+                },
+            ),
             ConsumeMode::Pop { group, keeps } => {
                 let max_bytes = 64 << 10;
                 let invisible_ms = INVISIBLE_MS_MIN;
@@ -101,8 +106,8 @@ impl FilteringConsumer {
                     max_bytes,
                     invisible_ms,
                     wait_ms,
-                    wish: None,
-                    keeps,
+                    filter: None,
+                    keeps_unmatched: keeps,
                 };
                 requests.request(Opcode::Pop, 0, false, &[], RequestIntent::Pop(pop), |fbb| {
                     let sql = Some(fbb.create_string(self.selector.sql()));
@@ -124,7 +129,7 @@ impl FilteringConsumer {
                 })
             }
         };
-        self.in_flight = Some((request.intent, journal.latest_deploy()));
+        self.request_and_deploy_index = Some((request.intent, journal.latest_deploy()));
         Some(request.bytes)
     }
 
@@ -135,13 +140,13 @@ impl FilteringConsumer {
         journal: &DeployJournal,
         bug: Option<FunctionBug>,
     ) -> CheckResult<Option<(u32, Vec<SimReceipt>)>> {
-        let Some((intent, since)) = self.in_flight.take() else {
+        let Some((intent, since)) = self.request_and_deploy_index.take() else {
             return violation("a second response");
         };
         let expects_not_ready =
-            journal.was_missing(since) && self.selector != SqlSelector::WithoutCall;
+            journal.was_function_missing(since) && self.selector != SqlSelector::WithoutCall;
         match (parse_response(&parse_frame(bytes)?, &intent)?, self.mode) {
-            (ParsedResponse::Refused { status: Status::NotReady, .. }, _) if expects_not_ready => {
+            (ParsedResponse::Rejected { status: Status::NotReady, .. }, _) if expects_not_ready => {
                 Ok(None)
             }
             (ParsedResponse::Fetched(queues), _) if !expects_not_ready => {
@@ -161,10 +166,12 @@ impl FilteringConsumer {
                         if one.attempt == 1 { since } else { 0 },
                         true,
                     )?;
-                    let is_marked =
-                        self.received.range(message..(message.0 + 1, 0)).any(|(_, at)| *at < since);
+                    let is_marked = self
+                        .deploy_index_by_received
+                        .range(message..(message.0 + 1, 0))
+                        .any(|(_, at)| *at < since);
                     if !(bug == Some(FunctionBug::MarksSurviveDeploy) && keeps && is_marked) {
-                        self.received.insert(message, since);
+                        self.deploy_index_by_received.insert(message, since);
                     }
                     receipts.push(SimReceipt {
                         queue: one.queue,
@@ -192,7 +199,7 @@ impl FilteringConsumer {
         for offset in from..fetched.next_offset {
             let is_delivered = offsets.next_if_eq(&offset).is_some();
             self.check_filter_result(journal, (queue, offset), since, is_delivered)?;
-            self.received.extend(is_delivered.then_some(((queue, offset), since)));
+            self.deploy_index_by_received.extend(is_delivered.then_some(((queue, offset), since)));
         }
         match (fetched.status, offsets.next()) {
             (Status::Ok, None) => Ok(()),
@@ -207,7 +214,7 @@ impl FilteringConsumer {
         since: usize,
         is_delivered: bool,
     ) -> CheckResult {
-        if journal.allows(self.selector, message, since, is_delivered) {
+        if journal.is_filter_result_possible(self.selector, message, since, is_delivered) {
             return Ok(());
         }
         let what = if is_delivered { "delivered" } else { "skipped" };
@@ -236,7 +243,8 @@ impl FilteringConsumer {
                 ConsumeMode::Pop { keeps: false, .. } => 0,
             };
             let all = (0..journal.end_offset(queue)).map(|offset| (queue, offset));
-            let mut skipped = all.filter(|message| !self.received.contains_key(message));
+            let mut skipped =
+                all.filter(|message| !self.deploy_index_by_received.contains_key(message));
             skipped
                 .try_for_each(|message| self.check_filter_result(journal, message, since, false))?;
         }

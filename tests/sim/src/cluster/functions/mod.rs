@@ -14,7 +14,7 @@ mod journal;
 use super::broker::SingleShardBroker;
 use super::topic;
 use crate::disk::CrashKind;
-use crate::modules::{self, FAULT_BYTES};
+use crate::modules::{self, FAULT_TRIGGER_BYTES};
 use crate::protocol::{
     ParsedResponse, RequestBuilder, RequestIntent, RetentionLimits, SimRequest, parse_response,
 };
@@ -58,11 +58,11 @@ struct BrokerWithConsumers {
     requests: RequestBuilder,
     topic: u32,
     journal: DeployJournal,
-    is_confirmed: bool,
+    has_all_deploys: bool,
     consumers: Vec<FilteringConsumer>,
 }
 
-struct FunctionSimulation {
+struct FilterFunctionSimulation {
     random: SeededRng,
     bug: Option<FunctionBug>,
     nodes: [BrokerWithConsumers; 2],
@@ -75,8 +75,13 @@ pub fn run(seed: u64, bug: Option<FunctionBug>) -> CheckResult<FunctionRunSummar
     let mut random = SeededRng::new(seed);
     let nodes =
         [BrokerWithConsumers::new("a", &mut random)?, BrokerWithConsumers::new("b", &mut random)?];
-    let mut world =
-        FunctionSimulation { random, bug, nodes, version: FunctionVersion::Missing, changes: 0 };
+    let mut world = FilterFunctionSimulation {
+        random,
+        bug,
+        nodes,
+        version: FunctionVersion::Missing,
+        changes: 0,
+    };
     world.sync_definitions()?;
     let mut summary = FunctionRunSummary::default();
     for _ in 0..STEPS {
@@ -88,14 +93,14 @@ pub fn run(seed: u64, bug: Option<FunctionBug>) -> CheckResult<FunctionRunSummar
         world.deploy(FunctionVersion::Plain)?;
     }
     for node in &mut world.nodes {
-        node.settle(&mut world.random, bug)?;
+        node.run_until_consumers_finish(&mut world.random, bug)?;
         summary.delivered +=
             node.consumers.iter().map(FilteringConsumer::delivered_count).sum::<u64>();
     }
     Ok(summary)
 }
 
-impl FunctionSimulation {
+impl FilterFunctionSimulation {
     fn step(&mut self) -> CheckResult {
         let at = self.random.index(2);
         let is_any_online = self.nodes.iter().any(|node| node.broker.is_online());
@@ -130,9 +135,9 @@ impl FunctionSimulation {
             return Ok(());
         }
         node.broker.start()?;
-        node.is_confirmed = self.bug == Some(FunctionBug::StartsConfirmed);
-        if node.is_confirmed {
-            node.broker.confirm_functions(true)?;
+        node.has_all_deploys = self.bug == Some(FunctionBug::StartsConfirmed);
+        if node.has_all_deploys {
+            node.broker.set_functions_up_to_date(true)?;
         }
         node.record_deploy(self.version);
         if self.nodes[1 - at].broker.is_online() { self.sync_definitions() } else { Ok(()) }
@@ -145,9 +150,9 @@ impl FunctionSimulation {
             let node = &mut self.nodes[to];
             topic::merge_definitions(&mut node.broker, &definitions)?;
             node.handle_responses(self.bug)?;
-            if !std::mem::replace(&mut node.is_confirmed, true) {
+            if !std::mem::replace(&mut node.has_all_deploys, true) {
                 node.record_deploy(self.version);
-                node.broker.confirm_functions(true)?;
+                node.broker.set_functions_up_to_date(true)?;
             }
         }
         Ok(())
@@ -184,12 +189,12 @@ impl BrokerWithConsumers {
     fn new(name: &str, random: &mut SeededRng) -> CheckResult<BrokerWithConsumers> {
         let mut broker = SingleShardBroker::new(name, random);
         let mut requests = RequestBuilder::default();
-        broker.slow_reads = random.percent(70).then(Vec::new);
+        broker.deferred_read_completions = random.percent(70).then(Vec::new);
         let config = &mut broker.config;
         (config.waiting_fetches, config.pop_unmatched, config.unindexed_segments) =
             (64, 10_000, 64);
-        config.functions.share_percent = *random.pick(&[1, 25, 90]);
-        (config.functions.call.fuel, config.functions.call.fuel_per_byte) = (200, 0);
+        config.functions.shard_time_percent = *random.pick(&[1, 25, 90]);
+        (config.functions.call_limits.fuel, config.functions.call_limits.fuel_per_byte) = (200, 0);
         broker.start()?;
         let retention = RetentionLimits { ms: 0, bytes: 0 };
         let topic =
@@ -204,7 +209,7 @@ impl BrokerWithConsumers {
                 &mut broker,
                 requests.create_group(&format!("{name}-{keeps}"), 1_000),
             )? {
-                ParsedResponse::Group(group) => group,
+                ParsedResponse::GroupId(group) => group,
                 other => return violation(format!("no group: {other:?}")),
             };
             consumers.push(FilteringConsumer::new(
@@ -217,14 +222,14 @@ impl BrokerWithConsumers {
             requests,
             topic,
             journal: DeployJournal::new(),
-            is_confirmed: false,
+            has_all_deploys: false,
             consumers,
         })
     }
 
     /// Records the cluster's newest version, which counts as missing until the broker is confirmed.
     fn record_deploy(&mut self, version: FunctionVersion) {
-        self.journal.record_deploy(if self.is_confirmed {
+        self.journal.record_deploy(if self.has_all_deploys {
             version
         } else {
             FunctionVersion::Missing
@@ -236,10 +241,10 @@ impl BrokerWithConsumers {
         let mut run = Vec::new();
         let count = random.between(1, 4) as u32;
         for _ in 0..count {
-            let bytes: &[u8] = if random.once_in(6) { &FAULT_BYTES } else { b"aab?" };
+            let bytes: &[u8] = if random.once_in(6) { &FAULT_TRIGGER_BYTES } else { b"aab?" };
             let last = *random.pick(bytes);
             let is_paid = random.percent(60);
-            let body = vec![last; random.skewed(1, 3_000) as usize];
+            let body = vec![last; random.between_skewed_low(1, 3_000) as usize];
             let tag = is_paid.then_some("paid");
             let spec = MessageSpec { body: &body, tag, ..MessageSpec::default() };
             RecordBuilder::new()
@@ -279,7 +284,11 @@ impl BrokerWithConsumers {
     }
 
     /// Runs without faults until every consumer has reached the end.
-    fn settle(&mut self, random: &mut SeededRng, bug: Option<FunctionBug>) -> CheckResult {
+    fn run_until_consumers_finish(
+        &mut self,
+        random: &mut SeededRng,
+        bug: Option<FunctionBug>,
+    ) -> CheckResult {
         let mut verdict = Ok(());
         for _ in 0..SETTLING_TICKS {
             self.send_consumer_requests(random)?;

@@ -7,7 +7,7 @@
 
 use super::super::ShardAddress;
 use super::replica_set::SimReplicaSet;
-use super::{EVENTS, MoveBug, MoveSimulation, ORDERS, PRICES};
+use super::{EVENTS, MoveBug, ORDERS, PRICES, QueueMoveSimulation};
 use crate::{CheckResult, violation};
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::error::Status;
@@ -48,54 +48,64 @@ struct TrackedMessage {
 type QueueAddress = (ShardAddress, u32, u32);
 
 /// Drives the clients of one queue, and records what they sent and received.
-pub(super) struct QueueJournal {
+pub(super) struct QueueClientsAndJournal {
     pub(super) topic: &'static str,
-    pub(super) id: u32,
+    pub(super) queue_id: u32,
     /// The place in the clients' route, which may be stale. `places` has all known places so far.
-    route: QueuePlace,
-    places: Vec<QueuePlace>,
+    routed_place: QueuePlace,
+    known_places: Vec<QueuePlace>,
     /// Sent messages. Only the last can be unacknowledged, and is then resent.
     sent: Vec<TrackedMessage>,
-    offsets: BTreeMap<u64, usize>,
-    read_to: u64,
+    message_number_by_offset: BTreeMap<u64, usize>,
+    next_fetch_offset: u64,
     committed: u64,
-    popped: BTreeSet<u64>,
+    popped_offsets: BTreeSet<u64>,
     /// Offsets and nonces of popped messages that are not yet acknowledged.
-    receipts: Vec<(u64, u64)>,
+    unacked_offsets_and_nonces: Vec<(u64, u64)>,
 }
 
-impl QueueJournal {
-    pub(super) fn new(topic: &'static str, id: u32, world: &MoveSimulation) -> QueueJournal {
+impl QueueClientsAndJournal {
+    pub(super) fn new(
+        topic: &'static str,
+        id: u32,
+        world: &QueueMoveSimulation,
+    ) -> QueueClientsAndJournal {
         let route = world.place(topic, id);
         let (sent, offsets, popped, receipts) = Default::default();
-        QueueJournal {
+        QueueClientsAndJournal {
             topic,
-            id,
-            places: vec![route.clone()],
-            route,
+            queue_id: id,
+            known_places: vec![route.clone()],
+            routed_place: route,
             sent,
-            offsets,
-            read_to: 0,
+            message_number_by_offset: offsets,
+            next_fetch_offset: 0,
             committed: 0,
-            popped,
-            receipts,
+            popped_offsets: popped,
+            unacked_offsets_and_nonces: receipts,
         }
     }
 
     pub(super) fn move_count(&self) -> u64 {
-        self.places.len() as u64 - 1
+        self.known_places.len() as u64 - 1
     }
 
     /// Commits and pops are acknowledged before they are durable, so the host's power loss may lose
     /// them.
     pub(super) fn handle_crash(&mut self, set: &SimReplicaSet) {
-        if set.announced[self.topic].settings.places().place(&"a".into(), self.id).host == set.name
+        if set.registered_topics[self.topic]
+            .settings
+            .places()
+            .place(&"a".into(), self.queue_id)
+            .host
+            == set.name
         {
-            (self.committed, self.popped, self.receipts) = Default::default();
+            (self.committed, self.popped_offsets, self.unacked_offsets_and_nonces) =
+                Default::default();
         }
     }
 
-    pub(super) fn run_random_operation(&mut self, world: &mut MoveSimulation) -> CheckResult {
+    pub(super) fn run_random_operation(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
         if world.random.once_in(4) {
             self.refresh_route(world)?;
         }
@@ -106,50 +116,52 @@ impl QueueJournal {
             9 => self.acknowledge(world),
             10 => self.recall(world),
             _ => {
-                let at = world.random.index(self.places.len());
-                self.resolve_transaction(world, at).map(drop)
+                let at = world.random.index(self.known_places.len());
+                self.resolve_one_or_confirm_none(world, at).map(drop)
             }
         }
     }
 
     /// Repeats the last send and resolves transactions. Returns whether nothing is left.
-    pub(super) fn finish(&mut self, world: &mut MoveSimulation) -> CheckResult<bool> {
+    pub(super) fn try_settle_pending_work(
+        &mut self,
+        world: &mut QueueMoveSimulation,
+    ) -> CheckResult<bool> {
         self.refresh_route(world)?;
         let mut is_done = self.sent.last().is_none_or(|it| it.is_acknowledged);
         if !is_done {
             self.send(world)?;
         }
-        for at in 0..self.places.len() {
-            is_done &= self.resolve_transaction(world, at)?;
+        for at in 0..self.known_places.len() {
+            is_done &= self.resolve_one_or_confirm_none(world, at)?;
         }
         Ok(is_done)
     }
 
     fn queue_violation<T>(&self, text: String) -> CheckResult<T> {
-        violation(format!("{text} ({}/{} at {:?})", self.topic, self.id, self.route))
+        violation(format!("{text} ({}/{} at {:?})", self.topic, self.queue_id, self.routed_place))
     }
 
-    fn address(&self, world: &MoveSimulation, place: &QueuePlace) -> QueueAddress {
+    fn address(&self, world: &QueueMoveSimulation, place: &QueuePlace) -> QueueAddress {
         let at = world.set_index(&place.host);
         let set = &world.sets[at];
-        let topic = world.sets[at].announced[self.topic].id;
-        let shard = shard_of_queue(topic, place.number, set.shards);
-        (ShardAddress { broker: at, shard }, topic, place.number)
+        let topic = world.sets[at].registered_topics[self.topic].id;
+        let shard = shard_of_queue(topic, place.number_on_host, set.shards);
+        (ShardAddress { broker: at, shard }, topic, place.number_on_host)
     }
 
-    fn refresh_route(&mut self, world: &mut MoveSimulation) -> CheckResult {
-        self.route = world.place(self.topic, self.id);
-        if !self
-            .places
-            .iter()
-            .any(|it| (&it.host, it.number) == (&self.route.host, self.route.number))
-        {
-            self.places.push(self.route.clone());
+    fn refresh_route(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
+        self.routed_place = world.place(self.topic, self.queue_id);
+        if !self.known_places.iter().any(|it| {
+            (&it.host, it.number_on_host)
+                == (&self.routed_place.host, self.routed_place.number_on_host)
+        }) {
+            self.known_places.push(self.routed_place.clone());
         }
         let mut open = 0;
-        for place in &self.places {
+        for place in &self.known_places {
             let (to, topic, queue) = self.address(world, place);
-            let group = world.groups[to.broker][0];
+            let group = world.group_ids_by_set[to.broker][0];
             let response = world.call(to, Opcode::QueryOffsets, &[], |fbb| {
                 let queues = Some(fbb.create_vector(&[consume::QueueRef::new(topic, queue)]));
                 consume::QueryOffsets::create(
@@ -174,10 +186,10 @@ impl QueueJournal {
     }
 
     fn message_id(&self, number: usize) -> u128 {
-        u128::from(self.id + 1) << 64 | number as u128
+        u128::from(self.queue_id + 1) << 64 | number as u128
     }
 
-    fn send(&mut self, world: &mut MoveSimulation) -> CheckResult {
+    fn send(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
         let now_ms = world.clock.now().wall_ms;
         if self.sent.last().is_none_or(|it| it.is_acknowledged) {
             if self.topic == EVENTS && self.sent.len() == EVENTS_MAX {
@@ -197,16 +209,19 @@ impl QueueJournal {
             self.sent.push(TrackedMessage { kind, is_acknowledged: false, is_wanted });
         }
         let number = self.sent.len() - 1;
-        let mut place = self.route.clone();
+        let mut place = self.routed_place.clone();
         if world.bug == Some(MoveBug::StaleRouteAccepted)
-            && world.place(self.topic, self.id).host != place.host
+            && world.place(self.topic, self.queue_id).host != place.host
         {
-            place.number ^= 1;
+            place.number_on_host ^= 1;
         }
         let (to, topic, queue) = self.address(world, &place);
         let kind = self.sent[number].kind;
-        let bytes =
-            if self.topic == EVENTS { EVENT_BODY_BYTES } else { world.random.skewed(1, 6_000) };
+        let bytes = if self.topic == EVENTS {
+            EVENT_BODY_BYTES
+        } else {
+            world.random.between_skewed_low(1, 6_000)
+        };
         let body = vec![7; bytes as usize];
         let key = key_of(number).to_string();
         let mut run = Vec::new();
@@ -224,7 +239,7 @@ impl QueueJournal {
             deliver_ms: if let SentMessageKind::Delayed(due_ms) = kind { due_ms } else { 0 },
             producer_group: matches!(kind, SentMessageKind::Half(_)).then_some("shop"),
             message_id: self.message_id(number).to_be_bytes(),
-            producer: (u64::from(self.id) + 1, number as u32),
+            producer_id_and_sequence: (u64::from(self.queue_id) + 1, number as u32),
             ..MessageSpec::default()
         };
         RecordBuilder::new()
@@ -234,7 +249,7 @@ impl QueueJournal {
             topic,
             queue,
             records: 1,
-            flush: if world.sets[to.broker].is_only_killed() {
+            flush: if world.sets[to.broker].never_loses_power_or_master() {
                 produce::Flush::Async
             } else {
                 produce::Flush::Sync
@@ -256,7 +271,7 @@ impl QueueJournal {
     }
 
     fn record_offset(&mut self, offset: u64, number: usize) -> CheckResult {
-        match *self.offsets.entry(offset).or_insert(number) {
+        match *self.message_number_by_offset.entry(offset).or_insert(number) {
             other if other != number => {
                 self.queue_violation(format!("offset {offset} has messages {other} and {number}"))
             }
@@ -265,9 +280,9 @@ impl QueueJournal {
     }
 
     /// Fetches and checks the next messages. Returns their numbers.
-    fn fetch_next(&mut self, world: &mut MoveSimulation) -> CheckResult<Vec<usize>> {
-        let (to, topic, queue) = self.address(world, &self.route);
-        let target = consume::FetchQueue::new(topic, queue, self.read_to, 0, 0, 0);
+    fn fetch_next(&mut self, world: &mut QueueMoveSimulation) -> CheckResult<Vec<usize>> {
+        let (to, topic, queue) = self.address(world, &self.routed_place);
+        let target = consume::FetchQueue::new(topic, queue, self.next_fetch_offset, 0, 0, 0);
         let response = world.call(to, Opcode::Fetch, &[], |fbb| {
             let queues = Some(fbb.create_vector(&[target]));
             consume::Fetch::create(fbb, &consume::FetchArgs { queues, ..Default::default() })
@@ -289,16 +304,17 @@ impl QueueJournal {
             numbers.push(number);
         }
         for found in response.table::<consume::FetchAnswer<'_>>()?.queues().into_iter().flatten() {
-            self.read_to = self.read_to.max(found.next_offset()).max(found.min_offset());
+            self.next_fetch_offset =
+                self.next_fetch_offset.max(found.next_offset()).max(found.min_offset());
         }
         Ok(numbers)
     }
 
-    fn consume(&mut self, world: &mut MoveSimulation) -> CheckResult {
+    fn consume(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
         self.fetch_next(world)?;
-        let (to, topic, queue) = self.address(world, &self.route);
-        let group = world.groups[to.broker][0];
-        let entry = consume::CommitEntry::new(topic, queue, self.read_to, 0, 0, 0);
+        let (to, topic, queue) = self.address(world, &self.routed_place);
+        let group = world.group_ids_by_set[to.broker][0];
+        let entry = consume::CommitEntry::new(topic, queue, self.next_fetch_offset, 0, 0, 0);
         let response = world.call(to, Opcode::CommitOffsets, &[], |fbb| {
             let entries = Some(fbb.create_vector(&[entry]));
             consume::CommitOffsets::create(
@@ -314,14 +330,14 @@ impl QueueJournal {
             .flatten()
             .any(|it| it.status() == 0)
         {
-            self.committed = self.read_to;
+            self.committed = self.next_fetch_offset;
         }
         Ok(())
     }
 
-    fn pop(&mut self, world: &mut MoveSimulation) -> CheckResult {
-        let (to, topic, queue) = self.address(world, &self.route);
-        let group = world.groups[to.broker][1];
+    fn pop(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
+        let (to, topic, queue) = self.address(world, &self.routed_place);
+        let group = world.group_ids_by_set[to.broker][1];
         let response = world.call(to, Opcode::Pop, &[], |fbb| {
             let queues = Some(fbb.create_vector(&[pop::PopQueue::new(queue, 0, 0)]));
             pop::Pop::create(
@@ -338,21 +354,23 @@ impl QueueJournal {
         })?;
         let Some(response) = response else { return Ok(()) };
         for popped in response.table::<pop::PopAnswer<'_>>()?.records().into_iter().flatten() {
-            if !self.popped.insert(popped.offset()) {
+            if !self.popped_offsets.insert(popped.offset()) {
                 return self.queue_violation(format!("popped twice: offset {}", popped.offset()));
             }
-            self.receipts.push((popped.offset(), popped.nonce()));
+            self.unacked_offsets_and_nonces.push((popped.offset(), popped.nonce()));
         }
         Ok(())
     }
 
-    fn acknowledge(&mut self, world: &mut MoveSimulation) -> CheckResult {
-        if self.receipts.is_empty() {
+    fn acknowledge(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
+        if self.unacked_offsets_and_nonces.is_empty() {
             return Ok(());
         }
-        let (offset, nonce) = self.receipts.swap_remove(world.random.index(self.receipts.len()));
-        let (to, topic, queue) = self.address(world, &self.route);
-        let group = world.groups[to.broker][1];
+        let (offset, nonce) = self
+            .unacked_offsets_and_nonces
+            .swap_remove(world.random.index(self.unacked_offsets_and_nonces.len()));
+        let (to, topic, queue) = self.address(world, &self.routed_place);
+        let group = world.group_ids_by_set[to.broker][1];
         let response = world.call(to, Opcode::Ack, &[], |fbb| {
             let receipts =
                 Some(fbb.create_vector(&[pop::Receipt::new(topic, queue, offset, nonce)]));
@@ -365,7 +383,7 @@ impl QueueJournal {
             .map(|it| Status::from_code(it.get(0)))
         {
             Some(Status::Ok) => {}
-            Some(Status::NotReady) => self.receipts.push((offset, nonce)),
+            Some(Status::NotReady) => self.unacked_offsets_and_nonces.push((offset, nonce)),
             other => {
                 return self
                     .queue_violation(format!("the receipt of offset {offset} gets {other:?}"));
@@ -375,7 +393,7 @@ impl QueueJournal {
     }
 
     /// Recalls a delayed message, trying the earlier places first, as the client does.
-    fn recall(&mut self, world: &mut MoveSimulation) -> CheckResult {
+    fn recall(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
         let number = world.random.index(self.sent.len() + 1);
         let Some(&TrackedMessage {
             kind: SentMessageKind::Delayed(due_ms),
@@ -386,7 +404,7 @@ impl QueueJournal {
             return Ok(());
         };
         self.sent[number].is_wanted = None;
-        for place in &self.places {
+        for place in &self.known_places {
             let (to, topic, queue) = self.address(world, place);
             let id = self.message_id(number);
             let args = timer::RecallArgs {
@@ -411,8 +429,12 @@ impl QueueJournal {
 
     /// Resolves a transaction that is open at one of the places. Returns whether there is certainly
     /// none.
-    fn resolve_transaction(&self, world: &mut MoveSimulation, at: usize) -> CheckResult<bool> {
-        let (to, ..) = self.address(world, &self.places[at]);
+    fn resolve_one_or_confirm_none(
+        &self,
+        world: &mut QueueMoveSimulation,
+        place_index: usize,
+    ) -> CheckResult<bool> {
+        let (to, ..) = self.address(world, &self.known_places[place_index]);
         let listed = world.call(to, Opcode::ListTransactions, &[], |fbb| {
             transaction::ListTransactions::create(fbb, &Default::default())
         })?;
@@ -422,9 +444,9 @@ impl QueueJournal {
             .transactions()
             .into_iter()
             .flatten();
-        let Some(open) =
-            all.find(|it| it.topic() == Some(self.topic) && it.id_high() == u64::from(self.id) + 1)
-        else {
+        let Some(open) = all.find(|it| {
+            it.topic() == Some(self.topic) && it.id_high() == u64::from(self.queue_id) + 1
+        }) else {
             return Ok(true);
         };
         let commits = self.sent[open.id_low() as usize].is_wanted == Some(true);
@@ -450,12 +472,15 @@ impl QueueJournal {
     }
 
     /// Reads the whole queue. Returns the number of acknowledged messages.
-    pub(super) fn audit(&mut self, world: &mut MoveSimulation) -> CheckResult<u64> {
+    pub(super) fn audit_and_count_acked(
+        &mut self,
+        world: &mut QueueMoveSimulation,
+    ) -> CheckResult<u64> {
         self.refresh_route(world)?;
         let mut all = Vec::new();
         let mut before = None;
-        self.read_to = 0;
-        while before.replace(self.read_to) != Some(self.read_to) {
+        self.next_fetch_offset = 0;
+        while before.replace(self.next_fetch_offset) != Some(self.next_fetch_offset) {
             all.extend(self.fetch_next(world)?);
         }
         if self.topic == PRICES {

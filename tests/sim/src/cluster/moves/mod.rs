@@ -18,11 +18,11 @@ use super::transport::{PendingPeerCall, SimTransport};
 use crate::clock::SimClock;
 use crate::random::SeededRng;
 use crate::{CheckResult, Violation, violation};
-use clients::QueueJournal;
+use clients::QueueClientsAndJournal;
 use replica_set::SimReplicaSet;
 use ringmq_core::moves::{MoveError, QueueMover};
 use ringmq_schema::build::FrameBuilder;
-use ringmq_schema::compacted::write_permission;
+use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Verifiable, WIPOffset};
 use ringmq_schema::frame::read_large_table;
@@ -59,39 +59,39 @@ pub struct MoveRunSummary {
 
 type MoveAttempt = Pin<Box<dyn Future<Output = Result<(), MoveError>>>>;
 
-struct MoveSimulation {
+struct QueueMoveSimulation {
     random: SeededRng,
     bug: Option<MoveBug>,
     clock: SimClock,
     sets: Vec<SimReplicaSet>,
     /// The ids of [`GROUPS`] on each replica set.
-    groups: Vec<Vec<u32>>,
+    group_ids_by_set: Vec<Vec<u32>>,
     /// Crashes of each replica set that were already handled.
-    crashes: [u64; 3],
+    handled_crashes_by_set: [u64; 3],
     transport: SimTransport,
     /// Running movers, by replica set and move id.
-    attempts: BTreeMap<(usize, u64), MoveAttempt>,
+    running_movers: BTreeMap<(usize, u64), MoveAttempt>,
     last_failure: String,
     /// Requests whose senders have given up.
-    delayed_calls: Vec<PendingPeerCall>,
+    abandoned_calls: Vec<PendingPeerCall>,
     has_faults: bool,
     /// The operator gives moves their terms. Otherwise its client is an older one.
-    has_terms: bool,
+    operator_sets_move_terms: bool,
     /// The last response to each `QueryProfile`, by set and request. Only a planted bug uses them.
-    profiles: BTreeMap<(usize, Vec<u8>), Vec<u8>>,
+    stale_profile_responses: BTreeMap<(usize, Vec<u8>), Vec<u8>>,
 }
 
 /// The table and the records of a successful response.
-struct OkResponse(Vec<u8>, Vec<u8>);
+struct ResponseTableAndRecords(Vec<u8>, Vec<u8>);
 
 /// Runs one seed.
 pub fn run(seed: u64, bug: Option<MoveBug>) -> CheckResult<MoveRunSummary> {
-    let mut world = MoveSimulation::new(seed, bug)?;
+    let mut world = QueueMoveSimulation::new(seed, bug)?;
     let queues = [(ORDERS, 0), (ORDERS, 1), (PRICES, 0), (EVENTS, 0)];
-    let mut journals = queues.map(|(topic, id)| QueueJournal::new(topic, id, &world));
+    let mut journals = queues.map(|(topic, id)| QueueClientsAndJournal::new(topic, id, &world));
     world.has_faults = true;
     for _ in 0..STEPS {
-        let us = world.random.skewed(1_000, 300_000);
+        let us = world.random.between_skewed_low(1_000, 300_000);
         world.inject_fault()?;
         world.advance(us)?;
         for _ in 0..queues.len() {
@@ -105,13 +105,13 @@ pub fn run(seed: u64, bug: Option<MoveBug>) -> CheckResult<MoveRunSummary> {
         }
         world.handle_crashes(&mut journals);
     }
-    world.heal(&mut journals)?;
+    world.stop_faults_and_finish_moves(&mut journals)?;
     let mut summary = MoveRunSummary::default();
     for journal in &mut journals {
-        summary.acknowledged += journal.audit(&mut world)?;
+        summary.acknowledged += journal.audit_and_count_acked(&mut world)?;
         summary.moves += journal.move_count();
     }
-    summary.crashes = world.crashes.iter().sum();
+    summary.crashes = world.handled_crashes_by_set.iter().sum();
     summary.failovers = world.sets.iter().map(|it| it.failovers).sum();
     Ok(summary)
 }
@@ -127,31 +127,31 @@ fn encode_request<T>(
     frame
 }
 
-impl OkResponse {
+impl ResponseTableAndRecords {
     fn table<'a, T: Follow<'a> + Verifiable + 'a>(&'a self) -> CheckResult<T::Inner> {
         read_large_table::<T>(&self.0).map_err(|error| Violation(error.to_string()))
     }
 }
 
-impl MoveSimulation {
-    fn new(seed: u64, bug: Option<MoveBug>) -> CheckResult<MoveSimulation> {
+impl QueueMoveSimulation {
+    fn new(seed: u64, bug: Option<MoveBug>) -> CheckResult<QueueMoveSimulation> {
         let mut random = SeededRng::new(seed);
         let sets = ["a", "b", "c"].map(|name| SimReplicaSet::new(name, &mut random)).into();
         let (groups, crashes, transport, attempts, last_failure, delayed_calls) =
             Default::default();
-        let mut world = MoveSimulation {
-            has_terms: random.percent(80),
-            profiles: BTreeMap::new(),
+        let mut world = QueueMoveSimulation {
+            operator_sets_move_terms: random.percent(80),
+            stale_profile_responses: BTreeMap::new(),
             random,
             bug,
             clock: SimClock::new(),
             sets,
-            groups,
-            crashes,
+            group_ids_by_set: groups,
+            handled_crashes_by_set: crashes,
             transport,
-            attempts,
+            running_movers: attempts,
             last_failure,
-            delayed_calls,
+            abandoned_calls: delayed_calls,
             has_faults: false,
         };
         world.sets.iter_mut().for_each(|it| it.bug = bug);
@@ -165,7 +165,7 @@ impl MoveSimulation {
                         name: Some(fbb.create_string(name)),
                         read_queues: queues,
                         write_queues: queues,
-                        permission: write_permission(6, name == PRICES)
+                        permission: encode_permission(6, name == PRICES)
                             | layout.as_ref().map_or(0, |_| PERMISSION_FIXED),
                         layout: layout.map(|bytes| fbb.create_vector(&bytes)),
                         latest_per_key: name == PRICES,
@@ -196,7 +196,7 @@ impl MoveSimulation {
                     created?.ok_or_else(|| Violation(format!("{name} is not created")))?;
                 ids.extend(created.table::<admin::GroupAnswer<'_>>()?.group().map(|it| it.id()));
             }
-            world.groups.insert(0, ids.split_off(at));
+            world.group_ids_by_set.insert(0, ids.split_off(at));
         }
         Ok(world)
     }
@@ -218,7 +218,7 @@ impl MoveSimulation {
 
     /// Where a queue is, as a name server would report it.
     fn place(&self, topic: &str, id: u32) -> QueuePlace {
-        let all = self.sets.iter().map(|it| it.announced[topic].settings.places());
+        let all = self.sets.iter().map(|it| it.registered_topics[topic].settings.places());
         all.fold(QueuePlaces::default(), |all, one| all.merged(&one)).place(&self.sets[0].name, id)
     }
 
@@ -230,7 +230,7 @@ impl MoveSimulation {
         opcode: Opcode,
         run: &[u8],
         build: impl FnOnce(&mut FlatBufferBuilder<'static>) -> WIPOffset<T>,
-    ) -> CheckResult<Option<OkResponse>> {
+    ) -> CheckResult<Option<ResponseTableAndRecords>> {
         let Some(bytes) = self.sets[set].call(shard, &encode_request(opcode, shard, run, build))?
         else {
             return Ok(None);
@@ -238,7 +238,7 @@ impl MoveSimulation {
         let frame = parse_frame(&bytes)?;
         let is_lost = self.has_faults && self.random.once_in(20);
         Ok((frame.header.status() == Status::Ok && !is_lost)
-            .then(|| OkResponse(frame.table.to_vec(), frame.run.to_vec())))
+            .then(|| ResponseTableAndRecords(frame.table.to_vec(), frame.records.to_vec())))
     }
 
     fn sync_definitions(&mut self, from: usize, to: usize) -> CheckResult {
@@ -246,25 +246,25 @@ impl MoveSimulation {
         let page = self.call(ShardAddress::home(from), Opcode::QueryDefinitions, &[], |fbb| {
             admin::QueryDefinitions::create(fbb, &args)
         })?;
-        let Some(OkResponse(table, _)) = page else { return Ok(()) };
+        let Some(ResponseTableAndRecords(table, _)) = page else { return Ok(()) };
         let mut frame = Vec::new();
-        FrameBuilder::forward(&mut frame, Opcode::TakeDefinitions, 1, &table);
+        FrameBuilder::forward_request(&mut frame, Opcode::TakeDefinitions, 1, &table);
         self.sets[to].call(0, &frame).map(drop)
     }
 
     /// Begins a move of this queue, or cancels those of its topic.
-    fn begin_or_cancel_move(&mut self, journal: &QueueJournal) -> CheckResult {
-        let at = self.set_index(&self.place(journal.topic, journal.id).host);
+    fn begin_or_cancel_move(&mut self, journal: &QueueClientsAndJournal) -> CheckResult {
+        let at = self.set_index(&self.place(journal.topic, journal.queue_id).host);
         let to = self.sets[(at + 1 + self.random.index(2)) % 3].name.clone();
         let opcode = if self.random.once_in(6) { Opcode::CancelMoves } else { Opcode::BeginMoves };
-        let terms = self.terms_for(&to);
+        let terms = self.move_terms_for(&to);
         // `CancelMoves` has the first field of this table.
         let sent = self.call(ShardAddress::home(at), opcode, &[], |fbb| {
             let broker = Some(fbb.create_string("a"));
             let peer = Some(fbb.create_string(&to));
             let entry = moves::Move::create(
                 fbb,
-                &moves::MoveArgs { broker, queue: journal.id, peer, ..Default::default() },
+                &moves::MoveArgs { broker, queue: journal.queue_id, peer, ..Default::default() },
             );
             let topic = Some(fbb.create_string(journal.topic));
             let moves = Some(fbb.create_vector(&[entry]));
@@ -285,14 +285,14 @@ impl MoveSimulation {
             return self.sets[at].start();
         }
         if self.bug == Some(MoveBug::OpensOnTimeout) {
-            self.open_on_timeout(at)?;
+            self.open_orphaned_incoming_queues(at)?;
         }
         match self.random.below(30) {
-            0 => self.sets[at].crashes_in = Some(self.random.below(60)),
+            0 => self.sets[at].actions_until_crash = Some(self.random.below(60)),
             1 | 2 => self.sync_definitions(at, (at + 1) % 3)?,
-            3..6 if !self.delayed_calls.is_empty() => {
+            3..6 if !self.abandoned_calls.is_empty() => {
                 let call =
-                    self.delayed_calls.swap_remove(self.random.index(self.delayed_calls.len()));
+                    self.abandoned_calls.swap_remove(self.random.index(self.abandoned_calls.len()));
                 let to = self.set_index(&call.to);
                 self.sets[to].call(call.shard, &call.frame)?;
             }
@@ -301,10 +301,10 @@ impl MoveSimulation {
         Ok(())
     }
 
-    fn handle_crashes(&mut self, journals: &mut [QueueJournal]) {
+    fn handle_crashes(&mut self, journals: &mut [QueueClientsAndJournal]) {
         for (at, set) in self.sets.iter().enumerate() {
-            if std::mem::replace(&mut self.crashes[at], set.crashes) < set.crashes {
-                self.attempts.retain(|(source, _), _| *source != at);
+            if std::mem::replace(&mut self.handled_crashes_by_set[at], set.crashes) < set.crashes {
+                self.running_movers.retain(|(source, _), _| *source != at);
                 journals.iter_mut().for_each(|it| it.handle_crash(set));
             }
         }
@@ -312,22 +312,22 @@ impl MoveSimulation {
 
     /// Advances time by `us`, and lets the movers send some requests.
     fn advance(&mut self, us: u64) -> CheckResult {
-        self.clock.advance(self.clock.mono_us() + us);
+        self.clock.advance_to(self.clock.mono_us() + us);
         self.transport.now_us.set(self.clock.mono_us());
         for (at, set) in self.sets.iter_mut().enumerate() {
             set.tick(self.clock.mono_us())?;
-            for (topic, change) in set.announced.iter().filter(|_| set.is_ready()) {
+            for (topic, change) in set.registered_topics.iter().filter(|_| set.is_ready()) {
                 for id in change.settings.moves().filter(|it| it.is_outgoing()).map(|it| it.id) {
-                    self.attempts.entry((at, id)).or_insert_with(|| {
+                    self.running_movers.entry((at, id)).or_insert_with(|| {
                         let mover = QueueMover::new(&set.name, self.transport.clone());
                         let topic = topic.clone();
-                        Box::pin(async move { mover.advance(&topic, id).await })
+                        Box::pin(async move { mover.drive_move_to_end(&topic, id).await })
                     });
                 }
             }
         }
         for _ in 0..self.random.between(1, 8) {
-            self.attempts.retain(|_, attempt| {
+            self.running_movers.retain(|_, attempt| {
                 let polled = attempt.as_mut().poll(&mut Context::from_waker(Waker::noop()));
                 if let Poll::Ready(Err(failure)) = &polled {
                     self.last_failure.clone_from(&failure.reason);
@@ -346,14 +346,14 @@ impl MoveSimulation {
         let to = self.set_index(&call.to);
         let mut response = None;
         match if self.has_faults { self.random.below(100) } else { u64::MAX } {
-            0 => self.delayed_calls.push(call.clone()),
+            0 => self.abandoned_calls.push(call.clone()),
             1 => _ = self.sets[to].call(call.shard, &call.frame)?,
             _ => response = self.sets[to].call(call.shard, &call.frame)?,
         }
         if let Some(response) = &mut response {
             self.observe_mover_call(&call, response)?;
             if self.bug == Some(MoveBug::NoCheckBeforeGiven) {
-                self.skip_last_check(&call, response)?;
+                self.replay_stale_target_profile(&call, response)?;
             }
         }
         call.response.set(Some(response.ok_or_else(|| "the connection broke".to_owned())));
@@ -361,21 +361,24 @@ impl MoveSimulation {
     }
 
     /// Ends the faults, waits for the moves, and lets all delayed messages fall due.
-    fn heal(&mut self, journals: &mut [QueueJournal]) -> CheckResult {
+    fn stop_faults_and_finish_moves(
+        &mut self,
+        journals: &mut [QueueClientsAndJournal],
+    ) -> CheckResult {
         self.has_faults = false;
-        self.sets.iter_mut().for_each(|it| it.crashes_in = None);
+        self.sets.iter_mut().for_each(|it| it.actions_until_crash = None);
         self.start_all()?;
         for round in 0.. {
             self.advance(200_000)?;
             self.sync_definitions(round % 3, (round + 1) % 3)?;
             let mut is_done = true;
             for journal in journals.iter_mut() {
-                is_done &= journal.finish(self)?;
+                is_done &= journal.try_settle_pending_work(self)?;
             }
             let mut moves = self
                 .sets
                 .iter()
-                .flat_map(|it| it.announced.values())
+                .flat_map(|it| it.registered_topics.values())
                 .flat_map(|it| it.settings.moves());
             match moves.next() {
                 None if is_done => break,

@@ -4,11 +4,11 @@
 use super::super::ShardAddress;
 use super::super::broker::parse_frame;
 use super::super::transport::PendingPeerCall;
-use super::{MoveSimulation, encode_request};
+use super::{QueueMoveSimulation, encode_request};
 use crate::CheckResult;
 use crate::memory::SimBlock;
 use ringmq_core::Block;
-use ringmq_core::peer::{PeerMessage, TopicSize};
+use ringmq_core::peer::{PeerMessage, TopicSizeOnShard};
 use ringmq_schema::frame::read_table;
 use ringmq_schema::moves::{self as wire, Stage};
 use ringmq_schema::opcode::Opcode;
@@ -52,22 +52,23 @@ pub(super) fn clear_moved_flags(block: &mut Rc<SimBlock>) {
     for found in records(block.bytes()).flatten() {
         let mut header = *found.header;
         header.flags = (header.flags.get() & !FLAG_MOVED).into();
-        header.seal();
-        bytes[found.at..found.at + HEADER_BYTES].copy_from_slice(header.as_bytes());
+        header.update_checksum();
+        bytes[found.byte_offset..found.byte_offset + HEADER_BYTES]
+            .copy_from_slice(header.as_bytes());
     }
     *block = Rc::new(SimBlock::from_bytes(bytes));
 }
 
 /// Responds to a shard's sizes as if the other shard needed its whole share.
-pub(super) fn claim_retention_share(message: &PeerMessage) -> Option<PeerMessage> {
+pub(super) fn fake_full_topic_sizes(message: &PeerMessage) -> Option<PeerMessage> {
     let PeerMessage::TopicSizes(sizes) = message else { return None };
-    let full = sizes.iter().map(|size| TopicSize { bytes: u64::MAX, ..*size });
+    let full = sizes.iter().map(|size| TopicSizeOnShard { bytes: u64::MAX, ..*size });
     Some(PeerMessage::TopicSizes(full.collect()))
 }
 
-impl MoveSimulation {
+impl QueueMoveSimulation {
     /// While a queue is frozen, its target repeats its earlier profile.
-    pub(super) fn skip_last_check(
+    pub(super) fn replay_stale_target_profile(
         &mut self,
         call: &PendingPeerCall,
         response: &mut Vec<u8>,
@@ -75,14 +76,14 @@ impl MoveSimulation {
         if parse_frame(&call.frame)?.header.opcode() != Some(Opcode::QueryProfile) {
             return Ok(());
         }
-        let topics = self.sets.iter().flat_map(|it| it.announced.values());
+        let topics = self.sets.iter().flat_map(|it| it.registered_topics.values());
         let is_switching = topics
             .flat_map(|it| it.settings.moves())
-            .any(|it| it.stage == Stage::Frozen && *it.peer == *call.to);
+            .any(|it| it.stage == Stage::Frozen && *it.peer_broker == *call.to);
         let key = (self.set_index(&call.to), call.frame.clone());
-        match self.profiles.get(&key) {
+        match self.stale_profile_responses.get(&key) {
             Some(earlier) if is_switching => response.clone_from(earlier),
-            _ => _ = self.profiles.insert(key, response.clone()),
+            _ => _ = self.stale_profile_responses.insert(key, response.clone()),
         }
         Ok(())
     }
@@ -95,8 +96,9 @@ impl MoveSimulation {
             .ok()
             .filter(|it| it.next() == Stage::Given)?;
         let mut moves =
-            self.sets[self.set_index(&call.to)].announced[step.topic()].settings.moves();
-        let peer_number = moves.find(|it| it.id == step.id() && it.peer == it.name.0)?.name.1;
+            self.sets[self.set_index(&call.to)].registered_topics[step.topic()].settings.moves();
+        let peer_number =
+            moves.find(|it| it.id == step.id() && it.peer_broker == it.name.0)?.name.1;
         call.frame = encode_request(Opcode::StepMove, 0, &[], |fbb| {
             let id = step.id();
             let stage = step.stage();
@@ -113,16 +115,17 @@ impl MoveSimulation {
     }
 
     /// Opens the copies whose source is offline.
-    pub(super) fn open_on_timeout(&mut self, at: usize) -> CheckResult {
-        for (name, topic) in self.sets[at].announced.clone() {
+    pub(super) fn open_orphaned_incoming_queues(&mut self, at: usize) -> CheckResult {
+        for (name, topic) in self.sets[at].registered_topics.clone() {
             let is_orphaned = |it: &&ringmq_core::moves::QueueMove| {
-                it.stage == Stage::Incoming && !self.sets[self.set_index(&it.peer)].is_online()
+                it.stage == Stage::Incoming
+                    && !self.sets[self.set_index(&it.peer_broker)].is_online()
             };
             let Some(entry) = topic.settings.moves().find(is_orphaned) else { continue };
             let place = QueuePlace {
                 generation: entry.generation,
                 host: self.sets[at].name.clone(),
-                number: entry.number,
+                number_on_host: entry.local_queue_number,
             };
             let places = topic.settings.places().with_place(&entry.name, &place);
             self.call(ShardAddress::home(at), Opcode::AcceptMove, &[], |fbb| {

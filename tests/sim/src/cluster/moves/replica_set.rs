@@ -5,7 +5,7 @@
 use super::super::broker::{execute_disk_action, parse_frame};
 use super::planted::{self, MoveBug};
 use crate::clock::SimClock;
-use crate::disk::{CrashKind, DeviceProfile, SegmentFill, SimDisk};
+use crate::disk::{CrashKind, DeviceProfile, NewSegmentContent, SimDisk};
 use crate::memory::{SimBlock, SimMemory};
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 /// The connection of a slave at its master.
 const SLAVE_CONNECTION: u64 = 1;
 
-struct ReplicaNode {
+struct ReplicaShardWithDisk {
     config: ShardConfig,
     disk: SimDisk,
     core: Option<ShardReplica<SimMemory>>,
@@ -35,16 +35,16 @@ pub(super) struct SimReplicaSet {
     pub(super) name: Arc<str>,
     pub(super) shards: u16,
     /// The shards of the master, then those of the slave.
-    nodes: Vec<ReplicaNode>,
+    nodes: Vec<ReplicaShardWithDisk>,
     clock: SimClock,
     random: SeededRng,
     events: VecDeque<(usize, ReplicaSetEvent)>,
     connection: u64,
     response: Option<Vec<u8>>,
     /// The topics as last registered with the name server.
-    pub(super) announced: BTreeMap<String, TopicChange>,
+    pub(super) registered_topics: BTreeMap<String, TopicChange>,
     /// Actions left until the replica set crashes.
-    pub(super) crashes_in: Option<u64>,
+    pub(super) actions_until_crash: Option<u64>,
     pub(super) crashes: u64,
     pub(super) failovers: u64,
     /// Moves that have imported data since the slave was stopped.
@@ -75,18 +75,18 @@ impl SimReplicaSet {
                 clock_hold_ms: 0,
                 ..ShardConfig::new(shard, shards, log_id)
             };
-            (config.replication.replica, config.replication.replica_id) =
+            (config.replication.replica_number, config.replication.replica_id) =
                 (member as u32, member + 1);
             config.replication.is_sync_master = members > 1;
             let fua = random.percent(50);
             let device = DeviceProfile {
                 fua,
-                sector: 4096,
-                fill: SegmentFill::Zeros,
+                sector_bytes: 4096,
+                fill: NewSegmentContent::Zeros,
                 capacity: None,
-                watermark: 0,
+                min_free_bytes: 0,
             };
-            nodes.push(ReplicaNode {
+            nodes.push(ReplicaShardWithDisk {
                 config,
                 disk: SimDisk::new(device, random.fork()),
                 core: None,
@@ -101,8 +101,8 @@ impl SimReplicaSet {
             events: VecDeque::new(),
             connection: SLAVE_CONNECTION,
             response: None,
-            announced: BTreeMap::new(),
-            crashes_in: None,
+            registered_topics: BTreeMap::new(),
+            actions_until_crash: None,
             crashes: 0,
             failovers: 0,
             unreplicated_moves: BTreeSet::new(),
@@ -126,7 +126,7 @@ impl SimReplicaSet {
 
     /// Whether the replica set never loses power or its master, so that ASYNC messages must survive
     /// too.
-    pub(super) fn is_only_killed(&self) -> bool {
+    pub(super) fn never_loses_power_or_master(&self) -> bool {
         self.replicas() == 1 && self.nodes[0].config.log_id.is_multiple_of(3)
     }
 
@@ -148,20 +148,20 @@ impl SimReplicaSet {
     pub(super) fn start(&mut self) -> CheckResult {
         self.unreplicated_moves.clear();
         // A crash in between would leave a slave without its master.
-        let crashes_in = self.crashes_in.take();
+        let crashes_in = self.actions_until_crash.take();
         for at in 0..self.nodes.len() {
             if self.nodes[at].core.is_none() {
                 self.open_shard(at)?;
             }
         }
-        self.crashes_in = crashes_in;
+        self.actions_until_crash = crashes_in;
         self.run_until_idle()
     }
 
     fn open_shard(&mut self, at: usize) -> CheckResult {
         let is_slave = at >= self.shards.into();
         let mut out = Outbox::default();
-        let ReplicaNode { config, disk, core } = &mut self.nodes[at];
+        let ReplicaShardWithDisk { config, disk, core } = &mut self.nodes[at];
         config.replication.epoch_id = self.random.next_u64() | 1;
         let mut files = SimLogFiles::new(disk, None);
         let now = self.clock.now();
@@ -206,7 +206,7 @@ impl SimReplicaSet {
             && !self.is_slave_offline()
             && masters.iter().flat_map(|it| &it.core).all(|it| it.metrics().in_sync > 1);
         let kind = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]);
-        let kind = if self.is_only_killed() { CrashKind::Kill } else { kind };
+        let kind = if self.never_loses_power_or_master() { CrashKind::Kill } else { kind };
         for node in &mut self.nodes {
             node.core = None;
             node.disk.crash(kind);
@@ -216,7 +216,7 @@ impl SimReplicaSet {
             self.failovers += 1;
         }
         self.events.clear();
-        (self.crashes_in, self.crashes) = (None, self.crashes + 1);
+        (self.actions_until_crash, self.crashes) = (None, self.crashes + 1);
     }
 
     /// Sends a request, and returns the response if it comes without time passing.
@@ -234,7 +234,7 @@ impl SimReplicaSet {
     }
 
     pub(super) fn tick(&mut self, now_us: u64) -> CheckResult {
-        self.clock.advance(now_us);
+        self.clock.advance_to(now_us);
         self.events
             .extend((0..self.nodes.len()).map(|at| (at, ReplicaSetEvent::Input(Input::Tick))));
         self.run_until_idle()
@@ -268,11 +268,11 @@ impl SimReplicaSet {
     fn execute_actions(&mut self, at: usize, mut out: Outbox<SimBlock>) -> CheckResult {
         let shards = usize::from(self.shards);
         for mut action in out.actions.drain(..) {
-            if self.crashes_in == Some(0) {
+            if self.actions_until_crash == Some(0) {
                 self.crash();
                 return Ok(());
             }
-            self.crashes_in = self.crashes_in.map(|left| left - 1);
+            self.actions_until_crash = self.actions_until_crash.map(|left| left - 1);
             if let Action::Write { block, .. } = &mut action
                 && self.bug == Some(MoveBug::ForeignPositions)
             {
@@ -280,8 +280,8 @@ impl SimReplicaSet {
             }
             match action {
                 Action::Respond { connection, head, slices } => {
-                    let mut bytes = out.heads[head].to_vec();
-                    out.slices[slices]
+                    let mut bytes = out.response_heads[head].to_vec();
+                    out.record_slices[slices]
                         .iter()
                         .for_each(|slice| bytes.extend_from_slice(slice.bytes()));
                     if connection == SLAVE_CONNECTION {
@@ -291,7 +291,7 @@ impl SimReplicaSet {
                     }
                 }
                 Action::ToMaster { head } => {
-                    let mut rest = &out.heads[head];
+                    let mut rest = &out.response_heads[head];
                     while !rest.is_empty() {
                         let frame;
                         (frame, rest) =
@@ -304,7 +304,7 @@ impl SimReplicaSet {
                 }
                 Action::Peer { to, message } => {
                     if self.bug == Some(MoveBug::EqualShardShares)
-                        && let Some(message) = planted::claim_retention_share(&message)
+                        && let Some(message) = planted::fake_full_topic_sizes(&message)
                     {
                         self.events.push_back((
                             at,
@@ -324,7 +324,7 @@ impl SimReplicaSet {
                     return self.open_shard(at);
                 }
                 Action::Topic(change) if at == 0 => {
-                    _ = self.announced.insert(change.settings.name.clone(), change)
+                    _ = self.registered_topics.insert(change.settings.name.clone(), change)
                 }
                 Action::Topic(_) | Action::Report(_) => {}
                 action => {

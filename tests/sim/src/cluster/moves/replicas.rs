@@ -2,7 +2,7 @@
 
 use super::super::broker::parse_frame;
 use super::super::transport::PendingPeerCall;
-use super::MoveSimulation;
+use super::QueueMoveSimulation;
 use crate::{CheckResult, violation};
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
@@ -10,11 +10,12 @@ use ringmq_schema::move_terms::MoveRisk;
 use ringmq_schema::moves::{Import, ImportRun, MoveTerms, Stage, StepMove};
 use ringmq_schema::opcode::Opcode;
 
-impl MoveSimulation {
+impl QueueMoveSimulation {
     /// The operator accepts a smaller replica set, but requires all of its replicas.
-    pub(super) fn terms_for(&self, target: &str) -> Option<MoveTerms> {
+    pub(super) fn move_terms_for(&self, target: &str) -> Option<MoveTerms> {
         let replicas = self.sets[self.set_index(target)].replicas();
-        self.has_terms.then(|| MoveTerms::new(replicas, MoveRisk::Replication as u32))
+        self.operator_sets_move_terms
+            .then(|| MoveTerms::new(replicas, MoveRisk::Replication as u32))
     }
 
     /// Inspects a mover's successful request: tracks imports that the slave missed, and stage
@@ -51,20 +52,23 @@ impl MoveSimulation {
         }
         self.sets[at].stop_slave()?;
         for _ in 0..6 {
-            self.clock.advance(self.clock.mono_us() + 200_000);
+            self.clock.advance_to(self.clock.mono_us() + 200_000);
             self.sets.iter_mut().try_for_each(|it| it.tick(self.clock.mono_us()))?;
         }
         Ok(())
     }
 
     fn handle_stage_change(&mut self, source: usize, step: &StepMove<'_>) -> CheckResult {
-        let settings = &self.sets[source].announced[step.topic()].settings;
+        let settings = &self.sets[source].registered_topics[step.topic()].settings;
         let Some(entry) = settings.moves().find(|it| it.id == step.id()) else { return Ok(()) };
-        let at = self.set_index(&entry.peer);
+        let at = self.set_index(&entry.peer_broker);
         let target = &self.sets[at];
         match step.next() {
             Stage::Releasing if self.has_faults && self.random.once_in(5) => self.stop_slave(at),
-            Stage::Given if self.has_terms && target.unreplicated_moves.contains(&step.id()) => {
+            Stage::Given
+                if self.operator_sets_move_terms
+                    && target.unreplicated_moves.contains(&step.id()) =>
+            {
                 violation(format!("given to {}, whose slave does not have the queue", target.name))
             }
             _ => Ok(()),

@@ -3,7 +3,9 @@
 
 use super::super::transport::{PendingPeerCall, SimTransport};
 use super::node::TopicsByName;
-use ringmq_core::metadata_sync::{BrokerListing, MetadataSync, PeerBrokers, PeerLink};
+use ringmq_core::metadata_sync::{
+    MasterIncarnationByBroker, MetadataSync, MetadataSyncRuntime, PeerBrokers,
+};
 use ringmq_core::moves::{MoverTransport, QueueMover};
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,9 +27,9 @@ pub(super) struct SimControlPlane {
     /// Why the last attempt at a move failed.
     pub(super) move_failure: Rc<RefCell<String>>,
     /// The brokers that this broker has sent requests to.
-    pub(super) called: BTreeSet<String>,
+    pub(super) contacted_brokers: BTreeSet<String>,
     pub(super) is_registered: bool,
-    heartbeat_us: Option<u64>,
+    last_heartbeat_us: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -51,9 +53,9 @@ impl SimControlPlane {
             link,
             movers: BTreeMap::new(),
             move_failure: Rc::default(),
-            called: BTreeSet::new(),
+            contacted_brokers: BTreeSet::new(),
             is_registered: false,
-            heartbeat_us: None,
+            last_heartbeat_us: None,
         }
     }
 
@@ -62,13 +64,14 @@ impl SimControlPlane {
     }
 
     pub(super) fn is_heartbeat_due(&self, now_us: u64) -> bool {
-        !self.is_registered || self.heartbeat_us.is_none_or(|us| now_us >= us + INTERVAL_MS * 1000)
+        !self.is_registered
+            || self.last_heartbeat_us.is_none_or(|us| now_us >= us + INTERVAL_MS * 1000)
     }
 
     /// Handles a name server heartbeat. The broker registers once its first metadata sync has
     /// ended.
-    pub(super) fn heartbeat(&mut self, listing: &BrokerListing, now_us: u64) {
-        self.heartbeat_us = Some(now_us);
+    pub(super) fn heartbeat(&mut self, listing: &MasterIncarnationByBroker, now_us: u64) {
+        self.last_heartbeat_us = Some(now_us);
         self.peers().on_namesrv_response(now_us);
         self.peers().apply_listing(listing, now_us);
         if self.link.first_sync_done.get() && !std::mem::replace(&mut self.is_registered, true) {
@@ -78,13 +81,13 @@ impl SimControlPlane {
     }
 
     /// Polls the metadata sync and the movers, and returns the requests that they send.
-    pub(super) fn poll(
+    pub(super) fn poll_outgoing_calls(
         &mut self,
         name: &str,
         topics: &TopicsByName,
         now_us: u64,
     ) -> Vec<PendingPeerCall> {
-        if self.heartbeat_us.is_none() {
+        if self.last_heartbeat_us.is_none() {
             return Vec::new();
         }
         let transport = &self.link.transport;
@@ -97,7 +100,7 @@ impl SimControlPlane {
                     let transport = transport.clone();
                     let reason = Rc::clone(&self.move_failure);
                     Box::pin(async move {
-                        if let Err(failure) = mover.advance(&topic, id).await {
+                        if let Err(failure) = mover.drive_move_to_end(&topic, id).await {
                             let advice = failure.required_terms.map_or("", |_| ", or use --force");
                             reason.replace(failure.reason + advice);
                         }
@@ -109,7 +112,7 @@ impl SimControlPlane {
         let mut context = Context::from_waker(Waker::noop());
         assert!(self.metadata_sync.as_mut().poll(&mut context).is_pending());
         self.movers.retain(|_, task| task.as_mut().poll(&mut context).is_pending());
-        self.called.extend(transport.calls.borrow().iter().map(|call| call.to.clone()));
+        self.contacted_brokers.extend(transport.calls.borrow().iter().map(|call| call.to.clone()));
         transport.calls.take()
     }
 }
@@ -148,7 +151,7 @@ impl MoverTransport for MetadataSyncLink {
     }
 }
 
-impl PeerLink for MetadataSyncLink {
+impl MetadataSyncRuntime for MetadataSyncLink {
     fn peers(&self) -> impl DerefMut<Target = PeerBrokers> {
         self.peers.borrow_mut()
     }

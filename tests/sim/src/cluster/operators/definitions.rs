@@ -5,7 +5,7 @@ use super::requests::{StepResult, TableBuilder, fail};
 use crate::modules::filter_wasm;
 use ringmq_operators::{FieldValues, HistoryGroup, HistoryTopic, MetadataObject, ObjectField};
 use ringmq_schema::admin::{self, MessageType};
-use ringmq_schema::compacted::write_permission;
+use ringmq_schema::compacted::encode_permission;
 use ringmq_schema::error::Status;
 use ringmq_schema::field_ids::{self, FieldSet};
 use ringmq_schema::flatbuffers::WIPOffset;
@@ -24,7 +24,7 @@ impl OperatorSimulation {
             MetadataObject::Topic(topic) => self.create_topic(topic, fields),
             MetadataObject::Group(group) => self.change_group(Opcode::CreateGroup, group, fields),
             MetadataObject::Function => {
-                self.change_function(field_value(fields, ObjectField::Module))
+                self.deploy_or_delete_function(field_value(fields, ObjectField::Module))
             }
             MetadataObject::User => {
                 // The first user must be an administrator. This fails where there is one.
@@ -52,7 +52,7 @@ impl OperatorSimulation {
     pub(super) fn delete(&mut self, object: MetadataObject, no_trash: bool) -> StepResult {
         let name = object.to_string();
         let masters = self.online_masters();
-        let change = self.new_stamp();
+        let change = self.new_change_stamp();
         let deleted = match object {
             MetadataObject::Topic(topic) => {
                 let masters = self.route(topic)?.masters;
@@ -77,7 +77,7 @@ impl OperatorSimulation {
                     access::ChangeAccess::create(fbb, &args)
                 })
             }
-            MetadataObject::Function => return self.change_function(None),
+            MetadataObject::Function => return self.deploy_or_delete_function(None),
         };
         deleted.map(drop)
     }
@@ -86,7 +86,7 @@ impl OperatorSimulation {
         let before = self.route(topic).ok();
         let fixed = before.as_ref().filter(|route| route.layout.is_some());
         let brokers = fixed.map_or_else(|| self.online_masters(), |route| route.hosts());
-        let change = self.new_stamp();
+        let change = self.new_change_stamp();
         let has_topic =
             |at: &usize| before.as_ref().is_some_and(|route| route.masters.contains(at));
         let (with_topic, without_topic): (Vec<usize>, Vec<usize>) =
@@ -107,11 +107,11 @@ impl OperatorSimulation {
         if before.is_some() {
             return Ok(());
         }
-        if let Some(fields) = self.planted.after_create(fields) {
+        if let Some(fields) = self.bug_injector.fields_overwritten_by_create(fields) {
             self.alter_topic(topic, &fields, None)?;
         }
         if matches!(topic, HistoryTopic::Fifo | HistoryTopic::Compacted) {
-            self.fix_layout_on(topic, &created, &created)?;
+            self.set_fixed_layout_on(topic, &created, &created)?;
         }
         Ok(())
     }
@@ -124,9 +124,9 @@ impl OperatorSimulation {
     ) -> StepResult {
         let mut masters = self.route(topic)?.masters;
         let present = &self.nodes[masters[0]].topics[&topic.to_string()].settings;
-        let fields = self.planted.fields_to_alter(fields, present, self.clock.now().wall_ms);
+        let fields = self.bug_injector.fields_to_alter(fields, present, self.clock.now().wall_ms);
         masters.retain(|at| only_on.is_none_or(|only| only == *at));
-        let change = only_on.is_none().then(|| self.new_stamp());
+        let change = only_on.is_none().then(|| self.new_change_stamp());
         let altered = self.broadcast_change(&masters, Opcode::AlterTopic, Status::Ok, |fbb| {
             topic_request(fbb, topic, &fields, change, false, false)
         });
@@ -150,7 +150,7 @@ impl OperatorSimulation {
             max_consume_rate: rate.map(|it| it as u32),
             orderly: field_value(fields, ObjectField::Orderly).map(|it| it == 1),
             named: Some(named.0),
-            change: self.new_stamp(),
+            change: self.new_change_stamp(),
             ..defaults
         };
         // `AlterGroup` has the same table.
@@ -164,9 +164,9 @@ impl OperatorSimulation {
     }
 
     /// The version of a module is the length of its padding. Without one, the function is deleted.
-    fn change_function(&mut self, version: Option<u64>) -> StepResult {
+    fn deploy_or_delete_function(&mut self, version: Option<u64>) -> StepResult {
         let wasm = version.map(|it| filter_wasm(false, it as usize));
-        let change = self.new_stamp();
+        let change = self.new_change_stamp();
         let changed = self.broadcast_change(
             &self.online_masters(),
             Opcode::ChangeFunction,
@@ -191,7 +191,7 @@ impl OperatorSimulation {
         creates: bool,
         fields: &[(ObjectField, u64)],
     ) -> StepResult {
-        let change = self.new_stamp();
+        let change = self.new_change_stamp();
         let changed = self.broadcast_change(
             &self.online_masters(),
             Opcode::ChangeAccess,
@@ -296,7 +296,7 @@ fn topic_request(
         name: Some(fbb.create_string(&topic.to_string())),
         read_queues: queues,
         write_queues: queues,
-        permission: write_permission(READ_AND_WRITE, latest_per_key),
+        permission: encode_permission(READ_AND_WRITE, latest_per_key),
         message_type: match topic {
             HistoryTopic::Normal | HistoryTopic::Compacted => MessageType::Normal,
             HistoryTopic::Fifo => MessageType::Fifo,

@@ -21,10 +21,11 @@ use crate::disk::CrashKind;
 use crate::random::SeededRng;
 use node::{BrokerHost, DELETION_GRACE_MS};
 use requests::StepResult;
-use ringmq_core::metadata_sync::BrokerListing;
+use ringmq_core::metadata_sync::MasterIncarnationByBroker;
 use ringmq_operators::{
-    ClusterDriver, ClusterObservation, ClusterSetup, HistoryBroker, HistoryRule, HistoryStep,
-    HistoryVerdict, HistoryViolation, MessageNumber, OperatorHistory, StepOutcome, StepStatus,
+    ClusterDriver, ClusterObservation, ClusterSetup, HistoryBroker, HistoryStep, HistoryVerdict,
+    HistoryViolation, HistoryViolationKind, MessageNumber, OperatorHistory, StepOutcome,
+    StepStatus,
 };
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -39,13 +40,13 @@ struct OperatorSimulation {
     setup: ClusterSetup,
     has_crashes: bool,
     /// The steps of the history that are yet to come. Those that heal the cluster meet no fault.
-    faulty_steps: Vec<HistoryStep>,
-    planted: planted::MetadataBugInjector,
+    steps_eligible_for_faults: Vec<HistoryStep>,
+    bug_injector: planted::MetadataBugInjector,
     /// The clock of operators and applications.
     clock: SimClock,
     nodes: Vec<BrokerHost>,
     /// The messages that the current step reports.
-    reported: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    current_step_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
 }
 
 /// Generates the operator history of a seed.
@@ -69,7 +70,7 @@ pub fn run(history: &OperatorHistory, seed: u64, bug: Option<MetadataBug>) -> Hi
     if verdict.violations.is_empty()
         && let Err(detail) = world.catch_panic(OperatorSimulation::check_trash_expires).flatten()
     {
-        verdict.violations.push(HistoryViolation { rule: HistoryRule::Undeleted, detail });
+        verdict.violations.push(HistoryViolation { rule: HistoryViolationKind::Undeleted, detail });
     }
     verdict
 }
@@ -78,7 +79,7 @@ impl ClusterDriver for OperatorSimulation {
     fn apply(&mut self, step: &HistoryStep) -> StepOutcome {
         let status = self.catch_panic(|world| world.perform_with_faults(step));
         let status = status.unwrap_or_else(StepStatus::Crashed);
-        StepOutcome { status, messages: std::mem::take(&mut self.reported) }
+        StepOutcome { status, reported_messages: std::mem::take(&mut self.current_step_messages) }
     }
 
     fn observe(&mut self) -> Result<ClusterObservation, String> {
@@ -93,7 +94,7 @@ impl OperatorSimulation {
         let node = |(broker, shards)| {
             let skew_ms = random.below(2 * SKEW_MS_MAX) as i64 - SKEW_MS_MAX as i64;
             let mut clock = SimClock::new();
-            clock.jump(if setup.clock_skew { skew_ms } else { 0 });
+            clock.jump_wall_clock(if setup.clock_skew { skew_ms } else { 0 });
             BrokerHost::new(HistoryBroker(broker), shards, clock, bug, &mut random)
         };
         OperatorSimulation {
@@ -101,10 +102,10 @@ impl OperatorSimulation {
             has_crashes: random.percent(40),
             random,
             setup,
-            faulty_steps: history.steps.clone(),
-            planted: planted::MetadataBugInjector::new(bug),
+            steps_eligible_for_faults: history.steps.clone(),
+            bug_injector: planted::MetadataBugInjector::new(bug),
             clock: SimClock::new(),
-            reported: Vec::new(),
+            current_step_messages: Vec::new(),
         }
     }
 
@@ -121,13 +122,13 @@ impl OperatorSimulation {
         let crashes =
             |world: &OperatorSimulation| world.nodes.iter().map(|it| it.crashes).sum::<u64>();
         let crashes_before = crashes(self);
-        if let Some(index) = self.faulty_steps.iter().position(|it| it == step) {
-            self.faulty_steps.remove(index);
+        if let Some(index) = self.steps_eligible_for_faults.iter().position(|it| it == step) {
+            self.steps_eligible_for_faults.remove(index);
             self.plan_fault(step);
         }
         let status = self.perform_step(step).unwrap_or_else(|error| StepStatus::Failed(error.text));
         for node in &mut self.nodes {
-            node.crashes_in = None;
+            node.actions_until_crash = None;
             node.set_disk_full(false);
         }
         self.await_registrations();
@@ -152,7 +153,7 @@ impl OperatorSimulation {
             _ => *self.random.pick(&masters),
         };
         if self.has_crashes && self.random.percent(30) {
-            self.nodes[at].crashes_in = Some(self.random.skewed(1, 200));
+            self.nodes[at].actions_until_crash = Some(self.random.between_skewed_low(1, 200));
         }
         if self.setup.full_disks && masters.contains(&at) && self.random.percent(25) {
             self.nodes[at].set_disk_full(true);
@@ -198,11 +199,11 @@ impl OperatorSimulation {
             HistoryStep::Discard(ringmq_operators::HistoryTopic::Transaction) => {
                 return self.resolve_transactions(false);
             }
-            HistoryStep::Fix(topic) => self.fix_layout(topic)?,
+            HistoryStep::Fix(topic) => self.set_fixed_layout(topic)?,
             HistoryStep::Grow(topic) => return self.grow_topic(topic),
             HistoryStep::Rebalance { topic, wait } => self.rebalance(topic, wait)?,
             HistoryStep::Retire { broker, to, wait } => {
-                self.retire(at(broker), to.map(at), wait)?
+                self.retire_broker(at(broker), to.map(at), wait)?
             }
             HistoryStep::CancelMoves => self.cancel_moves()?,
             HistoryStep::Drain(broker) => self.drain(at(broker), true, false)?,
@@ -255,7 +256,7 @@ impl OperatorSimulation {
 
     /// Advances time, and lets the metadata syncs and movers send some requests.
     fn tick(&mut self, ms: u64) {
-        self.clock.advance(self.clock.mono_us() + ms * 1000);
+        self.clock.advance_to(self.clock.mono_us() + ms * 1000);
         for at in 0..self.nodes.len() {
             self.nodes[at].tick(self.clock.mono_us());
             if self.nodes[at].is_heartbeat_due() {
@@ -265,14 +266,14 @@ impl OperatorSimulation {
         }
         for at in 0..self.nodes.len() {
             for _ in 0..self.random.between(2, 12) {
-                let calls = self.nodes[at].poll();
+                let calls = self.nodes[at].poll_outgoing_calls();
                 if calls.is_empty() {
                     break;
                 }
                 for mut call in calls {
                     let to = self.node_index(&call.to);
                     let now_ms = self.clock.now().wall_ms;
-                    self.planted.rewrite_request(&mut call.frame, now_ms);
+                    self.bug_injector.rewrite_request(&mut call.frame, now_ms);
                     self.nodes[to].handle_request(call.shard, call.frame, call.response);
                 }
             }
@@ -280,7 +281,7 @@ impl OperatorSimulation {
     }
 
     /// The other brokers, as the name server lists them.
-    fn broker_listing(&self, at: usize) -> BrokerListing {
+    fn broker_listing(&self, at: usize) -> MasterIncarnationByBroker {
         let others = self.nodes.iter().filter(|it| it.name != self.nodes[at].name);
         let entry =
             |it: &BrokerHost| (it.name.to_string(), it.is_online().then_some(it.started_us));

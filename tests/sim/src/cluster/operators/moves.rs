@@ -16,7 +16,7 @@ use ringmq_schema::{admin, moves};
 const WAIT_TIMEOUT_MS: u64 = 20_000;
 
 impl OperatorSimulation {
-    pub(super) fn fix_layout(&mut self, topic: HistoryTopic) -> StepResult {
+    pub(super) fn set_fixed_layout(&mut self, topic: HistoryTopic) -> StepResult {
         let agrees = |world: &OperatorSimulation, route: SimTopicRoute| {
             let mut layouts = route
                 .masters
@@ -32,16 +32,16 @@ impl OperatorSimulation {
         let route = self.route(topic)?;
         match route.layout {
             Some(_) => Ok(()),
-            None if route.has_offline => fail("a broker of the topic is offline"),
+            None if route.has_offline_brokers => fail("a broker of the topic is offline"),
             None if route.hosts().is_empty() => {
-                self.fix_layout_on(topic, &route.masters, &route.masters)
+                self.set_fixed_layout_on(topic, &route.masters, &route.masters)
             }
-            None => self.fix_layout_on(topic, &route.hosts(), &route.masters),
+            None => self.set_fixed_layout_on(topic, &route.hosts(), &route.masters),
         }
     }
 
     /// Gives `brokers` a layout of the queues that `hosts` have.
-    pub(super) fn fix_layout_on(
+    pub(super) fn set_fixed_layout_on(
         &mut self,
         topic: HistoryTopic,
         hosts: &[usize],
@@ -101,25 +101,33 @@ impl OperatorSimulation {
     pub(super) fn rebalance(&mut self, topic: HistoryTopic, waits: bool) -> StepResult {
         self.check_all_online()?;
         let targets = self.move_targets(|_| true)?;
-        self.fix_layout(topic)?;
+        self.set_fixed_layout(topic)?;
         for queue in self.route(topic)?.queues {
             self.begin_move(topic, &queue, &targets)?;
         }
         if waits { self.await_moves() } else { Ok(()) }
     }
 
-    pub(super) fn retire(&mut self, at: usize, to: Option<usize>, waits: bool) -> StepResult {
+    pub(super) fn retire_broker(
+        &mut self,
+        at: usize,
+        to: Option<usize>,
+        waits: bool,
+    ) -> StepResult {
         let targets = self.move_targets(|it| it != at && to.is_none_or(|to| to == it))?;
         let topics = self.nodes.iter().flat_map(|it| it.topics.values());
         let name = self.nodes[at].name.clone();
-        if topics.flat_map(|it| it.settings.moves()).any(|it| it.is_outgoing() && it.peer == name) {
+        if topics
+            .flat_map(|it| it.settings.moves())
+            .any(|it| it.is_outgoing() && it.peer_broker == name)
+        {
             return fail("queues are moving to it");
         }
         let leaving = self.queues_to_evacuate(at)?;
         if !leaving.is_empty() {
             self.check_all_online()?;
         }
-        leaving.iter().try_for_each(|(topic, _)| self.fix_layout(*topic))?;
+        leaving.iter().try_for_each(|(topic, _)| self.set_fixed_layout(*topic))?;
         self.drain(at, true, false)?;
         leaving.iter().try_for_each(|(topic, queue)| self.begin_move(*topic, queue, &targets))?;
         if !waits {
@@ -150,7 +158,7 @@ impl OperatorSimulation {
             let Ok(route) = self.route(topic) else { continue };
             let mut is_needed = route.layout.is_some()
                 || route.hosts().iter().all(|host| *host == at)
-                || !self.pending_messages(topic)?.is_empty();
+                || !self.delayed_or_half_messages(topic)?.is_empty();
             for queue in &route.queues {
                 is_needed |= !self.offset_range(queue)?.is_empty();
             }
@@ -221,7 +229,10 @@ impl OperatorSimulation {
             open.extend(moves.filter(|it| it.is_outgoing()).map(|it| {
                 let from = &node.name;
                 let reason = server.move_failure.borrow();
-                format!("{:?} from {from} to {} is {:?}: {reason}", it.name, it.peer, it.stage)
+                format!(
+                    "{:?} from {from} to {} is {:?}: {reason}",
+                    it.name, it.peer_broker, it.stage
+                )
             }));
         }
         open

@@ -6,12 +6,12 @@ use super::super::transport::{PendingPeerCall, ResponseSlot};
 use super::control_plane::SimControlPlane;
 use super::planted::{self, MetadataBug};
 use crate::clock::SimClock;
-use crate::disk::{CrashKind, DeviceProfile, SegmentFill, SimDisk};
+use crate::disk::{CrashKind, DeviceProfile, NewSegmentContent, SimDisk};
 use crate::memory::{SimBlock, SimMemory};
 use crate::random::SeededRng;
 use crate::world::recovery::SimLogFiles;
 use ringmq_core::interface::{Action, Input, Outbox};
-use ringmq_core::metadata_sync::{BrokerListing, add_peer_response};
+use ringmq_core::metadata_sync::{MasterIncarnationByBroker, add_peer_response};
 use ringmq_core::route::TopicChange;
 use ringmq_core::{Shard, ShardConfig};
 use ringmq_operators::HistoryBroker;
@@ -31,8 +31,8 @@ pub(super) type TopicsByName = BTreeMap<String, TopicChange>;
 pub(super) struct SimDataDirectory {
     pub(super) disks: Vec<SimDisk>,
     config: ShardConfig,
-    peers: BTreeSet<String>,
-    removed: BTreeSet<String>,
+    known_peers: BTreeSet<String>,
+    removed_peers: BTreeSet<String>,
 }
 
 enum HostEvent {
@@ -50,7 +50,7 @@ pub(super) struct BrokerHost {
     pub(super) should_run: bool,
     is_disk_full: bool,
     /// Actions left until the broker crashes.
-    pub(super) crashes_in: Option<u64>,
+    pub(super) actions_until_crash: Option<u64>,
     pub(super) crashes: u64,
     /// The broker's topics at the name server, if the name server knows the broker.
     pub(super) registered_topics: Option<TopicsByName>,
@@ -66,7 +66,7 @@ pub(super) struct BrokerHost {
     last_connection: u64,
     /// The last catch-up status sent to the shards: its second, and whether the broker was starting
     /// and caught up.
-    last_catch_up: Option<(u64, bool, bool)>,
+    last_metadata_sync_status: Option<(u64, bool, bool)>,
 }
 
 impl BrokerHost {
@@ -96,10 +96,10 @@ impl BrokerHost {
         let fua = random.percent(50);
         let device = DeviceProfile {
             fua,
-            sector: 4096,
-            fill: SegmentFill::Zeros,
+            sector_bytes: 4096,
+            fill: NewSegmentContent::Zeros,
             capacity: None,
-            watermark: 0,
+            min_free_bytes: 0,
         };
         let disks = (0..shards).map(|_| SimDisk::new(device, random.fork())).collect();
         BrokerHost {
@@ -107,8 +107,8 @@ impl BrokerHost {
             directory: SimDataDirectory {
                 disks,
                 config,
-                peers: BTreeSet::new(),
-                removed: BTreeSet::new(),
+                known_peers: BTreeSet::new(),
+                removed_peers: BTreeSet::new(),
             },
             backup: None,
             clock,
@@ -116,7 +116,7 @@ impl BrokerHost {
             bug,
             should_run: false,
             is_disk_full: false,
-            crashes_in: None,
+            actions_until_crash: None,
             crashes: 0,
             registered_topics: None,
             started_us: 0,
@@ -126,7 +126,7 @@ impl BrokerHost {
             events: Vec::new(),
             pending_responses: BTreeMap::new(),
             last_connection: 0,
-            last_catch_up: None,
+            last_metadata_sync_status: None,
         }
     }
 
@@ -144,8 +144,8 @@ impl BrokerHost {
 
     fn start(&mut self) {
         self.started_us = self.clock.mono_us();
-        let server = SimControlPlane::new(&self.name, &self.directory.peers, self.started_us);
-        server.peers().merge_removed(self.directory.removed.iter().map(String::as_str));
+        let server = SimControlPlane::new(&self.name, &self.directory.known_peers, self.started_us);
+        server.peers().merge_removed(self.directory.removed_peers.iter().map(String::as_str));
         self.control_plane = Some(server);
         self.directory.config.rates = Arc::default();
         let mut opened = Vec::new();
@@ -159,10 +159,10 @@ impl BrokerHost {
             self.events.push(VecDeque::new());
             opened.push(out);
         }
-        self.notify_catch_up();
+        self.notify_sync_status_if_changed();
         opened.into_iter().enumerate().for_each(|(shard, out)| self.execute_actions(shard, out));
         self.run_until_idle();
-        planted::after_start(self.bug, self);
+        planted::plant_trash_loss_on_restart(self.bug, self);
     }
 
     pub(super) fn begin_stop(&mut self) {
@@ -173,8 +173,12 @@ impl BrokerHost {
     /// Ends the process.
     pub(super) fn terminate(&mut self, kind: CrashKind) {
         self.store_peers();
-        (self.control_plane, self.last_catch_up, self.crashes_in, self.is_disk_full) =
-            (None, None, None, false);
+        (
+            self.control_plane,
+            self.last_metadata_sync_status,
+            self.actions_until_crash,
+            self.is_disk_full,
+        ) = (None, None, None, false);
         self.shards.clear();
         self.events.clear();
         self.topics.clear();
@@ -186,8 +190,8 @@ impl BrokerHost {
 
     fn store_peers(&mut self) {
         if let Some(server) = &self.control_plane {
-            self.directory.peers = server.peers().names();
-            self.directory.removed.clone_from(server.peers().removed());
+            self.directory.known_peers = server.peers().names();
+            self.directory.removed_peers.clone_from(server.peers().removed());
         }
     }
 
@@ -223,7 +227,7 @@ impl BrokerHost {
             && self.shards.iter().all(Shard::is_ready)
     }
 
-    pub(super) fn heartbeat(&mut self, listing: &BrokerListing) {
+    pub(super) fn heartbeat(&mut self, listing: &MasterIncarnationByBroker) {
         self.control_plane.iter_mut().for_each(|it| it.heartbeat(listing, self.clock.mono_us()));
         self.register_topics();
     }
@@ -235,17 +239,17 @@ impl BrokerHost {
     }
 
     /// Returns the requests of the broker's metadata sync and movers.
-    pub(super) fn poll(&mut self) -> Vec<PendingPeerCall> {
+    pub(super) fn poll_outgoing_calls(&mut self) -> Vec<PendingPeerCall> {
         let Some(server) = &mut self.control_plane else { return Vec::new() };
-        server.poll(&self.name, &self.topics, self.clock.mono_us())
+        server.poll_outgoing_calls(&self.name, &self.topics, self.clock.mono_us())
     }
 
     pub(super) fn tick(&mut self, now_us: u64) {
-        self.clock.advance(now_us);
+        self.clock.advance_to(now_us);
         if self.should_run && self.control_plane.is_none() {
             self.start();
         }
-        let was_notified = self.notify_catch_up();
+        let was_notified = self.notify_sync_status_if_changed();
         for (shard, events) in self.shards.iter().zip(&mut self.events) {
             if was_notified || shard.next_wake().is_some_and(|us| us <= now_us) {
                 events.push_back(HostEvent::Input(Input::Tick));
@@ -254,12 +258,12 @@ impl BrokerHost {
         self.run_until_idle();
     }
 
-    fn notify_catch_up(&mut self) -> bool {
+    fn notify_sync_status_if_changed(&mut self) -> bool {
         let Some(server) = &self.control_plane else { return false };
         let now_us = self.clock.mono_us();
-        let status = planted::catch_up(self.bug, server, now_us);
-        let state = (now_us / SECOND_US, status.is_starting, status.lease_us > 0);
-        let has_changed = self.last_catch_up.replace(state) != Some(state);
+        let status = planted::metadata_sync_status_with_bug(self.bug, server, now_us);
+        let state = (now_us / SECOND_US, status.is_starting, status.caught_up_for_us > 0);
+        let has_changed = self.last_metadata_sync_status.replace(state) != Some(state);
         if has_changed {
             self.broadcast(|| Input::CatchUp(status));
         }
@@ -277,7 +281,7 @@ impl BrokerHost {
         let frame = parse_frame(&bytes).expect("requests are whole");
         if frame.header.opcode() == Some(Opcode::AddPeer) {
             let peer = read_table::<PeerName<'_>>(frame.table).expect("requests are valid");
-            server.peers().add(peer.broker(), self.clock.mono_us());
+            server.peers().try_add_peer(peer.broker(), self.clock.mono_us());
             return response.set(Some(Ok(add_peer_response(&server.peers(), 1))));
         }
         self.last_connection += 1;
@@ -308,7 +312,7 @@ impl BrokerHost {
 
     fn execute_actions(&mut self, at: usize, mut out: Outbox<SimBlock>) {
         for action in out.actions.drain(..) {
-            if self.crashes_in == Some(0) {
+            if self.actions_until_crash == Some(0) {
                 self.crashes += 1;
                 let kind = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]);
                 self.terminate(kind);
@@ -316,11 +320,13 @@ impl BrokerHost {
             if self.control_plane.is_none() {
                 return;
             }
-            self.crashes_in = self.crashes_in.map(|left| left - 1);
+            self.actions_until_crash = self.actions_until_crash.map(|left| left - 1);
             match action {
                 Action::Respond { connection, head, slices } => {
-                    let mut bytes = out.heads[head].to_vec();
-                    out.slices[slices].iter().for_each(|it| bytes.extend_from_slice(it.bytes()));
+                    let mut bytes = out.response_heads[head].to_vec();
+                    out.record_slices[slices]
+                        .iter()
+                        .for_each(|it| bytes.extend_from_slice(it.bytes()));
                     let slot = self
                         .pending_responses
                         .remove(&connection)

@@ -27,11 +27,11 @@ type ObservedDefinitions = Vec<(MetadataObject, FieldValues)>;
 impl OperatorSimulation {
     pub(super) fn observation(&mut self) -> StepResult<ClusterObservation> {
         let mut seen = ClusterObservation {
-            moves: self.describe_unfinished_moves(),
+            unfinished_moves: self.describe_unfinished_moves(),
             ..ClusterObservation::default()
         };
         // A move that its target rejects waits for the operator.
-        seen.moves.retain(|it| !it.contains("--force"));
+        seen.unfinished_moves.retain(|it| !it.contains("--force"));
         for at in self.online_masters() {
             let all = [self.topics(at), self.groups(at)?, self.users(at)?, self.functions(at)?];
             for (object, fields) in all.concat() {
@@ -44,7 +44,7 @@ impl OperatorSimulation {
             for queue in &route.queues {
                 seen.readable.extend(self.read_queue(queue, 0, u32::MAX)?.0);
             }
-            seen.pending.extend(self.pending_messages(topic)?);
+            seen.delayed_or_half.extend(self.delayed_or_half_messages(topic)?);
         }
         for ShardAddress { broker: at, shard } in
             BTreeSet::from_iter(self.trash_entries()?.into_iter().map(|it| it.0))
@@ -74,7 +74,7 @@ impl OperatorSimulation {
         Ok(all)
     }
 
-    pub(super) fn pending_messages(
+    pub(super) fn delayed_or_half_messages(
         &mut self,
         topic: HistoryTopic,
     ) -> StepResult<Vec<MessageNumber>> {
@@ -203,7 +203,7 @@ fn for_each_record(disk: &SimDisk, visit: &mut dyn FnMut(&RecordRef<'_>)) {
         true
     };
     for segment in disk.segments() {
-        let _ = walk.segment(segment, &mut read, &mut |event| {
+        let _ = walk.walk_segment(segment, &mut read, &mut |event| {
             if let WalkEvent::Record { record, .. } = event {
                 visit(&record);
             }

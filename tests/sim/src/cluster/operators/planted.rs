@@ -49,16 +49,16 @@ pub enum MetadataBug {
 pub(super) struct MetadataBugInjector {
     bug: Option<MetadataBug>,
     /// The times of the last send and the last alter.
-    pub(super) sent_ms: i64,
-    altered_ms: i64,
-    restamped: BTreeMap<u64, i64>,
+    pub(super) last_send_ms: i64,
+    last_alter_ms: i64,
+    restamp_ms_by_tombstone: BTreeMap<u64, i64>,
 }
 
 pub(super) fn deletion_grace_ms(bug: Option<MetadataBug>) -> u64 {
     DELETION_GRACE_MS * if bug == Some(MetadataBug::PinNeverFreed) { 1_000 } else { 1 }
 }
 
-pub(super) fn catch_up(
+pub(super) fn metadata_sync_status_with_bug(
     bug: Option<MetadataBug>,
     server: &SimControlPlane,
     now_us: u64,
@@ -70,17 +70,17 @@ pub(super) fn catch_up(
         Some(MetadataBug::OnePeerSuffices) => {
             peers.unsynced_peers(now_us).len() < peers.names().len()
         }
-        Some(MetadataBug::OneRoundSuffices) => peers.names().is_subset(&server.called),
+        Some(MetadataBug::OneRoundSuffices) => peers.names().is_subset(&server.contacted_brokers),
         _ => false,
     };
     if is_early && !status.is_starting {
-        MetadataSyncStatus { lease_us: u64::MAX, ..status }
+        MetadataSyncStatus { caught_up_for_us: u64::MAX, ..status }
     } else {
         status
     }
 }
 
-pub(super) fn after_start(bug: Option<MetadataBug>, node: &mut BrokerHost) {
+pub(super) fn plant_trash_loss_on_restart(bug: Option<MetadataBug>, node: &mut BrokerHost) {
     for topic in
         HistoryTopic::ALL.into_iter().filter(|_| bug == Some(MetadataBug::PinLostAtRestart))
     {
@@ -96,7 +96,7 @@ impl MetadataBugInjector {
     }
 
     /// The fields that a create writes as an alter does.
-    pub(super) fn after_create(&self, fields: &FieldValues) -> Option<FieldValues> {
+    pub(super) fn fields_overwritten_by_create(&self, fields: &FieldValues) -> Option<FieldValues> {
         (self.bug == Some(MetadataBug::StrongCreate)).then(|| fields.clone())
     }
 
@@ -107,7 +107,7 @@ impl MetadataBugInjector {
         topic: &TopicSettings,
         now_ms: i64,
     ) -> FieldValues {
-        self.altered_ms = now_ms;
+        self.last_alter_ms = now_ms;
         let mut fields = named.clone();
         let present = topic_fields(topic);
         match self.bug {
@@ -132,7 +132,7 @@ impl MetadataBugInjector {
             self.patch_definition(&definition, &mut table, now_ms);
         }
         request.clear();
-        FrameBuilder::forward(request, Opcode::TakeDefinitions, 1, &table);
+        FrameBuilder::forward_request(request, Opcode::TakeDefinitions, 1, &table);
     }
 
     /// Changes a definition in a copy of its table.
@@ -146,14 +146,14 @@ impl MetadataBugInjector {
                 return;
             }
             _ if definition.deleted_topic().is_none() => return,
-            (Some(MetadataBug::TombstoneTakesNewerMessages), _) => self.sent_ms,
+            (Some(MetadataBug::TombstoneTakesNewerMessages), _) => self.last_send_ms,
             (Some(MetadataBug::TombstoneTakesNewerAlters), _)
-                if self.sent_ms < (stamp >> 16) as i64 =>
+                if self.last_send_ms < (stamp >> 16) as i64 =>
             {
-                self.altered_ms
+                self.last_alter_ms
             }
             (Some(MetadataBug::RestampedTombstone), _) => {
-                *self.restamped.entry(definition.life()).or_insert(now_ms)
+                *self.restamp_ms_by_tombstone.entry(definition.life()).or_insert(now_ms)
             }
             _ => return,
         };

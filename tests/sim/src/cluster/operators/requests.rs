@@ -28,7 +28,7 @@ pub(super) struct StepError {
 /// The table and the records of a successful response.
 pub(super) struct SuccessResponse {
     table: Vec<u8>,
-    pub(super) run: Vec<u8>,
+    pub(super) records: Vec<u8>,
 }
 
 pub(super) fn fail<T>(text: impl Into<String>) -> StepResult<T> {
@@ -48,7 +48,7 @@ impl SuccessResponse {
 
 impl OperatorSimulation {
     /// The stamp of a new command.
-    pub(super) fn new_stamp(&mut self) -> u64 {
+    pub(super) fn new_change_stamp(&mut self) -> u64 {
         (self.clock.now().wall_ms as u64) << 16 | self.random.below(1 << 16)
     }
 
@@ -137,7 +137,8 @@ impl OperatorSimulation {
         });
         let bytes = response.expect("a broker responds").or_else(fail)?;
         let frame = parse_frame(&bytes).expect("responses are whole");
-        let response = SuccessResponse { table: frame.table.to_vec(), run: frame.run.to_vec() };
+        let response =
+            SuccessResponse { table: frame.table.to_vec(), records: frame.records.to_vec() };
         let status = frame.header.status();
         if status == Status::Ok {
             return Ok(response);

@@ -6,14 +6,14 @@ use super::requests::{StepResult, fail};
 use ringmq_operators::HistoryTopic;
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::placement::shard_of_queue;
-use ringmq_schema::places::{QueueName, QueuePlaces};
+use ringmq_schema::places::{OriginalQueueId, QueuePlaces};
 
 const PERMISSION_WRITE: u8 = 2;
 
 pub(super) struct SimTopicRoute {
     /// The online brokers that have the topic.
     pub(super) masters: Vec<usize>,
-    pub(super) has_offline: bool,
+    pub(super) has_offline_brokers: bool,
     pub(super) layout: Option<TopicLayout>,
     /// The queues on online brokers.
     pub(super) queues: Vec<RoutedQueue>,
@@ -21,11 +21,11 @@ pub(super) struct SimTopicRoute {
 
 #[derive(Clone)]
 pub(super) struct RoutedQueue {
-    pub(super) name: QueueName,
+    pub(super) name: OriginalQueueId,
     pub(super) shard: ShardAddress,
     /// The id of the topic, and the number of the queue, on its host.
-    pub(super) topic: u32,
-    pub(super) number: u32,
+    pub(super) topic_id: u32,
+    pub(super) number_on_host: u32,
     pub(super) is_writable: bool,
 }
 
@@ -60,11 +60,17 @@ impl OperatorSimulation {
                     broker: *at,
                     shard: shard_of_queue(change.id, number, node.shard_count()),
                 };
-                queues.push(RoutedQueue { name, shard, topic: change.id, number, is_writable });
+                queues.push(RoutedQueue {
+                    name,
+                    shard,
+                    topic_id: change.id,
+                    number_on_host: number,
+                    is_writable,
+                });
             }
         }
         let masters = online.iter().map(|(at, _)| *at).collect();
-        Ok(SimTopicRoute { masters, has_offline: !offline.is_empty(), layout, queues })
+        Ok(SimTopicRoute { masters, has_offline_brokers: !offline.is_empty(), layout, queues })
     }
 
     /// The route for a step that needs queues.

@@ -27,7 +27,7 @@ pub(super) fn message_number(record: &RecordRef<'_>) -> MessageNumber {
 
 impl OperatorSimulation {
     pub(super) fn send(&mut self, batch: &HistoryBatch) -> StepResult {
-        self.planted.sent_ms = self.clock.now().wall_ms;
+        self.bug_injector.last_send_ms = self.clock.now().wall_ms;
         for number in batch.numbers.clone() {
             let mut queues = self.route(batch.topic)?.queues;
             queues.retain(|it| it.is_writable);
@@ -44,7 +44,8 @@ impl OperatorSimulation {
                 };
                 self.resolve_transaction(queue.shard, id, Outcome::Committed)?;
             }
-            self.reported.push((number, Some(HistoryBroker(queue.shard.broker as u8))));
+            self.current_step_messages
+                .push((number, Some(HistoryBroker(queue.shard.broker as u8))));
         }
         Ok(())
     }
@@ -61,7 +62,7 @@ impl OperatorSimulation {
         let spec = MessageSpec {
             body: &vec![7; batch.body_bytes as usize],
             keys: &[&key],
-            group: (batch.topic == HistoryTopic::Fifo).then_some(&key),
+            message_group: (batch.topic == HistoryTopic::Fifo).then_some(&key),
             born_ms: now_ms,
             deliver_ms: if batch.topic == HistoryTopic::Delay { now_ms + delay_ms } else { 0 },
             producer_group: (batch.topic == HistoryTopic::Transaction).then_some("shop"),
@@ -70,10 +71,12 @@ impl OperatorSimulation {
         };
         let mut run = Vec::new();
         let mut request = Vec::new();
-        RecordBuilder::new().append(&mut run, to.topic, to.number, &spec).expect("it is small");
+        RecordBuilder::new()
+            .append(&mut run, to.topic_id, to.number_on_host, &spec)
+            .expect("it is small");
         let args = produce::ProduceArgs {
-            topic: to.topic,
-            queue: to.number,
+            topic: to.topic_id,
+            queue: to.number_on_host,
             records: 1,
             flush: produce::Flush::Sync,
             ..Default::default()
@@ -99,7 +102,7 @@ impl OperatorSimulation {
         let mut status = ringmq_operators::StepStatus::Skipped;
         for shard in self.all_shards() {
             for (number, id) in self.open_transactions(shard)?.into_iter().step_by(step) {
-                self.reported.push((number, None));
+                self.current_step_messages.push((number, None));
                 self.resolve_transaction(shard, id, outcome)?;
                 status = ringmq_operators::StepStatus::Done;
             }
@@ -118,13 +121,13 @@ impl OperatorSimulation {
     }
 
     pub(super) fn offset_range(&mut self, queue: &RoutedQueue) -> StepResult<Range<u64>> {
-        let args = admin::QueryQueuesArgs { topic: queue.topic };
+        let args = admin::QueryQueuesArgs { topic: queue.topic_id };
         let response = self.request(queue.shard, Opcode::QueryQueues, |fbb| {
             admin::QueryQueues::create(fbb, &args)
         })?;
         let mut all =
             response.parse_table::<admin::QueryQueuesAnswer<'_>>().queues().into_iter().flatten();
-        let found = all.find(|it| it.queue() == queue.number);
+        let found = all.find(|it| it.queue() == queue.number_on_host);
         Ok(found.map_or(0..0, |it| it.min_offset()..it.max_offset()))
     }
 
@@ -139,7 +142,8 @@ impl OperatorSimulation {
         let mut numbers = Vec::new();
         let mut offset = from.max(bounds.start);
         while offset < bounds.end && numbers.len() < max as usize {
-            let target = consume::FetchQueue::new(queue.topic, queue.number, offset, 0, 0, 0);
+            let target =
+                consume::FetchQueue::new(queue.topic_id, queue.number_on_host, offset, 0, 0, 0);
             let response = self.request(queue.shard, Opcode::Fetch, |fbb| {
                 let queues = Some(fbb.create_vector(&[target]));
                 let max_records = (max - numbers.len() as u32).min(1024);
@@ -148,7 +152,7 @@ impl OperatorSimulation {
                     &consume::FetchArgs { queues, max_records, ..Default::default() },
                 )
             })?;
-            numbers.extend(records(&response.run).flatten().map(|it| message_number(&it)));
+            numbers.extend(records(&response.records).flatten().map(|it| message_number(&it)));
             let fetched =
                 response.parse_table::<consume::FetchAnswer<'_>>().queues().into_iter().flatten();
             match fetched.map(|it| it.next_offset().max(it.min_offset())).max() {
@@ -167,13 +171,13 @@ impl OperatorSimulation {
     ) -> StepResult {
         let route = self.route_with_queues(topic)?;
         if group != HistoryGroup::Earliest {
-            let since_ms = self.begin_group(group, topic, &route, None)?;
-            self.begin_group(group, topic, &route, Some(since_ms))?;
+            let since_ms = self.set_or_query_group_start_age(group, topic, &route, None)?;
+            self.set_or_query_group_start_age(group, topic, &route, Some(since_ms))?;
         }
         for queue in &route.queues {
-            let id = self.group_id(queue.shard.broker, group)?;
+            let id = self.get_or_create_group_id(queue.shard.broker, group)?;
             match group {
-                HistoryGroup::Pop => while self.pop(id, queue, max)? {},
+                HistoryGroup::Pop => while self.pop_and_ack_batch(id, queue, max)? {},
                 _ => self.pull(id, group, queue, max)?,
             }
         }
@@ -186,7 +190,7 @@ impl OperatorSimulation {
 
     /// Sets the group's start time for a topic, and returns its age in ms. Without `since_ms`, it
     /// only queries.
-    fn begin_group(
+    fn set_or_query_group_start_age(
         &mut self,
         group: HistoryGroup,
         topic: HistoryTopic,
@@ -200,7 +204,7 @@ impl OperatorSimulation {
         for at in &route.masters {
             let shard = shard_of_group(&name, self.nodes[*at].shard_count());
             if !only_ask {
-                self.group_id(*at, group)?;
+                self.get_or_create_group_id(*at, group)?;
             }
             let elapsed_ms = (self.clock.mono_us() - started_us) / 1000;
             let since_ms = since_ms.filter(|ms| *ms > 0).map_or(0, |ms| ms + elapsed_ms);
@@ -224,8 +228,8 @@ impl OperatorSimulation {
         Ok(oldest_ms as u64)
     }
 
-    fn group_id(&mut self, at: usize, group: HistoryGroup) -> StepResult<u32> {
-        let response = self.request(ShardAddress::home(at), Opcode::CreateGroup, |fbb| {
+    fn get_or_create_group_id(&mut self, broker: usize, group: HistoryGroup) -> StepResult<u32> {
+        let response = self.request(ShardAddress::home(broker), Opcode::CreateGroup, |fbb| {
             let name = Some(fbb.create_string(&group.to_string()));
             admin::CreateGroup::create(fbb, &admin::CreateGroupArgs { name, settings: None })
         })?;
@@ -240,8 +244,9 @@ impl OperatorSimulation {
         max: u32,
     ) -> StepResult {
         let response = self.request(queue.shard, Opcode::QueryOffsets, |fbb| {
-            let queues =
-                Some(fbb.create_vector(&[consume::QueueRef::new(queue.topic, queue.number)]));
+            let queues = Some(
+                fbb.create_vector(&[consume::QueueRef::new(queue.topic_id, queue.number_on_host)]),
+            );
             consume::QueryOffsets::create(
                 fbb,
                 &consume::QueryOffsetsArgs { group, queues, read_to: None },
@@ -253,9 +258,10 @@ impl OperatorSimulation {
         let start =
             table.starts().filter(|_| kind == HistoryGroup::Latest).map_or(0, |it| it.get(0));
         let from = u64::try_from(offsets.committed()).unwrap_or(start.max(0) as u64);
-        let (numbers, next) = self.read_queue(queue, from, max - self.reported.len() as u32)?;
-        self.reported.extend(numbers.into_iter().map(|number| (number, None)));
-        let entry = consume::CommitEntry::new(queue.topic, queue.number, next, 0, 0, 0);
+        let (numbers, next) =
+            self.read_queue(queue, from, max - self.current_step_messages.len() as u32)?;
+        self.current_step_messages.extend(numbers.into_iter().map(|number| (number, None)));
+        let entry = consume::CommitEntry::new(queue.topic_id, queue.number_on_host, next, 0, 0, 0);
         let response = self.request(queue.shard, Opcode::CommitOffsets, |fbb| {
             let entries = Some(fbb.create_vector(&[entry]));
             consume::CommitOffsets::create(
@@ -268,15 +274,18 @@ impl OperatorSimulation {
     }
 
     /// Pops and acknowledges one batch. Returns whether there may be more.
-    fn pop(&mut self, group: u32, queue: &RoutedQueue, max: u32) -> StepResult<bool> {
-        let topic = queue.topic;
-        let max_records = (max - self.reported.len() as u32).min(32);
+    fn pop_and_ack_batch(&mut self, group: u32, queue: &RoutedQueue, max: u32) -> StepResult<bool> {
+        let topic = queue.topic_id;
+        let max_records = (max - self.current_step_messages.len() as u32).min(32);
         if max_records == 0 {
             return Ok(false);
         }
         let response = self.request(queue.shard, Opcode::Pop, |fbb| {
-            let queues =
-                Some(fbb.create_vector(&[pop::PopQueue::new(queue.number, 0, AT_GROUP_START)]));
+            let queues = Some(fbb.create_vector(&[pop::PopQueue::new(
+                queue.number_on_host,
+                0,
+                AT_GROUP_START,
+            )]));
             let args = pop::PopArgs {
                 group,
                 topic,
@@ -287,8 +296,8 @@ impl OperatorSimulation {
             };
             pop::Pop::create(fbb, &args)
         })?;
-        self.reported
-            .extend(records(&response.run).flatten().map(|it| (message_number(&it), None)));
+        self.current_step_messages
+            .extend(records(&response.records).flatten().map(|it| (message_number(&it), None)));
         let popped = response.parse_table::<pop::PopAnswer<'_>>().records().into_iter().flatten();
         let receipts: Vec<_> = popped
             .map(|it| pop::Receipt::new(topic, it.queue(), it.offset(), it.nonce()))
@@ -311,10 +320,11 @@ impl OperatorSimulation {
         to_last: bool,
     ) -> StepResult {
         for queue in self.route_with_queues(topic)?.queues {
-            let group = self.group_id(queue.shard.broker, group)?;
+            let group = self.get_or_create_group_id(queue.shard.broker, group)?;
             let bounds = self.offset_range(&queue)?;
             let offset = if to_last { bounds.end } else { bounds.start };
-            let entry = consume::CommitEntry::new(queue.topic, queue.number, offset, 0, 0, 0);
+            let entry =
+                consume::CommitEntry::new(queue.topic_id, queue.number_on_host, offset, 0, 0, 0);
             let response = self.request(queue.shard, Opcode::ResetOffsets, |fbb| {
                 let entries = Some(fbb.create_vector(&[entry]));
                 consume::ResetOffsets::create(fbb, &consume::ResetOffsetsArgs { group, entries })
@@ -330,7 +340,7 @@ impl OperatorSimulation {
         group: HistoryGroup,
         topic: HistoryTopic,
     ) -> StepResult {
-        if self.route_with_queues(topic)?.has_offline {
+        if self.route_with_queues(topic)?.has_offline_brokers {
             return fail("a broker of the topic is offline");
         }
         let deleted = self.broadcast_change(
@@ -349,7 +359,11 @@ impl OperatorSimulation {
     pub(super) fn purge(&mut self, topic: HistoryTopic) -> StepResult {
         for queue in self.route_with_queues(topic)?.queues {
             let before = self.offset_range(&queue)?.end;
-            let args = retry::PurgeQueueArgs { topic: queue.topic, queue: queue.number, before };
+            let args = retry::PurgeQueueArgs {
+                topic: queue.topic_id,
+                queue: queue.number_on_host,
+                before,
+            };
             self.request(queue.shard, Opcode::PurgeQueue, |fbb| {
                 retry::PurgeQueue::create(fbb, &args)
             })?;

@@ -1,6 +1,6 @@
 //! Maintenance operations are atomic and ordered, and never run during a read of their segment.
 
-use super::super::SegmentFill;
+use super::super::NewSegmentContent;
 use super::*;
 use crate::disk::DeviceProfile;
 use crate::memory::SimBlock;
@@ -14,20 +14,26 @@ const SEGMENT: u64 = 4 * BLOCK;
 fn disk(seed: u64) -> SimDisk {
     let device = DeviceProfile {
         fua: true,
-        sector: 4096,
-        fill: SegmentFill::Recycled,
+        sector_bytes: 4096,
+        fill: NewSegmentContent::Recycled,
         capacity: None,
-        watermark: 0,
+        min_free_bytes: 0,
     };
     let mut disk = SimDisk::new(device, SeededRng::new(seed));
     for base in [0, SEGMENT, 2 * SEGMENT] {
-        run_op(&mut disk, DiskOp::Make { base, bytes: SEGMENT });
+        run_op(&mut disk, DiskOp::CreateSegment { base, bytes: SEGMENT });
     }
     for base in [0, SEGMENT] {
         let block = Rc::new(SimBlock::from_bytes(vec![7; SEGMENT as usize]));
         run_op(
             &mut disk,
-            DiskOp::Write { write: 1, position: base, block, durable: true, covers: 0 },
+            DiskOp::Write {
+                write: 1,
+                position: base,
+                block,
+                durable: true,
+                writes_completed_before: 0,
+            },
         );
     }
     disk
@@ -84,7 +90,7 @@ fn segments_are_retired_in_order_and_a_crash_leaves_no_gap() {
         let mut disk = disk(seed);
         run_op(&mut disk, DiskOp::WriteIndex { rows: rows(0) });
         for base in [0, SEGMENT] {
-            disk.start(DiskOp::Retire { base }).unwrap();
+            disk.start(DiskOp::RetireSegment { base }).unwrap();
         }
         disk.crash(*SeededRng::new(seed).pick(&[CrashKind::Kill, CrashKind::PowerLoss]));
         let bases: Vec<u64> = disk.segments().iter().map(|segment| segment.base).collect();
@@ -100,17 +106,23 @@ fn segments_are_retired_in_order_and_a_crash_leaves_no_gap() {
 #[test]
 fn only_the_oldest_segment_is_retired_and_only_when_durable() {
     let mut disk = disk(1);
-    assert!(disk.start(DiskOp::Retire { base: SEGMENT }).is_err());
-    let op_id = disk.start(DiskOp::Retire { base: 0 }).unwrap();
-    assert!(disk.start(DiskOp::Read { read: 1, position: 0, bytes: 4096, early: None }).is_err());
+    assert!(disk.start(DiskOp::RetireSegment { base: SEGMENT }).is_err());
+    let op_id = disk.start(DiskOp::RetireSegment { base: 0 }).unwrap();
+    assert!(
+        disk.start(DiskOp::Read { read: 1, position: 0, bytes: 4096, data_read_at_start: None })
+            .is_err()
+    );
     disk.finish(op_id);
-    assert!(disk.start(DiskOp::Retire { base: 2 * SEGMENT }).is_err());
+    assert!(disk.start(DiskOp::RetireSegment { base: 2 * SEGMENT }).is_err());
     let block = Rc::new(SimBlock::from_bytes(vec![1; BLOCK_BYTES]));
     let position = 2 * SEGMENT;
-    run_op(&mut disk, DiskOp::Write { write: 1, position, block, durable: false, covers: 0 });
-    run_op(&mut disk, DiskOp::Make { base: 3 * SEGMENT, bytes: SEGMENT });
-    run_op(&mut disk, DiskOp::Retire { base: SEGMENT });
-    assert!(disk.start(DiskOp::Retire { base: 2 * SEGMENT }).is_err(), "not durable");
+    run_op(
+        &mut disk,
+        DiskOp::Write { write: 1, position, block, durable: false, writes_completed_before: 0 },
+    );
+    run_op(&mut disk, DiskOp::CreateSegment { base: 3 * SEGMENT, bytes: SEGMENT });
+    run_op(&mut disk, DiskOp::RetireSegment { base: SEGMENT });
+    assert!(disk.start(DiskOp::RetireSegment { base: 2 * SEGMENT }).is_err(), "not durable");
     assert_eq!(read_block(&disk, 3 * SEGMENT), [7; BLOCK_BYTES], "a recycled file");
 }
 
@@ -119,13 +131,13 @@ fn retirement_waits_for_readers_and_earlier_operations() {
     let mut disk = disk(1);
     let op = DiskOp::Transfer { connection: 1, head: Vec::new(), position: 8, bytes: 16 };
     let transfer = disk.start(op).unwrap();
-    let punch = disk.start(DiskOp::Punch { position: SEGMENT, bytes: BLOCK }).unwrap();
-    let retire = disk.start(DiskOp::Retire { base: 0 }).unwrap();
-    assert!(!disk.must_wait(punch) && disk.must_wait(retire));
+    let punch = disk.start(DiskOp::PunchHole { position: SEGMENT, bytes: BLOCK }).unwrap();
+    let retire = disk.start(DiskOp::RetireSegment { base: 0 }).unwrap();
+    assert!(!disk.is_blocked_by_earlier_op(punch) && disk.is_blocked_by_earlier_op(retire));
     assert_eq!(disk.finish(transfer).1.unwrap(), [7; 16]);
-    assert!(disk.must_wait(retire), "the hole comes first");
+    assert!(disk.is_blocked_by_earlier_op(retire), "the hole comes first");
     disk.finish(punch);
-    assert!(!disk.must_wait(retire));
+    assert!(!disk.is_blocked_by_earlier_op(retire));
 }
 
 #[test]
@@ -133,13 +145,16 @@ fn a_hole_reads_as_zeros_and_a_power_loss_may_undo_it() {
     let mut after = BTreeSet::new();
     for seed in 0..32 {
         let mut disk = disk(seed);
-        run_op(&mut disk, DiskOp::Punch { position: BLOCK, bytes: BLOCK });
+        run_op(&mut disk, DiskOp::PunchHole { position: BLOCK, bytes: BLOCK });
         assert_eq!(read_block(&disk, BLOCK), [0; BLOCK_BYTES]);
         assert_eq!(read_block(&disk, 2 * BLOCK), [7; BLOCK_BYTES]);
         disk.crash(CrashKind::PowerLoss);
         after.insert(read_block(&disk, BLOCK)[0]);
-        run_op(&mut disk, DiskOp::Punch { position: 2 * BLOCK, bytes: BLOCK });
-        run_op(&mut disk, DiskOp::Sync { sync: 1, from: 0, to: SEGMENT, covers: 0 });
+        run_op(&mut disk, DiskOp::PunchHole { position: 2 * BLOCK, bytes: BLOCK });
+        run_op(
+            &mut disk,
+            DiskOp::Sync { sync: 1, from: 0, to: SEGMENT, writes_completed_before: 0 },
+        );
         disk.crash(CrashKind::PowerLoss);
         assert_eq!(read_block(&disk, 2 * BLOCK), [0; BLOCK_BYTES]);
     }
@@ -151,7 +166,10 @@ fn only_what_is_durable_is_transferred() {
     let mut disk = disk(1);
     let block = Rc::new(SimBlock::from_bytes(vec![1; BLOCK_BYTES]));
     let position = 2 * SEGMENT;
-    run_op(&mut disk, DiskOp::Write { write: 1, position, block, durable: false, covers: 0 });
+    run_op(
+        &mut disk,
+        DiskOp::Write { write: 1, position, block, durable: false, writes_completed_before: 0 },
+    );
     let transfer =
         |position, bytes| DiskOp::Transfer { connection: 1, head: vec![], position, bytes };
     assert!(disk.start(transfer(position, 8)).is_err());

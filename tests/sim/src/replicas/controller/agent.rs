@@ -2,15 +2,15 @@
 //! when, and retries.
 
 use super::network::ControllerPayload;
-use super::planted::AgentHistory;
+use super::planted::AgentFaultState;
 use ringmq_core::config::{ElectedEpoch, InSyncSet};
 use ringmq_core::election::{
-    ElectionParticipant, InSyncChange, LocalReplica, NextRole, ReplicaStanding,
+    ControllerRegistration, ElectionParticipant, InSyncChange, LocalReplica, RestartRole,
 };
-use ringmq_core::replicate::view::ShardView;
+use ringmq_core::replicate::view::ShardReplicationView;
 use ringmq_rules::liveness::ReplicaHeartbeat;
 use ringmq_rules::replica_set::{
-    ControllerCommand, ElectionPromise, ReplicaRegistration, ShardEnd,
+    ControllerCommand, ElectionPromise, ReplicaRegistration, ShardLogEnd,
 };
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ const RESEND_INTERVAL_US: u64 = 200_000;
 /// The controller's decisions as last passed to a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ShardDirectives {
-    pub(super) promise: u32,
+    pub(super) promised_epoch: u32,
     pub(super) may_lose: bool,
     pub(super) in_sync: Option<Arc<InSyncSet>>,
     pub(super) roster: Vec<u32>,
@@ -28,43 +28,43 @@ pub(super) struct ShardDirectives {
 
 /// Schedules one broker's registrations, heartbeats and promises to the controller.
 pub(super) struct ControllerAgent {
-    pub(super) candidate: ElectionParticipant,
+    pub(super) participant: ElectionParticipant,
     /// The master that a slave replicates from.
     pub(super) master: Option<usize>,
     pub(super) directives: Option<ShardDirectives>,
     /// The role in which the broker is to restart.
-    pub(super) next_role: Option<NextRole>,
+    pub(super) next_role: Option<RestartRole>,
     /// The broker stopped in order to restart within the same process.
-    pub(super) restarts: bool,
-    pub(super) history: AgentHistory,
+    pub(super) restarts_in_process: bool,
+    pub(super) history: AgentFaultState,
     /// The last change counter seen from its shard.
-    pub(super) seen_change: u64,
+    pub(super) seen_view_version: u64,
     /// How far its clock is ahead of the name servers'.
     pub(super) clock_ahead_ms: i64,
     /// The state that the broker has registered. `None`: it must register.
-    registered: Option<ReplicaStanding>,
+    registered_standing: Option<ControllerRegistration>,
     /// The controller has accepted the registration.
     is_registered: bool,
     not_before_us: u64,
-    reported_us: Option<u64>,
-    changed: Option<(InSyncChange, u64)>,
-    promised: Option<(u32, u64)>,
+    last_heartbeat_us: Option<u64>,
+    last_in_sync_request: Option<(InSyncChange, u64)>,
+    last_promise_sent: Option<(u32, u64)>,
 }
 
 impl Default for ControllerAgent {
     fn default() -> ControllerAgent {
         let me = LocalReplica {
-            replica: 0,
+            replica_number: 0,
             incarnation: 0,
-            claims_master: false,
+            is_configured_master: false,
             is_master: false,
-            is_confirmed: false,
+            has_had_complete_log: false,
         };
-        ControllerAgent::new(me, 0, None, AgentHistory::default())
+        ControllerAgent::new(me, 0, None, AgentFaultState::default())
     }
 }
 
-fn is_due<T: PartialEq>(last: &Option<(T, u64)>, request: &T, now_us: u64) -> bool {
+fn is_send_due<T: PartialEq>(last: &Option<(T, u64)>, request: &T, now_us: u64) -> bool {
     last.as_ref().is_none_or(|(requested, at_us)| {
         requested != request || now_us >= at_us + RESEND_INTERVAL_US
     })
@@ -75,39 +75,39 @@ impl ControllerAgent {
         me: LocalReplica,
         lease_ms: u64,
         elected: Option<&ElectedEpoch>,
-        history: AgentHistory,
+        history: AgentFaultState,
     ) -> ControllerAgent {
         ControllerAgent {
-            candidate: ElectionParticipant::new(me, lease_ms, elected),
+            participant: ElectionParticipant::new(me, lease_ms, elected),
             master: None,
             directives: None,
             next_role: None,
-            restarts: false,
+            restarts_in_process: false,
             history,
-            seen_change: 0,
+            seen_view_version: 0,
             clock_ahead_ms: 0,
-            registered: None,
+            registered_standing: None,
             is_registered: false,
             not_before_us: 0,
-            reported_us: None,
-            changed: None,
-            promised: None,
+            last_heartbeat_us: None,
+            last_in_sync_request: None,
+            last_promise_sent: None,
         }
     }
 
     /// Takes the election that the broker has won, unless it crashed since.
-    pub(super) fn take_election(&mut self) -> Option<ElectedEpoch> {
+    pub(super) fn take_won_election(&mut self) -> Option<ElectedEpoch> {
         match self.next_role.take() {
-            Some(NextRole::Master(elected, _)) if self.restarts => Some(elected),
+            Some(RestartRole::Master(elected, _)) if self.restarts_in_process => Some(elected),
             _ => None,
         }
     }
 
     /// Schedules a new registration, after a rejection or a broken connection to the name servers.
     pub(super) fn reset_registration(&mut self, now_us: u64) {
-        (self.registered, self.is_registered) = (None, false);
+        (self.registered_standing, self.is_registered) = (None, false);
         self.not_before_us = now_us + RESEND_INTERVAL_US;
-        (self.changed, self.promised) = (None, None);
+        (self.last_in_sync_request, self.last_promise_sent) = (None, None);
     }
 
     /// Makes the name servers unreachable until `back_us`, even across restarts of the broker.
@@ -128,10 +128,10 @@ impl ControllerAgent {
 
     pub(super) fn due_requests(
         &mut self,
-        views: &[ShardView; 1],
+        views: &[ShardReplicationView; 1],
         now_us: u64,
     ) -> Vec<ControllerPayload> {
-        let candidate = &self.candidate;
+        let candidate = &self.participant;
         let [view] = views;
         let mut payloads = Vec::new();
         if now_us < self.not_before_us.max(self.history.unreachable_until_us) {
@@ -140,22 +140,22 @@ impl ControllerAgent {
         let me = candidate.local_replica();
         let id = view.replica_id;
         let leads = candidate.master_epoch(views);
-        if let Some(standing) = candidate.registration(views, self.registered) {
-            self.registered = Some(standing);
-            payloads.push(ControllerPayload::Give(ControllerCommand::Register(
+        if let Some(standing) = candidate.registration_to_send(views, self.registered_standing) {
+            self.registered_standing = Some(standing);
+            payloads.push(ControllerPayload::Command(ControllerCommand::Register(
                 ReplicaRegistration {
-                    number: me.replica,
+                    number: me.replica_number,
                     id,
                     run: me.incarnation,
-                    address: me.replica.to_string(),
+                    address: me.replica_number.to_string(),
                     cluster: String::new(),
                     log_epoch: view.epoch,
                     begun: view.epoch,
                     seen: view.epoch.max(view.promised_epoch),
                     votes: true,
-                    claims: me.claims_master,
+                    claims: me.is_configured_master,
                     leads: standing.master_epoch,
-                    roster: candidate.roster(views).iter().copied().collect(),
+                    roster: candidate.replicas_controller_awaits(views).iter().copied().collect(),
                 },
             )));
             return payloads;
@@ -164,29 +164,41 @@ impl ControllerAgent {
             return payloads;
         }
         // A master without a lease cannot serve, so it sends no heartbeat.
-        let reports = self.reported_us.is_none_or(|at_us| now_us >= at_us + RESEND_INTERVAL_US);
+        let reports =
+            self.last_heartbeat_us.is_none_or(|at_us| now_us >= at_us + RESEND_INTERVAL_US);
         if reports && !view.is_lease_expired {
-            self.reported_us = Some(now_us);
+            self.last_heartbeat_us = Some(now_us);
             let heartbeat = ReplicaHeartbeat {
-                id,
+                data_dir_id: id,
                 incarnation: me.incarnation,
-                ends: vec![view.end],
+                log_end_by_shard: vec![view.log_end],
                 master_epoch: leads,
-                alone: false,
+                began_without_controller: false,
                 watermarks: if leads > 0 { vec![view.watermark] } else { Vec::new() },
-                reached: if leads > 0 { candidate.members_in_epoch(views) } else { Vec::new() },
+                members_with_epoch_start: if leads > 0 {
+                    candidate.replicas_caught_up_to_epoch(views)
+                } else {
+                    Vec::new()
+                },
                 clock_ahead_ms: Some(self.clock_ahead_ms),
-                is_full: view.is_full,
+                is_disk_full: view.is_disk_full,
                 master_unreachable: view.is_master_silent,
             };
-            payloads.push(ControllerPayload::Report(heartbeat));
+            payloads.push(ControllerPayload::Heartbeat(heartbeat));
         }
-        if let Some(change) =
-            candidate.requested_change().filter(|c| is_due(&self.changed, c, now_us))
+        if let Some(change) = candidate
+            .in_sync_change_to_request()
+            .filter(|c| is_send_due(&self.last_in_sync_request, c, now_us))
         {
-            self.changed = Some((change, now_us));
-            let InSyncChange { epoch, version, replica: number, id, add } = change;
-            payloads.push(ControllerPayload::Give(ControllerCommand::Change {
+            self.last_in_sync_request = Some((change, now_us));
+            let InSyncChange {
+                epoch,
+                version,
+                replica_number: number,
+                disk_id: id,
+                is_joining: add,
+            } = change;
+            payloads.push(ControllerPayload::Command(ControllerCommand::Change {
                 epoch,
                 version,
                 number,
@@ -194,27 +206,28 @@ impl ControllerAgent {
                 add,
             }));
         }
-        if let Some(epoch) =
-            candidate.promised_epoch(views).filter(|e| is_due(&self.promised, e, now_us))
+        if let Some(epoch) = candidate
+            .promised_epoch(views)
+            .filter(|e| is_send_due(&self.last_promise_sent, e, now_us))
         {
-            self.promised = Some((epoch, now_us));
+            self.last_promise_sent = Some((epoch, now_us));
             let promise = ElectionPromise {
                 id,
                 log_epoch: view.epoch,
-                length: view.end,
+                length: view.log_end,
                 damaged: view.is_corrupt,
                 crashed: view.has_crashed,
                 outdated: false,
-                restarted: !me.is_confirmed,
-                shards: vec![ShardEnd {
+                restarted: !me.has_had_complete_log,
+                shards: vec![ShardLogEnd {
                     epoch: view.epoch,
-                    end: view.end,
+                    end: view.log_end,
                     watermark: view.watermark,
                 }],
             };
-            payloads.push(ControllerPayload::Give(ControllerCommand::Promise {
+            payloads.push(ControllerPayload::Command(ControllerCommand::Promise {
                 epoch,
-                number: me.replica,
+                number: me.replica_number,
                 promise,
             }));
         }
@@ -222,15 +235,18 @@ impl ControllerAgent {
     }
 
     /// The request with which a stopping master resigns, so that another can be elected at once.
-    pub(super) fn step_down_request(&self, views: &[ShardView; 1]) -> Option<ControllerPayload> {
-        let entry = self.candidate.entry();
-        let number = self.candidate.local_replica().replica;
+    pub(super) fn step_down_request(
+        &self,
+        views: &[ShardReplicationView; 1],
+    ) -> Option<ControllerPayload> {
+        let entry = self.participant.entry();
+        let number = self.participant.local_replica().replica_number;
         let leads = self.is_registered
             && entry.epoch > 0
-            && self.candidate.master_epoch(views) == entry.epoch;
+            && self.participant.master_epoch(views) == entry.epoch;
         let epoch = entry.epoch;
-        let version = entry.version;
-        leads.then_some(ControllerPayload::Give(ControllerCommand::Call {
+        let version = entry.in_sync_version;
+        leads.then_some(ControllerPayload::Command(ControllerCommand::Call {
             epoch,
             version,
             leaving: Some(number),

@@ -4,7 +4,7 @@ use super::super::ReplicaSimulation;
 use super::disk_id;
 use super::outage::needs_controller;
 use crate::CheckResult;
-use ringmq_core::election::NextRole;
+use ringmq_core::election::RestartRole;
 use ringmq_rules::replica_set::ControllerCommand;
 
 impl ReplicaSimulation {
@@ -33,7 +33,7 @@ impl ReplicaSimulation {
                 description = "one way is cut";
                 let broker = self.random.index(controller);
                 let direction = *self.random.pick(&[(broker, controller), (controller, broker)]);
-                self.partitions.insert(direction, until_us);
+                self.partitioned_until_us.insert(direction, until_us);
             }
             4 | 5 => {
                 description = "the controller is out of reach";
@@ -79,8 +79,8 @@ impl ReplicaSimulation {
             _ => {}
         }
         for (one, other) in &partitions {
-            self.partitions.insert((*one, *other), until_us);
-            self.partitions.insert((*other, *one), until_us);
+            self.partitioned_until_us.insert((*one, *other), until_us);
+            self.partitioned_until_us.insert((*other, *one), until_us);
         }
         self.trace(|| format!("{description} {partitions:?} until {until_us}"));
         Ok(true)
@@ -113,7 +113,7 @@ impl ReplicaSimulation {
     fn block_inbound(&mut self, broker: usize) {
         for other in (0..=self.brokers.len()).filter(|other| *other != broker) {
             let until_us = self.now_us + self.random.below(3_000_000);
-            self.partitions.insert((other, broker), until_us);
+            self.partitioned_until_us.insert((other, broker), until_us);
             self.trace(|| format!("nothing gets from {other} to {broker} until {until_us}"));
         }
     }
@@ -127,26 +127,28 @@ impl ReplicaSimulation {
                 .schedule(agent.history.down_until_us, super::ReplicaSimEvent::Restart { broker });
             return Ok(());
         }
-        if let (true, Some(NextRole::Master(_, from_us))) = (agent.restarts, &agent.next_role) {
+        if let (true, Some(RestartRole::Master(_, from_us))) =
+            (agent.restarts_in_process, &agent.next_role)
+        {
             let from_us = self.brokers[broker].to_simulation_us(*from_us);
             if from_us > self.now_us {
                 self.events.schedule(from_us, super::ReplicaSimEvent::Restart { broker });
                 return Ok(());
             }
-        } else if !agent.restarts && self.may_lose_disk(broker) {
+        } else if !agent.restarts_in_process && self.is_disk_loss_survivable(broker) {
             self.maybe_replace_disk(broker);
         }
         self.start_broker(broker)
     }
 
     /// Whether another replica that can be elected has everything, whatever happens to this disk.
-    pub(super) fn may_lose_disk(&mut self, broker: usize) -> bool {
+    pub(super) fn is_disk_loss_survivable(&mut self, broker: usize) -> bool {
         let others = self.electable_replicas(broker).unwrap_or_default();
         let Some(elections) = &self.elections else { return false };
         let changes = |payload: &super::network::ControllerPayload| {
             matches!(
                 payload,
-                super::network::ControllerPayload::Give(ControllerCommand::Change { .. })
+                super::network::ControllerPayload::Command(ControllerCommand::Change { .. })
             )
         };
         // An operator who replaces a disk waits for the end of an election: this broker may become
@@ -172,7 +174,7 @@ impl ReplicaSimulation {
     pub(in super::super) fn mark_old_disk(&mut self, broker: usize) {
         if let Some(elections) = &mut self.elections {
             elections.agents[broker].history.has_old_disk = true;
-            elections.leadership.promised.remove(&broker);
+            elections.leadership.promised_epoch_by_broker.remove(&broker);
             let id = disk_id(&self.brokers[broker]);
             self.trace(|| format!("broker {broker} has disk {id:016x}"));
         }

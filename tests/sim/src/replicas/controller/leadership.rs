@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(super) struct LeadershipHistory {
     /// The broker incarnation that was master in each epoch.
-    masters: BTreeMap<u32, u64>,
+    master_incarnation_by_epoch: BTreeMap<u32, u64>,
     /// The epoch that each broker promised the controller.
-    pub(super) promised: BTreeMap<usize, u32>,
+    pub(super) promised_epoch_by_broker: BTreeMap<usize, u32>,
 }
 
 impl ReplicaSimulation {
@@ -27,7 +27,7 @@ impl ReplicaSimulation {
         let Some(elections) = &mut self.elections else { return Ok(false) };
         let epoch =
             self.brokers[master].core.as_ref().map_or(0, |core| core.controller_view().epoch);
-        let masters = &mut elections.leadership.masters;
+        let masters = &mut elections.leadership.master_incarnation_by_epoch;
         let last = masters.last_key_value().map_or(0, |(epoch, _)| *epoch);
         match masters.insert(epoch, incarnation) {
             Some(other) if other != incarnation => {
@@ -49,7 +49,9 @@ impl ReplicaSimulation {
         bytes: &[u8],
     ) -> CheckResult {
         let Some(elections) = &self.elections else { return Ok(()) };
-        let Some(promised) = elections.leadership.promised.get(&slave) else { return Ok(()) };
+        let Some(promised) = elections.leadership.promised_epoch_by_broker.get(&slave) else {
+            return Ok(());
+        };
         let header = frame::parse_header(bytes, u32::MAX).ok().flatten();
         let acknowledges =
             header.is_some_and(|header| header.opcode() == Some(Opcode::ReplicateFetch));
@@ -76,26 +78,27 @@ impl ReplicaSimulation {
         }
         self.master = master;
         self.check_new_master_log(master)?;
-        others.into_iter().try_for_each(|other| self.check_lease(other, master))
+        others.into_iter().try_for_each(|other| self.check_deposed_master_rejects(other, master))
     }
 
     /// Checks that a slave's request gives a deposed master no lease.
     pub(in super::super) fn check_deposed_master(&mut self, old: usize) -> CheckResult {
         let master = self.master;
         // A master that has not served yet may be the successor.
-        let both_are_masters = self.brokers[old].served && self.brokers[master].is_master();
+        let both_are_masters =
+            self.brokers[old].has_served_as_master && self.brokers[master].is_master();
         match self.elections.is_some()
             && old != master
             && self.brokers[old].is_master()
             && both_are_masters
         {
-            true => self.check_lease(old, master),
+            true => self.check_deposed_master_rejects(old, master),
             false => Ok(()),
         }
     }
 
     /// Checks that a deposed master rejects requests that need a lease.
-    fn check_lease(&mut self, old: usize, master: usize) -> CheckResult {
+    fn check_deposed_master_rejects(&mut self, old: usize, master: usize) -> CheckResult {
         // Tick first, because the actions that follow from the probe are discarded.
         self.process_input(old, Input::Tick)?;
         let request = self.requests.leave_group(0, "nobody", 1);
@@ -106,7 +109,8 @@ impl ReplicaSimulation {
         let Some(ShardReplica::Master(shard)) = &mut one.core else { return Ok(()) };
         let mut out = Outbox::default();
         shard.handle(now, Input::Request { connection: u64::MAX, frame }, &mut out);
-        let response = frame::parse(&out.heads, u32::MAX).expect("an answer").expect("a whole one");
+        let response =
+            frame::parse(&out.response_heads, u32::MAX).expect("an answer").expect("a whole one");
         match response.header.status() {
             Status::NotReady => Ok(()),
             status => violation(format!(

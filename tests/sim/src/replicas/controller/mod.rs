@@ -32,7 +32,7 @@ use agent::{ControllerAgent, ShardDirectives};
 use leadership::LeadershipHistory;
 use network::ControllerMessage;
 use outage::WRONG_CLOCK_MS;
-use ringmq_core::election::{DesiredRole, LocalReplica, NextRole};
+use ringmq_core::election::{DesiredRole, LocalReplica, RestartRole};
 use ringmq_core::interface::{BLOCK_BYTES, Input};
 use ringmq_core::replicate::page::ReplicaPage;
 use state::SimController;
@@ -43,37 +43,37 @@ use std::sync::Arc;
 const POLL_INTERVAL_US: u64 = 50_000;
 
 /// The simulated controller, each broker's agent, and the messages between them.
-pub(super) struct ElectionState {
+pub(super) struct SimControlPlane {
     controller: SimController,
     agents: Vec<ControllerAgent>,
     in_transit: BTreeMap<u64, ControllerMessage>,
     next_message_id: u64,
     /// The last change that was broadcast to all brokers.
-    broadcast_change: u64,
+    last_broadcast_change: u64,
     leadership: LeadershipHistory,
 }
 
-impl ElectionState {
-    pub(super) fn new(brokers: usize, silence_ms: u64) -> ElectionState {
-        ElectionState {
+impl SimControlPlane {
+    pub(super) fn new(brokers: usize, silence_ms: u64) -> SimControlPlane {
+        SimControlPlane {
             controller: SimController::new(silence_ms),
             agents: (0..brokers).map(|_| ControllerAgent::default()).collect(),
             in_transit: BTreeMap::new(),
             next_message_id: 0,
-            broadcast_change: 0,
+            last_broadcast_change: 0,
             leadership: LeadershipHistory::default(),
         }
     }
 
     /// Elections that ended with a master.
-    pub(super) fn count(&self) -> u64 {
+    pub(super) fn completed_elections(&self) -> u64 {
         self.controller.table.elections
     }
 }
 
 /// The replica page of a disk.
 fn replica_page(disk: &SimDisk) -> Option<ReplicaPage> {
-    let pages = disk.page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
+    let pages = disk.replica_page().chunks(BLOCK_BYTES).filter_map(ReplicaPage::decode);
     pages.max_by_key(|(_, counter)| *counter).map(|(page, _)| page)
 }
 
@@ -85,19 +85,23 @@ fn disk_id(broker: &SimReplica) -> u64 {
 impl ReplicaSimulation {
     /// Decides the role of a starting broker, which may have been elected. Returns whether it is a
     /// slave.
-    pub(super) fn choose_start_role(&mut self, broker: usize) -> bool {
+    pub(super) fn decide_starts_as_slave(&mut self, broker: usize) -> bool {
         let Some(elections) = &mut self.elections else { return broker != self.master };
         let number = self.random.next_u64() | 1;
         let one = &mut self.brokers[broker];
         let page = replica_page(&one.disk);
         let agent = &mut elections.agents[broker];
-        let elected = agent.take_election();
-        let LocalReplica { incarnation: mut run, claims_master: mut claims, is_confirmed, .. } =
-            agent.candidate.local_replica();
+        let elected = agent.take_won_election();
+        let LocalReplica {
+            incarnation: mut run,
+            is_configured_master: mut claims,
+            has_had_complete_log: is_confirmed,
+            ..
+        } = agent.participant.local_replica();
         if elected.is_none() {
             run = number;
         }
-        if !agent.restarts {
+        if !agent.restarts_in_process {
             // Its settings make broker 0 a master, even if it has never been one.
             claims = broker == 0 || page.as_ref().is_some_and(|page| page.is_master);
         }
@@ -107,14 +111,14 @@ impl ReplicaSimulation {
             None => broker != 0 || is_known && one.disk.segments().is_empty(),
             Some(page) => page.has_controller || !page.is_master,
         };
-        let follows = elected.is_none() && (agent.restarts || is_slave);
-        let is_confirmed = is_confirmed && agent.restarts;
+        let follows = elected.is_none() && (agent.restarts_in_process || is_slave);
+        let is_confirmed = is_confirmed && agent.restarts_in_process;
         let me = LocalReplica {
-            replica: broker as u32,
+            replica_number: broker as u32,
             incarnation: run,
-            claims_master: claims,
+            is_configured_master: claims,
             is_master: !follows,
-            is_confirmed,
+            has_had_complete_log: is_confirmed,
         };
         let lease_ms = self.plan.config.replication.lease_ms;
         let history = std::mem::take(&mut agent.history);
@@ -139,7 +143,9 @@ impl ReplicaSimulation {
         let Some(elections) = &mut self.elections else { return };
         let Some(core) = &self.brokers[broker].core else { return };
         let agent = &mut elections.agents[broker];
-        if std::mem::replace(&mut agent.seen_change, core.view_version()) != core.view_version() {
+        if std::mem::replace(&mut agent.seen_view_version, core.view_version())
+            != core.view_version()
+        {
             self.schedule_within(broker, 1_000, BrokerEvent::PollAgent { is_periodic: false });
         }
     }
@@ -159,10 +165,10 @@ impl ReplicaSimulation {
         }
         let agent = &mut elections.agents[broker];
         agent.tamper_view(&self.planted, &mut views[0]);
-        views[0].is_full |= now_us < agent.history.full_until_us;
-        let error_ms = if now_us < agent.history.ahead_until_us { WRONG_CLOCK_MS } else { 0 };
+        views[0].is_disk_full |= now_us < agent.history.disk_full_until_us;
+        let error_ms = if now_us < agent.history.clock_ahead_until_us { WRONG_CLOCK_MS } else { 0 };
         agent.clock_ahead_ms = clock_ms - (now_us / 1000) as i64 + error_ms;
-        let desired = agent.candidate.desired_role(&views);
+        let desired = agent.participant.desired_role(&views);
         agent.replay_old_approval(&self.planted);
         for mut payload in agent.due_requests(&views, now_us) {
             planted::tamper_request(&self.planted, &mut payload);
@@ -177,8 +183,15 @@ impl ReplicaSimulation {
         if desired == DesiredRole::default() {
             return Ok(());
         }
-        let DesiredRole { promise, may_lose, master, in_sync, next, roster } = desired;
-        let is_slave = in_sync.is_none() && next != Some(NextRole::Slave);
+        let DesiredRole {
+            epoch_to_promise: promise,
+            accepts_data_loss: may_lose,
+            master_address: master,
+            in_sync,
+            restart_as: next,
+            replica_numbers: roster,
+        } = desired;
+        let is_slave = in_sync.is_none() && next != Some(RestartRole::Slave);
         if is_slave && next.is_none() {
             agent.master = master.and_then(|master| master.parse().ok());
         }
@@ -191,7 +204,7 @@ impl ReplicaSimulation {
         let Some(elections) = &mut self.elections else { return Ok(()) };
         let agent = &mut elections.agents[broker];
         let in_sync = in_sync.map(|members| Arc::new(agent.tamper_in_sync(&self.planted, members)));
-        let orders = ShardDirectives { promise, may_lose, in_sync, roster };
+        let orders = ShardDirectives { promised_epoch: promise, may_lose, in_sync, roster };
         if agent.directives.as_ref() == Some(&orders) {
             return Ok(());
         }
@@ -214,7 +227,7 @@ impl ReplicaSimulation {
             // The pending work on the log takes precedence over a role change.
             agent.next_role = None;
         }
-        agent.restarts = reopens || agent.next_role.is_some();
+        agent.restarts_in_process = reopens || agent.next_role.is_some();
         let Some(core) = &self.brokers[broker].core else { return };
         if let Some(payload) = agent.step_down_request(&[core.controller_view()]) {
             self.send_control(broker, payload);
@@ -225,7 +238,7 @@ impl ReplicaSimulation {
     pub(super) fn drop_role_change(&mut self, broker: usize) {
         if let Some(elections) = &mut self.elections {
             let agent = &mut elections.agents[broker];
-            if !agent.restarts {
+            if !agent.restarts_in_process {
                 agent.next_role = None;
             }
         }
@@ -255,7 +268,7 @@ impl ReplicaSimulation {
     }
 
     /// Records the master that a slave connects to.
-    pub(super) fn record_link(&mut self, slave: usize, master: usize) {
+    pub(super) fn record_slave_master(&mut self, slave: usize, master: usize) {
         if let Some(elections) = &mut self.elections {
             elections.agents[slave].history.last_master = Some(master);
         }
@@ -265,7 +278,7 @@ impl ReplicaSimulation {
     pub(super) fn master_of(&mut self, slave: usize) -> usize {
         let Some(elections) = &self.elections else { return self.master };
         let agent = &elections.agents[slave];
-        if agent.candidate.entry().revision > 0 {
+        if agent.participant.entry().revision > 0 {
             return agent.master.unwrap_or(slave);
         }
         // The name servers may list a master that was replaced.
@@ -280,7 +293,7 @@ impl ReplicaSimulation {
             return self.master;
         }
         let one = &self.clients[client];
-        let stays = !one.waiting.is_empty() || self.random.percent(90);
+        let stays = !one.awaiting_response.is_empty() || self.random.percent(90);
         if !self.brokers[one.broker].is_master() || !stays {
             self.clients[client].broker = self.master;
         }
@@ -317,7 +330,7 @@ impl ReplicaSimulation {
                 let stats = core.metrics();
                 !stats.is_in_doubt && stats.flushed >= watermark
             });
-            agent.history.has_old_disk &= broker.is_replaced || !has_all;
+            agent.history.has_old_disk &= broker.has_unreported_disk_loss || !has_all;
         }
     }
 }

@@ -13,15 +13,15 @@ use ringmq_rules::replica_set::{CommandRejection, ControllerCommand};
 #[derive(Debug, Clone)]
 pub(super) enum ControllerPayload {
     /// A request to change the replica set.
-    Give(ControllerCommand),
+    Command(ControllerCommand),
     /// A heartbeat.
-    Report(ReplicaHeartbeat),
+    Heartbeat(ReplicaHeartbeat),
     /// The broker waits for changes after this one.
-    Watch(u64),
+    WatchAfterChange(u64),
     /// The current state of the replica set.
     Entry(ReplicaSetEntry),
     /// The broker has to register again.
-    Unknown,
+    NotRegistered,
 }
 
 /// A message in transit between a broker and the controller.
@@ -37,7 +37,9 @@ impl ControllerMessage {
     fn is_request(&self) -> bool {
         matches!(
             self.payload,
-            ControllerPayload::Give(_) | ControllerPayload::Report(_) | ControllerPayload::Watch(_)
+            ControllerPayload::Command(_)
+                | ControllerPayload::Heartbeat(_)
+                | ControllerPayload::WatchAfterChange(_)
         )
     }
 }
@@ -91,18 +93,18 @@ impl ReplicaSimulation {
         }
         self.trace(|| format!("letter of broker {broker}: {:?}", message.payload));
         match message.payload {
-            ControllerPayload::Entry(_) | ControllerPayload::Unknown
+            ControllerPayload::Entry(_) | ControllerPayload::NotRegistered
                 if self.brokers[broker].incarnation != message.incarnation =>
             {
                 Ok(())
             }
             ControllerPayload::Entry(entry) => self.deliver_entry(broker, entry),
-            ControllerPayload::Unknown => {
+            ControllerPayload::NotRegistered => {
                 self.break_control_connection(&message);
                 Ok(())
             }
-            ControllerPayload::Give(command) => self.execute_command(broker, command),
-            ControllerPayload::Watch(seen) => {
+            ControllerPayload::Command(command) => self.execute_command(broker, command),
+            ControllerPayload::WatchAfterChange(seen) => {
                 let entry = self.elections.as_ref().and_then(|all| all.controller.entry());
                 let entry = entry.filter(|entry| entry.revision > seen);
                 entry
@@ -110,14 +112,14 @@ impl ReplicaSimulation {
                     .for_each(|entry| self.send_control(broker, ControllerPayload::Entry(entry)));
                 Ok(())
             }
-            ControllerPayload::Report(heartbeat) => {
+            ControllerPayload::Heartbeat(heartbeat) => {
                 let Some(elections) = &mut self.elections else { return Ok(()) };
                 if elections
                     .controller
                     .record_heartbeat(broker as u32, heartbeat, now_us / 1000)
                     .is_err()
                 {
-                    self.send_control(broker, ControllerPayload::Unknown);
+                    self.send_control(broker, ControllerPayload::NotRegistered);
                 }
                 Ok(())
             }
@@ -158,7 +160,7 @@ impl ReplicaSimulation {
             });
             let has_all =
                 is_current_election && is_member && !elections.agents[broker].history.has_old_disk;
-            if has_all && elections.controller.is_outdated(promise) {
+            if has_all && elections.controller.is_promised_log_outdated(promise) {
                 return violation(format!(
                     "broker {broker} has an old log, says the controller: {promise:?}"
                 ));
@@ -173,7 +175,7 @@ impl ReplicaSimulation {
         match elections.controller.execute(command, now_ms) {
             Ok(entry) => {
                 if let Some(epoch) = promised {
-                    elections.leadership.promised.insert(broker, epoch);
+                    elections.leadership.promised_epoch_by_broker.insert(broker, epoch);
                 }
                 self.send_control(broker, ControllerPayload::Entry(entry));
                 if changes {
@@ -181,14 +183,14 @@ impl ReplicaSimulation {
                 }
             }
             Err(CommandRejection::Unknown(_)) => {
-                self.send_control(broker, ControllerPayload::Unknown)
+                self.send_control(broker, ControllerPayload::NotRegistered)
             }
             Err(error) => {
                 self.trace(|| format!("the controller refuses broker {broker}: {error}"));
                 // Only a rejected registration needs a response; otherwise the next entry shows the
                 // state.
                 if registers {
-                    self.send_control(broker, ControllerPayload::Unknown);
+                    self.send_control(broker, ControllerPayload::NotRegistered);
                 }
             }
         }
@@ -200,7 +202,7 @@ impl ReplicaSimulation {
     pub(super) fn broadcast_entry(&mut self) {
         let Some(elections) = &mut self.elections else { return };
         let change = elections.controller.last_change();
-        if std::mem::replace(&mut elections.broadcast_change, change) == change {
+        if std::mem::replace(&mut elections.last_broadcast_change, change) == change {
             return;
         }
         let Some(entry) = elections.controller.entry() else { return };
@@ -218,7 +220,7 @@ impl ReplicaSimulation {
         let seen = entry.revision;
         agent.handle_entry(&self.planted, entry);
         if is_new {
-            self.send_control(broker, ControllerPayload::Watch(seen));
+            self.send_control(broker, ControllerPayload::WatchAfterChange(seen));
         }
         self.poll_agent(broker, false)
     }

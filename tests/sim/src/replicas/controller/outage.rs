@@ -24,7 +24,7 @@ impl ReplicaSimulation {
     /// Crashes all brokers and name servers. The name servers may also lose their disks.
     pub(super) fn restart_everything(&mut self) -> CheckResult {
         let first = self.random.index(self.brokers.len());
-        let may_lose = self.may_lose_disk(first) && !self.bit_rot.is_enabled();
+        let may_lose = self.is_disk_loss_survivable(first) && !self.bit_rot.is_enabled();
         self.trace(|| format!("everything restarts, broker {first} first"));
         let kind = self.random_crash_kind();
         for broker in 0..self.brokers.len() {
@@ -39,7 +39,7 @@ impl ReplicaSimulation {
         let now_us = self.now_us;
         let Some(elections) = &mut self.elections else { return Ok(()) };
         for (broker, agent) in elections.agents.iter_mut().enumerate() {
-            (agent.restarts, agent.next_role) = (false, None);
+            (agent.restarts_in_process, agent.next_role) = (false, None);
             let delay_us =
                 if broker == first { 0 } else { self.random.below(MAX_RESTART_DELAY_US) };
             agent.history.down_until_us = now_us + delay_us;
@@ -73,7 +73,8 @@ impl ReplicaSimulation {
     /// rosters.
     fn rosters_are_complete(&self) -> bool {
         let count = self.brokers.len();
-        let knows_all = |disk| replica_page(disk).is_some_and(|page| page.roster.len() == count);
+        let knows_all =
+            |disk| replica_page(disk).is_some_and(|page| page.replica_numbers.len() == count);
         self.brokers.iter().all(|broker| knows_all(&broker.disk))
     }
 
@@ -102,10 +103,10 @@ impl ReplicaSimulation {
         let Some(elections) = &mut self.elections else { return };
         let history = &mut elections.agents[broker].history;
         if is_full {
-            history.full_until_us = until_us;
+            history.disk_full_until_us = until_us;
         } else if broker == 1 {
             // Only one clock may be wrong: two of three would be the majority.
-            history.ahead_until_us = until_us;
+            history.clock_ahead_until_us = until_us;
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::outage::WRONG_CLOCK_MS;
 use ringmq_core::election::{RegisteredReplica, ReplicaSetEntry};
 use ringmq_rules::candidates::ElectionPolicy;
-use ringmq_rules::handover::review_in_sync_change;
+use ringmq_rules::handover::in_sync_change_or_handover;
 use ringmq_rules::liveness::{LivenessTracker, ReplicaHeartbeat};
 use ringmq_rules::replica_set::{
     CommandRejection, ControllerCommand, ElectionPromise, ReplicaSetState,
@@ -16,8 +16,8 @@ const SET_NAME: &str = "set";
 /// Runs the real election rules for one replica set, without Raft.
 pub(super) struct SimController {
     pub(super) table: ControllerTable,
-    presence: LivenessTracker,
-    duties: ElectionScheduler,
+    liveness: LivenessTracker,
+    scheduler: ElectionScheduler,
     silence_ms: u64,
     /// Number of commands that changed the table.
     changes: u64,
@@ -29,9 +29,9 @@ impl SimController {
     pub(super) fn new(silence_ms: u64) -> SimController {
         SimController {
             table: ControllerTable { group: 1, ..ControllerTable::default() },
-            presence: LivenessTracker::new(silence_ms, 0),
-            duties: ElectionScheduler::new(ElectionPolicy {
-                silence_ms,
+            liveness: LivenessTracker::new(silence_ms, 0),
+            scheduler: ElectionScheduler::new(ElectionPolicy {
+                heartbeat_timeout_ms: silence_ms,
                 ..ElectionPolicy::default()
             }),
             silence_ms,
@@ -55,13 +55,13 @@ impl SimController {
 
     /// Simulates a new controller leader, which restarts all timers.
     pub(super) fn change_leader(&mut self) {
-        self.duties.reset();
+        self.scheduler.reset();
     }
 
     /// Restarts all name servers, optionally with empty disks.
     pub(super) fn restart(&mut self, now_ms: u64, loses_disks: bool) {
-        self.presence = LivenessTracker::new(self.silence_ms, now_ms);
-        self.duties.reset();
+        self.liveness = LivenessTracker::new(self.silence_ms, now_ms);
+        self.scheduler.reset();
         if loses_disks {
             self.table.sets.clear();
             self.table.group += 1;
@@ -76,10 +76,10 @@ impl SimController {
         now_ms: u64,
     ) -> Option<ControllerCommand> {
         let Some(entry) = self.table.sets.get(SET_NAME) else { return Some(command) };
-        review_in_sync_change(
+        in_sync_change_or_handover(
             SET_NAME,
             &entry.set,
-            &mut self.presence,
+            &mut self.liveness,
             command,
             min_in_sync,
             now_ms,
@@ -87,9 +87,11 @@ impl SimController {
     }
 
     /// Whether the controller regards a promised log as an old copy.
-    pub(super) fn is_outdated(&self, promise: &ElectionPromise) -> bool {
+    pub(super) fn is_promised_log_outdated(&self, promise: &ElectionPromise) -> bool {
         let set = self.replica_set();
-        set.is_some_and(|set| self.presence.is_outdated(SET_NAME, set, &[promise.length]))
+        set.is_some_and(|set| {
+            self.liveness.is_below_reported_watermark(SET_NAME, set, &[promise.length])
+        })
     }
 
     /// Executes a command, as the name servers' leader does.
@@ -99,7 +101,7 @@ impl SimController {
         now_ms: u64,
     ) -> Result<ReplicaSetEntry, CommandRejection> {
         if let ControllerCommand::Promise { promise, .. } = &mut command {
-            promise.outdated = self.is_outdated(promise);
+            promise.outdated = self.is_promised_log_outdated(promise);
         }
         let order = CommandProposal { set: SET_NAME.to_owned(), command };
         let changes = self.table.dry_run(&order)?.is_some();
@@ -109,7 +111,7 @@ impl SimController {
             _ => None,
         };
         if let Some((number, id)) = sender {
-            self.presence.touch(SET_NAME, number, id, now_ms);
+            self.liveness.mark_alive(SET_NAME, number, id, now_ms);
         }
         if changes {
             self.changes += 1;
@@ -127,17 +129,17 @@ impl SimController {
     ) -> Result<(), CommandRejection> {
         let replica = self.replica_set().and_then(|set| set.replicas.get(&number));
         if replica.is_none_or(|replica| {
-            (replica.id, replica.run) != (heartbeat.id, heartbeat.incarnation)
+            (replica.id, replica.run) != (heartbeat.data_dir_id, heartbeat.incarnation)
         }) {
             return Err(unknown_replica_set(SET_NAME));
         }
-        self.presence.record_heartbeat(SET_NAME, number, heartbeat, now_ms);
+        self.liveness.record_heartbeat(SET_NAME, number, heartbeat, now_ms);
         Ok(())
     }
 
     /// Starts and completes the elections that are due.
     pub(super) fn run_elections(&mut self, now_ms: u64) -> Result<(), String> {
-        for duty in self.duties.due_actions(&self.table, &self.presence, now_ms) {
+        for duty in self.scheduler.due_actions(&self.table, &self.liveness, now_ms) {
             let (LeaderAction::Propose(order) | LeaderAction::SuspectMaster(_, order)) = duty;
             let before = self.replica_set().cloned().unwrap_or_default();
             // An earlier command of this round may have made this one stale, so only `Impossible`
@@ -148,16 +150,16 @@ impl SimController {
                 return Err(format!("the controller wants {order:?}, and refuses it: {error}"));
             }
             if matches!(order.command, ControllerCommand::Choose { .. }) {
-                self.check_clock(&before, now_ms)?;
+                self.check_new_master_clock(&before, now_ms)?;
             }
         }
         Ok(())
     }
 
     /// Checks that a new master's clock is right, unless no other in-sync replica had its disk.
-    fn check_clock(&self, before: &ReplicaSetState, now_ms: u64) -> Result<(), String> {
+    fn check_new_master_clock(&self, before: &ReplicaSetState, now_ms: u64) -> Result<(), String> {
         let Some(master) = self.replica_set().and_then(|set| set.master) else { return Ok(()) };
-        let last = self.presence.last_heartbeat(SET_NAME, master.number, now_ms);
+        let last = self.liveness.last_heartbeat(SET_NAME, master.number, now_ms);
         let ahead_ms = last.and_then(|(_, heartbeat)| heartbeat.clock_ahead_ms).unwrap_or(0);
         let has_others = before.in_sync.iter().any(|(number, member)| {
             *number != master.number
@@ -177,12 +179,12 @@ impl SimController {
         let known = |(number, replica): (&u32, &ringmq_rules::replica_set::RegisteredReplica)| {
             let member = set.in_sync.get(number).map(|member| member.id);
             RegisteredReplica {
-                replica: *number,
-                id: replica.id,
+                replica_number: *number,
+                disk_id: replica.id,
                 address: replica.address.clone(),
                 in_sync: member == Some(replica.id),
-                other_disk: member.is_some_and(|id| id != replica.id),
-                votes: replica.votes,
+                in_sync_with_other_disk: member.is_some_and(|id| id != replica.id),
+                may_join_in_sync_set: replica.votes,
             }
         };
         let election = set.election.as_ref();
@@ -190,12 +192,12 @@ impl SimController {
             controller_id: self.table.group,
             revision: self.last_change(),
             epoch: set.epoch,
-            version: set.version,
+            in_sync_version: set.version,
             master: set.master.map_or(0, |master| master.number),
             master_incarnation: set.master.map_or(0, |master| master.run),
             loss_accepted: set.loss_accepted,
             loss_epoch: set.loss_epoch,
-            electing: election.map_or(0, |election| election.epoch),
+            electing_epoch: election.map_or(0, |election| election.epoch),
             polls_all_replicas: election.is_some_and(|election| election.accept_loss),
             is_disputed: !set.rivals.is_empty(),
             replicas: set.replicas.iter().map(known).collect(),

@@ -3,8 +3,8 @@
 //! A queue with one receiver is FIFO. Only a message that is marked as redelivered may arrive out
 //! of order: a gateway that was killed may have held it.
 
-use super::super::USERS;
-use super::super::checker::{FaultRunVerdict, parse_body};
+use super::super::PASSWORD_TEAMS;
+use super::super::checker::{FaultRunVerdict, parse_team_and_number};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The JMS queue with one receiver, and the one with two.
@@ -17,14 +17,14 @@ type TeamJmsQueue = (&'static str, &'static str);
 #[derive(Clone, Default)]
 pub(crate) struct AmqpHistory {
     /// The sequence numbers of accepted messages, by team.
-    accepted: BTreeMap<&'static str, BTreeSet<u64>>,
+    accepted_numbers_by_team: BTreeMap<&'static str, BTreeSet<u64>>,
     /// The sequence numbers of delivered messages, and whether each was marked as redelivered.
     deliveries: BTreeMap<TeamJmsQueue, Vec<(u64, bool)>>,
 }
 
 impl AmqpHistory {
     pub(super) fn record_accepted(&mut self, team: &'static str, number: u64) {
-        self.accepted.entry(team).or_default().insert(number);
+        self.accepted_numbers_by_team.entry(team).or_default().insert(number);
     }
 
     pub(super) fn record_delivery(
@@ -33,7 +33,7 @@ impl AmqpHistory {
         body: &str,
         is_redelivered: bool,
     ) {
-        let (team, number) = parse_body(body);
+        let (team, number) = parse_team_and_number(body);
         if team == queue.0 {
             self.deliveries.entry(queue).or_default().push((number, is_redelivered));
         }
@@ -41,8 +41,8 @@ impl AmqpHistory {
 
     /// Adds losses and reorderings to `verdict`. Each team must have sent at least `min_messages`.
     pub(crate) fn check(&self, min_messages: usize, verdict: &mut FaultRunVerdict) {
-        for team in USERS {
-            let accepted = self.accepted.get(team).cloned().unwrap_or_default();
+        for team in PASSWORD_TEAMS {
+            let accepted = self.accepted_numbers_by_team.get(team).cloned().unwrap_or_default();
             let mut ordered = 0;
             for queue in [FIFO_QUEUE, SHARED_QUEUE] {
                 let mut missing = accepted.clone();
@@ -75,17 +75,21 @@ impl AmqpHistory {
 mod tests {
     use super::*;
 
-    /// The kinds of findings if messages 1 to 3 were accepted, and those in `marked` count as redelivered.
-    fn finding_kinds(sole: &[u64], shared: &[u64], marked: &[u64]) -> Vec<&'static str> {
+    /// The kinds of findings if messages 1 to 3 were accepted, and those in `redelivered` count as redelivered.
+    fn finding_kinds(
+        fifo_deliveries: &[u64],
+        shared_deliveries: &[u64],
+        redelivered: &[u64],
+    ) -> Vec<&'static str> {
         let mut journal = AmqpHistory::default();
         let mut verdict = FaultRunVerdict::default();
         (1..=3).for_each(|number| journal.record_accepted("red", number));
-        for (queue, numbers) in [(FIFO_QUEUE, sole), (SHARED_QUEUE, shared)] {
+        for (queue, numbers) in [(FIFO_QUEUE, fifo_deliveries), (SHARED_QUEUE, shared_deliveries)] {
             for number in numbers {
                 journal.record_delivery(
                     ("red", queue),
                     &format!("red:{number}"),
-                    marked.contains(number),
+                    redelivered.contains(number),
                 );
             }
         }

@@ -5,7 +5,7 @@
 
 pub(super) mod checker;
 
-use super::USERS;
+use super::PASSWORD_TEAMS;
 use super::checker::TeamClientId;
 use super::session::{FaultRunContext, PASSWORD, TIMEOUT, trace};
 use checker::{FIFO_QUEUE, SHARED_QUEUE};
@@ -27,8 +27,9 @@ pub(super) fn start<'a>(
     context: &'a FaultRunContext,
     random: &mut SeededRng,
 ) {
-    for team in USERS {
-        let mut peer = |id| AmqpPeer { context, client: (team, id), random: random.fork() };
+    for team in PASSWORD_TEAMS {
+        let mut peer =
+            |id| AmqpTrafficClient { context, client: (team, id), random: random.fork() };
         let sender = peer("shop");
         scope.spawn(|| sender.run_sender());
         for (id, queue) in
@@ -40,18 +41,22 @@ pub(super) fn start<'a>(
     }
 }
 
-struct AmqpPeer<'a> {
+struct AmqpTrafficClient<'a> {
     context: &'a FaultRunContext,
     client: TeamClientId,
     random: SeededRng,
 }
 
-impl AmqpPeer<'_> {
+impl AmqpTrafficClient<'_> {
     /// Attaches a link at a random gateway. Returns the connection and the time to drop it, or
     /// `None` if the run has ended.
-    fn attach(&mut self, address: &str, is_receiver: bool) -> Option<(RawAmqpClient, Instant)> {
+    fn attach_at_random_gateway(
+        &mut self,
+        address: &str,
+        is_receiver: bool,
+    ) -> Option<(RawAmqpClient, Instant)> {
         let (team, id) = self.client;
-        while self.context.is_running_after(300) {
+        while self.context.sleep_then_is_running(300) {
             let gateway = self.random.index(2);
             trace(self.client, format_args!("connects to gateway-{gateway}"));
             let at = SocketAddr::new(self.context.gateways[gateway].ip(), PORT);
@@ -73,7 +78,8 @@ impl AmqpPeer<'_> {
     }
 
     fn keeps_connection(&self, until: Instant) -> bool {
-        self.context.is_running_after(0) && (Instant::now() < until || self.context.faults_ended())
+        self.context.sleep_then_is_running(0)
+            && (Instant::now() < until || self.context.faults_ended())
     }
 
     /// Sends each message once. Those in flight at the end of a connection may or may not be stored.
@@ -81,7 +87,9 @@ impl AmqpPeer<'_> {
         let context = self.context;
         let team = self.client.0;
         let mut number = 0;
-        while let Some((mut amqp, until)) = self.attach(&format!("{team}-jms"), false) {
+        while let Some((mut amqp, until)) =
+            self.attach_at_random_gateway(&format!("{team}-jms"), false)
+        {
             let mut in_flight = BTreeMap::new();
             let mut due = Instant::now();
             while self.keeps_connection(until) {
@@ -89,7 +97,10 @@ impl AmqpPeer<'_> {
                     let capacity = IN_FLIGHT_MAX - in_flight.len();
                     for _ in 0..capacity.min(self.random.between(1, 4) as usize) {
                         number += 1;
-                        in_flight.insert(amqp.begin_send(0, &format!("{team}:{number}")), number);
+                        in_flight.insert(
+                            amqp.send_without_waiting(0, &format!("{team}:{number}")),
+                            number,
+                        );
                     }
                     due = Instant::now() + Duration::from_millis(self.random.below(1_500));
                 }
@@ -110,7 +121,7 @@ impl AmqpPeer<'_> {
     fn run_receiver(mut self, queue: &'static str) {
         let team = self.client.0;
         let address = format!("{team}-jms::{team}-{queue}");
-        while let Some((mut amqp, until)) = self.attach(&address, true) {
+        while let Some((mut amqp, until)) = self.attach_at_random_gateway(&address, true) {
             let mut count = 0;
             let mut flowed_at = Instant::now();
             amqp.flow(0, count, CREDIT, false);
@@ -126,7 +137,7 @@ impl AmqpPeer<'_> {
                         break;
                     }
                     self.record_delivery(queue, message);
-                    amqp.settle(message.delivery, ACCEPTED, None);
+                    amqp.settle(message.delivery_id, ACCEPTED, None);
                 }
                 // A flow frame also serves as the heartbeat.
                 if matches!(event, AmqpPollEvent::Message(_)) && count % (CREDIT / 2) == 0
@@ -145,9 +156,9 @@ impl AmqpPeer<'_> {
 
     fn record_delivery(&self, queue: &'static str, message: &AmqpDelivery) {
         let AmqpValue::Text(body) = &message.body else { panic!("no text: {message:?}") };
-        trace(self.client, format_args!("gets {body} after {} attempts", message.attempts));
+        trace(self.client, format_args!("gets {body} after {} attempts", message.delivery_count));
         let mut ledger = self.context.ledger();
         ledger.record_operation(self.client.0, queue, body);
-        ledger.amqp.record_delivery((self.client.0, queue), body, message.attempts > 0);
+        ledger.amqp.record_delivery((self.client.0, queue), body, message.delivery_count > 0);
     }
 }

@@ -1,30 +1,30 @@
 //! Records what the MQTT clients observe, and checks it against the delivery guarantees.
 //!
 //! Clients record a packet before they send it and after they receive it. So if one event has a
-//! lower [`Tick`] than another, and the first is a response and the second a request, they happened
+//! lower [`LogicalTime`] than another, and the first is a response and the second a request, they happened
 //! in that order.
 
-use super::super::USERS;
-use super::super::checker::{FaultRunVerdict, TeamClientId, parse_body};
+use super::super::PASSWORD_TEAMS;
+use super::super::checker::{FaultRunVerdict, TeamClientId, parse_team_and_number};
 use super::TOPICS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 /// A logical timestamp: the sequence number of an event.
-type Tick = u64;
+type LogicalTime = u64;
 /// The tick of an event that has not happened.
-const NEVER: Tick = Tick::MAX;
+const NEVER: LogicalTime = LogicalTime::MAX;
 
 #[derive(Debug, Clone)]
 struct PublishedMessage {
     publisher: &'static str,
     topic: &'static str,
     qos: u8,
-    sent: Tick,
-    acknowledged: Tick,
+    sent_at: LogicalTime,
+    acked_at: LogicalTime,
     is_resent: bool,
     /// The QoS handshake is complete, and the packet id is free again.
-    is_finished: bool,
+    is_handshake_complete: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -32,10 +32,10 @@ struct SubscriptionHistory {
     filter: &'static str,
     qos: u8,
     /// The ticks of the first SUBSCRIBE, the SUBACK, the first UNSUBSCRIBE and the UNSUBACK.
-    subscribe_at: Tick,
-    suback_at: Tick,
-    unsubscribe_at: Tick,
-    unsuback_at: Tick,
+    subscribe_at: LogicalTime,
+    suback_at: LogicalTime,
+    unsubscribe_at: LogicalTime,
+    unsuback_at: LogicalTime,
 }
 
 #[derive(Clone, Default)]
@@ -43,12 +43,12 @@ struct SessionHistory {
     connections: usize,
     subscriptions: Vec<SubscriptionHistory>,
     /// The message number, tick and QoS of each delivery.
-    deliveries: Vec<(u64, Tick, u8)>,
+    deliveries: Vec<(u64, LogicalTime, u8)>,
 }
 
 #[derive(Clone, Default)]
 pub(crate) struct MqttHistory {
-    now: Tick,
+    now: LogicalTime,
     /// Published messages, by team and number. A message has the tick of its first PUBLISH as its
     /// number.
     messages: BTreeMap<(&'static str, u64), PublishedMessage>,
@@ -71,8 +71,8 @@ impl SubscriptionHistory {
 
     /// Whether the message must be delivered, provided that the subscription lasts.
     fn must_deliver(&self, message: &PublishedMessage) -> bool {
-        (self.suback_at..self.unsubscribe_at).contains(&message.sent)
-            && message.acknowledged != NEVER
+        (self.suback_at..self.unsubscribe_at).contains(&message.sent_at)
+            && message.acked_at != NEVER
             && self.matches(message)
     }
 
@@ -80,14 +80,14 @@ impl SubscriptionHistory {
     /// of a QoS 1 message is a message of its own, and that of an earlier connection may be read
     /// late.
     fn may_deliver(&self, message: &PublishedMessage) -> bool {
-        (self.subscribe_at < message.acknowledged || message.qos == 1 && message.is_resent)
-            && message.sent < self.unsuback_at
+        (self.subscribe_at < message.acked_at || message.qos == 1 && message.is_resent)
+            && message.sent_at < self.unsuback_at
             && self.matches(message)
     }
 }
 
 impl MqttHistory {
-    fn tick(&mut self) -> Tick {
+    fn tick(&mut self) -> LogicalTime {
         self.now += 1;
         self.now
     }
@@ -105,9 +105,9 @@ impl MqttHistory {
         all.iter_mut().rfind(|it| it.filter == filter).unwrap()
     }
 
-    pub(super) fn record_connack(&mut self, client: TeamClientId, is_present: bool) {
+    pub(super) fn record_connack(&mut self, client: TeamClientId, is_session_present: bool) {
         let session = self.sessions.entry(client).or_default();
-        if session.connections > 0 && !is_present {
+        if session.connections > 0 && !is_session_present {
             self.lost_sessions
                 .push(format!("{client:?} after {} connections", session.connections));
         }
@@ -130,8 +130,15 @@ impl MqttHistory {
         let acknowledged = NEVER;
         let is_resent = false;
         let is_finished = false;
-        let message =
-            PublishedMessage { publisher, topic, qos, sent, acknowledged, is_resent, is_finished };
+        let message = PublishedMessage {
+            publisher,
+            topic,
+            qos,
+            sent_at: sent,
+            acked_at: acknowledged,
+            is_resent,
+            is_handshake_complete: is_finished,
+        };
         self.messages.insert((team, sent), message);
         sent
     }
@@ -147,11 +154,11 @@ impl MqttHistory {
         number: u64,
         is_accepted: bool,
     ) {
-        self.message_mut(team, number).acknowledged = if is_accepted { self.tick() } else { NEVER };
+        self.message_mut(team, number).acked_at = if is_accepted { self.tick() } else { NEVER };
     }
 
     pub(super) fn record_publish_complete(&mut self, team: &'static str, number: u64) {
-        self.message_mut(team, number).is_finished = true;
+        self.message_mut(team, number).is_handshake_complete = true;
     }
 
     pub(super) fn record_subscribe(&mut self, client: TeamClientId, filter: &'static str, qos: u8) {
@@ -190,7 +197,7 @@ impl MqttHistory {
         qos: u8,
     ) {
         let now = self.tick();
-        let (team, number) = parse_body(body);
+        let (team, number) = parse_team_and_number(body);
         let message = self.messages.get(&(client.0, number)).filter(|_| team == client.0);
         if message.is_none_or(|message| topic != format!("{team}/{}", message.topic)) {
             return self.record_unexpected(client, &(topic, body));
@@ -203,10 +210,12 @@ impl MqttHistory {
     pub(crate) fn check(&self, min_messages: usize, verdict: &mut FaultRunVerdict) {
         verdict.lost_sessions.clone_from(&self.lost_sessions);
         verdict.violations.extend_from_slice(&self.violations);
-        for (key, message) in self.messages.iter().filter(|(_, message)| !message.is_finished) {
-            verdict.stuck.push(format!("MQTT {key:?} is unanswered: {message:?}"));
+        for (key, message) in
+            self.messages.iter().filter(|(_, message)| !message.is_handshake_complete)
+        {
+            verdict.stuck_operations.push(format!("MQTT {key:?} is unanswered: {message:?}"));
         }
-        for team in USERS {
+        for team in PASSWORD_TEAMS {
             let mut expected = [0; 2];
             let mut resumed = 0;
             let mut ended = 0;
@@ -232,16 +241,16 @@ impl MqttHistory {
         client: TeamClientId,
         session: &SessionHistory,
         verdict: &mut FaultRunVerdict,
-    ) -> DeliveryProgress {
+    ) -> FirstDeliveriesByOrderKey {
         let mut seen = BTreeSet::new();
-        let mut progress = DeliveryProgress::new();
+        let mut progress = FirstDeliveriesByOrderKey::new();
         for &(number, at, qos) in &session.deliveries {
             let message = &self.messages[&(client.0, number)];
             let finding = || format!("MQTT {client:?} at {at}: {message:?}");
             let mut earlier = session.subscriptions.iter().rev().filter(|it| it.subscribe_at < at);
             let Some(subscription) = earlier.clone().find(|it| it.may_deliver(message)) else {
                 let last = earlier.find(|it| it.matches(message));
-                verdict.unsubscribed.push(format!("{} for {last:?}", finding()));
+                verdict.outside_subscription.push(format!("{} for {last:?}", finding()));
                 continue;
             };
             let expected_qos = message.qos.min(subscription.qos);
@@ -249,7 +258,7 @@ impl MqttHistory {
                 verdict.violations.push(format!("{} with QoS {qos}", finding()));
             }
             if !seen.insert(number) {
-                verdict.duplicates.extend((expected_qos == 2).then(finding));
+                verdict.qos2_duplicates.extend((expected_qos == 2).then(finding));
             } else if earlier.any(|it| it.must_deliver(message) && at < it.unsubscribe_at) {
                 let steps = progress.entry(message.order_key()).or_default();
                 match steps.last().filter(|(_, last)| number < *last) {
@@ -270,7 +279,7 @@ impl MqttHistory {
         &self,
         client: TeamClientId,
         session: &SessionHistory,
-        progress: &DeliveryProgress,
+        progress: &FirstDeliveriesByOrderKey,
         expected: &mut [usize; 2],
         verdict: &mut FaultRunVerdict,
     ) {
@@ -280,7 +289,7 @@ impl MqttHistory {
             let is_overtaken = |message: &PublishedMessage| {
                 let steps = progress.get(&message.order_key()).map_or(&[][..], Vec::as_slice);
                 let before = &steps[..steps.partition_point(|(at, _)| *at < unsubscribe_at)];
-                before.last().is_some_and(|(_, last)| message.sent <= *last)
+                before.last().is_some_and(|(_, last)| message.sent_at <= *last)
             };
             for (_, message) in
                 self.messages.range((client.0, suback_at)..(client.0, unsubscribe_at))
@@ -289,7 +298,7 @@ impl MqttHistory {
                     && (unsubscribe_at == NEVER || is_overtaken(message))
                 {
                     expected[usize::from(message.qos.min(subscription.qos)) - 1] += 1;
-                    if !delivered.contains(&message.sent) {
+                    if !delivered.contains(&message.sent_at) {
                         verdict.lost.push(format!("MQTT {client:?}: {message:?}"));
                     }
                 }
@@ -299,7 +308,7 @@ impl MqttHistory {
 }
 
 /// For each order key, the ticks and increasing message numbers of first deliveries.
-type DeliveryProgress = BTreeMap<(&'static str, &'static str), Vec<(Tick, u64)>>;
+type FirstDeliveriesByOrderKey = BTreeMap<(&'static str, &'static str), Vec<(LogicalTime, u64)>>;
 
 #[cfg(test)]
 mod tests {

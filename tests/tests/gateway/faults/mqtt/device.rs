@@ -21,9 +21,9 @@ pub(super) struct MqttDevice<'a> {
     version: Version,
     socket: Option<RawMqttClient>,
     /// An earlier connection that is left open, so that the gateway does not see it end.
-    abandoned: Option<RawMqttClient>,
+    abandoned_open_socket: Option<RawMqttClient>,
     /// Packets that came together with the CONNACK.
-    early_packets: Vec<ControlPacket>,
+    packets_read_with_connack: Vec<ControlPacket>,
     received_at: Instant,
     pinged_at: Option<Instant>,
     disconnect_at: Instant,
@@ -46,8 +46,8 @@ impl<'a> MqttDevice<'a> {
             random,
             version,
             socket,
-            abandoned,
-            early_packets,
+            abandoned_open_socket: abandoned,
+            packets_read_with_connack: early_packets,
             received_at,
             pinged_at,
             disconnect_at,
@@ -56,9 +56,9 @@ impl<'a> MqttDevice<'a> {
 
     /// Tries random gateways until one accepts the connection. Returns `false` if the run has
     /// ended.
-    pub(super) fn connect(&mut self) -> bool {
+    pub(super) fn connect_until_run_ends(&mut self) -> bool {
         let mut backoff_ms = if self.random.percent(25) { self.random.below(4_000) } else { 0 };
-        while self.context.is_running_after(backoff_ms) {
+        while self.context.sleep_then_is_running(backoff_ms) {
             if self.try_connect().is_some() {
                 let stay = Duration::from_millis(self.random.between(200, 12_000));
                 (self.received_at, self.pinged_at) = (Instant::now(), None);
@@ -79,7 +79,7 @@ impl<'a> MqttDevice<'a> {
         let until = Instant::now() + TIMEOUT * self.random.between(1, 4) as u32;
         let mut packets = Vec::new();
         while packets.is_empty() {
-            (Instant::now() < until && self.context.is_running_after(0)).then_some(())?;
+            (Instant::now() < until && self.context.sleep_then_is_running(0)).then_some(())?;
             packets = socket.poll(POLL_TIMEOUT)?;
         }
         trace(self.client, format_args!("gets {packets:?}"));
@@ -88,7 +88,7 @@ impl<'a> MqttDevice<'a> {
             return None;
         };
         self.context.ledger().mqtt.record_connack(self.client, is_present);
-        (self.socket, self.early_packets) = (Some(socket), packets);
+        (self.socket, self.packets_read_with_connack) = (Some(socket), packets);
         Some(())
     }
 
@@ -112,14 +112,14 @@ impl<'a> MqttDevice<'a> {
     }
 
     fn try_poll(&mut self) -> Option<Vec<ControlPacket>> {
-        self.context.is_running_after(0).then_some(())?;
-        if !self.early_packets.is_empty() {
-            return Some(std::mem::take(&mut self.early_packets));
+        self.context.sleep_then_is_running(0).then_some(())?;
+        if !self.packets_read_with_connack.is_empty() {
+            return Some(std::mem::take(&mut self.packets_read_with_connack));
         }
         if Instant::now() > self.disconnect_at && !self.context.faults_ended() {
             match self.random.below(3) {
                 0 => self.send(&ControlPacket::Disconnect { code: 0 }),
-                1 => drop(std::mem::replace(&mut self.abandoned, self.socket.take())),
+                1 => drop(std::mem::replace(&mut self.abandoned_open_socket, self.socket.take())),
                 _ => {}
             }
             return None;

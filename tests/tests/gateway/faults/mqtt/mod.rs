@@ -8,7 +8,7 @@ mod device;
 mod publisher;
 mod subscriber;
 
-use super::USERS;
+use super::PASSWORD_TEAMS;
 use super::session::FaultRunContext;
 use device::MqttDevice;
 use ringmq_tests::random::SeededRng;
@@ -30,7 +30,7 @@ pub(super) fn start<'a>(
     context: &'a FaultRunContext,
     random: &mut SeededRng,
 ) {
-    for team in USERS {
+    for team in PASSWORD_TEAMS {
         let mut device = |id| MqttDevice::new(context, (team, id), random.fork());
         for (id, qos_2_percent) in [("sensor-1", 0), ("sensor-2", 80)] {
             let device = device(id);

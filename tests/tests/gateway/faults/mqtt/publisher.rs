@@ -22,7 +22,7 @@ struct MqttPublisher<'a> {
 pub(super) fn run(device: MqttDevice<'_>, qos_2_percent: u64) {
     let mut publisher = MqttPublisher { device, qos_2_percent, in_flight: Vec::new(), last_id: 0 };
     let mut due = Instant::now();
-    while publisher.device.connect() {
+    while publisher.device.connect_until_run_ends() {
         publisher.resend();
         while let Some(packets) = publisher.device.poll() {
             packets.into_iter().for_each(|packet| publisher.handle_packet(packet));

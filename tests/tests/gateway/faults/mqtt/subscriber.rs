@@ -1,7 +1,7 @@
 //! A subscriber that lags and changes its subscriptions. It accepts a QoS 2 message at its PUBLISH,
 //! and ignores that packet id until the PUBREL (MQTT 5, 4.3.3).
 
-use super::super::USERS;
+use super::super::PASSWORD_TEAMS;
 use super::FILTERS;
 use super::device::MqttDevice;
 use ringmq_tests::mqtt::ControlPacket;
@@ -18,7 +18,7 @@ enum SubscriptionRequest {
     Subscribe(&'static str),
     Unsubscribe(&'static str),
     /// A SUBSCRIBE to the other user's topics, which the ACLs deny.
-    Forbidden,
+    SubscribeDeniedByAcl,
 }
 
 struct MqttSubscriber<'a> {
@@ -28,16 +28,22 @@ struct MqttSubscriber<'a> {
     request: Option<SubscriptionRequest>,
     /// The request was sent on this connection.
     is_request_sent: bool,
-    unreleased: BTreeSet<u16>,
+    ids_awaiting_pubrel: BTreeSet<u16>,
 }
 
 pub(super) fn run(device: MqttDevice<'_>, qos: u8) {
     let context = device.context;
     let (filters, request, is_request_sent, unreleased) = Default::default();
-    let mut subscriber =
-        MqttSubscriber { device, qos, filters, request, is_request_sent, unreleased };
+    let mut subscriber = MqttSubscriber {
+        device,
+        qos,
+        filters,
+        request,
+        is_request_sent,
+        ids_awaiting_pubrel: unreleased,
+    };
     let mut due = Instant::now();
-    while subscriber.device.connect() {
+    while subscriber.device.connect_until_run_ends() {
         subscriber.is_request_sent = false;
         loop {
             if Instant::now() > due && subscriber.request.is_none() {
@@ -48,7 +54,7 @@ pub(super) fn run(device: MqttDevice<'_>, qos: u8) {
             }
             subscriber.send_request();
             if !context.faults_ended() && subscriber.device.random.once_in(100) {
-                context.is_running_after(subscriber.device.random.below(6_000));
+                context.sleep_then_is_running(subscriber.device.random.below(6_000));
             }
             let Some(packets) = subscriber.device.poll() else { break };
             packets.into_iter().for_each(|packet| subscriber.handle_packet(packet));
@@ -68,7 +74,7 @@ impl MqttSubscriber<'_> {
             context.ledger().mqtt.record_subscribe(client, filter, self.qos);
             self.request = Some(SubscriptionRequest::Subscribe(filter));
         } else if random.percent(20) {
-            self.request = Some(SubscriptionRequest::Forbidden);
+            self.request = Some(SubscriptionRequest::SubscribeDeniedByAcl);
         } else if !context.faults_ended() {
             context.ledger().mqtt.record_unsubscribe(client, filter);
             self.request = Some(SubscriptionRequest::Unsubscribe(filter));
@@ -80,7 +86,7 @@ impl MqttSubscriber<'_> {
         let team = self.device.client.0;
         let id = REQUEST_ID;
         let qos = self.qos;
-        let other = USERS.into_iter().find(|other| *other != team).unwrap();
+        let other = PASSWORD_TEAMS.into_iter().find(|other| *other != team).unwrap();
         self.is_request_sent = true;
         self.device.send(&match request {
             SubscriptionRequest::Subscribe(it) => {
@@ -89,7 +95,7 @@ impl MqttSubscriber<'_> {
             SubscriptionRequest::Unsubscribe(it) => {
                 ControlPacket::Unsubscribe { id, filter: format!("{team}/{it}") }
             }
-            SubscriptionRequest::Forbidden => {
+            SubscriptionRequest::SubscribeDeniedByAcl => {
                 ControlPacket::Subscribe { id, filter: format!("{other}/#"), qos }
             }
         });
@@ -100,7 +106,7 @@ impl MqttSubscriber<'_> {
         let client = self.device.client;
         match (&packet, self.request) {
             (&ControlPacket::Publish { id, qos: qos @ 1.., ref topic, ref body, .. }, _) => {
-                if qos == 1 || self.unreleased.insert(id) {
+                if qos == 1 || self.ids_awaiting_pubrel.insert(id) {
                     let mut ledger = context.ledger();
                     ledger.record_operation(client.0, client.1, body);
                     ledger.mqtt.record_delivery(client, topic, body, qos);
@@ -114,7 +120,7 @@ impl MqttSubscriber<'_> {
                 return self.device.send(&ack);
             }
             (&ControlPacket::Pubrel { id }, _) => {
-                self.unreleased.remove(&id);
+                self.ids_awaiting_pubrel.remove(&id);
                 return self.device.send(&ControlPacket::Pubcomp { id });
             }
             (
@@ -122,7 +128,7 @@ impl MqttSubscriber<'_> {
                 Some(SubscriptionRequest::Subscribe(_)),
             ) => {
                 self.is_request_sent = false;
-                context.is_running_after(300);
+                context.sleep_then_is_running(300);
                 return;
             }
             (ControlPacket::Suback { code, .. }, Some(SubscriptionRequest::Subscribe(it)))
@@ -135,7 +141,10 @@ impl MqttSubscriber<'_> {
                 context.ledger().mqtt.record_unsuback(client, filter);
                 self.filters.remove(filter);
             }
-            (ControlPacket::Suback { code: 0x80.., .. }, Some(SubscriptionRequest::Forbidden)) => {}
+            (
+                ControlPacket::Suback { code: 0x80.., .. },
+                Some(SubscriptionRequest::SubscribeDeniedByAcl),
+            ) => {}
             _ => context.ledger().mqtt.record_unexpected(client, &packet),
         }
         (self.request, self.is_request_sent) = (None, false);

@@ -6,8 +6,8 @@ use std::io;
 use std::ops::Range;
 
 use ringmq_broker::file_names::file_name;
-use ringmq_core::hole::LogHoles;
-use ringmq_core::offline::{LogIdentity, LogWalker, UnitOrBlock, VerifyLevel};
+use ringmq_core::hole::PunchedLogHoles;
+use ringmq_core::offline::{LogIdentity, LogWalker, UnitOrRawBlock, VerifyLevel};
 use ringmq_core::{BLOCK_BYTES, SegmentFile};
 use ringmq_schema::record::UnitHeader;
 use ringmq_terminal::failure::CommandError;
@@ -16,13 +16,13 @@ use super::super::directory::{ShardDirectory, read_error};
 use super::super::segment_reader::SegmentReader;
 
 pub(super) struct SegmentCursor {
-    file: DirectFile,
-    walk: LogWalker,
-    base: u64,
-    end: u64,
+    file: DirectIoSegmentFile,
+    walker: LogWalker,
+    base_position: u64,
+    end_position: u64,
 }
 
-struct DirectFile {
+struct DirectIoSegmentFile {
     reader: SegmentReader,
     buffer: Vec<u8>,
 }
@@ -34,7 +34,7 @@ impl SegmentCursor {
         segment: SegmentFile,
     ) -> Result<Option<SegmentCursor>, CommandError> {
         let path = shard_dir.path.join(file_name(segment.base));
-        let reader = match SegmentReader::open(&path, segment.base, &shard_dir.staged) {
+        let reader = match SegmentReader::open(&path, segment.base, &shard_dir.staging_ring_units) {
             Ok(reader) => reader,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(read_error(&path, &error)),
@@ -42,20 +42,29 @@ impl SegmentCursor {
         // Not every file system has direct I/O.
         let _ = rustix::fs::fcntl_setfl(&reader.file, rustix::fs::OFlags::DIRECT);
         Ok(Some(SegmentCursor {
-            file: DirectFile { reader, buffer: Vec::new() },
-            walk: LogWalker::new(shard_dir.log, VerifyLevel::Everything),
-            base: segment.base,
-            end: segment_range(segment).end,
+            file: DirectIoSegmentFile { reader, buffer: Vec::new() },
+            walker: LogWalker::new(shard_dir.log_identity, VerifyLevel::Everything),
+            base_position: segment.base,
+            end_position: segment_range(segment).end,
         }))
     }
 
-    pub(super) fn read_piece(&mut self, position: u64, holes: &mut LogHoles) -> UnitOrBlock<'_> {
-        self.walk.read_piece(position, self.end, &mut |at, out| self.file.read(at, out), holes)
+    pub(super) fn read_unit_or_block(
+        &mut self,
+        position: u64,
+        holes: &mut PunchedLogHoles,
+    ) -> UnitOrRawBlock<'_> {
+        self.walker.read_unit_or_block(
+            position,
+            self.end_position,
+            &mut |at, out| self.file.read(at, out),
+            holes,
+        )
     }
 
     /// Discards the read-ahead buffer.
     pub(super) fn discard_read_ahead(&mut self) {
-        self.walk = LogWalker::new(self.walk.log(), VerifyLevel::Everything);
+        self.walker = LogWalker::new(self.walker.log(), VerifyLevel::Everything);
     }
 
     /// The header of the first valid unit in a range that matches `predicate`.
@@ -64,8 +73,8 @@ impl SegmentCursor {
         mut range: Range<u64>,
         predicate: impl Fn(&UnitHeader) -> bool,
     ) -> Option<UnitHeader> {
-        while range.start < range.end.min(self.end) {
-            let piece = self.read_piece(range.start, &mut LogHoles::default());
+        while range.start < range.end.min(self.end_position) {
+            let piece = self.read_unit_or_block(range.start, &mut PunchedLogHoles::default());
             if piece.header.as_ref().is_some_and(&predicate) {
                 return piece.header;
             }
@@ -76,10 +85,11 @@ impl SegmentCursor {
 
     /// Whether a valid unit begins in a range of the segment. A punched range is not read.
     pub(super) fn has_unit(&mut self, mut range: Range<u64>) -> bool {
-        let next_data = rustix::fs::SeekFrom::Data(range.start - self.base);
+        let next_data = rustix::fs::SeekFrom::Data(range.start - self.base_position);
         match rustix::fs::seek(&self.file.reader.file, next_data) {
             Ok(offset) => {
-                range.start = self.base.saturating_add(offset - offset % BLOCK_BYTES as u64);
+                range.start =
+                    self.base_position.saturating_add(offset - offset % BLOCK_BYTES as u64);
             }
             Err(rustix::io::Errno::NXIO) => return false,
             Err(_) => {}
@@ -93,11 +103,11 @@ impl SegmentCursor {
         let is_read = self.file.read(position, &mut block);
         let header = *UnitHeader::read(&block).filter(|_| is_read)?;
         let log = LogIdentity { id: header.log_id.get(), shard: header.shard.get() };
-        (header.position.get() == position && Some(log) == self.walk.log()).then_some(header)
+        (header.position.get() == position && Some(log) == self.walker.log()).then_some(header)
     }
 }
 
-impl DirectFile {
+impl DirectIoSegmentFile {
     fn read(&mut self, position: u64, out: &mut [u8]) -> bool {
         if self.buffer.len() < out.len() + BLOCK_BYTES {
             self.buffer = vec![0; out.len() + BLOCK_BYTES];

@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-use ringmq_core::hole::{LogHoles, SegmentHoles};
+use ringmq_core::hole::{PunchedLogHoles, PunchedSegmentHoles};
 use ringmq_schema::checksum::crc32;
 use ringmq_terminal::failure::CommandError;
 use serde::{Deserialize, Serialize};
@@ -94,7 +94,7 @@ pub(super) struct WriteUnitId {
 
 /// Why a restore point cannot be read.
 pub(super) enum BackupReadError {
-    BadObject { name: String, state: &'static str },
+    MissingOrCorruptObject { name: String, state: &'static str },
     Other(CommandError),
 }
 
@@ -119,7 +119,7 @@ impl RestorePointName {
             let time_ms = name.split('-').nth(1)?.parse().ok()?;
             Some(RestorePointName { round: object_round(&name)?, time_ms, name })
         };
-        Ok(store.list(POINTS_PREFIX, after)?.into_keys().filter_map(parse).collect())
+        Ok(store.list_object_sizes(POINTS_PREFIX, after)?.into_keys().filter_map(parse).collect())
     }
 
     pub(super) fn read(&self, store: &BackupStore) -> Result<RestorePoint, BackupReadError> {
@@ -153,7 +153,7 @@ impl BackupManifest {
     }
 
     /// Splits the JSON at content-defined boundaries, so that a round changes only few pages.
-    pub(super) fn split_into_pages(&self) -> Vec<Vec<u8>> {
+    pub(super) fn split_json_into_pages(&self) -> Vec<Vec<u8>> {
         let json = serde_json::to_vec(self).expect("its keys are numbers and strings");
         let entries: Vec<&[u8]> = json.split_inclusive(|byte| *byte == b'}').collect();
         let pages = entries.split_inclusive(|entry| crc32(entry).is_multiple_of(PAGE_ENTRIES));
@@ -180,30 +180,30 @@ impl ShardManifest {
         self.chunks.values().rev().find_map(|chunk| chunk.last_unit)
     }
 
-    pub(super) fn end(&self) -> u64 {
+    pub(super) fn end_position(&self) -> u64 {
         self.last_unit().map_or(0, |unit| unit.next)
     }
 
     /// The parts of a segment, below the end of the log, that no chunk has.
-    pub(super) fn gaps(&self, segment: Range<u64>) -> Vec<Range<u64>> {
+    pub(super) fn ranges_without_chunks(&self, segment: Range<u64>) -> Vec<Range<u64>> {
         let mut gaps = Vec::new();
         let mut from = segment.start;
         for (&position, chunk) in self.chunks.range(segment.clone()) {
             gaps.push(from..position);
             from = (position + chunk.bytes).max(chunk.last_unit.map_or(0, |unit| unit.next));
         }
-        gaps.push(from..segment.end.min(self.end()));
+        gaps.push(from..segment.end.min(self.end_position()));
         gaps.retain(|gap| gap.start < gap.end);
         gaps
     }
 
-    pub(super) fn holes(&self) -> LogHoles {
-        let mut holes = LogHoles::default();
+    pub(super) fn holes(&self) -> PunchedLogHoles {
+        let mut holes = PunchedLogHoles::default();
         for (&base, segment) in &self.segments {
-            holes.insert(SegmentHoles {
+            holes.insert(PunchedSegmentHoles {
                 base,
-                ranges: segment.holes.clone(),
-                ..SegmentHoles::default()
+                freed_ranges: segment.holes.clone(),
+                ..PunchedSegmentHoles::default()
             });
         }
         holes
@@ -229,7 +229,7 @@ pub(super) fn download<'a>(
             Ok(None) => "missing",
             Err(failure) => return Some(Err(BackupReadError::Other(failure))),
         };
-        Some(Err(BackupReadError::BadObject { name: name.clone(), state }))
+        Some(Err(BackupReadError::MissingOrCorruptObject { name: name.clone(), state }))
     })
 }
 
@@ -241,10 +241,12 @@ fn download_concatenated(
 }
 
 /// Turns a missing or corrupt object into `None`.
-pub(super) fn if_intact<T>(read: Result<T, BackupReadError>) -> Result<Option<T>, CommandError> {
+pub(super) fn none_if_missing_or_corrupt<T>(
+    read: Result<T, BackupReadError>,
+) -> Result<Option<T>, CommandError> {
     match read {
         Ok(value) => Ok(Some(value)),
-        Err(BackupReadError::BadObject { .. }) => Ok(None),
+        Err(BackupReadError::MissingOrCorruptObject { .. }) => Ok(None),
         Err(BackupReadError::Other(failure)) => Err(failure),
     }
 }

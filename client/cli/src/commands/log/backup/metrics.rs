@@ -11,15 +11,15 @@ use ringmq_terminal::output::epoch_ms;
 pub(super) struct BackupMetrics {
     pub(super) interval: Duration,
     /// Time up to which the newest restore point is complete; 0: no point is known.
-    pub(super) newest_ms: AtomicU64,
+    pub(super) newest_restore_point_ms: AtomicU64,
     /// Counts uploaded bytes, even while the bar is hidden.
-    pub(super) uploaded: ProgressBar,
+    pub(super) uploaded_bytes: ProgressBar,
     pub(super) failures: AtomicU64,
 }
 
 impl StatusReporter for BackupMetrics {
     fn metrics(&self) -> Result<String, fmt::Error> {
-        let age = match self.newest_ms.load(Relaxed) {
+        let age = match self.newest_restore_point_ms.load(Relaxed) {
             0 => "+Inf".to_owned(),
             ms => (epoch_ms(SystemTime::now()).saturating_sub(ms) as f64 / 1e3).to_string(),
         };
@@ -31,14 +31,18 @@ impl StatusReporter for BackupMetrics {
         };
         add("ringmq_backup_age_seconds", "Age of the newest restore point.", &age)?;
         add("ringmq_backup_interval_seconds", "Value of --every.", &self.interval.as_secs_f64())?;
-        add("ringmq_backup_uploaded_bytes_total", "Bytes uploaded.", &self.uploaded.position())?;
+        add(
+            "ringmq_backup_uploaded_bytes_total",
+            "Bytes uploaded.",
+            &self.uploaded_bytes.position(),
+        )?;
         let failures = self.failures.load(Relaxed);
         add("ringmq_backup_failures_total", "Rounds and deletions that failed.", &failures)?;
         Ok(text + "# EOF\n")
     }
 
     fn readiness(&self) -> Result<String, String> {
-        match self.newest_ms.load(Relaxed) {
+        match self.newest_restore_point_ms.load(Relaxed) {
             0 => Err("no restore point is known".to_owned()),
             _ => Ok("ready".to_owned()),
         }

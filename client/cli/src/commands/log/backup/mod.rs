@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use ringmq_args::values::{QueuePositionArg, format_utc};
-use ringmq_args::{GlobalOptions, LogCopyArgs, ObjectStoreAuthArgs};
+use ringmq_args::{GlobalOptions, LogBackupRestoreArgs, ObjectStoreAuthArgs};
 use ringmq_terminal::failure::{CommandError, CommandExit};
 use ringmq_terminal::interrupt::InterruptListener;
 use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, epoch_ms};
@@ -30,7 +30,7 @@ use serde_json::json;
 use super::directory::{DirectoryIdentity, LogDirectory};
 use super::{copy, scan};
 use crate::commands::metrics_port;
-use manifest::{BackupManifest, RestorePointName, if_intact, sha256};
+use manifest::{BackupManifest, RestorePointName, none_if_missing_or_corrupt, sha256};
 use metrics::BackupMetrics;
 use store::BackupStore;
 use writer::BackupWriter;
@@ -60,7 +60,7 @@ pub(super) fn as_store_url(argument: &Path) -> Option<&str> {
 
 pub(super) fn back_up(
     url: &str,
-    args: &LogCopyArgs,
+    args: &LogBackupRestoreArgs,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     if args.every.is_some_and(|every| every.is_zero()) {
@@ -68,14 +68,14 @@ pub(super) fn back_up(
     }
     let store = BackupStore::open(url, &args.access)?;
     if let Some(directory) = url.strip_prefix("file://") {
-        copy::check_outside(&args.from, Path::new(directory))?;
+        copy::check_not_inside_source(&args.from, Path::new(directory))?;
     }
-    let _lock = lock_backup(&args.from, &store)?;
+    let _lock = lock_against_second_writer(&args.from, &store)?;
     let style = ProgressStyle::with_template("uploaded {binary_bytes}  {binary_bytes_per_sec}");
     let metrics = Arc::new(BackupMetrics {
         interval: args.every.unwrap_or_default(),
-        newest_ms: 0.into(),
-        uploaded: if global.quiet { ProgressBar::hidden() } else { ProgressBar::no_length() }
+        newest_restore_point_ms: 0.into(),
+        uploaded_bytes: if global.quiet { ProgressBar::hidden() } else { ProgressBar::no_length() }
             .with_style(style.expect("a constant template that parses")),
         failures: 0.into(),
     });
@@ -83,17 +83,17 @@ pub(super) fn back_up(
         dir: &args.from,
         store: &store,
         metrics: &metrics,
-        keep: args.keep.unwrap_or(Duration::MAX),
-        takes_over: args.take_over,
-        newest: None,
+        retention: args.keep.unwrap_or(Duration::MAX),
+        may_take_over_backup: args.take_over,
+        newest_point: None,
     };
     let mut round = || {
         let started_at = Instant::now();
-        let before = metrics.uploaded.position();
+        let before = metrics.uploaded_bytes.position();
         let (name, manifest) = writer.run_round()?;
-        let uploaded = metrics.uploaded.position() - before;
+        let uploaded = metrics.uploaded_bytes.position() - before;
         metrics
-            .uploaded
+            .uploaded_bytes
             .suspend(|| print_restore_point(&name, manifest, Some(uploaded), started_at, global))
     };
     let Some(every) = args.every else { return round() };
@@ -113,13 +113,13 @@ pub(super) fn back_up(
         let delay = match round() {
             Ok(()) => every,
             // The reader of stdout has closed it.
-            Err(failure) if failure.exit == CommandExit::Done => every,
+            Err(failure) if failure.exit == CommandExit::OutputClosed => every,
             Err(failure) if failure.exit == CommandExit::Usage => {
                 return Err(failure);
             }
             Err(failure) => {
                 metrics.failures.fetch_add(1, Relaxed);
-                metrics.uploaded.suspend(|| failure.print(global.quiet));
+                metrics.uploaded_bytes.suspend(|| failure.print(global.quiet));
                 every.min(RETRY_BACKOFF_MAX)
             }
         };
@@ -129,7 +129,10 @@ pub(super) fn back_up(
 
 /// Excludes a second writer on this host. The lock is an abstract socket, which needs no writable
 /// directory.
-fn lock_backup(dir: &Path, store: &BackupStore) -> Result<UnixListener, CommandError> {
+fn lock_against_second_writer(
+    dir: &Path,
+    store: &BackupStore,
+) -> Result<UnixListener, CommandError> {
     let dir: std::path::PathBuf = std::path::absolute(dir)?.components().collect();
     let job = format!("{} to {}", dir.display(), store.url);
     let name = SocketAddr::from_abstract_name(format!("ringmq-{}", sha256(job.as_bytes())))?;
@@ -179,7 +182,7 @@ fn print_restore_point(
 }
 
 /// Returns the newest point that is not after `at`, and those before it.
-fn select_restore_point(
+fn point_at_time_and_earlier(
     store: &BackupStore,
     at: Option<SystemTime>,
 ) -> Result<(RestorePointName, Vec<RestorePointName>), CommandError> {
@@ -198,13 +201,14 @@ fn select_restore_point(
 
 pub(super) fn restore(
     url: &str,
-    args: &LogCopyArgs,
+    args: &LogBackupRestoreArgs,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let started_at = Instant::now();
     let store = BackupStore::open(url, &args.access)?;
-    let (point, earlier) = select_restore_point(&store, args.at.and_then(QueuePositionArg::time))?;
-    let is_new = copy::prepare_destination(&args.from, &args.to)?;
+    let (point, earlier) =
+        point_at_time_and_earlier(&store, args.at.and_then(QueuePositionArg::time))?;
+    let is_new = copy::create_empty_destination(&args.from, &args.to)?;
     restore::restore_directory(&store, &point, &args.to, args.broker_id, global.quiet).map_err(
         |error| {
             copy::remove_incomplete_copy(&args.to, is_new);
@@ -241,7 +245,7 @@ pub(super) fn verify(
 ) -> Result<(), CommandError> {
     let started_at = Instant::now();
     let store = BackupStore::open(url, access)?;
-    let (point, earlier) = select_restore_point(&store, None)?;
+    let (point, earlier) = point_at_time_and_earlier(&store, None)?;
     let manifest = restore::verify(&store, &point, &mut HashSet::new(), global.quiet)
         .map_err(|error| restore::explain_read_error(&store, error, &earlier, global.quiet))?;
     print_restore_point(&point, &manifest, None, started_at, global)
@@ -253,12 +257,12 @@ pub(super) fn inspect(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let store = BackupStore::open(url, access)?;
-    let (point, earlier) = select_restore_point(&store, None)?;
+    let (point, earlier) = point_at_time_and_earlier(&store, None)?;
     let row = |it: &RestorePointName| RestorePointRow { round: it.round, time_ms: it.time_ms };
     let rows: Vec<RestorePointRow> = earlier.iter().chain([&point]).map(row).collect();
     let mut newest = json!(null);
     let mut summary = "its manifest is missing or corrupt".to_owned();
-    if let Some((head, manifest)) = if_intact(point.read_with_manifest(&store))? {
+    if let Some((head, manifest)) = none_if_missing_or_corrupt(point.read_with_manifest(&store))? {
         // Epoch and position show which replica is ahead.
         let units = || manifest.shards.iter().filter_map(|shard| shard.last_unit());
         let epoch = units().map(|unit| unit.epoch).max().unwrap_or(0);

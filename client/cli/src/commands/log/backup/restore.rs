@@ -9,13 +9,13 @@ use indicatif::ProgressBar;
 use ringmq_args::GlobalOptions;
 use ringmq_args::values::format_utc;
 use ringmq_broker::file_names::{IDENTITY, file_name, shard_name};
-use ringmq_core::offline::{VerifyLevel, WalkEvent, switched_moves_in};
+use ringmq_core::offline::{VerifyLevel, WalkEvent, handed_over_moves_in};
 use ringmq_terminal::failure::CommandError;
 
-use super::super::copy::{sync, write_error, write_file};
+use super::super::copy::{sync, write_error, write_file_durably};
 use super::super::directory::{LogDirectory, OPTIONAL_FILES};
 use super::super::scan::{self, ShardScan};
-use super::super::shard_copy::{SparseFileWriter, clear_tail};
+use super::super::shard_copy::{SparseFileWriter, zero_and_preallocate_tail};
 use super::manifest::{
     BackupManifest, BackupReadError, RestorePointName, ShardManifest, download, object_round,
     unknown_format_error,
@@ -43,10 +43,10 @@ pub(super) fn restore_directory(
     }
     for name in OPTIONAL_FILES {
         if let Some(text) = manifest.files.get(name) {
-            write_file(name, text.as_bytes(), to)?;
+            write_file_durably(name, text.as_bytes(), to)?;
         }
     }
-    Ok(write_file(IDENTITY, identity.as_bytes(), to)?)
+    Ok(write_file_durably(IDENTITY, identity.as_bytes(), to)?)
 }
 
 fn write_shard(
@@ -73,8 +73,9 @@ fn write_shard(
             bar.inc(bytes);
         }
         file.finish(segment.bytes).map_err(failed)?;
-        if (base..base + segment.bytes).contains(&shard.end()) {
-            clear_tail(&path, shard.end() - base, segment.bytes).map_err(failed)?;
+        if (base..base + segment.bytes).contains(&shard.end_position()) {
+            zero_and_preallocate_tail(&path, shard.end_position() - base, segment.bytes)
+                .map_err(failed)?;
         }
     }
     Ok(sync(to).map_err(failed)?)
@@ -87,12 +88,17 @@ pub(super) fn check_restored(
     global: &GlobalOptions,
 ) -> Result<Vec<ShardScan>, CommandError> {
     let mut switches = BTreeMap::<String, BTreeMap<u64, i64>>::new();
-    let shards = scan::all_shards_with(restored, VerifyLevel::Everything, global, &mut |event| {
-        let WalkEvent::Record { record, .. } = event else { return };
-        for (id, target) in switched_moves_in(record) {
-            switches.entry(target).or_default().entry(id).or_insert(record.header.store_ms.get());
-        }
-    })?;
+    let shards =
+        scan::scan_all_shards_with(restored, VerifyLevel::Everything, global, &mut |event| {
+            let WalkEvent::Record { record, .. } = event else { return };
+            for (id, target) in handed_over_moves_in(record) {
+                switches
+                    .entry(target)
+                    .or_default()
+                    .entry(id)
+                    .or_insert(record.header.store_ms.get());
+            }
+        })?;
     for (target, times) in switches {
         let time = format_utc(times.into_values().max().unwrap_or_default());
         eprintln!(
@@ -129,7 +135,7 @@ pub(super) fn explain_read_error(
     quiet: bool,
 ) -> CommandError {
     let (mut bad, state) = match error {
-        BackupReadError::BadObject { name, state } => (name, state),
+        BackupReadError::MissingOrCorruptObject { name, state } => (name, state),
         BackupReadError::Other(failure) => return failure,
     };
     let message = format!("{}/{bad} is {state}", store.url);
@@ -150,7 +156,7 @@ pub(super) fn explain_read_error(
                 let advice = format!("restore the newest earlier point that is whole: --at {time}");
                 return CommandError::new(message, advice);
             }
-            Err(BackupReadError::BadObject { name, .. }) => bad = name,
+            Err(BackupReadError::MissingOrCorruptObject { name, .. }) => bad = name,
             Err(BackupReadError::Other(failure)) => {
                 return CommandError::new(
                     format!("{message}; then {}", failure.message),

@@ -14,14 +14,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use ringmq_core::SegmentFile;
-use ringmq_core::hole::LogHoles;
+use ringmq_core::hole::PunchedLogHoles;
 use ringmq_schema::record::UnitHeader;
 use ringmq_terminal::failure::CommandError;
 
 use super::super::directory::ShardDirectory;
 use super::cursor::{SegmentCursor, segment_range};
 use super::manifest::{SegmentChunk, SegmentEntry, ShardManifest, WriteUnitId};
-use super::uploads::RoundUploads;
+use super::uploads::BackupRoundUploader;
 
 /// A chunk ends with the unit that reaches this length.
 const CHUNK_BYTES: usize = 8 << 20;
@@ -33,11 +33,11 @@ const PASSES_MAX: u32 = 20;
 
 /// Updates `manifest`, which is unusable after an error. A position without a valid unit is the end
 /// of the log, unless a unit within `lookahead_bytes` shows that it was flushed.
-pub(super) fn update(
+pub(super) fn update_shard_backup(
     manifest: &mut ShardManifest,
     open: &dyn Fn() -> Result<ShardDirectory, CommandError>,
     lookahead_bytes: u64,
-    uploads: &mut RoundUploads<'_>,
+    uploads: &mut BackupRoundUploader<'_>,
 ) -> Result<(), CommandError> {
     let mut passes = 0;
     loop {
@@ -45,8 +45,14 @@ pub(super) fn update(
         let shard_dir = &open()?;
         let known = manifest.corrupt.clone();
         let holes = manifest.holes();
-        let mut pass =
-            ShardBackupPass { manifest, shard_dir, uploads, holes, lookahead_bytes, durable: 0 };
+        let mut pass = ShardBackupPass {
+            manifest,
+            shard_dir,
+            uploads,
+            holes,
+            lookahead_bytes,
+            known_durable_position: 0,
+        };
         let is_complete = pass.run()?;
         pass.record_holes();
         // A new gap may be a hole whose record comes later, or a write of a slave that was in flight.
@@ -87,11 +93,11 @@ fn not_ready_error(shard_dir: &ShardDirectory, reason: &str) -> CommandError {
 struct ShardBackupPass<'a, 's> {
     manifest: &'a mut ShardManifest,
     shard_dir: &'a ShardDirectory,
-    uploads: &'a mut RoundUploads<'s>,
-    holes: LogHoles,
+    uploads: &'a mut BackupRoundUploader<'s>,
+    holes: PunchedLogHoles,
     lookahead_bytes: u64,
     /// Below this position, a gap is not the end of the log.
-    durable: u64,
+    known_durable_position: u64,
 }
 
 impl ShardBackupPass<'_, '_> {
@@ -103,25 +109,25 @@ impl ShardBackupPass<'_, '_> {
             return Err(CommandError::new(message, "mount its disk, and start the broker"));
         };
         self.remove_range(0..first.base);
-        let end_before = self.manifest.end();
+        let end_before = self.manifest.end_position();
         self.drop_truncated_chunks()?;
-        let has_rewound = self.manifest.end() < end_before;
-        if has_rewound && let Some(base) = self.first_refilled()? {
+        let has_rewound = self.manifest.end_position() < end_before;
+        if has_rewound && let Some(base) = self.first_segment_with_filled_gap()? {
             // The later segments have the records of the holes that remain.
             self.remove_range(base..u64::MAX);
             self.drop_truncated_chunks()?;
         }
-        let backed_up = self.manifest.end();
-        self.durable = backed_up;
+        let backed_up = self.manifest.end_position();
+        self.known_durable_position = backed_up;
         for (segment, _) in shard_dir.segments.iter().rev() {
             if let Some(header) = self.header_at(segment.base)? {
-                self.durable = backed_up.max(header.flushed.get());
+                self.known_durable_position = backed_up.max(header.flushed_position.get());
                 break;
             }
         }
         for (segment, path) in &shard_dir.segments {
             let Range { start: mut from, end } = segment_range(*segment);
-            if from < backed_up && self.is_outdated(*segment, path)? {
+            if from < backed_up && self.segment_needs_reupload(*segment, path)? {
                 self.remove_range(from..end);
             } else {
                 from = from.max(backed_up);
@@ -151,20 +157,20 @@ impl ShardBackupPass<'_, '_> {
             match chunk.last_unit {
                 Some(unit) if self.is_on_disk(unit)? => break,
                 // The records of holes may be truncated too. The next snapshot repeats the others.
-                Some(_) => self.holes = LogHoles::default(),
+                Some(_) => self.holes = PunchedLogHoles::default(),
                 None => {}
             }
             self.manifest.chunks.pop_last();
         }
-        self.remove_range(self.manifest.end()..u64::MAX);
+        self.remove_range(self.manifest.end_position()..u64::MAX);
         Ok(())
     }
 
     /// The base of the first segment that has a unit where the backup has a gap. The record that made
     /// that gap a hole may be truncated.
-    fn first_refilled(&self) -> Result<Option<u64>, CommandError> {
+    fn first_segment_with_filled_gap(&self) -> Result<Option<u64>, CommandError> {
         for (segment, _) in &self.shard_dir.segments {
-            for gap in self.manifest.gaps(segment_range(*segment)) {
+            for gap in self.manifest.ranges_without_chunks(segment_range(*segment)) {
                 let cursor = SegmentCursor::open(self.shard_dir, *segment)?;
                 if cursor.is_some_and(|mut it| it.has_unit(gap)) {
                     return Ok(Some(segment.base));
@@ -187,7 +193,11 @@ impl ShardBackupPass<'_, '_> {
 
     /// Whether the store is missing a part of a segment, or the segment was repaired or is mostly
     /// holes.
-    fn is_outdated(&self, segment: SegmentFile, path: &Path) -> Result<bool, CommandError> {
+    fn segment_needs_reupload(
+        &self,
+        segment: SegmentFile,
+        path: &Path,
+    ) -> Result<bool, CommandError> {
         let Some(entry) = self.manifest.segments.get(&segment.base) else { return Ok(true) };
         for (&from, &to) in self.manifest.corrupt.range(segment_range(segment)) {
             let cursor = SegmentCursor::open(self.shard_dir, segment)?;
@@ -213,10 +223,10 @@ impl ShardBackupPass<'_, '_> {
     ) -> Result<u64, CommandError> {
         let end = segment_range(segment).end;
         let mut previous = self.manifest.last_unit().filter(|unit| unit.position < position);
-        let mut chunk = OpenChunk::default();
+        let mut chunk = ChunkBeingFilled::default();
         let mut gap_start = position;
         while position < end {
-            let piece = cursor.read_piece(position, &mut self.holes);
+            let piece = cursor.read_unit_or_block(position, &mut self.holes);
             let epoch = previous.map_or(0, |unit| unit.epoch);
             let header = piece.header.filter(|header| header.epoch.get() >= epoch);
             if let Some(header) = header {
@@ -230,22 +240,23 @@ impl ShardBackupPass<'_, '_> {
                     position,
                     epoch: header.epoch.get(),
                     epoch_id: header.epoch_id.get(),
-                    snapshot: header.snapshot.get(),
+                    snapshot: header.snapshot_position.get(),
                     next: piece.next,
                 });
                 gap_start = piece.next;
-            } else if position < self.durable {
+            } else if position < self.known_durable_position {
                 self.manifest.corrupt.insert(gap_start, piece.next);
             } else {
-                let is_proof =
-                    |it: &UnitHeader| it.flushed.get() > position && it.epoch.get() >= epoch;
+                let is_proof = |it: &UnitHeader| {
+                    it.flushed_position.get() > position && it.epoch.get() >= epoch
+                };
                 let mut proof = cursor
                     .find_unit(position..position.saturating_add(self.lookahead_bytes), is_proof);
                 if proof.is_none() {
                     proof = self.find_unit_in_next_segment(end, is_proof)?;
                 }
                 let Some(proof) = proof else { break };
-                self.durable = proof.flushed.get();
+                self.known_durable_position = proof.flushed_position.get();
                 // The unit may have been written since it was read.
                 cursor.discard_read_ahead();
                 continue;
@@ -282,11 +293,11 @@ impl ShardBackupPass<'_, '_> {
         }))
     }
 
-    fn upload_chunk(&mut self, chunk: OpenChunk) -> Result<(), CommandError> {
-        let OpenChunk { position, content, last_unit } = chunk;
+    fn upload_chunk(&mut self, chunk: ChunkBeingFilled) -> Result<(), CommandError> {
+        let ChunkBeingFilled { position, content, last_unit } = chunk;
         if !content.is_empty() {
             let bytes = content.len() as u64;
-            let object = self.uploads.upload(content)?;
+            let object = self.uploads.start_upload_unless_stored(content)?;
             self.manifest.chunks.insert(position, SegmentChunk { last_unit, bytes, object });
         }
         Ok(())
@@ -297,14 +308,14 @@ impl ShardBackupPass<'_, '_> {
         self.manifest.segments.values_mut().for_each(|segment| segment.holes.clear());
         for hole in self.holes.iter() {
             if let Some(segment) = self.manifest.segments.get_mut(&hole.base) {
-                segment.holes.clone_from(&hole.ranges);
+                segment.holes.clone_from(&hole.freed_ranges);
             }
         }
     }
 }
 
 #[derive(Default)]
-struct OpenChunk {
+struct ChunkBeingFilled {
     position: u64,
     content: Vec<u8>,
     last_unit: Option<WriteUnitId>,

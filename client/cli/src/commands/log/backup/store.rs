@@ -104,7 +104,7 @@ impl BackupStore {
 
     /// Lists the names and sizes of the objects in a directory: all, or those after the name
     /// `after`.
-    pub(super) fn list(
+    pub(super) fn list_object_sizes(
         &self,
         directory: &str,
         after: Option<&str>,

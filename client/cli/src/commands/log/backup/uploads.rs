@@ -8,43 +8,52 @@ use ringmq_terminal::failure::CommandError;
 use super::manifest::{DATA_PREFIX, object_checksum, sha256};
 use super::store::{BackupStore, REQUESTS_MAX, StoreRequest};
 
-pub(super) struct RoundUploads<'a> {
+pub(super) struct BackupRoundUploader<'a> {
     store: &'a BackupStore,
     round: u64,
     /// The names of the objects that this round may use, by checksum.
-    usable: HashMap<String, String>,
+    reusable_by_checksum: HashMap<String, String>,
     in_flight: VecDeque<(StoreRequest<()>, u64)>,
     /// Counts the bytes that the store has acknowledged.
     progress: &'a ProgressBar,
 }
 
-impl<'a> RoundUploads<'a> {
+impl<'a> BackupRoundUploader<'a> {
     pub(super) fn new(
         store: &'a BackupStore,
         round: u64,
         usable: Vec<String>,
         progress: &'a ProgressBar,
-    ) -> RoundUploads<'a> {
+    ) -> BackupRoundUploader<'a> {
         let usable =
             usable.into_iter().map(|name| (object_checksum(&name).to_owned(), name)).collect();
-        RoundUploads { store, round, usable, in_flight: VecDeque::new(), progress }
+        BackupRoundUploader {
+            store,
+            round,
+            reusable_by_checksum: usable,
+            in_flight: VecDeque::new(),
+            progress,
+        }
     }
 
     pub(super) fn has_object(&self, name: &str) -> bool {
-        self.usable.get(object_checksum(name)).is_some_and(|usable| usable == name)
+        self.reusable_by_checksum.get(object_checksum(name)).is_some_and(|usable| usable == name)
     }
 
     /// Starts an upload, unless the store has this content. Returns the object's name.
-    pub(super) fn upload(&mut self, content: Vec<u8>) -> Result<String, CommandError> {
+    pub(super) fn start_upload_unless_stored(
+        &mut self,
+        content: Vec<u8>,
+    ) -> Result<String, CommandError> {
         let checksum = sha256(&content);
-        if let Some(name) = self.usable.get(&checksum) {
+        if let Some(name) = self.reusable_by_checksum.get(&checksum) {
             return Ok(name.clone());
         }
         self.drain_to(REQUESTS_MAX - 1)?;
         let name = format!("{DATA_PREFIX}/{:010}-{checksum}", self.round);
         let bytes = content.len() as u64;
         self.in_flight.push_back((self.store.put(&name, content), bytes));
-        self.usable.insert(checksum, name.clone());
+        self.reusable_by_checksum.insert(checksum, name.clone());
         Ok(name)
     }
 
@@ -64,7 +73,7 @@ impl<'a> RoundUploads<'a> {
     }
 }
 
-impl Drop for RoundUploads<'_> {
+impl Drop for BackupRoundUploader<'_> {
     fn drop(&mut self) {
         self.in_flight.iter().for_each(|(request, _)| request.abort());
     }

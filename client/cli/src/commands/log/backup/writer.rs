@@ -18,15 +18,15 @@ use ringmq_terminal::output::{epoch_ms, milliseconds};
 
 use super::super::directory::{self, DirectoryIdentity, OPTIONAL_FILES, ShardDirectory};
 use super::manifest::{
-    BACKUP_FORMAT, BackupManifest, DATA_PREFIX, RestorePoint, RestorePointName, if_intact,
-    object_round,
+    BACKUP_FORMAT, BackupManifest, DATA_PREFIX, RestorePoint, RestorePointName,
+    none_if_missing_or_corrupt, object_round,
 };
 use super::metrics::BackupMetrics;
 use super::shard;
 use super::store::BackupStore;
-use super::uploads::RoundUploads;
+use super::uploads::BackupRoundUploader;
 
-/// The store is listed this many times within `keep`, to find objects that are old or lost.
+/// The store is listed this many times within `retention`, to find objects that are old or lost.
 const AUDITS_PER_RETENTION: u32 = 24;
 const AUDIT_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Between audits, a longer corrupt range in the last segment is treated as the end of the log.
@@ -39,21 +39,21 @@ pub(super) struct BackupWriter<'a> {
     pub(super) dir: &'a Path,
     pub(super) store: &'a BackupStore,
     pub(super) metrics: &'a BackupMetrics,
-    pub(super) keep: Duration,
+    pub(super) retention: Duration,
     /// `--take-over`. Applies only to the first point, so that two writers cannot alternate.
-    pub(super) takes_over: bool,
-    pub(super) newest: Option<NewestRestorePoint>,
+    pub(super) may_take_over_backup: bool,
+    pub(super) newest_point: Option<NewestRestorePoint>,
 }
 
 /// The newest restore point, on which the next round builds.
 pub(super) struct NewestRestorePoint {
     name: Option<RestorePointName>,
     /// The newest point's own object, or that of an earlier point if it is corrupt.
-    head: Option<RestorePoint>,
+    newest_intact_point: Option<RestorePoint>,
     manifest: BackupManifest,
     /// The objects that exist, and that the next round may use.
-    usable: Vec<String>,
-    audited_at: Instant,
+    reusable_objects: Vec<String>,
+    store_listed_at: Instant,
 }
 
 impl BackupWriter<'_> {
@@ -65,44 +65,53 @@ impl BackupWriter<'_> {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let mut point =
             RestorePoint { format: BACKUP_FORMAT, host, identity, begun_ms: 0, pages: vec![] };
-        let interval = (self.keep / AUDITS_PER_RETENTION).min(AUDIT_INTERVAL_MAX);
-        let cached = self.newest.take().filter(|it| it.audited_at.elapsed() < interval);
+        let interval = (self.retention / AUDITS_PER_RETENTION).min(AUDIT_INTERVAL_MAX);
+        let cached = self.newest_point.take().filter(|it| it.store_listed_at.elapsed() < interval);
         let lookahead_bytes = if cached.is_some() { LOOKAHEAD_BYTES } else { u64::MAX };
-        let NewestRestorePoint { name: last, head, mut manifest, usable, audited_at: audited } =
-            cached.map_or_else(|| self.audit(&point), Ok)?;
-        self.check_owner(head.as_ref(), &point)?;
+        let NewestRestorePoint {
+            name: last,
+            newest_intact_point: head,
+            mut manifest,
+            reusable_objects: usable,
+            store_listed_at: audited,
+        } = cached.map_or_else(|| self.list_store_and_prune(&point), Ok)?;
+        self.check_same_host_and_log(head.as_ref(), &point)?;
 
         let round = last.as_ref().map_or(0, |it| it.round) + 1;
-        let mut uploads = RoundUploads::new(self.store, round, usable, &self.metrics.uploaded);
+        let mut uploads =
+            BackupRoundUploader::new(self.store, round, usable, &self.metrics.uploaded_bytes);
         point.begun_ms =
             self.back_up_shards(&point.identity, &mut manifest, lookahead_bytes, &mut uploads)?;
         let time_ms = epoch_ms(SystemTime::now());
-        for page in manifest.split_into_pages() {
-            point.pages.push(uploads.upload(page)?);
+        for page in manifest.split_json_into_pages() {
+            point.pages.push(uploads.start_upload_unless_stored(page)?);
         }
         uploads.finish()?;
 
-        self.check_unchanged(last.as_ref())?;
+        self.check_point_is_still_newest(last.as_ref())?;
         let content = serde_json::to_vec(&point).expect("it has no map");
         let name = RestorePointName::new(round, time_ms, &content);
         let bytes = content.len() as u64;
         self.store.wait(self.store.put(&name.name, content))?;
-        self.metrics.uploaded.inc(bytes);
-        self.metrics.newest_ms.store(point.begun_ms, Relaxed);
-        self.takes_over = false;
+        self.metrics.uploaded_bytes.inc(bytes);
+        self.metrics.newest_restore_point_ms.store(point.begun_ms, Relaxed);
+        self.may_take_over_backup = false;
         let usable = referenced_objects(&point, &manifest);
         let newest = NewestRestorePoint {
             name: Some(name.clone()),
-            head: Some(point),
+            newest_intact_point: Some(point),
             manifest,
-            usable,
-            audited_at: audited,
+            reusable_objects: usable,
+            store_listed_at: audited,
         };
-        Ok((name, &self.newest.insert(newest).manifest))
+        Ok((name, &self.newest_point.insert(newest).manifest))
     }
 
     /// Checks that the point which this round builds on still exists, and is the newest.
-    fn check_unchanged(&self, last: Option<&RestorePointName>) -> Result<(), CommandError> {
+    fn check_point_is_still_newest(
+        &self,
+        last: Option<&RestorePointName>,
+    ) -> Result<(), CommandError> {
         let just_before = last.and_then(|it| it.name.rsplit_once('-')).map(|(start, _)| start);
         let newest = RestorePointName::list(self.store, just_before)?.pop();
         if newest.as_ref().map(|it| &it.name) == last.map(|it| &it.name) {
@@ -127,7 +136,7 @@ impl BackupWriter<'_> {
         identity: &DirectoryIdentity,
         manifest: &mut BackupManifest,
         mut lookahead_bytes: u64,
-        uploads: &mut RoundUploads<'_>,
+        uploads: &mut BackupRoundUploader<'_>,
     ) -> Result<u64, CommandError> {
         manifest.shards.resize_with(identity.shards.into(), Default::default);
         let mut started_at = SystemTime::now();
@@ -138,10 +147,10 @@ impl BackupWriter<'_> {
                 let path = self.dir.join(shard_name(number));
                 let open = || ShardDirectory::open(&path, number.into(), Some(identity));
                 let before = shard.last_unit().map(|unit| (unit.epoch, unit.next));
-                shard::update(shard, &open, lookahead_bytes, uploads)?;
+                shard::update_shard_backup(shard, &open, lookahead_bytes, uploads)?;
                 // After a failover or a power loss, the log continues in a later epoch.
                 if shard.last_unit().map(|unit| (unit.epoch, unit.next)) < before
-                    && !self.takes_over
+                    && !self.may_take_over_backup
                 {
                     let message = format!("{} is behind its backup", path.display());
                     let advice = "wait until the replica has caught up; after a restore, choose another \
@@ -171,7 +180,7 @@ impl BackupWriter<'_> {
         Ok(epoch_ms(started_at))
     }
 
-    fn check_owner(
+    fn check_same_host_and_log(
         &self,
         head: Option<&RestorePoint>,
         own: &RestorePoint,
@@ -180,7 +189,7 @@ impl BackupWriter<'_> {
         let is_own = *host == own.host
             && identity.broker_id == own.identity.broker_id
             && identity.log_ids == own.identity.log_ids;
-        if is_own || self.takes_over {
+        if is_own || self.may_take_over_backup {
             return Ok(());
         }
         let message = format!(
@@ -192,19 +201,24 @@ impl BackupWriter<'_> {
     }
 
     /// Reads the state of the store, and deletes what has expired.
-    fn audit(&self, own: &RestorePoint) -> Result<NewestRestorePoint, CommandError> {
+    fn list_store_and_prune(&self, own: &RestorePoint) -> Result<NewestRestorePoint, CommandError> {
         let points = RestorePointName::list(self.store, None)?;
-        let mut heads = points.iter().rev().map(|name| if_intact(name.read(self.store)));
+        let mut heads =
+            points.iter().rev().map(|name| none_if_missing_or_corrupt(name.read(self.store)));
         let head = heads.find_map(Result::transpose).transpose()?;
-        self.check_owner(head.as_ref(), own)?;
-        self.metrics.newest_ms.store(head.as_ref().map_or(0, |it| it.begun_ms), Relaxed);
+        self.check_same_host_and_log(head.as_ref(), own)?;
+        self.metrics
+            .newest_restore_point_ms
+            .store(head.as_ref().map_or(0, |it| it.begun_ms), Relaxed);
         let name = points.last().cloned();
-        let newest = name.as_ref().map(|name| if_intact(name.read_with_manifest(self.store)));
+        let newest = name
+            .as_ref()
+            .map(|name| none_if_missing_or_corrupt(name.read_with_manifest(self.store)));
         let (mut usable, manifest) = match newest.transpose()?.flatten() {
             Some((point, manifest)) => (referenced_objects(&point, &manifest), manifest),
             None => Default::default(),
         };
-        let stored = self.store.list(DATA_PREFIX, None)?;
+        let stored = self.store.list_object_sizes(DATA_PREFIX, None)?;
         let sizes: HashMap<_, _> = manifest.chunks().map(|it| (&it.object, it.bytes)).collect();
         usable.retain(|name| {
             stored.get(name).is_some_and(|bytes| sizes.get(name).is_none_or(|size| size == bytes))
@@ -217,23 +231,29 @@ impl BackupWriter<'_> {
             self.metrics.failures.fetch_add(1, Relaxed);
             eprintln!("warning: old restore points stay: {}", failure.message);
         }
-        Ok(NewestRestorePoint { name, head, manifest, usable, audited_at: Instant::now() })
+        Ok(NewestRestorePoint {
+            name,
+            newest_intact_point: head,
+            manifest,
+            reusable_objects: usable,
+            store_listed_at: Instant::now(),
+        })
     }
 
-    /// Deletes what no restore to a time within `keep` needs.
+    /// Deletes what no restore to a time within `retention` needs.
     fn prune(
         &self,
         points: &[RestorePointName],
         mut objects: Vec<String>,
     ) -> Result<(), CommandError> {
         let limit_ms =
-            points.last().map_or(0, |it| it.time_ms).saturating_sub(milliseconds(self.keep));
+            points.last().map_or(0, |it| it.time_ms).saturating_sub(milliseconds(self.retention));
         let oldest = points.iter().take_while(|it| it.time_ms <= limit_ms).last();
         let Some(&RestorePointName { round, .. }) = oldest else { return Ok(()) };
         let mut used = HashSet::new();
         // A request that timed out may have stored a second point of this round.
         for name in points.iter().filter(|it| it.round == round) {
-            let read = if_intact(name.read_with_manifest(self.store))?;
+            let read = none_if_missing_or_corrupt(name.read_with_manifest(self.store))?;
             // The point is unreadable, so its objects are unknown. A later audit prunes up to a
             // later point.
             let Some((point, manifest)) = read else { return Ok(()) };

@@ -9,7 +9,7 @@ use crate::codec::binary::LANGUAGES;
 use crate::codec::codes::{request, response};
 use crate::codec::fields::HeaderFields;
 use crate::codec::frame::VERSION;
-use crate::codec::queue_maps::{by_queue, extract_sole_map};
+use crate::codec::queue_maps::{extract_sole_map, format_queue_keyed_map};
 use crate::codec::stored;
 use crate::remoting::connection::RemotingConnection;
 use ringmq::{ConnectedClient, ErrorKind, Filter, MessageId, MessageRef};
@@ -64,7 +64,7 @@ fn version_code(client: &ConnectedClient) -> i32 {
 
 /// A client's address. For a client behind a gateway, brokers know only the gateway's.
 fn address(call: &RemotingCall, client: &ConnectedClient) -> String {
-    let link = call.rocketmq.clients.link(id_of(client), None);
+    let link = call.rocketmq.clients.remoting_connection(id_of(client), None);
     let address = link.map(|link| link.peer).or_else(|| client.addresses.first().copied());
     address.map_or_else(String::new, |address| address.to_string())
 }
@@ -189,8 +189,8 @@ pub(super) async fn consumer_running_info(call: &RemotingCall) -> HandlerResult 
     let fields = &call.header.fields;
     let group = fields.required("consumerGroup")?;
     let id = fields.required("clientId")?;
-    call.check_group(group)?;
-    if let Some(link) = call.rocketmq.clients.consumer_link(id, group) {
+    call.authorize_consume(group)?;
+    if let Some(link) = call.rocketmq.clients.consumer_connection(id, group) {
         return forward_to_client(&link, request::GET_CONSUMER_RUNNING_INFO, fields.clone(), b"")
             .await;
     }
@@ -206,7 +206,7 @@ pub(super) async fn consumer_running_info(call: &RemotingCall) -> HandlerResult 
             progress.iter().find(|one| one.queue == *queue).map_or(0, |one| one.next_offset);
         (queue, json!({ "commitOffset": offset }))
     });
-    let queues = by_queue(queues);
+    let queues = format_queue_keyed_map(queues);
     let started = unix_ms(SystemTime::now()) - client.connected.as_millis() as i64;
     let properties = json!({
         "PROP_CLIENT_VERSION": client.version.as_deref().unwrap_or_default(),
@@ -232,8 +232,8 @@ pub(super) async fn consume_directly(call: &RemotingCall) -> HandlerResult {
     let id = fields.required("clientId")?;
     let message = fields.required("msgId")?;
     let group = fields.required("consumerGroup")?;
-    call.check_group(group)?;
-    let Some(link) = call.rocketmq.clients.consumer_link(id, group) else {
+    call.authorize_consume(group)?;
+    let Some(link) = call.rocketmq.clients.consumer_connection(id, group) else {
         let text = format!(
             "no consumer {id} of group {group} with the remoting protocol is connected to this gateway, \
              and others cannot be told to consume a message"
@@ -241,7 +241,7 @@ pub(super) async fn consume_directly(call: &RemotingCall) -> HandlerResult {
         return Err(RemotingError::new(response::CONSUMER_NOT_ONLINE, text));
     };
     let query: MessageRef = match parse_offset_id(message) {
-        Some(number) => call.stored_id(number).await?.into(),
+        Some(number) => call.resolve_commit_log_offset(number).await?.into(),
         None => MessageId::of(message).into(),
     };
     let record = match call.user_client().admin.message(None, query).await {
@@ -271,7 +271,7 @@ pub(super) async fn consumer_status(call: &RemotingCall) -> HandlerResult {
     let mut tables = Vec::new();
     for client in consumers_of(call, group).await? {
         let id = id_of(&client);
-        let Some(link) = call.rocketmq.clients.consumer_link(id, group) else { continue };
+        let Some(link) = call.rocketmq.clients.consumer_connection(id, group) else { continue };
         if only.is_some_and(|only| only != id) {
             continue;
         }

@@ -4,7 +4,7 @@ use super::super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse}
 use super::rates;
 use super::topics::topic_list_response;
 use crate::codec::codes::response;
-use crate::codec::queue_maps::by_queue;
+use crate::codec::queue_maps::format_queue_keyed_map;
 use crate::queue;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use ringmq::{ErrorKind, Queue, QueuePosition, QueueStats, ResetTo};
@@ -18,21 +18,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const CONCURRENCY_MAX: usize = 16;
 
 /// A group's positions on the target broker: in one topic, or in all that it consumes.
-pub(super) async fn group_positions(
+pub(super) async fn group_positions_on_broker(
     call: &RemotingCall,
     group: &str,
     topic: Option<&str>,
 ) -> Result<Vec<QueuePosition>, RemotingError> {
-    let mut all = positions_with_moved(call, group, topic).await?;
+    let mut all = positions_with_moved_queues(call, group, topic).await?;
     let broker = call.target_broker().await?;
     all.retain(|progress| progress.queue.broker == broker);
     Ok(all)
 }
 
-/// Like [`group_positions`], but with the queues that have moved to this broker. Tools ask about a
+/// Like [`group_positions_on_broker`], but with the queues that have moved to this broker. Tools ask about a
 /// group on the brokers of its retry topic, which exclude retired ones, and merge the responses by
 /// queue.
-async fn positions_with_moved(
+async fn positions_with_moved_queues(
     call: &RemotingCall,
     group: &str,
     topic: Option<&str>,
@@ -45,7 +45,7 @@ async fn positions_with_moved(
     };
     if topic.is_none() {
         // Adds subscribed topics in which the group has committed nothing yet.
-        for topic in call.rocketmq.clients.topics(group) {
+        for topic in call.rocketmq.clients.subscribed_topics(group) {
             if !all.iter().any(|known| *known.queue.topic == *topic) {
                 all.extend(admin.positions(group, Some(&topic)).await?);
             }
@@ -56,7 +56,7 @@ async fn positions_with_moved(
 }
 
 /// When the message was stored that the group consumed last in a queue, in ms; 0: unknown.
-async fn last_consumed_ms(call: &RemotingCall, progress: &QueuePosition) -> i64 {
+async fn last_consumed_store_time_ms(call: &RemotingCall, progress: &QueuePosition) -> i64 {
     if progress.next_offset <= progress.min_offset {
         return 0;
     }
@@ -67,7 +67,7 @@ async fn last_consumed_ms(call: &RemotingCall, progress: &QueuePosition) -> i64 
 }
 
 /// RocketMQ's `ConsumeStats` for some queues, and their total lag.
-async fn format_consume_stats(
+async fn consume_stats_json_and_lag(
     call: &RemotingCall,
     progress: &[QueuePosition],
     unread: &[QueueStats],
@@ -77,7 +77,7 @@ async fn format_consume_stats(
         let row = json!({
             "brokerOffset": one.max_offset,
             "consumerOffset": one.next_offset,
-            "lastTimestamp": last_consumed_ms(call, one).await,
+            "lastTimestamp": last_consumed_store_time_ms(call, one).await,
             "pullOffset": one.delivered_offset,
         });
         (&one.queue, row)
@@ -92,7 +92,7 @@ async fn format_consume_stats(
         (&it.queue, row)
     }));
     let lag = progress.iter().map(|one| one.max_offset.saturating_sub(one.next_offset)).sum();
-    (format!("{{\"consumeTps\":{rate:.2},\"offsetTable\":{}}}", by_queue(rows)), lag)
+    (format!("{{\"consumeTps\":{rate:.2},\"offsetTable\":{}}}", format_queue_keyed_map(rows)), lag)
 }
 
 pub(super) async fn group_consume_stats(call: &RemotingCall) -> HandlerResult {
@@ -108,7 +108,7 @@ pub(super) async fn group_consume_stats(call: &RemotingCall) -> HandlerResult {
     let mut progress = Vec::new();
     let mut unread = Vec::new();
     for topic in topics {
-        let found = positions_with_moved(call, group, topic).await?;
+        let found = positions_with_moved_queues(call, group, topic).await?;
         // The group has never run here. Tools take an empty table for an error.
         if let Some(topic) = topic.filter(|_| found.is_empty()) {
             match call.user_client().admin.topic_stats(topic).await {
@@ -122,7 +122,7 @@ pub(super) async fn group_consume_stats(call: &RemotingCall) -> HandlerResult {
     // Tools add up the rates.
     let hosted = Vec::from_iter(progress.iter().filter(|it| *it.queue.host() == broker).cloned());
     let rate = rates::consume_rate(call, group, topic, &hosted).await?.tps;
-    Ok(format_consume_stats(call, &progress, &unread, rate).await.0.into())
+    Ok(consume_stats_json_and_lag(call, &progress, &unread, rate).await.0.into())
 }
 
 /// The consume statistics of all groups on the target broker.
@@ -131,12 +131,12 @@ pub(super) async fn broker_consume_stats(call: &RemotingCall) -> HandlerResult {
     let mut lag = 0;
     for group in call.user_client().admin.groups("").await? {
         let mut topics: BTreeMap<Arc<str>, Vec<QueuePosition>> = BTreeMap::new();
-        for one in group_positions(call, &group, None).await? {
+        for one in group_positions_on_broker(call, &group, None).await? {
             topics.entry(Arc::clone(&one.queue.topic)).or_default().push(one);
         }
         let mut tables = Vec::new();
         for progress in topics.values() {
-            let (table, more) = format_consume_stats(call, progress, &[], 0.0).await;
+            let (table, more) = consume_stats_json_and_lag(call, progress, &[], 0.0).await;
             tables.push(table);
             lag += more;
         }
@@ -163,14 +163,14 @@ pub(super) async fn consume_time_span(call: &RemotingCall) -> HandlerResult {
         Ok(pulled.records.first().map_or(-1, |record| unix_ms(record.stored_at())))
     };
     let mut spans = Vec::new();
-    for one in group_positions(call, group, Some(topic)).await? {
+    for one in group_positions_on_broker(call, group, Some(topic)).await? {
         let last = stats.iter().find(|stats| stats.queue == one.queue);
         let last = last.and_then(|stats| stats.last_stored_at).map_or(-1, unix_ms);
         let is_behind = one.next_offset < one.max_offset;
         let next = if is_behind { stored_at(&one.queue, one.next_offset).await? } else { -1 };
         let delay = if next < 0 { 0 } else { (unix_ms(SystemTime::now()) - next).max(0) };
         spans.push(json!({
-            "consumeTimeStamp": last_consumed_ms(call, &one).await,
+            "consumeTimeStamp": last_consumed_store_time_ms(call, &one).await,
             "delayTime": delay,
             "maxTimeStamp": last,
             "messageQueue": crate::codec::queue_maps::queue_json(&one.queue),
@@ -185,7 +185,7 @@ pub(super) async fn groups_of_topic(call: &RemotingCall) -> HandlerResult {
     let topic = call.header.fields.required("topic")?;
     let admin = &call.user_client().admin;
     let consumes = async |group: String| -> Result<Option<String>, RemotingError> {
-        if call.rocketmq.clients.topics(&group).contains(topic) {
+        if call.rocketmq.clients.subscribed_topics(&group).contains(topic) {
             return Ok(Some(group));
         }
         match admin.positions(&group, Some(topic)).await {
@@ -203,7 +203,8 @@ pub(super) async fn groups_of_topic(call: &RemotingCall) -> HandlerResult {
 
 /// The topics that a group consumes.
 pub(super) async fn topics_of_group(call: &RemotingCall) -> HandlerResult {
-    let progress = positions_with_moved(call, call.header.fields.required("group")?, None).await?;
+    let progress =
+        positions_with_moved_queues(call, call.header.fields.required("group")?, None).await?;
     let topics: BTreeSet<&str> = progress.iter().map(|one| &*one.queue.topic).collect();
     Ok(topic_list_response(&topics.into_iter().map(str::to_owned).collect::<Vec<_>>()))
 }
@@ -233,8 +234,11 @@ pub(super) async fn reset_offsets(call: &RemotingCall) -> HandlerResult {
         return Err(RemotingError::invalid(text));
     }
     let reset = reset_queues(call, group, &queues, to).await?;
-    Ok(format!("{{\"offsetTable\":{}}}", by_queue(reset.iter().map(|(queue, to)| (queue, to))))
-        .into())
+    Ok(format!(
+        "{{\"offsetTable\":{}}}",
+        format_queue_keyed_map(reset.iter().map(|(queue, to)| (queue, to)))
+    )
+    .into())
 }
 
 /// Resets a group's offsets in queues of one broker. Brokers tell its consumers; for one of 0.2.0,
@@ -255,10 +259,11 @@ async fn reset_queues(
                 rejection
             }
         })?;
-    if let Some(first) = queues.first().filter(|_| call.rocketmq.clients.has_group(group))
-        && !call.consumer(group).foreign.has_state_at(first).await?
+    if let Some(first) =
+        queues.first().filter(|_| call.rocketmq.clients.has_consumers_in_group(group))
+        && !call.consumer(group).external_member.has_state_at(first).await?
     {
-        call.rocketmq.resets.record_reset(group, &reset);
+        call.rocketmq.offset_resets.record_reset(group, &reset);
     }
     Ok(reset)
 }
@@ -269,10 +274,10 @@ pub(super) async fn clone_offsets(call: &RemotingCall) -> HandlerResult {
     let from = fields.required("srcGroup")?;
     let to = fields.required("destGroup")?;
     let topic = fields.get("topic").filter(|topic| !topic.is_empty());
-    let mut source = positions_with_moved(call, from, topic).await?;
+    let mut source = positions_with_moved_queues(call, from, topic).await?;
     source.retain(|one| one.has_consumed);
     if let Some(first) = source.first()
-        && positions_with_moved(call, to, Some(&first.queue.topic)).await?.is_empty()
+        && positions_with_moved_queues(call, to, Some(&first.queue.topic)).await?.is_empty()
     {
         call.user_client().admin.create_group(to).await?;
     }

@@ -2,7 +2,7 @@
 
 use super::super::offsets::requested_queue;
 use super::super::{HandlerResult, RemotingCall};
-use crate::codec::queue_maps::by_queue;
+use crate::codec::queue_maps::format_queue_keyed_map;
 use crate::codec::stored;
 use crate::queue;
 use ringmq::{ErrorKind, Queue};
@@ -21,7 +21,7 @@ pub(super) async fn topic_stats(call: &RemotingCall) -> HandlerResult {
     let rows: Vec<(Queue, Value)> = match call.user_client().admin.topic_stats(topic).await {
         Err(error) if error.kind() == ErrorKind::NotFound && topic.starts_with(RETRY_PREFIX) => {
             // No message failed yet. The queues are those of its route.
-            let queues = 0..u32::from(call.storing_broker(&broker).await?.shards);
+            let queues = 0..u32::from(call.storing_broker(&broker).await?.shard_count);
             queues.map(|id| (queue(topic, &broker, id), row(0, 0, 0))).collect()
         }
         stats => {
@@ -33,7 +33,7 @@ pub(super) async fn topic_stats(call: &RemotingCall) -> HandlerResult {
             rows.collect()
         }
     };
-    let table = by_queue(rows.iter().map(|(queue, row)| (queue, row)));
+    let table = format_queue_keyed_map(rows.iter().map(|(queue, row)| (queue, row)));
     Ok(format!("{{\"offsetTable\":{table}}}").into())
 }
 
@@ -53,7 +53,7 @@ pub(super) async fn query_consume_queue(call: &RemotingCall) -> HandlerResult {
         stored::append(&mut encoded, record, &storing);
         json!({
             "eval": false,
-            "physicOffset": record.stored_id().number(storing.shards),
+            "physicOffset": record.stored_id().number(storing.shard_count),
             "physicSize": encoded.len(),
             "tagsCode": record.tag().map_or(0, java_hash_code),
         })

@@ -4,7 +4,7 @@
 //! first query gets 0. Bytes are counts times the average size of the topic's stored messages.
 
 use super::super::{HandlerResult, RemotingCall, RemotingError};
-use super::progress::group_positions;
+use super::progress::group_positions_on_broker;
 use crate::codec::codes::response;
 use crate::remoting::samples::CounterRate;
 use futures_util::future::try_join_all;
@@ -31,7 +31,7 @@ pub(super) async fn view_broker_stats(call: &RemotingCall) -> HandlerResult {
                 call,
                 group,
                 Some(topic),
-                &group_positions(call, group, Some(topic)).await?,
+                &group_positions_on_broker(call, group, Some(topic)).await?,
             )
             .await?; 3]
         }
@@ -48,13 +48,13 @@ pub(super) async fn view_broker_stats(call: &RemotingCall) -> HandlerResult {
         let messages: u64 =
             queues.iter().map(|it| it.max_offset.saturating_sub(it.min_offset)).sum();
         let size = queues.iter().map(|it| it.bytes).sum::<u64>() / messages.max(1);
-        rates = rates.map(|CounterRate { sum, tps }| CounterRate {
-            sum: sum.saturating_mul(size),
+        rates = rates.map(|CounterRate { increase: sum, tps }| CounterRate {
+            increase: sum.saturating_mul(size),
             tps: tps * size as f64,
         });
     }
     let [minute, hour, day] =
-        rates.map(|CounterRate { sum, tps }| json!({ "sum": sum, "tps": tps }));
+        rates.map(|CounterRate { increase: sum, tps }| json!({ "sum": sum, "tps": tps }));
     Ok(json!({ "statsDay": day, "statsHour": hour, "statsMinute": minute }).into())
 }
 
@@ -85,7 +85,7 @@ async fn produce_rates(
             try_join_all(queues.iter().map(|it| admin.find_offset(&it.queue, begin))).await?;
         let sum: u64 =
             queues.iter().zip(begins).map(|(it, begin)| it.max_offset.saturating_sub(begin)).sum();
-        *rate = CounterRate { sum, tps: sum as f64 / seconds as f64 };
+        *rate = CounterRate { increase: sum, tps: sum as f64 / seconds as f64 };
     }
     Ok(rates)
 }
@@ -121,5 +121,10 @@ async fn sample_rate(
 ) -> Result<CounterRate, RemotingError> {
     let name = format!("{} {name}", call.target_broker().await?);
     let rocketmq = &call.rocketmq;
-    Ok(rocketmq.samples.rate(name, Instant::now(), value, rocketmq.config.groups_max))
+    Ok(rocketmq.rate_samples.record_and_get_rate(
+        name,
+        Instant::now(),
+        value,
+        rocketmq.config.groups_max,
+    ))
 }

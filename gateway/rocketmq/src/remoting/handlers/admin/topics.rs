@@ -217,7 +217,7 @@ pub(super) async fn describe(call: &RemotingCall) -> HandlerResult {
     }
     if topic.starts_with(RETRY_PREFIX) && described.is_empty() {
         // A retry topic that does not exist yet has the queues that its route shows.
-        let queues = [u32::from(call.storing_broker(&broker).await?.shards); 2];
+        let queues = [u32::from(call.storing_broker(&broker).await?.shard_count); 2];
         return Ok(topic_config_json(topic, queues, READ_WRITE, json!({})).into());
     }
     let text = format!("No topic in this broker. topic: {topic}");
