@@ -7,14 +7,14 @@
 //! - no input panics: tables are verified, and names and counts are checked before they are kept
 //!   (promise: no-trust).
 
+mod registration;
+
 use crate::config::NamesrvConfig;
-use crate::controller::admission::{cluster_mismatch_error, cluster_of};
 use crate::controller::node::Controller;
 use crate::controller::requests::is_controller_opcode;
 use crate::liveness::SessionLiveness;
 use crate::route::{
-    BrokerTableSummary, RegisteredBroker, RouteError, RouteTable, RouteTableLimits,
-    RouteUpdateResult, SessionId, TopicRouteSnapshot,
+    BrokerTableSummary, RouteError, RouteTable, RouteTableLimits, SessionId, TopicRouteSnapshot,
 };
 use crate::subscribe::RouteSubscriptions;
 use crate::unregistered_sets::UnregisteredMasters;
@@ -36,9 +36,8 @@ use ringmq_schema::frame::{
 };
 use ringmq_schema::opcode::{Opcode, RequestTarget};
 use ringmq_schema::route::{
-    BrokerAnswer, BrokerAnswerArgs, BrokerChanges, BrokerHeartbeat, ForgetBroker,
-    QueryClusterAnswer, QueryClusterAnswerArgs, QueryRoute, QueryTopics, QueryTopicsAnswer,
-    QueryTopicsAnswerArgs, RegisterBroker, UnregisterBroker,
+    BrokerAnswer, BrokerAnswerArgs, ForgetBroker, QueryClusterAnswer, QueryClusterAnswerArgs,
+    QueryRoute, QueryTopics, QueryTopicsAnswer, QueryTopicsAnswerArgs, UnregisterBroker,
 };
 use ringmq_schema::{limits, names};
 use std::collections::{BTreeSet, HashMap};
@@ -49,8 +48,6 @@ const ROUTES_PER_PUSH: usize = 256;
 /// After the first broker has registered, all others find a restarted name server within this time.
 /// Brokers try again at least every 2 s, and a send without its own timeout waits for 3 s.
 const STARTUP_GRACE_MS: u64 = 2_500;
-/// A broker that was seen within this time, three heartbeats, keeps its name.
-const NAME_HOLD_MS: u64 = 3_000;
 
 /// The current time on the monotonic clock and on the wall clock.
 #[derive(Debug, Clone, Copy, Default)]
@@ -473,128 +470,6 @@ impl NamesrvService {
             HelloAnswer::create(fbb, &args)
         });
         Ok(())
-    }
-
-    fn handle_register(
-        &mut self,
-        peer: &PeerSession,
-        frame: &Frame<'_>,
-        now: ClockReading,
-    ) -> Result<RouteUpdateResult, NamesrvRequestError> {
-        let PeerSession { session, features, .. } = *peer;
-        let table = decode_large_table::<RegisterBroker>(frame, Opcode::RegisterBroker)?;
-        let broker = wire::decode_broker(&table, features)
-            .or_else(|reason| reject(Status::BadRequest, reason))?;
-        let topics = wire::decode_topics(table.topics())
-            .or_else(|reason| reject(Status::BadRequest, reason))?;
-        self.check_replica_set_cluster(&broker)?;
-        self.check_name_not_taken(session, &broker, now)?;
-        let name = broker.name.clone();
-        let id = broker.id;
-        let count = topics.len();
-        let outcome =
-            self.table.register(session, broker, table.version(), table.hash(), topics)?;
-        if id == 0 {
-            self.masterless_sets.mark_registered(&name);
-        }
-        let changed = outcome.changed_topics.len();
-        tracing::info!(session, broker = name, id, topics = count, changed, "registration");
-        Ok(outcome)
-    }
-
-    /// Removes the session's broker, which will not return. Returns the topics whose route changed.
-    fn remove_permanently(&mut self, session: SessionId) -> Vec<Arc<str>> {
-        let master = self.table.broker(session).filter(|broker| broker.id == 0);
-        let name = master.map(|master| master.name.clone());
-        let changed = self.table.remove_permanently(session);
-        if let Some(name) = name {
-            self.masterless_sets.stop_waiting_for(&name, &self.table, self.controller.as_deref());
-        }
-        changed
-    }
-
-    /// If two brokers were started under one name, they would take it from each other for ever. So
-    /// the first keeps it. A broker that was restarted (same address) or whose connection broke
-    /// (same instance) is the same broker. One that was elected takes the name of its predecessor.
-    fn check_name_not_taken(
-        &self,
-        session: SessionId,
-        broker: &RegisteredBroker,
-        now: ClockReading,
-    ) -> Result<(), NamesrvRequestError> {
-        let Some((holder, held)) = self.table.online_broker(&broker.name, broker.id) else {
-            return Ok(());
-        };
-        let idle_ms = self.liveness.idle_ms(holder, now.mono_ms).unwrap_or(u64::MAX);
-        let same = holder == session
-            || held.incarnation == broker.incarnation
-            || held.address == broker.address;
-        let is_elected = |controller: &Arc<Controller>| {
-            controller.is_elected_master(&broker.name, &broker.address)
-        };
-        if same || idle_ms > NAME_HOLD_MS || self.controller.as_ref().is_some_and(is_elected) {
-            return Ok(());
-        }
-        let name = &broker.name;
-        let id = broker.id;
-        let address = &held.address;
-        let message = format!(
-            "broker {name} (id {id}) already runs at {address}: give the one at {} another name",
-            broker.address
-        );
-        reject(Status::Denied, message)
-    }
-
-    /// Rejects a broker whose name is that of a replica set in another cluster. The controller
-    /// knows the cluster of a replica set. Without it the master decides, so that no slave can keep
-    /// a master out.
-    fn check_replica_set_cluster(
-        &self,
-        broker: &RegisteredBroker,
-    ) -> Result<(), NamesrvRequestError> {
-        let RegisteredBroker { name, cluster, address, .. } = broker;
-        let by_controller = self.controller.as_ref().and_then(|controller| {
-            controller.with_table(|table| cluster_of(&table.sets.get(name)?.set).map(str::to_owned))
-        });
-        let by_master = || Some(self.table.master(name).filter(|_| broker.id > 0)?.cluster.clone());
-        match by_controller.or_else(by_master).filter(|set_cluster| set_cluster != cluster) {
-            Some(set_cluster) => {
-                reject(Status::Denied, cluster_mismatch_error(name, &set_cluster, address, cluster))
-            }
-            None => Ok(()),
-        }
-    }
-
-    fn handle_changes(
-        &mut self,
-        session: SessionId,
-        frame: &Frame<'_>,
-    ) -> Result<RouteUpdateResult, NamesrvRequestError> {
-        let table = decode_large_table::<BrokerChanges>(frame, Opcode::BrokerChanges)?;
-        let topics = wire::decode_topics(table.topics())
-            .or_else(|reason| reject(Status::BadRequest, reason))?;
-        let from = table.from_version();
-        Ok(self.table.apply_changes(session, from, table.version(), table.hash(), topics)?)
-    }
-
-    fn handle_heartbeat(
-        &mut self,
-        session: SessionId,
-        frame: &Frame<'_>,
-    ) -> Result<RouteUpdateResult, NamesrvRequestError> {
-        let table = decode_table::<BrokerHeartbeat>(frame, Opcode::BrokerHeartbeat)?;
-        // A broker of the wrong cluster may have registered before the replica set's own brokers.
-        if let Some(Err(error)) =
-            self.table.broker(session).map(|own| self.check_replica_set_cluster(own))
-        {
-            self.liveness.remove(session);
-            let changed = self.table.remove_permanently(session);
-            self.notify_subscribers(&changed);
-            return Err(error);
-        }
-        let need_full =
-            self.table.needs_full_registration(session, table.version(), table.hash())?;
-        Ok(RouteUpdateResult { changed_topics: Vec::new(), needs_full_registration: need_full })
     }
 
     /// Whether a query for routes names a topic that its sender may see. The others are left out,

@@ -653,12 +653,7 @@ impl MqttGateway {
             // The client has no subscription to the topic any more.
             return match mailbox.last_unacked_qos2(queue) {
                 Some(last) => {
-                    _ = mailbox.enqueue_backlog_count_dropped(
-                        queue,
-                        read,
-                        next_offset,
-                        end.min(last + 1),
-                    )
+                    _ = mailbox.enqueue_backlog(queue, read, next_offset, end.min(last + 1))
                 }
                 None => mailbox.remove_queue(queue),
             };
@@ -668,7 +663,7 @@ impl MqttGateway {
         // not deliver what is there already.
         let unknown = if next_offset < end { end } else { 0 };
         let shared = next.get(queue).copied().unwrap_or(unknown);
-        let dropped = mailbox.enqueue_backlog_count_dropped(queue, read, next_offset, shared);
+        let dropped = mailbox.enqueue_backlog(queue, read, next_offset, shared);
         self.metrics.drops.record(
             Protocol::Mqtt,
             DropReason::SlowClient,

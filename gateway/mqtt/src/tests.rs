@@ -631,21 +631,11 @@ fn a_slow_client_gets_the_rest_from_the_log_once_and_in_order() {
     let queue = Queue::new("mqtt", "a", 0);
     assert_eq!(mailbox.next_catch_up_position(), Some((queue.clone(), 4)));
     // Not all that was read fits into the mailbox.
-    mailbox.enqueue_backlog_count_dropped(
-        &queue,
-        (4..10).map(|offset| delivery(offset, None)),
-        10,
-        10,
-    );
+    mailbox.enqueue_backlog(&queue, (4..10).map(|offset| delivery(offset, None)), 10, 10);
     assert_eq!(taken(4), [4, 5, 6, 7]);
     assert_eq!(mailbox.next_catch_up_position(), Some((queue.clone(), 8)));
     // The log has more than the shared reader has handed out.
-    mailbox.enqueue_backlog_count_dropped(
-        &queue,
-        (8..12).map(|offset| delivery(offset, None)),
-        12,
-        10,
-    );
+    mailbox.enqueue_backlog(&queue, (8..12).map(|offset| delivery(offset, None)), 12, 10);
     assert_eq!((taken(4), mailbox.next_catch_up_position()), (vec![8, 9, 10, 11], None));
     (10..14).for_each(|offset| mailbox.offer_live_message(&delivery(offset, None)));
     assert_eq!(taken(4), [12, 13]);
@@ -661,7 +651,7 @@ fn a_client_that_lags_too_long_loses_only_its_qos_0_messages() {
         mailbox.pop_next(|_| true).unwrap();
         let (queue, first) = mailbox.next_catch_up_position().unwrap();
         let read = (first..3).map(|offset| delivery(offset, None));
-        assert_eq!(mailbox.enqueue_backlog_count_dropped(&queue, read, 3, 3), dropped);
+        assert_eq!(mailbox.enqueue_backlog(&queue, read, 3, 3), dropped);
         assert_eq!(mailbox.pop_next(|_| true).is_some(), qos > 0);
     }
 }
@@ -685,7 +675,7 @@ fn overlapping_subscriptions_give_one_copy_with_the_highest_qos() {
     (1..4).for_each(|offset| mailbox.offer_live_message(&delivery(offset, None)));
     mailbox.pop_next(|_| true).unwrap();
     let (queue, offset) = mailbox.next_catch_up_position().unwrap();
-    assert_eq!(mailbox.enqueue_backlog_count_dropped(&queue, [delivery(offset, None)], 4, 4), 0);
+    assert_eq!(mailbox.enqueue_backlog(&queue, [delivery(offset, None)], 4, 4), 0);
     assert_eq!(mailbox.pop_next(|_| true).unwrap().delivery.offset, 2);
     // A client may leave out its own messages.
     mailbox.subscribe(MqttSubscription { no_local: true, ..subscription("a/+", 1, 1) }).unwrap();
@@ -730,9 +720,9 @@ fn a_resumed_session_redelivers_unacknowledged_messages() {
         message.qos = 0;
         Arc::new(message)
     };
-    second.enqueue_backlog_count_dropped(&queue, read, 20, 21);
+    second.enqueue_backlog(&queue, read, 20, 21);
     assert_eq!(second.next_catch_up_position(), Some((queue.clone(), 20)));
-    second.enqueue_backlog_count_dropped(&queue, [delivery(20, None)], 21, 21);
+    second.enqueue_backlog(&queue, [delivery(20, None)], 21, 21);
     let next = || second.pop_next(|_| true).map(|one| (one.delivery.offset, one.is_duplicate));
     let received: Vec<_> = std::iter::from_fn(next).collect();
     let expected = [11, 13, 14, 15, 16, 17, 19, 20].map(|offset| (offset, offset < 14));
@@ -743,7 +733,7 @@ fn a_resumed_session_redelivers_unacknowledged_messages() {
     third.resume(&cursor(20, &[]), true);
     third.subscribe(subscription("a/b", 1, 1)).unwrap();
     third.join_shared_reader(&shared(21));
-    third.enqueue_backlog_count_dropped(&queue, [delivery(20, None)], 21, 21);
+    third.enqueue_backlog(&queue, [delivery(20, None)], 21, 21);
     third.offer_live_message(&delivery(21, None));
     let received = [third.pop_next(|_| true).unwrap(), third.pop_next(|_| true).unwrap()];
     assert_eq!(received.map(|one| one.is_duplicate), [true, false]);

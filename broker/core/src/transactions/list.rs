@@ -7,7 +7,7 @@ use crate::state::transactions::HalfMessage;
 use crate::timers::TimerScheduler;
 use crate::transactions::resolve::local_transaction_id;
 use crate::transactions::{HalfReadPurpose, TransactionCoordinator, to_message_record};
-use ringmq_access::{AclResource, ResourceNames as _};
+use ringmq_access::AclResource;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::limits::LIST_TRANSACTIONS_MAX;
@@ -33,8 +33,9 @@ impl TransactionCoordinator {
             let transaction_id = local_transaction_id(cx, request.only())?;
             // No ACL rule applies to a deleted topic.
             let half = cx.state.transactions.half_message(transaction_id);
-            let is_readable =
-                |topic| cx.topic_name(topic).is_some() || cx.may_list(AclResource::AllTopics);
+            let is_readable = |topic| {
+                cx.state.registry.topic(topic).is_some() || cx.may_list(AclResource::AllTopics)
+            };
             if !half.is_some_and(|half| is_readable(half.queue.topic)) {
                 return Err(request_error(Status::NotFound, "no such transaction is open"));
             }

@@ -218,7 +218,7 @@ macro_rules! service {
                     _ => tonic::Status::unavailable(error.text),
                 })?;
                 let lite_client = Arc::clone(&self.rejected_lite_client_id);
-                Ok(Response::new(telemetry::exchange(call, lite_client, request.into_inner())?))
+                Ok(Response::new(telemetry::serve_telemetry_stream(call, lite_client, request.into_inner())?))
             }
         }
     };
