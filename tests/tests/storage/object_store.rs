@@ -60,7 +60,7 @@ impl BackupFixture {
         }
     }
 
-    /// Sends this many messages of 4 KB to `expiring_count`, and one to `kept`.
+    /// Sends this many messages of 4 KB to `expiring`, and one to `kept`.
     fn send(&mut self, expiring_count: u64) {
         let body = format!("body-{}", self.random.next_u64());
         self.cluster.run(async |client| {
@@ -293,6 +293,29 @@ fn a_frozen_or_full_store_shows_in_the_metrics_and_loses_no_restore_point() {
     });
     assert_eq!(backup.terminate(), Some(0));
     assert_eq!(fixture.restore_and_read("-0s"), fixture.kept_topic_bodies);
+}
+
+#[test]
+fn a_directory_is_cleared_of_partial_uploads_and_not_refilled_while_unmounted() {
+    let fixture = BackupFixture::new(0);
+    let [store, unmounted] = ["store", "unmounted"].map(|name| fixture.host.directory.join(name));
+    let point_count = || fixture.host.restore_points("file://./store").len();
+    fixture.host.json("copy data file://./store");
+    let object = std::fs::read_dir(store.join("data")).unwrap().next().unwrap().unwrap().path();
+    let partial = format!("{}#1", object.display());
+    std::fs::write(&partial, "partial").unwrap();
+    let command = fixture.host.command("copy data file://./store --every 2s");
+    let backup = ServerProcess::spawn("backup", command).unwrap();
+    eventually("there is a second point", || point_count() >= 2);
+    std::fs::rename(&store, &unmounted).unwrap();
+    eventually("rounds fail", || backup.log().contains("has lost its restore points"));
+    assert_eq!(point_count(), 0);
+
+    let _ = std::fs::remove_dir_all(&store);
+    std::fs::rename(&unmounted, &store).unwrap();
+    let before = point_count();
+    eventually("it continues", || point_count() > before);
+    assert!(object.exists() && !std::fs::exists(partial).unwrap());
 }
 
 #[test]

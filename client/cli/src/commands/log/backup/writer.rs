@@ -203,6 +203,15 @@ impl BackupWriter<'_> {
     /// Reads the state of the store, and deletes what has expired.
     fn list_store_and_prune(&self, own: &RestorePoint) -> Result<NewestRestorePoint, CommandError> {
         let points = RestorePointName::list(self.store, None)?;
+        let directory = self.store.url.strip_prefix("file://").map(Path::new);
+        let had_point = self.metrics.newest_restore_point_ms.load(Relaxed) != 0;
+        // A new backup below an empty mount point would fill the local disk, and look healthy.
+        if directory.is_some() && had_point && points.is_empty() {
+            return Err(CommandError::new(
+                format!("{} has lost its restore points", self.store.url),
+                "mount its file system, or restart the backup to upload everything again",
+            ));
+        }
         let mut heads =
             points.iter().rev().map(|name| none_if_missing_or_corrupt(name.read(self.store)));
         let head = heads.find_map(Result::transpose).transpose()?;
@@ -226,6 +235,9 @@ impl BackupWriter<'_> {
         // An interrupted round continues with what it has uploaded.
         let round = name.as_ref().map_or(0, |it| it.round) + 1;
         usable.extend(stored.keys().filter(|name| object_round(name) == Some(round)).cloned());
+        if let Some(directory) = directory {
+            remove_partial_uploads(&directory.join(DATA_PREFIX));
+        }
         // A store that rejects deletions still gets new points.
         if let Err(failure) = self.prune(&points, stored.into_keys().collect()) {
             self.metrics.failures.fetch_add(1, Relaxed);
@@ -270,4 +282,15 @@ impl BackupWriter<'_> {
 
 fn referenced_objects(point: &RestorePoint, manifest: &BackupManifest) -> Vec<String> {
     manifest.chunks().map(|chunk| &chunk.object).chain(&point.pages).cloned().collect()
+}
+
+/// Removes the files `NAME#1` that a killed backup has left. Listings of the store hide them.
+fn remove_partial_uploads(directory: &Path) {
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let name = format!("{DATA_PREFIX}/{}", entry.file_name().to_string_lossy());
+        if name.split_once('#').is_some_and(|(object, _)| object_round(object).is_some()) {
+            // The next audit tries again.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
 }
