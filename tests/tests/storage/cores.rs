@@ -4,9 +4,9 @@
 
 use ringmq_tests::durability::{JournaledLoad, restart_broker_when_unlocked};
 use ringmq_tests::server::BrokerOptions;
+use ringmq_tests::wait::eventually;
 
 const SHARDS: u16 = 4;
-/// Enough for every queue to get some.
 const MESSAGES: u64 = 300;
 
 #[test]
@@ -19,6 +19,7 @@ fn four_shards_move_between_cores_and_nothing_is_lost() {
     let load = JournaledLoad::new(&broker, 2 * u32::from(SHARDS), true);
     for (round, cores) in [2, 4, 1, 3, 1].into_iter().enumerate() {
         let producers = load.start(broker.address());
+        eventually("every queue has messages", || !load.acknowledged_ends().contains(&0));
         load.wait_for_acks(MESSAGES);
         if round % 2 == 0 {
             broker.kill();
