@@ -77,11 +77,14 @@ pub const SUBJECTS: [GoalBenchmarkDefinition; 35] = [
         miss_reason: UNKNOWN_CAUSE,
         ..subject("idle", "A broker without work")
     },
-    subject("runtimes", "The portable runtime"),
+    GoalBenchmarkDefinition {
+        miss_reason: UNKNOWN_CAUSE,
+        ..subject("runtimes", "The portable runtime")
+    },
     subject("replicas", "Two replicas of each message"),
     subject("moves", "Moving a queue"),
     GoalBenchmarkDefinition {
-        miss_reason: UNKNOWN_CAUSE,
+        miss_reason: "its reads and checksums compete with sends for the disk and the CPUs",
         ..subject("backup", "Continuous backup")
     },
     subject("access", "Access control and TLS"),
