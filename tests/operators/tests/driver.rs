@@ -216,6 +216,7 @@ impl ProcessDriver {
                 if earlier.exists() {
                     std::fs::remove_dir_all(earlier)?;
                 }
+                std::fs::create_dir_all(self.servers.path(&format!("{broker}-store")))?;
             }
             HistoryStep::Create { fields, .. } | HistoryStep::Alter { fields, .. } => {
                 match fields[..] {

@@ -32,6 +32,7 @@ fn alerts_use_the_metrics_that_servers_have() {
     options.namesrv = vec![name_server.address()];
     let broker = options.start();
     let gateway = start_gateway(&name_server.address().to_string(), &["--http-listen=127.0.0.1:0"]);
+    std::fs::create_dir(dir.path().join("store")).unwrap();
     let mut backup = Command::new(binary("ringmq"));
     backup.current_dir(&dir).args(["log", "copy", "broker", "file://./store", "--every=1h"]);
     backup.arg("--http-listen=127.0.0.1:0");

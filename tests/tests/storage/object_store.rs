@@ -300,22 +300,38 @@ fn a_directory_is_cleared_of_partial_uploads_and_not_refilled_while_unmounted() 
     let fixture = BackupFixture::new(0);
     let [store, unmounted] = ["store", "unmounted"].map(|name| fixture.host.directory.join(name));
     let point_count = || fixture.host.restore_points("file://./store").len();
+    fixture.assert_fails("copy data file://./store", 3, "create the directory first");
+    std::fs::create_dir(&store).unwrap();
     fixture.host.json("copy data file://./store");
     let object = std::fs::read_dir(store.join("data")).unwrap().next().unwrap().unwrap().path();
     let partial = format!("{}#1", object.display());
     std::fs::write(&partial, "partial").unwrap();
-    let command = fixture.host.command("copy data file://./store --every 2s");
-    let backup = ServerProcess::spawn("backup", command).unwrap();
+    let start_backup = || {
+        let command = fixture.host.command("copy data file://./store --every 2s");
+        ServerProcess::spawn("backup", command).unwrap()
+    };
+    let backup = start_backup();
     eventually("there is a second point", || point_count() >= 2);
     std::fs::rename(&store, &unmounted).unwrap();
+    // If the directory is the mount point itself, an empty one stays.
+    std::fs::create_dir_all(&store).unwrap();
     eventually("rounds fail", || backup.log().contains("has lost its restore points"));
     assert_eq!(point_count(), 0);
-
-    let _ = std::fs::remove_dir_all(&store);
-    std::fs::rename(&unmounted, &store).unwrap();
-    let before = point_count();
-    eventually("it continues", || point_count() > before);
+    let remount = || {
+        std::fs::rename(&unmounted, &store).unwrap();
+        let before = point_count();
+        eventually("it continues", || point_count() > before);
+    };
+    std::fs::remove_dir_all(&store).unwrap();
+    remount();
     assert!(object.exists() && !std::fs::exists(partial).unwrap());
+
+    drop(backup);
+    std::fs::rename(&store, &unmounted).unwrap();
+    let backup = start_backup();
+    eventually("the first round fails", || backup.log().contains("mount its file system"));
+    assert!(!store.exists());
+    remount();
 }
 
 #[test]

@@ -67,8 +67,8 @@ pub(super) fn back_up(
         return Err(CommandError::usage("--every must be more than 0", "write --every 60s"));
     }
     let store = BackupStore::open(url, &args.access)?;
-    if let Some(directory) = url.strip_prefix("file://") {
-        copy::check_not_inside_source(&args.from, Path::new(directory))?;
+    if let Some(directory) = &store.directory {
+        copy::check_not_inside_source(&args.from, directory)?;
     }
     let _lock = lock_against_second_writer(&args.from, &store)?;
     let style = ProgressStyle::with_template("uploaded {binary_bytes}  {binary_bytes_per_sec}");

@@ -1,9 +1,14 @@
 //! A prefix of an object store, with blocking calls.
 //!
-//! Invariant: without keys no client is built, unless `--instance-credentials` allows it: the
-//! library would query the host's metadata service.
+//! Invariants:
+//! - without keys no client is built, unless `--instance-credentials` allows it: the library would
+//!   query the host's metadata service;
+//! - the directory of a `file://` URL is never created. While its file system is unmounted, a backup
+//!   would fill the disk below the mount point, and look healthy.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +41,8 @@ pub(super) type StoreRequest<T> = JoinHandle<Result<T, Error>>;
 
 pub(super) struct BackupStore {
     pub(super) url: String,
+    /// The directory of a `file://` URL.
+    pub(super) directory: Option<PathBuf>,
     pub(super) runtime: Runtime,
     objects: Arc<dyn ObjectStore>,
 }
@@ -49,13 +56,14 @@ impl BackupStore {
         // host's other users.
         umask(umask(Mode::RWXO) | Mode::RWXO);
         let invalid = || CommandError::usage(format!("{url} names no object store"), URL_FORMS);
-        let objects: Arc<dyn ObjectStore> = match url.split_once("://") {
+        let (objects, directory): (Arc<dyn ObjectStore>, _) = match url.split_once("://") {
             Some(("file", directory))
                 if directory.starts_with('/') || directory.starts_with("./") =>
             {
                 let directory = std::path::absolute(directory).map_err(|_| invalid())?;
-                let prefix = Path::from_absolute_path(directory).map_err(|_| invalid())?;
-                Arc::new(PrefixStore::new(LocalFileSystem::new().with_fsync(true), prefix))
+                let prefix = Path::from_absolute_path(&directory).map_err(|_| invalid())?;
+                let files = LocalFileSystem::new().with_fsync(true);
+                (Arc::new(PrefixStore::new(files, prefix)), Some(directory))
             }
             Some(("s3", rest)) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
@@ -68,19 +76,37 @@ impl BackupStore {
                     exit: CommandExit::Usage,
                     ..store_error(url, &error)
                 })?;
-                Arc::new(PrefixStore::new(bucket, prefix))
+                (Arc::new(PrefixStore::new(bucket, prefix)), None)
             }
             _ => return Err(invalid()),
         };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        Ok(BackupStore { url: url.trim_end_matches('/').to_owned(), runtime, objects })
+        Ok(BackupStore { url: url.trim_end_matches('/').to_owned(), directory, runtime, objects })
     }
 
-    pub(super) fn put(&self, name: &str, content: Vec<u8>) -> StoreRequest<()> {
+    /// The library lists a missing directory as empty, and creates it with the first object.
+    fn check_directory_exists(&self) -> Result<(), CommandError> {
+        let Some(directory) = &self.directory else { return Ok(()) };
+        match directory.try_exists() {
+            Ok(false) => Err(CommandError::not_found(
+                format!("{} does not exist", directory.display()),
+                "mount its file system; for a new backup, create the directory first",
+            )),
+            // The request reports any other error.
+            Ok(true) | Err(_) => Ok(()),
+        }
+    }
+
+    pub(super) fn put(
+        &self,
+        name: &str,
+        content: Vec<u8>,
+    ) -> Result<StoreRequest<()>, CommandError> {
+        self.check_directory_exists()?;
         let objects = Arc::clone(&self.objects);
         let path = Path::from(name);
-        self.runtime.spawn(async move { objects.put(&path, content.into()).await.map(drop) })
+        Ok(self.runtime.spawn(async move { objects.put(&path, content.into()).await.map(drop) }))
     }
 
     /// The result is `None` for a missing object, and empty for one that is too long to be ours.
@@ -109,6 +135,7 @@ impl BackupStore {
         directory: &str,
         after: Option<&str>,
     ) -> Result<BTreeMap<String, u64>, CommandError> {
+        self.check_directory_exists()?;
         let directory = Path::from(directory);
         let listed = self.runtime.block_on(async {
             let objects = match after {
@@ -129,6 +156,19 @@ impl BackupStore {
         };
         let deleted = stream::iter(names).map(delete).buffered(REQUESTS_MAX).try_collect::<()>();
         self.runtime.block_on(deleted).map_err(|error| store_error(&self.url, &error))
+    }
+
+    /// Removes the files `NAME#1` that a killed backup has left below `prefix`, if `is_ours` accepts
+    /// the name. Listings hide them, and S3 has none.
+    pub(super) fn remove_partial_uploads(&self, prefix: &str, is_ours: fn(&str) -> bool) {
+        let Some(directory) = &self.directory else { return };
+        for entry in fs::read_dir(directory.join(prefix)).into_iter().flatten().flatten() {
+            let name = format!("{prefix}/{}", entry.file_name().to_string_lossy());
+            if name.split_once('#').is_some_and(|(object, _)| is_ours(object)) {
+                // The next audit tries again.
+                let _ = fs::remove_file(entry.path());
+            }
+        }
     }
 }
 

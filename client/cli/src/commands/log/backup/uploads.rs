@@ -52,7 +52,7 @@ impl<'a> BackupRoundUploader<'a> {
         self.drain_to(REQUESTS_MAX - 1)?;
         let name = format!("{DATA_PREFIX}/{:010}-{checksum}", self.round);
         let bytes = content.len() as u64;
-        self.in_flight.push_back((self.store.put(&name, content), bytes));
+        self.in_flight.push_back((self.store.put(&name, content)?, bytes));
         self.reusable_by_checksum.insert(checksum, name.clone());
         Ok(name)
     }

@@ -92,7 +92,7 @@ impl BackupWriter<'_> {
         let content = serde_json::to_vec(&point).expect("it has no map");
         let name = RestorePointName::new(round, time_ms, &content);
         let bytes = content.len() as u64;
-        self.store.wait(self.store.put(&name.name, content))?;
+        self.store.wait(self.store.put(&name.name, content)?)?;
         self.metrics.uploaded_bytes.inc(bytes);
         self.metrics.newest_restore_point_ms.store(point.begun_ms, Relaxed);
         self.may_take_over_backup = false;
@@ -203,10 +203,9 @@ impl BackupWriter<'_> {
     /// Reads the state of the store, and deletes what has expired.
     fn list_store_and_prune(&self, own: &RestorePoint) -> Result<NewestRestorePoint, CommandError> {
         let points = RestorePointName::list(self.store, None)?;
-        let directory = self.store.url.strip_prefix("file://").map(Path::new);
         let had_point = self.metrics.newest_restore_point_ms.load(Relaxed) != 0;
-        // A new backup below an empty mount point would fill the local disk, and look healthy.
-        if directory.is_some() && had_point && points.is_empty() {
+        // A directory that is itself a mount point still exists while it is unmounted.
+        if self.store.directory.is_some() && had_point && points.is_empty() {
             return Err(CommandError::new(
                 format!("{} has lost its restore points", self.store.url),
                 "mount its file system, or restart the backup to upload everything again",
@@ -235,9 +234,7 @@ impl BackupWriter<'_> {
         // An interrupted round continues with what it has uploaded.
         let round = name.as_ref().map_or(0, |it| it.round) + 1;
         usable.extend(stored.keys().filter(|name| object_round(name) == Some(round)).cloned());
-        if let Some(directory) = directory {
-            remove_partial_uploads(&directory.join(DATA_PREFIX));
-        }
+        self.store.remove_partial_uploads(DATA_PREFIX, |name| object_round(name).is_some());
         // A store that rejects deletions still gets new points.
         if let Err(failure) = self.prune(&points, stored.into_keys().collect()) {
             self.metrics.failures.fetch_add(1, Relaxed);
@@ -282,15 +279,4 @@ impl BackupWriter<'_> {
 
 fn referenced_objects(point: &RestorePoint, manifest: &BackupManifest) -> Vec<String> {
     manifest.chunks().map(|chunk| &chunk.object).chain(&point.pages).cloned().collect()
-}
-
-/// Removes the files `NAME#1` that a killed backup has left. Listings of the store hide them.
-fn remove_partial_uploads(directory: &Path) {
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        let name = format!("{DATA_PREFIX}/{}", entry.file_name().to_string_lossy());
-        if name.split_once('#').is_some_and(|(object, _)| object_round(object).is_some()) {
-            // The next audit tries again.
-            let _ = fs::remove_file(entry.path());
-        }
-    }
 }
