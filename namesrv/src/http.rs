@@ -15,7 +15,7 @@ pub(crate) struct NamesrvMetrics(pub(crate) Arc<NamesrvContext>);
 
 impl std::fmt::Debug for NamesrvMetrics {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Figures")
+        f.write_str("NamesrvMetrics")
     }
 }
 

@@ -25,7 +25,7 @@ pub struct MqttTestClient {
 
 impl std::fmt::Debug for MqttTestClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Mqtt").field("received", &self.received).finish_non_exhaustive()
+        f.debug_struct("MqttTestClient").field("received", &self.received).finish_non_exhaustive()
     }
 }
 

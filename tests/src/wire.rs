@@ -264,7 +264,7 @@ impl WireClient {
         let fetched = all.remove(&queue).unwrap_or_else(|| QueueFetchResult::empty(offset));
         match fetched.status {
             Status::Ok if !fetched.corrupt_offsets.is_empty() => Err(Error::other(format!(
-                "offset {}: its payload is damaged",
+                "offset {}: its payload is corrupt",
                 fetched.corrupt_offsets[0]
             ))),
             Status::Ok => Ok(fetched),

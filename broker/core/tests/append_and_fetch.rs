@@ -91,7 +91,7 @@ fn small_records_are_collected_while_writes_are_in_flight() {
         shard.produce(topic, 0, &build_batch(topic, 0, n, 1, 500), 1, Flush::Sync);
         shard.handle(Input::TurnEnd);
     }
-    assert_eq!(shard.writes.len() - before, 2, "two small units are under way");
+    assert_eq!(shard.writes.len() - before, 2, "two small units are in flight");
     shard.finish_writes();
     shard.finish_writes();
     assert_eq!(shard.writes.len() - before, 3, "and the other 98 were sent together");

@@ -37,7 +37,7 @@ pub struct BenchShard {
 
 impl std::fmt::Debug for BenchShard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Alone").field("figures", &self.stats()).finish()
+        f.debug_struct("BenchShard").field("stats", &self.stats()).finish()
     }
 }
 

@@ -51,7 +51,7 @@ pub(super) async fn run(verb: &GroupVerb, global: &GlobalOptions) -> Result<(), 
 struct GroupListRow {
     name: String,
     #[serde(flatten)]
-    figures: Option<GroupStatsRow>,
+    stats: Option<GroupStatsRow>,
 }
 
 /// A group's statistics, as in the dashboard's list.
@@ -104,11 +104,7 @@ const LIST_COLUMNS: &[ListColumn<GroupListRow>] = &[
 ];
 
 fn stats_cell(row: &GroupListRow, format: impl Fn(&GroupStatsRow) -> String) -> String {
-    row.figures
-        .as_ref()
-        .map(format)
-        .filter(|text| !text.is_empty())
-        .unwrap_or_else(|| "-".to_owned())
+    row.stats.as_ref().map(format).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 
 fn lower_bound_cell(row: &GroupListRow, format: impl Fn(&GroupStatsRow) -> String) -> String {
@@ -150,7 +146,7 @@ async fn ls(prefix: &str, admin: &Admin, global: &GlobalOptions) -> Result<(), C
     };
     let mut known: HashMap<String, GroupListEntry> =
         known.into_iter().map(|group| (group.name.clone(), group)).collect();
-    let row = |name: String| GroupListRow { figures: known.remove(&name).map(stats_row), name };
+    let row = |name: String| GroupListRow { stats: known.remove(&name).map(stats_row), name };
     let rows: Vec<GroupListRow> = names.map(row).collect();
     let offline = OfflineBrokers::in_cluster(admin).await?;
     offline.warn("groups that exist only there are not shown, and messages there are not counted");

@@ -212,7 +212,7 @@ fn with_settings(mut spec: TopicSpec, settings: &TopicSettingsArgs, read_queues:
 struct TopicListRow {
     name: String,
     #[serde(flatten)]
-    figures: Option<TopicStatsRow>,
+    stats: Option<TopicStatsRow>,
 }
 
 /// A topic's statistics, as in the dashboard's list.
@@ -261,11 +261,7 @@ const LIST_COLUMNS: &[ListColumn<TopicListRow>] = &[
 ];
 
 fn stats_cell(row: &TopicListRow, format: impl Fn(&TopicStatsRow) -> String) -> String {
-    row.figures
-        .as_ref()
-        .map(format)
-        .filter(|text| !text.is_empty())
-        .unwrap_or_else(|| "-".to_owned())
+    row.stats.as_ref().map(format).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 
 async fn ls(
@@ -287,8 +283,7 @@ async fn ls(
     };
     let mut known: HashMap<String, TopicListEntry> =
         known.into_iter().map(|topic| (topic.name.clone(), topic)).collect();
-    let row =
-        |name: String| TopicListRow { figures: known.remove(&name).map(topic_stats_row), name };
+    let row = |name: String| TopicListRow { stats: known.remove(&name).map(topic_stats_row), name };
     let rows: Vec<TopicListRow> = names.filter(|name| all || !internal(name)).map(row).collect();
     if rows.is_empty() && !unregistered.names().is_empty() {
         return Err(unregistered

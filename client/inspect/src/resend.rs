@@ -14,7 +14,7 @@ pub struct MessageResender {
 
 impl std::fmt::Debug for MessageResender {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Resender").finish_non_exhaustive()
+        f.debug_struct("MessageResender").finish_non_exhaustive()
     }
 }
 

@@ -146,7 +146,7 @@ pub struct CompactedTable<T = Bytes> {
 
 impl<T> std::fmt::Debug for CompactedTable<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Table").field("topic", &self.topic).finish_non_exhaustive()
+        f.debug_struct("CompactedTable").field("topic", &self.topic).finish_non_exhaustive()
     }
 }
 

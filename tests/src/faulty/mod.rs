@@ -165,7 +165,7 @@ impl DiskFaultGuard {
 
 impl fmt::Debug for DiskFaultGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Trouble").field(&self.fault.filter).finish()
+        f.debug_tuple("DiskFaultGuard").field(&self.fault.filter).finish()
     }
 }
 

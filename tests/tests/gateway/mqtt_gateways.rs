@@ -430,7 +430,7 @@ fn a_gateway_that_starts_while_a_broker_is_offline_loses_no_session_or_retained_
         .publish_retained("lamp", b"on");
     assert_eq!(first.terminate(), Some(0));
     site.kill_broker(0);
-    eventually("it is away", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
+    eventually("it is offline", || runtime.block_on(client.admin().brokers()).unwrap().len() == 1);
     let second = start_gateway(&site.namesrv(), &["--mqtt-send-timeout=1s"]);
     for _ in 0..2 {
         let mut device = MqttTestClient::open(mqtt_address(&second), Version::V5_0);

@@ -30,7 +30,7 @@ fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
         let producer = client.producer("p").build().await.unwrap();
         let _ = producer.send(Message::new("orders", "one")).await.unwrap();
     });
-    eventually("the figures come", || cluster.broker().metric("ringmq_log_bytes") > 0.0);
+    eventually("the metrics appear", || cluster.broker().metric("ringmq_log_bytes") > 0.0);
     assert_eq!(cluster.broker().http_get("/readyz").0, 200);
     let (code, text) = cluster_status(&cluster);
     assert!(code == Some(0) && text.contains(" ok "), "{text}");

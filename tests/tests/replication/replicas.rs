@@ -262,7 +262,7 @@ fn brokers_find_corruption_and_repair_it_while_they_run() {
         client
     });
     let wait_for_repair = |set: &TestCluster, number: usize| {
-        eventually_ok("the damage is repaired", || {
+        eventually_ok("the corruption is repaired", || {
             let broker = set.broker_at(number);
             let bytes = broker.metric("ringmq_repaired_bytes_total");
             match broker.metric("ringmq_unrepaired_bytes") {

@@ -89,7 +89,7 @@ impl BaselineLog {
             let payload = payload.context("payload")?;
             let (record, next) = rest.split_at_mut_checked(length as usize).context("a record")?;
             let payload = record.get(RECORD_HEADER_BYTES..RECORD_HEADER_BYTES + payload as usize);
-            anyhow::ensure!(crc32fast::hash(payload.context("a payload")?) == checksum, "damaged");
+            anyhow::ensure!(crc32fast::hash(payload.context("a payload")?) == checksum, "corrupt");
             record[32..40].copy_from_slice(&self.next_offset.to_le_bytes());
             record[40..48].copy_from_slice(&self.file_position.to_le_bytes());
             let mut header = crc32fast::Hasher::new();

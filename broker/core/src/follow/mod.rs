@@ -150,7 +150,7 @@ pub struct SlaveShard<M: Memory> {
 
 impl<M: Memory> std::fmt::Debug for SlaveShard<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Follower")
+        f.debug_struct("SlaveShard")
             .field("shard", &self.config.shard)
             .field("next", &self.received_end)
             .field("link", &self.link)

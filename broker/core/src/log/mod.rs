@@ -434,7 +434,7 @@ impl<M: Memory> Log<M> {
             true
         };
         let appended = self.append_with(records, durable, touched, now, out, patch, copy_record);
-        appended.expect("no payload is found damaged that is not looked at")
+        appended.expect("an unverified payload is never reported as corrupt")
     }
 
     /// As [`Log::append`], but for records that came from outside: their payloads are verified

@@ -28,7 +28,7 @@ fn unit(block: u64, blocks: usize, epoch: EpochKey, is_last: bool) -> Vec<u8> {
 
 /// Blocks 2 to 6 are corrupt, between units of epochs 3 and 5.
 fn corruption(is_confirmed: bool) -> TrackedCorruption {
-    let range = CorruptRange { from: 2 * BLOCK, to: 6 * BLOCK, reason: "a test damaged it" };
+    let range = CorruptRange { from: 2 * BLOCK, to: 6 * BLOCK, reason: "a test corrupted it" };
     let after = UnitHeader::read(&unit(6, 1, epoch_key(5, 50), false)).copied();
     TrackedCorruption::located(range, is_confirmed, epoch_key(3, 30), after)
 }
@@ -102,7 +102,7 @@ fn units_of_other_epochs_positions_and_logs_are_rejected() {
         ("longer than the range", unit(2, 5, epoch_key(4, 40), false)),
         ("the end of a segment that goes on", unit(2, 4, epoch_key(4, 40), true)),
         ("another log", foreign),
-        ("damage", torn),
+        ("corruption", torn),
     ] {
         let (_, next) = repair_with_response(true, &sent);
         assert!(matches!(next, RepairAction::Finished(Err(_))), "{what}: {next:?}");
@@ -117,8 +117,11 @@ fn a_replica_whose_log_differs_after_the_range_is_skipped() {
     let next = repair.handle_response(Ok(&unit(6, 1, epoch_key(5, 51), false)));
     assert_eq!(next, RepairAction::Fetch { position: 6 * BLOCK, bytes: BLOCK_BYTES as u32 });
     assert_eq!(repair.current_replica_address(), "second");
-    let next = repair.handle_response(Err("it is away".to_owned()));
-    assert_eq!(next, RepairAction::Finished(Err("second does not send it: it is away".to_owned())));
+    let next = repair.handle_response(Err("it is offline".to_owned()));
+    assert_eq!(
+        next,
+        RepairAction::Finished(Err("second does not send it: it is offline".to_owned()))
+    );
 }
 
 #[test]

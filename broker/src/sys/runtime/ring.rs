@@ -103,7 +103,7 @@ pub(crate) struct UringDriver {
 
 impl std::fmt::Debug for UringDriver {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Ring").field("operations", &self.operations.borrow().len()).finish()
+        f.debug_struct("UringDriver").field("operations", &self.operations.borrow().len()).finish()
     }
 }
 

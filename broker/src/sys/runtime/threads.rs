@@ -45,7 +45,7 @@ struct CallQueueState {
 impl std::fmt::Debug for CallQueue {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let state = self.lock();
-        let mut shown = f.debug_struct("Queue");
+        let mut shown = f.debug_struct("CallQueue");
         shown.field("jobs", &state.jobs.len()).field("threads", &state.threads).finish()
     }
 }

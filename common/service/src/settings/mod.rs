@@ -44,7 +44,7 @@ impl<C> SettingKey<C> {
 
 impl<C> fmt::Debug for SettingKey<C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Key").field(&self.name).finish()
+        f.debug_tuple("SettingKey").field(&self.name).finish()
     }
 }
 

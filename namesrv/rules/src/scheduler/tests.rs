@@ -195,7 +195,7 @@ fn an_election_waits_for_members_that_are_connected() {
     assert_eq!(
         chosen_replicas(controller.advance_until_action(100, &[1])),
         [1],
-        "the others are away"
+        "the others are offline"
     );
 
     let mut controller = TestController::new();

@@ -532,7 +532,7 @@ impl Oracle {
         let from = requested.offset;
         let to = fetched.next_offset;
         if to < from {
-            return violation(format!("{requested:?}: damaged, to go on at {to}"));
+            return violation(format!("{requested:?}: corrupt, to continue at {to}"));
         }
         let shard = shard_of_queue(
             fetched.queue.0,
@@ -552,13 +552,15 @@ impl Oracle {
                 found = true;
             } else {
                 return violation(format!(
-                    "{requested:?}: told damaged up to {to}, and offset {offset} is not: {}",
+                    "{requested:?}: reported corrupt up to {to}, and offset {offset} is not: {}",
                     self.messages.describe(fetched.queue, offset)
                 ));
             }
         }
         if !found && !self.messages.mark_corrupt_if_plausible(fetched.queue, shard, to) {
-            return violation(format!("{requested:?}: told damaged up to {to}, and nothing is"));
+            return violation(format!(
+                "{requested:?}: reported corrupt up to {to}, and nothing is"
+            ));
         }
         Ok(())
     }

@@ -307,7 +307,7 @@ impl ReplicaSimulation {
         if source == broker || !has_range || is_unreachable {
             return self.process_input(
                 broker,
-                Input::ReplicaResponse { result: Err("it is away".to_owned()) },
+                Input::ReplicaResponse { result: Err("it is offline".to_owned()) },
             );
         }
         let mut range = vec![0; bytes as usize];

@@ -164,7 +164,7 @@ impl ReplicaSimulation {
             .filter(|_| !self.planted.is(ReplicationBug::LeadsUnrepaired));
         if let Some(range) = corrupt_ranges.find(|range| !self.oracle.is_deleted(range.from)) {
             return violation(format!(
-                "broker {broker} starts with damage that no other disk has: {range:?}"
+                "broker {broker} starts with corruption that no other disk has: {range:?}"
             ));
         }
         let stats = core.metrics();
