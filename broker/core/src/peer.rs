@@ -341,7 +341,7 @@ pub struct FullRegistry {
     pub last_topic_id: u32,
     /// The last group id that was assigned.
     pub last_group_id: u32,
-    /// Each topic and group with the version of its own last change.
+    /// Each topic, group and tombstone with the version of its own last change.
     pub changes: Vec<RegistryChange>,
 }
 

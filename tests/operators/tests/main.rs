@@ -35,10 +35,11 @@ const CLUSTERS_PER_CPU: u64 = 5;
 const SHRINK_ATTEMPTS: usize = 3;
 /// The seeds of the short run: those that have found bugs. A change of the generator needs new
 /// ones.
-const REGRESSION_SEEDS: [u64; 11] = [
+const REGRESSION_SEEDS: [u64; 12] = [
     1,   // An alter on a stale broker reverts a size limit.
     5,   // A repeated create of a priority topic compares the default number of queues.
     6,   // Parallel commands overwrite each other's ACLs.
+    56,  // A salvage of the home shard forgets a deletion.
     58,  // A missed deletion removes newer messages of a topic that has moved.
     271, // A retirement loses the position of a group in an empty topic.
     298, // A topic cannot be created again once its first broker is retired.

@@ -74,3 +74,38 @@ fn shards_in_the_data_directory_survive_the_loss_of_an_extra_disk() {
 fn shards_on_an_extra_disk_survive_the_loss_of_the_data_directory() {
     lose_disk_and_salvage("first", "shard 0, shard 2");
 }
+
+#[test]
+fn a_deletion_survives_the_loss_of_the_home_shard() {
+    // After a clean stop, the other shard has the tombstones in a snapshot instead of records.
+    for stop in [TestCluster::kill_broker, TestCluster::stop_broker] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut cluster = TestCluster::without_brokers(dir.path(), &["namesrv"]);
+        cluster.add_broker(BrokerOptions { shards: 2, ..cluster.broker_options("a", &[]) });
+        cluster.add_broker(cluster.broker_options("b", &[]));
+        cluster.run(async |_| ());
+        let namesrv = cluster.namesrv();
+        let run = |line: &str| ringmq(&namesrv, line).code;
+        for line in ["topic create t", "topic create kept", "group create g"] {
+            assert_eq!(run(line), Some(0), "{line}");
+        }
+        cluster.stop_broker(1);
+        for line in ["topic rm t --yes", "group rm g --yes"] {
+            assert_eq!(run(line), Some(0), "{line}");
+        }
+        stop(&mut cluster, 0);
+        let data_dir = cluster.options[0].data_dir.clone();
+        fs::remove_dir_all(data_dir.join("shard-0000")).unwrap();
+        let salvage = format!("log salvage {} --accept-loss", data_dir.display());
+        eventually("the salvage succeeds", || run(&salvage) == Some(0));
+        cluster.restart(0);
+        // The new home shard must have stored what it copied.
+        cluster.kill_broker(0);
+        cluster.restart(0);
+        cluster.restart(1);
+        eventually("both brokers have deleted them", || {
+            ["topic describe t", "group describe g", "topic describe kept"].map(run)
+                == [Some(3), Some(3), Some(0)]
+        });
+    }
+}

@@ -131,7 +131,8 @@ pub(crate) struct MetadataRegistry {
     accounts: UserAccounts,
     functions: FunctionRegistry,
     starts: GroupStartTimes,
-    /// Tombstones of topics and groups. Only on the home shard.
+    /// Tombstones of topics and groups. Only the home shard consults them; the others keep them in
+    /// case its disk is lost.
     tombstones: Tombstones,
     /// See [`MetadataRegistry::begin_restoring`].
     is_restoring: bool,
@@ -384,7 +385,7 @@ impl MetadataRegistry {
     /// Records a tombstone for other brokers. A deletion without a stamp is skipped, because its
     /// expiry is unknown.
     fn add_tombstone(&mut self, change: &RegistryChange, is_group: bool, name: &str) {
-        if self.history.is_some() && change.origin.changed_stamp > 0 {
+        if change.origin.changed_stamp > 0 {
             self.tombstones.add(change.version, is_group, name, change.origin);
         }
     }

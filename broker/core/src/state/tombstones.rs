@@ -112,6 +112,10 @@ impl Tombstones {
         }
     }
 
+    pub(crate) fn has_version(&self, version: u64) -> bool {
+        self.by_version.contains_key(&version)
+    }
+
     /// Whether this incarnation of the name was deleted.
     pub(crate) fn is_deleted(&self, is_group: bool, name: &str, incarnation: u64) -> bool {
         self.find_covering(is_group, name, incarnation).is_some()

@@ -23,11 +23,12 @@ impl MetadataRegistry {
             version: self.version,
             last_topic_id: self.last_topic_id,
             last_group_id: self.last_group_id,
-            changes: self.all_entries().collect(),
+            changes: self.all_entries().chain(self.tombstones.changes_since(0)).collect(),
         }
     }
 
-    /// The entries that all shards share, as changes in a deterministic order.
+    /// The entries that all shards share, as changes in a deterministic order. Tombstones are left
+    /// out, because each shard expires them at its own snapshots.
     fn all_entries(&self) -> impl Iterator<Item = RegistryChange> {
         let topics_and_groups = self.topics_after(0).chain(self.groups_after(0));
         topics_and_groups
@@ -57,9 +58,10 @@ impl MetadataRegistry {
                 RegistryOp::User { name, .. } => {
                     self.accounts.get(name).map(|account| account.version)
                 }
-                RegistryOp::TopicDeleted { .. }
-                | RegistryOp::GroupDeleted { .. }
-                | RegistryOp::DeletedElsewhere { .. } => None,
+                RegistryOp::DeletedElsewhere { .. } => {
+                    self.tombstones.has_version(change.version).then_some(change.version)
+                }
+                RegistryOp::TopicDeleted { .. } | RegistryOp::GroupDeleted { .. } => None,
             };
             local_version.is_none_or(|version| version < change.version)
         })
