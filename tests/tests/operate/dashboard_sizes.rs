@@ -192,9 +192,13 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
         let small = tokio::task::block_in_place(|| {
             measure_page_sizes_and_times(&cluster, &dashboard, &paths, few)
         });
-        // Paging leaves nothing out.
-        assert_eq!(row_keys(&dashboard, "/topics/orders", "groups").len(), few);
-        assert_eq!(row_keys(&dashboard, "/groups/wide", "queues").len(), few);
+        // Rows are ranked by their lag, so a poll of the brokers between two pages can reorder them.
+        for (path, table) in [("/topics/orders", "groups"), ("/groups/wide", "queues")] {
+            eventually_ok("one pass through the pages has every row", || {
+                let count = row_keys(&dashboard, path, table).len();
+                (count == few).then_some(()).ok_or(format!("{path} has {count} of {few}"))
+            });
+        }
         add_topics_and_groups(&client, &failed, few..many).await;
         let large = tokio::task::block_in_place(|| {
             measure_page_sizes_and_times(&cluster, &dashboard, &paths, many)
