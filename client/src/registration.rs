@@ -44,7 +44,7 @@ struct RegisteredSubscription {
 }
 
 /// A client that this one represents: a device behind a gateway, for example. See
-/// [`Client::register`].
+/// [`Client::register`](crate::Client::register).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[must_use]
 pub struct ClientInfo {

@@ -1,6 +1,6 @@
 //! Why messages and offsets are destroyed, and the permit that the tables demand for it.
 //!
-//! Invariant: a queue drops messages only against a [`DiscardPermit`], which counts them under its reason.
+//! Invariant: a queue drops messages only against a `DiscardPermit`, which counts them under its reason.
 //! `context/discard.rs` issues the permits of a master, writes the log line and fills the trash.
 
 use std::fmt;
