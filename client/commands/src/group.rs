@@ -17,6 +17,7 @@ use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, print_note};
 use ringmq_terminal::output::{
     self, ListColumn, OutputFormat, age, age_or_dash, epoch_ms, milliseconds, sanitize_line,
+    value_or_dash,
 };
 use serde::Serialize;
 
@@ -74,11 +75,11 @@ const LIST_COLUMNS: &[ListColumn<GroupListRow>] = &[
     // The list is abbreviated: rows are padded to the widest, so the output would grow with groups
     // times topics.
     ListColumn::text("TOPICS", |row: &GroupListRow| {
-        stats_cell(row, |stats| fixed_topics::format_names(&stats.topics))
+        value_or_dash(row.stats.as_ref().map(|stats| fixed_topics::format_names(&stats.topics)))
     })
     .wide(),
     ListColumn::text("QUEUES", |row: &GroupListRow| {
-        stats_cell(row, |stats| delay_sparkline(&stats.queue_delays_ms))
+        value_or_dash(row.stats.as_ref().map(|stats| delay_sparkline(&stats.queue_delays_ms)))
     })
     .wide(),
     ListColumn::number("OLDEST", |row: &GroupListRow| {
@@ -90,7 +91,7 @@ const LIST_COLUMNS: &[ListColumn<GroupListRow>] = &[
     })
     .wide(),
     ListColumn::number("CONSUMERS", |row: &GroupListRow| {
-        stats_cell(row, |stats| stats.consumers.map(|count| count.to_string()).unwrap_or_default())
+        value_or_dash(row.stats.as_ref().and_then(|stats| stats.consumers))
     })
     .wide(),
     ListColumn::number("RETRYING", |row: &GroupListRow| {
@@ -103,12 +104,12 @@ const LIST_COLUMNS: &[ListColumn<GroupListRow>] = &[
     .wide(),
 ];
 
-fn stats_cell(row: &GroupListRow, format: impl Fn(&GroupStatsRow) -> String) -> String {
-    row.stats.as_ref().map(format).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
-}
-
 fn lower_bound_cell(row: &GroupListRow, format: impl Fn(&GroupStatsRow) -> String) -> String {
-    stats_cell(row, |stats| format!("{}{}", at_least_prefix(stats.lag_is_at_least), format(stats)))
+    value_or_dash(
+        row.stats
+            .as_ref()
+            .map(|stats| format!("{}{}", at_least_prefix(stats.lag_is_at_least), format(stats))),
+    )
 }
 
 /// Maximum number of queues in a sparkline. Those with the longest delays are shown.
@@ -339,9 +340,7 @@ const LAG_COLUMNS: &[ListColumn<QueueLagRow>] = &[
     ListColumn::text("TOPIC", |row: &QueueLagRow| row.topic.clone()),
     ListColumn::text("BROKER", |row: &QueueLagRow| row.broker.clone()),
     ListColumn::number("QUEUE", |row: &QueueLagRow| row.queue.to_string()),
-    ListColumn::number("COMMITTED", |row: &QueueLagRow| {
-        row.committed_offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string())
-    }),
+    ListColumn::number("COMMITTED", |row: &QueueLagRow| value_or_dash(row.committed_offset)),
     ListColumn::number("NEXT", |row: &QueueLagRow| row.max_offset.to_string()),
     ListColumn::number("LAG", |row: &QueueLagRow| {
         format!("{}{}", at_least_prefix(row.lag_is_at_least), row.lag_messages)

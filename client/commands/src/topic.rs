@@ -9,7 +9,7 @@ use ringmq_inspect::lists::TopicListEntry;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::CommandError;
 use ringmq_terminal::output::{
-    self, ListColumn, OutputFormat, age_or_dash, bytes, epoch_ms, milliseconds,
+    self, ListColumn, OutputFormat, age_or_dash, bytes, epoch_ms, milliseconds, value_or_dash,
 };
 use serde::Serialize;
 
@@ -232,37 +232,39 @@ struct TopicStatsRow {
 const LIST_COLUMNS: &[ListColumn<TopicListRow>] = &[
     ListColumn::text("TOPIC", |row: &TopicListRow| row.name.clone()),
     ListColumn::text("TYPE", |row: &TopicListRow| {
-        stats_cell(row, |stats| stats.message_type.clone())
+        value_or_dash(row.stats.as_ref().map(|stats| &stats.message_type))
     })
     .wide(),
     ListColumn::number("MESSAGES", |row: &TopicListRow| {
-        stats_cell(row, |stats| stats.messages.to_string())
+        value_or_dash(row.stats.as_ref().map(|stats| stats.messages))
     })
     .wide(),
-    ListColumn::number("STORED", |row: &TopicListRow| stats_cell(row, |stats| bytes(stats.bytes)))
-        .wide(),
+    ListColumn::number("STORED", |row: &TopicListRow| {
+        value_or_dash(row.stats.as_ref().map(|stats| bytes(stats.bytes)))
+    })
+    .wide(),
     ListColumn::number("RETENTION", |row: &TopicListRow| {
         let time = |ms| output::age(std::time::Duration::from_millis(ms));
-        stats_cell(row, |stats| stats.retention_ms.map_or_else(|| "broker's".to_owned(), time))
+        value_or_dash(
+            row.stats
+                .as_ref()
+                .map(|stats| stats.retention_ms.map_or_else(|| "broker's".to_owned(), time)),
+        )
     })
     .wide(),
     ListColumn::number("GROUPS", |row: &TopicListRow| {
-        stats_cell(row, |stats| stats.groups.to_string())
+        value_or_dash(row.stats.as_ref().map(|stats| stats.groups))
     })
     .wide(),
     ListColumn::text("SLOWEST GROUP", |row: &TopicListRow| {
-        stats_cell(row, |stats| {
+        value_or_dash(row.stats.as_ref().map(|stats| {
             let delay = std::time::Duration::from_millis(stats.slowest_ms.unwrap_or(0));
             let slowest = stats.slowest_group.as_ref();
             slowest.map(|group| format!("{group} {}", output::age(delay))).unwrap_or_default()
-        })
+        }))
     })
     .wide(),
 ];
-
-fn stats_cell(row: &TopicListRow, format: impl Fn(&TopicStatsRow) -> String) -> String {
-    row.stats.as_ref().map(format).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
-}
 
 async fn ls(
     prefix: &str,

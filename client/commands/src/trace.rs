@@ -6,7 +6,7 @@ use ringmq::{Admin, Client, MessageRef, MessageTrace, Queue, TraceReport};
 use ringmq_args::GlobalOptions;
 use ringmq_args::values::format_utc;
 use ringmq_terminal::failure::{CommandError, CommandExit};
-use ringmq_terminal::output::{self, ListColumn, OutputFormat, sanitize_line};
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, sanitize_line, value_or_dash};
 use serde::Serialize;
 
 use super::offline::{self, OfflineBrokers};
@@ -77,15 +77,15 @@ const COLUMNS: &[ListColumn<TraceEventRow>] = &[
     ListColumn::text("NAME", |row: &TraceEventRow| text_or_dash(row.name.as_deref())),
     ListColumn::text("CLIENT", |row: &TraceEventRow| text_or_dash(row.client.as_deref())),
     ListColumn::text("ADDRESS", |row: &TraceEventRow| text_or_dash(row.address.as_deref())).wide(),
-    ListColumn::number("ATTEMPT", |row: &TraceEventRow| number_or_dash(row.attempt)),
+    ListColumn::number("ATTEMPT", |row: &TraceEventRow| value_or_dash(row.attempt)),
     ListColumn::text("RESULT", |row: &TraceEventRow| row.result.unwrap_or("-").to_owned()),
     ListColumn::number("TOOK", |row: &TraceEventRow| {
         row.took_us.map_or_else(|| "-".to_owned(), format_latency)
     }),
     ListColumn::text("TOPIC", |row: &TraceEventRow| text_or_dash(row.topic.as_deref())).wide(),
     ListColumn::text("BROKER", |row: &TraceEventRow| text_or_dash(row.broker.as_deref())),
-    ListColumn::number("QUEUE", |row: &TraceEventRow| number_or_dash(row.queue)),
-    ListColumn::number("OFFSET", |row: &TraceEventRow| number_or_dash(row.offset)),
+    ListColumn::number("QUEUE", |row: &TraceEventRow| value_or_dash(row.queue)),
+    ListColumn::number("OFFSET", |row: &TraceEventRow| value_or_dash(row.offset)),
     ListColumn::text("ERROR", |row: &TraceEventRow| text_or_dash(row.error.as_deref())).wide(),
 ];
 
@@ -94,10 +94,6 @@ const COLUMNS: &[ListColumn<TraceEventRow>] = &[
 fn text_or_dash(text: Option<&str>) -> String {
     text.filter(|text| !text.is_empty())
         .map_or_else(|| "-".to_owned(), |text| sanitize_line(text, NAME_CHARACTERS))
-}
-
-fn number_or_dash(number: Option<impl ToString>) -> String {
-    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
 }
 
 fn format_latency(us: u64) -> String {

@@ -8,7 +8,7 @@ use ringmq_args::{
 };
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, CommandExit};
-use ringmq_terminal::output::{self, ListColumn};
+use ringmq_terminal::output::{self, ListColumn, value_or_dash};
 use serde::Serialize;
 
 use super::connect_admin;
@@ -318,9 +318,7 @@ fn show_users(users: &[User], global: &GlobalOptions) -> Result<(), CommandError
             if row.administrator { "yes" } else { "no" }.to_owned()
         }),
         ListColumn::number("ACLS", |row: &UserRow| row.rules.to_string()),
-        ListColumn::number("CONNECTIONS MAX", |row: &UserRow| {
-            row.max_connections.map_or_else(|| "-".to_owned(), |max| max.to_string())
-        }),
+        ListColumn::number("CONNECTIONS MAX", |row: &UserRow| value_or_dash(row.max_connections)),
         ListColumn::number("IN MAX", |row: &UserRow| format_rate_limit(row.max_bytes_in)),
         ListColumn::number("OUT MAX", |row: &UserRow| format_rate_limit(row.max_bytes_out)),
     ];
@@ -330,16 +328,13 @@ fn show_users(users: &[User], global: &GlobalOptions) -> Result<(), CommandError
 
 /// Shows a user's quotas on topics, groups, storage and delayed messages, if it has any.
 fn show_quotas(user: &User, global: &GlobalOptions) -> Result<(), CommandError> {
-    fn limit_or_dash(max: Option<impl ToString>) -> String {
-        max.map_or_else(|| "-".to_owned(), |max| max.to_string())
-    }
     const COLUMNS: &[ListColumn<UserRow>] = &[
-        ListColumn::number("TOPICS MAX", |row: &UserRow| limit_or_dash(row.max_topics)),
-        ListColumn::number("GROUPS MAX", |row: &UserRow| limit_or_dash(row.max_groups)),
+        ListColumn::number("TOPICS MAX", |row: &UserRow| value_or_dash(row.max_topics)),
+        ListColumn::number("GROUPS MAX", |row: &UserRow| value_or_dash(row.max_groups)),
         ListColumn::number("STORED MAX", |row: &UserRow| {
-            limit_or_dash(row.max_stored_bytes.map(output::bytes))
+            value_or_dash(row.max_stored_bytes.map(output::bytes))
         }),
-        ListColumn::number("DELAYED MAX", |row: &UserRow| limit_or_dash(row.max_delayed)),
+        ListColumn::number("DELAYED MAX", |row: &UserRow| value_or_dash(row.max_delayed)),
     ];
     let counts = user.max_topics.or(user.max_groups);
     if counts.is_none() && user.max_stored_bytes.or(user.max_delayed).is_none() {

@@ -137,9 +137,15 @@ pub fn age(duration: Duration) -> String {
     format_age(duration, DisplayPrecision::Fixed)
 }
 
+/// Formats a table cell, with `-` for `None` and for an empty text.
+pub fn value_or_dash(value: Option<impl ToString>) -> String {
+    let text = value.map(|value| value.to_string());
+    text.filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+}
+
 /// Like [`age`], with `-` for `None`.
 pub fn age_or_dash(duration: Option<Duration>) -> String {
-    duration.map_or_else(|| "-".to_owned(), age)
+    value_or_dash(duration.map(age))
 }
 
 /// Converts a time to milliseconds since 1970.

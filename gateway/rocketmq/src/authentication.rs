@@ -189,9 +189,7 @@ pub(crate) struct ConnectionAuthenticator {
 
 impl fmt::Debug for ConnectionAuthenticator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConnectionAuthenticator")
-            .field("visitor", &self.peer)
-            .finish_non_exhaustive()
+        f.debug_struct("ConnectionAuthenticator").field("peer", &self.peer).finish_non_exhaustive()
     }
 }
 

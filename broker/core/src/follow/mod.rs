@@ -152,7 +152,7 @@ impl<M: Memory> std::fmt::Debug for SlaveShard<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SlaveShard")
             .field("shard", &self.config.shard)
-            .field("next", &self.received_end)
+            .field("received_end", &self.received_end)
             .field("link", &self.link)
             .finish_non_exhaustive()
     }

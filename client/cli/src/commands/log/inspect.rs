@@ -6,7 +6,7 @@ use ringmq_args::GlobalOptions;
 use ringmq_args::values::format_utc;
 use ringmq_core::offline::{SegmentStats, VerifyLevel};
 use ringmq_terminal::failure::CommandError;
-use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes};
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, value_or_dash};
 use serde::Serialize;
 
 use super::directory::{DirectoryIdentity, LogDirectory};
@@ -58,7 +58,7 @@ const COLUMNS: &[ListColumn<SegmentRow>] = &[
         Some(_) => row.shard.to_string(),
         None => "all".to_owned(),
     }),
-    ListColumn::number("BASE", |row: &SegmentRow| or_dash(row.base)),
+    ListColumn::number("BASE", |row: &SegmentRow| value_or_dash(row.base)),
     ListColumn::number("LENGTH", |row: &SegmentRow| bytes(row.length_bytes)),
     ListColumn::number("USED", |row: &SegmentRow| bytes(row.used_bytes)),
     ListColumn::number("UNITS", |row: &SegmentRow| row.units.to_string()).wide(),
@@ -72,7 +72,7 @@ const COLUMNS: &[ListColumn<SegmentRow>] = &[
     }),
     ListColumn::text("EPOCHS", |row: &SegmentRow| match (row.first_epoch, row.last_epoch) {
         (Some(first), Some(last)) if first != last => format!("{first}-{last}"),
-        (first, _) => or_dash(first),
+        (first, _) => value_or_dash(first),
     }),
     ListColumn::text("STATE", |row: &SegmentRow| row.state.to_owned()),
     ListColumn::number("PADDING", |row: &SegmentRow| format!("{:.1} %", row.padding_share * 100.0)),
@@ -179,8 +179,4 @@ fn totals_row(rows: &[SegmentRow]) -> SegmentRow {
 
 fn ratio(part: u64, total: u64) -> f64 {
     if total == 0 { 0.0 } else { part as f64 / total as f64 }
-}
-
-fn or_dash(value: Option<impl ToString>) -> String {
-    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
