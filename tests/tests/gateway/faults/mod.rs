@@ -39,8 +39,8 @@ const WARM_UP_MESSAGES: usize = 15;
 const MAX_SERVERS_DOWN: usize = 3;
 /// How long recovery may take. A queue lock from before a broker's restart may last for a minute.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
-/// The number of concurrent runs. They are idle most of the time.
-const PARALLEL_RUNS: usize = 5;
+/// The most runs at once, on a machine with as many CPUs.
+const MAX_PARALLEL_RUNS: usize = 5;
 
 fn start_cluster(mut set: SupervisedCluster) -> SupervisedCluster {
     for server in set.servers() {
@@ -268,7 +268,9 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
         verdict.finding_kinds().is_empty()
     };
     let mut clean = 0;
-    for some in seeds.chunks(PARALLEL_RUNS) {
+    // A run keeps most of a CPU busy. With less, the controller misses its heartbeats.
+    let cpus = std::thread::available_parallelism().unwrap().get();
+    for some in seeds.chunks(cpus.min(MAX_PARALLEL_RUNS)) {
         std::thread::scope(|scope| {
             let runs: Vec<_> = some.iter().map(|seed| scope.spawn(|| is_clean(*seed))).collect();
             clean += runs.into_iter().filter_map(|run| run.join().ok()).filter(|is| *is).count();
