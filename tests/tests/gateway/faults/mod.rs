@@ -24,6 +24,7 @@ use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
 use ringmq_tests::{print_uncaptured, rounds};
 use session::{BROKERS, FaultRunContext, PASSWORD, SimulatedGatewayBug};
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -41,6 +42,14 @@ const MAX_SERVERS_DOWN: usize = 3;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 /// The most runs at once, on a machine with as many CPUs.
 const MAX_PARALLEL_RUNS: usize = 5;
+
+/// Serializes the whole forms of these tests, because each one saturates a small machine.
+/// `RINGMQ_GATEWAY_SERIAL` is 1 or 0 to force or prevent that.
+fn serialize_long_tests() -> Option<MutexGuard<'static, ()>> {
+    static TEST_LOCK: Mutex<()> = Mutex::new(());
+    (rounds("RINGMQ_GATEWAY_SERIAL", 0, 1) > 0)
+        .then(|| TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner))
+}
 
 fn start_cluster(mut set: SupervisedCluster) -> SupervisedCluster {
     for server in set.servers() {
@@ -253,6 +262,7 @@ fn run_on_cluster(
 /// promise: ack-is-durable, at-least-once, fifo, one-owner
 #[test]
 fn no_fault_of_any_server_costs_a_message_or_a_lock() {
+    let _serial = serialize_long_tests();
     let first = rounds("RINGMQ_GATEWAY_SEED", 1, 1);
     let seeds: Vec<u64> = (first..first + rounds("RINGMQ_GATEWAY_RUNS", 1, 10)).collect();
     let length = Duration::from_secs(rounds("RINGMQ_GATEWAY_SECONDS", 20, 600));
@@ -295,6 +305,7 @@ fn assert_bug_detected(planted: SimulatedGatewayBug, is_detected: fn(&FaultRunVe
 
 #[test]
 fn the_checker_detects_planted_bugs() {
+    let _serial = serialize_long_tests();
     assert_bug_detected(SimulatedGatewayBug::LocalLocks, |verdict| {
         !verdict.lock_overlaps.is_empty()
     });

@@ -5,7 +5,9 @@
 //! three, the cluster only shrinks, from two replica sets to one.
 
 use super::session::PASSWORD;
-use super::{RECOVERY_TIMEOUT, required_messages, run_on_cluster, start_cluster};
+use super::{
+    RECOVERY_TIMEOUT, required_messages, run_on_cluster, serialize_long_tests, start_cluster,
+};
 use ringmq::{Filter, MoveStage, Queue, TopicSpec};
 use ringmq_schema::frame::{Frame, read_table};
 use ringmq_schema::moves::{AcceptMove, Import, ImportRun, Stage};
@@ -218,6 +220,7 @@ impl QueueMoveFaultDriver<'_> {
 
 #[test]
 fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
+    let _serial = serialize_long_tests();
     let dir = tempfile::tempdir().unwrap();
     let [a, b, _] = REPLICA_SETS;
     let mut set = SupervisedCluster::with_spare_set(dir.path());
