@@ -6,7 +6,9 @@ use std::time::Duration;
 use ringmq::{Admin, ConnectedClient};
 use ringmq_args::{ClusterClientsArgs, GlobalOptions};
 use ringmq_terminal::failure::{CommandError, CommandExit};
-use ringmq_terminal::output::{self, ListColumn, OutputFormat, age, milliseconds, sanitize_line};
+use ringmq_terminal::output::{
+    self, ListColumn, OutputFormat, age, line_or_dash, milliseconds, sanitize_line, value_or_dash,
+};
 use serde::Serialize;
 
 use super::cluster::BROKERS_ADVICE;
@@ -59,16 +61,17 @@ const COLUMNS: &[ListColumn<ClientRow>] = &[
     }),
     ListColumn::text("ADDRESS", |row: &ClientRow| format_hosts(&row.addresses)),
     ListColumn::number("CONNECTED", |row: &ClientRow| age(Duration::from_millis(row.connected_ms))),
-    ListColumn::text("LANGUAGE", |row: &ClientRow| or_dash(row.language.as_deref())),
-    ListColumn::text("VERSION", |row: &ClientRow| or_dash(row.version.as_deref())),
+    ListColumn::text("LANGUAGE", |row: &ClientRow| line_or_dash(row.language.as_deref(), TEXT_MAX)),
+    ListColumn::text("VERSION", |row: &ClientRow| line_or_dash(row.version.as_deref(), TEXT_MAX)),
     ListColumn::text("PRODUCER GROUPS", |row: &ClientRow| format_list(&row.producer_groups)),
     ListColumn::text("CONSUMES", |row: &ClientRow| format_subscriptions(&row.subscriptions)),
     ListColumn::number("QUEUES", |row: &ClientRow| {
         row.memberships.iter().map(|member| member.queues.len()).sum::<usize>().to_string()
     }),
-    ListColumn::text("NAME", |row: &ClientRow| or_dash(Some(&row.name))).wide(),
-    ListColumn::text("THROUGH", |row: &ClientRow| or_dash(row.through.as_deref())).wide(),
-    ListColumn::text("USER", |row: &ClientRow| or_dash(row.user.as_deref())).wide(),
+    ListColumn::text("NAME", |row: &ClientRow| line_or_dash(Some(&row.name), TEXT_MAX)).wide(),
+    ListColumn::text("THROUGH", |row: &ClientRow| line_or_dash(row.through.as_deref(), TEXT_MAX))
+        .wide(),
+    ListColumn::text("USER", |row: &ClientRow| line_or_dash(row.user.as_deref(), TEXT_MAX)).wide(),
     ListColumn::text("BROKERS", |row: &ClientRow| format_list(&row.brokers)).wide(),
     ListColumn::number("CONNECTIONS", |row: &ClientRow| row.addresses.len().to_string()).wide(),
     ListColumn::text("OWNS", |row: &ClientRow| {
@@ -79,19 +82,9 @@ const COLUMNS: &[ListColumn<ClientRow>] = &[
     .wide(),
 ];
 
-/// Formats a client-supplied text for a table; `-` if there is none.
-pub(super) fn or_dash(text: Option<&str>) -> String {
-    text.filter(|text| !text.is_empty())
-        .map_or_else(|| "-".to_owned(), |text| sanitize_line(text, TEXT_MAX))
-}
-
 pub(super) fn format_list<'a>(texts: impl IntoIterator<Item = &'a String>) -> String {
     let texts: Vec<String> = texts.into_iter().map(|text| sanitize_line(text, TEXT_MAX)).collect();
-    join_or_dash(&texts)
-}
-
-fn join_or_dash(texts: &[String]) -> String {
-    if texts.is_empty() { "-".to_owned() } else { texts.join(", ") }
+    value_or_dash(Some(texts.join(", ")))
 }
 
 /// The hosts of these addresses, each once.
@@ -116,8 +109,7 @@ fn format_subscriptions(subscriptions: &[SubscriptionRow]) -> String {
         Some(group) => format!("{}: {}", sanitize_line(group, TEXT_MAX), topics.join(", ")),
         None => topics.join(", "),
     });
-    let named: Vec<String> = named.collect();
-    if named.is_empty() { "-".to_owned() } else { named.join("; ") }
+    value_or_dash(Some(named.collect::<Vec<_>>().join("; ")))
 }
 
 pub(super) async fn run(

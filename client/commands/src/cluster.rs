@@ -309,7 +309,7 @@ fn display_state(state: &str) -> String {
 
 /// A broker that has not responded has no uptime, and its counters are unknown.
 fn format_counter(row: &BrokerStatusRow, messages: u64) -> String {
-    if row.uptime_ms == 0 { "-".to_owned() } else { messages.to_string() }
+    output::value_or_dash((row.uptime_ms > 0).then_some(messages))
 }
 
 const STATUS_COLUMNS: &[ListColumn<BrokerStatusRow>] = &[

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use ringmq_args::{ContextVerb, GlobalOptions};
 use ringmq_terminal::failure::{CommandError, print_note};
-use ringmq_terminal::output::{self, ListColumn};
+use ringmq_terminal::output::{self, ListColumn, value_or_dash};
 use serde::Serialize;
 
 use crate::contexts::{self, ConnectionContext, ContextsFile};
@@ -22,9 +22,7 @@ const COLUMNS: &[ListColumn<ContextRow>] = &[
         format!("{}{}", row.name, if row.current { "*" } else { "" })
     }),
     ListColumn::text("NAME SERVERS", |row: &ContextRow| row.context.namesrv.clone()),
-    ListColumn::text("USER", |row: &ContextRow| {
-        row.context.user.clone().unwrap_or_else(|| "-".to_owned())
-    }),
+    ListColumn::text("USER", |row: &ContextRow| value_or_dash(row.context.user.as_ref())),
     ListColumn::text("CA", |row: &ContextRow| path_or_dash(row.context.tls_ca.as_deref())),
     ListColumn::text("PASSWORD FILE", |row: &ContextRow| {
         path_or_dash(row.context.password_file.as_deref())
@@ -38,7 +36,7 @@ const COLUMNS: &[ListColumn<ContextRow>] = &[
 ];
 
 fn path_or_dash(path: Option<&Path>) -> String {
-    path.map_or_else(|| "-".to_owned(), |path| path.display().to_string())
+    value_or_dash(path.map(Path::display))
 }
 
 /// Runs `ringmq context`.

@@ -19,7 +19,7 @@ use ringmq_inspect::resend::MessageResender;
 use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, CommandExit};
-use ringmq_terminal::output::{self, ListColumn, OutputFormat, epoch_ms};
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, epoch_ms, value_or_dash};
 use serde::Serialize;
 
 use super::consume::{MissedMessageLog, groupless_consumer};
@@ -72,7 +72,7 @@ const GROUP_COLUMNS: &[ListColumn<DeadLetterGroupRow>] = &[
     ListColumn::number("MESSAGES", |row: &DeadLetterGroupRow| row.messages.to_string()),
     ListColumn::number("HANDLED", |row: &DeadLetterGroupRow| row.handled.to_string()).wide(),
     ListColumn::text("LAST", |row: &DeadLetterGroupRow| {
-        row.last_ms.map_or_else(|| "-".to_owned(), |ms| format_utc(ms as i64))
+        value_or_dash(row.last_ms.map(|ms| format_utc(ms as i64)))
     }),
 ];
 
@@ -188,13 +188,10 @@ fn dead_letter_row((record, handled): &(Record, bool)) -> DeadLetterRow {
         handled: *handled,
         stored_ms: epoch_ms(record.stored_at()),
         message_id: record.message_id().to_string(),
-        origin: origin.map_or_else(
-            || "-".to_owned(),
-            |origin| match origin.offset {
-                u64::MAX => origin.queue.to_string(),
-                offset => format!("{}@{offset}", origin.queue),
-            },
-        ),
+        origin: value_or_dash(origin.map(|origin| match origin.offset {
+            u64::MAX => origin.queue.to_string(),
+            offset => format!("{}@{offset}", origin.queue),
+        })),
         attempts: delivery_attempts(record),
         error: output::sanitize_line(record.last_error().unwrap_or("-"), CELL_CHARS_MAX),
         body: output::sanitize_line(&String::from_utf8_lossy(record.body()), CELL_CHARS_MAX),

@@ -16,12 +16,12 @@ use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, print_note};
 use ringmq_terminal::output::{
-    self, ListColumn, OutputFormat, age, age_or_dash, epoch_ms, milliseconds, sanitize_line,
-    value_or_dash,
+    self, ListColumn, OutputFormat, age, age_or_dash, epoch_ms, line_or_dash, milliseconds,
+    sanitize_line, value_or_dash,
 };
 use serde::Serialize;
 
-use super::clients::{TEXT_MAX, format_hosts, format_list, or_dash};
+use super::clients::{TEXT_MAX, format_hosts, format_list};
 use super::offline::{self, OfflineBrokers};
 use super::{connect_admin, fixed_topics, unstarted_backlog};
 
@@ -351,14 +351,12 @@ const LAG_COLUMNS: &[ListColumn<QueueLagRow>] = &[
     ListColumn::number("AGE", |row: &QueueLagRow| {
         age_or_dash(row.lag_ms.map(Duration::from_millis))
     }),
-    ListColumn::text("OWNER", |row: &QueueLagRow| {
-        row.owner.clone().unwrap_or_else(|| "-".to_owned())
-    }),
+    ListColumn::text("OWNER", |row: &QueueLagRow| value_or_dash(row.owner.as_ref())),
     ListColumn::number("FIRST", |row: &QueueLagRow| row.min_offset.to_string()).wide(),
     ListColumn::number("UNREADABLE", |row: &QueueLagRow| row.unreadable_messages.to_string())
         .wide(),
     ListColumn::text("COMMITTED AT", |row: &QueueLagRow| {
-        row.committed_ms.map_or_else(|| "-".to_owned(), |at| format_utc(at as i64))
+        value_or_dash(row.committed_ms.map(|at| format_utc(at as i64)))
     })
     .wide(),
     ListColumn::text("FILTER", |row: &QueueLagRow| {
@@ -550,21 +548,25 @@ const MEMBER_COLUMNS: &[ListColumn<GroupMemberRow>] = &[
         format!("{} ago", age(Duration::from_millis(row.idle_ms)))
     }),
     ListColumn::text("LONGEST MESSAGE", |row: &GroupMemberRow| {
-        row.longest_running.as_ref().map_or_else(
-            || "-".to_owned(),
-            |RunningMessageRow { topic, broker, queue, offset, running_ms }| {
-                let lasts = age(Duration::from_millis(*running_ms));
-                format!("{lasts}, offset {offset} of {topic}/{broker}/{queue}")
-            },
-        )
+        value_or_dash(row.longest_running.as_ref().map(|message| {
+            let RunningMessageRow { topic, broker, queue, offset, running_ms } = message;
+            let lasts = age(Duration::from_millis(*running_ms));
+            format!("{lasts}, offset {offset} of {topic}/{broker}/{queue}")
+        }))
     }),
     ListColumn::text("ADDRESS", |row: &GroupMemberRow| format_hosts(&row.addresses)).wide(),
     ListColumn::number("CONNECTED", |row: &GroupMemberRow| {
         age_or_dash(row.connected_ms.map(Duration::from_millis))
     })
     .wide(),
-    ListColumn::text("LANGUAGE", |row: &GroupMemberRow| or_dash(row.language.as_deref())).wide(),
-    ListColumn::text("VERSION", |row: &GroupMemberRow| or_dash(row.version.as_deref())).wide(),
+    ListColumn::text("LANGUAGE", |row: &GroupMemberRow| {
+        line_or_dash(row.language.as_deref(), TEXT_MAX)
+    })
+    .wide(),
+    ListColumn::text("VERSION", |row: &GroupMemberRow| {
+        line_or_dash(row.version.as_deref(), TEXT_MAX)
+    })
+    .wide(),
     ListColumn::text("PRODUCER GROUPS", |row: &GroupMemberRow| format_list(&row.producer_groups))
         .wide(),
     ListColumn::text("OWNS", |row: &GroupMemberRow| {

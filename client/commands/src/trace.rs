@@ -6,7 +6,7 @@ use ringmq::{Admin, Client, MessageRef, MessageTrace, Queue, TraceReport};
 use ringmq_args::GlobalOptions;
 use ringmq_args::values::format_utc;
 use ringmq_terminal::failure::{CommandError, CommandExit};
-use ringmq_terminal::output::{self, ListColumn, OutputFormat, sanitize_line, value_or_dash};
+use ringmq_terminal::output::{self, ListColumn, OutputFormat, value_or_dash};
 use serde::Serialize;
 
 use super::offline::{self, OfflineBrokers};
@@ -78,9 +78,9 @@ const COLUMNS: &[ListColumn<TraceEventRow>] = &[
     ListColumn::text("CLIENT", |row: &TraceEventRow| text_or_dash(row.client.as_deref())),
     ListColumn::text("ADDRESS", |row: &TraceEventRow| text_or_dash(row.address.as_deref())).wide(),
     ListColumn::number("ATTEMPT", |row: &TraceEventRow| value_or_dash(row.attempt)),
-    ListColumn::text("RESULT", |row: &TraceEventRow| row.result.unwrap_or("-").to_owned()),
+    ListColumn::text("RESULT", |row: &TraceEventRow| value_or_dash(row.result)),
     ListColumn::number("TOOK", |row: &TraceEventRow| {
-        row.took_us.map_or_else(|| "-".to_owned(), format_latency)
+        value_or_dash(row.took_us.map(format_latency))
     }),
     ListColumn::text("TOPIC", |row: &TraceEventRow| text_or_dash(row.topic.as_deref())).wide(),
     ListColumn::text("BROKER", |row: &TraceEventRow| text_or_dash(row.broker.as_deref())),
@@ -92,8 +92,7 @@ const COLUMNS: &[ListColumn<TraceEventRow>] = &[
 /// Formats text of a trace report for the terminal. It is untrusted: any client may have written
 /// it.
 fn text_or_dash(text: Option<&str>) -> String {
-    text.filter(|text| !text.is_empty())
-        .map_or_else(|| "-".to_owned(), |text| sanitize_line(text, NAME_CHARACTERS))
+    output::line_or_dash(text, NAME_CHARACTERS)
 }
 
 fn format_latency(us: u64) -> String {

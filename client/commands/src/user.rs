@@ -346,7 +346,7 @@ fn show_quotas(user: &User, global: &GlobalOptions) -> Result<(), CommandError> 
 
 /// Formats a limit in bytes per second.
 fn format_rate_limit(max: Option<u64>) -> String {
-    max.map_or_else(|| "-".to_owned(), |max| format!("{}/s", output::bytes(max)))
+    value_or_dash(max.map(|max| format!("{}/s", output::bytes(max))))
 }
 
 #[derive(Serialize)]
@@ -379,8 +379,8 @@ fn show_rules(users: &[User], global: &GlobalOptions) -> Result<(), CommandError
         ListColumn::text("EFFECT", |row: &AclRuleRow| row.effect.to_owned()),
         ListColumn::text("ACTIONS", |row: &AclRuleRow| row.actions.join(",")),
         ListColumn::text("RESOURCE", |row: &AclRuleRow| row.resource.to_owned()),
-        ListColumn::text("NAME", |row: &AclRuleRow| or_dash(&row.name)),
-        ListColumn::text("FROM", |row: &AclRuleRow| or_dash(&row.networks.join(","))),
+        ListColumn::text("NAME", |row: &AclRuleRow| value_or_dash(Some(&row.name))),
+        ListColumn::text("FROM", |row: &AclRuleRow| value_or_dash(Some(row.networks.join(",")))),
     ];
     let rows = |user: &User| -> Vec<AclRuleRow> {
         user.rules
@@ -391,10 +391,6 @@ fn show_rules(users: &[User], global: &GlobalOptions) -> Result<(), CommandError
     };
     let rows: Vec<AclRuleRow> = users.iter().flat_map(rows).collect();
     output::list(global.output, "rules", &rows, COLUMNS)
-}
-
-fn or_dash(text: &str) -> String {
-    if text.is_empty() { "-".to_owned() } else { text.to_owned() }
 }
 
 fn rule_from_args(args: &AclCreateArgs) -> Result<Rule, CommandError> {

@@ -143,6 +143,11 @@ pub fn value_or_dash(value: Option<impl ToString>) -> String {
     text.filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
 }
 
+/// Like [`sanitize_line`], with `-` for `None` and for an empty text.
+pub fn line_or_dash(text: Option<&str>, characters: usize) -> String {
+    value_or_dash(text.map(|text| sanitize_line(text, characters)))
+}
+
 /// Like [`age`], with `-` for `None`.
 pub fn age_or_dash(duration: Option<Duration>) -> String {
     value_or_dash(duration.map(age))

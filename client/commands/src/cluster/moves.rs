@@ -9,7 +9,7 @@ use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{self, CommandError};
 use ringmq_terminal::output::{
-    self, ListColumn, OutputFormat, age, age_or_dash, bytes, count, milliseconds,
+    self, ListColumn, OutputFormat, age, age_or_dash, bytes, count, milliseconds, value_or_dash,
 };
 use serde::Serialize;
 
@@ -60,9 +60,7 @@ const MOVE_COLUMNS: &[ListColumn<QueueMoveRow>] = &[
     ListColumn::number("TIME LEFT", |row: &QueueMoveRow| {
         age_or_dash(row.time_left_ms.map(Duration::from_millis))
     }),
-    ListColumn::text("WAITS FOR", |row: &QueueMoveRow| {
-        row.waits_for.clone().unwrap_or_else(|| "-".to_owned())
-    }),
+    ListColumn::text("WAITS FOR", |row: &QueueMoveRow| value_or_dash(row.waits_for.as_ref())),
 ];
 
 impl PlannedMoveRow {

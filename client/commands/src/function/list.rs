@@ -47,7 +47,7 @@ const COLUMNS: &[ListColumn<FunctionRow>] = &[
 ];
 
 fn join_or_dash(names: &[String]) -> String {
-    if names.is_empty() { "-".to_owned() } else { output::sanitize_line(&names.join(", "), 500) }
+    output::line_or_dash(Some(&names.join(", ")), 500)
 }
 
 fn used_by(row: &FunctionRow) -> String {

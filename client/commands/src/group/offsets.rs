@@ -31,9 +31,7 @@ const RESET_COLUMNS: &[ListColumn<OffsetResetRow>] = &[
     ListColumn::text("BROKER", |row: &OffsetResetRow| row.broker.clone()),
     ListColumn::number("QUEUE", |row: &OffsetResetRow| row.queue.to_string()),
     ListColumn::number("OFFSET", |row: &OffsetResetRow| row.offset.to_string()),
-    ListColumn::number("BEFORE", |row: &OffsetResetRow| {
-        row.from_offset.map_or_else(|| "-".to_owned(), |offset| offset.to_string())
-    }),
+    ListColumn::number("BEFORE", |row: &OffsetResetRow| output::value_or_dash(row.from_offset)),
     ListColumn::number("AGAIN", |row: &OffsetResetRow| row.again_messages.to_string()),
     ListColumn::number("SKIPPED", |row: &OffsetResetRow| row.skipped_messages.to_string()),
 ];
