@@ -38,10 +38,19 @@ pub mod wire;
 
 pub use ringmq_test_support::random;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 /// Prints to stderr even if the test passes: the test harness captures only the print macros.
 pub fn print_uncaptured(text: impl std::fmt::Display) {
     use std::io::Write;
     let _ = writeln!(std::io::stderr(), "{text}");
+}
+
+/// Waits until no other test of this program holds the guard. It is for tests that saturate a small
+/// machine, or whose servers appear unresponsive on a busy one.
+pub fn serialize_tests() -> MutexGuard<'static, ()> {
+    static TEST_LOCK: Mutex<()> = Mutex::new(());
+    TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The number of rounds for a long test: the value of `variable`, or `full` with `TEST_ROUNDS=all`

@@ -1,14 +1,8 @@
 //! Name servers elect the next master of a replica set, and nothing that was acknowledged is lost.
 
 use ringmq_tests::elections::{ClusterHosts, FailoverCluster};
+use ringmq_tests::serialize_tests;
 use ringmq_tests::wait::eventually;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Runs one cluster at a time: on a busy machine, masters appear unresponsive.
-fn serialize_tests() -> MutexGuard<'static, ()> {
-    static TEST_LOCK: Mutex<()> = Mutex::new(());
-    TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// promise: ack-is-durable
 #[test]

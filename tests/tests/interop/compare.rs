@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 const CREATE_TOPIC: i64 = 17;
 const ROUTE: i64 = 105;
@@ -303,13 +303,11 @@ fn diff_or_record_baselines(reference: ReferenceServer, clients: &[ClientProgram
 
 /// Compares what the selected clients of a reference observe.
 fn compare_with(reference: ReferenceServer) {
-    /// Serializes the comparisons, because each one saturates a small machine.
-    static TEST_LOCK: Mutex<()> = Mutex::new(());
     let clients = ClientProgram::for_reference(reference);
     if clients.is_empty() {
         return print_uncaptured(format_args!("no client of {reference:?} is selected"));
     }
-    let _serial = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _serial = ringmq_tests::serialize_tests();
     let mut changed = diff_or_record_baselines(reference, &clients);
     if !changed.is_empty() {
         // RocketMQ loses a reply now and then. Its lines must be reproducible; RingMQ gets no second try.

@@ -23,8 +23,8 @@ use ringmq_tests::random::SeededRng;
 use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
 use ringmq_tests::{print_uncaptured, rounds};
 use session::{BROKERS, FaultRunContext, PASSWORD, SimulatedGatewayBug};
+use std::sync::MutexGuard;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -46,9 +46,7 @@ const MAX_PARALLEL_RUNS: usize = 5;
 /// Serializes the whole forms of these tests, because each one saturates a small machine.
 /// `RINGMQ_GATEWAY_SERIAL` is 1 or 0 to force or prevent that.
 fn serialize_long_tests() -> Option<MutexGuard<'static, ()>> {
-    static TEST_LOCK: Mutex<()> = Mutex::new(());
-    (rounds("RINGMQ_GATEWAY_SERIAL", 0, 1) > 0)
-        .then(|| TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner))
+    (rounds("RINGMQ_GATEWAY_SERIAL", 0, 1) > 0).then(ringmq_tests::serialize_tests)
 }
 
 fn start_cluster(mut set: SupervisedCluster) -> SupervisedCluster {
