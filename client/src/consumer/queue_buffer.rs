@@ -188,6 +188,15 @@ impl QueueBuffer {
             .is_some_and(|(first, _)| *first < self.consumed_out_of_order_to)
     }
 
+    /// The offset after the last delivered record that the application has processed, or may still
+    /// process. Failed and abandoned deliveries do not count: they are due again anyway.
+    pub(super) fn processed_to(&self) -> u64 {
+        if self.in_process > 0 {
+            return self.delivered_to;
+        }
+        self.position().offset.max(self.consumed_out_of_order_to).min(self.delivered_to)
+    }
+
     /// Buffers a fetched record. Returns the bytes that it takes of the budget.
     pub(super) fn add(&mut self, offset: u64, bytes: u32, raw: Bytes) -> usize {
         // An earlier record was already delivered.

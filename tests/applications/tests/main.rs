@@ -35,9 +35,9 @@ const TEST_NAME: &str = "generated_applications_are_clean";
 const PLANS_PER_CLUSTER: usize = 500;
 /// Seeds beyond those of the short run that have found bugs. To keep their plans, add new choices
 /// at the end of `AppPlan::from_seed`.
-const REGRESSION_SEEDS: [u64; 20] = [
-    1765, 1440, 1347, 905, 836, 602, 291, 288, 274, 255, 222, 193, 189, 165, 128, 125, 123, 112,
-    100, 92,
+const REGRESSION_SEEDS: [u64; 21] = [
+    1765, 1440, 1347, 905, 836, 602, 486, 291, 288, 274, 255, 222, 193, 189, 165, 128, 125, 123,
+    112, 100, 92,
 ];
 
 #[test]

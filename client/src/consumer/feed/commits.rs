@@ -16,9 +16,9 @@ pub(in crate::consumer) struct OffsetCommit {
     pub(in crate::consumer) position: ConsumePosition,
 }
 
-/// A queue that the member lost before it had committed what it delivered.
+/// A queue that the member lost before it had committed what the application processed.
 pub(super) struct LostQueueOwnership {
-    delivered_to: u64,
+    processed_to: u64,
     was_draining: bool,
 }
 
@@ -26,10 +26,11 @@ impl FetchBufferState {
     /// Remembers what the application must learn about a queue that is no longer held.
     pub(super) fn record_lost_ownership(&mut self, held: &QueueBuffer, is_fenced: bool) {
         let QueueAssignment { queue, lease: Some(_), .. } = &held.assignment else { return };
-        if held.delivered_to > held.committed_to {
+        let processed_to = held.processed_to();
+        if processed_to > held.committed_to {
             // A close does not fail for a queue that the member no longer owned when it began.
             let was_draining = self.stopped && !(is_fenced && held.was_revoked_before_close);
-            let lost = LostQueueOwnership { delivered_to: held.delivered_to, was_draining };
+            let lost = LostQueueOwnership { processed_to, was_draining };
             self.lost_uncommitted_queues.insert(Arc::clone(queue), lost);
         } else if held.position().offset.max(held.delivered_to) < held.committed_to {
             self.queues_lost_during_replay.push(Arc::clone(queue));
@@ -153,7 +154,7 @@ impl FetchBuffer {
         if state
             .lost_uncommitted_queues
             .get(queue)
-            .is_some_and(|lost| lost.delivered_to <= at.offset)
+            .is_some_and(|lost| lost.processed_to <= at.offset)
         {
             state.lost_uncommitted_queues.remove(queue);
         }

@@ -86,7 +86,7 @@ struct FetchBufferState {
     /// Queues that were dropped during listener calls, and the number of these calls that still
     /// run.
     calls_of_dropped_queues: BTreeMap<AssignmentId, (QueueAssignment, usize)>,
-    /// Queues that were dropped with delivered records that are not committed.
+    /// Queues that were dropped with processed records that are not committed.
     lost_uncommitted_queues: BTreeMap<Arc<Queue>, commits::LostQueueOwnership>,
     /// The positions of the last `commit_async` that no broker has confirmed.
     pending_commits: BTreeMap<AssignmentId, OffsetCommit>,

@@ -1,10 +1,12 @@
 //! Tests of the fetch buffer with late responses and late listener calls.
 
-use super::{FetchBuffer, QueueAssignment};
+use super::{AssignmentId, FetchBuffer, QueueAssignment};
 use crate::connection::ResponseFrame;
 use crate::consumer::budget::BufferLimits;
+use crate::consumer::lease::SessionTimeout;
 use crate::consumer::missed::MissedListener;
 use crate::consumer::queue_buffer::{BufferedPayload, ConsumePosition, DecodedRecord};
+use crate::error::ErrorKind;
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
 use crate::record::Record;
@@ -185,4 +187,64 @@ fn an_orderly_queue_that_is_assigned_again_waits_for_the_call_that_still_runs() 
     );
     feed.finish_delivery(again.ticket);
     assert!(feed.finish_and_take_next_record(None, Instant::now()).is_some());
+}
+
+/// What has become of a record that a listener got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CallOutcome {
+    Consumed,
+    Failed,
+    Abandoned,
+    StillRunning,
+}
+
+/// Delivers one record for each outcome, and begins to close while the queue is revoked.
+fn closing_buffer(outcomes: &[CallOutcome]) -> (FetchBuffer, AssignmentId) {
+    let feed = buffer_with_queue(false);
+    let (id, mut assignment) = feed.assignments().remove(0);
+    assignment.lease = Some(SessionTimeout::new(Duration::MAX).lease(Instant::now()));
+    feed.lock().assigned_queues.get_mut(&id).expect("it was just added").assignment = assignment;
+    let plan = feed.plan_fetch(&"broker-a".into(), 0).expect("there is a queue to fetch");
+    feed.buffer_response_and_drop_fenced(&plan, &response(0..5)).expect("a good answer");
+    for outcome in outcomes {
+        let taken = feed.finish_and_take_next_record(None, Instant::now()).expect("there are five");
+        match outcome {
+            CallOutcome::Consumed => feed.finish_delivery(taken.ticket),
+            CallOutcome::Failed => {
+                let retry = BufferedPayload::Retry(Box::new(first_record().with_attempt(2)));
+                feed.schedule_retry(taken.ticket, retry, Duration::from_secs(60));
+            }
+            CallOutcome::Abandoned => feed.abandon_delivery(taken.ticket),
+            CallOutcome::StillRunning => {}
+        }
+    }
+    feed.begin_revoking_queue(id);
+    feed.begin_draining_all_queues();
+    (feed, id)
+}
+
+#[test]
+fn a_close_is_fenced_only_if_the_next_owner_repeats_records_that_may_be_consumed() {
+    use CallOutcome::{Abandoned, Consumed, Failed, StillRunning};
+    let all = [Consumed, Failed, Abandoned, StillRunning];
+    let triples = all.iter().flat_map(|a| all.iter().flat_map(move |b| all.map(|c| [*a, *b, c])));
+    for outcomes in triples {
+        for is_committed in [false, true] {
+            let (feed, id) = closing_buffer(&outcomes);
+            let mut next_owner_starts_at = 0;
+            for commit in feed.uncommitted_positions(None).iter().filter(|_| is_committed) {
+                feed.mark_committed(commit);
+                next_owner_starts_at = commit.position.offset as usize;
+            }
+            feed.unassign(id);
+            let repeats = outcomes[next_owner_starts_at..]
+                .iter()
+                .any(|outcome| matches!(outcome, Consumed | StillRunning));
+            assert_eq!(
+                feed.check_lost_while_draining().map_err(|error| error.kind()).err(),
+                repeats.then_some(ErrorKind::Fenced),
+                "{outcomes:?}, committed: {is_committed}"
+            );
+        }
+    }
 }
