@@ -247,7 +247,11 @@ impl AmqpConnection {
                     return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                 }
                 ConnectionEvent::TimedOut => {
-                    let text = "the client exceeded the idle timeout";
+                    let text = if self.protocol_machine.is_open() {
+                        "the client exceeded the idle timeout"
+                    } else {
+                        "the client did not continue its handshake within amqp_connect_timeout"
+                    };
                     self.protocol_machine
                         .close_with_error(AmqpError::new(AmqpCondition::ResourceLimit, text));
                 }

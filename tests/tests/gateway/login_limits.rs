@@ -1,11 +1,14 @@
-//! The settings that limit wrong passwords at a gateway.
+//! The settings that limit logins at a gateway: wrong passwords, and handshakes that stall.
 #![allow(clippy::unwrap_used)] // A panic fails the test.
 
+use super::gateway_cluster;
 use super::signatures::secured_gateway;
 use crate::access::users::{SecuredCluster, password};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
-use ringmq_tests::server::ServerProcess;
+use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
 use ringmq_tests::wait::eventually;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 
 /// Reason codes of CONNACK.
 const BAD_CREDENTIALS: u8 = 0x86;
@@ -43,5 +46,23 @@ fn the_limits_on_wrong_passwords_are_settings() {
     eventually("it knows the user", || mqtt_login_reason_code(&lenient, "root", &correct) == 0);
     for _ in 0..10 {
         assert_eq!(mqtt_login_reason_code(&lenient, "root", "guess"), BAD_CREDENTIALS);
+    }
+}
+
+#[test]
+fn a_client_that_stalls_in_its_handshake_is_disconnected() {
+    let sasl_header = b"AMQP\x03\x01\x00\x00".as_slice();
+    let start_of_connect = b"\x10\x20\x00\x04MQTT".as_slice();
+    for (protocol, beginning) in [("amqp", sasl_header), ("mqtt", start_of_connect)] {
+        let site = gateway_cluster(&[&format!("--{protocol}-connect-timeout=500 ms")]);
+        for sent in [&[], beginning] {
+            let mut client = TcpStream::connect(site.gateway().ready_line_value(protocol)).unwrap();
+            // Shorter than the default, so that only the setting can end the connection.
+            client.set_read_timeout(Some(WAIT_TIMEOUT / 2)).unwrap();
+            client.write_all(sent).unwrap();
+            let closed = client.read_to_end(&mut Vec::new());
+            assert!(closed.is_ok(), "{protocol} after {sent:?}: {closed:?}");
+        }
+        site.shut_down();
     }
 }

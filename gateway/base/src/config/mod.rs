@@ -20,6 +20,9 @@ use value::{Port, Size, Trimmed};
 const MESSAGE_BYTES: usize = (4 << 20) + (64 << 10);
 /// How long brokers keep messages by default.
 const RETENTION: Duration = Duration::from_secs(72 * 3600);
+/// A JVM that starts on a busy host can be silent for many seconds in the middle of a handshake.
+/// Artemis waits as long, and mosquitto longer.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 /// With a shorter interval, gateways would take each other for dead all the time.
 const CHECKPOINT_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
@@ -191,7 +194,7 @@ ringmq_service::settings! {
     /// missed
     mqtt_index_bytes: usize as Size = 256 << 20;
     /// Time within which an MQTT client must send CONNECT
-    mqtt_connect_timeout: Duration as SecondsFormat = Duration::from_secs(5);
+    mqtt_connect_timeout: Duration as SecondsFormat = HANDSHAKE_TIMEOUT;
     /// Timeout for storing a message from an MQTT or AMQP client
     mqtt_send_timeout: Duration as SecondsFormat = Duration::from_secs(30);
     /// Maximum session expiry interval of a persistent MQTT session
@@ -227,8 +230,8 @@ ringmq_service::settings! {
     amqp_waiting_bytes_max: usize as Size = 1 << 20;
     /// Maximum time from the first message sent in an AMQP transaction to its commit
     amqp_transaction_timeout: Duration as SecondsFormat = Duration::from_secs(900);
-    /// Time within which an AMQP client must authenticate and open its connection
-    amqp_connect_timeout: Duration as SecondsFormat = Duration::from_secs(5);
+    /// Time for which an AMQP client may be silent until it has opened its connection
+    amqp_connect_timeout: Duration as SecondsFormat = HANDSHAKE_TIMEOUT;
     /// Time after which an idle AMQP connection is closed
     amqp_idle_timeout: Duration as SecondsFormat = Duration::from_secs(120);
     /// Time within which an HTTP client must send the head of a request, and the longest pause in its
