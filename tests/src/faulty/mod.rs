@@ -110,15 +110,20 @@ impl ActiveFaults {
         let fault =
             operations.iter().find_map(|operation| self.find_matching(*operation, path, touched));
         let Some(fault) = fault else { return work(FaultDecision::Execute) };
-        match &fault.effect {
-            FaultEffect::Fail(error) => work(FaultDecision::Fail(*error)),
-            FaultEffect::ExecuteAndFail(error) => work(FaultDecision::ExecuteAndFail(*error)),
+        let count_hit = || fault.hits.fetch_add(1, Ordering::SeqCst);
+        let decision = match &fault.effect {
+            FaultEffect::Fail(error) => FaultDecision::Fail(*error),
+            FaultEffect::ExecuteAndFail(error) => FaultDecision::ExecuteAndFail(*error),
             FaultEffect::Hang(held) => {
                 held.lock().expect("not poisoned").push(Box::new(|| work(FaultDecision::Execute)));
+                // Counted once it waits: a test that sees the count may lift the fault.
+                count_hit();
+                return;
             }
-        }
-        // Counted when it has happened: a test that sees the count may lift the fault.
-        fault.hits.fetch_add(1, Ordering::SeqCst);
+        };
+        // Counted before the response: a test that sees the error may check the count.
+        count_hit();
+        work(decision);
     }
 }
 
