@@ -74,7 +74,9 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         .filter(|(_, _, tests)| !tests.is_some_and(skips))
         .map(|(variable, program, _)| Ok((variable, spawn_java_build(program)?)))
         .collect::<anyhow::Result<_>>()?;
-    let python = install_python("python", &[PYTHON_CLIENT, MQTT_CLIENT, AMQP_CLIENT])?;
+    let mut python_clients = vec![PYTHON_CLIENT, MQTT_CLIENT];
+    python_clients.extend((!skips("jms::")).then_some(AMQP_CLIENT));
+    let python = install_python("python", &python_clients)?;
     let node = install_node("node", &[NODE_CLIENT])?;
     let go = build_go_program("interop", ".")?;
     let rust = if skips_rust { None } else { Some(build_rust_program()?) };
