@@ -158,6 +158,8 @@ impl AmqpConnection {
         let mut read_bytes = READ_BYTES_MIN;
         let mut is_flushed = true;
         let mut last_read = Instant::now();
+        // The time that the gateway takes to check a password does not count against the client.
+        let mut reading_since = Instant::now();
         let mut taken = Instant::now();
         let mut last_write = Instant::now();
         loop {
@@ -184,7 +186,7 @@ impl AmqpConnection {
                 (true, _) => Some(taken + config.write_timeout),
                 (false, _) if !can_read => None,
                 (false, true) => Some(last_read + config.amqp_idle_timeout),
-                (false, false) => Some(last_read + config.amqp_connect_timeout),
+                (false, false) => Some(reading_since + config.amqp_connect_timeout),
             };
             let sleep = |until: Instant| tokio::time::sleep_until(until.into());
             let timeout: OptionFuture<_> = deadline.map(sleep).into();
@@ -210,6 +212,7 @@ impl AmqpConnection {
             }
             if !can_read {
                 last_read = Instant::now();
+                reading_since = last_read;
             }
             match event {
                 ConnectionEvent::Read(read) => {
@@ -250,7 +253,7 @@ impl AmqpConnection {
                     let text = if self.protocol_machine.is_open() {
                         "the client exceeded the idle timeout"
                     } else {
-                        "the client did not continue its handshake within amqp_connect_timeout"
+                        "the client did not complete its handshake within amqp_connect_timeout"
                     };
                     self.protocol_machine
                         .close_with_error(AmqpError::new(AmqpCondition::ResourceLimit, text));

@@ -191,6 +191,7 @@ impl MqttConnection {
         let mut is_eof = false;
         let mut write_failed = false;
         let mut is_flushed = true;
+        let started = Instant::now();
         let mut last_read = Instant::now();
         let mut last_write = Instant::now();
         let mut pings_due: Option<Instant> = None;
@@ -251,7 +252,7 @@ impl MqttConnection {
                 // The client is waiting for the gateway, so it cannot time out.
                 (false, false) if pending_request.is_some() => None,
                 (false, true) => session.keep_alive().map(|time| last_read + time),
-                (false, false) => Some(last_read + config.mqtt_connect_timeout),
+                (false, false) => Some(started + config.mqtt_connect_timeout),
             };
             // One timer serves all, which keeps idle connections small.
             let resume_at = pause.map(|pause| Instant::now() + pause);

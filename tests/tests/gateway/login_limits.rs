@@ -7,8 +7,10 @@ use crate::access::users::{SecuredCluster, password};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
 use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT};
 use ringmq_tests::wait::eventually;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::thread;
+use std::time::Duration;
 
 /// Reason codes of CONNACK.
 const BAD_CREDENTIALS: u8 = 0x86;
@@ -50,18 +52,29 @@ fn the_limits_on_wrong_passwords_are_settings() {
 }
 
 #[test]
-fn a_client_that_stalls_in_its_handshake_is_disconnected() {
-    let sasl_header = b"AMQP\x03\x01\x00\x00".as_slice();
-    let start_of_connect = b"\x10\x20\x00\x04MQTT".as_slice();
-    for (protocol, beginning) in [("amqp", sasl_header), ("mqtt", start_of_connect)] {
+fn a_client_that_stalls_or_trickles_in_its_handshake_is_disconnected() {
+    // Both announce 500 bytes, which take longer to trickle than the client waits below.
+    let start_of_sasl = b"AMQP\x03\x01\x00\x00\x00\x00\x01\xf4\x02\x01\x00\x00".as_slice();
+    let start_of_connect = b"\x10\xf4\x03\x00\x04MQTT".as_slice();
+    let byte_interval = Duration::from_millis(100);
+    for (protocol, beginning) in [("amqp", start_of_sasl), ("mqtt", start_of_connect)] {
         let site = gateway_cluster(&[&format!("--{protocol}-connect-timeout=500 ms")]);
-        for sent in [&[], beginning] {
+        for (sent, trickles) in [([].as_slice(), false), (beginning, false), (beginning, true)] {
             let mut client = TcpStream::connect(site.gateway().ready_line_value(protocol)).unwrap();
             // Shorter than the default, so that only the setting can end the connection.
             client.set_read_timeout(Some(WAIT_TIMEOUT / 2)).unwrap();
             client.write_all(sent).unwrap();
-            let closed = client.read_to_end(&mut Vec::new());
-            assert!(closed.is_ok(), "{protocol} after {sent:?}: {closed:?}");
+            let mut writer = client.try_clone().unwrap();
+            let trickle = thread::spawn(move || {
+                while trickles && writer.write_all(&[0]).is_ok() {
+                    thread::sleep(byte_interval);
+                }
+            });
+            // A byte that arrives after the close resets the connection.
+            let ending = client.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+            let is_closed = matches!(ending, Ok(_) | Err(ErrorKind::ConnectionReset));
+            assert!(is_closed, "{protocol} after {sent:?}, trickles: {trickles}: {ending:?}");
+            trickle.join().unwrap();
         }
         site.shut_down();
     }

@@ -230,7 +230,7 @@ ringmq_service::settings! {
     amqp_waiting_bytes_max: usize as Size = 1 << 20;
     /// Maximum time from the first message sent in an AMQP transaction to its commit
     amqp_transaction_timeout: Duration as SecondsFormat = Duration::from_secs(900);
-    /// Time for which an AMQP client may be silent until it has opened its connection
+    /// Time within which an AMQP client must authenticate and open its connection
     amqp_connect_timeout: Duration as SecondsFormat = HANDSHAKE_TIMEOUT;
     /// Time after which an idle AMQP connection is closed
     amqp_idle_timeout: Duration as SecondsFormat = Duration::from_secs(120);
