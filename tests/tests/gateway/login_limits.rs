@@ -72,7 +72,7 @@ fn a_client_that_stalls_or_trickles_in_its_handshake_is_disconnected() {
             });
             // A byte that arrives after the close resets the connection.
             let ending = client.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
-            let is_closed = matches!(ending, Ok(_) | Err(ErrorKind::ConnectionReset));
+            let is_closed = ending.is_ok() || trickles && ending == Err(ErrorKind::ConnectionReset);
             assert!(is_closed, "{protocol} after {sent:?}, trickles: {trickles}: {ending:?}");
             trickle.join().unwrap();
         }
