@@ -205,6 +205,9 @@ fn capture_client_log(fixture: &StoppedBroker, queue: u32, end: u64) -> String {
     // Single-threaded, so that the thread-local subscriber captures all of the client's events.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let namesrv = fixture.cluster.namesrv();
+    // While only one subscriber exists, `tracing` lets the first thread that reaches an event decide
+    // for all whether it is enabled. That may be a thread of another test, which has no subscriber.
+    let _second_subscriber = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
     tracing::subscriber::with_default(log.finish(), || {
         runtime.block_on(async {
             let client = ringmq::Client::connect(namesrv).await.unwrap();
