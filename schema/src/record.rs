@@ -493,6 +493,10 @@ pub fn read_at(run: &[u8], at: usize) -> Result<(usize, Option<RecordRef<'_>>), 
         return Err(RecordError::Short { have: rest.len(), need: length });
     }
     if kind.is_control() {
+        // `Message` and `Unit` differ in one bit, and nobody verifies a record that is skipped.
+        if kind == RecordKind::Unit && length != UNIT_HEADER_BYTES {
+            return malformed("wrong length for the header of a write unit");
+        }
         return Ok((at + length, None));
     }
     let bytes = &rest[..length];
@@ -545,7 +549,9 @@ mod tests {
             corrupt[bit / 8] ^= 1 << (bit % 8);
             let noticed = match records(&corrupt).next() {
                 Some(Ok(r)) => r.check_header().is_err() || r.check_payload().is_err(),
-                Some(Err(_)) | None => true,
+                Some(Err(_)) => true,
+                // It was skipped as a control record.
+                None => false,
             };
             assert!(noticed, "bit {bit}");
         }

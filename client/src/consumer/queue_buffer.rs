@@ -346,10 +346,8 @@ impl QueueBuffer {
 
 /// Whether a record that arrives can be accepted. Its payload is normally verified when it is taken,
 /// which is too late to fetch it again.
-pub(super) fn is_intact(found: Option<&wire::RecordRef<'_>>, verify_payload: bool) -> bool {
-    found.is_none_or(|found| {
-        found.check_header().is_ok() && (!verify_payload || found.check_payload().is_ok())
-    })
+pub(super) fn is_intact(found: &wire::RecordRef<'_>, verify_payload: bool) -> bool {
+    found.check_header().is_ok() && (!verify_payload || found.check_payload().is_ok())
 }
 
 /// A record taken from the buffer and not yet verified. Verification needs no lock.

@@ -9,6 +9,7 @@
 use ringmq::{Message, TopicSpec};
 use ringmq_schema::error::Status;
 use ringmq_schema::produce::Flush;
+use ringmq_schema::record::{RecordKind, RecordPrefix};
 use ringmq_tests::consume::consume;
 use ringmq_tests::durability::{JournaledLoad, restart_broker_when_unlocked};
 use ringmq_tests::remoting::{RemotingTestClient, decode_messages, start_gateway};
@@ -87,10 +88,14 @@ impl StoppedBroker {
 }
 
 fn flip_bit(path: &Path, byte_offset: u64) {
+    flip_bits(path, byte_offset, 0x10);
+}
+
+fn flip_bits(path: &Path, byte_offset: u64, mask: u8) {
     let file = OpenOptions::new().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, byte_offset).unwrap();
-    file.write_all_at(&[byte[0] ^ 0x10], byte_offset).unwrap();
+    file.write_all_at(&[byte[0] ^ mask], byte_offset).unwrap();
 }
 
 #[test]
@@ -126,13 +131,7 @@ fn corruption_in_a_segment_loses_only_the_affected_messages_and_is_reported() {
     assert!(missing.is_subset(&reported), "missing {missing:?}, named {reported:?}");
     assert!(reported.iter().all(|(queue, _)| fixture.load.queues_on(1).contains(queue)));
     // A consumer gets everything else, and logs what it skipped.
-    let client_log = capture_client_log(&fixture, queue, intact.log_ranges.len() as u64);
-    let place = format!("queue=orders/broker-a/{queue} from=50 to=51");
-    let warning = "these messages are corrupt on the broker's disk, and are skipped";
-    assert!(
-        client_log.lines().any(|l| l.contains(warning) && l.contains(&place)),
-        "{place}: {client_log}"
-    );
+    assert_client_skips_and_logs(&fixture, &[(queue, intact.log_ranges.len() as u64)], 50);
     let received =
         consume(fixture.cluster.namesrv_addresses[0], "readers", "orders", move |received| {
             received.len() >= readable
@@ -186,8 +185,9 @@ fn pull_through_gateway(fixture: &StoppedBroker) -> Vec<(u32, u64)> {
     offsets
 }
 
-/// Reads a queue up to an offset, and returns the client's log output.
-fn capture_client_log(fixture: &StoppedBroker, queue: u32, end: u64) -> String {
+/// Reads queues up to their given offsets. The client must skip `offset` in the first of them, and
+/// log that.
+fn assert_client_skips_and_logs(fixture: &StoppedBroker, ends: &[(u32, u64)], offset: u64) {
     #[derive(Clone, Default)]
     struct LogBuffer(Arc<Mutex<Vec<u8>>>);
     impl std::io::Write for LogBuffer {
@@ -205,6 +205,7 @@ fn capture_client_log(fixture: &StoppedBroker, queue: u32, end: u64) -> String {
     // Single-threaded, so that the thread-local subscriber captures all of the client's events.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let namesrv = fixture.cluster.namesrv();
+    let (corrupt_queue, _) = ends[0];
     // While only one subscriber exists, `tracing` lets the first thread that reaches an event decide
     // for all whether it is enabled. That may be a thread of another test, which has no subscriber.
     let _second_subscriber = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
@@ -212,13 +213,38 @@ fn capture_client_log(fixture: &StoppedBroker, queue: u32, end: u64) -> String {
         runtime.block_on(async {
             let client = ringmq::Client::connect(namesrv).await.unwrap();
             wait_for_brokers(&client, 1).await;
-            let queue = ringmq::Queue::new("orders", "broker-a", queue);
-            let read = read_queues(&client, [(queue, end)]).await;
-            assert!(read.values().flatten().all(|record| record.offset() != 50));
+            let queue = |id| ringmq::Queue::new("orders", "broker-a", id);
+            let read = read_queues(&client, ends.iter().map(|&(id, end)| (queue(id), end))).await;
+            assert!(read[&corrupt_queue].iter().all(|record| record.offset() != offset));
             client.shutdown(Duration::from_secs(10)).await.unwrap();
         });
     });
-    String::from_utf8(lines.0.lock().unwrap().clone()).unwrap()
+    let log = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+    let place = format!("queue=orders/broker-a/{corrupt_queue} from={offset} to={}", offset + 1);
+    let warning = "these messages are corrupt on the broker's disk, and are skipped";
+    assert!(log.lines().any(|l| l.contains(warning) && l.contains(&place)), "{place}: {log}");
+}
+
+/// A consumer of all queues of a shard may get runs from the file, which no broker has checked.
+#[test]
+fn a_message_that_looks_like_a_control_record_is_reported() {
+    let fixture = StoppedBroker::new();
+    let broker = restart_broker_when_unlocked(&fixture.options);
+    let scan = |queue| fixture.load.read_skipping_errors(broker.address(), queue, Status::Corrupt);
+    let queues = fixture.load.queues_on(1);
+    let ends: Vec<_> = queues.iter().map(|&id| (id, scan(id).log_ranges.len() as u64)).collect();
+    let position = scan(queues[0]).log_ranges[&50].start;
+    assert!(position < 1 << 20, "it lies in the first segment");
+    assert_eq!(broker.terminate(), Some(0));
+    let kind = position + std::mem::offset_of!(RecordPrefix, kind) as u64;
+    flip_bits(
+        &fixture.files(1, ".log")[0],
+        kind,
+        RecordKind::Message as u8 ^ RecordKind::Unit as u8,
+    );
+    let broker = restart_broker_when_unlocked(&fixture.options);
+    assert_client_skips_and_logs(&fixture, &ends, 50);
+    assert_eq!(broker.terminate(), Some(0));
 }
 
 /// Only messages after the truncation point are lost, and their offsets are not reused.

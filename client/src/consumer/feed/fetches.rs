@@ -9,6 +9,7 @@ use crate::filter::Filter;
 use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
 use ringmq_schema::record as wire;
+use std::cell::LazyCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -178,12 +179,16 @@ impl FetchBuffer {
             ..
         } = &mut *state;
         let payloads = table.verify_payloads();
+        // Only runs from a file have control records, so only they are counted.
+        let is_complete = LazyCell::new(|| has_all_announced_records(&table, &records));
         while at < records.len() {
             let read = wire::read_at(&records, at).ok();
             // The broker may have sent this from its file without a check, so corruption on its
             // disk shows here first.
-            let Some((end, found)) = read.filter(|(_, found)| is_intact(found.as_ref(), payloads))
-            else {
+            let Some((end, found)) = read.filter(|(_, found)| match found {
+                Some(found) => is_intact(found, payloads),
+                None => *is_complete,
+            }) else {
                 all_intact = false;
                 break;
             };
@@ -244,4 +249,11 @@ impl FetchBuffer {
         }
         Ok(fenced)
     }
+}
+
+/// Whether a run has as many records as its response announces. Padding has no checksum, and with a
+/// corrupt length it hides the records after it.
+fn has_all_announced_records(table: &FetchAnswer<'_>, run: &[u8]) -> bool {
+    let announced = table.queues().into_iter().flatten().map(|queue| u64::from(queue.records()));
+    wire::records(run).flatten().count() as u64 >= announced.sum()
 }

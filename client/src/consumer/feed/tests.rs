@@ -15,7 +15,7 @@ use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::consume::{FetchAnswer, FetchAnswerArgs, FetchedQueue};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::FlatBufferBuilder;
-use ringmq_schema::record::{RecordHeader, RecordKind};
+use ringmq_schema::record::{RecordHeader, RecordKind, UnitHeader, write_padding};
 use ringmq_schema::zerocopy::{FromBytes, IntoBytes};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -43,21 +43,29 @@ fn response(offsets: std::ops::Range<u64>) -> ResponseFrame {
 }
 
 fn response_with_status(offsets: std::ops::Range<u64>, status: Status) -> ResponseFrame {
+    response_with_run(offsets.clone(), status, &empty_messages(offsets))
+}
+
+fn empty_messages(offsets: std::ops::Range<u64>) -> Vec<u8> {
     let mut records = Vec::new();
-    for offset in offsets.clone() {
+    for offset in offsets {
         let mut header = RecordHeader::new(RecordKind::Message, 0);
         header.topic = TOPIC.into();
         header.offset = offset.into();
         header.update_checksum();
         records.extend_from_slice(header.as_bytes());
     }
+    records
+}
+
+fn response_with_run(offsets: std::ops::Range<u64>, status: Status, run: &[u8]) -> ResponseFrame {
     let mut fbb = FlatBufferBuilder::new();
     let count = offsets.clone().count() as u32;
     let fetched = FetchedQueue::new(TOPIC, 0, offsets.end, offsets.end, 0, count, status.code(), 0);
     let queues = Some(fbb.create_vector(&[fetched]));
     let table = FetchAnswer::create(&mut fbb, &FetchAnswerArgs { queues, ..Default::default() });
     fbb.finish(table, None);
-    ResponseFrame::from_parts(fbb.finished_data(), &records)
+    ResponseFrame::from_parts(fbb.finished_data(), run)
 }
 
 /// The first record of the queue.
@@ -125,6 +133,40 @@ fn after_a_failed_fetch_the_broker_verifies_the_records() {
         .expect("a good answer");
     let until = feed.plan_fetch(&broker, 0).err().flatten().expect("the queue waits a moment");
     assert!(until > Instant::now());
+}
+
+/// promise: at-least-once. The broker does not check a run that it sends from its file.
+#[test]
+fn no_flipped_bit_in_a_run_from_the_file_makes_the_consumer_pass_over_a_message() {
+    // Lengths are powers of two, so that many a wrong length ends where another record begins.
+    const UNIT_BYTES: usize = 512;
+    let mut run = Vec::new();
+    for (number, first) in [0, 2, 4].into_iter().enumerate() {
+        let position = number * UNIT_BYTES;
+        let unit = UnitHeader::new(UNIT_BYTES as u32, position as u64, 1, 0, 0, 7, 0, 0);
+        run.extend_from_slice(unit.as_bytes());
+        run.extend(empty_messages(first..first + 2));
+        let filled = run.len();
+        run.resize(position + UNIT_BYTES, 0);
+        write_padding(&mut run[filled..], false);
+    }
+    let receive = |run: &[u8]| {
+        let feed = buffer_with_queue(false);
+        let plan = || feed.plan_fetch(&assignment().place.broker, 0).expect("the queue has space");
+        let response = response_with_run(0..6, Status::Ok, run);
+        feed.buffer_response_and_drop_fenced(&plan(), &response).expect("its table is good");
+        let taken = std::iter::from_fn(|| feed.finish_and_take_next_record(None, Instant::now()));
+        (taken.map(|taken| taken.ticket.offset).collect::<Vec<_>>(), plan())
+    };
+    let (offsets, next) = receive(&run);
+    assert_eq!((offsets, next.verify_on_broker), (Vec::from_iter(0..6), false));
+    for bit in 0..run.len() * 8 {
+        let mut corrupt = run.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        let (offsets, next) = receive(&corrupt);
+        assert_eq!(offsets, Vec::from_iter(0..next.queues[0].offset), "bit {bit}");
+        assert!(offsets.len() == 6 || next.verify_on_broker, "bit {bit}");
+    }
 }
 
 #[test]
