@@ -4,3 +4,4 @@ mod files;
 mod guarantees;
 mod imports;
 mod links;
+mod safety;
