@@ -1,18 +1,11 @@
 //! What a bad disk, or an operator with a backup, does to the data directory of a stopped broker.
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
+pub use crate::server::wait_until_unlocked;
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-
-/// Waits until a killed broker has released its directory: the kernel completes its writes for some
-/// milliseconds more, and holds the lock until then.
-pub fn wait_until_unlocked(directory: &Path) {
-    if let Ok(lock) = File::open(directory.join("lock")) {
-        lock.lock().expect("the file can be locked");
-    }
-}
 
 /// Replaces `to` with a copy of `from`.
 pub fn copy_directory(from: &Path, to: &Path) {

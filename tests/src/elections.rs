@@ -4,12 +4,13 @@
 
 use crate::certificates::TestCertificates;
 use crate::runtime::TestRuntime;
+pub use crate::server::free_address;
 use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
 use crate::test_cluster::read_topic;
 use crate::wait::eventually_ok;
 use ringmq::{BrokerSetStatus, Client, Message, Producer, TopicSpec};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -118,13 +119,6 @@ impl FailoverReport {
             percentile(100)
         )
     }
-}
-
-/// An address that stays free: no outgoing connection uses it.
-pub fn free_address(number: u8) -> SocketAddr {
-    let [high, low] = (std::process::id() as u16).to_be_bytes();
-    let listener = TcpListener::bind((format!("127.{}.{low}.{number}", high | 1), 0));
-    listener.and_then(|listener| listener.local_addr()).expect("loopback has free ports")
 }
 
 /// The addresses at which the cluster's servers run.

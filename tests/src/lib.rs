@@ -8,7 +8,6 @@ pub mod backup;
 pub mod browser;
 pub mod certificates;
 pub mod chaos;
-pub mod cli;
 pub mod consume;
 pub mod corruption;
 pub mod durability;
@@ -23,28 +22,20 @@ pub mod mirror;
 #[path = "../sim/src/modules.rs"]
 pub mod modules;
 pub mod mqtt;
-mod programs;
 pub mod proxy;
 pub mod remoting;
 pub mod replica_set;
-pub mod runtime;
-pub mod server;
 pub mod signatures;
 pub mod test_cluster;
 pub mod transactions;
 pub mod tunnel;
-pub mod wait;
 pub mod wire;
 
+pub use ringmq_test_kit::{cli, runtime, server, wait};
+pub use ringmq_test_support::output::print_uncaptured;
 pub use ringmq_test_support::random;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Prints to stderr even if the test passes: the test harness captures only the print macros.
-pub fn print_uncaptured(text: impl std::fmt::Display) {
-    use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "{text}");
-}
 
 /// Waits until no other test of this program holds the guard. It is for tests that saturate a small
 /// machine, or whose servers appear unresponsive on a busy one.

@@ -7,23 +7,18 @@
 use crate::runtime::TestRuntime;
 use ringmq_schema::connection::Hello;
 use ringmq_schema::frame::{self, Frame};
+pub use ringmq_test_kit::link::{SimulatedLinkState, SimulatedNetworkLink};
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::watch;
 
 /// How a broker names itself in its `Hello`.
 const BROKER_CLIENT_PREFIX: &str = "ringmq-broker ";
-/// The connections of a link are interleaved in packets of this size.
-const PACKET_BYTES: usize = 16 << 10;
-/// Packets in flight in one direction of a connection, like TCP's window.
-const MAX_PACKETS_IN_FLIGHT: usize = 256;
 
 /// A TCP proxy in front of a broker that injects network faults. It ends with its runtime.
 #[derive(Clone)]
@@ -34,26 +29,6 @@ pub struct BrokerProxy {
     partition_trigger: Arc<Mutex<PartitionTrigger>>,
     target: watch::Sender<Option<SocketAddr>>,
     links_by_client_name: Arc<Mutex<HashMap<String, Arc<SimulatedNetworkLink>>>>,
-}
-
-/// The network of one client. Its connections share the bandwidth, also across proxies.
-pub struct SimulatedNetworkLink {
-    round_trip: Duration,
-    bits_per_second: Option<u64>,
-    state: watch::Sender<SimulatedLinkState>,
-    /// Until when each direction is transmitting.
-    busy_until: [Mutex<Instant>; 2],
-}
-
-/// What a [`SimulatedNetworkLink`] does with its connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SimulatedLinkState {
-    /// Connections forward bytes.
-    Up,
-    /// Connections stay open and forward nothing, as if packets were dropped.
-    Partitioned,
-    /// Connections are closed at both ends, and so are new ones.
-    Down,
 }
 
 type FramePredicate = Box<dyn Fn(&Frame<'_>) -> bool + Send>;
@@ -146,64 +121,6 @@ impl BrokerProxy {
     }
 }
 
-impl SimulatedNetworkLink {
-    /// A link that is up. The bandwidth is that of each direction.
-    pub fn new(round_trip: Duration, bits_per_second: Option<u64>) -> Arc<SimulatedNetworkLink> {
-        let state = watch::Sender::new(SimulatedLinkState::Up);
-        let busy_until = [Instant::now(); 2].map(Mutex::new);
-        Arc::new(SimulatedNetworkLink { round_trip, bits_per_second, state, busy_until })
-    }
-
-    /// Begins or ends a fault.
-    pub fn set_state(&self, state: SimulatedLinkState) {
-        self.state.send_replace(state);
-    }
-
-    async fn wait_for_state(&self, state: SimulatedLinkState) {
-        self.state.subscribe().wait_for(|it| *it == state).await.expect("the link has the sender");
-    }
-
-    async fn wait_for_bandwidth(&self, direction: usize, bytes: usize) {
-        let Some(rate) = self.bits_per_second else { return };
-        let until = {
-            let mut until = self.busy_until[direction].lock().expect("not poisoned");
-            let time = Duration::from_micros(bytes as u64 * 8_000_000 / rate);
-            // Catching up by one packet keeps late timers from lowering the rate.
-            *until = (*until + time).max(Instant::now());
-            *until
-        };
-        sleep_until(until).await;
-    }
-
-    async fn forward(&self, direction: usize, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
-        let (sender, mut in_flight) = mpsc::channel(MAX_PACKETS_IN_FLIGHT);
-        let reading = async move {
-            let mut buffer = vec![0; PACKET_BYTES];
-            while let Ok(bytes @ 1..) = from.read(&mut buffer).await {
-                self.wait_for_bandwidth(direction, bytes).await;
-                let arrival = Instant::now() + self.round_trip / 2;
-                if sender.send((arrival, buffer[..bytes].to_vec())).await.is_err() {
-                    break;
-                }
-            }
-        };
-        let writing = async move {
-            while let Some((arrival, packet)) = in_flight.recv().await {
-                if arrival > Instant::now() {
-                    sleep_until(arrival).await;
-                }
-                self.wait_for_state(SimulatedLinkState::Up).await;
-                if to.write_all(&packet).await.is_err() {
-                    break;
-                }
-            }
-        };
-        tokio::join!(reading, writing);
-        // The end of a connection does not cross a partition either.
-        self.wait_for_state(SimulatedLinkState::Up).await;
-    }
-}
-
 async fn serve(mut caller: TcpStream, target: SocketAddr, proxy: BrokerProxy) -> io::Result<()> {
     // A `Hello` is one small write, which loopback does not split.
     let mut hello = [0; 1024];
@@ -215,18 +132,13 @@ async fn serve(mut caller: TcpStream, target: SocketAddr, proxy: BrokerProxy) ->
     let link = client
         .and_then(|it| proxy.links_by_client_name.lock().expect("not poisoned").get(it).cloned());
     let mut broker = TcpStream::connect(target).await?;
+    if let Some(link) = link {
+        return link.carry(caller, broker).await;
+    }
     caller.set_nodelay(true)?;
     broker.set_nodelay(true)?;
     let (from_caller, to_caller) = caller.split();
     let (from_broker, to_broker) = broker.split();
-    if let Some(link) = link {
-        tokio::select! {
-            () = link.wait_for_state(SimulatedLinkState::Down) => {}
-            () = link.forward(0, from_caller, to_broker) => {}
-            () = link.forward(1, from_broker, to_caller) => {}
-        }
-        return Ok(());
-    }
     tokio::select! {
         ended = forward_unless_partitioned(from_caller, to_broker, partition) => ended,
         ended = forward_unless_partitioned(from_broker, to_caller, partition) => ended,

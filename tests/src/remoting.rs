@@ -3,6 +3,7 @@
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::certificates::TestCertificates;
+pub use crate::server::gateway_arguments;
 use crate::server::{ServerProcess, WAIT_TIMEOUT};
 use ringmq_tls::{BlockingStream, TlsSession};
 use serde_json::{Map, Value, json};
@@ -15,17 +16,6 @@ use std::time::Duration;
 /// Starts a gateway on free ports.
 pub fn start_gateway(namesrv: &str, flags: &[&str]) -> ServerProcess {
     ServerProcess::start("gateway", "ringmq-gateway", &gateway_arguments(namesrv, flags))
-}
-
-/// The command line of a gateway on free ports.
-pub fn gateway_arguments(namesrv: &str, flags: &[&str]) -> Vec<String> {
-    let ports = ["--broker-port=0", "--grpc-port=any", "--mqtt-port=any", "--amqp-port=any"];
-    let tls_ports = ["--mqtt-tls-port=any", "--amqp-tls-port=any"];
-    let mut defaults = [&ports[..], &tls_ports, &["--namesrv", namesrv]].concat();
-    if !flags.iter().any(|flag| flag.starts_with("--listen")) {
-        defaults.push("--listen=127.0.0.1:0");
-    }
-    defaults.iter().chain(flags).map(|arg| (*arg).to_owned()).collect()
 }
 
 /// A received remoting frame: a response, or a request of the server.

@@ -7,9 +7,8 @@
 #![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::corruption;
-use crate::elections::free_address;
 use crate::runtime::TestRuntime;
-use crate::server::{BrokerOptions, ServerProcess, binary};
+use crate::server::{BrokerOptions, ServerProcess, binary, unshared_address};
 use crate::wait::{eventually, eventually_ok};
 use ringmq::{BrokerSetStatus, Client, Record};
 use std::ffi::OsString;
@@ -17,7 +16,6 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
 /// The name of the replica set.
@@ -142,10 +140,8 @@ impl SupervisedCluster {
     }
 
     fn with_servers(root: &Path, servers: Vec<ServerId>) -> SupervisedCluster {
-        // A loopback address for each server, so that no other test takes the port of a killed one.
-        static HOSTS: AtomicU8 = AtomicU8::new(0);
         let slots = servers.iter().map(|_| SupervisedServer {
-            address: free_address(10 + HOSTS.fetch_add(1, Ordering::Relaxed) % 240),
+            address: unshared_address(),
             flags: Vec::new(),
             env: Vec::new(),
             process: None,
@@ -411,24 +407,25 @@ impl SupervisedCluster {
         master
     }
 
+    /// Waits until both slaves of the first replica set have had all that their master had. Returns
+    /// its epoch.
+    pub fn wait_until_replicated(&mut self) -> u32 {
+        self.wait_until("the slaves have everything", |cluster| {
+            let shards = cluster.runtime.block_on(cluster.client().admin().shards(FIRST_SET));
+            let shards = shards.map_err(|error| error.to_string())?;
+            let slaves = shards.iter().flat_map(|shard| &shard.slaves);
+            let complete = slaves.filter(|slave| slave.is_in_sync && slave.lacks == 0).count();
+            if complete == 2 * shards.len() {
+                Ok(shards[0].epoch)
+            } else {
+                Err(format!("{shards:?}"))
+            }
+        })
+    }
+
     /// All messages of a topic, queue by queue.
     pub fn read_topic(&self, topic: &str) -> Result<Vec<Record>, String> {
-        let admin = self.client().admin();
-        let read: ringmq::Result<Vec<Record>> = self.runtime.block_on(async {
-            let mut records = Vec::new();
-            for stats in admin.topic_stats(topic).await? {
-                let mut offset = stats.min_offset;
-                while offset < stats.max_offset {
-                    let pulled = admin.pull(&stats.queue, offset, 1000).await?;
-                    records.extend(pulled.records);
-                    if pulled.next_offset <= offset {
-                        break;
-                    }
-                    offset = pulled.next_offset;
-                }
-            }
-            Ok(records)
-        });
+        let read = self.runtime.block_on(ringmq_test_kit::read_topic(self.client(), topic));
         read.map_err(|error| error.to_string())
     }
 }

@@ -8,6 +8,7 @@ mod consume;
 mod contract;
 mod examples;
 mod gateway;
+mod kit;
 mod operate;
 mod produce;
 mod replication;

@@ -27,7 +27,7 @@ mod top;
 mod trace;
 mod tune;
 #[allow(dead_code, unreachable_pub)] // These tests use only part of the module.
-#[path = "../../../tests/src/wait.rs"]
+#[path = "../../../tests/kit/src/wait.rs"]
 mod wait;
 
 /// The program, without the address, contexts and `client.toml` of whoever runs the tests.

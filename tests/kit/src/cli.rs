@@ -1,8 +1,47 @@
 //! Runs the program `ringmq` against a cluster.
-#![allow(clippy::missing_panics_doc)] // Test support reports failures by panicking.
 
 use crate::server::binary;
+use crate::wait::eventually_ok;
 use std::process::Command;
+
+/// A command of `ringmq` for one cluster, which runs when its result is asked for.
+#[derive(Debug)]
+#[must_use]
+pub struct CliCommand {
+    namesrv: String,
+    line: String,
+}
+
+impl CliCommand {
+    pub(crate) fn new(namesrv: &str, line: &str) -> CliCommand {
+        CliCommand { namesrv: namesrv.to_owned(), line: line.to_owned() }
+    }
+
+    /// Runs it, whatever its result.
+    pub fn output(&self) -> CommandOutput {
+        ringmq(&self.namesrv, &self.line)
+    }
+
+    /// Runs it, asserts that it exits with 0, and returns its standard output.
+    pub fn succeeds(&self) -> String {
+        self.stdout_if_successful().unwrap_or_else(|error| panic!("{}: {error}", self.line))
+    }
+
+    /// Repeats it until it exits with 0, and returns its standard output.
+    pub fn eventually_succeeds(&self) -> String {
+        eventually_ok(&self.line, || self.stdout_if_successful())
+    }
+
+    /// Runs it with `-o json`, asserts that it exits with 0, and parses its output.
+    pub fn json(&self) -> serde_json::Value {
+        json(&self.namesrv, &self.line)
+    }
+
+    fn stdout_if_successful(&self) -> Result<String, String> {
+        let output = self.output();
+        if output.code == Some(0) { Ok(output.stdout) } else { Err(format!("{output:?}")) }
+    }
+}
 
 /// The exit code and output of a finished command.
 #[derive(Debug)]

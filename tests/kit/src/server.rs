@@ -1,10 +1,12 @@
 //! Servers as processes: the real binaries, on ports of their own, killed when the test ends.
 
 use rustix::process::{Pid, Signal, kill_process};
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 
@@ -218,6 +220,39 @@ pub fn start_namesrv_at(name: &str, address: SocketAddr) -> ServerProcess {
     let listen = address.to_string();
     let args = ["--listen", &listen, "--name", name, "--http-listen", "off"];
     ServerProcess::start(name, "ringmq-namesrv", &args.map(str::to_owned))
+}
+
+/// An address that stays free: no outgoing connection uses it.
+pub fn free_address(number: u8) -> SocketAddr {
+    let [high, low] = (std::process::id() as u16).to_be_bytes();
+    let listener = TcpListener::bind((format!("127.{}.{low}.{number}", high | 1), 0));
+    listener.and_then(|listener| listener.local_addr()).expect("loopback has free ports")
+}
+
+/// A free port at a loopback address that no recent caller has got, so that no other test takes the
+/// port while its server is down.
+pub fn unshared_address() -> SocketAddr {
+    static HOSTS: AtomicU8 = AtomicU8::new(0);
+    free_address(10 + HOSTS.fetch_add(1, Ordering::Relaxed) % 240)
+}
+
+/// Waits until a killed broker has released its directory: the kernel completes its writes for some
+/// milliseconds more, and holds the lock until then.
+pub fn wait_until_unlocked(directory: &Path) {
+    if let Ok(lock) = File::open(directory.join("lock")) {
+        lock.lock().expect("the file can be locked");
+    }
+}
+
+/// The command line of a gateway on free ports.
+pub fn gateway_arguments(namesrv: &str, flags: &[&str]) -> Vec<String> {
+    let ports = ["--broker-port=0", "--grpc-port=any", "--mqtt-port=any", "--amqp-port=any"];
+    let tls_ports = ["--mqtt-tls-port=any", "--amqp-tls-port=any"];
+    let mut defaults = [&ports[..], &tls_ports, &["--namesrv", namesrv]].concat();
+    if !flags.iter().any(|flag| flag.starts_with("--listen")) {
+        defaults.push("--listen=127.0.0.1:0");
+    }
+    defaults.iter().chain(flags).map(|arg| (*arg).to_owned()).collect()
 }
 
 /// How a broker is started.

@@ -49,7 +49,10 @@ fn build_once(targets: [&str; 2]) -> PathBuf {
 }
 
 fn workspace() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("this package is in the workspace")
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .expect("this package is in the workspace")
 }
 
 fn run_cargo(targets: [&str; 2], release: bool) -> bool {

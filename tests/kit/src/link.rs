@@ -1,0 +1,127 @@
+//! A simulated network between two sockets, with latency, a bandwidth and faults.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+
+/// The connections of a link are interleaved in packets of this size.
+const PACKET_BYTES: usize = 16 << 10;
+/// Packets in flight in one direction of a connection, like TCP's window.
+const MAX_PACKETS_IN_FLIGHT: usize = 256;
+
+/// The network of one client or server. Its connections share the bandwidth, also across proxies.
+#[derive(Debug)]
+pub struct SimulatedNetworkLink {
+    round_trip_us: AtomicU64,
+    /// 0: unlimited.
+    bits_per_second: AtomicU64,
+    state: watch::Sender<SimulatedLinkState>,
+    /// Until when each direction is transmitting.
+    busy_until: [Mutex<Instant>; 2],
+}
+
+/// What a [`SimulatedNetworkLink`] does with its connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SimulatedLinkState {
+    /// Connections forward bytes.
+    Up,
+    /// Connections stay open and forward nothing, as if packets were dropped.
+    Partitioned,
+    /// Connections are closed at both ends, and so are new ones.
+    Down,
+}
+
+impl SimulatedNetworkLink {
+    /// A link that is up. The bandwidth is that of each direction.
+    pub fn new(round_trip: Duration, bits_per_second: Option<u64>) -> Arc<SimulatedNetworkLink> {
+        let link = SimulatedNetworkLink {
+            round_trip_us: AtomicU64::default(),
+            bits_per_second: AtomicU64::default(),
+            state: watch::Sender::new(SimulatedLinkState::Up),
+            busy_until: [Instant::now(); 2].map(Mutex::new),
+        };
+        link.set_round_trip(round_trip);
+        link.set_bits_per_second(bits_per_second);
+        Arc::new(link)
+    }
+
+    /// Changes the latency.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        self.round_trip_us.store(round_trip.as_micros() as u64, Ordering::Relaxed);
+    }
+
+    /// Changes the bandwidth of each direction.
+    pub fn set_bits_per_second(&self, bits_per_second: Option<u64>) {
+        self.bits_per_second.store(bits_per_second.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Forwards in both directions, until one side closes or the link goes down.
+    pub async fn carry(&self, mut caller: TcpStream, mut server: TcpStream) -> io::Result<()> {
+        caller.set_nodelay(true)?;
+        server.set_nodelay(true)?;
+        let (from_caller, to_caller) = caller.split();
+        let (from_server, to_server) = server.split();
+        tokio::select! {
+            () = self.wait_for_state(SimulatedLinkState::Down) => {}
+            () = self.forward(0, from_caller, to_server) => {}
+            () = self.forward(1, from_server, to_caller) => {}
+        }
+        Ok(())
+    }
+
+    /// Begins or ends a fault.
+    pub fn set_state(&self, state: SimulatedLinkState) {
+        self.state.send_replace(state);
+    }
+
+    async fn wait_for_state(&self, state: SimulatedLinkState) {
+        self.state.subscribe().wait_for(|it| *it == state).await.expect("the link has the sender");
+    }
+
+    async fn wait_for_bandwidth(&self, direction: usize, bytes: usize) {
+        let rate @ 1.. = self.bits_per_second.load(Ordering::Relaxed) else { return };
+        let until = {
+            let mut until = self.busy_until[direction].lock().expect("not poisoned");
+            let time = Duration::from_micros(bytes as u64 * 8_000_000 / rate);
+            // Catching up by one packet keeps late timers from lowering the rate.
+            *until = (*until + time).max(Instant::now());
+            *until
+        };
+        sleep_until(until).await;
+    }
+
+    async fn forward(&self, direction: usize, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) {
+        let (sender, mut in_flight) = mpsc::channel(MAX_PACKETS_IN_FLIGHT);
+        let reading = async move {
+            let mut buffer = vec![0; PACKET_BYTES];
+            while let Ok(bytes @ 1..) = from.read(&mut buffer).await {
+                self.wait_for_bandwidth(direction, bytes).await;
+                let delay = Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed) / 2);
+                let arrival = Instant::now() + delay;
+                if sender.send((arrival, buffer[..bytes].to_vec())).await.is_err() {
+                    break;
+                }
+            }
+        };
+        let writing = async move {
+            while let Some((arrival, packet)) = in_flight.recv().await {
+                if arrival > Instant::now() {
+                    sleep_until(arrival).await;
+                }
+                self.wait_for_state(SimulatedLinkState::Up).await;
+                if to.write_all(&packet).await.is_err() {
+                    break;
+                }
+            }
+        };
+        tokio::join!(reading, writing);
+        // The end of a connection does not cross a partition either.
+        self.wait_for_state(SimulatedLinkState::Up).await;
+    }
+}
