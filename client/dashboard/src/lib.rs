@@ -23,6 +23,7 @@ mod cluster;
 mod form;
 mod limits;
 mod pages;
+mod rankings;
 mod request;
 mod rich_text;
 mod server;

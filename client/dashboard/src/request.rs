@@ -17,6 +17,9 @@ pub(crate) enum Theme {
 /// Name of the cookie with the theme.
 pub(crate) const THEME_COOKIE: &str = "ringmq-theme";
 
+/// The query parameter that names the order in which a ranked list was first shown.
+pub(crate) const RANKING_PARAMETER: &str = "ranking";
+
 impl Theme {
     pub(crate) fn from_name(name: &str) -> Theme {
         match name {
@@ -99,10 +102,9 @@ impl PageRequest {
 
     /// A link to this page with one parameter replaced. Pagination restarts at the first page.
     pub(crate) fn link_with_param(&self, name: &str, value: &str) -> String {
-        let kept = self
-            .parameters
-            .iter()
-            .filter(|(key, value)| *key != name && *key != "page" && !value.is_empty());
+        let kept = self.parameters.iter().filter(|(key, value)| {
+            *key != name && *key != "page" && *key != RANKING_PARAMETER && !value.is_empty()
+        });
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.extend_pairs(kept);
         if !value.is_empty() {

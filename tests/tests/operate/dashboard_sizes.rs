@@ -7,10 +7,11 @@ use crate::operate::dashboard::{fetch_page, get, start_dashboard, unescape_html}
 use futures_util::{StreamExt as _, stream};
 use ringmq::access::UserSpec;
 use ringmq::{Client, Message, MessageType, Queue, Record, Resolution, TopicSpec};
+use ringmq_test_kit::Cluster;
 use ringmq_tests::cli::ringmq;
 use ringmq_tests::server::ServerProcess;
 use ringmq_tests::test_cluster::{TestCluster, send_all};
-use ringmq_tests::wait::eventually_ok;
+use ringmq_tests::wait::{eventually, eventually_ok};
 use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -151,9 +152,14 @@ fn measure_page_sizes_and_times(
         .collect()
 }
 
-/// The keys of the rows of all pages of a list.
-fn row_keys(dashboard: &ServerProcess, path: &str, table: &str) -> BTreeSet<String> {
-    let mut keys = BTreeSet::new();
+/// The keys of the rows of all pages of a list. It calls `between_pages` before each further page.
+fn row_keys(
+    dashboard: &ServerProcess,
+    path: &str,
+    table: &str,
+    mut between_pages: impl FnMut(),
+) -> Vec<String> {
+    let mut keys = Vec::new();
     let mut query = String::new();
     loop {
         let html = fetch_page(dashboard, &format!("{path}{query}"));
@@ -163,7 +169,35 @@ fn row_keys(dashboard: &ServerProcess, path: &str, table: &str) -> BTreeSet<Stri
         }
         let Some((before, _)) = html.split_once("\">Next</a>") else { return keys };
         query = unescape_html(before.rsplit_once("href=\"").unwrap().1);
+        between_pages();
     }
+}
+
+#[test]
+fn paging_skips_and_repeats_no_row_when_the_ranking_changes() {
+    const QUEUES: usize = 60;
+    let cluster = Cluster::builder().broker("a").topic("orders", QUEUES as u32).start();
+    let queue = |id: usize| Queue::new("orders", "a", id as u32);
+    cluster.run(async |client| {
+        for id in 0..QUEUES {
+            client.group_access("billing").commit(&queue(id), 0).await.unwrap();
+        }
+    });
+    let args = ["--namesrv", cluster.namesrv(), "dashboard", "--port=0", "--host=tests"];
+    let dashboard = ServerProcess::start("dashboard", "ringmq", &args.map(str::to_owned));
+    let all_rows = || row_keys(&dashboard, "/groups/billing", "queues", || {});
+    eventually("the dashboard knows all queues", || all_rows().len() == QUEUES);
+    let before = all_rows();
+    let paged = row_keys(&dashboard, "/groups/billing", "queues", || {
+        // The last queue gets the only lag, and so becomes the first.
+        cluster.run(async |client| {
+            let producer = client.producer("shop").build().await.unwrap();
+            let _ =
+                producer.send(Message::new("orders", "x").queue(queue(QUEUES - 1))).await.unwrap();
+        });
+        eventually("the list is ranked anew", || all_rows()[0] == before[QUEUES - 1]);
+    });
+    assert_eq!(paged, before);
 }
 
 #[test]
@@ -192,12 +226,9 @@ fn no_page_exceeds_500_kb_or_grows_faster_than_the_cluster() {
         let small = tokio::task::block_in_place(|| {
             measure_page_sizes_and_times(&cluster, &dashboard, &paths, few)
         });
-        // Rows are ranked by their lag, so a poll of the brokers between two pages can reorder them.
         for (path, table) in [("/topics/orders", "groups"), ("/groups/wide", "queues")] {
-            eventually_ok("one pass through the pages has every row", || {
-                let count = row_keys(&dashboard, path, table).len();
-                (count == few).then_some(()).ok_or(format!("{path} has {count} of {few}"))
-            });
+            let keys = row_keys(&dashboard, path, table, || {});
+            assert_eq!((keys.len(), BTreeSet::from_iter(&keys).len()), (few, few), "{path}");
         }
         add_topics_and_groups(&client, &failed, few..many).await;
         let large = tokio::task::block_in_place(|| {

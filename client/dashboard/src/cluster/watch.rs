@@ -2,6 +2,7 @@
 
 use super::history::{MetricsHistory, ShardKey, TimeSeries, extract_metrics};
 use crate::cause;
+use crate::rankings::RecentRankings;
 use crate::server::{DashboardConfig, LoginCredentials};
 use ringmq::{Client, Status};
 use ringmq_inspect::cluster::{ClusterInspector, ClusterSnapshot, InspectionMode};
@@ -27,6 +28,7 @@ const FIRST_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct ClusterPoller {
     last: watch::Sender<ClusterPollResult>,
     history: Mutex<MetricsHistory>,
+    rankings: Mutex<RecentRankings>,
     last_page_request_at: Mutex<Instant>,
     /// Wakes the poll task after a change, or on the first request after an idle period.
     wake: Notify,
@@ -60,6 +62,7 @@ impl ClusterPoller {
         ClusterPoller {
             last: watch::Sender::new(ClusterPollResult::default()),
             history: Mutex::default(),
+            rankings: Mutex::default(),
             last_page_request_at: Mutex::new(Instant::now()),
             wake: Notify::new(),
             client: Mutex::new(client),
@@ -107,6 +110,11 @@ impl ClusterPoller {
     /// The client for a page's own requests; `None` until the cluster was reached.
     pub(crate) fn client(&self) -> Option<Client> {
         lock(&self.client).clone()
+    }
+
+    /// The orders in which this user has seen ranked lists.
+    pub(crate) fn rankings(&self) -> MutexGuard<'_, RecentRankings> {
+        lock(&self.rankings)
     }
 
     /// History of the messages per second produced and delivered to consumers.

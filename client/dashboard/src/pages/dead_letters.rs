@@ -96,7 +96,8 @@ pub(super) async fn show(context: &PageContext<'_>) -> Result<PageResponse> {
         .iter()
         .filter(|record| pattern.is_empty() || error_pattern(last_error_text(record)) == *pattern);
     let mut matching: Vec<&Record> = matching.collect();
-    let pager = Pager::paginate_by(context, "page", ROWS_SHOWN, &mut matching);
+    let pager =
+        Pager::paginate_ranked(context, ROWS_SHOWN, &mut matching, |it| (it.queue(), it.offset()));
     if found.len() == MESSAGES_MAX {
         notes.push(format!("This page has the newest {MESSAGES_MAX}; the export has all."));
     }

@@ -181,7 +181,9 @@ fn topic_sections(
         ("Consumer", "min"),
     ];
     let mut rows = queue_rows(group);
-    let pager = Pager::paginate(context, &mut rows);
+    let pager = Pager::paginate_ranked(context, ROWS_PER_PAGE, &mut rows, |row| {
+        (row.topic, row.queue.map(|it| &it.queue))
+    });
     let section =
         |rows: &[QueueListRow<'_>]| {
             let QueueListRow { topic: name, topic_queue_count: count, .. } = rows[0];

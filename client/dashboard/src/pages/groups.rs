@@ -3,7 +3,7 @@
 use super::{PageContext, PageLayout, PageResponse, Result, page_response};
 use crate::cluster::{GroupLagState, GroupRow};
 use crate::strip::QueueLagStrip;
-use crate::table::{HtmlCell, HtmlTable};
+use crate::table::{HtmlCell, HtmlTable, ROWS_PER_PAGE};
 use crate::text;
 use askama::Template;
 use std::cmp::Ordering;
@@ -147,7 +147,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let names = ["name", "", "", "age", "waiting", "out", "consumers", "retrying", "dead"];
     let sort = add_sort_links(context, &mut table, &names, "age");
     rows.sort_by(|a, b| compare_groups(&sort, a, b));
-    let pager = Pager::paginate(context, &mut rows);
+    let pager = Pager::paginate_ranked(context, ROWS_PER_PAGE, &mut rows, |group| &group.name);
     for group in rows {
         let row = vec![
             HtmlCell::link(&*group.name, context.link("groups", &group.name)),

@@ -171,7 +171,7 @@ async fn build_trace(
     let readers =
         context.cluster.groups.iter().filter(|group| group.topics.contains_key(record.topic()));
     let mut readers: Vec<&GroupRow> = readers.collect();
-    let mut pager = Pager::paginate_by(context, "page", GROUPS_MAX, &mut readers);
+    let mut pager = Pager::paginate_ranked(context, GROUPS_MAX, &mut readers, |group| &group.name);
     for group in readers {
         // A client's trace report is more precise than the group's offsets.
         let of_group = reports.iter().filter(|report| report.name == *group.name);

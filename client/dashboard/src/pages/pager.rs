@@ -1,8 +1,12 @@
 //! Pagination of long lists.
 
 use super::PageContext;
+use crate::rankings::{Ranking, fingerprint};
+use crate::request::RANKING_PARAMETER;
 use crate::table::ROWS_PER_PAGE;
 use crate::text;
+use std::collections::HashMap;
+use std::hash::Hash;
 
 /// The current page's range in a long list, and links to the previous and next pages.
 #[derive(Debug, Default)]
@@ -17,6 +21,42 @@ impl Pager {
     /// Reduces a list to the requested page.
     pub(crate) fn paginate<T>(context: &PageContext<'_>, rows: &mut Vec<T>) -> Pager {
         Pager::paginate_by(context, "page", ROWS_PER_PAGE, rows)
+    }
+
+    /// Reduces a list whose order changes between requests to the requested page of `size` rows.
+    /// The links keep the first page's order: a row that is gone leaves a gap, and new rows come
+    /// last. `key` identifies a row.
+    pub(crate) fn paginate_ranked<T, K: Hash>(
+        context: &PageContext<'_>,
+        size: usize,
+        rows: &mut Vec<T>,
+        key: impl Fn(&T) -> K,
+    ) -> Pager {
+        let poller = &context.viewer.poller;
+        let requested = context.request.param(RANKING_PARAMETER).parse().ok();
+        let earlier = requested.and_then(|id| poller.rankings().find(id));
+        let mut ranking = earlier.map_or_else(Vec::new, |it| it.to_vec());
+        let places: HashMap<u64, usize> = ranking.iter().copied().zip(0..).collect();
+        let mut slots: Vec<Option<T>> = ranking.iter().map(|_| None).collect();
+        for row in rows.drain(..) {
+            let key = fingerprint(key(&row));
+            match places.get(&key) {
+                Some(place) => slots[*place] = Some(row),
+                None => {
+                    ranking.push(key);
+                    slots.push(Some(row));
+                }
+            }
+        }
+        let mut pager = Pager::paginate_by(context, "page", size, &mut slots);
+        rows.extend(slots.into_iter().flatten());
+        if !pager.text.is_empty() {
+            let id = poller.rankings().remember(Ranking::from(ranking));
+            for link in [&mut pager.before, &mut pager.after].into_iter().flatten() {
+                *link += &format!("&{RANKING_PARAMETER}={id}");
+            }
+        }
+        pager
     }
 
     /// Reduces a list to the page of `size` rows whose number is in the query parameter

@@ -8,7 +8,7 @@ use crate::chart::{Chart, ChartLine};
 use crate::cluster::GroupRow;
 use crate::rich_text::RichText;
 use crate::strip::QueueLagStrip;
-use crate::table::{HtmlCell, HtmlTable};
+use crate::table::{HtmlCell, HtmlTable, ROWS_PER_PAGE};
 use crate::text;
 use askama::Template;
 use std::time::Duration;
@@ -127,7 +127,7 @@ fn group_table(context: &PageContext<'_>, topic: &str) -> HtmlTable {
     let lag_threshold = context.app.config.lag_threshold;
     let mut readers: Vec<&GroupRow> =
         context.cluster.groups.iter().filter(|group| group.topics.contains_key(topic)).collect();
-    table.pager = Pager::paginate(context, &mut readers);
+    table.pager = Pager::paginate_ranked(context, ROWS_PER_PAGE, &mut readers, |group| &group.name);
     for group in readers {
         let Some(filter) = group.topics.get(topic) else { continue };
         let queues = || group.queues.iter().filter(|queue| *queue.queue.topic == *topic);

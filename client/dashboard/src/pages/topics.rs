@@ -6,7 +6,7 @@ use super::groups::{
 use super::{PageContext, PageResponse, Result, page_response};
 use crate::cluster::TopicRow;
 use crate::rich_text::RichText;
-use crate::table::{HtmlCell, HtmlTable};
+use crate::table::{HtmlCell, HtmlTable, ROWS_PER_PAGE};
 use crate::text;
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -42,7 +42,7 @@ pub(super) fn show(context: &PageContext<'_>) -> Result<PageResponse> {
     let names = ["name", "", "in", "messages", "stored", "", "groups", "age"];
     let sort = add_sort_links(context, &mut table, &names, "age");
     rows.sort_by(|a, b| compare_topics(&sort, a, b));
-    let pager = Pager::paginate(context, &mut rows);
+    let pager = Pager::paginate_ranked(context, ROWS_PER_PAGE, &mut rows, |topic| &topic.name);
     for topic in rows {
         let retention = match (topic.retention, cluster.default_retention()) {
             (Some(own), _) => HtmlCell::from(text::format_duration_setting(own)),
