@@ -198,12 +198,16 @@ fn the_examples_are_workloads() {
 #[test]
 fn results_are_compared_where_they_are_comparable() {
     let cluster = BenchCluster::start();
-    for (name, options) in [("a/1", ""), ("a/2", ""), ("b", ""), ("big", " --size 2048")] {
+    // With three runs, whole runs are resampled, so they need not last any number of seconds.
+    for (name, options) in
+        [("a/1", ""), ("a/2", ""), ("a/3", ""), ("b", ""), ("big", " --size 2048")]
+    {
         let run = format!("produce --count 6000 --in-flight 4{options} --out {name}");
         cluster.expect_exit(&[0], &run);
     }
-    let text = cluster.expect_exit(&[0], "compare a a/1,a/2 --out cmp");
+    let text = cluster.expect_exit(&[0], "compare a a/1,a/2,a/3 --out cmp");
     assert!(text.contains("no regression") && text.contains("produce p99"), "{text}");
+    assert!(text.contains("resampled: whole runs"), "{text}");
     let compared = read_json(&cluster.path("cmp/compare.json"));
     assert_eq!((&compared["before"], &compared["regression"]), (&compared["after"], &false.into()));
     for row in compared["rows"].as_array().expect("rows") {

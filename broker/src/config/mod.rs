@@ -561,8 +561,8 @@ impl BrokerConfig {
         if self.replica_silence < 2 * self.replica_beat {
             return reject("replica_silence", "at least twice replica_beat".to_owned());
         }
-        if self.disk_free_percent > 99 {
-            return reject("disk_free_percent", "at most 99".to_owned());
+        if self.disk_free_percent > 100 {
+            return reject("disk_free_percent", "at most 100".to_owned());
         }
         if !matches!(self.pin.as_deref(), None | Some("true" | "false")) {
             return reject("pin", "auto, true or false".to_owned());

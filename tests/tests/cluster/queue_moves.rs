@@ -472,7 +472,7 @@ fn a_retirement_without_a_target_names_the_offline_brokers() {
 #[test]
 fn a_plan_that_cannot_work_changes_nothing() {
     let mut cluster = start_move_cluster(&["--retention=1h", "--disk-free-bytes=900TiB"]);
-    assert_eq!(ringmq(&cluster.namesrv(), "config set b disk_free_percent=99").code, Some(0));
+    assert_eq!(ringmq(&cluster.namesrv(), "config set b disk_free_percent=100").code, Some(0));
     let namesrv = cluster.namesrv();
     let master = format!("--master={}", cluster.broker().address());
     let mut slave = cluster.broker_options("a", &["--role=slave", "--broker-id=1", &master]);
@@ -503,7 +503,7 @@ fn a_plan_that_cannot_work_changes_nothing() {
 fn a_plan_is_rejected_if_a_slave_of_the_target_has_too_little_space() {
     let mut cluster = start_move_cluster(&[]);
     let master = format!("--master={}", cluster.broker_at(1).address());
-    let full = ["--disk-free-bytes=900TiB", "--disk-free-percent=99"];
+    let full = ["--disk-free-bytes=900TiB", "--disk-free-percent=100"];
     let mut slave = cluster
         .broker_options("b", &[&["--role=slave", "--broker-id=1", &master][..], &full].concat());
     (slave.data_dir, slave.shards) = (cluster.directory().join("slave"), 3);

@@ -37,7 +37,7 @@ fn a_full_disk_is_seen_in_status_readiness_and_metrics() {
     // No disk has this much free space.
     let original_flags = cluster.options[0].flags.clone();
     cluster.options[0].flags.push("--disk-free-bytes=1000 TiB".to_owned());
-    cluster.options[0].flags.push("--disk-free-percent=99".to_owned());
+    cluster.options[0].flags.push("--disk-free-percent=100".to_owned());
     let mut cluster = cluster.stop_and_restart();
     eventually("it is not ready", || cluster.broker().http_get("/readyz").0 == 503);
     let (_, reason) = cluster.broker().http_get("/readyz");
@@ -89,7 +89,7 @@ fn doctor_reports_offline_and_full_brokers_the_most_urgent_first() {
     });
     cluster.kill_broker(0);
     // No disk has this much free space. The setting takes effect without a restart.
-    let set = ["config", "set", "full", "disk_free_percent=99", "--timeout", "10s"];
+    let set = ["config", "set", "full", "disk_free_percent=100", "--timeout", "10s"];
     assert_eq!(ringmq(&namesrv, &set).0, Some(0));
     eventually("both are found", || {
         let (code, text) = ringmq(&namesrv, &["doctor"]);

@@ -349,7 +349,14 @@ fn start_with_full_disk(dir: &Path, full: ServerId) -> SupervisedCluster {
     set.add_flags(full, &[&format!("--config={}", file.display()), "--disk-free-bytes=1000 TiB"]);
     start_with_messages(&mut set);
     let mut command = Command::new(binary("ringmq"));
-    command.args(["--namesrv", &set.namesrv(), "config", "set", FIRST_SET, "disk_free_percent=99"]);
+    command.args([
+        "--namesrv",
+        &set.namesrv(),
+        "config",
+        "set",
+        FIRST_SET,
+        "disk_free_percent=100",
+    ]);
     set.wait_until("the disk is full", |set| {
         let metric = |name| set.process(full).metric(name);
         if metric("ringmq_disk_free_bytes") < metric("ringmq_disk_watermark_bytes") {
