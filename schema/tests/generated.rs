@@ -30,8 +30,9 @@ fn generated_code_is_current() {
         |output| String::from_utf8_lossy(&output.stdout).trim().to_owned(),
     );
     if !version.starts_with("flatc version 25.") {
-        println!("not compared: flatc 25.x is not there ({version})");
-        return;
+        return ringmq_test_support::output::report_missing_tool(&format!(
+            "flatc 25.x ({version})"
+        ));
     }
     let made = tempfile::tempdir().unwrap();
     let status = Command::new("flatc")

@@ -48,8 +48,7 @@ fn the_http_page_works_as_printed() {
     // `cargo test` needs only Rust and a C compiler. `.ci/run` installs these.
     let is_missing = |tool: &&str| Command::new(tool).arg("--version").output().is_err();
     if let Some(tool) = ["curl", "jq"].into_iter().find(is_missing) {
-        assert!(std::env::var_os("CI").is_none(), "{tool} is not installed");
-        return eprintln!("skipped: {tool} is not installed");
+        return ringmq_test_support::output::report_missing_tool(tool);
     }
     run_commands_of_doc_page("docs/clients/http.md");
 }

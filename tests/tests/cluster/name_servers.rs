@@ -378,7 +378,7 @@ fn a_broker_takes_the_flag_then_the_environment_then_the_file_then_the_url() {
 #[test]
 fn name_servers_have_ipv6_addresses_and_names_with_several_addresses() {
     if TcpListener::bind("[::1]:0").is_err() {
-        return ringmq_tests::print_uncaptured("not tested: this host has no IPv6");
+        return ringmq_test_support::output::report_skipped("this host has no IPv6");
     }
     let directory = tempfile::tempdir().unwrap();
     let ipv6 = ringmq_tests::server::start_namesrv_at("sixth", "[::1]:0".parse().unwrap());

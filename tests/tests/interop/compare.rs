@@ -5,6 +5,7 @@
 mod fields;
 
 use super::reference::{ProtocolEndpoints, ReferenceServer};
+use ringmq_test_support::output::report_skipped;
 use ringmq_tests::print_uncaptured;
 use ringmq_tests::remoting::RemotingTestClient;
 use ringmq_tests::test_cluster::TestCluster;
@@ -305,7 +306,7 @@ fn diff_or_record_baselines(reference: ReferenceServer, clients: &[ClientProgram
 fn compare_with(reference: ReferenceServer) {
     let clients = ClientProgram::for_reference(reference);
     if clients.is_empty() {
-        return print_uncaptured(format_args!("no client of {reference:?} is selected"));
+        return report_skipped(format_args!("no client of {reference:?} is selected"));
     }
     let _serial = ringmq_tests::serialize_tests();
     let mut changed = diff_or_record_baselines(reference, &clients);

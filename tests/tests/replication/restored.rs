@@ -1,5 +1,4 @@
 //! Replicas that start from a backup, which has no replica page, in a replica set with the controller.
-//! All but the first test need `TEST_ROUNDS=all`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -10,7 +9,6 @@ use ringmq_tests::cli::ringmq;
 use ringmq_tests::corruption;
 use ringmq_tests::replica_set::ServerId::{self, Replica};
 use ringmq_tests::replica_set::{FIRST_SET, SupervisedCluster};
-use ringmq_tests::rounds;
 use ringmq_tests::wire::WireClient;
 use std::path::Path;
 
@@ -51,9 +49,6 @@ fn a_restored_master_serves_nobody_before_the_controller_has_decided() {
 
 #[test]
 fn a_restored_async_master_that_started_without_name_servers_steps_down() {
-    if rounds("RINGMQ_RESTORE_CASES", 0, 2) == 0 {
-        return;
-    }
     let dir = tempdir_on_build_disk();
     let mut set = restored_replica_set(dir.path());
     set.add_flags(Replica(0), &["--role=async_master"]);
@@ -81,8 +76,7 @@ fn a_restored_async_master_that_started_without_name_servers_steps_down() {
 
 #[test]
 fn a_replica_set_that_has_lost_all_disks_continues_from_one_backup() {
-    let cases = rounds("RINGMQ_RESTORE_CASES", 0, 2) as usize;
-    for has_lost_controller in [false, true].into_iter().take(cases) {
+    for has_lost_controller in [false, true] {
         let dir = tempdir_on_build_disk();
         let mut set = restored_replica_set(dir.path());
         let name_servers = ServerId::NAME_SERVERS.into_iter().filter(|_| has_lost_controller);

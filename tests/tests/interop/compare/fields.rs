@@ -3,7 +3,7 @@
 
 use super::{ClientProgram, GENERATED_CLIENT_KIND};
 use crate::reference::{ReferenceServer, java_command};
-use ringmq_tests::print_uncaptured;
+use ringmq_test_support::output::report_skipped;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -70,9 +70,7 @@ fn supported_requests() -> Vec<String> {
 fn every_field_of_rocketmqs_classes_is_accounted_for() {
     let clients = ClientProgram::for_reference(ReferenceServer::RocketMq);
     let Some(client) = clients.iter().find(|client| client.kind() == GENERATED_CLIENT_KIND) else {
-        return print_uncaptured(format_args!(
-            "the client {GENERATED_CLIENT_KIND} is not selected"
-        ));
+        return report_skipped(format_args!("the client {GENERATED_CLIENT_KIND} is not selected"));
     };
     let home = tempfile::tempdir().unwrap();
     let output = java_command(&client.artifact, home.path())
