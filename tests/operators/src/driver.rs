@@ -3,6 +3,7 @@
 //! A driver checks nothing. It performs steps, and reports what a user would see.
 
 use crate::step::{HistoryBroker, HistoryStep, MessageNumber, MetadataObject, ObjectField};
+use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of brokers in a history.
@@ -26,7 +27,10 @@ pub trait ClusterDriver {
 pub struct ClusterSetup {
     /// The number of shards of each broker.
     pub shards: [u16; MAX_BROKERS],
-    /// This broker is a `sync_master` with one slave. They stop and start together.
+    /// With the defaults, a master is an `async_master`. Otherwise it is a `sync_master`, and
+    /// timeouts are long.
+    pub settings: SeedSettings,
+    /// This broker is a master with one slave. They stop and start together.
     pub replica_set: Option<HistoryBroker>,
     /// The name server runs the controller.
     pub controller: bool,
@@ -38,8 +42,7 @@ pub struct ClusterSetup {
     pub released_client: bool,
     /// The hosts' clocks differ. The generator never sets this; a driver that skews them does.
     pub clock_skew: bool,
-    /// Disks are full at times, which empties the trash and ends the wait for offline brokers. Only a
-    /// driver sets this.
+    /// Disks are full at times. Only a driver sets this, and it reports each time.
     pub full_disks: bool,
 }
 
@@ -63,6 +66,11 @@ pub struct StepOutcome {
     pub status: StepStatus,
     /// The messages that the step reports. A send adds the broker that stored each, if it is known.
     pub reported_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    /// The brokers whose disks were full during the step.
+    pub full_disks: BTreeSet<HistoryBroker>,
+    /// The replica set whose `async_master` the controller has replaced unasked during the step. Its
+    /// slave had everything from before the step.
+    pub failed_over: Option<HistoryBroker>,
 }
 
 /// The messages, definitions and moves that a driver finds in a cluster.
@@ -84,6 +92,11 @@ pub struct ClusterObservation {
 
 impl From<StepStatus> for StepOutcome {
     fn from(status: StepStatus) -> StepOutcome {
-        StepOutcome { status, reported_messages: Vec::new() }
+        StepOutcome {
+            status,
+            reported_messages: Vec::new(),
+            full_disks: BTreeSet::new(),
+            failed_over: None,
+        }
     }
 }

@@ -11,6 +11,7 @@ use crate::step::{
 };
 use crate::topology::{ClusterTopology, HistoryBrokers};
 use ringmq_test_support::random::SeededRng;
+use ringmq_test_support::settings::SeedSettings;
 
 const MIN_STEPS: u64 = 14;
 const MAX_STEPS: u64 = 26;
@@ -83,6 +84,7 @@ impl HistoryGenerator {
         let replica_set = random.percent(10).then(|| HistoryBroker(random.below(2) as u8));
         let setup = ClusterSetup {
             shards: std::array::from_fn(|_| random.between(1, 2) as u16),
+            settings: SeedSettings::of(seed),
             replica_set,
             controller: replica_set.is_some() && random.percent(50),
             access_control: random.percent(12),
@@ -378,7 +380,6 @@ impl HistoryGenerator {
     fn create_topic(&mut self, topic: HistoryTopic) {
         let mut fields = vec![self.pick_value(ObjectField::Queues)];
         match self.random.below(5) {
-            _ if self.topology.has_mixed_versions() => {}
             0 => fields.push((ObjectField::Retention, SHORT_RETENTION_S)),
             1 => fields.push(self.pick_value(ObjectField::RetentionBytes)),
             2 => fields.extend(self.pick_field(&[ObjectField::Retention, ObjectField::Flush])),
@@ -391,7 +392,7 @@ impl HistoryGenerator {
         let topic = self.pick_topic();
         let deletes = self.random.percent(75);
         if deletes {
-            let no_trash = self.random.percent(10) && !self.topology.has_mixed_versions();
+            let no_trash = self.random.percent(10);
             self.push(HistoryStep::Delete { object: MetadataObject::Topic(topic), no_trash });
         }
         if !deletes || self.random.percent(75) {
@@ -464,10 +465,7 @@ impl HistoryGenerator {
         let group = *self.random.pick(&self.groups);
         let object = MetadataObject::Group(group);
         let topic = self.pick_topic();
-        let fields = if self.has_orderly_groups
-            && !self.topology.has_mixed_versions()
-            && self.random.percent(70)
-        {
+        let fields = if self.has_orderly_groups && self.random.percent(70) {
             vec![self.pick_value(ObjectField::Orderly)]
         } else {
             self.pick_field(&[ObjectField::MaxAttempts, ObjectField::ConsumeRate])

@@ -9,6 +9,7 @@ mod driver;
 mod generator;
 mod history;
 mod oracle;
+mod planted;
 mod runner;
 mod script;
 mod step;
@@ -19,6 +20,7 @@ pub use driver::{
 };
 pub use history::{OperatorHistory, shrink};
 pub use oracle::{HistoryViolation, HistoryViolationKind};
+pub use planted::LosingDriver;
 pub use runner::{HistoryVerdict, run_history};
 pub use step::{
     FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,

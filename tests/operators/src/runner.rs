@@ -10,12 +10,10 @@ use crate::step::{
     HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, MessageNumber, MetadataObject,
 };
 use crate::topology::ClusterTopology;
+use ringmq_test_support::safety::ExcuseCounts;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-/// Time for a wrong deletion to happen, with one more second for each broker: brokers query one
-/// peer each second, and retention has a round each second.
-const SETTLE_MS: u64 = 1500;
 /// The delays between observations. Together they outlast the longest backoff of a move.
 const RECHECK_DELAYS_MS: [u64; 8] = [1000, 2000, 3000, 6000, 12_000, 16_000, 20_000, 20_000];
 /// The longest delay while no move is in progress.
@@ -30,6 +28,8 @@ const BACKOFF_MS: [u64; 2] = [2000, 6000];
 pub struct HistoryVerdict {
     /// Empty if the history is clean.
     pub violations: Vec<HistoryViolation>,
+    /// What the oracle has excused in its last check.
+    pub excused: ExcuseCounts,
     /// The steps that were performed, those of the healing too.
     pub journal: Vec<(HistoryStep, StepOutcome)>,
     setup: ClusterSetup,
@@ -42,6 +42,7 @@ struct HistoryRunner<'a> {
     journal: Vec<(HistoryStep, StepOutcome)>,
     /// Requests that the healed cluster has rejected. The cluster is still checked after them.
     rejections: Vec<HistoryViolation>,
+    excused: ExcuseCounts,
 }
 
 type CheckResult<T = ()> = Result<T, Vec<HistoryViolation>>;
@@ -55,10 +56,16 @@ pub fn run_history(history: &OperatorHistory, driver: &mut dyn ClusterDriver) ->
         topology: ClusterTopology::new(setup),
         journal: Vec::new(),
         rejections: Vec::new(),
+        excused: ExcuseCounts::default(),
     };
     let mut violations = runner.run(&history.steps).err().unwrap_or_default();
     violations.extend(runner.rejections);
-    HistoryVerdict { violations, journal: runner.journal, setup: setup.clone() }
+    HistoryVerdict {
+        violations,
+        excused: runner.excused,
+        journal: runner.journal,
+        setup: setup.clone(),
+    }
 }
 
 impl HistoryRunner<'_> {
@@ -97,23 +104,15 @@ impl HistoryRunner<'_> {
         for broker in self.topology.stopped.clone() {
             self.perform(HistoryStep::Start { broker, released: false })?;
         }
-        // The last release records no retirement.
-        let has_released = ClusterTopology::new(self.setup).has_mixed_versions()
-            || self
-                .journal
-                .iter()
-                .any(|it| matches!(it.0, HistoryStep::Start { released: true, .. }));
         for broker in self.topology.decommissioned.clone() {
-            if has_released || self.is_retirement_record_lost(broker) {
+            if self.is_retirement_record_lost(broker) {
                 self.perform(HistoryStep::Forget(broker))?;
             }
         }
         for broker in self.topology.drained.clone() {
             self.perform(HistoryStep::Undrain(broker))?;
         }
-        self.perform(HistoryStep::Wait {
-            ms: SETTLE_MS + 1000 * self.topology.online.len() as u64,
-        })?;
+        self.perform(HistoryStep::Wait { ms: self.topology.settle_ms() })?;
         Ok(())
     }
 
@@ -142,7 +141,9 @@ impl HistoryRunner<'_> {
             self.perform(HistoryStep::Commit)?;
             let violations = match self.driver.observe() {
                 Ok(observation) => {
-                    HistoryOracle::new(self.setup, &self.journal).check(&observation, has_consumed)
+                    self.excused = ExcuseCounts::default();
+                    let oracle = HistoryOracle::new(self.setup, &self.journal);
+                    oracle.check(&observation, has_consumed, &mut self.excused)
                 }
                 Err(detail) => {
                     vec![HistoryViolation { rule: HistoryViolationKind::Unavailable, detail }]
@@ -171,12 +172,10 @@ impl HistoryRunner<'_> {
         let mut first = PROBE_NUMBER_BASE;
         for topic in HistoryTopic::ALL.into_iter().filter(|topic| oracle.is_usable(*topic)) {
             let object = MetadataObject::Topic(topic);
-            if !self.topology.has_mixed_versions() {
-                self.require_success(|| HistoryStep::Create {
-                    object,
-                    fields: oracle.fields_with_known_value(object),
-                })?;
-            }
+            self.require_success(|| HistoryStep::Create {
+                object,
+                fields: oracle.fields_with_known_value(object),
+            })?;
             self.require_success(|| {
                 first += 100;
                 let numbers = first..first + 8;
@@ -260,6 +259,12 @@ impl HistoryVerdict {
                     outcome.reported_messages.iter().filter(|it| it.1 == host).map(|it| it.0);
                 let host = host.map(|it| format!(" on {it}")).unwrap_or_default();
                 let _ = write!(text, "  # {}{host}", format_ranges(numbers));
+            }
+            for broker in &outcome.full_disks {
+                let _ = write!(text, "  # the disk of {broker} is full");
+            }
+            if let Some(broker) = outcome.failed_over {
+                let _ = write!(text, "  # {broker} has failed over");
             }
             if let StepStatus::Failed(error) | StepStatus::Crashed(error) = &outcome.status {
                 let _ = write!(text, "  # failed: {}", error.trim().replace('\n', " "));

@@ -1,12 +1,11 @@
 //! Which brokers exist and run, as the steps so far imply, and which steps are possible next.
-//!
-//! While programs of the last release take part, only what that release does correctly is possible.
 
 use crate::driver::{ClusterSetup, StepStatus};
-use crate::step::{
-    FieldValues, HistoryBroker, HistoryStep, MetadataObject, ObjectField, SHORT_RETENTION_S,
-};
+use crate::step::{HistoryBroker, HistoryStep};
 use std::collections::BTreeSet;
+
+/// See [`ClusterTopology::settle_ms`].
+const SETTLE_BASE_MS: u64 = 1500;
 
 pub(crate) type HistoryBrokers = BTreeSet<HistoryBroker>;
 
@@ -36,17 +35,13 @@ impl ClusterTopology {
         &self.online | &self.stopped
     }
 
-    pub(crate) fn has_mixed_versions(&self) -> bool {
-        self.setup.released_client
-            || self.setup.released_name_server
-            || !self.with_unfinalized_upgrade.is_empty()
+    /// Time for the online brokers to exchange their metadata, and for a wrong deletion to happen:
+    /// brokers query one peer each second, and retention has a round each second.
+    pub(crate) fn settle_ms(&self) -> u64 {
+        SETTLE_BASE_MS + 1000 * self.online.len() as u64
     }
 
     pub(crate) fn allows(&self, step: &HistoryStep) -> bool {
-        self.is_possible(step) && (!self.has_mixed_versions() || self.works_in_last_release(step))
-    }
-
-    fn is_possible(&self, step: &HistoryStep) -> bool {
         let is_replicated = |broker: &HistoryBroker| self.setup.replica_set == Some(*broker);
         // Otherwise the manual asks for a replica's log, or for `cluster failover --accept-loss`.
         let restarts_from_any_log = |broker| !is_replicated(broker) && !self.setup.controller;
@@ -94,33 +89,6 @@ impl ClusterTopology {
         }
     }
 
-    fn works_in_last_release(&self, step: &HistoryStep) -> bool {
-        let has_witness = |broker: &HistoryBroker| {
-            self.online.iter().any(|other| other != broker && !self.drained.contains(other))
-        };
-        let expires = |fields: &FieldValues| {
-            fields.contains(&(ObjectField::Retention, SHORT_RETENTION_S))
-                || fields.iter().any(|(field, _)| *field == ObjectField::RetentionBytes)
-        };
-        match step {
-            // A broker that starts must find another that has every change.
-            HistoryStep::Stop { broker, .. }
-            | HistoryStep::Drain(broker)
-            | HistoryStep::Retire { broker, .. } => has_witness(broker),
-            HistoryStep::Create { fields, .. } => !expires(fields),
-            HistoryStep::Alter { fields, only_on, .. } => {
-                fields.len() == 1 && only_on.is_none() && !expires(fields)
-            }
-            // The last release's brokers each create a group on first use. One that stops before
-            // they have agreed keeps it.
-            HistoryStep::Delete { object: MetadataObject::Group(_), .. } => {
-                self.stopped.is_disjoint(&self.with_unfinalized_upgrade)
-            }
-            HistoryStep::Backup(_) | HistoryStep::Restore(_) | HistoryStep::Salvage { .. } => false,
-            _ => true,
-        }
-    }
-
     pub(crate) fn apply(&mut self, step: &HistoryStep, status: &StepStatus) {
         let is_done = *status == StepStatus::Done;
         self.just_retired = None;
@@ -142,7 +110,6 @@ impl ClusterTopology {
             HistoryStep::Backup(broker) | HistoryStep::Restore(broker) => {
                 _ = self.backed_up.remove(&broker)
             }
-            HistoryStep::RestartNameServers => self.setup.released_name_server = false,
             HistoryStep::Retire { broker, wait, .. } => {
                 self.drained.insert(broker);
                 self.just_retired = (wait && is_done).then_some(broker);

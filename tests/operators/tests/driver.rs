@@ -27,7 +27,8 @@ pub(crate) struct ProcessDriver {
     topics: BTreeSet<HistoryTopic>,
     command_count: u32,
     has_administrator: bool,
-    has_last_release_data_dir: bool,
+    /// The epoch of the replica set that the controller can change at any time, after the last step.
+    epoch: Option<u32>,
     /// Only after a deletion or a restore can the oracle need the trash, whose export costs a
     /// process for each broker.
     has_deleted_or_restored: bool,
@@ -41,8 +42,11 @@ impl ClusterDriver for ProcessDriver {
             matches!(step, HistoryStep::Delete { .. } | HistoryStep::Restore(_));
         let result = self.perform(step);
         let status = self.servers.check_running().and(result);
-        let status = status.unwrap_or_else(|error| StepStatus::Crashed(error.to_string()));
-        StepOutcome { status, reported_messages: std::mem::take(&mut self.reported_messages) }
+        let outcome = status.and_then(|status| {
+            Ok(StepOutcome { failed_over: self.unrequested_failover(step)?, ..status.into() })
+        });
+        let outcome = outcome.unwrap_or_else(|error| StepStatus::Crashed(error.to_string()).into());
+        StepOutcome { reported_messages: std::mem::take(&mut self.reported_messages), ..outcome }
     }
 
     fn observe(&mut self) -> Result<ClusterObservation, String> {
@@ -81,7 +85,7 @@ impl ProcessDriver {
             topics: BTreeSet::new(),
             command_count: 0,
             has_administrator: false,
-            has_last_release_data_dir: false,
+            epoch: None,
             has_deleted_or_restored: false,
             reported_messages: Vec::new(),
         }
@@ -91,7 +95,6 @@ impl ProcessDriver {
     fn perform(&mut self, step: &HistoryStep) -> DriverResult<StepStatus> {
         match *step {
             HistoryStep::Start { broker, released } => {
-                self.has_last_release_data_dir |= released;
                 self.servers.start(broker, released)?;
                 if self.servers.setup.access_control && !self.has_administrator {
                     self.run_cli("user create root --administrator yes --no-password")?;
@@ -127,6 +130,15 @@ impl ProcessDriver {
             _ => return Ok(to_step_status(self.run_commands(step))),
         }
         Ok(StepStatus::Done)
+    }
+
+    /// With the default timeouts, a master on a busy machine can seem silent, and is replaced.
+    fn unrequested_failover(&mut self, step: &HistoryStep) -> DriverResult<Option<HistoryBroker>> {
+        let before = self.epoch.take();
+        let Some(broker) = self.servers.elected_async_set() else { return Ok(None) };
+        self.epoch = Some(self.servers.await_replication(broker)?);
+        let is_requested = matches!(step, HistoryStep::Failover(_) | HistoryStep::ContinueAlone(_));
+        Ok((before.is_some() && before != self.epoch && !is_requested).then_some(broker))
     }
 
     fn run_cli(&self, line: &str) -> DriverResult<String> {
@@ -189,14 +201,7 @@ impl ProcessDriver {
                 *line = format!("{command}{value}");
             }
         }
-        let is_new = matches!(
-            step,
-            HistoryStep::Grow(_)
-                | HistoryStep::Finalize
-                | HistoryStep::EmptyTrash(_)
-                | HistoryStep::DeleteOffsets { .. }
-        );
-        let released = self.servers.setup.released_client && self.command_count % 2 == 1 && !is_new;
+        let released = self.servers.setup.released_client && self.command_count % 2 == 1;
         if matches!(step, HistoryStep::Backup(_)) {
             for line in lines.drain(..) {
                 RunningCommand::start(&self.servers, &line, false).finish()?;
@@ -251,10 +256,9 @@ impl ProcessDriver {
                 std::fs::create_dir(&disk)?;
                 return Ok(Some(disk.display().to_string()));
             }
-            // A move out of the replica set loses a replica, and an older format lacks what a move checks.
+            // A move out of the replica set loses a replica.
             HistoryStep::Rebalance { .. } | HistoryStep::Retire { .. } => {
-                let forces =
-                    self.servers.setup.replica_set.is_some() || self.has_last_release_data_dir;
+                let forces = self.servers.setup.replica_set.is_some();
                 return Ok(Some(if forces { "--force" } else { "" }.to_owned()));
             }
             HistoryStep::Alter { .. } => {

@@ -15,13 +15,16 @@ mod coverage;
 mod driver;
 mod observer;
 mod oracle_tests;
+mod scripted;
 mod servers;
 mod traffic;
 
 use driver::ProcessDriver;
 use ringmq_operators::{
-    HistoryVerdict, HistoryViolationKind, OperatorHistory, StepStatus, run_history, shrink,
+    HistoryVerdict, HistoryViolationKind, LosingDriver, OperatorHistory, StepStatus, run_history,
+    shrink,
 };
+use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -53,34 +56,57 @@ const REGRESSION_SEEDS: [u64; 12] = [
 #[test]
 fn generated_histories_are_clean() {
     let seeds = selected_seeds();
-    let histories: Vec<OperatorHistory> =
+    let mut histories: Vec<OperatorHistory> =
         seeds.iter().map(|seed| history_for_seed(*seed)).collect();
+    let mut names: Vec<String> = seeds.iter().map(|seed| format!("seed {seed}")).collect();
+    let is_whole =
+        ["RINGMQ_OPS_SEED", "RINGMQ_OPS_SEEDS"].iter().all(|it| std::env::var_os(it).is_none());
+    for (name, history) in scripted::histories().into_iter().filter(|_| is_whole) {
+        names.push(format!("script {name}"));
+        histories.push(history);
+    }
     let mut failures = Vec::new();
     let mut succeeded = BTreeSet::new();
+    let mut excused = ExcuseCounts::default();
     run_all(&histories, |index, verdict, logs| {
         let done = verdict.journal.iter().filter(|(_, outcome)| outcome.status == StepStatus::Done);
         succeeded.extend(done.flat_map(|(step, _)| step.commands(&histories[index].setup)));
-        report_verdict(seeds[index], verdict, logs);
+        excused += verdict.excused;
+        report_verdict(&names[index], seeds.get(index).copied(), verdict, logs);
         failures.extend(verdict.violations.first().map(|violation| (index, violation.rule)));
     });
     let failed = failures.len();
     let mixed = seeds.iter().filter(|seed| is_mixed_version_seed(**seed)).count();
+    let defaults = histories.iter().filter(|it| it.setup.settings.is_default()).count();
     print_uncaptured(format!(
-        "histories: {} clean, {failed} failed, {mixed} mixed",
-        seeds.len() - failed
+        "histories: {} clean, {failed} failed, {mixed} mixed, {defaults} with default settings; {excused}",
+        histories.len() - failed
     ));
+    failures.retain(|(index, _)| *index < seeds.len());
     for (index, rule) in failures.into_iter().take(rounds("RINGMQ_OPS_SHRINK", 0, 0) as usize) {
         report_shrunk(seeds[index], &histories[index], rule);
     }
     assert_eq!(failed, 0, "histories have failed");
-    // The oracle expects little of a command that fails, so a misspelt one would test nothing.
-    if (1..=FULL_RUN_SEEDS).all(|seed| seeds.contains(&seed)) {
+    if is_whole {
+        // The oracle expects little of a command that fails, so a misspelt one would test nothing.
+        let uncovered = coverage::uncovered_commands(&succeeded);
         assert_eq!(
-            coverage::uncovered_commands(&succeeded),
-            [""; 0],
-            "commands that never succeeded"
+            uncovered, [""; 0],
+            "commands that never succeeded; TEST_LOG=info keeps the scripts"
         );
+        assert!(2 * defaults >= histories.len(), "too few histories have the default settings");
     }
+}
+
+#[test]
+fn one_lost_message_fails_a_history() {
+    let history = scripted::plain_send();
+    let mut cluster = ProcessDriver::new(&history.setup);
+    let mut driver = LosingDriver { cluster: &mut cluster, lost: None };
+    let verdict = run_history(&history, &mut driver);
+    let found = Vec::from_iter(verdict.violations.iter().map(|it| (it.rule, it.detail.clone())));
+    let lost = driver.lost.expect("a batch was acknowledged");
+    assert_eq!(found, [(HistoryViolationKind::Lost, format!("not readable: {lost}"))]);
 }
 
 fn env_list<T: std::str::FromStr>(variable: &str) -> Option<Vec<T>> {
@@ -143,25 +169,21 @@ fn run_all(
 
 /// A replay may take another course, so the script and the logs of a failure are kept. With
 /// `TEST_LOG`, all are.
-fn report_verdict(seed: u64, verdict: &HistoryVerdict, logs: &str) {
+fn report_verdict(name: &str, seed: Option<u64>, verdict: &HistoryVerdict, logs: &str) {
     let violations = verdict.violations.iter().map(|it| format!("{:?}: {}", it.rule, it.detail));
     let violations = violations.collect::<Vec<_>>().join(" | ").replace('\n', " ");
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("operators");
-    let path = directory.join(format!("seed-{seed}"));
+    let path = directory.join(name.replace(' ', "-"));
     if !violations.is_empty() || std::env::var_os("TEST_LOG").is_some() {
         std::fs::create_dir_all(directory).unwrap();
         std::fs::write(&path, format!("{}# {violations}\n{logs}", verdict.to_shell_script()))
             .unwrap();
     }
     if !violations.is_empty() {
-        print_uncaptured(format!(
-            "histories: seed {seed}: {violations}\n  script: {}",
-            path.display()
-        ));
-        print_uncaptured(format!(
-            "  replay and shrink: RINGMQ_OPS_SHRINK=1 {}",
-            replay_command(seed)
-        ));
+        print_uncaptured(format!("histories: {name}: {violations}\n  script: {}", path.display()));
+        if let Some(replay) = seed.map(replay_command) {
+            print_uncaptured(format!("  replay and shrink: RINGMQ_OPS_SHRINK=1 {replay}"));
+        }
     }
 }
 

@@ -39,8 +39,8 @@ impl ClusterDriver for StubCluster {
         }
         let reports = *step == SEND || self.delivers && matches!(step, HistoryStep::Consume { .. });
         StepOutcome {
-            status: StepStatus::Done,
             reported_messages: Vec::from_iter(reports.then_some((0, Some(A)))),
+            ..StepStatus::Done.into()
         }
     }
 

@@ -3,7 +3,7 @@
 //! A cluster has a loopback address of its own, so that no server of another history takes the port
 //! of a stopped one. A start or a stop ends when the name server lists exactly the running brokers.
 
-use ringmq::{BrokerStatus, Client};
+use ringmq::{BrokerStatus, Client, SlaveStatus};
 use ringmq_operators::{ClusterSetup, HistoryBroker};
 use ringmq_tests::elections::free_address;
 use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
@@ -16,12 +16,15 @@ use std::time::{Duration, Instant};
 
 pub(crate) const CLUSTER_KEY: &str = "a-cluster-key-for-generated-histories-0123456789";
 
-/// Small files and few threads, because many clusters run at once.
+/// Small files and few threads, because many clusters run at once. With a `clock_hold`, nothing would
+/// expire during a history.
 const BROKER_FLAGS: &str = "--port=0 --http-listen=off --cores=1 --busy-poll-us=0 --clock-hold=0s \
     --delay-hold=0s --first-segment-bytes=64KiB --segment-bytes=1MiB --unit-bytes=64KiB \
     --snapshot-bytes=1MiB --snapshot-pause=1s --zero-ahead-bytes=0 --ready-memory-bytes=0 \
-    --disk-free-bytes=64MiB --scrub-rate=0 --transfer-threads=0 --transaction-timeout=1h \
-    --replica-silence=5s --replica-lag=10s --replica-timeout=10s";
+    --disk-free-bytes=64MiB --scrub-rate=0 --transfer-threads=0";
+/// With these, a busy machine causes no failover.
+const TUNED_BROKER_FLAGS: &str =
+    "--transaction-timeout=1h --replica-silence=5s --replica-lag=10s --replica-timeout=10s";
 
 pub(crate) type DriverResult<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
@@ -109,7 +112,8 @@ impl HistoryServers {
         command.arg(format!("--listen={}", self.namesrv_address));
         if has_controller {
             command.arg(format!("--peers=1={}", self.namesrv_address));
-            command.args(["--controller=1", "--data-dir=names", "--replica-silence=5s"]);
+            command.args(["--controller=1", "--data-dir=names"]);
+            command.args((!self.setup.settings.is_default()).then_some("--replica-silence=5s"));
         }
         self.name_server = Some(ServerProcess::try_run("names", command)?);
         Ok(())
@@ -146,8 +150,14 @@ impl HistoryServers {
             format!("--listen={}", self.namesrv_address.ip()),
             format!("--namesrv={}", self.namesrv_address),
         ]);
-        if self.setup.replica_set == Some(broker) {
-            command.arg(if id == 0 { "--role=sync_master" } else { "--role=slave" });
+        let is_tuned = !self.setup.settings.is_default();
+        if is_tuned {
+            command.args(TUNED_BROKER_FLAGS.split_whitespace());
+        }
+        if id > 0 {
+            command.arg("--role=slave");
+        } else if is_tuned && self.setup.replica_set == Some(broker) {
+            command.arg("--role=sync_master");
         }
         self.running.insert(replica, ServerProcess::spawn(&name, command)?);
         Ok(())
@@ -197,26 +207,50 @@ impl HistoryServers {
         Ok(())
     }
 
+    /// The replica set whose `async_master` the controller can replace at any time, if it is online.
+    pub(crate) fn elected_async_set(&self) -> Option<HistoryBroker> {
+        let can_lose = self.setup.controller && self.setup.settings.is_default();
+        self.setup.replica_set.filter(|it| can_lose && self.online().contains(it))
+    }
+
+    /// Waits until the replica set's slave has everything. Returns the master's epoch.
+    pub(crate) fn await_replication(&mut self, broker: HistoryBroker) -> DriverResult<u32> {
+        let name = broker.to_string();
+        self.poll("the slave does not catch up", async |client| {
+            let shards = client.admin().shards(&name).await?;
+            let has_all = |slave: &SlaveStatus| slave.is_in_sync && slave.lacks == 0;
+            Ok(shards.iter().all(|it| it.slaves.iter().any(has_all)).then_some(shards[0].epoch))
+        })
+    }
+
     /// Waits until exactly the running brokers are registered, and a slave is in sync.
     pub(crate) fn await_registrations(&mut self) -> DriverResult {
-        let started = Instant::now();
         let online = self.online();
         let replica_set = self.setup.replica_set.filter(|it| online.contains(it));
-        let is_ready = async |client: &Client| -> DriverResult<bool> {
+        self.poll("the brokers do not register", async |client| {
             let names = list_masters(client).await?.into_iter().map(|master| master.broker);
             let mut is_ready = names.eq(online.iter().map(HistoryBroker::to_string));
             if let Some(broker) = replica_set.filter(|_| is_ready) {
                 let shards = client.admin().shards(&broker.to_string()).await?;
                 is_ready = shards.iter().all(|it| it.slaves.iter().any(|slave| slave.is_in_sync));
             }
-            Ok(is_ready)
-        };
+            Ok(is_ready.then_some(()))
+        })
+    }
+
+    /// Repeats `attempt` until it has a result, or a server has exited.
+    fn poll<T: std::fmt::Debug>(
+        &mut self,
+        failure: &str,
+        attempt: impl AsyncFn(&Client) -> DriverResult<Option<T>>,
+    ) -> DriverResult<T> {
+        let started = Instant::now();
         with_client(self.namesrv_address, self.setup.access_control, async |client| {
             loop {
-                match is_ready(client).await {
-                    Ok(true) => return Ok(()),
+                match attempt(client).await {
+                    Ok(Some(result)) => return Ok(result),
                     last if started.elapsed() > WAIT_TIMEOUT => {
-                        return Err(format!("the brokers do not register: {last:?}").into());
+                        return Err(format!("{failure}: {last:?}").into());
                     }
                     _ => self.check_running()?,
                 }

@@ -32,9 +32,12 @@ pub mod protocol;
 pub mod replicas;
 pub mod world;
 
+pub use ringmq_test_support::output::print_uncaptured;
 pub use ringmq_test_support::random;
 
 use crate::planted::RuntimeBug;
+use ringmq_test_support::safety::ExcuseCounts;
+use ringmq_test_support::settings::SeedSettings;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -62,8 +65,8 @@ pub struct RunSummary {
     pub acknowledged: u64,
     /// Records that consumers and auditors received and compared.
     pub seen: u64,
-    /// Acknowledged ASYNC messages lost in a power failure, which is allowed.
-    pub lost: u64,
+    /// Acknowledged messages that are gone, by the exception that allows it.
+    pub excused: ExcuseCounts,
     /// Commits of group members that were accepted.
     pub commits: u64,
     /// Messages popped.
@@ -122,7 +125,7 @@ impl std::ops::AddAssign for RunSummary {
         self.power_losses += other.power_losses;
         self.acknowledged += other.acknowledged;
         self.seen += other.seen;
-        self.lost += other.lost;
+        self.excused += other.excused;
         self.commits += other.commits;
         self.popped += other.popped;
         self.acked += other.acked;
@@ -152,8 +155,13 @@ impl std::ops::AddAssign for RunSummary {
 }
 
 /// Runs the simulation for one seed. A panic also counts as a violation.
-pub fn run(seed: u64, bug: Option<RuntimeBug>, trace: bool) -> CheckResult<RunSummary> {
-    let run = || world::SingleBrokerSimulation::new(seed, bug, trace).run();
+pub fn run(
+    seed: u64,
+    settings: SeedSettings,
+    bug: Option<RuntimeBug>,
+    trace: bool,
+) -> CheckResult<RunSummary> {
+    let run = || world::SingleBrokerSimulation::new(seed, settings, bug, trace).run();
     catch_unwind(AssertUnwindSafe(run))
         .unwrap_or_else(|panic| violation(format!("panic: {}", panic_text(panic.as_ref()))))
 }
@@ -164,10 +172,4 @@ fn panic_text(panic: &(dyn Any + Send)) -> &str {
     } else {
         panic.downcast_ref::<String>().map_or("without a text", String::as_str)
     }
-}
-
-/// Prints to stderr even if the test passes: the test harness captures only the print macros.
-pub fn print_uncaptured(text: impl std::fmt::Display) {
-    use std::io::Write;
-    let _ = writeln!(std::io::stderr(), "{text}");
 }

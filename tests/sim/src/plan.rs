@@ -6,9 +6,14 @@ use crate::protocol::{RetentionLimits, SimFilter};
 use crate::random::SeededRng;
 use ringmq_core::DataFormat;
 use ringmq_core::config::{FlushMode, ShardConfig};
+use ringmq_test_support::settings::SeedSettings;
 
 /// An index without rows, and the units of a segment that do not become holes, take about this much.
 const SEGMENT_RESIDUE_BYTES: u64 = 48 << 10;
+
+/// The default number of delivery attempts of a group, and the default session timeout of a client.
+const DEFAULT_ATTEMPTS: u16 = 16;
+const DEFAULT_SESSION_MS: u32 = 10_000;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -149,7 +154,7 @@ pub struct SimulationPlan {
 
 impl SimulationPlan {
     /// Generates a plan from `random`. The last digit of the seed selects the scenario.
-    pub fn generate(seed: u64, random: &mut SeededRng) -> SimulationPlan {
+    pub fn generate(seed: u64, settings: SeedSettings, random: &mut SeededRng) -> SimulationPlan {
         let mut plan = SimulationPlan::generate_mixed_faults(random);
         match seed % 10 {
             0 | 1 if seed % 20 < 10 => plan.configure_staging(random),
@@ -161,6 +166,11 @@ impl SimulationPlan {
             8 => plan.configure_timer_bursts(random),
             9 => plan.configure_idle_periods(random),
             _ => {}
+        }
+        if settings.is_default() {
+            reset_flush_and_timeouts(&mut plan.config);
+            plan.pop_attempts = DEFAULT_ATTEMPTS;
+            plan.session_ms = DEFAULT_SESSION_MS;
         }
         plan
     }
@@ -441,6 +451,18 @@ pub(crate) fn random_shard_config(shards: u16, random: &mut SeededRng) -> ShardC
     config.members = 16;
     config.connection_reads = *random.pick(&[1, 16]);
     config
+}
+
+/// Gives a shard the default flush mode and timeouts. Its sizes stay small.
+pub(crate) fn reset_flush_and_timeouts(config: &mut ShardConfig) {
+    let default = ShardConfig::new(0, config.shards, 0);
+    config.flush = default.flush;
+    config.async_flush_ms = default.async_flush_ms;
+    config.idle_mark_ms = default.idle_mark_ms;
+    config.request_wait_ms = default.request_wait_ms;
+    config.transaction_check_ms = default.transaction_check_ms;
+    config.transaction_check_interval_ms = default.transaction_check_interval_ms;
+    config.transaction_checks = default.transaction_checks;
 }
 
 fn random_incarnation(has_disk_faults: bool, random: &mut SeededRng) -> IncarnationPlan {

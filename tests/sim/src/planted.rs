@@ -1,15 +1,16 @@
 //! Bugs planted at the interface between the core and its disk, peers and clients, to prove that
 //! the oracle detects them. The core itself is unchanged.
 
+mod dropped;
 mod idempotence;
 
-use crate::RunSummary;
 use crate::disk::{DiskOp, SimDisk};
 use crate::protocol::{
     FetchTarget, ParsedResponse, PopParams, PoppedEntry, QueueFetchResult, QueueKey,
     ReceivedRecord, RequestIntent, SimRequest,
 };
 use crate::random::SeededRng;
+pub(crate) use dropped::DroppedMessage;
 use idempotence::SeenBatches;
 use ringmq_core::Block;
 use ringmq_core::peer::PeerMessage;
@@ -46,6 +47,8 @@ pub enum RuntimeBug {
     ReadStale,
     /// An acknowledgement repeats the offset of the previous one.
     OffsetTwice,
+    /// One acknowledged message is left out of every fetch response.
+    OneMessageDropped,
     /// A rejected send is acknowledged.
     RefusalHidden,
     /// A fenced commit is reported as accepted.
@@ -148,6 +151,7 @@ impl RuntimeBug {
         RuntimeBug::ReadBitFlipped,
         RuntimeBug::ReadStale,
         RuntimeBug::OffsetTwice,
+        RuntimeBug::OneMessageDropped,
         RuntimeBug::RefusalHidden,
         RuntimeBug::FenceHidden,
         RuntimeBug::RequestsSwapped,
@@ -199,23 +203,6 @@ impl RuntimeBug {
     ];
 }
 
-impl RuntimeBug {
-    /// Whether runs with these counters performed the operation that this bug affects.
-    pub fn can_trigger(self, summary: &RunSummary) -> bool {
-        match self {
-            RuntimeBug::PunchTooFar => summary.holes > 0,
-            RuntimeBug::TransferElsewhere => summary.transfers > 0,
-            RuntimeBug::RetirementForgotten => summary.retired > 0,
-            RuntimeBug::LeftOutSent | RuntimeBug::WantedLeftOut => summary.left_out > 0,
-            RuntimeBug::NextOfGroupEarly => summary.ordered > 0,
-            RuntimeBug::RoomUntold => summary.full > 0,
-            RuntimeBug::LeapBelieved => summary.leaps > 0,
-            RuntimeBug::LostRetry | RuntimeBug::OffsetOverUnfinished => summary.retries > 0,
-            _ => true,
-        }
-    }
-}
-
 /// Whether a read is for delayed messages, by its id.
 fn is_timer_read(read: u64) -> bool {
     read >> 60 == 1
@@ -244,6 +231,7 @@ pub struct RuntimeBugInjector {
     committed_transactions: BTreeSet<u64>,
     committed_before_restart: BTreeSet<u64>,
     batches: SeenBatches,
+    dropped: DroppedMessage,
 }
 
 impl RuntimeBugInjector {
@@ -260,6 +248,7 @@ impl RuntimeBugInjector {
             committed_transactions: BTreeSet::new(),
             committed_before_restart: BTreeSet::new(),
             batches: SeenBatches::default(),
+            dropped: DroppedMessage::default(),
             records: BTreeMap::new(),
         }
     }
@@ -451,6 +440,9 @@ impl RuntimeBugInjector {
 
     /// May alter a response before the client sees it.
     pub fn tamper_response(&mut self, intent: &RequestIntent, response: &mut ParsedResponse) {
+        if self.bug == Some(RuntimeBug::OneMessageDropped) {
+            self.dropped.remove_from(response);
+        }
         match (intent, response) {
             (
                 RequestIntent::Produce { queue, .. },

@@ -47,9 +47,12 @@ fn functions_skip_nothing_through_deploys_faults_and_crashes() {
 #[test]
 fn planted_bugs_of_functions_are_caught() {
     use functions::FunctionBug;
-    for bug in
-        [FunctionBug::FaultIsNoMatch, FunctionBug::MarksSurviveDeploy, FunctionBug::StartsConfirmed]
-    {
+    for bug in [
+        FunctionBug::FaultIsNoMatch,
+        FunctionBug::MarksSurviveDeploy,
+        FunctionBug::StartsConfirmed,
+        FunctionBug::OneMessageDropped,
+    ] {
         let mut found = (1..=40).filter_map(|seed| functions::run(seed, Some(bug)).err());
         assert!(found.any(|it| it.0.starts_with("wrongly skipped")), "{bug:?} is not caught");
     }

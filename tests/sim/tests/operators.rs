@@ -7,8 +7,9 @@ use ringmq_operators::{
     HistoryViolationKind, MAX_BROKERS, MetadataObject, ObjectField, OperatorHistory,
     SHORT_RETENTION_S, StepStatus, shrink,
 };
-use ringmq_sim::cluster::operators::{MetadataBug, generate_history, run};
+use ringmq_sim::cluster::operators::{MetadataBug, generate_history, run, run_with_loss};
 use ringmq_sim::print_uncaptured;
+use ringmq_test_support::safety::ExcuseCounts;
 
 /// Each bug, the rule that it breaks, and the seed at which the search begins. Some take hundreds of
 /// seeds: after a change of the generator, enter those that the test prints.
@@ -28,8 +29,10 @@ fn simulated_histories_are_clean() {
     let mut steps = 0;
     let mut done = 0;
     let mut failed = Vec::new();
+    let mut excused = ExcuseCounts::default();
     for seed in seeds.clone() {
         let verdict = run(&generate_history(seed), seed, None);
+        excused += verdict.excused;
         steps += verdict.journal.len();
         done += verdict.journal.iter().filter(|it| it.1.status == StepStatus::Done).count();
         let Some(violation) = verdict.violations.first() else { continue };
@@ -48,11 +51,28 @@ fn simulated_histories_are_clean() {
         }
     }
     let count = seeds.end - seeds.start;
-    print_uncaptured(format_args!("operators: {count} seeds, {steps} steps, {done} succeeded"));
+    print_uncaptured(format_args!(
+        "operators: {count} seeds, {steps} steps, {done} succeeded; {excused}"
+    ));
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
     assert!(count < 100 || done * 10 > steps * 8, "too many steps fail");
     let journal = || run(&generate_history(seeds.start), seeds.start, None).journal;
     assert_eq!(journal(), journal(), "a seed replays");
+}
+
+#[test]
+fn one_lost_message_fails_a_history_unless_an_exception_names_it() {
+    let mut planted = 0;
+    let mut found = 0;
+    for seed in 1..=60 {
+        let (verdict, Some(_)) = run_with_loss(&generate_history(seed), seed) else { continue };
+        let is_found = verdict.breaks(HistoryViolationKind::Lost);
+        assert!(is_found || verdict.excused != ExcuseCounts::default(), "seed {seed}");
+        planted += 1;
+        found += u32::from(is_found);
+    }
+    print_uncaptured(format_args!("one lost message is found in {found} of {planted} histories"));
+    assert!(3 * found > planted);
 }
 
 #[test]

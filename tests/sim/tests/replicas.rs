@@ -6,6 +6,7 @@
 
 use crate::seeds::{env_number, for_each_parallel, seed_range};
 use ringmq_sim::replicas::{ReplicaRunSummary, ReplicationBug, run};
+use ringmq_test_support::settings::SeedSettings::{self, Tuned};
 use std::sync::Mutex;
 
 /// Seeds that once found a bug.
@@ -58,8 +59,10 @@ const SEED_HINTS: [(ReplicationBug, u64); 8] = [
 #[test]
 fn regression_seeds_stay_clean() {
     for (seed, fault) in REGRESSION_SEEDS {
-        if let Err(violation) = run(*seed, None, false) {
-            panic!("replicas: seed {seed}: {violation}. Before, {fault}");
+        for settings in SeedSettings::ALL {
+            if let Err(violation) = run(*seed, settings, None, false) {
+                panic!("replicas: seed {seed}, {settings:?}: {violation}. Before, {fault}");
+            }
         }
     }
 }
@@ -72,7 +75,8 @@ fn sets_of_replicas_lose_nothing() {
             .iter()
             .find(|bug| name.as_ref() == Some(&format!("{bug:?}")))
             .copied();
-        match run(seed, bug, true) {
+        let settings = if bug.is_some() { Tuned } else { SeedSettings::of(seed) };
+        match run(seed, settings, bug, true) {
             Ok(summary) => println!("replicas: seed {seed} is clean: {summary:?}"),
             Err(violation) => panic!("replicas: seed {seed}: {violation}"),
         }
@@ -82,7 +86,7 @@ fn sets_of_replicas_lose_nothing() {
     let count = seeds.len();
     let total = Mutex::new(ReplicaRunSummary::default());
     let failures = Mutex::new(Vec::new());
-    for_each_parallel(&seeds, |&seed| match run(seed, None, false) {
+    for_each_parallel(&seeds, |&seed| match run(seed, SeedSettings::of(seed), None, false) {
         Ok(summary) => *total.lock().unwrap() += summary,
         Err(violation) => failures.lock().unwrap().push((seed, violation)),
     });
@@ -109,7 +113,7 @@ fn sets_of_replicas_lose_nothing() {
 fn planted_bugs_of_replicas_are_caught() {
     let missed = Mutex::new(Vec::new());
     for_each_parallel(ReplicationBug::ALL, |&bug| {
-        let catches = |seed: u64| Some((seed, run(seed, Some(bug), false).err()?));
+        let catches = |seed: u64| Some((seed, run(seed, Tuned, Some(bug), false).err()?));
         let hint = SEED_HINTS.iter().filter(|it| it.0 == bug).map(|it| it.1);
         match hint.chain(1..=SEEDS_PER_BUG).find_map(catches) {
             Some((seed, violation)) => {

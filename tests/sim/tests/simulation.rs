@@ -8,6 +8,7 @@
 use crate::seeds::{env_number, for_each_parallel, seed_range};
 use ringmq_sim::planted::RuntimeBug;
 use ringmq_sim::{RunSummary, Violation, run};
+use ringmq_test_support::settings::SeedSettings::{self, Tuned};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
 
@@ -20,7 +21,8 @@ const SEEDS_PER_HARMLESS_BUG: usize = 30;
 /// On a full disk a hole is punched before the index of its segment can be written.
 #[test]
 fn an_index_may_list_messages_of_a_hole() {
-    run(1_798_262_682_057_917, None, false).unwrap_or_else(|violation| panic!("{violation}"));
+    run(1_798_262_682_057_917, Tuned, None, false)
+        .unwrap_or_else(|violation| panic!("{violation}"));
 }
 
 #[test]
@@ -33,8 +35,10 @@ fn regression_seeds_stay_clean() {
         (6291, "the judge took a write from before a failure for a later one"),
         (7450, "idle clients used up the events while a request waited for its time limit"),
     ] {
-        if let Err(violation) = run(seed, None, false) {
-            panic!("simulation: seed {seed}: {violation}. Before, {fault}");
+        for settings in SeedSettings::ALL {
+            if let Err(violation) = run(seed, settings, None, false) {
+                panic!("simulation: seed {seed}, {settings:?}: {violation}. Before, {fault}");
+            }
         }
     }
 }
@@ -46,7 +50,8 @@ fn simulation_seeds_are_clean() {
         let name = std::env::var("RINGMQ_SIM_BUG").ok();
         let is_named = |bug: &&RuntimeBug| name.as_ref() == Some(&format!("{bug:?}"));
         let bug = RuntimeBug::ALL.iter().chain(RuntimeBug::HARMLESS).find(is_named).copied();
-        match run(seed, bug, true) {
+        let settings = if bug.is_some() { Tuned } else { SeedSettings::of(seed) };
+        match run(seed, settings, bug, true) {
             Ok(summary) => println!("simulation: seed {seed} is clean: {summary:?}"),
             Err(violation) => panic!("simulation: seed {seed}: {violation}"),
         }
@@ -58,7 +63,7 @@ fn simulation_seeds_are_clean() {
     let seeds: Vec<u64> = (0..count).map(|n| seeds.start + n * step).collect();
     let total = Mutex::new(RunSummary::default());
     let failures = Mutex::new(Vec::new());
-    for_each_parallel(&seeds, |&seed| match run(seed, None, false) {
+    for_each_parallel(&seeds, |&seed| match run(seed, SeedSettings::of(seed), None, false) {
         Ok(summary) => *total.lock().unwrap() += summary,
         Err(violation) => failures.lock().unwrap().push((seed, violation)),
     });
@@ -71,14 +76,13 @@ fn simulation_seeds_are_clean() {
     }
     ringmq_sim::print_uncaptured(format_args!(
         "simulation: {} seeds clean, {} crashes ({} power losses), {} acknowledged messages checked, \
-         {} records read back, {} lost with the power as allowed, {} commits, {} popped, {} of them acknowledged, {} in order, {} left out by filters, {} failed disk operations, {} units staged, {} segments, \
-         {} indexes, {} spoiled, {} units spoiled, {} transactions begun, {} ends, {} questions, {} tables read, {} transfers, {} expired, {} retired, {} holes, {} events",
+         {} records read back, {} commits, {} popped, {} of them acknowledged, {} in order, {} left out by filters, {} failed disk operations, {} units staged, {} segments, \
+         {} indexes, {} spoiled, {} units spoiled, {} transactions begun, {} ends, {} questions, {} tables read, {} transfers, {} expired, {} retired, {} holes, {} events; {}",
         count - failures.len() as u64,
         total.crashes,
         total.power_losses,
         total.acknowledged,
         total.seen,
-        total.lost,
         total.commits,
         total.popped,
         total.acked,
@@ -99,6 +103,7 @@ fn simulation_seeds_are_clean() {
         total.retired,
         total.holes,
         total.events,
+        total.excused,
     ));
     assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
 }
@@ -119,21 +124,14 @@ fn group_by_kind(failures: &[(u64, Violation)]) -> Vec<(usize, u64, &Violation)>
 #[test]
 fn planted_bugs_are_caught() {
     let clean = passing_seeds_cheapest_first();
-    let exercised = clean.iter().fold(RunSummary::default(), |mut total, (_, summary)| {
-        total += *summary;
-        total
-    });
     let missed = Mutex::new(Vec::new());
     for_each_parallel(RuntimeBug::ALL, |bug| {
-        if !bug.can_trigger(&exercised) {
-            println!("planted {bug:?}: nothing that it could spoil was asked for");
-            return;
-        }
-        let catches = |seed: u64| Some((seed, run(seed, Some(*bug), false).err()?));
+        let catches = |seed: u64| Some((seed, run(seed, Tuned, Some(*bug), false).err()?));
         let mut caught = clean.iter().find_map(|(seed, _)| catches(*seed));
         if caught.is_none() && *bug == RuntimeBug::LeapBelieved {
             let mut more = SEEDS_PER_BUG + 1..=SEEDS_FOR_CLOCK_JUMP_BUG;
-            caught = more.find_map(|seed| catches(seed).filter(|_| run(seed, None, false).is_ok()));
+            caught = more
+                .find_map(|seed| catches(seed).filter(|_| run(seed, Tuned, None, false).is_ok()));
         }
         match caught {
             Some((seed, violation)) => {
@@ -153,7 +151,7 @@ fn harmless_bugs_do_no_harm() {
     let clean = passing_seeds_cheapest_first();
     for_each_parallel(RuntimeBug::HARMLESS, |bug| {
         for (seed, _) in clean.iter().take(SEEDS_PER_HARMLESS_BUG) {
-            if let Err(violation) = run(*seed, Some(*bug), false) {
+            if let Err(violation) = run(*seed, Tuned, Some(*bug), false) {
                 panic!("{bug:?} must do no harm; seed {seed}: {violation}");
             }
         }
@@ -167,7 +165,7 @@ fn passing_seeds_cheapest_first() -> &'static [(u64, RunSummary)] {
         let seeds: Vec<u64> = (1..=SEEDS_PER_BUG).collect();
         let clean = Mutex::new(Vec::new());
         for_each_parallel(&seeds, |seed| {
-            let summary = run(*seed, None, false).ok();
+            let summary = run(*seed, Tuned, None, false).ok();
             clean
                 .lock()
                 .expect("nobody panics with it")

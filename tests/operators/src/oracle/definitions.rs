@@ -10,6 +10,7 @@ use crate::step::{
     FieldValues, HistoryBroker, HistoryStep, HistoryTopic, MetadataObject, ObjectField,
     SHORT_RETENTION_S,
 };
+use crate::topology::HistoryBrokers;
 use std::collections::{BTreeMap, BTreeSet};
 
 type PossibleValues = BTreeSet<u64>;
@@ -31,6 +32,8 @@ struct ExpectedDefinition {
     fields_altered_per_broker: BTreeSet<ObjectField>,
     /// Every value that a command has set, in any incarnation.
     ever_set: BTreeSet<(ObjectField, u64)>,
+    /// The steps that have certainly created, altered or deleted the object.
+    change_steps: Vec<usize>,
     /// A layout may decide the number of queues.
     may_have_fixed_layout: bool,
     /// The step index of the last alter of the number of queues.
@@ -77,25 +80,36 @@ impl ExpectedDefinitions {
             && fields.contains(&(ObjectField::Retention, SHORT_RETENTION_S))
     }
 
-    /// The lowest limit that a broker may apply now.
-    pub(super) fn lowest_possible_limit(
+    /// The lowest limit that a broker may apply if it knows of all commands.
+    pub(super) fn lowest_current_limit(
         &self,
         topic: HistoryTopic,
         field: ObjectField,
-        knowledge: &BrokerKnowledge,
+    ) -> Option<u64> {
+        let values =
+            self.0.get(&MetadataObject::Topic(topic))?.possible_values_by_broker.get(&field)?;
+        values.iter().flatten().copied().filter(|it| *it > 0).min()
+    }
+
+    /// The lowest limit that any command has set.
+    pub(super) fn lowest_former_limit(
+        &self,
+        topic: HistoryTopic,
+        field: ObjectField,
     ) -> Option<u64> {
         let definition = self.0.get(&MetadataObject::Topic(topic))?;
-        if knowledge.has_unknown_peers || knowledge.topology.setup.full_disks {
-            return definition.ever_set.iter().find(|it| it.0 == field).map(|it| it.1);
-        }
-        definition
-            .possible_values_by_broker
-            .get(&field)?
-            .iter()
-            .flatten()
-            .copied()
-            .filter(|it| *it > 0)
-            .min()
+        definition.ever_set.iter().find(|it| it.0 == field).map(|it| it.1)
+    }
+
+    /// The online brokers that may have missed a change of the topic.
+    pub(super) fn stale_brokers(
+        &self,
+        topic: HistoryTopic,
+        knowledge: &BrokerKnowledge,
+    ) -> HistoryBrokers {
+        let steps =
+            self.0.get(&MetadataObject::Topic(topic)).into_iter().flat_map(|it| &it.change_steps);
+        steps.flat_map(|index| knowledge.brokers_unaware_of_step(*index)).collect()
     }
 
     pub(super) fn check(
@@ -125,6 +139,11 @@ impl ExpectedDefinition {
         }
         self.may_have_fixed_layout |=
             matches!(object, MetadataObject::Topic(HistoryTopic::Fifo | HistoryTopic::Compacted));
+        let is_change = matches!(
+            event.step,
+            HistoryStep::Create { .. } | HistoryStep::Alter { .. } | HistoryStep::Delete { .. }
+        );
+        self.change_steps.extend((is_change && is_certain).then_some(event.index));
         match event.step {
             HistoryStep::Create { fields, .. } => {
                 let is_new = self.existence == ExpectedExistence::Absent && !is_stale;

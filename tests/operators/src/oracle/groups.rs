@@ -5,6 +5,7 @@ use super::messages::MessageModel;
 use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for};
 use crate::driver::ClusterObservation;
 use crate::step::{HistoryGroup, HistoryStep, HistoryTopic, MessageNumber, MetadataObject};
+use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::{BTreeMap, BTreeSet};
 
 type MessageNumbers = BTreeSet<MessageNumber>;
@@ -15,6 +16,8 @@ struct ExpectedSubscription {
     /// The step since which the group must receive every new message.
     started_at_step: Option<usize>,
     must_receive: MessageNumbers,
+    /// Messages of a broker that may have started the group after them.
+    maybe_before_start: MessageNumbers,
     /// Messages before the committed offsets.
     committed: MessageNumbers,
     redelivered_after_commit: MessageNumbers,
@@ -25,6 +28,8 @@ pub(super) struct GroupModel {
     subscriptions: BTreeMap<(HistoryGroup, HistoryTopic), ExpectedSubscription>,
     /// Dead letters that must still be unhandled.
     dead_letters: MessageNumbers,
+    /// Unhandled dead letters that may be lost.
+    excused_dead_letters: BTreeMap<MessageNumber, SafetyException>,
 }
 
 impl GroupModel {
@@ -61,18 +66,16 @@ impl GroupModel {
                 {
                     // A broker that cannot know the group starts it after its last message.
                     let unaware = knowledge.brokers_unaware_of_step(started_at);
-                    subscription
-                        .must_receive
-                        .retain(|it| messages.sent[it].hosts.is_disjoint(&unaware));
+                    let is_at_risk = |it: &_| !messages.sent[it].hosts.is_disjoint(&unaware);
+                    let at_risk = subscription.must_receive.extract_if(.., is_at_risk);
+                    subscription.maybe_before_start.extend(at_risk);
                 }
                 subscription.receive(event, is_certain, messages);
                 self.dead_letters.extend(event.message_numbers().filter(|_| reject && is_certain));
             }
             HistoryStep::Reset { group, topic, to_last } => {
                 let subscription = self.subscriptions.entry((group, topic)).or_default();
-                let is_complete = is_certain
-                    && knowledge.all_online()
-                    && !knowledge.topology.has_mixed_versions();
+                let is_complete = is_certain && knowledge.all_online();
                 let queued = sent_to(topic)
                     .filter(|(_, it)| is_complete && !it.may_be_delayed_or_half)
                     .map(|it| it.0);
@@ -110,20 +113,23 @@ impl GroupModel {
             }
             HistoryStep::DiscardDeadLetters => self.dead_letters.clear(),
             HistoryStep::Salvage { .. } => {
-                for number in event.message_numbers() {
-                    self.dead_letters.remove(&number);
-                }
-            }
-            // The last release leaves the groups of empty topics behind.
-            HistoryStep::Retire { .. } if knowledge.topology.has_mixed_versions() => {
-                self.subscriptions.values_mut().for_each(|it| it.started_at_step = None);
+                self.excuse_dead_letters(event.message_numbers(), SafetyException::DiskLoss)
             }
             // Dead letters may have moved to this broker since its backup.
             HistoryStep::Restore(_) if !knowledge.maybe_moved_topics.is_empty() => {
-                self.dead_letters.clear()
+                self.excuse_dead_letters(self.dead_letters.clone(), SafetyException::RestoredMove)
             }
             _ => {}
         }
+    }
+
+    fn excuse_dead_letters(
+        &mut self,
+        numbers: impl IntoIterator<Item = MessageNumber>,
+        exception: SafetyException,
+    ) {
+        let taken = numbers.into_iter().filter_map(|number| self.dead_letters.take(&number));
+        self.excused_dead_letters.extend(taken.map(|number| (number, exception)));
     }
 
     fn clear_subscriptions(&mut self, is_affected: impl Fn((HistoryGroup, HistoryTopic)) -> bool) {
@@ -139,11 +145,17 @@ impl GroupModel {
         &self,
         observation: &ClusterObservation,
         has_consumed: bool,
+        excused: &mut ExcuseCounts,
     ) -> Vec<HistoryViolation> {
+        let gone =
+            self.excused_dead_letters.iter().filter(|it| !observation.dead_letters.contains(it.0));
+        excused.extend(gone.map(|(_, exception)| *exception));
         let lost = self.dead_letters.difference(&observation.dead_letters).copied();
         let mut violations =
             Vec::from_iter(violation_for(HistoryViolationKind::Lost, "dead letters", lost));
         for ((group, topic), subscription) in &self.subscriptions {
+            let unread = subscription.maybe_before_start.intersection(&observation.readable);
+            excused.add(SafetyException::GroupStart, unread.count() as u64);
             let what = format!("{group} in {topic}");
             let skipped = subscription.must_receive.intersection(&observation.readable).copied();
             violations.extend(
@@ -164,6 +176,7 @@ impl ExpectedSubscription {
     fn receive(&mut self, event: &JournaledStep<'_>, is_certain: bool, messages: &MessageModel) {
         for number in event.message_numbers() {
             self.must_receive.remove(&number);
+            self.maybe_before_start.remove(&number);
             let is_single = messages.sent.get(&number).is_some_and(|it| !it.has_duplicates);
             if is_single && self.committed.contains(&number) {
                 self.redelivered_after_commit.insert(number);

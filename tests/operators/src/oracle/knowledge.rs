@@ -2,12 +2,15 @@
 //! have learned of a command.
 //!
 //! A broker knows of a command if it was online then, or has started since while one that knew was
-//! online. Gossip between running brokers takes time, and so does not count.
+//! online. Gossip between running brokers takes time, so it counts only after all brokers have been
+//! online together for [`ClusterTopology::settle_ms`]. Then they have *caught up*, which ends every
+//! doubt that this module keeps about a broker.
 
 use super::JournaledStep;
 use crate::driver::ClusterSetup;
 use crate::step::{HistoryBroker, HistoryStep, HistoryTopic, MetadataObject};
 use crate::topology::{ClusterTopology, HistoryBrokers};
+use ringmq_test_support::safety::SafetyException;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -23,11 +26,15 @@ pub(super) struct BrokerKnowledge {
     known_to_name_servers: HistoryBrokers,
     /// The brokers that each one waits for before it applies retention.
     peers_awaited_for_retention: BTreeMap<HistoryBroker, HistoryBrokers>,
-    /// A broker may have run without waiting for another, which it did not know or was told to forget.
-    pub(super) has_unknown_peers: bool,
-    pub(super) has_restored: bool,
-    /// A drained broker takes no new topics.
-    has_drained: bool,
+    /// Brokers that apply retention without waiting for another, which they do not know or were told
+    /// to forget.
+    with_unknown_peers: HistoryBrokers,
+    /// Brokers that were restored, and may not know what the others have done since the backup.
+    restored: HistoryBrokers,
+    /// Brokers that are or were drained, and so may have taken no new topics.
+    maybe_without_new_topics: HistoryBrokers,
+    /// How long the history has waited with all brokers online, since its last other step.
+    settled_ms: u64,
     /// The topics whose queues may have moved.
     pub(super) maybe_moved_topics: BTreeSet<HistoryTopic>,
 }
@@ -42,28 +49,28 @@ impl BrokerKnowledge {
         self.record_incarnations(event);
         match *event.step {
             HistoryStep::Start { broker, .. } => {
-                // A drained broker does not pass on topics that it does not have.
-                let sources = &online - &self.topology.drained;
-                for informed in
-                    self.informed_brokers_by_step.iter_mut().filter(|it| !it.is_disjoint(&sources))
-                {
-                    informed.insert(broker);
-                }
+                self.inform(&HistoryBrokers::from([broker]));
                 self.known_to_name_servers.insert(broker);
                 let peers = self.peers_awaited_for_retention.entry(broker).or_default();
                 peers.extend(&self.known_to_name_servers);
-                self.has_unknown_peers |= !self.topology.existing().is_subset(peers);
+                if self.topology.existing().is_subset(peers) {
+                    self.with_unknown_peers.remove(&broker);
+                } else {
+                    self.with_unknown_peers.insert(broker);
+                }
             }
             HistoryStep::Restore(broker) => {
-                self.has_restored = true;
+                self.restored.insert(broker);
                 self.peers_awaited_for_retention.remove(&broker);
                 for informed in &mut self.informed_brokers_by_step {
                     informed.remove(&broker);
                 }
             }
             HistoryStep::RestartNameServers => self.known_to_name_servers.clone_from(&online),
-            HistoryStep::Forget(broker) => {
-                self.has_unknown_peers |= self.topology.stopped.contains(&broker)
+            HistoryStep::Forget(broker) if self.topology.stopped.contains(&broker) => {
+                self.known_to_name_servers.remove(&broker);
+                self.peers_awaited_for_retention.values_mut().for_each(|it| _ = it.remove(&broker));
+                self.with_unknown_peers.extend(&online);
             }
             HistoryStep::Delete { object, .. } => {
                 _ = self.last_deletion_step.insert(object, event.index)
@@ -81,7 +88,41 @@ impl BrokerKnowledge {
             HistoryBrokers::new()
         });
         self.topology.apply(event.step, &event.outcome.status);
-        self.has_drained |= !self.topology.drained.is_empty();
+        self.settled_ms = match *event.step {
+            HistoryStep::Wait { ms } if self.all_online() => self.settled_ms + ms,
+            _ => 0,
+        };
+        if self.settled_ms >= self.topology.settle_ms() {
+            self.catch_up();
+        }
+        self.maybe_without_new_topics.extend(&self.topology.drained);
+    }
+
+    /// Lets `brokers` learn what the online brokers know.
+    fn inform(&mut self, brokers: &HistoryBrokers) {
+        // A drained broker does not pass on topics that it does not have.
+        let sources = &self.topology.online - &self.topology.drained;
+        for informed in
+            self.informed_brokers_by_step.iter_mut().filter(|it| !it.is_disjoint(&sources))
+        {
+            informed.extend(brokers);
+        }
+    }
+
+    fn catch_up(&mut self) {
+        self.inform(&self.topology.online.clone());
+        self.with_unknown_peers.clear();
+        self.restored.clear();
+        self.maybe_without_new_topics.clear();
+    }
+
+    /// The online brokers that apply their retention during a step, without waiting for a peer that
+    /// may have a longer one.
+    pub(super) fn brokers_not_waiting_for_peers(
+        &self,
+        event: &JournaledStep<'_>,
+    ) -> HistoryBrokers {
+        &(&self.with_unknown_peers & &self.topology.online) | &event.outcome.full_disks
     }
 
     fn record_incarnations(&mut self, event: &JournaledStep<'_>) {
@@ -116,16 +157,16 @@ impl BrokerKnowledge {
         let incarnations = self.creation_steps.get(&object).map_or(&[][..], Vec::as_slice);
         let is_repeated = match (step, incarnations) {
             (HistoryStep::Create { .. }, [only]) => {
-                self.brokers_unaware_of_step(*only).is_empty() && !self.has_drained
+                self.brokers_unaware_of_step(*only).is_empty()
+                    && self.maybe_without_new_topics.is_empty()
             }
             (HistoryStep::Delete { .. }, []) => true,
             _ => false,
         };
         is_repeated
             && !self.has_unpropagated_deletion(object)
-            && !self.has_restored
+            && self.restored.is_empty()
             && !self.has_skew()
-            && !self.topology.setup.full_disks
     }
 
     /// Whether this step may have begun an incarnation of the object.
@@ -153,11 +194,13 @@ impl BrokerKnowledge {
             .is_some_and(|index| !self.brokers_unaware_of_step(*index).is_empty())
     }
 
-    /// Whether an earlier deletion or move may still remove what is written to the topic now.
-    pub(super) fn may_drop_new_writes(&self, topic: HistoryTopic) -> bool {
+    /// Why an earlier deletion or move may still remove what is written to the topic now.
+    pub(super) fn risk_of_new_writes(&self, topic: HistoryTopic) -> Option<SafetyException> {
         let has_moved = self.maybe_moved_topics.contains(&topic);
         let is_dropped_entirely = topic == HistoryTopic::Compacted || has_moved || self.has_skew();
-        is_dropped_entirely && self.has_unpropagated_deletion(MetadataObject::Topic(topic))
-            || has_moved && self.has_restored
+        if is_dropped_entirely && self.has_unpropagated_deletion(MetadataObject::Topic(topic)) {
+            return Some(SafetyException::MissedDeletion);
+        }
+        (has_moved && !self.restored.is_empty()).then_some(SafetyException::RestoredMove)
     }
 }

@@ -12,6 +12,7 @@ use crate::step::{
     ObjectField, SHORT_RETENTION_S,
 };
 use crate::topology::HistoryBrokers;
+use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An upper bound of the bytes that a record adds to its body.
@@ -19,14 +20,17 @@ const RECORD_OVERHEAD_BYTES: u64 = 300;
 const MAX_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Where a message must be, ordered from the strongest claim that it exists to the claim that it
-/// does not.
+/// does not. A claim weaker than `Kept` names the exception that has weakened it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ExpectedPresence {
     Kept,
-    KeptOrTrashed,
-    Unknown,
+    KeptOrTrashed(SafetyException),
+    Unknown(SafetyException),
     Removed,
 }
+
+/// A command has deleted the message, or may have.
+const MAYBE_DELETED: ExpectedPresence = ExpectedPresence::Unknown(SafetyException::Deletion);
 
 pub(super) struct SentMessage {
     pub(super) topic: HistoryTopic,
@@ -34,6 +38,10 @@ pub(super) struct SentMessage {
     pub(super) hosts: HistoryBrokers,
     /// The message may not be in its queue yet.
     pub(super) may_be_delayed_or_half: bool,
+    /// The message is delayed until long after the history.
+    is_never_due: bool,
+    /// A broker that may have the message was restored since.
+    has_restored_host: bool,
     /// The message may be in its topic twice.
     pub(super) has_duplicates: bool,
     may_be_dead_letter: bool,
@@ -55,27 +63,44 @@ pub(super) struct MessageModel {
     moving: BTreeSet<HistoryTopic>,
 }
 
+impl ExpectedPresence {
+    /// The exception under which the message may be missing.
+    fn excuse(self) -> Option<SafetyException> {
+        match self {
+            ExpectedPresence::Kept => None,
+            ExpectedPresence::KeptOrTrashed(it) | ExpectedPresence::Unknown(it) => Some(it),
+            ExpectedPresence::Removed => Some(SafetyException::Deletion),
+        }
+    }
+}
+
 impl SentMessage {
     fn weaken_expectation(&mut self, expected: ExpectedPresence) {
         self.expected = self.expected.max(expected);
     }
 
+    fn allow_loss(&mut self, exception: SafetyException) {
+        let exception = self.expected.excuse().map_or(exception, |it| it.max(exception));
+        self.weaken_expectation(ExpectedPresence::Unknown(exception));
+    }
+
     /// Lets the message expire. Not even a restore has to bring it back.
-    fn allow_expiry(&mut self) {
-        self.weaken_expectation(ExpectedPresence::Unknown);
+    fn allow_expiry(&mut self, exception: SafetyException) {
+        self.allow_loss(exception);
         self.backups.clear();
     }
 
     fn restore(&mut self, broker: HistoryBroker) {
+        let by_move = (self.hosts.len() > 1).then_some(SafetyException::RestoredMove);
+        let excuse = self.expected.excuse().max(by_move);
+        self.has_restored_host |= self.hosts.contains(&broker);
         if self.backups.remove(&broker) {
-            let is_untouched = self.expected == ExpectedPresence::Kept && self.hosts.len() == 1;
-            self.expected =
-                if is_untouched { ExpectedPresence::Kept } else { ExpectedPresence::KeptOrTrashed };
+            self.expected = excuse.map_or(ExpectedPresence::Kept, ExpectedPresence::KeptOrTrashed);
             self.hosts = HistoryBrokers::from([broker]);
             self.may_be_delayed_or_half |=
                 matches!(self.topic, HistoryTopic::Transaction | HistoryTopic::Delay);
         } else if self.hosts.contains(&broker) {
-            self.expected = ExpectedPresence::Unknown;
+            self.expected = ExpectedPresence::Unknown(excuse.unwrap_or(SafetyException::Restore));
         }
     }
 }
@@ -94,11 +119,11 @@ impl MessageModel {
             .filter(|it| it.may_be_delayed_or_half || it.topic == HistoryTopic::Delay)
         {
             if knowledge.has_unpropagated_deletion(MetadataObject::Topic(message.topic)) {
-                message.expected = message.expected.min(ExpectedPresence::Unknown);
+                message.expected = message.expected.min(MAYBE_DELETED);
             }
         }
         let removed_if = |is_removed: bool| {
-            if is_removed { ExpectedPresence::Removed } else { ExpectedPresence::Unknown }
+            if is_removed { ExpectedPresence::Removed } else { MAYBE_DELETED }
         };
         match *event.step {
             HistoryStep::Send(ref batch) => self.record_send(batch, event, knowledge),
@@ -115,36 +140,33 @@ impl MessageModel {
                 let is_complete = event.has_surely_applied
                     && knowledge.all_online()
                     && topic != HistoryTopic::Delay;
-                for message in self.in_topic(topic) {
-                    // A transaction whose commit has failed may be in its queue.
-                    if !message.may_be_delayed_or_half
-                        || topic == HistoryTopic::Transaction
-                        || knowledge.has_restored
-                    {
-                        message.weaken_expectation(removed_if(
-                            is_complete && !message.may_be_delayed_or_half,
-                        ));
-                    }
+                // A transaction whose commit has failed may be in its queue.
+                for message in self.in_topic(topic).filter(|it| !it.is_never_due) {
+                    message.weaken_expectation(removed_if(
+                        is_complete && !message.may_be_delayed_or_half,
+                    ));
                 }
-                self.allow_trash_loss(|message| message.topic == topic);
+                self.allow_trash_loss(SafetyException::Deletion, |it| it.topic == topic);
             }
             HistoryStep::EmptyTrash(topic) => {
-                self.allow_trash_loss(|message| message.topic == topic)
+                self.allow_trash_loss(SafetyException::Deletion, |it| it.topic == topic)
             }
             HistoryStep::Decommission(broker) => {
-                self.allow_trash_loss(|message| message.hosts.contains(&broker))
+                self.allow_trash_loss(SafetyException::TrashFreed, |it| it.hosts.contains(&broker))
             }
-            HistoryStep::Discard(_) => {
+            HistoryStep::Discard(topic) => {
                 // A restore reopens what has been delivered and has moved since.
-                let expected = removed_if(
-                    event.has_surely_applied
-                        && (!knowledge.has_restored || knowledge.maybe_moved_topics.is_empty()),
-                );
-                self.reported_by(event).for_each(|it| it.weaken_expectation(expected))
+                let has_moved = knowledge.maybe_moved_topics.contains(&topic);
+                for message in self.reported_by(event) {
+                    let may_be_delivered = has_moved && message.has_restored_host;
+                    message.weaken_expectation(removed_if(
+                        event.has_surely_applied && !may_be_delivered,
+                    ));
+                }
             }
-            HistoryStep::Salvage { .. } => self
-                .reported_by(event)
-                .for_each(|it| it.weaken_expectation(ExpectedPresence::Unknown)),
+            HistoryStep::Salvage { .. } => {
+                self.reported_by(event).for_each(|it| it.allow_loss(SafetyException::DiskLoss))
+            }
             HistoryStep::Commit => self
                 .reported_by(event)
                 .for_each(|it| it.may_be_delayed_or_half &= !event.has_surely_applied),
@@ -182,8 +204,9 @@ impl MessageModel {
             }
             _ => {}
         }
-        self.allow_trash_loss(|_| knowledge.topology.setup.full_disks);
-        self.apply_retention(knowledge, definitions);
+        let full_disks = &event.outcome.full_disks;
+        self.allow_trash_loss(SafetyException::TrashFreed, |it| !it.hosts.is_disjoint(full_disks));
+        self.apply_retention(event, knowledge, definitions);
     }
 
     fn in_topic(&mut self, topic: HistoryTopic) -> impl Iterator<Item = &mut SentMessage> {
@@ -210,25 +233,28 @@ impl MessageModel {
             let Some(host) = receipts.get(&number) else { continue };
             let host = host.filter(|_| !self.moving.contains(&topic));
             let following = u64::from(batch.numbers.end - number - 1) * u64::from(batch.body_bytes);
-            let message = SentMessage {
+            let mut message = SentMessage {
                 topic,
                 hosts: host
                     .map_or_else(|| knowledge.topology.existing(), |it| HistoryBrokers::from([it])),
                 may_be_delayed_or_half: batch.pending,
+                is_never_due: batch.pending && topic == HistoryTopic::Delay,
+                has_restored_host: false,
                 has_duplicates: topic == HistoryTopic::Compacted,
                 may_be_dead_letter: false,
                 key,
                 bytes,
-                expected: if knowledge.may_drop_new_writes(topic) {
-                    ExpectedPresence::KeptOrTrashed
-                } else {
-                    ExpectedPresence::Kept
-                },
+                expected: knowledge
+                    .risk_of_new_writes(topic)
+                    .map_or(ExpectedPresence::Kept, ExpectedPresence::KeptOrTrashed),
                 backups: HistoryBrokers::new(),
                 is_in_sealed_segment: event.has_surely_applied
                     && batch.keys == 1
                     && following > MAX_SEGMENT_BYTES,
             };
+            if event.outcome.failed_over.is_some_and(|it| message.hosts.contains(&it)) {
+                message.allow_loss(SafetyException::AsyncFailover);
+            }
             self.sent.insert(number, message);
         }
     }
@@ -236,7 +262,8 @@ impl MessageModel {
     fn append(&mut self, topic: HistoryTopic, key: u32, bytes: u64) {
         *self.max_bytes_by_topic.entry(topic).or_default() += bytes;
         if topic == HistoryTopic::Compacted {
-            self.in_topic(topic).filter(|it| it.key == key).for_each(SentMessage::allow_expiry);
+            let replaced = self.in_topic(topic).filter(|it| it.key == key);
+            replaced.for_each(|it| it.allow_expiry(SafetyException::Retention));
         }
     }
 
@@ -244,7 +271,7 @@ impl MessageModel {
         for number in numbers {
             let Some(message) = self.sent.get_mut(&number) else { continue };
             message.has_duplicates = true;
-            message.expected = message.expected.min(ExpectedPresence::Unknown);
+            message.expected = message.expected.min(MAYBE_DELETED);
             message.hosts.extend(&knowledge.topology.online);
             let SentMessage { topic, key, bytes, .. } = *message;
             self.append(topic, key, bytes);
@@ -269,38 +296,57 @@ impl MessageModel {
     }
 
     fn allow_trash_if_conflicting(&mut self, topic: HistoryTopic, knowledge: &BrokerKnowledge) {
-        if knowledge.may_drop_new_writes(topic) {
-            self.in_topic(topic)
-                .for_each(|message| message.weaken_expectation(ExpectedPresence::KeptOrTrashed));
+        if let Some(exception) = knowledge.risk_of_new_writes(topic) {
+            let expected = ExpectedPresence::KeptOrTrashed(exception);
+            self.in_topic(topic).for_each(|message| message.weaken_expectation(expected));
         }
     }
 
-    fn allow_trash_loss(&mut self, is_affected: impl Fn(&SentMessage) -> bool) {
+    fn allow_trash_loss(
+        &mut self,
+        exception: SafetyException,
+        is_affected: impl Fn(&SentMessage) -> bool,
+    ) {
         for message in self.sent.values_mut() {
-            if message.expected == ExpectedPresence::KeptOrTrashed && is_affected(message) {
-                message.expected = ExpectedPresence::Unknown;
+            if matches!(message.expected, ExpectedPresence::KeptOrTrashed(_))
+                && is_affected(message)
+            {
+                message.allow_loss(exception);
             }
         }
     }
 
-    fn apply_retention(&mut self, knowledge: &BrokerKnowledge, definitions: &ExpectedDefinitions) {
+    fn apply_retention(
+        &mut self,
+        event: &JournaledStep<'_>,
+        knowledge: &BrokerKnowledge,
+        definitions: &ExpectedDefinitions,
+    ) {
         for (topic, bytes) in self.max_bytes_by_topic.clone() {
-            let limit = |field| {
-                definitions.lowest_possible_limit(topic, field, knowledge).unwrap_or(u64::MAX)
-            };
-            if limit(ObjectField::Retention) > SHORT_RETENTION_S
-                && limit(ObjectField::RetentionBytes) > bytes
-            {
+            let expires_by =
+                |limit: fn(&ExpectedDefinitions, HistoryTopic, ObjectField) -> Option<u64>| {
+                    limit(definitions, topic, ObjectField::Retention)
+                        .is_some_and(|it| it <= SHORT_RETENTION_S)
+                        || limit(definitions, topic, ObjectField::RetentionBytes)
+                            .is_some_and(|it| it <= bytes)
+                };
+            let is_requested = expires_by(ExpectedDefinitions::lowest_current_limit);
+            if !is_requested && !expires_by(ExpectedDefinitions::lowest_former_limit) {
                 continue;
             }
+            let stale = &definitions.stale_brokers(topic, knowledge)
+                & &knowledge.brokers_not_waiting_for_peers(event);
             for message in self.in_topic(topic) {
-                let is_not_due = topic == HistoryTopic::Delay
-                    && message.may_be_delayed_or_half
-                    && !knowledge.has_restored;
-                let outlasts_retention = topic == HistoryTopic::Compacted || is_not_due;
                 // The trash keeps the messages of a conflict for the topic's retention.
-                if !outlasts_retention || message.expected != ExpectedPresence::Kept {
-                    message.allow_expiry();
+                let outlasts_retention = (topic == HistoryTopic::Compacted || message.is_never_due)
+                    && message.expected == ExpectedPresence::Kept;
+                if outlasts_retention {
+                    continue;
+                }
+                if is_requested {
+                    message.allow_expiry(SafetyException::Retention);
+                } else if !message.hosts.is_disjoint(&stale) {
+                    message.allow_expiry(SafetyException::StaleRetention);
                 }
             }
         }
@@ -310,6 +356,7 @@ impl MessageModel {
         &self,
         observation: &ClusterObservation,
         definitions: &ExpectedDefinitions,
+        excused: &mut ExcuseCounts,
     ) -> Vec<HistoryViolation> {
         let mut broken: BTreeMap<(HistoryViolationKind, &str), Vec<MessageNumber>> =
             BTreeMap::new();
@@ -321,7 +368,7 @@ impl MessageModel {
                     (HistoryViolationKind::Lost, "only in the trash")
                 }
                 ExpectedPresence::Kept if !is_there => (HistoryViolationKind::Lost, "not readable"),
-                ExpectedPresence::KeptOrTrashed
+                ExpectedPresence::KeptOrTrashed(_)
                     if !is_there && !observation.trash.contains(number) =>
                 {
                     (HistoryViolationKind::Lost, "neither readable nor in the trash")
@@ -335,7 +382,10 @@ impl MessageModel {
                 {
                     (HistoryViolationKind::Undeleted, "expired messages")
                 }
-                _ => continue,
+                expected => {
+                    excused.extend(expected.excuse().filter(|_| !is_there));
+                    continue;
+                }
             };
             broken.entry(reason).or_default().push(*number);
         }

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - a step that failed may have applied, and one that a restore may have undone counts as failed;
-//! - nothing depends on how long a step took.
+//! - nothing depends on how long a step took;
+//! - an acknowledged message that is missing is a violation, or counts under a named exception.
 
 mod definitions;
 mod groups;
@@ -15,6 +16,7 @@ use definitions::ExpectedDefinitions;
 use groups::GroupModel;
 use knowledge::BrokerKnowledge;
 use messages::MessageModel;
+use ringmq_test_support::safety::ExcuseCounts;
 use std::collections::BTreeSet;
 
 /// The ways in which a history can violate the cluster's guarantees.
@@ -77,7 +79,9 @@ impl HistoryOracle {
             // The rejection of a repeated command must excuse no later loss.
             let is_no_op = outcome.status != StepStatus::Done && knowledge.is_no_op(step);
             let step = if is_no_op { &HistoryStep::Wait { ms: 0 } } else { step };
-            let is_certain = outcome.status == StepStatus::Done && !undone.contains(&index);
+            let is_certain = outcome.status == StepStatus::Done
+                && outcome.failed_over.is_none()
+                && !undone.contains(&index);
             let event = JournaledStep { index, step, outcome, has_surely_applied: is_certain };
             knowledge.apply(&event);
             definitions.apply(&event, &knowledge);
@@ -93,9 +97,10 @@ impl HistoryOracle {
         &self,
         observation: &ClusterObservation,
         has_consumed: bool,
+        excused: &mut ExcuseCounts,
     ) -> Vec<HistoryViolation> {
-        let mut violations = self.messages.check(observation, &self.definitions);
-        violations.extend(self.groups.check(observation, has_consumed));
+        let mut violations = self.messages.check(observation, &self.definitions, excused);
+        violations.extend(self.groups.check(observation, has_consumed, excused));
         violations.extend(self.definitions.check(observation, &self.knowledge));
         if !observation.unfinished_moves.is_empty() {
             violations.push(HistoryViolation {

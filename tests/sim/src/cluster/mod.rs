@@ -41,14 +41,17 @@ pub enum OrderingBug {
     NewBrokerMovesGroups,
     /// Producers ignore the layout, and a restarted name server does not know an offline broker.
     LayoutIsIgnored,
+    /// One message is acknowledged, and not stored.
+    OneMessageDropped,
 }
 
 impl OrderingBug {
     /// Every planted bug.
-    pub const ALL: [OrderingBug; 3] = [
+    pub const ALL: [OrderingBug; 4] = [
         OrderingBug::DrainMovesGroups,
         OrderingBug::NewBrokerMovesGroups,
         OrderingBug::LayoutIsIgnored,
+        OrderingBug::OneMessageDropped,
     ];
 }
 
@@ -154,7 +157,10 @@ impl FifoOrderingSimulation {
     }
 
     fn has_fixed_layout(&self) -> bool {
-        matches!(self.bug, None | Some(OrderingBug::LayoutIsIgnored))
+        matches!(
+            self.bug,
+            None | Some(OrderingBug::LayoutIsIgnored | OrderingBug::OneMessageDropped)
+        )
     }
 
     /// Starts a broker unless it is online. It exchanges definitions with those that are.
@@ -182,7 +188,9 @@ impl FifoOrderingSimulation {
     fn change_topology(&mut self, name: &'static str) -> CheckResult {
         use ClusterTopologyChange::{Add, Crash, Drain, RestartNameServer, Start};
         let changes: &[ClusterTopologyChange] = match self.bug {
-            None => &[Drain(true), Drain(false), Add, Crash, Start, Start, RestartNameServer],
+            None | Some(OrderingBug::OneMessageDropped) => {
+                &[Drain(true), Drain(false), Add, Crash, Start, Start, RestartNameServer]
+            }
             Some(OrderingBug::DrainMovesGroups) => &[Drain(true), Drain(false)],
             Some(OrderingBug::NewBrokerMovesGroups) => &[Add],
             Some(OrderingBug::LayoutIsIgnored) => &[Crash, Start, RestartNameServer],
@@ -227,6 +235,11 @@ impl FifoOrderingSimulation {
         let Some((name, id)) = self.select_queue(route, &group) else { return Ok(()) };
         let broker = self.brokers.get_mut(&*name).filter(|broker| broker.is_online());
         let (Some(broker), Some(topic)) = (broker, route.get(&name)) else { return Ok(()) };
+        let is_first = self.acked_by_message_group == [0; MESSAGE_GROUPS];
+        if is_first && self.bug == Some(OrderingBug::OneMessageDropped) {
+            self.acked_by_message_group[number] += 1;
+            return Ok(());
+        }
         let message_id = u128::from(self.acked_by_message_group[number] + 1) << 64 | number as u128;
         let message_id = message_id.to_be_bytes();
         let group = Some(group.as_str());

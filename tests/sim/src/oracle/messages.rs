@@ -67,6 +67,8 @@ pub(super) struct MessageHistory {
     pub(super) state: MessageState,
     pub(super) offset: Option<u64>,
     pub(super) position: Option<u64>,
+    /// The message was acknowledged in any incarnation.
+    pub(super) was_acknowledged: bool,
     /// When the message was acknowledged, if in this incarnation.
     acknowledged_us: Option<u64>,
     /// The message must survive any crash: a consumer saw it, or its acknowledgement is older than
@@ -198,6 +200,7 @@ impl MessageJournal {
             state: MessageState::Unacknowledged,
             offset: None,
             position: None,
+            was_acknowledged: false,
             acknowledged_us: None,
             is_durable: false,
             may_be_lost: false,
@@ -238,6 +241,7 @@ impl MessageJournal {
                 return violation(format!("message {index} acknowledged: {message:?}"));
             }
             message.state = MessageState::Acknowledged;
+            message.was_acknowledged = true;
             message.acknowledged_us = Some(now_us);
             durable |= message.sent.sync;
             if base == NO_OFFSET {
@@ -360,6 +364,7 @@ impl MessageJournal {
     pub fn record_commit(&mut self, index: u32, offset: u64, now_us: u64) -> CheckResult {
         let message = &mut self.messages[index as usize];
         message.state = MessageState::Acknowledged;
+        message.was_acknowledged = true;
         message.acknowledged_us = Some(now_us);
         self.bind_offset(index, offset)
     }
@@ -615,7 +620,6 @@ impl MessageJournal {
         shard: u16,
         kind: CrashKind,
         ends: &BTreeMap<QueueKey, u64>,
-        summary: &mut RunSummary,
     ) -> CheckResult {
         let mut last_survivor = None::<(u64, u32)>;
         let mut first_lost = None::<(u64, u32)>;
@@ -671,7 +675,6 @@ impl MessageJournal {
                 if let Some(at) = at {
                     first_lost = Some(first_lost.map_or(at, |lost| lost.min(at)));
                 }
-                summary.lost += u64::from(message.state == MessageState::Acknowledged);
                 message.state = MessageState::LostInRestart;
                 if message.may_be_resent {
                     (message.state, message.offset, message.position) =

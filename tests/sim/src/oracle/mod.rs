@@ -5,6 +5,7 @@
 pub mod compacted;
 pub mod delayed;
 pub mod disk_space;
+mod excuses;
 pub mod fifo;
 pub mod filters;
 pub mod groups;
@@ -681,7 +682,7 @@ impl Oracle {
     /// Checks the end offsets that a shard reports after a restart, before it accepts new messages.
     pub fn check_recovery(&mut self, shard: u16, ends: &BTreeMap<QueueKey, u64>) -> CheckResult {
         if let Some(kind) = self.unchecked_crash_by_shard[usize::from(shard)].take() {
-            self.messages.check_recovery(shard, kind, ends, &mut self.summary)?;
+            self.messages.check_recovery(shard, kind, ends)?;
         }
         // Delayed messages may fall due, and be seen, after the end offsets were queried.
         let since = self.messages.has_delayed(shard).then_some(0);

@@ -232,8 +232,12 @@ impl ReplicaSimulation {
                 let status = send_status(&frame);
                 self.check_ack(broker, queue, base, first..first + records, position, status)
             }
-            (RequestIntent::Fetch { targets: wanted, .. }, ParsedResponse::Fetched(fetched)) => {
-                for fetched in &fetched {
+            (
+                RequestIntent::Fetch { targets: wanted, .. },
+                ParsedResponse::Fetched(mut fetched),
+            ) => {
+                for fetched in &mut fetched {
+                    self.planted.tamper_fetched(fetched);
                     let Some(wanted) = wanted.iter().find(|one| one.queue == fetched.queue) else {
                         return violation(format!("an answer about {:?}", fetched.queue));
                     };

@@ -7,10 +7,9 @@
 //! - within a queue they are delivered in the order of their due times.
 
 use super::ReplicaSimulation;
-use super::oracle::message_id_of;
 use crate::protocol::QueueKey;
 use crate::{CheckResult, violation};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Longest delay, ms.
 const DELAY_MS_MAX: u64 = 3_000;
@@ -29,6 +28,8 @@ pub(super) struct DelayedMessageOracle {
     due_ms: BTreeMap<u32, i64>,
     /// Log positions of acknowledged messages.
     acked_positions: BTreeMap<u32, u64>,
+    /// The messages that all in-sync replicas had when they were acknowledged.
+    on_all_in_sync: BTreeSet<u32>,
     /// Where a consumer received each message.
     deliveries: BTreeMap<u32, DeliveryLocation>,
 }
@@ -42,8 +43,27 @@ impl DelayedMessageOracle {
         self.due_ms.contains_key(&number)
     }
 
-    pub(super) fn record_ack(&mut self, number: u32, position: u64) {
+    pub(super) fn record_ack(&mut self, number: u32, position: u64, is_on_all_in_sync: bool) {
         self.acked_positions.insert(number, position);
+        self.on_all_in_sync.extend(is_on_all_in_sync.then_some(number));
+    }
+
+    /// Each acknowledged message: its number, its position, whether all in-sync replicas had it, and
+    /// whether a consumer has got it.
+    pub(super) fn acknowledged(&self) -> impl Iterator<Item = (u32, u64, bool, bool)> {
+        self.acked_positions.iter().map(|(number, at)| {
+            (
+                *number,
+                *at,
+                self.on_all_in_sync.contains(number),
+                self.deliveries.contains_key(number),
+            )
+        })
+    }
+
+    /// Forgets a message that was lost with an unreplicated tail.
+    pub(super) fn forget(&mut self, number: u32) {
+        self.acked_positions.remove(&number);
     }
 
     /// Checks a message that a consumer receives at this location for the first time.
@@ -92,15 +112,6 @@ impl ReplicaSimulation {
         let due_ms = now_ms + self.random.between(1, DELAY_MS_MAX) as i64;
         self.delayed.due_ms.insert(self.oracle.sent_count() as u32, due_ms);
         due_ms
-    }
-
-    /// Forgets delayed messages in an unreplicated tail that a new master does not have.
-    pub(super) fn drop_lost_delayed(&mut self, master: usize) {
-        let disk = &self.brokers[master].disk;
-        let oracle = &self.oracle;
-        self.delayed.acked_positions.retain(|number, at| {
-            *at < oracle.watermark || disk.has_message(*at, &message_id_of(*number), true)
-        });
     }
 
     /// Describes a delayed message that was acknowledged, and that no consumer got.

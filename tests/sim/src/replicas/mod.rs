@@ -55,6 +55,8 @@ use planted::ReplicationBugInjector;
 use pop_consumer::PopConsumerState;
 use ringmq_core::interface::Input;
 use ringmq_core::settings::RetentionLimits;
+use ringmq_test_support::safety::ExcuseCounts;
+use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -75,8 +77,8 @@ pub struct ReplicaRunSummary {
     pub links: u64,
     pub acknowledged: u64,
     pub seen: u64,
-    /// Messages acknowledged as ASYNC or by an `async_master`, and lost with their master.
-    pub lost_async_messages: u64,
+    /// Acknowledged messages that are gone, by the exception that allows it.
+    pub excused: ExcuseCounts,
     /// Units that masters copied to their staging rings.
     pub staged_units: u64,
     /// Masters that ended while a slave had more than their disk: without a controller, and with one.
@@ -100,7 +102,7 @@ impl std::ops::AddAssign for ReplicaRunSummary {
         self.links += other.links;
         self.acknowledged += other.acknowledged;
         self.seen += other.seen;
-        self.lost_async_messages += other.lost_async_messages;
+        self.excused += other.excused;
         self.staged_units += other.staged_units;
         self.masters_behind_slave =
             [0, 1].map(|at| self.masters_behind_slave[at] + other.masters_behind_slave[at]);
@@ -143,7 +145,7 @@ pub struct ReplicaSimulation {
     is_producing: bool,
     requests: RequestBuilder,
     oracle: ReplicationOracle,
-    lost_async_messages: u64,
+    excused: ExcuseCounts,
     staged_units: u64,
     masters_behind_slave: [u64; 2],
     planted: ReplicationBugInjector,
@@ -155,16 +157,26 @@ pub struct ReplicaSimulation {
 }
 
 /// Runs the simulation for one seed. A panic also counts as a violation.
-pub fn run(seed: u64, bug: Option<ReplicationBug>, trace: bool) -> CheckResult<ReplicaRunSummary> {
-    let run = || ReplicaSimulation::new(seed, bug, trace).run();
+pub fn run(
+    seed: u64,
+    settings: SeedSettings,
+    bug: Option<ReplicationBug>,
+    trace: bool,
+) -> CheckResult<ReplicaRunSummary> {
+    let run = || ReplicaSimulation::new(seed, settings, bug, trace).run();
     catch_unwind(AssertUnwindSafe(run))
         .unwrap_or_else(|panic| violation(format!("panic: {}", panic_text(panic.as_ref()))))
 }
 
 impl ReplicaSimulation {
-    fn new(seed: u64, bug: Option<ReplicationBug>, is_traced: bool) -> ReplicaSimulation {
+    fn new(
+        seed: u64,
+        settings: SeedSettings,
+        bug: Option<ReplicationBug>,
+        is_traced: bool,
+    ) -> ReplicaSimulation {
         let mut random = SeededRng::new(seed);
-        let mut plan = ReplicaSetPlan::generate(&mut random);
+        let mut plan = ReplicaSetPlan::generate(settings, &mut random);
         let is_reused = bug == Some(ReplicationBug::CutIsReused);
         if is_reused {
             plan.device.fill = NewSegmentContent::Recycled;
@@ -231,7 +243,7 @@ impl ReplicaSimulation {
             is_producing: true,
             requests: RequestBuilder::default(),
             oracle: ReplicationOracle::default(),
-            lost_async_messages: 0,
+            excused: ExcuseCounts::default(),
             staged_units: 0,
             masters_behind_slave: [0; 2],
             planted: ReplicationBugInjector::new(bug, random.fork()),
@@ -286,7 +298,7 @@ impl ReplicaSimulation {
         let (acknowledged, seen) = self.oracle.acked_and_consumed_counts();
         let lives = self.incarnations;
         let links = self.next_link;
-        let lost = self.lost_async_messages;
+        self.count_expired_unread();
         let rotten = self.bit_rot.corrupted_units();
         let governed = u64::from(self.elections.is_some());
         let elected = self.elections.as_ref().map_or(0, SimControlPlane::completed_elections);
@@ -296,7 +308,7 @@ impl ReplicaSimulation {
             links,
             acknowledged,
             seen,
-            lost_async_messages: lost,
+            excused: self.excused,
             staged_units: self.staged_units,
             masters_behind_slave: self.masters_behind_slave,
             corrupted_units: rotten,

@@ -23,6 +23,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame;
 use ringmq_schema::produce::SendStatus;
 use ringmq_schema::record::{self, RecordKind, UNIT_HEADER_BYTES, records};
+use ringmq_test_support::safety::SafetyException;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -184,6 +185,16 @@ impl ReplicaSimulation {
         Some(format!("{stored:?} at {position} is not seen"))
     }
 
+    /// Counts the acknowledged messages that no consumer has seen. Only expired ones may be left.
+    pub(super) fn count_expired_unread(&mut self) {
+        let oracle = &self.oracle;
+        let unseen = oracle
+            .acked_by_position
+            .values()
+            .filter(|it| oracle.consumed_number_and_position(it.queue, it.offset).is_none());
+        self.excused.add(SafetyException::Retention, unseen.count() as u64);
+    }
+
     /// The in-sync slaves of a master, according to the controller or else to the master.
     pub(super) fn in_sync_slaves(&mut self, master: usize) -> Vec<usize> {
         if let Some(electable) = self.electable_replicas(master) {
@@ -272,7 +283,7 @@ impl ReplicaSimulation {
                 ));
             }
             if self.delayed.contains(number) {
-                self.delayed.record_ack(number, at);
+                self.delayed.record_ack(number, at, is_everywhere);
             } else {
                 self.oracle.acked_by_position.insert(
                     at,
@@ -408,34 +419,40 @@ impl ReplicaSimulation {
         let is_another = master != self.last_master;
         self.last_master = master;
         self.ever_in_sync.clear();
-        self.drop_lost_delayed(master);
+        let lost_power = std::mem::take(&mut self.brokers[master].lost_power);
         let disk = &self.brokers[master].disk;
-        let lost_power = self.brokers[master].lost_power;
+        let oracle = &self.oracle;
+        let is_seen =
+            |it: &AckedMessage| oracle.consumed_number_and_position(it.queue, it.offset).is_some();
+        let plain = oracle.acked_by_position.iter();
+        let plain = plain.map(|(at, it)| (it.number, *at, it.is_on_all_in_sync, is_seen(it)));
         let mut lost = Vec::new();
-        for (at, stored) in &self.oracle.acked_by_position {
-            let AckedMessage { number, queue, offset, is_on_all_in_sync: is_everywhere } = *stored;
-            if self.oracle.may_be_missing(*at)
-                || disk.has_message(*at, &message_id_of(number), true)
-            {
+        for (number, at, is_everywhere, is_seen) in plain.chain(self.delayed.acknowledged()) {
+            if oracle.may_be_missing(at) || disk.has_message(at, &message_id_of(number), true) {
                 continue;
             }
-            let is_below = *at < self.oracle.watermark;
-            let is_seen = self.oracle.consumed_number_and_position(queue, offset).is_some();
-            let must_be_there = match is_another {
-                true => is_everywhere,
-                false => !lost_power || self.oracle.sent[number as usize].is_sync,
+            let exception = if !is_another {
+                let is_async = !oracle.sent[number as usize].is_sync;
+                (lost_power && is_async).then_some(SafetyException::PowerLoss)
+            } else if !self.plan.config.replication.is_sync_master {
+                Some(SafetyException::AsyncFailover)
+            } else {
+                (!is_everywhere).then_some(SafetyException::UnderReplicated)
             };
-            if must_be_there || is_below || is_seen {
+            let is_below = at < oracle.watermark;
+            let Some(exception) = exception.filter(|_| !is_below && !is_seen) else {
                 return violation(format!(
-                    "master {master} lacks message {number} at {at}, which was acknowledged ({stored:?}, below the \
-                     watermark: {is_below}, seen: {is_seen})"
+                    "master {master} lacks message {number} at {at}, which was acknowledged (on all in \
+                     sync: {is_everywhere}, below the watermark: {is_below}, seen: {is_seen})"
                 ));
-            }
-            lost.push(*at);
+            };
+            self.excused.add(exception, 1);
+            lost.push((number, at));
         }
-        self.lost_async_messages += lost.len() as u64;
-        lost.iter().for_each(|at| _ = self.oracle.acked_by_position.remove(at));
-        self.brokers[master].lost_power = false;
+        for (number, at) in lost {
+            self.oracle.acked_by_position.remove(&at);
+            self.delayed.forget(number);
+        }
         Ok(())
     }
 }

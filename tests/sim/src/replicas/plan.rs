@@ -1,9 +1,10 @@
 //! What a seed decides beforehand about a replica set.
 
 use crate::disk::{DeviceProfile, NewSegmentContent};
-use crate::plan::random_shard_config;
+use crate::plan::{random_shard_config, reset_flush_and_timeouts};
 use crate::random::SeededRng;
 use ringmq_core::config::ShardConfig;
+use ringmq_test_support::settings::SeedSettings;
 
 /// All parameters of a replica set run, drawn from its seed.
 #[derive(Debug, Clone)]
@@ -35,7 +36,7 @@ impl ReplicaSetPlan {
     }
 
     /// Generates a plan from `random`.
-    pub(super) fn generate(random: &mut SeededRng) -> ReplicaSetPlan {
+    pub(super) fn generate(settings: SeedSettings, random: &mut SeededRng) -> ReplicaSetPlan {
         let mut config = random_shard_config(1, random);
         config.log_id = random.next_u64() | 1;
         config.waiting_produces = 4096;
@@ -48,6 +49,10 @@ impl ReplicaSetPlan {
         replication.slave_silence_ms_max = *random.pick(&[300, 600]);
         replication.slave_lag_ms_max = *random.pick(&[500, 2_000]);
         replication.slave_ack_timeout_ms = *random.pick(&[200, 3_000]);
+        if settings.is_default() {
+            config.replication = ShardConfig::new(0, 1, 0).replication;
+            reset_flush_and_timeouts(&mut config);
+        }
         let device = DeviceProfile {
             fua: random.percent(60),
             sector_bytes: *random.pick(&[512, 4096, 4096]),

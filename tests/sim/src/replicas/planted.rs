@@ -5,6 +5,7 @@ use super::ReplicaSimulation;
 use super::clients::ADMIN;
 use super::compare::unit_at;
 use crate::disk::{DiskOp, SimDisk};
+use crate::planted::DroppedMessage;
 use crate::protocol::{FetchTarget, PoppedEntry, QueueFetchResult, ReceivedRecord, RequestIntent};
 use crate::random::SeededRng;
 use ringmq_core::config::ReplicationConfig;
@@ -33,6 +34,8 @@ pub enum ReplicationBug {
     TakenIsDurable,
     /// One replica is enough for a full acknowledgement.
     MinimumTooLow,
+    /// One acknowledged message is left out of every fetch response of the masters.
+    OneMessageDropped,
     /// A slave truncates one unit too many.
     CutsTooMuch,
     /// A slave truncates one unit too few.
@@ -109,6 +112,7 @@ impl ReplicationBug {
         ReplicationBug::SentIsAcknowledged,
         ReplicationBug::TakenIsDurable,
         ReplicationBug::MinimumTooLow,
+        ReplicationBug::OneMessageDropped,
         ReplicationBug::CutsTooMuch,
         ReplicationBug::CutsTooLittle,
         ReplicationBug::CutIsForgotten,
@@ -175,6 +179,7 @@ pub(super) struct ReplicationBugInjector {
     pages_before_truncation: BTreeMap<usize, Vec<u8>>,
     /// The first pop nonce of each incarnation of a master.
     first_nonce_by_incarnation: BTreeMap<u64, u64>,
+    dropped: DroppedMessage,
 }
 
 impl ReplicationBugInjector {
@@ -187,11 +192,19 @@ impl ReplicationBugInjector {
             frames: FrameBuilder::new(),
             pages_before_truncation: pages,
             first_nonce_by_incarnation: nonces,
+            dropped: DroppedMessage::default(),
         }
     }
 
     pub(super) fn is(&self, bug: ReplicationBug) -> bool {
         self.bug == Some(bug)
+    }
+
+    /// May remove a message from what a master returns.
+    pub(super) fn tamper_fetched(&mut self, fetched: &mut QueueFetchResult) {
+        if self.is(ReplicationBug::OneMessageDropped) {
+            fetched.records.retain(|record| !self.dropped.is(record.queue, record.offset));
+        }
     }
 
     /// Applies the planted bug to a broker's settings before it starts.

@@ -74,7 +74,7 @@ impl SingleBrokerSimulation {
             ));
         }
         self.oracle.check_all_delayed_delivered()?;
-        Ok(self.oracle.summary)
+        Ok(RunSummary { excused: self.oracle.messages.excused(), ..self.oracle.summary })
     }
 
     /// The plan for an incarnation in which no operation fails.
@@ -296,7 +296,9 @@ impl SingleBrokerSimulation {
     /// Runs without faults until all started work has completed.
     fn settle(&mut self) -> CheckResult {
         self.phase = WorkloadPhase::Settling;
-        let end_us = self.clock.mono_us() + SETTLE_TIMEOUT_US;
+        // Each member may still stall twice, for up to four sessions.
+        let stalls_us = 8 * self.plan.members as u64 * u64::from(self.plan.session_ms) * 1000;
+        let end_us = self.clock.mono_us() + SETTLE_TIMEOUT_US + stalls_us;
         if self.run_until(end_us, |world| world.unsettled_reason().is_none())? {
             return Ok(());
         }

@@ -38,6 +38,7 @@ use ringmq_core::interface::{Input, Outbox};
 use ringmq_core::route::TopicChange;
 use ringmq_schema::frame;
 use ringmq_schema::limits::FRAME_BYTES_MAX;
+use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Event limit, which stops runs that never settle.
@@ -129,9 +130,14 @@ use trace;
 
 impl SingleBrokerSimulation {
     /// Creates the simulation for a seed.
-    pub fn new(seed: u64, bug: Option<RuntimeBug>, trace: bool) -> SingleBrokerSimulation {
+    pub fn new(
+        seed: u64,
+        settings: SeedSettings,
+        bug: Option<RuntimeBug>,
+        trace: bool,
+    ) -> SingleBrokerSimulation {
         let mut random = SeededRng::new(seed);
-        let plan = SimulationPlan::generate(seed, &mut random);
+        let plan = SimulationPlan::generate(seed, settings, &mut random);
         let mut slots = Vec::new();
         for _ in 0..plan.shards {
             slots.push(SimulatedShard {

@@ -149,7 +149,13 @@ impl FilteringConsumer {
             (ParsedResponse::Rejected { status: Status::NotReady, .. }, _) if expects_not_ready => {
                 Ok(None)
             }
-            (ParsedResponse::Fetched(queues), _) if !expects_not_ready => {
+            (ParsedResponse::Fetched(mut queues), _) if !expects_not_ready => {
+                if bug == Some(FunctionBug::OneMessageDropped)
+                    && self.deploy_index_by_received.is_empty()
+                    && let Some(first) = queues.iter_mut().find(|it| it.records.len() > 1)
+                {
+                    first.records.remove(0);
+                }
                 queues.iter().try_for_each(|queue| self.check_fetched(queue, since, journal))?;
                 Ok(None)
             }

@@ -41,6 +41,8 @@ pub enum FunctionBug {
     MarksSurviveDeploy,
     /// A broker that starts and reaches no other calls the version that it has.
     StartsConfirmed,
+    /// Each consumer that fetches misses one message of its first response.
+    OneMessageDropped,
 }
 
 /// Counters of a run that found no violation.

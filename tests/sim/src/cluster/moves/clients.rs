@@ -209,6 +209,12 @@ impl QueueClientsAndJournal {
             self.sent.push(TrackedMessage { kind, is_acknowledged: false, is_wanted });
         }
         let number = self.sent.len() - 1;
+        if world.bug == Some(MoveBug::OneMessageDropped)
+            && (self.topic, self.queue_id, number) == (ORDERS, 0, 0)
+        {
+            self.sent[number].is_acknowledged = true;
+            return Ok(());
+        }
         let mut place = self.routed_place.clone();
         if world.bug == Some(MoveBug::StaleRouteAccepted)
             && world.place(self.topic, self.queue_id).host != place.host

@@ -32,17 +32,20 @@ pub enum MoveBug {
     EqualShardShares,
     /// The source relies on what the target reported before the queue was frozen.
     NoCheckBeforeGiven,
+    /// The first message of one queue is acknowledged, and not stored.
+    OneMessageDropped,
 }
 
 impl MoveBug {
     /// Every planted bug.
-    pub const ALL: [MoveBug; 6] = [
+    pub const ALL: [MoveBug; 7] = [
         MoveBug::ForeignPositions,
         MoveBug::NumberUsedAgain,
         MoveBug::StaleRouteAccepted,
         MoveBug::OpensOnTimeout,
         MoveBug::EqualShardShares,
         MoveBug::NoCheckBeforeGiven,
+        MoveBug::OneMessageDropped,
     ];
 }
 

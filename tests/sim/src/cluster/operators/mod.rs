@@ -24,8 +24,8 @@ use requests::StepResult;
 use ringmq_core::metadata_sync::MasterIncarnationByBroker;
 use ringmq_operators::{
     ClusterDriver, ClusterObservation, ClusterSetup, HistoryBroker, HistoryStep, HistoryVerdict,
-    HistoryViolation, HistoryViolationKind, MessageNumber, OperatorHistory, StepOutcome,
-    StepStatus,
+    HistoryViolation, HistoryViolationKind, LosingDriver, MessageNumber, OperatorHistory,
+    StepOutcome, StepStatus,
 };
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -47,6 +47,7 @@ struct OperatorSimulation {
     nodes: Vec<BrokerHost>,
     /// The messages that the current step reports.
     current_step_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
+    current_step_full_disk: Option<HistoryBroker>,
 }
 
 /// Generates the operator history of a seed.
@@ -75,11 +76,26 @@ pub fn run(history: &OperatorHistory, seed: u64, bug: Option<MetadataBug>) -> Hi
     verdict
 }
 
+/// Runs a history on a cluster that loses one message. Returns the verdict, and that message if it
+/// was acknowledged.
+pub fn run_with_loss(
+    history: &OperatorHistory,
+    seed: u64,
+) -> (HistoryVerdict, Option<MessageNumber>) {
+    let mut cluster = OperatorSimulation::new(history, seed, None);
+    let mut driver = LosingDriver { cluster: &mut cluster, lost: None };
+    (ringmq_operators::run_history(history, &mut driver), driver.lost)
+}
+
 impl ClusterDriver for OperatorSimulation {
     fn apply(&mut self, step: &HistoryStep) -> StepOutcome {
         let status = self.catch_panic(|world| world.perform_with_faults(step));
         let status = status.unwrap_or_else(StepStatus::Crashed);
-        StepOutcome { status, reported_messages: std::mem::take(&mut self.current_step_messages) }
+        StepOutcome {
+            reported_messages: std::mem::take(&mut self.current_step_messages),
+            full_disks: self.current_step_full_disk.take().into_iter().collect(),
+            ..status.into()
+        }
     }
 
     fn observe(&mut self) -> Result<ClusterObservation, String> {
@@ -106,6 +122,7 @@ impl OperatorSimulation {
             bug_injector: planted::MetadataBugInjector::new(bug),
             clock: SimClock::new(),
             current_step_messages: Vec::new(),
+            current_step_full_disk: None,
         }
     }
 
@@ -157,6 +174,7 @@ impl OperatorSimulation {
         }
         if self.setup.full_disks && masters.contains(&at) && self.random.percent(25) {
             self.nodes[at].set_disk_full(true);
+            self.current_step_full_disk = Some(HistoryBroker(at as u8));
             self.wait(1_100);
         }
     }
