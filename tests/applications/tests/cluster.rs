@@ -122,7 +122,12 @@ impl ProxiedCluster {
         }
         self.runtime.block_on(async {
             let second = Duration::from_secs(1);
-            let group = GroupSpec::new(name).retry_pauses([second]).shortest_invisible(second);
+            let group = GroupSpec::new(name);
+            let group = if plan.has_defaults {
+                group
+            } else {
+                group.retry_pauses([second]).shortest_invisible(second)
+            };
             until_ok(name, async || self.client.admin().create_group(group.clone()).await).await;
             let mut queues = self.create_topic(name, plan.brokers, plan.queues).await;
             let count = queues.len();

@@ -87,10 +87,15 @@ async fn start_push_consumer(
                 .from(ConsumeFrom::First)
                 .concurrency(plan.concurrency as usize)
                 .max_batch(plan.batch)
-                .memory_budget(plan.budget_bytes)
-                .commit_interval(COMMIT_INTERVAL)
-                .session_timeout(Duration::from_millis(plan.session_ms))
-                .listener_timeout(Duration::from_millis(timeout_ms));
+                .memory_budget(plan.budget_bytes);
+            let builder = if plan.has_defaults {
+                builder
+            } else {
+                builder
+                    .commit_interval(COMMIT_INTERVAL)
+                    .session_timeout(Duration::from_millis(plan.session_ms))
+                    .listener_timeout(Duration::from_millis(timeout_ms))
+            };
             match (plan.kind, plan.batch) {
                 (AppKind::Orderly, 1) => builder.listen_orderly(move |it| $handle(vec![it]))$(.$wait)?,
                 (AppKind::Orderly, _) => builder.listen_orderly_batch($handle)$(.$wait)?,
@@ -202,7 +207,13 @@ async fn run_simple_consumer(
     let consumer = open!(client, |it| {
         let builder = it.simple_consumer(&app.name);
         let builder = app.subscribe(builder, |it, topic, filter| it.subscribe(topic, filter));
-        builder.from(ConsumeFrom::First).invisible_for(Duration::from_millis(INVISIBLE_MS)).build()
+        let builder = builder.from(ConsumeFrom::First);
+        let invisible = Duration::from_millis(INVISIBLE_MS);
+        if app.plan.has_defaults {
+            builder.build()
+        } else {
+            builder.invisible_for(invisible).build()
+        }
     })?;
     app.record(AppEvent::Subscribed);
     let rounds = (0..).take_while(|_| !app.has_reached(InstanceStage::Stopping));
@@ -210,7 +221,9 @@ async fn run_simple_consumer(
         let Some(message) = app.ok_or_journal_error(received).flatten() else { return };
         let number = immediate!(&message, |it| message_number(it));
         if app.handle(producer, &[number]).await.is_err() {
-            app.ok_or_journal_error(wait!(message, |it| it.retry_after(Duration::from_secs(1))));
+            // The shortest time that the group allows.
+            let backoff = Duration::from_secs(if app.plan.has_defaults { 10 } else { 1 });
+            app.ok_or_journal_error(wait!(message, |it| it.retry_after(backoff)));
         } else if app.ok_or_journal_error(wait!(message, |it| it.ack())).is_some() {
             app.record(AppEvent::Acked(number));
         }

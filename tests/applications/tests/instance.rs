@@ -9,7 +9,7 @@ use crate::consumers::{self, AppConsumer};
 use crate::journal::{AppEvent, FIRST_INSTANCE, HandlerOutcome, SECOND_INSTANCE, describe_error};
 use crate::plan::{
     AppKind, AppPlan, AppThreadingModel, ExitMode, HandlerFault, HandlerSendMode,
-    LISTENER_TIMEOUT_MS, SubscriptionRollout,
+    LISTENER_TIMEOUT_MS, PlantedLoss, SubscriptionRollout,
 };
 use futures_util::FutureExt;
 use ringmq::{Compression, Filter, Message, Result, blocking};
@@ -25,6 +25,7 @@ use tokio::runtime::Builder;
 pub(crate) const INSTANCE_ENV_VAR: &str = "RINGMQ_APP_INSTANCE";
 pub(crate) const DELIVERY_DELAY: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(100);
+const OUTPUT_IDS_PER_INSTANCE: u64 = 1_000_000;
 /// The handler call that has the plan's `mishap`, counted from 0.
 const FAULTY_HANDLER_CALL_INDEX: u64 = 1;
 
@@ -95,6 +96,11 @@ pub(crate) fn main(json: &str) -> ! {
 
 pub(crate) fn output_topic(application: &str) -> String {
     format!("{application}-output")
+}
+
+/// The instance that has sent this output.
+pub(crate) fn output_sender(id: u64) -> usize {
+    (id / OUTPUT_IDS_PER_INSTANCE) as usize
 }
 
 /// The topic that a rollout adds or drops.
@@ -269,6 +275,9 @@ impl AppInstance {
         producer: &EitherProducer,
         numbers: &[u64],
     ) -> Result<(), String> {
+        if self.plan.planted == Some(PlantedLoss::Input) && numbers == [0] {
+            return Ok(());
+        }
         self.record(AppEvent::Began(numbers.to_vec()));
         let mut call = HandlerCallGuard {
             instance: self,
@@ -278,6 +287,9 @@ impl AppInstance {
         let count = self.state.handler_calls.fetch_add(1, Ordering::Relaxed);
         let mishap =
             if count == FAULTY_HANDLER_CALL_INDEX { self.plan.mishap } else { HandlerFault::None };
+        if mishap == HandlerFault::Lingers {
+            self.record(AppEvent::Lingers(numbers.to_vec()));
+        }
         let time = Duration::from_millis(match mishap {
             HandlerFault::Lingers => self.plan.session_ms + 4000,
             HandlerFault::TimesOut => 2 * LISTENER_TIMEOUT_MS,
@@ -288,7 +300,7 @@ impl AppInstance {
         } else {
             tokio::time::sleep(time).await;
         }
-        let id = self.index as u64 * 1_000_000 + count;
+        let id = self.index as u64 * OUTPUT_IDS_PER_INSTANCE + count;
         let result = match mishap {
             HandlerFault::Fails | HandlerFault::Panics => Err("as planned".to_owned()),
             _ => self.send_output(producer, id).await.map_err(|error| {
@@ -312,6 +324,9 @@ impl AppInstance {
         let message = numbered_message(&output_topic(&self.name), id, plan.output_bytes, group);
         match plan.output {
             HandlerSendMode::None => {}
+            HandlerSendMode::Send if plan.planted == Some(PlantedLoss::Output) && id == 0 => {
+                self.record(AppEvent::Sent(id))
+            }
             HandlerSendMode::Send => {
                 let _receipt = wait!(producer, |it| it.send(message))?;
                 self.record(AppEvent::Sent(id));

@@ -26,6 +26,8 @@ pub(crate) enum AppEvent {
     Subscribed,
     /// A call of the handler, with one message or a batch.
     Began(Vec<u64>),
+    /// The call with these messages will take longer than a rebalance waits.
+    Lingers(Vec<u64>),
     Ended(Vec<u64>, HandlerOutcome),
     Polled(Vec<u64>),
     /// The queue of this message is paused.

@@ -23,7 +23,10 @@ mod plan;
 mod scenario;
 mod search;
 
-use plan::{AppPlan, SubscriptionRollout};
+use oracle::AppViolationKind;
+use plan::{AppKind, AppPlan, HandlerSendMode, PlantedLoss, SubscriptionRollout};
+use ringmq_test_support::safety::ExcuseCounts;
+use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::{print_uncaptured, rounds};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use scenario::ScenarioResult;
@@ -33,7 +36,7 @@ use std::path::Path;
 const TEST_NAME: &str = "generated_applications_are_clean";
 /// Bounds the topics and the disk space of a cluster.
 const PLANS_PER_CLUSTER: usize = 500;
-/// Seeds beyond those of the short run that have found bugs. To keep their plans, add new choices
+/// Seeds beyond those of the short run that have found bugs. Each runs with both settings. To keep their plans, add new choices
 /// at the end of `AppPlan::from_seed`.
 const REGRESSION_SEEDS: [u64; 21] = [
     1765, 1440, 1347, 905, 836, 602, 486, 291, 288, 274, 255, 222, 193, 189, 165, 128, 125, 123,
@@ -50,16 +53,14 @@ fn generated_applications_are_clean() {
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let cases = selected_plans();
     let mut failures = Vec::new();
-    let mut clean = 0;
+    let mut excused = ExcuseCounts::default();
+    let mut alone = 0;
     for cases in cases.chunks(PLANS_PER_CLUSTER) {
         let plans: Vec<AppPlan> = cases.iter().map(|(_, plan)| *plan).collect();
-        search::run_all(&plans, |index, finding| {
+        alone += search::run_all(&plans, |index, finding| {
             let (name, plan) = &cases[index];
             match finding {
-                PlanVerdict::Clean => clean += 1,
-                PlanVerdict::Inconclusive => {
-                    print_uncaptured(format!("{name} is inconclusive: the machine stalls"))
-                }
+                PlanVerdict::Clean(counts) => excused += counts,
                 PlanVerdict::Failed(verdict) => {
                     report_failure(name, plan, &verdict);
                     failures.push((name, *plan, verdict.violations[0].rule));
@@ -68,9 +69,10 @@ fn generated_applications_are_clean() {
         });
     }
     let failed = failures.len();
-    let inconclusive = cases.len() - clean - failed;
+    let defaults = cases.iter().filter(|(_, plan)| plan.has_defaults).count();
     print_uncaptured(format!(
-        "applications: {clean} clean, {inconclusive} inconclusive, {failed} failed"
+        "applications: {} clean, {failed} failed, {defaults} with default settings, {alone} run alone after stalls; {excused}",
+        cases.len() - failed
     ));
     for (name, plan, rule) in failures.into_iter().take(rounds("RINGMQ_APP_SHRINK", 1, 1) as usize)
     {
@@ -78,7 +80,27 @@ fn generated_applications_are_clean() {
         print_uncaptured(format!("{name}, shrunk for {rule:?}: {}", replay_command(&shrunk)));
     }
     assert_eq!(failed, 0, "applications have failed");
-    assert!(clean > inconclusive, "the machine is too busy to judge the applications");
+}
+
+#[test]
+fn one_lost_message_fails_an_application() {
+    let plain = search::shrink(AppPlan::from_seed(1), |plans| vec![true; plans.len()]);
+    let plain = AppPlan { output: HandlerSendMode::Send, ends_at_percent: 100, ..plain };
+    let cases = [
+        (AppKind::Sender, PlantedLoss::Output, AppViolationKind::Lost),
+        (AppKind::Concurrent, PlantedLoss::Input, AppViolationKind::Skipped),
+        (AppKind::PullCommit, PlantedLoss::Input, AppViolationKind::Skipped),
+        (AppKind::SimpleReceive, PlantedLoss::Input, AppViolationKind::Skipped),
+    ];
+    let plans =
+        cases.map(|(kind, loss, _)| AppPlan { kind, planted: Some(loss), ..plain }.normalized());
+    let mut found = [None; 4];
+    search::run_all(&plans, |index, verdict| {
+        if let PlanVerdict::Failed(result) = verdict {
+            found[index] = Some(result.violations[0].rule);
+        }
+    });
+    assert_eq!(found, cases.map(|(_, _, rule)| Some(rule)));
 }
 
 /// The plans that the environment asks for, each with a name.
@@ -95,13 +117,19 @@ fn selected_plans() -> Vec<(String, AppPlan)> {
             count => (first..first + count).collect(),
         },
     };
-    let plan = |seed| match AppPlan::from_seed(seed) {
-        plan if REGRESSION_SEEDS.contains(&seed) => {
-            AppPlan { rollout: SubscriptionRollout::None, ..plan }
+    let plans = |seed: u64| {
+        if !REGRESSION_SEEDS.contains(&seed) {
+            return vec![(format!("seed {seed}"), AppPlan::from_seed(seed))];
         }
-        plan => plan,
+        let with = |settings| {
+            let plan = AppPlan::with_settings(seed, settings);
+            let name =
+                format!("seed {seed}{}", if plan.has_defaults { " with defaults" } else { "" });
+            (name, AppPlan { rollout: SubscriptionRollout::None, ..plan })
+        };
+        SeedSettings::ALL.map(with).to_vec()
     };
-    seeds.into_iter().map(|seed| (format!("seed {seed}"), plan(seed))).collect()
+    seeds.into_iter().flat_map(plans).collect()
 }
 
 /// Prints a failure and saves its journal, because a replay may take another course.

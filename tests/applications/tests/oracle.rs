@@ -2,13 +2,16 @@
 //!
 //! Invariants:
 //! - no rule reads a clock;
+//! - a repeat, an overlap or a wrong order is a violation, or counts under a named exception;
 //! - a violation in a prefix of a journal is also one in the whole journal.
 
+use crate::instance::output_sender;
 use crate::journal::{AppEvent, FIRST_INSTANCE, HandlerOutcome, JournalEntry, SECOND_INSTANCE};
 use crate::plan::{
     AMPLE_CLOSE_TIMEOUT_MS, AppKind, AppPlan, AppThreadingModel, ExitMode, HandlerFault,
     InstanceFault,
 };
+use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The ways in which a run of an application can violate the client's guarantees.
@@ -18,7 +21,7 @@ pub(crate) enum AppViolationKind {
     Lost,
     /// A message is stored although its error or a recall said otherwise.
     Phantom,
-    /// An offset is committed beyond a message that nobody has processed.
+    /// A message that nobody has processed is acknowledged, or an offset is committed beyond it.
     Skipped,
     /// `commit` returned `Ok`, but the broker has a lower offset.
     FalseCommit,
@@ -66,6 +69,8 @@ struct AppOracle<'a> {
     is_in_fault: bool,
     /// Queues that the second instance has read during the fault.
     queues_taken_over: BTreeSet<usize>,
+    /// Queues that a rebalance may take from the first instance before its call has ended.
+    queues_with_slow_call: BTreeSet<usize>,
     /// Number of messages in calls that may have been frozen between the client's check and their
     /// journal entry.
     maybe_frozen_deliveries: u64,
@@ -80,6 +85,7 @@ struct AppOracle<'a> {
     forbidden_outputs: Vec<(u64, &'a str)>,
     /// The first violation of each rule.
     violations: BTreeMap<AppViolationKind, String>,
+    excused: ExcuseCounts,
 }
 
 /// What one instance has done so far.
@@ -108,18 +114,19 @@ impl AppViolationKind {
     }
 }
 
-/// Returns the violations, those that hold on any machine first.
+/// Returns the violations, those that hold on any machine first, and what was excused.
 pub(crate) fn check_journal(
     plan: &AppPlan,
     positions: &[InputPosition],
     entries: &[JournalEntry],
-) -> Vec<AppViolation> {
+) -> (Vec<AppViolation>, ExcuseCounts) {
     let mut oracle = AppOracle {
         plan,
         positions,
         instances: Default::default(),
         is_in_fault: false,
         queues_taken_over: BTreeSet::new(),
+        queues_with_slow_call: BTreeSet::new(),
         maybe_frozen_deliveries: 0,
         committed_offsets: Vec::new(),
         committed_messages: Vec::new(),
@@ -128,9 +135,12 @@ pub(crate) fn check_journal(
         sent_output_ids: BTreeSet::new(),
         forbidden_outputs: Vec::new(),
         violations: BTreeMap::new(),
+        excused: ExcuseCounts::default(),
     };
     entries.iter().for_each(|(instance, event)| oracle.apply(*instance, event));
-    oracle.violations.into_iter().map(|(rule, detail)| AppViolation { rule, detail }).collect()
+    let violations =
+        oracle.violations.into_iter().map(|(rule, detail)| AppViolation { rule, detail });
+    (violations.collect(), oracle.excused)
 }
 
 impl<'a> AppOracle<'a> {
@@ -140,6 +150,7 @@ impl<'a> AppOracle<'a> {
         match event {
             AppEvent::Began(_) | AppEvent::Ended(..) if plan.kind == AppKind::Sender => {}
             AppEvent::Began(numbers) => self.on_call_started(instance, numbers),
+            AppEvent::Lingers(numbers) => self.on_slow_call(numbers),
             AppEvent::Ended(numbers, outcome) => history.end_call(numbers, *outcome),
             AppEvent::Polled(numbers) => {
                 numbers.iter().for_each(|it| self.on_delivery(instance, *it))
@@ -150,6 +161,9 @@ impl<'a> AppOracle<'a> {
             AppEvent::Resumed => history.paused_queue = None,
             AppEvent::Interrupted => history.is_aborting = true,
             AppEvent::Committed(numbers) => self.committed_messages.extend(numbers),
+            AppEvent::Acked(number) if !history.processed.contains(number) => {
+                self.report(AppViolationKind::Skipped, format!("message {number} is acknowledged"))
+            }
             AppEvent::Acked(number) => history.acked.extend([number]),
             AppEvent::Enqueued(id) => history.enqueued.push(*id),
             AppEvent::Sent(id) => self.sent_output_ids.extend([id]),
@@ -200,6 +214,19 @@ impl<'a> AppOracle<'a> {
         self.violations.entry(rule).or_insert(detail);
     }
 
+    /// Reports a violation, unless an exception applies.
+    fn report_unless(
+        &mut self,
+        exception: Option<SafetyException>,
+        rule: AppViolationKind,
+        detail: String,
+    ) {
+        match exception {
+            Some(exception) => self.excused.add(exception, 1),
+            None => self.report(rule, detail),
+        }
+    }
+
     fn position(&self, number: u64) -> InputPosition {
         self.positions[number as usize]
     }
@@ -227,41 +254,66 @@ impl<'a> AppOracle<'a> {
             && self.plan.message_group(one) == self.plan.message_group(other)
     }
 
+    /// Only a broker's restart affects the second instance too.
+    fn has_fault(&self, instance: usize) -> bool {
+        match self.plan.fault {
+            InstanceFault::None => false,
+            InstanceFault::Restart => true,
+            _ => instance == FIRST_INSTANCE,
+        }
+    }
+
     fn is_healthy(&self, instance: usize) -> bool {
-        self.plan.fault == InstanceFault::None && !self.instances[instance].is_aborting
+        !self.has_fault(instance) && !self.instances[instance].is_aborting
     }
 
-    /// A rebalance waits only 8 s for concurrent calls. The next owner then repeats messages, and a
-    /// close at that time says so.
-    fn handler_outlasts_rebalance(&self) -> bool {
-        self.plan.kind == AppKind::Concurrent
-            && self.plan.joins
-            && self.plan.mishap == HandlerFault::Lingers
+    /// A rebalance waits only 8 s for concurrent calls. The next owner then repeats messages of the
+    /// call's queue, and a close at that time says so.
+    fn on_slow_call(&mut self, numbers: &[u64]) {
+        if self.plan.kind == AppKind::Concurrent && self.plan.joins {
+            let queues = numbers.iter().map(|number| self.positions[*number as usize].queue);
+            self.queues_with_slow_call.extend(queues);
+        }
     }
 
-    /// Whether all that the instance processes must count as consumed.
-    fn must_commit_all_processed(&self, instance: usize) -> bool {
+    /// Why a message that the instance has processed may not count as consumed.
+    fn excuse_for_uncommitted(&self, instance: usize, number: u64) -> Option<SafetyException> {
         let plan = self.plan;
+        let history = &self.instances[instance];
+        let is_first = instance == FIRST_INSTANCE;
         let drops_last_poll = plan.kind == AppKind::PullAutoCommit && plan.ending == ExitMode::Drop;
-        // A call that cannot be cancelled has failed by the time at which it succeeds.
-        let succeeds_late = plan.mishap == HandlerFault::TimesOut && plan.blocks;
-        let loses_progress = drops_last_poll || succeeds_late || self.handler_outlasts_rebalance();
-        self.is_healthy(instance) && (instance == SECOND_INSTANCE || !loses_progress)
+        if self.has_fault(instance) || history.is_killed {
+            Some(SafetyException::ConsumerFailure)
+        } else if history.is_aborting || is_first && drops_last_poll {
+            Some(SafetyException::UnfinishedClose)
+        } else if is_first && plan.mishap == HandlerFault::TimesOut && plan.blocks {
+            // A call that cannot be cancelled has failed by the time at which it succeeds.
+            Some(SafetyException::ListenerTimeout)
+        } else {
+            let is_slow =
+                is_first && self.queues_with_slow_call.contains(&self.position(number).queue);
+            is_slow.then_some(SafetyException::SlowCall)
+        }
     }
 
-    /// Whether the instance has processed the message, and no copy may be left. If a failure was not
+    /// Why a message that the instance has processed may be delivered again. If its failure was not
     /// committed, the message is both in its queue and in the retry topic.
+    fn excuse_for_repeat(&self, instance: usize, number: u64) -> Option<SafetyException> {
+        let by_copy = self
+            .excuse_for_uncommitted(FIRST_INSTANCE, number)
+            .filter(|_| self.may_be_retried(number));
+        self.excuse_for_uncommitted(instance, number).or(by_copy)
+    }
+
+    /// Whether the instance has processed the message, and no copy may be left.
     fn is_finally_consumed(&self, instance: usize, number: u64) -> bool {
-        let has_copy =
-            self.may_be_retried(number) && !self.must_commit_all_processed(FIRST_INSTANCE);
         self.instances[instance].processed.contains(&number)
-            && self.must_commit_all_processed(instance)
-            && !has_copy
+            && self.excuse_for_repeat(instance, number).is_none()
     }
 
     fn on_client_error(&mut self, instance: usize, error: &str) {
         let is_revoked = instance == FIRST_INSTANCE
-            && self.handler_outlasts_rebalance()
+            && !self.queues_with_slow_call.is_empty()
             && error.starts_with("Fenced");
         if self.is_healthy(instance) && !is_revoked {
             self.report(AppViolationKind::Failed, format!("instance {instance}: {error}"));
@@ -298,33 +350,41 @@ impl<'a> AppOracle<'a> {
             self.report(AppViolationKind::Overlap, format!("{call} beyond its concurrency"));
         }
         for other in [FIRST_INSTANCE, SECOND_INSTANCE] {
-            let history = &self.instances[other];
-            let rival = history
-                .running_messages
-                .iter()
-                .copied()
-                .find(|it| self.must_run_in_order(*it, number));
-            // The client cannot cancel a call in a frozen process, or one that blocks its thread.
-            let is_uncancellable = history.is_killed
-                || self.plan.fault == InstanceFault::Freeze
-                || (self.plan.blocks && !self.is_healthy(other));
-            let is_acked =
-                history.acked.contains(&number) && self.plan.fault != InstanceFault::Freeze;
-            if is_acked || self.is_finally_consumed(other, number) {
-                self.report(
-                    AppViolationKind::Repeated,
-                    format!("{call}, which instance {other} had processed"),
-                );
-            }
-            if let Some(rival) = rival.filter(|_| other == instance || !is_uncancellable) {
-                let rule = if other == instance {
-                    AppViolationKind::Overlap
-                } else {
-                    AppViolationKind::TwoOwners
-                };
-                self.report(rule, format!("{call} while instance {other} processed {rival}"));
-            }
+            self.check_repeat(instance, other, number, &call);
+            self.check_overlap(instance, other, number, &call);
         }
+    }
+
+    fn check_repeat(&mut self, instance: usize, other: usize, number: u64, call: &str) {
+        let history = &self.instances[other];
+        if !history.processed.contains(&number) {
+            return;
+        }
+        let is_settled = history.acked.contains(&number)
+            || self.is_committed(number) && !self.may_be_retried(number);
+        let exception = if instance == FIRST_INSTANCE && self.plan.fault == InstanceFault::Freeze {
+            // The call may have been frozen before its journal entry.
+            Some(SafetyException::ConsumerFailure)
+        } else {
+            self.excuse_for_repeat(other, number).filter(|_| !is_settled)
+        };
+        let detail = format!("{call}, which instance {other} had processed");
+        self.report_unless(exception, AppViolationKind::Repeated, detail);
+    }
+
+    fn check_overlap(&mut self, instance: usize, other: usize, number: u64, call: &str) {
+        let history = &self.instances[other];
+        let rival = history.running_messages.iter().find(|it| self.must_run_in_order(**it, number));
+        let Some(rival) = rival.filter(|_| other == instance || !history.is_killed) else { return };
+        let detail = format!("{call} while instance {other} processed {rival}");
+        if other == instance {
+            return self.report(AppViolationKind::Overlap, detail);
+        }
+        // The client cannot cancel a call in a frozen process, or one that blocks its thread.
+        let is_uncancellable =
+            self.plan.fault == InstanceFault::Freeze || self.plan.blocks && !self.is_healthy(other);
+        let exception = is_uncancellable.then_some(SafetyException::BlockedCall);
+        self.report_unless(exception, AppViolationKind::TwoOwners, detail);
     }
 
     /// The client has handed a message of an assigned queue to the application.
@@ -354,6 +414,7 @@ impl<'a> AppOracle<'a> {
         if is_stale && self.plan.fault == InstanceFault::Freeze && self.maybe_frozen_deliveries > 0
         {
             self.maybe_frozen_deliveries -= 1;
+            self.excused.add(SafetyException::BlockedCall, 1);
         } else if is_stale {
             self.report(
                 AppViolationKind::Stale,
@@ -398,22 +459,31 @@ impl<'a> AppOracle<'a> {
         for queue in queues {
             let mut latest = BTreeMap::new();
             for &id in queue {
+                let group =
+                    self.plan.message_group(id).filter(|_| self.plan.kind == AppKind::Sender);
+                let later = group.and_then(|it| latest.get(&it).copied()).filter(|it| *it > id);
+                let is_acknowledged = self.sent_output_ids.contains(&id);
                 if !stored.insert(id) {
-                    if self.plan.fault == InstanceFault::None {
-                        self.report(
-                            AppViolationKind::Repeated,
-                            format!("output {id} is stored twice"),
-                        );
-                    }
-                } else if self.plan.kind == AppKind::Sender
-                    && self.sent_output_ids.contains(&id)
-                    && let Some(group) = self.plan.message_group(id)
-                    && let Some(later) = latest.insert(group, id).filter(|it| *it > id)
-                {
-                    self.report(
+                    let retry = if later.is_some() {
+                        SafetyException::LateRetry
+                    } else {
+                        SafetyException::SendRetry
+                    };
+                    let exception = self.has_fault(output_sender(id)).then_some(retry);
+                    self.report_unless(
+                        exception,
+                        AppViolationKind::Repeated,
+                        format!("output {id} is stored twice"),
+                    );
+                } else if let Some(later) = later {
+                    let exception = (!is_acknowledged).then_some(SafetyException::FailedSend);
+                    self.report_unless(
+                        exception,
                         AppViolationKind::Reordered,
                         format!("output {id} is stored after {later}"),
                     );
+                } else if is_acknowledged {
+                    latest.extend(group.map(|group| (group, id)));
                 }
             }
         }
@@ -490,7 +560,7 @@ mod tests {
         {
             entries.extend(events.iter().map(|event| (instance, event.clone())));
         }
-        check_journal(&plan, &positions, &entries).iter().map(|it| it.rule).collect()
+        check_journal(&plan, &positions, &entries).0.iter().map(|it| it.rule).collect()
     }
 
     #[test]
@@ -500,6 +570,7 @@ mod tests {
             (AppViolationKind::Lost, vec![Enqueued(0), Closed(Ok(())), Stored(vec![])]),
             (AppViolationKind::Phantom, vec![Recalled(0), Stored(vec![vec![0]])]),
             (AppViolationKind::Skipped, vec![began_event(0), Offsets(vec![1])]),
+            (AppViolationKind::Skipped, vec![Acked(0)]),
             (AppViolationKind::FalseCommit, vec![Committed(vec![0]), Querying, Offsets(vec![0])]),
             (AppViolationKind::Reordered, vec![began_event(1)]),
             (AppViolationKind::Overlap, vec![began_event(0), began_event(0)]),
@@ -518,6 +589,33 @@ mod tests {
                 []
             );
         }
+    }
+
+    #[test]
+    fn a_slow_call_excuses_repeats_only_in_its_own_queue() {
+        let plain = AppPlan::from_seed(0).for_second_instance();
+        let plan = AppPlan {
+            kind: AppKind::Concurrent,
+            joins: true,
+            fault: InstanceFault::None,
+            concurrency: 4,
+            ..plain
+        };
+        let positions =
+            [(0, 0), (0, 1), (1, 0)].map(|(queue, offset)| InputPosition { queue, offset });
+        let repeating = |number| {
+            let first =
+                [began_event(0), Lingers(vec![0]), began_event(number), processed_event(number)];
+            let mut entries = first.map(|event| (FIRST_INSTANCE, event)).to_vec();
+            entries.push((SECOND_INSTANCE, began_event(number)));
+            let (violations, excused) = check_journal(&plan, &positions, &entries);
+            (
+                Vec::from_iter(violations.iter().map(|it| it.rule)),
+                excused.of(SafetyException::SlowCall),
+            )
+        };
+        assert_eq!(repeating(1), (vec![], 1));
+        assert_eq!(repeating(2), (vec![AppViolationKind::Repeated], 0));
     }
 
     #[test]

@@ -5,11 +5,14 @@
 //! - durations lie well on either side of the client's timeouts: 3 s for a send, 5 s for a request,
 //!   the session timeout and the invisible time.
 
+use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::random::SeededRng;
 use serde::{Deserialize, Serialize};
 
 /// A close timeout in which all work of any plan fits.
 pub(crate) const AMPLE_CLOSE_TIMEOUT_MS: u64 = 40_000;
+/// The client's default session timeout.
+const DEFAULT_SESSION_MS: u64 = 10_000;
 pub(crate) const INVISIBLE_MS: u64 = 5000;
 pub(crate) const LISTENER_TIMEOUT_MS: u64 = 2500;
 const AMPLE_BUDGET_BYTES: usize = 128 << 20;
@@ -19,6 +22,9 @@ const MAX_WORK_MS: u64 = 500;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AppPlan {
+    /// The application sets no timeout or interval, and its group has the default attempts and
+    /// backoff. Otherwise these are short, so that more of them pass in a run.
+    pub(crate) has_defaults: bool,
     pub(crate) api: AppThreadingModel,
     pub(crate) kind: AppKind,
     pub(crate) brokers: usize,
@@ -54,6 +60,16 @@ pub(crate) struct AppPlan {
     /// The first instance ends when this share of the messages is processed.
     pub(crate) ends_at_percent: u64,
     pub(crate) limit_ms: u64,
+    pub(crate) planted: Option<PlantedLoss>,
+}
+
+/// A bug that the application imitates, to prove that a run would notice it. No seed has one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum PlantedLoss {
+    /// The first output is acknowledged, and not sent.
+    Output,
+    /// The first input counts as processed, and the handler never gets it.
+    Input,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,8 +200,14 @@ impl AppKind {
 
 impl AppPlan {
     pub(crate) fn from_seed(seed: u64) -> AppPlan {
+        AppPlan::with_settings(seed, SeedSettings::of(seed))
+    }
+
+    pub(crate) fn with_settings(seed: u64, settings: SeedSettings) -> AppPlan {
         let random = &mut SeededRng::new(seed);
         let mut plan = AppPlan {
+            has_defaults: settings.is_default(),
+            planted: None,
             api: *random.pick(&[
                 AppThreadingModel::TwoThreads,
                 AppThreadingModel::CurrentThread,
@@ -303,10 +325,17 @@ impl AppPlan {
             self.blocks = true;
             self.cancel_at = None;
         }
+        if self.has_defaults {
+            self.session_ms = DEFAULT_SESSION_MS;
+            // The default listener timeout outlasts a run.
+            if self.mishap == HandlerFault::TimesOut && self.kind.is_push() {
+                self.mishap = HandlerFault::Lingers;
+            }
+        }
         if !self.kind.is_push() {
             self.concurrency = 1;
             self.batch = 1;
-            self.session_ms = 10_000;
+            self.session_ms = DEFAULT_SESSION_MS;
             self.mishap = match self.mishap {
                 HandlerFault::None | HandlerFault::Lingers => HandlerFault::None,
                 _ => HandlerFault::Fails,

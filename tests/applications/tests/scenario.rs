@@ -8,6 +8,7 @@ use crate::oracle::{self, AppViolation};
 use crate::plan::{
     AppKind, AppPlan, ExitMode, HandlerSendMode, InstanceFault, NetworkProfile, SubscriptionRollout,
 };
+use ringmq_test_support::safety::ExcuseCounts;
 use ringmq_tests::proxy::{SimulatedLinkState, SimulatedNetworkLink};
 use ringmq_tests::wait::{WAIT_TIMEOUT, freeze};
 use rustix::process::{Pid, Signal, kill_process};
@@ -24,6 +25,7 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct ScenarioResult {
     pub(crate) violations: Vec<AppViolation>,
+    pub(crate) excused: ExcuseCounts,
     /// Whether the machine stalled during the run.
     pub(crate) has_host_stalled: bool,
     pub(crate) journal: String,
@@ -82,8 +84,10 @@ pub(crate) fn run(shared: &ProxiedCluster, plan: AppPlan) -> ScenarioResult {
     scenario.processes.clear();
     scenario.journal.record(FIRST_INSTANCE, AppEvent::Stored(cluster.stored_numbers(&output)));
     let stalls = scenario.journal.events().filter(|event| **event == AppEvent::Stalled).count();
+    let (violations, excused) = scenario.check();
     ScenarioResult {
-        violations: scenario.violations(),
+        violations,
+        excused,
         has_host_stalled: stalls > usize::from(plan.fault == InstanceFault::Freeze)
             || shared.has_stalled_since(started),
         journal: std::fs::read_to_string(path).unwrap(),
@@ -226,14 +230,19 @@ impl AppScenario<'_> {
             if self.fault_until.is_some() || self.finished_messages() > finished {
                 finished = self.finished_messages();
                 progress_at = Instant::now();
-            } else if progress_at.elapsed() > WAIT_TIMEOUT {
+            } else if progress_at.elapsed() > self.longest_pause() {
                 self.journal.record(FIRST_INSTANCE, AppEvent::GaveUp(what.to_owned()));
             }
-            if !self.violations().is_empty() {
+            if !self.check().0.is_empty() {
                 return ControlFlow::Break(());
             }
         }
         ControlFlow::Continue(())
+    }
+
+    /// How long a run may make no progress. The default backoff before a third retry is a minute.
+    fn longest_pause(&self) -> Duration {
+        if self.plan.has_defaults { 2 * WAIT_TIMEOUT } else { WAIT_TIMEOUT }
     }
 
     fn query_offsets(&mut self) {
@@ -256,7 +265,7 @@ impl AppScenario<'_> {
         numbers.flatten().collect::<BTreeSet<_>>().len() as u64
     }
 
-    fn violations(&self) -> Vec<AppViolation> {
+    fn check(&self) -> (Vec<AppViolation>, ExcuseCounts) {
         oracle::check_journal(&self.plan, &self.input.positions, &self.journal.entries)
     }
 }

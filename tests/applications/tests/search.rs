@@ -1,11 +1,13 @@
 //! Runs many plans at once, and shrinks those that fail.
 //!
 //! A stall of the machine excuses only the rules that assume none, and the plan then runs again.
+//! If the machine keeps stalling, the plan runs alone at the end, and that run decides.
 
 use crate::cluster::ProxiedCluster;
 use crate::oracle::AppViolationKind;
 use crate::plan::{AppPlan, SIMPLIFICATIONS};
 use crate::scenario::{self, ScenarioResult};
+use ringmq_test_support::safety::ExcuseCounts;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -20,18 +22,31 @@ const MAX_ATTEMPTS: usize = 3;
 const MAX_SHRINK_ROUNDS: usize = 2;
 
 pub(crate) enum PlanVerdict {
-    Clean,
-    /// The machine stalled in every attempt.
-    Inconclusive,
+    Clean(ExcuseCounts),
     Failed(ScenarioResult),
 }
 
+impl From<ScenarioResult> for PlanVerdict {
+    fn from(result: ScenarioResult) -> PlanVerdict {
+        if result.violations.is_empty() {
+            PlanVerdict::Clean(result.excused)
+        } else {
+            PlanVerdict::Failed(result)
+        }
+    }
+}
+
 /// Runs the plans on a new cluster, and passes each one's index and verdict to `on_verdict`.
-pub(crate) fn run_all(plans: &[AppPlan], on_verdict: impl FnMut(usize, PlanVerdict) + Send) {
+/// Returns how many had to run alone.
+pub(crate) fn run_all(
+    plans: &[AppPlan],
+    on_verdict: impl FnMut(usize, PlanVerdict) + Send,
+) -> usize {
     let cluster = ProxiedCluster::start_shared();
     let waiting = Mutex::new(plans.iter().enumerate());
     let on_verdict = Mutex::new(on_verdict);
     let next = || waiting.lock().unwrap().next();
+    let inconclusive = Mutex::new(Vec::new());
     let starts = Mutex::new(());
     let run = |plan| {
         let start_lock = starts.lock().unwrap();
@@ -44,27 +59,29 @@ pub(crate) fn run_all(plans: &[AppPlan], on_verdict: impl FnMut(usize, PlanVerdi
         for _ in 0..MAX_PARALLEL_PLANS.min(plans.len()) {
             scope.spawn(|| {
                 while let Some((index, plan)) = next() {
-                    let finding = run_until_conclusive(|| run(*plan));
-                    on_verdict.lock().unwrap()(index, finding);
+                    match run_until_conclusive(|| run(*plan)) {
+                        Some(verdict) => on_verdict.lock().unwrap()(index, verdict),
+                        None => inconclusive.lock().unwrap().push(index),
+                    }
                 }
             });
         }
     });
+    let inconclusive = inconclusive.into_inner().unwrap();
+    for index in &inconclusive {
+        on_verdict.lock().unwrap()(*index, run(plans[*index]).into());
+    }
+    inconclusive.len()
 }
 
-fn run_until_conclusive(mut run: impl FnMut() -> ScenarioResult) -> PlanVerdict {
-    for _ in 0..MAX_ATTEMPTS {
-        let verdict = run();
-        if verdict.violations.is_empty() {
-            return PlanVerdict::Clean;
-        }
-        if !verdict.has_host_stalled
-            || verdict.violations.iter().any(|it| !it.rule.assumes_no_stall())
-        {
-            return PlanVerdict::Failed(verdict);
-        }
-    }
-    PlanVerdict::Inconclusive
+/// Returns `None` if each attempt has broken only rules that assume no stall, during a stall.
+fn run_until_conclusive(run: impl FnMut() -> ScenarioResult) -> Option<PlanVerdict> {
+    let is_conclusive = |result: &ScenarioResult| {
+        result.violations.is_empty()
+            || !result.has_host_stalled
+            || result.violations.iter().any(|it| !it.rule.assumes_no_stall())
+    };
+    std::iter::repeat_with(run).take(MAX_ATTEMPTS).find(is_conclusive).map(PlanVerdict::from)
 }
 
 /// Which of the plans break `rule`.
@@ -125,19 +142,20 @@ mod tests {
                 let violations = vec![AppViolation { rule, detail: String::new() }];
                 ScenarioResult {
                     violations,
+                    excused: ExcuseCounts::default(),
                     has_host_stalled: attempts <= stalls,
                     journal: String::new(),
                 }
             })
         };
-        assert!(matches!(finding(AppViolationKind::Lost, MAX_ATTEMPTS), PlanVerdict::Failed(_)));
+        assert!(matches!(
+            finding(AppViolationKind::Lost, MAX_ATTEMPTS),
+            Some(PlanVerdict::Failed(_))
+        ));
         assert!(matches!(
             finding(AppViolationKind::Repeated, MAX_ATTEMPTS - 1),
-            PlanVerdict::Failed(_)
+            Some(PlanVerdict::Failed(_))
         ));
-        assert!(matches!(
-            finding(AppViolationKind::Repeated, MAX_ATTEMPTS),
-            PlanVerdict::Inconclusive
-        ));
+        assert!(finding(AppViolationKind::Repeated, MAX_ATTEMPTS).is_none());
     }
 }
