@@ -18,6 +18,8 @@ use crate::replica_set::{FIRST_SET, ServerId, SupervisedCluster};
 use crate::wait::WAIT_TIMEOUT;
 use oracle::{ChaosFindings, TrafficKind};
 use plan::{ChaosFault, ChaosRound, DirectoryCorruption, FaultMix};
+use ringmq_test_support::safety::SafetyException;
+use ringmq_test_support::settings::SeedSettings;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -65,18 +67,21 @@ pub enum ChaosRoundStage<'a> {
 /// A callback that makes additional checks during a run, and panics if one fails.
 pub type ChaosObserver<'a> = &'a mut dyn FnMut(&mut SupervisedCluster, ChaosRoundStage<'_>);
 
-/// Runs the first `rounds` rounds of a seed, with the servers' data in `directory`.
+/// Runs the first `rounds` rounds of a seed, with the servers' data in `directory`. With the default
+/// settings, the master is an `async_master`.
 pub fn run(
     directory: &Path,
     mix: FaultMix,
     seed: u64,
+    settings: SeedSettings,
     rounds: u64,
     observer: ChaosObserver<'_>,
 ) -> ChaosRunResult {
     let plan = plan::plan_rounds(mix, seed, rounds);
     let mut outcome = ChaosRunResult::default();
-    let result =
-        catch_unwind(AssertUnwindSafe(|| run_rounds(directory, &plan, &mut outcome, observer)));
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        run_rounds(directory, settings, &plan, &mut outcome, observer)
+    }));
     if let Err(panic) = result {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or(panic.downcast_ref::<&str>().copied()).unwrap_or("a panic");
@@ -92,14 +97,24 @@ pub fn run(
 
 fn run_rounds(
     directory: &Path,
+    settings: SeedSettings,
     plan: &[ChaosRound],
     outcome: &mut ChaosRunResult,
     observer: ChaosObserver<'_>,
 ) {
     let mut set = SupervisedCluster::new(directory);
     (0..3).for_each(|number| set.add_flags(ServerId::Replica(number), BROKER_FLAGS));
+    if settings.is_default() {
+        set.add_flags(ServerId::Replica(0), &["--role=async_master"]);
+    }
     set.start_all();
     let traffic = ChaosTraffic::start(&mut set);
+    let checkpoint = |set: &mut SupervisedCluster| {
+        if settings.is_default() {
+            traffic.checkpoint_replication(set);
+        }
+    };
+    checkpoint(&mut set);
     traffic.wait_for_more_acks(&mut set);
     let backup = |round: usize| directory.join(format!("backup-{round}"));
     for (number, round) in plan.iter().enumerate() {
@@ -122,11 +137,14 @@ fn run_rounds(
         let master = set.wait_until_in_sync();
         eprintln!("[test] replica-{master} is the master");
         observer(&mut set, ChaosRoundStage::Before);
+        checkpoint(&mut set);
         let healed = catch_unwind(AssertUnwindSafe(|| {
             apply_faults(&mut set, round, backup(number), observer);
             let master = set.wait_until_in_sync();
             eprintln!("[test] healed: replica-{master} is the master");
+            checkpoint(&mut set);
             traffic.wait_for_more_acks(&mut set);
+            checkpoint(&mut set);
         }));
         if let Err(panic) = healed {
             // A replica that refuses to follow may be the last one with some messages.
@@ -280,7 +298,10 @@ pub fn verify_traffic(
                     set.read_topic(kind.topic()).inspect_err(|reason| eprintln!("[test] {reason}"));
                 records.iter().flatten().map(traffic::observe_delivery).collect()
             });
-            let verdict = oracle::check_guarantees(&expected, &stored, &traffic.delivered());
+            let mut verdict = oracle::check_guarantees(&expected, &stored, &traffic.delivered());
+            verdict
+                .excused
+                .add(SafetyException::AsyncFailover, traffic.count_lost_in_failover(&stored));
             if is_over || verdict.is_clean() {
                 return verdict;
             }

@@ -4,6 +4,7 @@
 //! Duplicates are allowed, and so are messages whose send failed: its outcome is unknown.
 
 use crate::transactions::{LocalOutcome, local_outcome};
+use ringmq_test_support::safety::ExcuseCounts;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An ordered message is in the message group of its number modulo this.
@@ -57,6 +58,8 @@ pub struct ObservedMessage {
 pub struct ChaosFindings {
     /// How many acknowledged messages were looked for.
     pub acknowledged: usize,
+    /// Acknowledged messages that were not looked for, and are not in their topics.
+    pub excused: ExcuseCounts,
     /// Acknowledged, and not in the topic.
     pub lost: Vec<(TrafficKind, u64)>,
     /// Visible before their delivery time.

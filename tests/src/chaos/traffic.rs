@@ -27,6 +27,18 @@ struct TrafficLedger {
     /// 1970.
     acked_due_ms_by_number: PerTrafficKind<BTreeMap<u64, u64>>,
     delivered: PerTrafficKind<Vec<ObservedMessage>>,
+    /// Only with an `async_master`, whose acknowledgement does not say that a slave has the message.
+    replication: Option<ReplicationCheckpoints>,
+}
+
+/// What has become of the messages that were acknowledged before the last checkpoint.
+#[derive(Debug, Default)]
+struct ReplicationCheckpoints {
+    epoch: u32,
+    /// The slaves had these under the master that acknowledged them.
+    replicated: PerTrafficKind<BTreeSet<u64>>,
+    /// There was a new master before the next checkpoint.
+    at_risk: PerTrafficKind<BTreeSet<u64>>,
 }
 
 /// Background producers and consumers of a chaos test. Their tasks end with the runtime of the
@@ -58,8 +70,60 @@ impl ChaosTraffic {
         });
     }
 
-    /// The acknowledged messages that are due, and with `includes_due_soon` those that will be within seconds.
+    /// Waits until the slaves of an `async_master` have all acknowledged messages. From the first
+    /// call on, only messages from before a call are expected. If the master has changed since the
+    /// previous call, those in between fall under the exception `async-failover`.
+    pub fn checkpoint_replication(&self, set: &mut SupervisedCluster) {
+        let acked = self.ledger().acked_due_ms_by_number.clone();
+        let epoch = set.wait_until_replicated();
+        let mut ledger = self.ledger();
+        let known = ledger
+            .replication
+            .get_or_insert_with(|| ReplicationCheckpoints { epoch, ..Default::default() });
+        let has_new_master = std::mem::replace(&mut known.epoch, epoch) != epoch;
+        for (at, acked) in acked.iter().enumerate() {
+            let (replicated, at_risk) = (&mut known.replicated[at], &mut known.at_risk[at]);
+            let (to, other) =
+                if has_new_master { (at_risk, replicated) } else { (replicated, at_risk) };
+            to.extend(acked.keys().filter(|number| !other.contains(number)));
+        }
+    }
+
+    /// The acknowledged messages that must be there: those that are due, and with `includes_due_soon`
+    /// those that will be within seconds.
     pub fn due_messages(&self, includes_due_soon: bool) -> PerTrafficKind<BTreeSet<u64>> {
+        let mut due = self.acked_and_due(includes_due_soon);
+        let ledger = self.ledger();
+        if let Some(known) = &ledger.replication {
+            for (at, due) in due.iter_mut().enumerate() {
+                // Consumers see only what all in-sync replicas have.
+                let delivered = numbers(&ledger.delivered[at]);
+                due.retain(|it| known.replicated[at].contains(it) || delivered.contains(it));
+            }
+        }
+        due
+    }
+
+    /// How many of the due messages that a new master may lack are not among `stored`.
+    pub(super) fn count_lost_in_failover(
+        &self,
+        stored: &PerTrafficKind<Vec<ObservedMessage>>,
+    ) -> u64 {
+        let due = self.acked_and_due(false);
+        let ledger = self.ledger();
+        let at_risk =
+            ledger.replication.iter().flat_map(|it| &it.at_risk).zip(due.iter().zip(stored));
+        at_risk
+            .map(|(at_risk, (due, stored))| (&(at_risk & due) - &numbers(stored)).len() as u64)
+            .sum()
+    }
+
+    /// Plants a bug: this plain message counts as acknowledged, and was never sent.
+    pub fn plant_loss(&self, number: u64) {
+        self.ledger().acked_due_ms_by_number[TrafficKind::Plain as usize].insert(number, 0);
+    }
+
+    fn acked_and_due(&self, includes_due_soon: bool) -> PerTrafficKind<BTreeSet<u64>> {
         let until_ms = now_ms() + if includes_due_soon { DAY_MS / 2 } else { 0 };
         self.ledger().acked_due_ms_by_number.each_ref().map(|messages| {
             messages.iter().filter(|(_, due_ms)| **due_ms <= until_ms).map(|(n, _)| *n).collect()
@@ -87,7 +151,7 @@ impl ChaosTraffic {
         for created in [admin.create_topic(topic).await, admin.create_group(group).await] {
             created.or_else(|e| if e.kind() == ErrorKind::Exists { Ok(()) } else { Err(e) })?;
         }
-        let mut producer = client.producer(name).timeout(Duration::from_secs(2));
+        let mut producer = client.producer(name);
         if kind == TrafficKind::Transactional {
             producer = producer.transactional(|record| async move {
                 match local_outcome(observe_delivery(&record).number) {

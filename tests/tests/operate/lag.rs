@@ -8,6 +8,7 @@ use ringmq::{
     Client, ConsumeFrom, Filter, Message, MessageType, Producer, RecallHandle, TopicSpec,
 };
 use ringmq_schema::placement::mix_bits;
+use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::plan::{ChaosFault, ChaosRound, FaultMix};
 use ringmq_tests::chaos::{self, ChaosRoundStage, ROUNDS_PER_SEED};
 use ringmq_tests::cli::{json, ringmq};
@@ -400,7 +401,14 @@ fn every_tool_reports_what_pairs_of_faults_did() {
             }
         };
         let count = ROUNDS_PER_SEED.min(count - rounds_done);
-        let outcome = chaos::run(dir.path(), FaultMix::AnyTwoKinds, seed, count, &mut observer);
+        let outcome = chaos::run(
+            dir.path(),
+            FaultMix::AnyTwoKinds,
+            seed,
+            SeedSettings::Tuned,
+            count,
+            &mut observer,
+        );
         assert_eq!(outcome.failure, None, "replay with LAG_SEED={seed} LAG_ROUNDS={count}");
     }
     print_uncaptured(format_args!(

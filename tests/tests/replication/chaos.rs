@@ -6,32 +6,39 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq_test_support::safety::ExcuseCounts;
+use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::oracle::{
     ChaosFindings, ObservedMessage, PerTrafficKind, TrafficKind, check_guarantees,
 };
 use ringmq_tests::chaos::plan::{self, ChaosFault, DirectoryCorruption, FaultMix};
-use ringmq_tests::chaos::{ROUNDS_PER_SEED, run};
-use ringmq_tests::replica_set::ServerId;
+use ringmq_tests::chaos::{ChaosTraffic, ROUNDS_PER_SEED, run, verify_traffic};
+use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
 use ringmq_tests::{print_uncaptured, rounds};
 use std::collections::BTreeSet;
 use std::mem::discriminant;
+use std::time::Duration;
 
 /// This seed's first round has the worst case: a replica is rolled back, all servers crash, and
 /// that replica returns long before the others.
 const FIRST_SEED: u64 = 20;
+/// The first seed of the pairs, which has the default settings.
+const FIRST_PAIRS_SEED: u64 = 21;
 
-fn run_seeds(test: &str, mix: FaultMix, count: u64) {
+fn run_seeds(test: &str, mix: FaultMix, first: u64, count: u64) {
     let first =
-        std::env::var("RINGMQ_CHAOS_SEED").map_or(FIRST_SEED, |seed| seed.parse::<u64>().unwrap());
+        std::env::var("RINGMQ_CHAOS_SEED").map_or(first, |seed| seed.parse::<u64>().unwrap());
     let mut rounds_run = 0;
     let mut failed = 0;
     let mut acknowledged = 0;
     let mut found = [0; 5];
+    let mut excused = ExcuseCounts::default();
     for (seed, rounds_done) in (first..).zip((0..count).step_by(ROUNDS_PER_SEED as usize)) {
         let count = ROUNDS_PER_SEED.min(count - rounds_done);
         eprintln!("[test] seed {seed}");
         let dir = tempfile::tempdir().unwrap();
-        let outcome = run(dir.path(), mix, seed, count, &mut |_, _| {});
+        let outcome = run(dir.path(), mix, seed, SeedSettings::of(seed), count, &mut |_, _| {});
+        excused += outcome.findings.excused;
         rounds_run += outcome.rounds;
         acknowledged += outcome.findings.acknowledged;
         for (sum, (_, messages)) in found.iter_mut().zip(outcome.findings.findings()) {
@@ -50,7 +57,7 @@ fn run_seeds(test: &str, mix: FaultMix, count: u64) {
         found.iter().zip(names).map(|(sum, name)| format!("{sum} {name}")).collect();
     print_uncaptured(format_args!(
         "chaos: {rounds_run} rounds, {acknowledged} acknowledged, {}; {failed} seeds failed, of \
-         those from {first} on ({mix:?})",
+         those from {first} on ({mix:?}); {excused}",
         found.join(", ")
     ));
     assert_eq!(failed, 0, "seeds that failed");
@@ -60,7 +67,12 @@ fn run_seeds(test: &str, mix: FaultMix, count: u64) {
 #[test]
 fn one_bad_replica_and_any_crash_lose_nothing() {
     let count = rounds("RINGMQ_CHAOS_ROUNDS", 2, 200);
-    run_seeds("one_bad_replica_and_any_crash_lose_nothing", FaultMix::CorruptionAndCrash, count);
+    run_seeds(
+        "one_bad_replica_and_any_crash_lose_nothing",
+        FaultMix::CorruptionAndCrash,
+        FIRST_SEED,
+        count,
+    );
 }
 
 /// promise: ack-is-durable
@@ -69,8 +81,30 @@ fn pairs_of_faults_lose_nothing() {
     run_seeds(
         "pairs_of_faults_lose_nothing",
         FaultMix::AnyTwoKinds,
+        FIRST_PAIRS_SEED,
         rounds("RINGMQ_CHAOS_ROUNDS", 1, 60),
     );
+}
+
+#[test]
+fn one_lost_message_fails_a_round_of_an_async_master_that_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut set = SupervisedCluster::new(dir.path());
+    set.add_flags(ServerId::Replica(0), &["--role=async_master"]);
+    set.start_all();
+    let traffic = ChaosTraffic::start(&mut set);
+    traffic.checkpoint_replication(&mut set);
+    // A busy machine can cause a failover, which excuses that attempt's message.
+    let planted = set.wait_until("no failover falls between two checkpoints", |set| {
+        let number = u64::MAX - u64::from(set.wait_until_replicated());
+        traffic.plant_loss(number);
+        traffic.checkpoint_replication(set);
+        let is_expected =
+            traffic.due_messages(false)[TrafficKind::Plain as usize].contains(&number);
+        is_expected.then_some(number).ok_or_else(String::new)
+    });
+    let findings = verify_traffic(&mut set, &traffic, false, Duration::ZERO);
+    assert!(findings.lost.contains(&(TrafficKind::Plain, planted)), "{}", findings.describe());
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::amqp::checker::{FIFO_QUEUE, SHARED_QUEUE};
 use super::{PASSWORD_TEAMS, TEAMS, amqp, mqtt};
+use ringmq_test_support::safety::ExcuseCounts;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Instant;
@@ -58,6 +59,7 @@ pub(super) struct FaultRunVerdict {
     /// Persistent sessions that were not present at a reconnect.
     pub(super) lost_sessions: Vec<String>,
     pub(super) violations: Vec<String>,
+    pub(super) excused: ExcuseCounts,
     /// How much of each kind of MQTT and AMQP traffic was checked. `coverage_gaps` lists the kinds of
     /// which a team had too little.
     checked_count_by_kind: BTreeMap<&'static str, usize>,
@@ -246,7 +248,23 @@ impl fmt::Display for FaultRunVerdict {
                 write!(f, " {:?}", &found[..found.len().min(5)])?;
             }
         }
-        Ok(())
+        write!(f, "; {}", self.excused)
+    }
+}
+
+#[test]
+fn one_message_that_one_kind_of_consumer_misses_fails_a_run() {
+    for team in TEAMS {
+        for missing in consumer_kinds(team) {
+            let body = format!("{team}:1");
+            let mut ledger = TrafficLedger::default();
+            ledger.acknowledged.insert(body.clone(), None);
+            for kind in consumer_kinds(team).iter().filter(|kind| *kind != missing) {
+                ledger.record_consumed_is_first(team, kind, &body);
+            }
+            let verdict = ledger.verdict(&TrafficLedger::default(), 0);
+            assert_eq!(verdict.lost, [format!("{body} by {missing}")]);
+        }
     }
 }
 

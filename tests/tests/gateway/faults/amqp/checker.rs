@@ -5,6 +5,7 @@
 
 use super::super::PASSWORD_TEAMS;
 use super::super::checker::{FaultRunVerdict, parse_team_and_number};
+use ringmq_test_support::safety::SafetyException;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The JMS queue with one receiver, and the one with two.
@@ -50,7 +51,12 @@ impl AmqpHistory {
                 for &(number, is_redelivered) in
                     self.deliveries.get(&(team, queue)).into_iter().flatten()
                 {
-                    if missing.remove(&number) && queue == FIFO_QUEUE && !is_redelivered {
+                    if !missing.remove(&number) || queue != FIFO_QUEUE {
+                        continue;
+                    }
+                    if is_redelivered {
+                        verdict.excused.add(SafetyException::Redelivery, u64::from(number < last));
+                    } else {
                         if number < last {
                             verdict.out_of_order.push(format!("AMQP {team}:{number} after {last}"));
                         }

@@ -7,6 +7,7 @@
 use super::super::PASSWORD_TEAMS;
 use super::super::checker::{FaultRunVerdict, TeamClientId, parse_team_and_number};
 use super::TOPICS;
+use ringmq_test_support::safety::SafetyException;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
@@ -294,9 +295,13 @@ impl MqttHistory {
             for (_, message) in
                 self.messages.range((client.0, suback_at)..(client.0, unsubscribe_at))
             {
-                if subscription.must_deliver(message)
-                    && (unsubscribe_at == NEVER || is_overtaken(message))
-                {
+                if !subscription.must_deliver(message) {
+                    continue;
+                }
+                if unsubscribe_at != NEVER && !is_overtaken(message) {
+                    let is_dropped = !delivered.contains(&message.sent_at);
+                    verdict.excused.add(SafetyException::Deletion, u64::from(is_dropped));
+                } else {
                     expected[usize::from(message.qos.min(subscription.qos)) - 1] += 1;
                     if !delivered.contains(&message.sent_at) {
                         verdict.lost.push(format!("MQTT {client:?}: {message:?}"));
