@@ -11,6 +11,7 @@ use ringmq_core::interface::{Action, Input, Outbox};
 use ringmq_core::route::TopicChange;
 use ringmq_core::{Shard, ShardConfig};
 use ringmq_schema::frame::{self, Frame};
+use ringmq_test_support::settings::SeedSettings;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
@@ -39,13 +40,20 @@ pub(super) struct SingleShardBroker {
 
 impl SingleShardBroker {
     /// Creates an offline broker with an empty disk.
-    pub(super) fn new(name: &str, random: &mut SeededRng) -> SingleShardBroker {
-        let config = ShardConfig {
+    pub(super) fn new(
+        name: &str,
+        settings: SeedSettings,
+        random: &mut SeededRng,
+    ) -> SingleShardBroker {
+        let mut config = ShardConfig {
             broker: name.to_owned(),
             log_id: random.next_u64() | 1,
             transfer_bytes_min: 0,
             ..crate::plan::random_shard_config(1, random)
         };
+        if settings.is_default() {
+            crate::plan::reset_flush_and_timeouts(&mut config);
+        }
         let fua = random.percent(50);
         let device = DeviceProfile {
             fua,

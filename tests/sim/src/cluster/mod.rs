@@ -24,6 +24,7 @@ use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::placement::{interleaved_queues, queue_of_message_group};
 use ringmq_schema::produce::Flush;
+use ringmq_test_support::settings::SeedSettings;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -83,6 +84,7 @@ type SimRoute = BTreeMap<Arc<str>, TopicChange>;
 
 struct FifoOrderingSimulation {
     random: SeededRng,
+    settings: SeedSettings,
     bug: Option<OrderingBug>,
     requests: RequestBuilder,
     brokers: BTreeMap<&'static str, SingleShardBroker>,
@@ -99,6 +101,7 @@ struct FifoOrderingSimulation {
 pub fn run(seed: u64, bug: Option<OrderingBug>) -> CheckResult<u64> {
     let mut world = FifoOrderingSimulation {
         random: SeededRng::new(seed),
+        settings: SeedSettings::of(seed),
         bug,
         requests: RequestBuilder::default(),
         brokers: BTreeMap::new(),
@@ -133,7 +136,9 @@ impl FifoOrderingSimulation {
     }
 
     fn broker(&mut self, name: &'static str) -> &mut SingleShardBroker {
-        self.brokers.entry(name).or_insert_with(|| SingleShardBroker::new(name, &mut self.random))
+        self.brokers
+            .entry(name)
+            .or_insert_with(|| SingleShardBroker::new(name, self.settings, &mut self.random))
     }
 
     fn set_up(&mut self) -> CheckResult {

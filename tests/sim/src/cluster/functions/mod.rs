@@ -26,6 +26,7 @@ use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::function::{ChangeFunction, ChangeFunctionArgs};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::produce::Flush;
+use ringmq_test_support::settings::SeedSettings;
 
 const STEPS: u32 = 200;
 /// Ticks in which consumers must reach the end.
@@ -75,8 +76,8 @@ struct FilterFunctionSimulation {
 /// Runs one seed.
 pub fn run(seed: u64, bug: Option<FunctionBug>) -> CheckResult<FunctionRunSummary> {
     let mut random = SeededRng::new(seed);
-    let nodes =
-        [BrokerWithConsumers::new("a", &mut random)?, BrokerWithConsumers::new("b", &mut random)?];
+    let mut node = |name| BrokerWithConsumers::new(name, SeedSettings::of(seed), &mut random);
+    let nodes = [node("a")?, node("b")?];
     let mut world = FilterFunctionSimulation {
         random,
         bug,
@@ -188,8 +189,12 @@ impl FilterFunctionSimulation {
 }
 
 impl BrokerWithConsumers {
-    fn new(name: &str, random: &mut SeededRng) -> CheckResult<BrokerWithConsumers> {
-        let mut broker = SingleShardBroker::new(name, random);
+    fn new(
+        name: &str,
+        settings: SeedSettings,
+        random: &mut SeededRng,
+    ) -> CheckResult<BrokerWithConsumers> {
+        let mut broker = SingleShardBroker::new(name, settings, random);
         let mut requests = RequestBuilder::default();
         broker.deferred_read_completions = random.percent(70).then(Vec::new);
         let config = &mut broker.config;

@@ -30,6 +30,7 @@ use ringmq_schema::layout::{PERMISSION_FIXED, TopicLayout};
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::places::{QueuePlace, QueuePlaces};
 use ringmq_schema::{admin, moves};
+use ringmq_test_support::settings::SeedSettings;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -136,7 +137,9 @@ impl ResponseTableAndRecords {
 impl QueueMoveSimulation {
     fn new(seed: u64, bug: Option<MoveBug>) -> CheckResult<QueueMoveSimulation> {
         let mut random = SeededRng::new(seed);
-        let sets = ["a", "b", "c"].map(|name| SimReplicaSet::new(name, &mut random)).into();
+        let sets = ["a", "b", "c"]
+            .map(|name| SimReplicaSet::new(name, SeedSettings::of(seed), &mut random))
+            .into();
         let (groups, crashes, transport, attempts, last_failure, delayed_calls) =
             Default::default();
         let mut world = QueueMoveSimulation {

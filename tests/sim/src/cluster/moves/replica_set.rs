@@ -13,6 +13,7 @@ use crate::{CheckResult, Violation};
 use ringmq_core::interface::{Action, Input, Outbox};
 use ringmq_core::route::TopicChange;
 use ringmq_core::{NoReplicas, ShardConfig, ShardReplica};
+use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -53,7 +54,7 @@ pub(super) struct SimReplicaSet {
 }
 
 impl SimReplicaSet {
-    pub(super) fn new(name: &str, random: &mut SeededRng) -> SimReplicaSet {
+    pub(super) fn new(name: &str, settings: SeedSettings, random: &mut SeededRng) -> SimReplicaSet {
         let shards = random.between(1, 2) as u16;
         let members = random.between(1, 2);
         let log_id = random.next_u64() | 1;
@@ -77,7 +78,7 @@ impl SimReplicaSet {
             };
             (config.replication.replica_number, config.replication.replica_id) =
                 (member as u32, member + 1);
-            config.replication.is_sync_master = members > 1;
+            config.replication.is_sync_master = members > 1 && !settings.is_default();
             let fua = random.percent(50);
             let device = DeviceProfile {
                 fua,
@@ -214,6 +215,9 @@ impl SimReplicaSet {
         if is_in_sync && self.random.percent(70) {
             self.nodes.rotate_left(self.shards.into());
             self.failovers += 1;
+            // An `async_master` responds before its slave has the request. That response is lost with
+            // it, so no acknowledged message is.
+            self.response.take_if(|_| !self.nodes[0].config.replication.is_sync_master);
         }
         self.events.clear();
         (self.actions_until_crash, self.crashes) = (None, self.crashes + 1);
