@@ -7,7 +7,7 @@ use ringmq_test_kit::proxy::TcpProxy;
 use ringmq_test_kit::runtime::TestRuntime;
 use ringmq_test_kit::wait::WAIT_TIMEOUT;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 #[test]
@@ -85,6 +85,13 @@ fn the_proxy_delays_throttles_stalls_and_cuts_an_open_connection() {
     proxy.heal();
     assert_eq!(server.read(&mut [0]).unwrap(), 1);
 
+    caller.shutdown(Shutdown::Write).unwrap();
+    assert_eq!(server.read(&mut [0]).unwrap(), 0);
+    server.write_all(b"y").unwrap();
+    assert_eq!(caller.read(&mut [0]).unwrap(), 1, "a response follows a half close");
+
     proxy.cut();
-    assert_eq!((server.read(&mut [0]).unwrap(), caller.read(&mut [0]).unwrap()), (0, 0));
+    proxy.heal();
+    caller.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    assert_eq!(caller.read(&mut [0]).unwrap(), 0);
 }

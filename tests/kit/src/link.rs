@@ -22,6 +22,8 @@ pub struct SimulatedNetworkLink {
     /// 0: unlimited.
     bits_per_second: AtomicU64,
     state: watch::Sender<SimulatedLinkState>,
+    /// Changes each time the link goes down, so that no connection misses a short outage.
+    outages: watch::Sender<()>,
     /// Until when each direction is transmitting.
     busy_until: [Mutex<Instant>; 2],
 }
@@ -44,6 +46,7 @@ impl SimulatedNetworkLink {
             round_trip_us: AtomicU64::default(),
             bits_per_second: AtomicU64::default(),
             state: watch::Sender::new(SimulatedLinkState::Up),
+            outages: watch::Sender::new(()),
             busy_until: [Instant::now(); 2].map(Mutex::new),
         };
         link.set_round_trip(round_trip);
@@ -61,16 +64,24 @@ impl SimulatedNetworkLink {
         self.bits_per_second.store(bits_per_second.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Forwards in both directions, until one side closes or the link goes down.
+    /// Forwards in both directions, until both sides have closed or the link goes down.
     pub async fn carry(&self, mut caller: TcpStream, mut server: TcpStream) -> io::Result<()> {
         caller.set_nodelay(true)?;
         server.set_nodelay(true)?;
         let (from_caller, to_caller) = caller.split();
         let (from_server, to_server) = server.split();
+        let mut outages = self.outages.subscribe();
+        let both = async {
+            tokio::join!(
+                self.forward(0, from_caller, to_server),
+                self.forward(1, from_server, to_caller)
+            );
+        };
         tokio::select! {
+            biased;
+            _ = outages.changed() => {}
             () = self.wait_for_state(SimulatedLinkState::Down) => {}
-            () = self.forward(0, from_caller, to_server) => {}
-            () = self.forward(1, from_server, to_caller) => {}
+            () = both => {}
         }
         Ok(())
     }
@@ -78,6 +89,9 @@ impl SimulatedNetworkLink {
     /// Begins or ends a fault.
     pub fn set_state(&self, state: SimulatedLinkState) {
         self.state.send_replace(state);
+        if state == SimulatedLinkState::Down {
+            self.outages.send_replace(());
+        }
     }
 
     async fn wait_for_state(&self, state: SimulatedLinkState) {
@@ -119,9 +133,11 @@ impl SimulatedNetworkLink {
                     break;
                 }
             }
+            // The end of a connection does not cross a partition either.
+            self.wait_for_state(SimulatedLinkState::Up).await;
+            // It fails if the other side has gone too.
+            let _ = to.shutdown().await;
         };
         tokio::join!(reading, writing);
-        // The end of a connection does not cross a partition either.
-        self.wait_for_state(SimulatedLinkState::Up).await;
     }
 }

@@ -46,6 +46,7 @@ impl TcpProxy {
 
     /// Limits all connections together, in each direction.
     pub fn throttle(&self, bytes_per_second: u64) {
+        assert!(bytes_per_second > 0, "use `stall` to forward nothing");
         self.link.set_bits_per_second(Some(8 * bytes_per_second));
     }
 
