@@ -178,9 +178,16 @@ fn paging_skips_and_repeats_no_row_when_the_ranking_changes() {
     const QUEUES: usize = 60;
     let cluster = Cluster::builder().broker("a").topic("orders", QUEUES as u32).start();
     let queue = |id: usize| Queue::new("orders", "a", id as u32);
+    let send_to = |ids: Range<usize>| {
+        cluster.run(async |client| {
+            let producer = client.producer("shop").build().await.unwrap();
+            send_all(&producer, ids.map(|id| Message::new("orders", "x").queue(queue(id)))).await;
+        })
+    };
+    send_to(0..QUEUES);
     cluster.run(async |client| {
         for id in 0..QUEUES {
-            client.group_access("billing").commit(&queue(id), 0).await.unwrap();
+            client.group_access("billing").commit(&queue(id), 1).await.unwrap();
         }
     });
     let args = ["--namesrv", cluster.namesrv(), "dashboard", "--port=0", "--host=tests"];
@@ -190,11 +197,7 @@ fn paging_skips_and_repeats_no_row_when_the_ranking_changes() {
     let before = all_rows();
     let paged = row_keys(&dashboard, "/groups/billing", "queues", || {
         // The last queue gets the only lag, and so becomes the first.
-        cluster.run(async |client| {
-            let producer = client.producer("shop").build().await.unwrap();
-            let _ =
-                producer.send(Message::new("orders", "x").queue(queue(QUEUES - 1))).await.unwrap();
-        });
+        send_to(QUEUES - 1..QUEUES);
         eventually("the list is ranked anew", || all_rows()[0] == before[QUEUES - 1]);
     });
     assert_eq!(paged, before);

@@ -52,7 +52,9 @@ impl Pager {
         rows.extend(slots.into_iter().flatten());
         if !pager.text.is_empty() {
             let id = poller.rankings().remember(Ranking::from(ranking));
-            for link in [&mut pager.before, &mut pager.after].into_iter().flatten() {
+            // The first page always has the current order.
+            let before = pager.before.as_mut().filter(|_| context.request.page_number("page") > 2);
+            for link in before.into_iter().chain(&mut pager.after) {
                 *link += &format!("&{RANKING_PARAMETER}={id}");
             }
         }
