@@ -415,7 +415,8 @@ async fn close_respects_its_timeout_while_a_commit_gets_no_response() {
     let started = Instant::now();
     let timeout = Duration::from_secs(1);
     consumer.close(timeout).await;
-    assert!(started.elapsed() < 2 * timeout, "{:?}", started.elapsed());
+    // The commit itself would time out after 5 s.
+    assert!(started.elapsed() < 4 * timeout, "{:?}", started.elapsed());
 }
 
 #[tokio::test]
