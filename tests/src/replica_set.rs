@@ -407,22 +407,6 @@ impl SupervisedCluster {
         master
     }
 
-    /// Waits until both slaves of the first replica set have had all that their master had. Returns
-    /// its epoch.
-    pub fn wait_until_replicated(&mut self) -> u32 {
-        self.wait_until("the slaves have everything", |cluster| {
-            let shards = cluster.runtime.block_on(cluster.client().admin().shards(FIRST_SET));
-            let shards = shards.map_err(|error| error.to_string())?;
-            let slaves = shards.iter().flat_map(|shard| &shard.slaves);
-            let complete = slaves.filter(|slave| slave.is_in_sync && slave.lacks == 0).count();
-            if complete == 2 * shards.len() {
-                Ok(shards[0].epoch)
-            } else {
-                Err(format!("{shards:?}"))
-            }
-        })
-    }
-
     /// All messages of a topic, queue by queue.
     pub fn read_topic(&self, topic: &str) -> Result<Vec<Record>, String> {
         let read = self.runtime.block_on(ringmq_test_kit::read_topic(self.client(), topic));

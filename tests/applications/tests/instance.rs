@@ -287,7 +287,7 @@ impl AppInstance {
         let count = self.state.handler_calls.fetch_add(1, Ordering::Relaxed);
         let mishap =
             if count == FAULTY_HANDLER_CALL_INDEX { self.plan.mishap } else { HandlerFault::None };
-        if mishap == HandlerFault::Lingers {
+        if matches!(mishap, HandlerFault::Lingers | HandlerFault::TimesOut) {
             self.record(AppEvent::Lingers(numbers.to_vec()));
         }
         let time = Duration::from_millis(match mishap {

@@ -26,7 +26,7 @@ pub(crate) enum AppEvent {
     Subscribed,
     /// A call of the handler, with one message or a batch.
     Began(Vec<u64>),
-    /// The call with these messages will take longer than a rebalance waits.
+    /// The call with these messages will outlast a rebalance or the listener timeout.
     Lingers(Vec<u64>),
     Ended(Vec<u64>, HandlerOutcome),
     Polled(Vec<u64>),

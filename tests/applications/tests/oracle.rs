@@ -67,9 +67,10 @@ struct AppOracle<'a> {
     positions: &'a [InputPosition],
     instances: [InstanceHistory; 2],
     is_in_fault: bool,
+    was_frozen: bool,
     /// Queues that the second instance has read during the fault.
     queues_taken_over: BTreeSet<usize>,
-    /// Queues that a rebalance may take from the first instance before its call has ended.
+    /// The queues of the call that outlasts a rebalance or the listener timeout.
     queues_with_slow_call: BTreeSet<usize>,
     /// Number of messages in calls that may have been frozen between the client's check and their
     /// journal entry.
@@ -125,6 +126,7 @@ pub(crate) fn check_journal(
         positions,
         instances: Default::default(),
         is_in_fault: false,
+        was_frozen: false,
         queues_taken_over: BTreeSet::new(),
         queues_with_slow_call: BTreeSet::new(),
         maybe_frozen_deliveries: 0,
@@ -150,7 +152,10 @@ impl<'a> AppOracle<'a> {
         match event {
             AppEvent::Began(_) | AppEvent::Ended(..) if plan.kind == AppKind::Sender => {}
             AppEvent::Began(numbers) => self.on_call_started(instance, numbers),
-            AppEvent::Lingers(numbers) => self.on_slow_call(numbers),
+            AppEvent::Lingers(numbers) => {
+                let queues = numbers.iter().map(|number| self.positions[*number as usize].queue);
+                self.queues_with_slow_call.extend(queues);
+            }
             AppEvent::Ended(numbers, outcome) => history.end_call(numbers, *outcome),
             AppEvent::Polled(numbers) => {
                 numbers.iter().for_each(|it| self.on_delivery(instance, *it))
@@ -187,6 +192,7 @@ impl<'a> AppOracle<'a> {
             AppEvent::Stalled | AppEvent::Subscribed => {}
             AppEvent::FaultBegan => {
                 self.is_in_fault = true;
+                self.was_frozen = plan.fault == InstanceFault::Freeze;
                 self.maybe_frozen_deliveries =
                     plan.max_concurrent_calls().saturating_sub(history.running_calls)
                         * plan.batch as u64;
@@ -269,11 +275,11 @@ impl<'a> AppOracle<'a> {
 
     /// A rebalance waits only 8 s for concurrent calls. The next owner then repeats messages of the
     /// call's queue, and a close at that time says so.
-    fn on_slow_call(&mut self, numbers: &[u64]) {
-        if self.plan.kind == AppKind::Concurrent && self.plan.joins {
-            let queues = numbers.iter().map(|number| self.positions[*number as usize].queue);
-            self.queues_with_slow_call.extend(queues);
-        }
+    fn call_outlasts_rebalance(&self) -> bool {
+        self.plan.kind == AppKind::Concurrent
+            && self.plan.joins
+            && self.plan.mishap == HandlerFault::Lingers
+            && !self.queues_with_slow_call.is_empty()
     }
 
     /// Why a message that the instance has processed may not count as consumed.
@@ -281,18 +287,17 @@ impl<'a> AppOracle<'a> {
         let plan = self.plan;
         let history = &self.instances[instance];
         let is_first = instance == FIRST_INSTANCE;
+        let is_slow = is_first && self.queues_with_slow_call.contains(&self.position(number).queue);
         let drops_last_poll = plan.kind == AppKind::PullAutoCommit && plan.ending == ExitMode::Drop;
         if self.has_fault(instance) || history.is_killed {
             Some(SafetyException::ConsumerFailure)
         } else if history.is_aborting || is_first && drops_last_poll {
             Some(SafetyException::UnfinishedClose)
-        } else if is_first && plan.mishap == HandlerFault::TimesOut && plan.blocks {
+        } else if is_slow && plan.mishap == HandlerFault::TimesOut && plan.blocks {
             // A call that cannot be cancelled has failed by the time at which it succeeds.
             Some(SafetyException::ListenerTimeout)
         } else {
-            let is_slow =
-                is_first && self.queues_with_slow_call.contains(&self.position(number).queue);
-            is_slow.then_some(SafetyException::SlowCall)
+            (is_slow && self.call_outlasts_rebalance()).then_some(SafetyException::SlowCall)
         }
     }
 
@@ -313,7 +318,7 @@ impl<'a> AppOracle<'a> {
 
     fn on_client_error(&mut self, instance: usize, error: &str) {
         let is_revoked = instance == FIRST_INSTANCE
-            && !self.queues_with_slow_call.is_empty()
+            && self.call_outlasts_rebalance()
             && error.starts_with("Fenced");
         if self.is_healthy(instance) && !is_revoked {
             self.report(AppViolationKind::Failed, format!("instance {instance}: {error}"));
@@ -362,8 +367,9 @@ impl<'a> AppOracle<'a> {
         }
         let is_settled = history.acked.contains(&number)
             || self.is_committed(number) && !self.may_be_retried(number);
-        let exception = if instance == FIRST_INSTANCE && self.plan.fault == InstanceFault::Freeze {
-            // The call may have been frozen before its journal entry.
+        let exception = if self.was_frozen && (instance, other) == (FIRST_INSTANCE, SECOND_INSTANCE)
+        {
+            // It may have got the message before it was frozen. `on_delivery` bounds such calls.
             Some(SafetyException::ConsumerFailure)
         } else {
             self.excuse_for_repeat(other, number).filter(|_| !is_settled)
@@ -381,8 +387,7 @@ impl<'a> AppOracle<'a> {
             return self.report(AppViolationKind::Overlap, detail);
         }
         // The client cannot cancel a call in a frozen process, or one that blocks its thread.
-        let is_uncancellable =
-            self.plan.fault == InstanceFault::Freeze || self.plan.blocks && !self.is_healthy(other);
+        let is_uncancellable = self.was_frozen || self.plan.blocks && !self.is_healthy(other);
         let exception = is_uncancellable.then_some(SafetyException::BlockedCall);
         self.report_unless(exception, AppViolationKind::TwoOwners, detail);
     }
@@ -597,6 +602,7 @@ mod tests {
         let plan = AppPlan {
             kind: AppKind::Concurrent,
             joins: true,
+            mishap: HandlerFault::Lingers,
             fault: InstanceFault::None,
             concurrency: 4,
             ..plain

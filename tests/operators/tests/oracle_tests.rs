@@ -7,6 +7,7 @@ use ringmq_operators::{
 };
 
 const A: HistoryBroker = HistoryBroker(0);
+const B: HistoryBroker = HistoryBroker(1);
 const TOPIC: HistoryTopic = HistoryTopic::Normal;
 const OBJECT: MetadataObject = MetadataObject::Topic(TOPIC);
 const START: HistoryStep = HistoryStep::Start { broker: A, released: false };
@@ -30,6 +31,8 @@ struct StubCluster {
     is_trashed: bool,
     delivers: bool,
     rejected_step: Option<HistoryStep>,
+    /// This broker has a full disk during the send.
+    full_disk: Option<HistoryBroker>,
 }
 
 impl ClusterDriver for StubCluster {
@@ -40,6 +43,7 @@ impl ClusterDriver for StubCluster {
         let reports = *step == SEND || self.delivers && matches!(step, HistoryStep::Consume { .. });
         StepOutcome {
             reported_messages: Vec::from_iter(reports.then_some((0, Some(A)))),
+            full_disks: self.full_disk.filter(|_| *step == SEND).into_iter().collect(),
             ..StepStatus::Done.into()
         }
     }
@@ -95,6 +99,36 @@ fn only_a_later_command_or_a_current_retention_excuses_a_loss() {
         broken_rules(&[alter_retention(1), alter_retention(999), SEND], empty_cluster(999)),
         [HistoryViolationKind::Lost]
     );
+}
+
+#[test]
+fn a_former_retention_excuses_a_loss_only_on_a_stale_broker_that_does_not_wait() {
+    let start_b = HistoryStep::Start { broker: B, released: false };
+    let stop = |broker| HistoryStep::Stop { broker, kill: false };
+    let a_is_stale =
+        [start_b.clone(), alter_retention(1), stop(A), alter_retention(999), stop(B), START];
+    let is_excused = |steps: &[HistoryStep], full_disk| {
+        let cluster = StubCluster { full_disk, ..empty_cluster(999) };
+        !broken_rules(&[&a_is_stale, steps].concat(), cluster).contains(&HistoryViolationKind::Lost)
+    };
+    assert!(!is_excused(&[SEND], None));
+    assert!(is_excused(&[SEND], Some(A)) && !is_excused(&[SEND], Some(B)));
+    assert!(is_excused(&[HistoryStep::Forget(B), SEND], None));
+    let caught_up = [HistoryStep::Forget(B), start_b, HistoryStep::Wait { ms: 5000 }, SEND];
+    assert!(!is_excused(&caught_up, None) && !is_excused(&caught_up, Some(A)));
+}
+
+#[test]
+fn a_move_excuses_a_loss_only_if_a_restore_goes_back_before_it() {
+    let moved = HistoryStep::Rebalance { topic: TOPIC, wait: true };
+    let is_excused = |middle: [HistoryStep; 2]| {
+        let before = [SEND, HistoryStep::Start { broker: B, released: false }];
+        let after = [HistoryStep::Stop { broker: B, kill: false }, HistoryStep::Restore(B)];
+        !broken_rules(&[before, middle, after].concat(), empty_cluster(0))
+            .contains(&HistoryViolationKind::Lost)
+    };
+    assert!(is_excused([HistoryStep::Backup(B), moved.clone()]));
+    assert!(!is_excused([moved, HistoryStep::Backup(B)]));
 }
 
 #[test]

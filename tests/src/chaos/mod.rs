@@ -18,7 +18,6 @@ use crate::replica_set::{FIRST_SET, ServerId, SupervisedCluster};
 use crate::wait::WAIT_TIMEOUT;
 use oracle::{ChaosFindings, TrafficKind};
 use plan::{ChaosFault, ChaosRound, DirectoryCorruption, FaultMix};
-use ringmq_test_support::safety::SafetyException;
 use ringmq_test_support::settings::SeedSettings;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
@@ -109,12 +108,9 @@ fn run_rounds(
     }
     set.start_all();
     let traffic = ChaosTraffic::start(&mut set);
-    let checkpoint = |set: &mut SupervisedCluster| {
-        if settings.is_default() {
-            traffic.checkpoint_replication(set);
-        }
-    };
-    checkpoint(&mut set);
+    if settings.is_default() {
+        traffic.watch_replication(&set);
+    }
     traffic.wait_for_more_acks(&mut set);
     let backup = |round: usize| directory.join(format!("backup-{round}"));
     for (number, round) in plan.iter().enumerate() {
@@ -137,14 +133,12 @@ fn run_rounds(
         let master = set.wait_until_in_sync();
         eprintln!("[test] replica-{master} is the master");
         observer(&mut set, ChaosRoundStage::Before);
-        checkpoint(&mut set);
         let healed = catch_unwind(AssertUnwindSafe(|| {
             apply_faults(&mut set, round, backup(number), observer);
             let master = set.wait_until_in_sync();
             eprintln!("[test] healed: replica-{master} is the master");
-            checkpoint(&mut set);
             traffic.wait_for_more_acks(&mut set);
-            checkpoint(&mut set);
+            traffic.wait_for_checkpoint(&mut set);
         }));
         if let Err(panic) = healed {
             // A replica that refuses to follow may be the last one with some messages.
@@ -298,10 +292,12 @@ pub fn verify_traffic(
                     set.read_topic(kind.topic()).inspect_err(|reason| eprintln!("[test] {reason}"));
                 records.iter().flatten().map(traffic::observe_delivery).collect()
             });
-            let mut verdict = oracle::check_guarantees(&expected, &stored, &traffic.delivered());
-            verdict
-                .excused
-                .add(SafetyException::AsyncFailover, traffic.count_lost_in_failover(&stored));
+            let verdict = oracle::check_with_excuses(
+                &expected,
+                &traffic.at_risk(),
+                &stored,
+                &traffic.delivered(),
+            );
             if is_over || verdict.is_clean() {
                 return verdict;
             }

@@ -1,10 +1,11 @@
 //! Compares what producers were promised with what the topics hold and what the groups received.
 //! Plain data: no I/O and no clock.
 //!
-//! Duplicates are allowed, and so are messages whose send failed: its outcome is unknown.
+//! Servers and connections fail throughout, so duplicates are excused. A message whose send failed may
+//! be there or not.
 
 use crate::transactions::{LocalOutcome, local_outcome};
-use ringmq_test_support::safety::ExcuseCounts;
+use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An ordered message is in the message group of its number modulo this.
@@ -58,7 +59,7 @@ pub struct ObservedMessage {
 pub struct ChaosFindings {
     /// How many acknowledged messages were looked for.
     pub acknowledged: usize,
-    /// Acknowledged messages that were not looked for, and are not in their topics.
+    /// Duplicates, and messages that a new master lacks.
     pub excused: ExcuseCounts,
     /// Acknowledged, and not in the topic.
     pub lost: Vec<(TrafficKind, u64)>,
@@ -138,6 +139,29 @@ pub fn check_guarantees(
             let failed = seen().filter(|it| local_outcome(it.number) == LocalOutcome::Fails);
             record(&mut verdict.visible_uncommitted, numbers(failed));
         }
+    }
+    verdict
+}
+
+/// Like [`check_guarantees`], and counts what it excuses. The messages in `at_risk` may be missing
+/// from their topics. Those that are there must reach their groups.
+pub fn check_with_excuses(
+    expected: &PerTrafficKind<BTreeSet<u64>>,
+    at_risk: &PerTrafficKind<BTreeSet<u64>>,
+    stored: &PerTrafficKind<Vec<ObservedMessage>>,
+    delivered: &PerTrafficKind<Vec<ObservedMessage>>,
+) -> ChaosFindings {
+    let survivors = |at: usize| &at_risk[at] & &numbers(&stored[at]);
+    let expected = std::array::from_fn(|at| &expected[at] | &survivors(at));
+    let mut verdict = check_guarantees(&expected, stored, delivered);
+    let copies = |seen: &[ObservedMessage]| (seen.len() - numbers(seen).len()) as u64;
+    for at in 0..expected.len() {
+        let lost = at_risk[at].difference(&expected[at]).count();
+        let stored_copies = copies(&stored[at]);
+        verdict.excused.add(SafetyException::AsyncFailover, lost as u64);
+        verdict.excused.add(SafetyException::SendRetry, stored_copies);
+        let repeats = copies(&delivered[at]).saturating_sub(stored_copies);
+        verdict.excused.add(SafetyException::ConsumerFailure, repeats);
     }
     verdict
 }

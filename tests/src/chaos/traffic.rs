@@ -2,23 +2,25 @@
 //! of what was acknowledged and delivered.
 
 use super::oracle::{MESSAGE_GROUPS, ObservedMessage, PerTrafficKind, TrafficKind, numbers};
-use crate::replica_set::SupervisedCluster;
+use crate::replica_set::{FIRST_SET, SupervisedCluster};
 use crate::transactions::{LocalOutcome, local_outcome};
 use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, Producer, Record,
-    Resolution, SimpleConsumer, TopicSpec,
+    Resolution, ShardStatus, SimpleConsumer, TopicSpec,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// Time between two sends of a producer, and between two pops.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(60);
 /// Number of plain messages that are sent at once.
 const BURST: u64 = 4;
 const INVISIBLE_TIME: Duration = Duration::from_secs(1);
+/// A frozen master does not respond, and its successor must be noticed soon.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(500);
 const DAY_MS: u64 = 86_400_000;
 
 #[derive(Debug, Default)]
@@ -31,13 +33,13 @@ struct TrafficLedger {
     replication: Option<ReplicationCheckpoints>,
 }
 
-/// What has become of the messages that were acknowledged before the last checkpoint.
+/// What has become of the acknowledged messages of an `async_master`. The newest are in neither set.
 #[derive(Debug, Default)]
 struct ReplicationCheckpoints {
-    epoch: u32,
-    /// The slaves had these under the master that acknowledged them.
+    epoch: Option<u32>,
+    /// Both slaves had these under the master that acknowledged them.
     replicated: PerTrafficKind<BTreeSet<u64>>,
-    /// There was a new master before the next checkpoint.
+    /// There was a new master before that: the exception `async-failover`.
     at_risk: PerTrafficKind<BTreeSet<u64>>,
 }
 
@@ -70,29 +72,59 @@ impl ChaosTraffic {
         });
     }
 
-    /// Waits until the slaves of an `async_master` have all acknowledged messages. From the first
-    /// call on, only messages from before a call are expected. If the master has changed since the
-    /// previous call, those in between fall under the exception `async-failover`.
-    pub fn checkpoint_replication(&self, set: &mut SupervisedCluster) {
-        let acked = self.ledger().acked_due_ms_by_number.clone();
-        let epoch = set.wait_until_replicated();
+    /// Watches which messages the slaves of an `async_master` get. Only those are expected from now
+    /// on, and the ones that a consumer or the topic has.
+    pub fn watch_replication(&self, set: &SupervisedCluster) {
+        self.ledger().replication = Some(ReplicationCheckpoints::default());
+        let (traffic, admin) = (self.clone(), set.client().admin());
+        set.runtime.spawn(async move {
+            loop {
+                let acked = traffic.acked_and_due(u64::MAX);
+                if let Ok(Ok(shards)) = timeout(CHECKPOINT_TIMEOUT, admin.shards(FIRST_SET)).await {
+                    traffic.record_checkpoint(acked, &shards);
+                }
+                sleep(REQUEST_INTERVAL).await;
+            }
+        });
+    }
+
+    /// `acked` is from before the master reported its `shards`.
+    fn record_checkpoint(&self, acked: PerTrafficKind<BTreeSet<u64>>, shards: &[ShardStatus]) {
+        let latest = self.acked_and_due(u64::MAX);
         let mut ledger = self.ledger();
-        let known = ledger
-            .replication
-            .get_or_insert_with(|| ReplicationCheckpoints { epoch, ..Default::default() });
-        let has_new_master = std::mem::replace(&mut known.epoch, epoch) != epoch;
-        for (at, acked) in acked.iter().enumerate() {
-            let (replicated, at_risk) = (&mut known.replicated[at], &mut known.at_risk[at]);
-            let (to, other) =
-                if has_new_master { (at_risk, replicated) } else { (replicated, at_risk) };
-            to.extend(acked.keys().filter(|number| !other.contains(number)));
+        let known = ledger.replication.as_mut().expect("replication is watched");
+        let slaves = shards.iter().flat_map(|shard| &shard.slaves);
+        let (acked, to, other) =
+            if known.epoch.replace(shards[0].epoch).is_some_and(|it| it != shards[0].epoch) {
+                (latest, &mut known.at_risk, &known.replicated)
+            } else if slaves.filter(|it| it.is_in_sync && it.lacks == 0).count() == 2 * shards.len()
+            {
+                (acked, &mut known.replicated, &known.at_risk)
+            } else {
+                return;
+            };
+        for at in 0..acked.len() {
+            to[at].extend(&acked[at] - &other[at]);
         }
+    }
+
+    /// Waits until it is known of each message so far whether the slaves have got it.
+    pub fn wait_for_checkpoint(&self, set: &mut SupervisedCluster) {
+        let acked = self.acked_and_due(u64::MAX);
+        set.wait_until("the slaves have everything", |_| {
+            let ledger = self.ledger();
+            let is_known = |known: &ReplicationCheckpoints| {
+                (0..acked.len())
+                    .all(|at| (&acked[at] - &known.replicated[at]).is_subset(&known.at_risk[at]))
+            };
+            ledger.replication.as_ref().is_none_or(is_known).then_some(()).ok_or_else(String::new)
+        });
     }
 
     /// The acknowledged messages that must be there: those that are due, and with `includes_due_soon`
     /// those that will be within seconds.
     pub fn due_messages(&self, includes_due_soon: bool) -> PerTrafficKind<BTreeSet<u64>> {
-        let mut due = self.acked_and_due(includes_due_soon);
+        let mut due = self.acked_and_due(now_ms() + if includes_due_soon { DAY_MS / 2 } else { 0 });
         let ledger = self.ledger();
         if let Some(known) = &ledger.replication {
             for (at, due) in due.iter_mut().enumerate() {
@@ -104,18 +136,12 @@ impl ChaosTraffic {
         due
     }
 
-    /// How many of the due messages that a new master may lack are not among `stored`.
-    pub(super) fn count_lost_in_failover(
-        &self,
-        stored: &PerTrafficKind<Vec<ObservedMessage>>,
-    ) -> u64 {
-        let due = self.acked_and_due(false);
+    /// The due messages that a new master may lack.
+    pub(super) fn at_risk(&self) -> PerTrafficKind<BTreeSet<u64>> {
+        let due = self.acked_and_due(now_ms());
         let ledger = self.ledger();
-        let at_risk =
-            ledger.replication.iter().flat_map(|it| &it.at_risk).zip(due.iter().zip(stored));
-        at_risk
-            .map(|(at_risk, (due, stored))| (&(at_risk & due) - &numbers(stored)).len() as u64)
-            .sum()
+        let Some(known) = &ledger.replication else { return PerTrafficKind::default() };
+        std::array::from_fn(|at| &known.at_risk[at] & &due[at])
     }
 
     /// Plants a bug: this plain message counts as acknowledged, and was never sent.
@@ -123,8 +149,7 @@ impl ChaosTraffic {
         self.ledger().acked_due_ms_by_number[TrafficKind::Plain as usize].insert(number, 0);
     }
 
-    fn acked_and_due(&self, includes_due_soon: bool) -> PerTrafficKind<BTreeSet<u64>> {
-        let until_ms = now_ms() + if includes_due_soon { DAY_MS / 2 } else { 0 };
+    fn acked_and_due(&self, until_ms: u64) -> PerTrafficKind<BTreeSet<u64>> {
         self.ledger().acked_due_ms_by_number.each_ref().map(|messages| {
             messages.iter().filter(|(_, due_ms)| **due_ms <= until_ms).map(|(n, _)| *n).collect()
         })

@@ -93,12 +93,13 @@ fn one_lost_message_fails_a_round_of_an_async_master_that_stays() {
     set.add_flags(ServerId::Replica(0), &["--role=async_master"]);
     set.start_all();
     let traffic = ChaosTraffic::start(&mut set);
-    traffic.checkpoint_replication(&mut set);
+    traffic.watch_replication(&set);
     // A busy machine can cause a failover, which excuses that attempt's message.
-    let planted = set.wait_until("no failover falls between two checkpoints", |set| {
-        let number = u64::MAX - u64::from(set.wait_until_replicated());
+    let mut number = u64::MAX;
+    let planted = set.wait_until("the master stays", |set| {
+        number -= 1;
         traffic.plant_loss(number);
-        traffic.checkpoint_replication(set);
+        traffic.wait_for_checkpoint(set);
         let is_expected =
             traffic.due_messages(false)[TrafficKind::Plain as usize].contains(&number);
         is_expected.then_some(number).ok_or_else(String::new)

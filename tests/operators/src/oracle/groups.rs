@@ -115,8 +115,10 @@ impl GroupModel {
             HistoryStep::Salvage { .. } => {
                 self.excuse_dead_letters(event.message_numbers(), SafetyException::DiskLoss)
             }
-            // Dead letters may have moved to this broker since its backup.
-            HistoryStep::Restore(_) if !knowledge.maybe_moved_topics.is_empty() => {
+            // Dead letters move only in a retirement, which concerns all topics.
+            HistoryStep::Restore(broker)
+                if HistoryTopic::ALL.iter().all(|it| knowledge.has_missed_move(broker, *it)) =>
+            {
                 self.excuse_dead_letters(self.dead_letters.clone(), SafetyException::RestoredMove)
             }
             _ => {}

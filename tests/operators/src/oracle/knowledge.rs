@@ -7,7 +7,7 @@
 //! doubt that this module keeps about a broker.
 
 use super::JournaledStep;
-use crate::driver::ClusterSetup;
+use crate::driver::{ClusterSetup, StepStatus};
 use crate::step::{HistoryBroker, HistoryStep, HistoryTopic, MetadataObject};
 use crate::topology::{ClusterTopology, HistoryBrokers};
 use ringmq_test_support::safety::SafetyException;
@@ -29,12 +29,17 @@ pub(super) struct BrokerKnowledge {
     /// Brokers that apply retention without waiting for another, which they do not know or were told
     /// to forget.
     with_unknown_peers: HistoryBrokers,
-    /// Brokers that were restored, and may not know what the others have done since the backup.
-    restored: HistoryBrokers,
+    /// Brokers that were restored, and may not know what the others have done since the backup. Each
+    /// has the topics whose moves it may have missed.
+    restored: BTreeMap<HistoryBroker, BTreeSet<HistoryTopic>>,
     /// Brokers that are or were drained, and so may have taken no new topics.
     maybe_without_new_topics: HistoryBrokers,
     /// How long the history has waited with all brokers online, since its last other step.
     settled_ms: u64,
+    /// The topics whose moves may still be in progress. No command has reported their end.
+    pub(super) moving_topics: BTreeSet<HistoryTopic>,
+    /// For each broker, the topics whose queues may have moved since its backup.
+    moved_since_backup: BTreeMap<HistoryBroker, BTreeSet<HistoryTopic>>,
     /// The topics whose queues may have moved.
     pub(super) maybe_moved_topics: BTreeSet<HistoryTopic>,
 }
@@ -60,7 +65,8 @@ impl BrokerKnowledge {
                 }
             }
             HistoryStep::Restore(broker) => {
-                self.restored.insert(broker);
+                let missed = self.moved_since_backup.remove(&broker).unwrap_or_default();
+                self.restored.entry(broker).or_default().extend(missed);
                 self.peers_awaited_for_retention.remove(&broker);
                 for informed in &mut self.informed_brokers_by_step {
                     informed.remove(&broker);
@@ -78,8 +84,11 @@ impl BrokerKnowledge {
             HistoryStep::DeleteOffsets { group, .. } => {
                 _ = self.last_deletion_step.insert(MetadataObject::Group(group), event.index)
             }
-            HistoryStep::Rebalance { topic, .. } => _ = self.maybe_moved_topics.insert(topic),
-            HistoryStep::Retire { .. } => self.maybe_moved_topics.extend(HistoryTopic::ALL),
+            HistoryStep::Backup(broker) => {
+                _ = self.moved_since_backup.insert(broker, self.moving_topics.clone())
+            }
+            HistoryStep::Rebalance { topic, wait } => self.record_moves(&[topic], wait, event),
+            HistoryStep::Retire { wait, .. } => self.record_moves(&HistoryTopic::ALL, wait, event),
             _ => {}
         }
         self.informed_brokers_by_step.push(if event.has_surely_applied {
@@ -96,6 +105,19 @@ impl BrokerKnowledge {
             self.catch_up();
         }
         self.maybe_without_new_topics.extend(&self.topology.drained);
+    }
+
+    fn record_moves(&mut self, topics: &[HistoryTopic], wait: bool, event: &JournaledStep<'_>) {
+        self.maybe_moved_topics.extend(topics);
+        self.moved_since_backup.values_mut().for_each(|moved| moved.extend(topics));
+        if !wait || event.outcome.status != StepStatus::Done {
+            self.moving_topics.extend(topics);
+        }
+    }
+
+    /// Whether a restored broker that has not caught up is from before a move of the topic.
+    pub(super) fn has_missed_move(&self, broker: HistoryBroker, topic: HistoryTopic) -> bool {
+        self.restored.get(&broker).is_some_and(|missed| missed.contains(&topic))
     }
 
     /// Lets `brokers` learn what the online brokers know.
@@ -201,6 +223,7 @@ impl BrokerKnowledge {
         if is_dropped_entirely && self.has_unpropagated_deletion(MetadataObject::Topic(topic)) {
             return Some(SafetyException::MissedDeletion);
         }
-        (has_moved && !self.restored.is_empty()).then_some(SafetyException::RestoredMove)
+        let is_missed = self.restored.values().any(|missed| missed.contains(&topic));
+        is_missed.then_some(SafetyException::RestoredMove)
     }
 }

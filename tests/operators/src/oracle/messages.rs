@@ -6,7 +6,7 @@
 use super::definitions::ExpectedDefinitions;
 use super::knowledge::BrokerKnowledge;
 use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for};
-use crate::driver::{ClusterObservation, StepStatus};
+use crate::driver::ClusterObservation;
 use crate::step::{
     HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, MessageNumber, MetadataObject,
     ObjectField, SHORT_RETENTION_S,
@@ -50,6 +50,8 @@ pub(super) struct SentMessage {
     expected: ExpectedPresence,
     /// The brokers whose backups have the message.
     backups: HistoryBrokers,
+    /// The brokers whose backups have the message if they had it. It may have been on another one.
+    backups_if_host: HistoryBrokers,
     /// More than a segment follows the message in its queue.
     is_in_sealed_segment: bool,
 }
@@ -59,8 +61,6 @@ pub(super) struct MessageModel {
     pub(super) sent: BTreeMap<MessageNumber, SentMessage>,
     /// An upper bound of each topic's size.
     max_bytes_by_topic: BTreeMap<HistoryTopic, u64>,
-    /// The topics whose moves may still be in progress.
-    moving: BTreeSet<HistoryTopic>,
 }
 
 impl ExpectedPresence {
@@ -90,18 +90,33 @@ impl SentMessage {
         self.backups.clear();
     }
 
-    fn restore(&mut self, broker: HistoryBroker) {
-        let by_move = (self.hosts.len() > 1).then_some(SafetyException::RestoredMove);
-        let excuse = self.expected.excuse().max(by_move);
+    fn back_up(&mut self, broker: HistoryBroker) {
+        self.backups.remove(&broker);
+        self.backups_if_host.remove(&broker);
+        if self.expected == ExpectedPresence::Kept && self.hosts.contains(&broker) {
+            let backups =
+                if self.hosts.len() == 1 { &mut self.backups } else { &mut self.backups_if_host };
+            backups.insert(broker);
+        }
+    }
+
+    fn restore(&mut self, broker: HistoryBroker, has_missed_move: bool) {
+        let excuse =
+            self.expected.excuse().max(has_missed_move.then_some(SafetyException::RestoredMove));
+        let is_as_before = self.backups_if_host.remove(&broker) && excuse.is_none();
         self.has_restored_host |= self.hosts.contains(&broker);
         if self.backups.remove(&broker) {
             self.expected = excuse.map_or(ExpectedPresence::Kept, ExpectedPresence::KeptOrTrashed);
             self.hosts = HistoryBrokers::from([broker]);
-            self.may_be_delayed_or_half |=
-                matches!(self.topic, HistoryTopic::Transaction | HistoryTopic::Delay);
-        } else if self.hosts.contains(&broker) {
-            self.expected = ExpectedPresence::Unknown(excuse.unwrap_or(SafetyException::Restore));
+        } else if !is_as_before {
+            if self.hosts.contains(&broker) {
+                self.expected =
+                    ExpectedPresence::Unknown(excuse.unwrap_or(SafetyException::Restore));
+            }
+            return;
         }
+        self.may_be_delayed_or_half |=
+            matches!(self.topic, HistoryTopic::Transaction | HistoryTopic::Delay);
     }
 }
 
@@ -180,28 +195,17 @@ impl MessageModel {
                 let dead_letters = self.sent.iter().filter(|(_, it)| it.may_be_dead_letter);
                 self.record_resend(dead_letters.map(|(number, _)| *number).collect(), knowledge);
             }
-            HistoryStep::Backup(broker) => {
-                for message in self.sent.values_mut() {
-                    message.backups.remove(&broker);
-                    if message.expected == ExpectedPresence::Kept
-                        && message.hosts.iter().eq([&broker])
-                    {
-                        message.backups.insert(broker);
-                    }
-                }
-            }
+            HistoryStep::Backup(broker) => self.sent.values_mut().for_each(|it| it.back_up(broker)),
             HistoryStep::Restore(broker) => {
-                self.sent.values_mut().for_each(|message| message.restore(broker));
+                for message in self.sent.values_mut() {
+                    message.restore(broker, knowledge.has_missed_move(broker, message.topic));
+                }
                 for topic in HistoryTopic::ALL {
                     self.allow_trash_if_conflicting(topic, knowledge);
                 }
             }
-            HistoryStep::Rebalance { topic, wait } => {
-                self.move_queues(&[topic], wait, event, knowledge)
-            }
-            HistoryStep::Retire { wait, .. } => {
-                self.move_queues(&HistoryTopic::ALL, wait, event, knowledge)
-            }
+            HistoryStep::Rebalance { topic, .. } => self.move_queues(&[topic], knowledge),
+            HistoryStep::Retire { .. } => self.move_queues(&HistoryTopic::ALL, knowledge),
             _ => {}
         }
         let full_disks = &event.outcome.full_disks;
@@ -231,7 +235,7 @@ impl MessageModel {
             let key = number % batch.keys;
             self.append(topic, key, bytes);
             let Some(host) = receipts.get(&number) else { continue };
-            let host = host.filter(|_| !self.moving.contains(&topic));
+            let host = host.filter(|_| !knowledge.moving_topics.contains(&topic));
             let following = u64::from(batch.numbers.end - number - 1) * u64::from(batch.body_bytes);
             let mut message = SentMessage {
                 topic,
@@ -248,6 +252,7 @@ impl MessageModel {
                     .risk_of_new_writes(topic)
                     .map_or(ExpectedPresence::Kept, ExpectedPresence::KeptOrTrashed),
                 backups: HistoryBrokers::new(),
+                backups_if_host: HistoryBrokers::new(),
                 is_in_sealed_segment: event.has_surely_applied
                     && batch.keys == 1
                     && following > MAX_SEGMENT_BYTES,
@@ -278,20 +283,11 @@ impl MessageModel {
         }
     }
 
-    fn move_queues(
-        &mut self,
-        topics: &[HistoryTopic],
-        wait: bool,
-        event: &JournaledStep<'_>,
-        knowledge: &BrokerKnowledge,
-    ) {
+    fn move_queues(&mut self, topics: &[HistoryTopic], knowledge: &BrokerKnowledge) {
         for topic in topics {
             self.in_topic(*topic)
                 .for_each(|message| message.hosts.extend(&knowledge.topology.online));
             self.allow_trash_if_conflicting(*topic, knowledge);
-        }
-        if !wait || event.outcome.status != StepStatus::Done {
-            self.moving.extend(topics);
         }
     }
 

@@ -18,6 +18,7 @@ impl MessageJournal {
         if message.recalled {
             return Some(SafetyException::Deletion);
         } else if is_lost && message.sent.sync {
+            assert!(self.has_corruption(message.sent.shard), "nothing excuses {message:?}");
             return Some(SafetyException::Corruption);
         } else if is_lost {
             return Some(SafetyException::PowerLoss);

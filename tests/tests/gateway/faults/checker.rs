@@ -2,7 +2,7 @@
 
 use super::amqp::checker::{FIFO_QUEUE, SHARED_QUEUE};
 use super::{PASSWORD_TEAMS, TEAMS, amqp, mqtt};
-use ringmq_test_support::safety::ExcuseCounts;
+use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Instant;
@@ -33,6 +33,8 @@ pub(super) struct TrafficLedger {
     pub(super) orderly_deliveries: BTreeMap<TeamQueue, Vec<String>>,
     /// Consumed messages, by kind of consumer.
     pub(super) consumed_by_consumer_kind: BTreeMap<&'static str, BTreeSet<String>>,
+    /// Deliveries of a message that this kind of consumer had got before.
+    repeated_deliveries: u64,
     pub(super) lock_intervals: Vec<QueueLockInterval>,
     /// How often each team has completed each operation.
     pub(super) operation_counts: BTreeMap<(&'static str, &'static str), u64>,
@@ -101,7 +103,10 @@ impl TrafficLedger {
         body: &str,
     ) -> bool {
         self.record_operation(team, kind, body);
-        self.consumed_by_consumer_kind.entry(kind).or_default().insert(body.to_owned())
+        let is_first =
+            self.consumed_by_consumer_kind.entry(kind).or_default().insert(body.to_owned());
+        self.repeated_deliveries += u64::from(!is_first);
+        is_first
     }
 
     /// Checks that each team has completed every operation at least once since `before`.
@@ -166,6 +171,7 @@ impl TrafficLedger {
         verdict
             .violations
             .extend(refuted.map(|body| format!("{body} is stored despite its error")));
+        verdict.excused.add(SafetyException::ConsumerFailure, self.repeated_deliveries);
         verdict.lock_overlaps = self.lock_overlaps();
         self.mqtt.check(min_messages, &mut verdict);
         self.amqp.check(min_messages, &mut verdict);
