@@ -70,8 +70,8 @@ struct AppOracle<'a> {
     was_frozen: bool,
     /// Queues that the second instance has read during the fault.
     queues_taken_over: BTreeSet<usize>,
-    /// The queues of the call that outlasts a rebalance or the listener timeout.
-    queues_with_slow_call: BTreeSet<usize>,
+    /// The messages of the call that outlasts a rebalance or the listener timeout.
+    slow_call: &'a [u64],
     /// Number of messages in calls that may have been frozen between the client's check and their
     /// journal entry.
     maybe_frozen_deliveries: u64,
@@ -95,6 +95,8 @@ struct InstanceHistory {
     running_calls: u64,
     /// The messages of the running calls.
     running_messages: Vec<u64>,
+    /// The records of its last poll, which it may process after it has lost their queues.
+    last_poll: Vec<u64>,
     processed: BTreeSet<u64>,
     failed: BTreeSet<u64>,
     acked: BTreeSet<u64>,
@@ -128,7 +130,7 @@ pub(crate) fn check_journal(
         is_in_fault: false,
         was_frozen: false,
         queues_taken_over: BTreeSet::new(),
-        queues_with_slow_call: BTreeSet::new(),
+        slow_call: &[],
         maybe_frozen_deliveries: 0,
         committed_offsets: Vec::new(),
         committed_messages: Vec::new(),
@@ -152,12 +154,10 @@ impl<'a> AppOracle<'a> {
         match event {
             AppEvent::Began(_) | AppEvent::Ended(..) if plan.kind == AppKind::Sender => {}
             AppEvent::Began(numbers) => self.on_call_started(instance, numbers),
-            AppEvent::Lingers(numbers) => {
-                let queues = numbers.iter().map(|number| self.positions[*number as usize].queue);
-                self.queues_with_slow_call.extend(queues);
-            }
+            AppEvent::Lingers(numbers) => self.slow_call = numbers,
             AppEvent::Ended(numbers, outcome) => history.end_call(numbers, *outcome),
             AppEvent::Polled(numbers) => {
+                history.last_poll.clone_from(numbers);
                 numbers.iter().for_each(|it| self.on_delivery(instance, *it))
             }
             AppEvent::Paused(number) => {
@@ -279,7 +279,7 @@ impl<'a> AppOracle<'a> {
         self.plan.kind == AppKind::Concurrent
             && self.plan.joins
             && self.plan.mishap == HandlerFault::Lingers
-            && !self.queues_with_slow_call.is_empty()
+            && !self.slow_call.is_empty()
     }
 
     /// Why a message that the instance has processed may not count as consumed.
@@ -287,7 +287,11 @@ impl<'a> AppOracle<'a> {
         let plan = self.plan;
         let history = &self.instances[instance];
         let is_first = instance == FIRST_INSTANCE;
-        let is_slow = is_first && self.queues_with_slow_call.contains(&self.position(number).queue);
+        let is_slow = is_first
+            && self
+                .slow_call
+                .iter()
+                .any(|it| self.position(*it).queue == self.position(number).queue);
         let drops_last_poll = plan.kind == AppKind::PullAutoCommit && plan.ending == ExitMode::Drop;
         if self.has_fault(instance) || history.is_killed {
             Some(SafetyException::ConsumerFailure)
@@ -365,11 +369,13 @@ impl<'a> AppOracle<'a> {
         if !history.processed.contains(&number) {
             return;
         }
-        let is_settled = history.acked.contains(&number)
-            || self.is_committed(number) && !self.may_be_retried(number);
-        let exception = if self.was_frozen && (instance, other) == (FIRST_INSTANCE, SECOND_INSTANCE)
-        {
-            // It may have got the message before it was frozen. `on_delivery` bounds such calls.
+        let has_timed_out =
+            self.plan.mishap == HandlerFault::TimesOut && self.slow_call.contains(&number);
+        let has_copy = has_timed_out || self.may_be_retried(number);
+        let is_settled = history.acked.contains(&number) || self.is_committed(number) && !has_copy;
+        // `on_delivery` checks that the client has not handed it out too late.
+        let was_in_hand = self.was_frozen || self.instances[instance].last_poll.contains(&number);
+        let exception = if was_in_hand && other != instance && self.has_fault(instance) {
             Some(SafetyException::ConsumerFailure)
         } else {
             self.excuse_for_repeat(other, number).filter(|_| !is_settled)
