@@ -166,10 +166,8 @@ fn the_readme_states_the_minimum_rust_version() {
 
 #[test]
 fn without_a_cluster_the_examples_report_the_unreachable_address() {
-    // Nobody listens where a listener has just been closed.
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let closed_address = listener.local_addr().unwrap().to_string();
-    drop(listener);
+    // At 127.0.0.1, a server of another test could take the port.
+    let closed_address = ringmq_test_kit::server::unshared_address().to_string();
     for example in [README_EXAMPLE, CRATE_DOCS_EXAMPLE] {
         let (code, stdout, stderr) = run_example(example, &closed_address);
         assert_eq!((code, stdout.as_str()), (Some(1), ""));
