@@ -2,7 +2,7 @@
 //! mosquitto or ActiveMQ Artemis), and what their clients observe is compared
 //! (`tests/tests/interop/compare.rs`).
 
-use crate::faults::find_tool;
+use crate::faults::{find_tool, is_root};
 use crate::interop::{self, AMQP_CLIENT, MQTT_CLIENT, NODE_CLIENT, PYTHON_CLIENT, build_dir};
 use crate::root;
 use anyhow::{Context, ensure};
@@ -66,7 +66,33 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         built += &format!("{client}={}\n", build_client(client)?.display());
     }
     test.env("COMPARE_CLIENTS", built);
+    if test.get_envs().any(|(name, _)| name == "COMPARE_ROCKETMQ") {
+        // Cargo can download nothing in there.
+        crate::run(crate::cargo(&["fetch", "--quiet", "--locked"]))?;
+        test = with_only_loopback(&test)?;
+    }
     crate::run(test)
+}
+
+/// The command in a network namespace of its own. RocketMQ's proxy listens on all interfaces, and
+/// has no setting for that.
+fn with_only_loopback(command: &Command) -> anyhow::Result<Command> {
+    let ip = find_tool("ip").context("tools are missing: apt-get install iproute2")?;
+    let mut isolated = Command::new("unshare");
+    if !is_root() {
+        isolated.args(["--map-current-user", "--keep-caps"]);
+    }
+    // The Java client 4.7.1 sends no traces unless its host has an address outside 127.0.0.0/8.
+    let script = r#""$0" link set lo up; "$0" address add 192.0.2.10/32 dev lo; exec "$@""#;
+    isolated.args(["--net", "sh", "-ec", script]).arg(ip);
+    isolated.arg(command.get_program()).args(command.get_args()).current_dir(root());
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => isolated.env(name, value),
+            None => isolated.env_remove(name),
+        };
+    }
+    Ok(isolated)
 }
 
 /// Finds or builds the reference servers for these clients. Returns the environment variables that

@@ -69,7 +69,7 @@ pub(crate) fn find_tool(tool: &str) -> Option<PathBuf> {
 }
 
 /// Whether the effective user is root, as the kernel says.
-fn is_root() -> bool {
+pub(crate) fn is_root() -> bool {
     let status = std::fs::read_to_string(Path::new("/proc/self/status")).unwrap_or_default();
     let uids = status.lines().find_map(|line| line.strip_prefix("Uid:"));
     uids.and_then(|uids| uids.split_whitespace().nth(1)) == Some("0")

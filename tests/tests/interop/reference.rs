@@ -6,7 +6,7 @@ use ringmq_tests::server::ServerProcess;
 use ringmq_tests::wait::eventually;
 use serde::Deserialize;
 use serde_json::json;
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
@@ -74,17 +74,21 @@ fn same_address_twice(address: SocketAddr) -> [String; 2] {
     [(); 2].map(|()| address.to_string())
 }
 
-/// The arguments that precede the main class of a RocketMQ server, so that it listens on `ip` where
-/// it would listen on all interfaces (`Loopback.java`).
-pub(super) fn loopback_arguments(ip: IpAddr) -> Vec<String> {
-    let opens = ["java.net", "jdk.internal.ref"]
-        .map(|it| format!("--add-opens=java.base/{it}=ALL-UNNAMED"));
-    [&opens[..], &["Loopback".to_owned(), ip.to_string()]].concat()
+/// Free ports below the ephemeral range. Inside it, any outgoing connection can take a port from a server
+/// that will listen on all interfaces.
+fn free_non_ephemeral_ports() -> [u16; 3] {
+    let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap();
+    let lowest: u16 = range.split_whitespace().next().unwrap().parse().unwrap();
+    let mut free =
+        (1024..lowest).rev().filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
+    [(); 3].map(|()| free.next().expect("a port is free below ip_local_port_range"))
 }
 
 /// Starts RocketMQ from its jars: a name server, a broker and a proxy.
 fn start_rocketmq(build_dir: &Path, home: &Path) -> (ProtocolEndpoints, Vec<ServerProcess>) {
-    let [namesrv, broker, grpc, remoting, ha] = [(); 5].map(|()| free_address(1));
+    let [namesrv, broker] = [(); 2].map(|()| free_address(1));
+    let [grpc, remoting, ha] =
+        free_non_ephemeral_ports().map(|port| SocketAddr::new(namesrv.ip(), port));
     let ip = namesrv.ip();
     let store = home.join("store");
     let write_file = |name: &str, text: String| {
@@ -115,7 +119,6 @@ fn start_rocketmq(build_dir: &Path, home: &Path) -> (ProtocolEndpoints, Vec<Serv
     let proxy_config = write_file("proxy", proxy_config.to_string());
     let start = |class: &str, flag: &str, settings: &Path| {
         let mut java = java_command(build_dir, home);
-        java.args(loopback_arguments(ip));
         java.args([&format!("org.apache.rocketmq.{class}"), flag]).arg(settings);
         java.env("ROCKETMQ_HOME", home).current_dir(home);
         ServerProcess::spawn(class, java).unwrap()
@@ -129,10 +132,6 @@ fn start_rocketmq(build_dir: &Path, home: &Path) -> (ProtocolEndpoints, Vec<Serv
     eventually("the broker registers", || {
         connection.call(105, &[("topic", "default")], b"").code == 0
     });
-    for port in [grpc, remoting, ha].map(|it| it.port()) {
-        let elsewhere = SocketAddr::new(free_address(2).ip(), port);
-        assert!(TcpListener::bind(elsewhere).is_ok(), "port {port} listens on all interfaces");
-    }
     let addresses = ProtocolEndpoints {
         remoting: same_address_twice(namesrv),
         grpc: same_address_twice(grpc),

@@ -1,7 +1,7 @@
 //! A real RocketMQ cluster whose brokers can be started and stopped, and Java programs that are
 //! driven through stdin.
 
-use super::reference::{java_command, loopback_arguments};
+use super::reference::java_command;
 use ringmq_tests::certificates::TestCertificates;
 use ringmq_tests::elections::free_address;
 use ringmq_tests::remoting::RemotingTestClient;
@@ -68,7 +68,11 @@ impl RocketMqCluster {
         }
         let namesrv = free_address(54);
         if build_dir.join("classes/Loopback.class").exists() {
-            jvm_args.extend(loopback_arguments(namesrv.ip()));
+            jvm_args.extend(
+                ["java.net", "jdk.internal.ref"]
+                    .map(|it| format!("--add-opens=java.base/{it}=ALL-UNNAMED")),
+            );
+            jvm_args.extend(["Loopback".to_owned(), namesrv.ip().to_string()]);
         }
         let launcher = RocketMqLauncher { build_dir, dir: dir.to_owned(), jvm_args };
         let settings = format!("listenPort={}\nbindAddress={}\n", namesrv.port(), namesrv.ip());

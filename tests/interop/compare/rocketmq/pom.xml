@@ -13,16 +13,7 @@
   </properties>
   <build>
     <directory>${folder}</directory>
-    <sourceDirectory>../../tools/src/main/java</sourceDirectory>
     <plugins>
-      <plugin>
-        <artifactId>maven-compiler-plugin</artifactId>
-        <configuration>
-          <includes>
-            <include>Loopback.java</include>
-          </includes>
-        </configuration>
-      </plugin>
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
         <configuration>
