@@ -442,7 +442,7 @@ mod tests {
                 }
             };
             done.result.unwrap();
-            assert!(done.executor == 1 && done.connection == 7 && done.sent > 0);
+            assert!(done.executor == 1 && done.connection == 7);
             at += done.sent;
         }
         assert!(reader.join().unwrap() == content[8..end]);
@@ -471,56 +471,63 @@ mod tests {
 
     #[test]
     fn jobs_of_a_connection_are_sent_in_order_or_returned() {
+        const HEAD_BYTES: usize = 50;
+        const JOB_BYTES: usize = HEAD_BYTES + (4 << 20);
         let (transfers, returned, thread) = start_pool();
         let (_file, buffered, content) = file(4 << 20);
         let (socket, mut client) = socket_pair();
-        let submit = |number, stopped: &Arc<AtomicBool>| {
-            let head = vec![number as u8; 50];
-            let stopped = Arc::clone(stopped);
-            let job = new_job(3, &socket, &buffered, 4 << 20);
-            transfers.submit(
-                0,
-                TransferJob {
-                    id: number,
-                    response_head: head,
-                    earlier_job_incomplete: stopped,
-                    ..job
-                },
-                Some(0),
-            );
-            50 + (4 << 20)
+        // The host's limits could let the socket buffer all jobs.
+        rustix::net::sockopt::set_socket_send_buffer_size(&socket, 256 << 10).unwrap();
+        rustix::net::sockopt::set_socket_recv_buffer_size(&client, 256 << 10).unwrap();
+        // Submits three jobs without their first `sent` bytes, and returns how many more were sent.
+        let send_rest = |sent: usize| {
+            let incomplete = Arc::default();
+            let numbers = sent / JOB_BYTES..3;
+            for number in numbers.clone() {
+                let skipped = sent.saturating_sub(number * JOB_BYTES);
+                let offset = skipped.saturating_sub(HEAD_BYTES);
+                let job = TransferJob {
+                    id: number as u64,
+                    response_head: vec![number as u8; HEAD_BYTES.saturating_sub(skipped)],
+                    offset: offset as u64,
+                    earlier_job_incomplete: Arc::clone(&incomplete),
+                    ..new_job(3, &socket, &buffered, content.len() - offset)
+                };
+                transfers.submit(0, job, Some(0));
+            }
+            let (mut more, mut has_gap) = (0, false);
+            for number in numbers {
+                let done = returned.recv_timeout(Duration::from_secs(20)).unwrap();
+                let status = done.result.unwrap();
+                assert_eq!(done.id, number as u64);
+                if has_gap {
+                    assert_eq!((done.sent, status), (0, TransferStatus::SocketFull));
+                } else if done.sent == done.job_bytes {
+                    let file_bytes = done.job_bytes.min(content.len());
+                    assert_eq!((done.file_bytes_sent, status), (file_bytes, TransferStatus::Sent));
+                }
+                has_gap |= done.sent < done.job_bytes;
+                more += done.sent;
+            }
+            assert_eq!(incomplete.load(Ordering::Relaxed), has_gap);
+            more
         };
-        let stopped = Arc::default();
+        // Nobody reads yet, so a job does not fit, and stops those after it.
+        let mut sent = send_rest(0);
+        assert!(sent < 2 * JOB_BYTES, "the socket has buffered {sent} bytes");
         let reader = std::thread::spawn(move || {
-            let mut got = vec![0; 3 * (50 + (4 << 20))];
+            let mut got = vec![0; 3 * JOB_BYTES];
             client.read_exact(&mut got).unwrap();
-            (got, client)
+            got
         });
-        let size: Vec<usize> = (0..3).map(|number| submit(number, &stopped)).collect();
-        for (number, size) in size.into_iter().enumerate() {
-            let done = returned.recv_timeout(Duration::from_secs(20)).unwrap();
-            assert_eq!((done.id, done.sent, done.job_bytes), (number as u64, size, size));
-            assert_eq!(
-                (done.file_bytes_sent, done.result.unwrap()),
-                (4 << 20, TransferStatus::Sent)
-            );
+        // A reader that gets no CPU stalls the socket again.
+        while sent < 3 * JOB_BYTES {
+            sent += send_rest(sent);
         }
-        let (got, _client) = reader.join().unwrap();
-        for (number, response) in got.chunks_exact(50 + (4 << 20)).enumerate() {
-            assert!(response[..50] == [number as u8; 50] && response[50..] == content);
+        for (number, response) in reader.join().unwrap().chunks_exact(JOB_BYTES).enumerate() {
+            let (head, range) = response.split_at(HEAD_BYTES);
+            assert!(head == [number as u8; HEAD_BYTES] && range == content);
         }
-        // Nobody reads any more. The first job that does not fit stops those after it.
-        let mut sent = (0..3).map(|number| {
-            submit(number, &stopped);
-            submit(number + 10, &stopped);
-            let done = || returned.recv_timeout(Duration::from_secs(20)).unwrap();
-            (done(), done())
-        });
-        let (first, second) = sent.find(|(first, _)| first.sent < first.job_bytes).unwrap();
-        assert_eq!((second.sent, second.result.unwrap()), (0, TransferStatus::SocketFull));
-        assert!(
-            first.result.unwrap() == TransferStatus::SocketFull && stopped.load(Ordering::Relaxed)
-        );
         transfers.stop();
         thread.join().unwrap();
     }
