@@ -198,6 +198,13 @@ impl JournaledLoad {
         }
     }
 
+    /// Plants a bug: one more message counts as acknowledged in this queue, and was never sent.
+    pub fn plant_loss(&self, queue: u32) {
+        let mut journal = self.journals[queue as usize].lock().expect("not poisoned");
+        let offset = journal.read_number_by_offset.len() as u64;
+        journal.acked_number_by_offset.insert(offset, u64::MAX);
+    }
+
     /// Reads what is new in every queue and compares it with the journal.
     pub fn verify(&self, address: SocketAddr) {
         for (queue, journal) in self.journals.iter().enumerate() {

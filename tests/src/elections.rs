@@ -9,6 +9,7 @@ use crate::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary};
 use crate::test_cluster::read_topic;
 use crate::wait::eventually_ok;
 use ringmq::{BrokerSetStatus, Client, Message, Producer, TopicSpec};
+use ringmq_test_kit::numbered::check_none_lost;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -395,15 +396,12 @@ impl FailoverCluster {
             let found: BTreeMap<(u32, u64), u64> = found.map(number).collect();
             let numbers: BTreeSet<u64> = found.values().copied().collect();
             let journal = lock_journal(&journal);
-            let lost = journal.acknowledged.iter().filter(|(number, _)| !numbers.contains(number));
             // What is at the offset distinguishes a message that was truncated from one that was
             // not read.
-            let lost: Vec<_> = lost
-                .map(|(number, location)| (number, location, found.get(&location.queue_offset)))
-                .take(10)
-                .collect();
+            let acknowledged = journal.acknowledged.iter();
+            let acknowledged = acknowledged.map(|(it, at)| (it, at, found.get(&at.queue_offset)));
+            assert_eq!(check_none_lost(acknowledged, |it| numbers.contains(it.0)), Ok(()));
             let all = journal.acknowledged.len();
-            assert!(lost.is_empty(), "of {all} acknowledged messages these are lost: {lost:#?}");
             (report.acknowledged, report.failed) = (all, journal.failed);
         });
         self.wait_for_equal_logs();

@@ -2,6 +2,7 @@
 //! at-least-once, fifo.
 
 use crate::member::ListenerCall;
+use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::BTreeMap;
 
 /// The deliveries to one member of the group.
@@ -36,10 +37,20 @@ pub struct BrokerOutage {
 pub struct RedeliveryCounts {
     /// The member that had the message was killed.
     pub after_member_kill: u64,
-    /// The queue's broker was killed.
+    /// The broker of the queue or of the group was killed.
     pub after_broker_outage: u64,
-    /// The member released the queue.
-    pub after_queue_release: u64,
+}
+
+impl RedeliveryCounts {
+    /// The same, by the exception that allows them.
+    pub fn excused(self) -> ExcuseCounts {
+        let mut counts = ExcuseCounts::default();
+        counts.add(
+            SafetyException::ConsumerFailure,
+            self.after_member_kill + self.after_broker_outage,
+        );
+        counts
+    }
 }
 
 /// Checks every queue. An error says where two members consumed it at once, where messages were
@@ -64,8 +75,7 @@ pub fn check_handovers(
         if order == DeliveryOrder::Orderly {
             check_no_gaps(&deliveries).map_err(at)?;
         }
-        let outage_ns = (outage.broker == broker).then_some(outage.started_ns);
-        count_redeliveries(members, &deliveries, outage_ns, &mut redeliveries).map_err(at)?;
+        count_redeliveries(members, &deliveries, outage, &mut redeliveries).map_err(at)?;
     }
     Ok(redeliveries)
 }
@@ -100,7 +110,7 @@ fn check_no_gaps(deliveries: &[(usize, &ListenerCall)]) -> Result<(), String> {
 fn count_redeliveries(
     members: &[MemberHistory],
     deliveries: &[(usize, &ListenerCall)],
-    outage_ns: Option<u64>,
+    outage: &BrokerOutage,
     redeliveries: &mut RedeliveryCounts,
 ) -> Result<(), String> {
     let mut last_delivery: BTreeMap<u64, usize> = BTreeMap::new();
@@ -108,16 +118,17 @@ fn count_redeliveries(
     // it. So the queue rewinds once, over messages that were first delivered during the outage too.
     let mut rewound_at = None;
     for (at, (member, delivery)) in deliveries.iter().enumerate() {
-        let (_, _, offset) = delivery.location;
+        let (ref broker, _, offset) = delivery.location;
         let Some(before) = last_delivery.insert(offset, at) else { continue };
         let (previous_member, _) = deliveries[before];
-        let is_after_kill = outage_ns.is_some_and(|begun_ns| begun_ns < delivery.started_ns);
-        let is_uncommitted = is_after_kill && before < *rewound_at.get_or_insert(at);
+        let is_after_kill = outage.started_ns < delivery.started_ns;
+        let is_uncommitted =
+            is_after_kill && *broker == outage.broker && before < *rewound_at.get_or_insert(at);
         let changed_hands = deliveries[before..at].iter().any(|(other, _)| other != member);
         match () {
             () if is_uncommitted => redeliveries.after_broker_outage += 1,
             () if members[previous_member].was_killed => redeliveries.after_member_kill += 1,
-            () if changed_hands => redeliveries.after_queue_release += 1,
+            () if changed_hands && is_after_kill => redeliveries.after_broker_outage += 1,
             () => return Err(format!("{member} was given {offset} twice")),
         }
     }
@@ -180,8 +191,8 @@ mod tests {
         killed.was_killed = true;
         let expected = RedeliveryCounts { after_member_kill: 1, ..RedeliveryCounts::default() };
         assert_eq!(check_orderly(&[killed, member(&[(1, 5, 6)])]), Ok(expected));
-        let expected = RedeliveryCounts { after_queue_release: 1, ..RedeliveryCounts::default() };
-        assert_eq!(check_orderly(&[member(&[(0, 1, 2)]), member(&[(0, 5, 6)])]), Ok(expected));
+        let released = check_orderly(&[member(&[(0, 1, 2)]), member(&[(0, 5, 6)])]);
+        assert!(released.is_err(), "a member that leaves commits first");
         let expected = RedeliveryCounts { after_broker_outage: 1, ..RedeliveryCounts::default() };
         assert_eq!(check_orderly(&[member(&[(0, 1, 2), (0, 1001, 1002)])]), Ok(expected));
         let prefetched = [(0, 1001, 1002), (0, 1003, 1004), (0, 1005, 1006)];

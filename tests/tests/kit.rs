@@ -49,6 +49,13 @@ fn a_message_that_is_gone_is_named() {
 }
 
 #[test]
+fn one_lost_message_is_named() {
+    let check = ringmq_test_kit::numbered::check_none_lost;
+    assert_eq!(check(0..100, (|_| true) as fn(&u64) -> bool), Ok(()));
+    assert_eq!(check(0..100, |number| *number != 99), Err("1 lost: [99]".to_owned()));
+}
+
+#[test]
 fn order_counts_only_within_a_message_group() {
     let sent = NumberedMessages { topic: String::new(), numbers: 0..10 };
     assert!(sent.check([7, 6, 5, 4, 3, 2, 1, 0, 9, 8, 10]).is_clean());

@@ -8,7 +8,7 @@ use crate::cluster_server::ClusterServer;
 use crate::numbered::{self, NumberedMessages};
 use crate::runtime::TestRuntime;
 use crate::wait::{WAIT_TIMEOUT, eventually_ok, until_ok};
-use ringmq::{Client, Record, TopicSpec};
+use ringmq::{Admin, Client, QueueStats, Record, ShardStatus, SlaveStatus, TopicSpec};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -66,8 +66,8 @@ impl Cluster {
             let is_master = |replica: &&ClusterServer| {
                 master.is_some_and(|it| it.address == replica.advertised_address().to_string())
             };
-            let running = self.replicas(set).iter().filter(|it| it.is_started());
-            running.into_iter().find(is_master).ok_or_else(|| format!("{brokers:?}"))
+            let mut running = self.replicas(set).iter().filter(|it| it.is_started());
+            running.find(is_master).ok_or_else(|| format!("{brokers:?}"))
         })
     }
 
@@ -76,13 +76,9 @@ impl Cluster {
         let running = self.replicas(set).iter().filter(|it| it.is_started()).count();
         eventually_ok("the replicas are in sync", || {
             let shards = self.run(async |client| client.admin().shards(set).await);
-            for shard in shards.map_err(|error| error.to_string())? {
-                let slaves = shard.slaves.iter().filter(|it| it.is_in_sync && it.lacks == 0);
-                if 1 + slaves.count() < running {
-                    return Err(format!("shard {} has {:?}", shard.shard, shard.slaves));
-                }
-            }
-            Ok(())
+            let shards = shards.map_err(|error| error.to_string())?;
+            let is_done = is_replicated(&shards, running.saturating_sub(1));
+            if is_done { Ok(()) } else { Err(format!("{shards:?}")) }
         });
     }
 
@@ -149,15 +145,28 @@ pub async fn read_topic(client: &Client, topic: &str) -> ringmq::Result<Vec<Reco
     let admin = client.admin();
     let mut records = Vec::new();
     for stats in admin.topic_stats(topic).await? {
-        let mut offset = stats.min_offset;
-        while offset < stats.max_offset {
-            let pulled = admin.pull(&stats.queue, offset, 1000).await?;
-            records.extend(pulled.records);
-            if pulled.next_offset <= offset {
-                break;
-            }
-            offset = pulled.next_offset;
-        }
+        records.extend(read_queue(&admin, &stats).await?);
     }
     Ok(records)
+}
+
+/// The messages of a queue, up to its end in `stats` or to the first that cannot be read.
+pub async fn read_queue(admin: &Admin, stats: &QueueStats) -> ringmq::Result<Vec<Record>> {
+    let mut records = Vec::new();
+    let mut offset = stats.min_offset;
+    while offset < stats.max_offset {
+        let pulled = admin.pull(&stats.queue, offset, 1000).await?;
+        records.extend(pulled.records);
+        if pulled.next_offset <= offset {
+            break;
+        }
+        offset = pulled.next_offset;
+    }
+    Ok(records)
+}
+
+/// Whether this many slaves are in sync and have all that these shards of their master have.
+pub fn is_replicated(shards: &[ShardStatus], slaves: usize) -> bool {
+    let has_all = |slave: &&SlaveStatus| slave.is_in_sync && slave.lacks == 0;
+    shards.iter().all(|shard| shard.slaves.iter().filter(has_all).count() >= slaves)
 }

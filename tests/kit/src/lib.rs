@@ -30,5 +30,5 @@ pub mod server;
 pub mod wait;
 
 pub use builder::ClusterBuilder;
-pub use cluster::{Cluster, read_topic};
+pub use cluster::{Cluster, is_replicated, read_queue, read_topic};
 pub use cluster_server::ClusterServer;

@@ -41,21 +41,37 @@ impl NumberedMessages {
 
     /// Checks the numbers that were seen, in their order. It ignores those of other messages.
     pub fn check(&self, seen: impl IntoIterator<Item = u64>) -> NumberFindings {
-        let mut findings = NumberFindings::default();
+        let seen = Vec::from_iter(seen.into_iter().filter(|number| self.numbers.contains(number)));
         let mut missing: BTreeSet<u64> = self.numbers.clone().collect();
-        let mut highest_by_group = BTreeMap::new();
-        for number in seen.into_iter().filter(|number| self.numbers.contains(number)) {
-            let highest = highest_by_group.entry(number % MESSAGE_GROUPS).or_insert(number);
-            if !missing.remove(&number) {
-                findings.repeated.push(number);
-            } else if number < *highest {
-                findings.out_of_order.push(number);
-            }
-            *highest = number.max(*highest);
+        NumberFindings {
+            repeated: seen.iter().copied().filter(|number| !missing.remove(number)).collect(),
+            out_of_order: find_out_of_order(seen, MESSAGE_GROUPS),
+            lost: missing.into_iter().collect(),
         }
-        findings.lost = missing.into_iter().collect();
-        findings
     }
+}
+
+/// The messages that were first seen after a later one of their message group, which is their
+/// number modulo `message_groups`.
+pub fn find_out_of_order(seen: impl IntoIterator<Item = u64>, message_groups: u64) -> Vec<u64> {
+    let mut earlier = BTreeSet::new();
+    let mut highest_by_group = BTreeMap::new();
+    let is_late = |number: &u64| {
+        let highest = highest_by_group.entry(number % message_groups).or_insert(*number);
+        *highest = (*highest).max(*number);
+        earlier.insert(*number) && *number < *highest
+    };
+    seen.into_iter().filter(is_late).collect()
+}
+
+/// Fails with the acknowledged messages that are not there. They may be named in any way.
+pub fn check_none_lost<T: fmt::Debug>(
+    acknowledged: impl IntoIterator<Item = T>,
+    is_there: impl Fn(&T) -> bool,
+) -> Result<(), String> {
+    let lost = Vec::from_iter(acknowledged.into_iter().filter(|it| !is_there(it)));
+    let some = &lost[..lost.len().min(REPORTED_NUMBERS_MAX)];
+    if lost.is_empty() { Ok(()) } else { Err(format!("{} lost: {some:?}", lost.len())) }
 }
 
 /// The number of a message, unless its body is something else.

@@ -4,7 +4,7 @@
 
 use crate::servers::{CLUSTER_KEY, DriverResult, list_masters};
 use crate::traffic::{message_number, parse_broker};
-use ringmq::{Admin, Client, Flush, QueueStats, Record};
+use ringmq::{Admin, Client, Flush};
 use ringmq_operators::{
     ClusterObservation, HistoryGroup, HistoryTopic, MetadataObject, ObjectField,
 };
@@ -12,6 +12,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::read_table;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::{access, admin, function};
+use ringmq_test_kit::read_queue;
 use ringmq_tests::modules::filter_wasm;
 use ringmq_tests::wire::{WireClient, WireResponse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -67,20 +68,6 @@ pub(crate) async fn observe(
         }
     }
     Ok(observation)
-}
-
-async fn read_queue(admin: &Admin, stats: &QueueStats) -> DriverResult<Vec<Record>> {
-    let mut records = Vec::new();
-    let mut offset = stats.min_offset;
-    while offset < stats.max_offset {
-        let pulled = admin.pull(&stats.queue, offset, 256).await?;
-        if pulled.next_offset <= offset {
-            return Err(format!("{} cannot be read at offset {offset}", stats.queue).into());
-        }
-        offset = pulled.next_offset;
-        records.extend(pulled.records);
-    }
-    Ok(records)
 }
 
 async fn list_topics(admin: &Admin, broker: &str) -> DriverResult<ObservedDefinitions> {

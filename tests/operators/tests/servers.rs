@@ -3,8 +3,9 @@
 //! A cluster has a loopback address of its own, so that no server of another history takes the port
 //! of a stopped one. A start or a stop ends when the name server lists exactly the running brokers.
 
-use ringmq::{BrokerStatus, Client, SlaveStatus};
+use ringmq::{BrokerStatus, Client};
 use ringmq_operators::{ClusterSetup, HistoryBroker};
+use ringmq_test_kit::is_replicated;
 use ringmq_tests::elections::free_address;
 use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
 use std::collections::{BTreeMap, BTreeSet};
@@ -218,8 +219,7 @@ impl HistoryServers {
         let name = broker.to_string();
         self.poll("the slave does not catch up", async |client| {
             let shards = client.admin().shards(&name).await?;
-            let has_all = |slave: &SlaveStatus| slave.is_in_sync && slave.lacks == 0;
-            Ok(shards.iter().all(|it| it.slaves.iter().any(has_all)).then_some(shards[0].epoch))
+            Ok(is_replicated(&shards, 1).then_some(shards[0].epoch))
         })
     }
 

@@ -5,6 +5,7 @@
 //! be there or not.
 
 use crate::transactions::{LocalOutcome, local_outcome};
+use ringmq_test_kit::numbered;
 use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -159,7 +160,10 @@ pub fn check_with_excuses(
         let lost = at_risk[at].difference(&expected[at]).count();
         let stored_copies = copies(&stored[at]);
         verdict.excused.add(SafetyException::AsyncFailover, lost as u64);
-        verdict.excused.add(SafetyException::SendRetry, stored_copies);
+        let is_ordered = at == TrafficKind::Ordered as usize;
+        let late_copies = if is_ordered { count_late_copies(&stored[at]) } else { 0 };
+        verdict.excused.add(SafetyException::LateRetry, late_copies);
+        verdict.excused.add(SafetyException::SendRetry, stored_copies - late_copies);
         let repeats = copies(&delivered[at]).saturating_sub(stored_copies);
         verdict.excused.add(SafetyException::ConsumerFailure, repeats);
     }
@@ -174,15 +178,17 @@ pub fn numbers<'a>(observed: impl IntoIterator<Item = &'a ObservedMessage>) -> B
 /// Returns acknowledged messages first seen after a later one of their message group. Each was
 /// stored before the next was sent, so this must not happen.
 fn find_out_of_order(expected: &BTreeSet<u64>, observed: &[ObservedMessage]) -> BTreeSet<u64> {
-    let mut seen = BTreeSet::new();
-    let mut highest = BTreeMap::new();
-    let mut reordered = BTreeSet::new();
-    for ObservedMessage { number, .. } in observed.iter().filter(|it| seen.insert(it.number)) {
-        let highest = highest.entry(number % MESSAGE_GROUPS).or_insert(*number);
-        if *number < *highest && expected.contains(number) {
-            reordered.insert(*number);
-        }
-        *highest = (*highest).max(*number);
-    }
-    reordered
+    let late = numbered::find_out_of_order(observed.iter().map(|it| it.number), MESSAGE_GROUPS);
+    late.into_iter().filter(|number| expected.contains(number)).collect()
+}
+
+/// The number of copies that are stored after a later message of their message group.
+fn count_late_copies(stored: &[ObservedMessage]) -> u64 {
+    let is_late_copy = |at: &usize| {
+        let (number, before) = (stored[*at].number, &stored[..*at]);
+        let mut group =
+            before.iter().rev().filter(|it| it.number % MESSAGE_GROUPS == number % MESSAGE_GROUPS);
+        group.next().is_some_and(|last| last.number > number) && group.any(|it| it.number == number)
+    };
+    (0..stored.len()).filter(is_late_copy).count() as u64
 }

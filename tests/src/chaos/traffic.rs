@@ -8,6 +8,7 @@ use ringmq::{
     Client, ConsumeFrom, ErrorKind, Filter, GroupSpec, Message, MessageType, Producer, Record,
     Resolution, ShardStatus, SimpleConsumer, TopicSpec,
 };
+use ringmq_test_kit::is_replicated;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -93,12 +94,10 @@ impl ChaosTraffic {
         let latest = self.acked_and_due(u64::MAX);
         let mut ledger = self.ledger();
         let known = ledger.replication.as_mut().expect("replication is watched");
-        let slaves = shards.iter().flat_map(|shard| &shard.slaves);
         let (acked, to, other) =
             if known.epoch.replace(shards[0].epoch).is_some_and(|it| it != shards[0].epoch) {
                 (latest, &mut known.at_risk, &known.replicated)
-            } else if slaves.filter(|it| it.is_in_sync && it.lacks == 0).count() == 2 * shards.len()
-            {
+            } else if is_replicated(shards, 2) {
                 (acked, &mut known.replicated, &known.at_risk)
             } else {
                 return;

@@ -8,6 +8,7 @@
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, ConsumeFrom, Filter, Message, MessageType, TopicSpec};
+use ringmq_test_kit::numbered::check_none_lost;
 use ringmq_tests::random::SmallRng;
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT};
@@ -174,12 +175,11 @@ async fn consume(client: Client, load: Arc<SharedLoadState>, received: Locations
             continue;
         }
         let acknowledged = load.acked_bodies.lock().unwrap();
-        let missing = acknowledged.iter().filter(|body| !received.contains_key(*body));
-        let missing: Vec<_> = missing.take(5).collect();
-        if missing.is_empty() {
+        let Err(lost) = check_none_lost(acknowledged.iter(), |it| received.contains_key(*it))
+        else {
             break;
-        }
-        assert!(since.elapsed() < WAIT_TIMEOUT, "missing, among others: {missing:?}");
+        };
+        assert!(since.elapsed() < WAIT_TIMEOUT, "{lost}");
     }
     consumer.close(REQUEST_TIMEOUT + MARGIN).await.unwrap();
 }

@@ -5,10 +5,11 @@
 //! group leaves each second, every third of them by kill -9, and another joins; meanwhile a broker
 //! is killed and returns on its data. Afterwards each group has received every acknowledged
 //! message; no two members worked on one queue at the same time; and a message that was delivered
-//! twice went to two members, at a hand-over.
+//! twice was with a member or a broker that failed.
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, Message, TopicSpec};
+use ringmq_test_kit::numbered::check_none_lost;
 use ringmq_tests::hand_over::{BrokerOutage, DeliveryOrder, MemberHistory, check_handovers};
 use ringmq_tests::member::{BrokerQueueOffset, ConsumerProcess};
 use ringmq_tests::runtime::TestRuntime;
@@ -136,13 +137,8 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
     for group in &mut groups {
         eventually_ok("every acknowledged message reaches every group", || {
             let received = group.received();
-            let missing: Vec<&BrokerQueueOffset> =
-                sent.keys().filter(|location| !received.contains(location)).collect();
-            let some = &missing[..missing.len().min(5)];
-            match missing.len() {
-                0 => Ok(()),
-                count => Err(format!("{}: {count} missing: {some:?}", group.name)),
-            }
+            check_none_lost(sent.keys(), |it| received.contains(it))
+                .map_err(|lost| format!("{}: {lost}", group.name))
         });
         group
             .members
@@ -169,11 +165,12 @@ fn members_come_and_go_and_a_broker_crashes_and_nothing_is_lost_or_owned_twice()
         });
         assert_eq!(wrong, None, "not what was acknowledged at its offset");
         ringmq_tests::print_uncaptured(format_args!(
-            "chaos: {}: {} messages, {} members, {} of them killed; given again: {redeliveries:?}",
+            "chaos: {}: {} messages, {} members, {} of them killed; {}",
             group.name,
             sent.len(),
             group.members.len(),
             group.killed_member_indexes.len(),
+            redeliveries.excused(),
         ));
     }
     runtime.block_on(client.shutdown(Duration::from_secs(10))).unwrap();

@@ -39,3 +39,20 @@ fn kill_nine_loses_nothing_acknowledged() {
         load.acknowledged()
     ));
 }
+
+#[test]
+#[should_panic(expected = "queue 1: 1 acknowledged messages are lost")]
+fn one_lost_message_fails_the_journal() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = BrokerOptions::new("broker-a", dir.path());
+    let broker = options.start();
+    let load = JournaledLoad::new(&broker, 2, false);
+    let producers = load.start(broker.address());
+    load.wait_for_acks_in_queues(&[0, 1], 10);
+    broker.kill();
+    producers.join();
+    let broker = restart_broker_when_unlocked(&options);
+    load.verify(broker.address());
+    load.plant_loss(1);
+    load.verify(broker.address());
+}
