@@ -35,6 +35,9 @@ impl Pager {
         let poller = &context.viewer.poller;
         let requested = context.request.param(RANKING_PARAMETER).parse().ok();
         let earlier = requested.and_then(|id| poller.rankings().find(id));
+        if earlier.is_none() && rows.len() <= size {
+            return Pager::default();
+        }
         let mut ranking = earlier.map_or_else(Vec::new, |it| it.to_vec());
         let places: HashMap<u64, usize> = ranking.iter().copied().zip(0..).collect();
         let mut slots: Vec<Option<T>> = ranking.iter().map(|_| None).collect();
