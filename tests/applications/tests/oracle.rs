@@ -67,7 +67,7 @@ struct AppOracle<'a> {
     positions: &'a [InputPosition],
     instances: [InstanceHistory; 2],
     is_in_fault: bool,
-    was_frozen: bool,
+    has_fault_ended: bool,
     /// Queues that the second instance has read during the fault.
     queues_taken_over: BTreeSet<usize>,
     /// The messages of the call that outlasts a rebalance or the listener timeout.
@@ -95,8 +95,17 @@ struct InstanceHistory {
     running_calls: u64,
     /// The messages of the running calls.
     running_messages: Vec<u64>,
-    /// The records of its last poll, which it may process after it has lost their queues.
     last_poll: Vec<u64>,
+    has_polled_after_fault: bool,
+    /// What the client had handed out when the fault struck, or before it could notice the fault.
+    /// The instance may process these after it has lost their queues.
+    in_hand: BTreeSet<u64>,
+    /// Messages whose first call anywhere it began after the fault.
+    begun_after_fault: BTreeSet<u64>,
+    /// Queues in which one of those was committed, so that the fault is over for them.
+    recovered_queues: BTreeSet<usize>,
+    /// Messages that it began in a recovered queue.
+    beyond_fault: BTreeSet<u64>,
     processed: BTreeSet<u64>,
     failed: BTreeSet<u64>,
     acked: BTreeSet<u64>,
@@ -128,7 +137,7 @@ pub(crate) fn check_journal(
         positions,
         instances: Default::default(),
         is_in_fault: false,
-        was_frozen: false,
+        has_fault_ended: false,
         queues_taken_over: BTreeSet::new(),
         slow_call: &[],
         maybe_frozen_deliveries: 0,
@@ -158,6 +167,10 @@ impl<'a> AppOracle<'a> {
             AppEvent::Ended(numbers, outcome) => history.end_call(numbers, *outcome),
             AppEvent::Polled(numbers) => {
                 history.last_poll.clone_from(numbers);
+                if self.is_in_fault || self.has_fault_ended && !history.has_polled_after_fault {
+                    history.in_hand.extend(numbers);
+                }
+                history.has_polled_after_fault = self.has_fault_ended;
                 numbers.iter().for_each(|it| self.on_delivery(instance, *it))
             }
             AppEvent::Paused(number) => {
@@ -192,12 +205,14 @@ impl<'a> AppOracle<'a> {
             AppEvent::Stalled | AppEvent::Subscribed => {}
             AppEvent::FaultBegan => {
                 self.is_in_fault = true;
-                self.was_frozen = plan.fault == InstanceFault::Freeze;
-                self.maybe_frozen_deliveries =
-                    plan.max_concurrent_calls().saturating_sub(history.running_calls)
-                        * plan.batch as u64;
+                if plan.fault == InstanceFault::Freeze && !plan.kind.is_pull() {
+                    self.maybe_frozen_deliveries =
+                        plan.max_concurrent_calls().saturating_sub(history.running_calls)
+                            * plan.batch as u64;
+                }
+                history.in_hand.extend(history.running_messages.iter().chain(&history.last_poll));
             }
-            AppEvent::FaultEnding => self.is_in_fault = false,
+            AppEvent::FaultEnding => (self.is_in_fault, self.has_fault_ended) = (false, true),
             AppEvent::Killing => {
                 history.is_aborting = true;
                 history.is_killed = true;
@@ -293,7 +308,8 @@ impl<'a> AppOracle<'a> {
                 .iter()
                 .any(|it| self.position(*it).queue == self.position(number).queue);
         let drops_last_poll = plan.kind == AppKind::PullAutoCommit && plan.ending == ExitMode::Drop;
-        if self.has_fault(instance) || history.is_killed {
+        if self.has_fault(instance) && !history.beyond_fault.contains(&number) || history.is_killed
+        {
             Some(SafetyException::ConsumerFailure)
         } else if history.is_aborting || is_first && drops_last_poll {
             Some(SafetyException::UnfinishedClose)
@@ -332,6 +348,17 @@ impl<'a> AppOracle<'a> {
     fn on_call_started(&mut self, instance: usize, numbers: &[u64]) {
         for (index, number) in numbers.iter().enumerate() {
             self.check_handler_call_start(instance, *number, &numbers[..index]);
+        }
+        for &number in numbers.iter().filter(|_| self.has_fault_ended) {
+            let queue = self.positions[number as usize].queue;
+            let is_new = !self.instances.iter().any(|it| it.has_begun(number));
+            // Another instance's commit says nothing about this one.
+            self.instances.iter_mut().for_each(|it| _ = it.begun_after_fault.remove(&number));
+            let history = &mut self.instances[instance];
+            history.begun_after_fault.extend(is_new.then_some(number));
+            if is_new && history.recovered_queues.contains(&queue) {
+                history.beyond_fault.insert(number);
+            }
         }
         let history = &mut self.instances[instance];
         history.running_messages.extend(numbers);
@@ -373,27 +400,42 @@ impl<'a> AppOracle<'a> {
             self.plan.mishap == HandlerFault::TimesOut && self.slow_call.contains(&number);
         let has_copy = has_timed_out || self.may_be_retried(number);
         let is_settled = history.acked.contains(&number) || self.is_committed(number) && !has_copy;
+        let by_other = self.excuse_for_repeat(other, number).filter(|_| !is_settled);
         // `on_delivery` checks that the client has not handed it out too late.
-        let was_in_hand = self.was_frozen || self.instances[instance].last_poll.contains(&number);
-        let exception = if was_in_hand && other != instance && self.has_fault(instance) {
-            Some(SafetyException::ConsumerFailure)
-        } else {
-            self.excuse_for_repeat(other, number).filter(|_| !is_settled)
-        };
+        let exception =
+            if by_other.is_none() && other != instance && self.was_in_hand(instance, number) {
+                Some(SafetyException::ConsumerFailure)
+            } else {
+                by_other
+            };
         let detail = format!("{call}, which instance {other} had processed");
         self.report_unless(exception, AppViolationKind::Repeated, detail);
+    }
+
+    /// Whether the client may have handed out the message before it could notice the instance's fault.
+    fn was_in_hand(&mut self, instance: usize, number: u64) -> bool {
+        let may_be_frozen = instance == FIRST_INSTANCE && self.maybe_frozen_deliveries > 0;
+        if may_be_frozen && self.instances[instance].in_hand.insert(number) {
+            self.maybe_frozen_deliveries -= 1;
+        }
+        self.has_fault(instance) && self.instances[instance].in_hand.contains(&number)
     }
 
     fn check_overlap(&mut self, instance: usize, other: usize, number: u64, call: &str) {
         let history = &self.instances[other];
         let rival = history.running_messages.iter().find(|it| self.must_run_in_order(**it, number));
-        let Some(rival) = rival.filter(|_| other == instance || !history.is_killed) else { return };
+        let Some(&rival) = rival.filter(|_| other == instance || !history.is_killed) else {
+            return;
+        };
         let detail = format!("{call} while instance {other} processed {rival}");
         if other == instance {
             return self.report(AppViolationKind::Overlap, detail);
         }
         // The client cannot cancel a call in a frozen process, or one that blocks its thread.
-        let is_uncancellable = self.was_frozen || self.plan.blocks && !self.is_healthy(other);
+        let of_first = if instance == FIRST_INSTANCE { number } else { rival };
+        let is_uncancellable = self.plan.blocks && !self.is_healthy(other)
+            || self.plan.fault == InstanceFault::Freeze
+                && self.was_in_hand(FIRST_INSTANCE, of_first);
         let exception = is_uncancellable.then_some(SafetyException::BlockedCall);
         self.report_unless(exception, AppViolationKind::TwoOwners, detail);
     }
@@ -422,10 +464,13 @@ impl<'a> AppOracle<'a> {
                 InstanceFault::Freeze => self.plan.kind.is_push() && self.is_committed(number),
                 InstanceFault::None | InstanceFault::Restart => false,
             };
-        if is_stale && self.plan.fault == InstanceFault::Freeze && self.maybe_frozen_deliveries > 0
+        if is_stale
+            && self.plan.fault == InstanceFault::Freeze
+            && self.was_in_hand(instance, number)
         {
-            self.maybe_frozen_deliveries -= 1;
-            self.excused.add(SafetyException::BlockedCall, 1);
+            // Only an orderly call is out of order then. `check_repeat` counts the repeat.
+            let is_orderly = self.plan.kind == AppKind::Orderly;
+            self.excused.add(SafetyException::BlockedCall, is_orderly.into());
         } else if is_stale {
             self.report(
                 AppViolationKind::Stale,
@@ -448,6 +493,12 @@ impl<'a> AppOracle<'a> {
         for number in 0..self.plan.messages {
             let InputPosition { queue, offset } = self.position(number);
             let committed = offsets[queue];
+            for history in self.instances.iter_mut().filter(|_| offset < committed) {
+                if history.begun_after_fault.contains(&number) && !history.in_hand.contains(&number)
+                {
+                    history.recovered_queues.insert(queue);
+                }
+            }
             let rule = if offset < committed {
                 (!self.is_processed(number) && !self.may_be_retried(number))
                     .then_some(AppViolationKind::Skipped)
@@ -527,6 +578,12 @@ impl<'a> AppOracle<'a> {
 }
 
 impl InstanceHistory {
+    fn has_begun(&self, number: u64) -> bool {
+        self.running_messages.contains(&number)
+            || self.processed.contains(&number)
+            || self.failed.contains(&number)
+    }
+
     fn end_call(&mut self, numbers: &[u64], outcome: HandlerOutcome) {
         self.running_calls -= 1;
         for number in numbers {
@@ -542,114 +599,4 @@ impl InstanceHistory {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use AppEvent::*;
-
-    fn began_event(number: u64) -> AppEvent {
-        Began(vec![number])
-    }
-
-    fn processed_event(number: u64) -> AppEvent {
-        Ended(vec![number], HandlerOutcome::Processed)
-    }
-
-    /// The rules that orderly listeners of one queue break, if the second instance acts in between.
-    fn broken_rules(
-        fault: InstanceFault,
-        before: &[AppEvent],
-        second: &[AppEvent],
-        after: &[AppEvent],
-    ) -> Vec<AppViolationKind> {
-        let plain = AppPlan::from_seed(0).for_second_instance();
-        let plan =
-            AppPlan { kind: AppKind::Orderly, messages: 2, message_groups: 1, fault, ..plain };
-        let positions = [0, 1].map(|offset| InputPosition { queue: 0, offset });
-        let mut entries = Vec::new();
-        for (instance, events) in
-            [(FIRST_INSTANCE, before), (SECOND_INSTANCE, second), (FIRST_INSTANCE, after)]
-        {
-            entries.extend(events.iter().map(|event| (instance, event.clone())));
-        }
-        check_journal(&plan, &positions, &entries).0.iter().map(|it| it.rule).collect()
-    }
-
-    #[test]
-    fn the_last_entry_of_each_journal_breaks_its_rule() {
-        for (rule, events) in [
-            (AppViolationKind::Lost, vec![Sent(0), Stored(vec![])]),
-            (AppViolationKind::Lost, vec![Enqueued(0), Closed(Ok(())), Stored(vec![])]),
-            (AppViolationKind::Phantom, vec![Recalled(0), Stored(vec![vec![0]])]),
-            (AppViolationKind::Skipped, vec![began_event(0), Offsets(vec![1])]),
-            (AppViolationKind::Skipped, vec![Acked(0)]),
-            (AppViolationKind::FalseCommit, vec![Committed(vec![0]), Querying, Offsets(vec![0])]),
-            (AppViolationKind::Reordered, vec![began_event(1)]),
-            (AppViolationKind::Overlap, vec![began_event(0), began_event(0)]),
-            (AppViolationKind::NotPaused, vec![Paused(0), Polled(vec![1])]),
-            (
-                AppViolationKind::Unfinished,
-                vec![began_event(0), processed_event(0), Exited, Querying, Offsets(vec![0])],
-            ),
-            (AppViolationKind::Unfinished, vec![Enqueued(0), Exited, Stored(vec![])]),
-            (AppViolationKind::Failed, vec![Closed(Err(String::new()))]),
-            (AppViolationKind::Repeated, vec![began_event(0), processed_event(0), began_event(0)]),
-        ] {
-            assert_eq!(broken_rules(InstanceFault::None, &events, &[], &[]), [rule]);
-            assert_eq!(
-                broken_rules(InstanceFault::None, &events[..events.len() - 1], &[], &[]),
-                []
-            );
-        }
-    }
-
-    #[test]
-    fn a_slow_call_excuses_repeats_only_in_its_own_queue() {
-        let plain = AppPlan::from_seed(0).for_second_instance();
-        let plan = AppPlan {
-            kind: AppKind::Concurrent,
-            joins: true,
-            mishap: HandlerFault::Lingers,
-            fault: InstanceFault::None,
-            concurrency: 4,
-            ..plain
-        };
-        let positions =
-            [(0, 0), (0, 1), (1, 0)].map(|(queue, offset)| InputPosition { queue, offset });
-        let repeating = |number| {
-            let first =
-                [began_event(0), Lingers(vec![0]), began_event(number), processed_event(number)];
-            let mut entries = first.map(|event| (FIRST_INSTANCE, event)).to_vec();
-            entries.push((SECOND_INSTANCE, began_event(number)));
-            let (violations, excused) = check_journal(&plan, &positions, &entries);
-            (
-                Vec::from_iter(violations.iter().map(|it| it.rule)),
-                excused.of(SafetyException::SlowCall),
-            )
-        };
-        assert_eq!(repeating(1), (vec![], 1));
-        assert_eq!(repeating(2), (vec![AppViolationKind::Repeated], 0));
-    }
-
-    #[test]
-    fn a_fault_excuses_repeats_but_no_call_after_a_takeover() {
-        assert_eq!(
-            broken_rules(InstanceFault::None, &[began_event(0)], &[began_event(0)], &[]),
-            [AppViolationKind::TwoOwners]
-        );
-        let before = [began_event(0), FaultBegan, processed_event(0)];
-        let second = [began_event(0), processed_event(0)];
-        assert_eq!(
-            broken_rules(InstanceFault::Partition, &before, &second, &[began_event(1)]),
-            [AppViolationKind::Stale]
-        );
-        assert_eq!(
-            broken_rules(
-                InstanceFault::Partition,
-                &before,
-                &second,
-                &[FaultEnding, began_event(1)]
-            ),
-            []
-        );
-    }
-}
+mod tests;

@@ -42,8 +42,6 @@ pub struct ClusterSetup {
     pub released_client: bool,
     /// The hosts' clocks differ. The generator never sets this; a driver that skews them does.
     pub clock_skew: bool,
-    /// Disks are full at times. Only a driver sets this, and it reports each time.
-    pub full_disks: bool,
 }
 
 /// How a step ended.
@@ -71,6 +69,8 @@ pub struct StepOutcome {
     /// The replica set whose `async_master` the controller has replaced unasked during the step. Its
     /// slave had everything from before the step.
     pub failed_over: Option<HistoryBroker>,
+    /// After the step, all brokers were online and listed no move.
+    pub have_moves_ended: bool,
 }
 
 /// The messages, definitions and moves that a driver finds in a cluster.
@@ -97,6 +97,7 @@ impl From<StepStatus> for StepOutcome {
             reported_messages: Vec::new(),
             full_disks: BTreeSet::new(),
             failed_over: None,
+            have_moves_ended: false,
         }
     }
 }

@@ -27,6 +27,7 @@ pub(crate) struct ProcessDriver {
     topics: BTreeSet<HistoryTopic>,
     command_count: u32,
     has_administrator: bool,
+    may_be_moving: bool,
     /// The epoch of the replica set that the controller can change at any time, after the last step.
     epoch: Option<u32>,
     /// Only after a deletion or a restore can the oracle need the trash, whose export costs a
@@ -43,7 +44,11 @@ impl ClusterDriver for ProcessDriver {
         let result = self.perform(step);
         let status = self.servers.check_running().and(result);
         let outcome = status.and_then(|status| {
-            Ok(StepOutcome { failed_over: self.unrequested_failover(step)?, ..status.into() })
+            Ok(StepOutcome {
+                failed_over: self.unrequested_failover(step)?,
+                have_moves_ended: self.have_moves_ended(step),
+                ..status.into()
+            })
         });
         let outcome = outcome.unwrap_or_else(|error| StepStatus::Crashed(error.to_string()).into());
         StepOutcome { reported_messages: std::mem::take(&mut self.reported_messages), ..outcome }
@@ -85,6 +90,7 @@ impl ProcessDriver {
             topics: BTreeSet::new(),
             command_count: 0,
             has_administrator: false,
+            may_be_moving: false,
             epoch: None,
             has_deleted_or_restored: false,
             reported_messages: Vec::new(),
@@ -139,6 +145,18 @@ impl ProcessDriver {
         self.epoch = Some(self.servers.await_replication(broker)?);
         let is_requested = matches!(step, HistoryStep::Failover(_) | HistoryStep::ContinueAlone(_));
         Ok((before.is_some() && before != self.epoch && !is_requested).then_some(broker))
+    }
+
+    fn have_moves_ended(&mut self, step: &HistoryStep) -> bool {
+        self.may_be_moving |= matches!(
+            step,
+            HistoryStep::Rebalance { .. } | HistoryStep::Retire { .. } | HistoryStep::Restore(_)
+        );
+        if self.may_be_moving && self.servers.stopped.is_empty() {
+            let moves = self.servers.with_client(async |client| Ok(client.admin().moves().await?));
+            self.may_be_moving = !moves.is_ok_and(|it| it.is_empty());
+        }
+        !self.may_be_moving
     }
 
     fn run_cli(&self, line: &str) -> DriverResult<String> {

@@ -38,6 +38,8 @@ pub(super) struct BrokerKnowledge {
     settled_ms: u64,
     /// The topics whose moves may still be in progress. No command has reported their end.
     pub(super) moving_topics: BTreeSet<HistoryTopic>,
+    /// No broker has listed a move after the last step.
+    have_moves_ended: bool,
     /// For each broker, the topics whose queues may have moved since its backup.
     moved_since_backup: BTreeMap<HistoryBroker, BTreeSet<HistoryTopic>>,
     /// The topics whose queues may have moved.
@@ -52,6 +54,7 @@ impl BrokerKnowledge {
     pub(super) fn apply(&mut self, event: &JournaledStep<'_>) {
         let online = self.topology.online.clone();
         self.record_incarnations(event);
+        self.moving_topics.retain(|_| !self.have_moves_ended);
         match *event.step {
             HistoryStep::Start { broker, .. } => {
                 self.inform(&HistoryBrokers::from([broker]));
@@ -66,6 +69,8 @@ impl BrokerKnowledge {
             }
             HistoryStep::Restore(broker) => {
                 let missed = self.moved_since_backup.remove(&broker).unwrap_or_default();
+                // The backup may be from the middle of a move.
+                self.moving_topics.extend(&missed);
                 self.restored.entry(broker).or_default().extend(missed);
                 self.peers_awaited_for_retention.remove(&broker);
                 for informed in &mut self.informed_brokers_by_step {
@@ -97,6 +102,8 @@ impl BrokerKnowledge {
             HistoryBrokers::new()
         });
         self.topology.apply(event.step, &event.outcome.status);
+        self.have_moves_ended =
+            event.outcome.have_moves_ended && self.all_online() && self.restored.is_empty();
         self.settled_ms = match *event.step {
             HistoryStep::Wait { ms } if self.all_online() => self.settled_ms + ms,
             _ => 0,

@@ -10,6 +10,7 @@ use super::messages::{MessageHistory, MessageJournal, MessageState};
 use crate::disk::CrashKind;
 use crate::protocol::{RecallTarget, ReceivedRecord};
 use crate::{CheckResult, violation};
+use std::ops::Range;
 
 /// Maximum messages searched for one that can be recalled.
 const RECALL_SEARCH_MAX: usize = 64;
@@ -131,10 +132,13 @@ impl MessageJournal {
         }
     }
 
-    /// Marks a shard's delayed messages as in doubt, after a write unit of its log was corrupted.
-    pub(super) fn doubt_delayed_after_corruption(&mut self, shard: u16) {
+    /// Marks the delayed messages as in doubt that can have a record in a corrupted write unit: those
+    /// that were scheduled in it or before it.
+    pub(super) fn doubt_delayed_after_corruption(&mut self, shard: u16, unit: &Range<u64>) {
         let delayed = |message: &&mut MessageHistory| {
-            message.sent.deliver_ms != 0 && message.sent.shard == shard
+            message.sent.deliver_ms != 0
+                && message.sent.shard == shard
+                && message.timer_position.is_none_or(|at| at < unit.end)
         };
         self.messages.iter_mut().filter(delayed).for_each(|message| message.may_be_lost = true);
     }

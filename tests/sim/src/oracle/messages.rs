@@ -500,8 +500,8 @@ impl MessageJournal {
 
     /// Records that a write unit of a shard's log was corrupted on the medium.
     pub fn record_corruption(&mut self, shard: u16, unit: Range<u64>) {
+        self.doubt_delayed_after_corruption(shard, &unit);
         self.corrupt_ranges.entry(shard).or_default().push(unit);
-        self.doubt_delayed_after_corruption(shard);
     }
 
     /// Whether a position is in a corrupted unit.

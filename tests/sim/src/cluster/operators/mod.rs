@@ -39,6 +39,7 @@ struct OperatorSimulation {
     random: SeededRng,
     setup: ClusterSetup,
     has_crashes: bool,
+    has_full_disks: bool,
     /// The steps of the history that are yet to come. Those that heal the cluster meet no fault.
     steps_eligible_for_faults: Vec<HistoryStep>,
     bug_injector: planted::MetadataBugInjector,
@@ -50,15 +51,19 @@ struct OperatorSimulation {
     current_step_full_disk: Option<HistoryBroker>,
 }
 
+/// Whether the clocks of a seed differ, and whether its disks are full at times.
+fn draw_host_faults(seed: u64) -> (bool, bool) {
+    let mut random = SeededRng::new(!seed);
+    (random.percent(20), random.percent(15))
+}
+
 /// Generates the operator history of a seed.
 pub fn generate_history(seed: u64) -> OperatorHistory {
-    let mut random = SeededRng::new(!seed);
     let mut history = OperatorHistory::from_seed(seed);
     history.setup = ClusterSetup {
         replica_set: None,
         controller: false,
-        clock_skew: random.percent(20),
-        full_disks: random.percent(15),
+        clock_skew: draw_host_faults(seed).0,
         ..history.setup
     };
     history
@@ -94,6 +99,11 @@ impl ClusterDriver for OperatorSimulation {
         StepOutcome {
             reported_messages: std::mem::take(&mut self.current_step_messages),
             full_disks: self.current_step_full_disk.take().into_iter().collect(),
+            have_moves_ended: self
+                .nodes
+                .iter()
+                .all(|it| it.is_online() || it.registered_topics.is_none())
+                && self.describe_unfinished_moves().is_empty(),
             ..status.into()
         }
     }
@@ -116,6 +126,7 @@ impl OperatorSimulation {
         OperatorSimulation {
             nodes: (0..).zip(setup.shards).map(node).collect(),
             has_crashes: random.percent(40),
+            has_full_disks: draw_host_faults(seed).1,
             random,
             setup,
             steps_eligible_for_faults: history.steps.clone(),
@@ -172,7 +183,7 @@ impl OperatorSimulation {
         if self.has_crashes && self.random.percent(30) {
             self.nodes[at].actions_until_crash = Some(self.random.between_skewed_low(1, 200));
         }
-        if self.setup.full_disks && masters.contains(&at) && self.random.percent(25) {
+        if self.has_full_disks && masters.contains(&at) && self.random.percent(25) {
             self.nodes[at].set_disk_full(true);
             self.current_step_full_disk = Some(HistoryBroker(at as u8));
             self.wait(1_100);
