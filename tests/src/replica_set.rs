@@ -119,6 +119,16 @@ impl SupervisedCluster {
         SupervisedCluster::with_access_control(root, 3)
     }
 
+    /// Makes each replica set a single broker with the default role.
+    #[must_use]
+    pub fn without_slaves(mut self) -> SupervisedCluster {
+        self.servers.retain(|it| !matches!(it, ServerId::Replica(number) if number % 3 > 0));
+        for master in self.servers().into_iter().filter(|it| matches!(it, ServerId::Replica(_))) {
+            self.add_flags(master, &["--role=async_master"]);
+        }
+        self
+    }
+
     fn with_access_control(root: &Path, spares: usize) -> SupervisedCluster {
         let more = (3..6).map(ServerId::Replica).chain([0, 1].map(ServerId::Gateway));
         let more = more.chain((6..6 + spares).map(ServerId::Replica));
@@ -386,16 +396,18 @@ impl SupervisedCluster {
     /// Waits until the controller and the master both count all replicas as in sync. Returns the
     /// master.
     pub fn wait_until_in_sync(&mut self) -> usize {
+        let replicas =
+            self.servers.iter().filter(|it| matches!(it, ServerId::Replica(..3))).count();
         let master = self.wait_until("all replicas are in sync", |cluster| {
             let status = cluster.first_set_status()?;
             let in_sync = status.replicas.iter().filter(|replica| replica.in_sync).count();
-            let master = status.master.filter(|_| in_sync == 3 && status.electing.is_none());
+            let master = status.master.filter(|_| in_sync == replicas && status.electing.is_none());
             let master = master.ok_or_else(|| format!("{status:?}"))?;
             // After a crash of all servers, the controller still reports the state from before the
             // crash.
             let shards = cluster.runtime.block_on(cluster.client().admin().shards(FIRST_SET));
             for shard in shards.map_err(|error| format!("{error}; {status:?}"))? {
-                if shard.slaves.iter().filter(|slave| slave.is_in_sync).count() < 2 {
+                if shard.slaves.iter().filter(|slave| slave.is_in_sync).count() + 1 < replicas {
                     return Err(format!("shard {}: {:?}; {status:?}", shard.shard, shard.slaves));
                 }
             }

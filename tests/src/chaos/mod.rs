@@ -31,11 +31,11 @@ pub const ROUNDS_PER_SEED: u64 = 3;
 /// How long to wait for messages in flight after a replica set has already failed to heal.
 const UNHEALED_DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Logs get several segments and snapshots, and check-backs come within a round.
-const BROKER_FLAGS: &[&str] = &[
-    "--first-segment-bytes=128 KiB",
-    "--snapshot-bytes=1 MiB",
-    "--snapshot-pause=1s",
+/// Logs get several segments and snapshots.
+const BROKER_FLAGS: &[&str] =
+    &["--first-segment-bytes=128 KiB", "--snapshot-bytes=1 MiB", "--snapshot-pause=1s"];
+/// Check-backs come within a round.
+const TUNED_BROKER_FLAGS: &[&str] = &[
     "--transaction-timeout=1s",
     "--transaction-check-interval=1s",
     "--max-transaction-checks=200",
@@ -105,9 +105,11 @@ fn run_rounds(
     (0..3).for_each(|number| set.add_flags(ServerId::Replica(number), BROKER_FLAGS));
     if settings.is_default() {
         set.add_flags(ServerId::Replica(0), &["--role=async_master"]);
+    } else {
+        (0..3).for_each(|number| set.add_flags(ServerId::Replica(number), TUNED_BROKER_FLAGS));
     }
     set.start_all();
-    let traffic = ChaosTraffic::start(&mut set);
+    let traffic = ChaosTraffic::with_settings(&mut set, settings);
     if settings.is_default() {
         traffic.watch_replication(&set);
     }
@@ -148,8 +150,9 @@ fn run_rounds(
             }
             resume_unwind(panic);
         }
-        outcome.findings =
-            verify_traffic(&mut set, &traffic, number + 1 == plan.len(), WAIT_TIMEOUT);
+        // A redelivery or a check-back that meets a fault comes again after half a minute by default.
+        let timeout = if settings.is_default() { 3 * WAIT_TIMEOUT } else { WAIT_TIMEOUT };
+        outcome.findings = verify_traffic(&mut set, &traffic, number + 1 == plan.len(), timeout);
         assert!(outcome.findings.is_clean(), "the set has healed");
         observer(&mut set, ChaosRoundStage::Healed);
         let log = set.log();

@@ -9,6 +9,7 @@ use ringmq::{
     Resolution, ShardStatus, SimpleConsumer, TopicSpec,
 };
 use ringmq_test_kit::is_replicated;
+use ringmq_test_support::settings::SeedSettings;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,6 +33,7 @@ struct TrafficLedger {
     delivered: PerTrafficKind<Vec<ObservedMessage>>,
     /// Only with an `async_master`, whose acknowledgement does not say that a slave has the message.
     replication: Option<ReplicationCheckpoints>,
+    settings: SeedSettings,
 }
 
 /// What has become of the acknowledged messages of an `async_master`. The newest are in neither set.
@@ -50,9 +52,17 @@ struct ReplicationCheckpoints {
 pub struct ChaosTraffic(Arc<Mutex<TrafficLedger>>);
 
 impl ChaosTraffic {
-    /// Starts the producers and consumers of each kind.
+    /// Starts the producers and consumers of each kind, with many attempts and a short invisible time.
     pub fn start(set: &mut SupervisedCluster) -> ChaosTraffic {
+        ChaosTraffic::with_settings(set, SeedSettings::Tuned)
+    }
+
+    pub(super) fn with_settings(
+        set: &mut SupervisedCluster,
+        settings: SeedSettings,
+    ) -> ChaosTraffic {
         let traffic = ChaosTraffic::default();
+        traffic.ledger().settings = settings;
         for kind in TrafficKind::ALL {
             set.wait_until("the traffic starts", |set| {
                 let started = set.runtime.block_on(traffic.start_clients(set.client(), kind));
@@ -171,7 +181,11 @@ impl ChaosTraffic {
         let name = kind.topic();
         let admin = client.admin();
         let topic = TopicSpec::new(name).queues(2).message_type(MessageType::Unspecified);
-        let group = GroupSpec::new(name).shortest_invisible(INVISIBLE_TIME).max_attempts(100);
+        let is_tuned = !self.ledger().settings.is_default();
+        let mut group = GroupSpec::new(name);
+        if is_tuned {
+            group = group.shortest_invisible(INVISIBLE_TIME).max_attempts(100);
+        }
         for created in [admin.create_topic(topic).await, admin.create_group(group).await] {
             created.or_else(|e| if e.kind() == ErrorKind::Exists { Ok(()) } else { Err(e) })?;
         }
@@ -187,7 +201,10 @@ impl ChaosTraffic {
         let producer = producer.build().await?;
         if kind == TrafficKind::Popped {
             let consumer = client.simple_consumer(name).subscribe(name, Filter::all());
-            let consumer = consumer.from(ConsumeFrom::First).invisible_for(INVISIBLE_TIME);
+            let mut consumer = consumer.from(ConsumeFrom::First);
+            if is_tuned {
+                consumer = consumer.invisible_for(INVISIBLE_TIME);
+            }
             tokio::spawn(self.clone().pop_messages(consumer.build().await?));
         } else {
             let traffic = self.clone();
@@ -219,8 +236,13 @@ impl ChaosTraffic {
                 })
                 .collect();
             for (number, send) in sends {
-                if let Ok(Some(due_ms)) = send.await {
-                    self.ledger().acked_due_ms_by_number[kind as usize].insert(number, due_ms);
+                if let Ok(Some(mut due_ms)) = send.await {
+                    let mut ledger = self.ledger();
+                    // Only the last round waits for the default invisible time and check-backs.
+                    if ledger.settings.is_default() && is_left_to_timeout(kind, number) {
+                        due_ms = now_ms() + DAY_MS / 4;
+                    }
+                    ledger.acked_due_ms_by_number[kind as usize].insert(number, due_ms);
                 }
             }
             sleep(REQUEST_INTERVAL).await;
@@ -234,7 +256,9 @@ impl ChaosTraffic {
                 let sighting = observe_delivery(&message);
                 // Leave some messages unacknowledged, so that they are in flight when a fault
                 // strikes. They count when they are redelivered.
-                if sighting.number.is_multiple_of(8) && left_unacked.insert(sighting.number) {
+                if is_left_to_timeout(TrafficKind::Popped, sighting.number)
+                    && left_unacked.insert(sighting.number)
+                {
                     continue;
                 }
                 self.ledger().delivered[TrafficKind::Popped as usize].push(sighting);
@@ -243,6 +267,15 @@ impl ChaosTraffic {
             }
             sleep(REQUEST_INTERVAL).await;
         }
+    }
+}
+
+/// Whether a message's first delivery is not acknowledged, or its transaction is left open.
+fn is_left_to_timeout(kind: TrafficKind, number: u64) -> bool {
+    match kind {
+        TrafficKind::Popped => number.is_multiple_of(8),
+        TrafficKind::Transactional => number % 8 == 7,
+        _ => false,
     }
 }
 
@@ -267,7 +300,7 @@ async fn send_and_get_due_ms(producer: Producer, kind: TrafficKind, number: u64)
     // fails or is omitted.
     let transaction = producer.begin(message).await.ok()?;
     match local_outcome(number) {
-        _ if number % 8 == 7 => {}
+        _ if is_left_to_timeout(kind, number) => {}
         LocalOutcome::Succeeds => drop(transaction.commit().await),
         LocalOutcome::Fails => drop(transaction.rollback().await),
     }

@@ -19,6 +19,7 @@ mod traffic;
 use checker::{FaultRunVerdict, TrafficLedger};
 use ringmq::access::{AccessKey, Action, Rule, UserSpec};
 use ringmq::{MessageType, TopicSpec};
+use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::random::SeededRng;
 use ringmq_tests::replica_set::{ServerId, SupervisedCluster};
 use ringmq_tests::{print_uncaptured, rounds};
@@ -40,6 +41,8 @@ const WARM_UP_MESSAGES: usize = 15;
 const MAX_SERVERS_DOWN: usize = 3;
 /// How long recovery may take. A queue lock from before a broker's restart may last for a minute.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
+/// This seed has the default settings, and the next one has not.
+const DEFAULT_SEED: u64 = 2;
 /// The most runs at once, on a machine with as many CPUs.
 const MAX_PARALLEL_RUNS: usize = 5;
 
@@ -49,31 +52,36 @@ fn serialize_long_tests() -> Option<MutexGuard<'static, ()>> {
     (rounds("RINGMQ_GATEWAY_SERIAL", 0, 1) > 0).then(ringmq_tests::serialize_tests)
 }
 
-fn start_cluster(mut set: SupervisedCluster) -> SupervisedCluster {
+fn start_cluster(mut set: SupervisedCluster, settings: SeedSettings) -> SupervisedCluster {
+    // The failover of an `async_master` can take a session's or a lock's record, which no client
+    // could tell from a bug. So brokers with the default role have no slaves.
+    if settings.is_default() {
+        set = set.without_slaves();
+    }
     for server in set.servers() {
-        set.add_flags(
-            server,
-            match server {
-                ServerId::NameServer(_) => &[],
-                ServerId::Replica(_) => &[
-                    "--transaction-timeout=1s",
-                    "--transaction-check-interval=2s",
-                    "--max-transaction-checks=1000",
-                ],
-                ServerId::Gateway(_) => &[
-                    "--lock-time=6s",
-                    "--anonymous-user=grpc",
-                    "--mqtt-topics=red/one/#=red-one;red/many/#=red-many;\
-                     blue/one/#=blue-one;blue/many/#=blue-many;lamp=lamp",
-                    // A subscriber that lags for seconds has to catch up from the log.
-                    "--mqtt-waiting-max=4",
-                    "--mqtt-unacknowledged-max=8",
-                ],
-            },
-        );
+        let tuned: &[&str] = match server {
+            _ if settings.is_default() => &[],
+            ServerId::NameServer(_) => &[],
+            ServerId::Replica(_) => &[
+                "--transaction-timeout=1s",
+                "--transaction-check-interval=2s",
+                "--max-transaction-checks=1000",
+            ],
+            ServerId::Gateway(_) => &["--lock-time=6s"],
+        };
+        set.add_flags(server, tuned);
     }
     for number in [0, 1] {
-        set.add_flags(ServerId::Gateway(number), &[&format!("--http-api-port={}", http::PORT)]);
+        let flags = [
+            &format!("--http-api-port={}", http::PORT),
+            "--anonymous-user=grpc",
+            "--mqtt-topics=red/one/#=red-one;red/many/#=red-many;\
+             blue/one/#=blue-one;blue/many/#=blue-many;lamp=lamp",
+            // A subscriber that lags for seconds has to catch up from the log.
+            "--mqtt-waiting-max=4",
+            "--mqtt-unacknowledged-max=8",
+        ];
+        set.add_flags(ServerId::Gateway(number), &flags);
     }
     set.start_all();
     let admin = set.client().admin();
@@ -83,8 +91,9 @@ fn start_cluster(mut set: SupervisedCluster) -> SupervisedCluster {
             _ => Ok(()),
         });
     };
+    let replicas = set.servers().iter().filter(|it| matches!(it, ServerId::Replica(..6))).count();
     let all_registered = |set: &SupervisedCluster| {
-        set.runtime.block_on(admin.brokers()).is_ok_and(|all| all.len() == 6)
+        set.runtime.block_on(admin.brokers()).is_ok_and(|all| all.len() == replicas)
     };
     let root = UserSpec::new("root").password(PASSWORD).administrator(true);
     step("the first user", &|set| {
@@ -197,7 +206,7 @@ fn run_with_faults(
 ) -> FaultRunVerdict {
     let dir = tempfile::tempdir().unwrap();
     run_on_cluster(
-        start_cluster(SupervisedCluster::with_gateways(dir.path())),
+        start_cluster(SupervisedCluster::with_gateways(dir.path()), SeedSettings::of(seed)),
         seed,
         planted,
         recovery_timeout,
@@ -261,8 +270,8 @@ fn run_on_cluster(
 #[test]
 fn no_fault_of_any_server_costs_a_message_or_a_lock() {
     let _serial = serialize_long_tests();
-    let first = rounds("RINGMQ_GATEWAY_SEED", 1, 1);
-    let seeds: Vec<u64> = (first..first + rounds("RINGMQ_GATEWAY_RUNS", 1, 10)).collect();
+    let first = rounds("RINGMQ_GATEWAY_SEED", DEFAULT_SEED, DEFAULT_SEED);
+    let seeds: Vec<u64> = (first..first + rounds("RINGMQ_GATEWAY_RUNS", 2, 10)).collect();
     let length = Duration::from_secs(rounds("RINGMQ_GATEWAY_SECONDS", 20, 600));
     let is_clean = |seed: u64| {
         let mut faults = 0;
@@ -289,15 +298,20 @@ fn no_fault_of_any_server_costs_a_message_or_a_lock() {
 
 /// Makes the clients simulate a gateway bug, and asserts that the verdict reports it.
 fn assert_bug_detected(planted: SimulatedGatewayBug, is_detected: fn(&FaultRunVerdict) -> bool) {
-    let verdict = run_with_faults(1, Some(planted), Duration::from_secs(10), |set, _, context| {
-        context.is_bug_active.store(true, Relaxed);
-        ringmq_tests::wait::eventually_within(RECOVERY_TIMEOUT, "the fault has struck", || {
-            set.restart_exited_servers();
-            context.bug_has_taken_effect().then_some(()).ok_or_else(String::new)
-        });
-        context.is_bug_active.store(false, Relaxed);
-        0
-    });
+    let verdict = run_with_faults(
+        DEFAULT_SEED + 1,
+        Some(planted),
+        Duration::from_secs(10),
+        |set, _, context| {
+            context.is_bug_active.store(true, Relaxed);
+            ringmq_tests::wait::eventually_within(RECOVERY_TIMEOUT, "the fault has struck", || {
+                set.restart_exited_servers();
+                context.bug_has_taken_effect().then_some(()).ok_or_else(String::new)
+            });
+            context.is_bug_active.store(false, Relaxed);
+            0
+        },
+    );
     assert!(is_detected(&verdict), "{planted:?}: {verdict}");
 }
 

@@ -12,6 +12,7 @@ use ringmq::{Filter, MoveStage, Queue, TopicSpec};
 use ringmq_schema::frame::{Frame, read_table};
 use ringmq_schema::moves::{AcceptMove, Import, ImportRun, Stage};
 use ringmq_schema::opcode::Opcode;
+use ringmq_test_support::settings::SeedSettings;
 use ringmq_tests::chaos::{self, ChaosTraffic};
 use ringmq_tests::mqtt::{MqttTestClient, Version};
 use ringmq_tests::proxy::BrokerProxy;
@@ -237,7 +238,8 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
     let kinds = [MoveFault::KillSource, MoveFault::Partition, MoveFault::KillTarget];
     let count = rounds("RINGMQ_MOVE_FAULTS", 3, 18) as usize;
     let faults = (0..count).map(|n| (QueueMoveStep::ALL[n % 6], kinds[(n + n / 6) % 3])).collect();
-    let verdict = run_on_cluster(start_cluster(set), 1, None, RECOVERY_TIMEOUT, |set, _, _| {
+    let set = start_cluster(set, SeedSettings::Tuned);
+    let verdict = run_on_cluster(set, 1, None, RECOVERY_TIMEOUT, |set, _, _| {
         let traffic = ChaosTraffic::start(set);
         let started = Instant::now();
         // This consumer never finishes a message, so moves wait for it.
