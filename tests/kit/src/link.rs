@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// The connections of a link are interleaved in packets of this size.
 const PACKET_BYTES: usize = 16 << 10;
@@ -21,6 +21,8 @@ pub struct SimulatedNetworkLink {
     round_trip_us: AtomicU64,
     /// 0: unlimited.
     bits_per_second: AtomicU64,
+    /// What the server may send on each connection. 0: unlimited.
+    response_bytes_per_second: AtomicU64,
     state: watch::Sender<SimulatedLinkState>,
     /// Changes each time the link goes down, so that no connection misses a short outage.
     outages: watch::Sender<()>,
@@ -45,6 +47,7 @@ impl SimulatedNetworkLink {
         let link = SimulatedNetworkLink {
             round_trip_us: AtomicU64::default(),
             bits_per_second: AtomicU64::default(),
+            response_bytes_per_second: AtomicU64::default(),
             state: watch::Sender::new(SimulatedLinkState::Up),
             outages: watch::Sender::new(()),
             busy_until: [Instant::now(); 2].map(Mutex::new),
@@ -62,6 +65,11 @@ impl SimulatedNetworkLink {
     /// Changes the bandwidth of each direction.
     pub fn set_bits_per_second(&self, bits_per_second: Option<u64>) {
         self.bits_per_second.store(bits_per_second.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// Limits what the server sends on each connection. Connections do not share this bandwidth.
+    pub fn set_response_bytes_per_second(&self, rate: Option<u64>) {
+        self.response_bytes_per_second.store(rate.unwrap_or(0), Ordering::Relaxed);
     }
 
     /// Forwards in both directions, until both sides have closed or the link goes down.
@@ -116,6 +124,11 @@ impl SimulatedNetworkLink {
             let mut buffer = vec![0; PACKET_BYTES];
             while let Ok(bytes @ 1..) = from.read(&mut buffer).await {
                 self.wait_for_bandwidth(direction, bytes).await;
+                if let (1, rate @ 1..) =
+                    (direction, self.response_bytes_per_second.load(Ordering::Relaxed))
+                {
+                    sleep(Duration::from_micros(bytes as u64 * 1_000_000 / rate)).await;
+                }
                 let delay = Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed) / 2);
                 let arrival = Instant::now() + delay;
                 if sender.send((arrival, buffer[..bytes].to_vec())).await.is_err() {

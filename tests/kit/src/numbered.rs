@@ -1,7 +1,8 @@
 //! Messages whose bodies are their numbers, and the one check of them. It excuses nothing.
 
 use ringmq::{Message, Record};
-use std::collections::{BTreeMap, BTreeSet};
+use ringmq_test_support::order::find_out_of_order;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
@@ -49,19 +50,6 @@ impl NumberedMessages {
             lost: missing.into_iter().collect(),
         }
     }
-}
-
-/// The messages that were first seen after a later one of their message group, which is their
-/// number modulo `message_groups`.
-pub fn find_out_of_order(seen: impl IntoIterator<Item = u64>, message_groups: u64) -> Vec<u64> {
-    let mut earlier = BTreeSet::new();
-    let mut highest_by_group = BTreeMap::new();
-    let is_late = |number: &u64| {
-        let highest = highest_by_group.entry(number % message_groups).or_insert(*number);
-        *highest = (*highest).max(*number);
-        earlier.insert(*number) && *number < *highest
-    };
-    seen.into_iter().filter(is_late).collect()
 }
 
 /// Fails with the acknowledged messages that are not there. They may be named in any way.

@@ -50,6 +50,13 @@ impl TcpProxy {
         self.link.set_bits_per_second(Some(8 * bytes_per_second));
     }
 
+    /// Limits what the server sends on each connection. A slave then falls behind, while producers
+    /// keep their speed.
+    pub fn throttle_responses(&self, bytes_per_second: u64) {
+        assert!(bytes_per_second > 0, "use `stall` to forward nothing");
+        self.link.set_response_bytes_per_second(Some(bytes_per_second));
+    }
+
     /// Keeps connections open and forwards nothing, as if packets were dropped.
     pub fn stall(&self) {
         self.link.set_state(SimulatedLinkState::Partitioned);
@@ -64,6 +71,7 @@ impl TcpProxy {
     pub fn heal(&self) {
         self.link.set_round_trip(Duration::ZERO);
         self.link.set_bits_per_second(None);
+        self.link.set_response_bytes_per_second(None);
         self.link.set_state(SimulatedLinkState::Up);
     }
 }

@@ -12,7 +12,7 @@ pub const MAX_BROKERS: usize = 4;
 /// A cluster that begins with its name servers, and without a broker.
 ///
 /// Its brokers have no `clock_hold`, and segments that grow from 64 KiB to at most 1 MiB. Their
-/// default retention and their `deletion_grace` outlast the history.
+/// `deletion_grace` outlasts the history.
 pub trait ClusterDriver {
     /// Performs a step.
     fn apply(&mut self, step: &HistoryStep) -> StepOutcome;
@@ -40,6 +40,11 @@ pub struct ClusterSetup {
     pub released_name_server: bool,
     /// Every other command is given with the last release's program.
     pub released_client: bool,
+    /// An application sends to [`TRAFFIC_TOPIC`](crate::TRAFFIC_TOPIC) from its creation to the first
+    /// observation, and consumes it in order.
+    pub has_traffic: bool,
+    /// The retention in the brokers' settings files is short. Otherwise it outlasts the history.
+    pub has_short_default_retention: bool,
     /// The hosts' clocks differ. The generator never sets this; a driver that skews them does.
     pub clock_skew: bool,
 }
@@ -66,11 +71,36 @@ pub struct StepOutcome {
     pub reported_messages: Vec<(MessageNumber, Option<HistoryBroker>)>,
     /// The brokers whose disks were full during the step.
     pub full_disks: BTreeSet<HistoryBroker>,
-    /// The replica set whose `async_master` the controller has replaced unasked during the step. Its
-    /// slave had everything from before the step.
+    /// The replica set whose `async_master` was killed or seemed dead during the step, and may be
+    /// replaced. Its slave had everything from before the step.
     pub failed_over: Option<HistoryBroker>,
     /// After the step, all brokers were online and listed no move.
     pub have_moves_ended: bool,
+    /// What the application that runs throughout has done since the step before.
+    pub traffic: TrafficReport,
+}
+
+/// The messages of the application that runs throughout a history. It waits for each acknowledgement
+/// before the message group's next send.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TrafficReport {
+    /// In the order of their acknowledgements.
+    pub acknowledged: Vec<TrafficReceipt>,
+    /// In the order of the calls of its orderly listener.
+    pub delivered: Vec<MessageNumber>,
+}
+
+/// What the producer was told of a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TrafficReceipt {
+    /// The message.
+    pub number: MessageNumber,
+    /// The broker that has stored it.
+    pub host: HistoryBroker,
+    /// The name of its queue, which a move does not change.
+    pub queue: (HistoryBroker, u32),
+    /// Its offset in that queue.
+    pub offset: u64,
 }
 
 /// The messages, definitions and moves that a driver finds in a cluster.
@@ -88,6 +118,10 @@ pub struct ClusterObservation {
     pub definitions: BTreeMap<(MetadataObject, HistoryBroker), BTreeMap<ObjectField, u64>>,
     /// A description of each move that has not ended.
     pub unfinished_moves: Vec<String>,
+    /// The messages of the traffic's topic, in the order in which a new group gets them.
+    pub replayed: Vec<MessageNumber>,
+    /// The kinds of the findings of `ringmq doctor`, if the driver has that command.
+    pub findings: Option<BTreeSet<String>>,
 }
 
 impl From<StepStatus> for StepOutcome {
@@ -98,6 +132,7 @@ impl From<StepStatus> for StepOutcome {
             full_disks: BTreeSet::new(),
             failed_over: None,
             have_moves_ended: false,
+            traffic: TrafficReport::default(),
         }
     }
 }

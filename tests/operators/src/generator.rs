@@ -3,6 +3,8 @@
 //! A history has few objects and only some kinds of action, so that its steps interact ("Swarm
 //! Testing", Groce et al., 2012). The generator assumes that every command succeeds.
 
+mod under_traffic;
+
 use crate::driver::{ClusterSetup, MAX_BROKERS, StepStatus};
 use crate::history::OperatorHistory;
 use crate::step::{
@@ -108,12 +110,7 @@ impl HistoryGenerator {
 
     fn generate(mut self) -> OperatorHistory {
         let setup = self.topology.setup.clone();
-        let mut actions: Vec<GeneratorAction> = Vec::new();
-        for (action, percent, weight) in ACTIONS {
-            if self.random.percent(percent) {
-                actions.extend(vec![action; weight]);
-            }
-        }
+        let mut actions = self.pick_actions(&ACTIONS);
         self.push(HistoryStep::Start {
             broker: HistoryBroker(0),
             released: self.last_release_start_percent > 0,
@@ -148,6 +145,12 @@ impl HistoryGenerator {
         }
         self.add_follow_ups();
         OperatorHistory { setup, steps: self.steps }
+    }
+
+    /// Draws the kinds of action of this history, each as often as its weight.
+    fn pick_actions(&mut self, all: &[(GeneratorAction, u64, usize)]) -> Vec<GeneratorAction> {
+        let picked = all.iter().filter(|(_, percent, _)| self.random.percent(*percent));
+        picked.flat_map(|(action, _, weight)| vec![*action; *weight]).collect()
     }
 
     /// Adds commands that succeed only after certain others, and so rarely by chance.

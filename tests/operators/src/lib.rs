@@ -17,12 +17,14 @@ mod topology;
 
 pub use driver::{
     ClusterDriver, ClusterObservation, ClusterSetup, MAX_BROKERS, StepOutcome, StepStatus,
+    TrafficReceipt, TrafficReport,
 };
 pub use history::{OperatorHistory, shrink};
 pub use oracle::{HistoryViolation, HistoryViolationKind};
 pub use planted::LosingDriver;
 pub use runner::{HistoryVerdict, run_history};
 pub use step::{
-    FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic,
-    MessageNumber, MetadataObject, ObjectField, SHORT_RETENTION_S,
+    FieldValues, HistoryBatch, HistoryBroker, HistoryGroup, HistoryStep, HistoryTopic, MasterEvent,
+    MessageNumber, MetadataObject, ObjectField, SHORT_RETENTION_S, TRAFFIC_MESSAGE_GROUPS,
+    TRAFFIC_NUMBER_BASE, TRAFFIC_TOPIC,
 };

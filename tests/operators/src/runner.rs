@@ -3,7 +3,7 @@
 //! The cluster is checked twice: when it has healed, and after applications have used it again.
 //! What gossip or a move may still repair is a violation only if it lasts.
 
-use crate::driver::{ClusterDriver, ClusterSetup, StepOutcome, StepStatus};
+use crate::driver::{ClusterDriver, ClusterSetup, StepOutcome, StepStatus, TrafficReport};
 use crate::history::OperatorHistory;
 use crate::oracle::{HistoryOracle, HistoryViolation, HistoryViolationKind, format_ranges};
 use crate::step::{
@@ -153,8 +153,9 @@ impl HistoryRunner<'_> {
                 return Ok(());
             }
             let breaks = |rule| violations.iter().any(|it| it.rule == rule);
-            let may_move =
-                breaks(HistoryViolationKind::Stuck) || breaks(HistoryViolationKind::Unavailable);
+            let may_move = breaks(HistoryViolationKind::Stuck) || breaks(HistoryViolationKind::Unavailable)
+                // A consumer's queues can wait for the end of its last session.
+                || self.setup.has_traffic && breaks(HistoryViolationKind::Skipped);
             let may_help = |ms: &u64| {
                 !breaks(HistoryViolationKind::Repeated) && (may_move || *ms <= MAX_IDLE_DELAY_MS)
             };
@@ -251,6 +252,9 @@ impl HistoryVerdict {
                     write!(text, "rm -r {broker}/shard-{lost_shard:04}; ringmq {}", commands[0])
                 }
                 HistoryStep::Wait { ms } => write!(text, "sleep {}", *ms as f64 / 1000.0),
+                HistoryStep::DisturbMaster { .. } => {
+                    write!(text, "# {step:?}: {}", commands.join("; "))
+                }
                 _ if commands.is_empty() => write!(text, "# {step:?}"),
                 _ => write!(text, "ringmq {}", commands.join(separator)),
             };
@@ -259,6 +263,17 @@ impl HistoryVerdict {
                     outcome.reported_messages.iter().filter(|it| it.1 == host).map(|it| it.0);
                 let host = host.map(|it| format!(" on {it}")).unwrap_or_default();
                 let _ = write!(text, "  # {}{host}", format_ranges(numbers));
+            }
+            let TrafficReport { acknowledged, delivered } = &outcome.traffic;
+            if !acknowledged.is_empty() || !delivered.is_empty() {
+                let numbers = || acknowledged.iter().map(|it| it.number);
+                let range = numbers().min().zip(numbers().max()).unwrap_or_default();
+                let _ = write!(
+                    text,
+                    "  # traffic: {} sent {range:?}, {} consumed",
+                    acknowledged.len(),
+                    delivered.len()
+                );
             }
             for broker in &outcome.full_disks {
                 let _ = write!(text, "  # the disk of {broker} is full");

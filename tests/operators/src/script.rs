@@ -5,7 +5,10 @@
 //! up first.
 
 use crate::driver::ClusterSetup;
-use crate::step::{HistoryGroup, HistoryStep, HistoryTopic, MetadataObject, ObjectField};
+use crate::step::{
+    HistoryGroup, HistoryStep, HistoryTopic, MasterEvent, MetadataObject, ObjectField,
+    TRAFFIC_TOPIC,
+};
 
 impl HistoryStep {
     /// The arguments of each run of `ringmq`. Steps of hosts and applications have none.
@@ -17,6 +20,7 @@ impl HistoryStep {
             | HistoryStep::Stop { .. }
             | HistoryStep::Decommission(_)
             | HistoryStep::Restore(_)
+            | HistoryStep::RunOnEmptyDirectory { .. }
             | HistoryStep::RestartNameServers
             | HistoryStep::Wait { .. }
             | HistoryStep::Send(_)
@@ -50,6 +54,17 @@ impl HistoryStep {
             HistoryStep::Purge(topic) => format!("topic purge {topic}"),
             HistoryStep::Fix(topic) => format!("topic alter {topic} --fixed"),
             HistoryStep::Grow(topic) => format!("topic grow {topic}"),
+            HistoryStep::GrowInOrder => {
+                return vec![
+                    format!("topic alter {TRAFFIC_TOPIC} --permission read"),
+                    format!("topic grow {TRAFFIC_TOPIC}"),
+                    format!("topic alter {TRAFFIC_TOPIC} --permission read-write"),
+                ];
+            }
+            HistoryStep::LengthenRetention(Some(broker)) => {
+                format!("config set {broker} retention=30d")
+            }
+            HistoryStep::LengthenRetention(None) => "config set --cluster retention=30d".to_owned(),
             HistoryStep::ChangePassword => format!(
                 "user password --user {} --password-file password --new-password-file password",
                 MetadataObject::User
@@ -93,6 +108,10 @@ impl HistoryStep {
                     format!("cluster promote {broker} --number $SLAVE"),
                 ];
             }
+            HistoryStep::DisturbMaster { broker, event: MasterEvent::Failover, .. } => {
+                return HistoryStep::Failover(*broker).commands(setup);
+            }
+            HistoryStep::DisturbMaster { .. } => return Vec::new(),
             HistoryStep::ContinueAlone(broker) => format!("cluster isr {broker} --alone"),
             HistoryStep::RepairSlave(_) => "log repair $SLAVE_FROM_MASTER".to_owned(),
         };

@@ -8,6 +8,13 @@ use std::ops::Range;
 /// The only retention that expires during a history, in seconds.
 pub const SHORT_RETENTION_S: u64 = 1;
 
+/// The topic of the application that sends and consumes throughout a history.
+pub const TRAFFIC_TOPIC: HistoryTopic = HistoryTopic::Fifo;
+/// Its messages are numbered from here on, above those of any step.
+pub const TRAFFIC_NUMBER_BASE: MessageNumber = 1_000_000;
+/// Each of them is in the message group of its number modulo this.
+pub const TRAFFIC_MESSAGE_GROUPS: u32 = 8;
+
 /// A single broker or a replica set: `a`, `b` and so on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HistoryBroker(pub u8);
@@ -99,6 +106,19 @@ pub struct HistoryBatch {
     pub pending: bool,
 }
 
+/// What happens to the master of a replica set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MasterEvent {
+    /// Nothing.
+    None,
+    /// The commands of [`HistoryStep::Failover`].
+    Failover,
+    /// SIGTERM. The master starts again when it is replaced, or at once without the controller.
+    Stop,
+    /// The same with SIGKILL.
+    Kill,
+}
+
 /// One action of an operator, an application or a host. A step is over before the next begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs)]
@@ -118,6 +138,9 @@ pub enum HistoryStep {
     /// Destroys one of a stopped broker's two shards, and salvages the other. Reports the messages
     /// whose bodies were in the destroyed files.
     Salvage { broker: HistoryBroker, lost_shard: u16 },
+    /// Runs a stopped broker on an empty directory, as if its disk were not mounted, sends a batch, and
+    /// stops it again. Its own directory is back for the next start.
+    RunOnEmptyDirectory { broker: HistoryBroker, batch: HistoryBatch },
     /// Restarts all name servers, and waits until the online brokers are registered.
     RestartNameServers,
     /// Lets retention, moves and the exchange of metadata run.
@@ -135,6 +158,10 @@ pub enum HistoryStep {
     Fix(HistoryTopic),
     /// `topic grow`.
     Grow(HistoryTopic),
+    /// `topic grow` of [`TRAFFIC_TOPIC`], while it is read-only and its consumer has caught up.
+    GrowInOrder,
+    /// `config set`: a default retention that outlasts the history, for one broker or the cluster.
+    LengthenRetention(Option<HistoryBroker>),
     /// The user changes its own password.
     ChangePassword,
     /// `config set`: the rate of the broker's moves, in bytes per second.
@@ -181,6 +208,9 @@ pub enum HistoryStep {
 
     /// Makes the slave of a replica set its master, with or without the controller.
     Failover(HistoryBroker),
+    /// Lets the slave fall behind for this long under traffic. Then the event strikes the master, and
+    /// the slave's link recovers.
+    DisturbMaster { broker: HistoryBroker, slow_slave_ms: u64, event: MasterEvent },
     /// `cluster isr --alone` while the controller and the slave are offline. Then both return.
     ContinueAlone(HistoryBroker),
     /// Stops the slave of a replica set, repairs its log from the master, and starts it.
@@ -206,6 +236,10 @@ impl HistoryStep {
             | HistoryStep::DeleteOffsets { group, topic } => {
                 vec![MetadataObject::Group(group), MetadataObject::Topic(topic)]
             }
+            HistoryStep::RunOnEmptyDirectory { ref batch, .. } => {
+                vec![MetadataObject::Topic(batch.topic)]
+            }
+            HistoryStep::GrowInOrder => vec![MetadataObject::Topic(TRAFFIC_TOPIC)],
             HistoryStep::Commit => vec![MetadataObject::Topic(HistoryTopic::Transaction)],
             HistoryStep::ChangePassword => vec![MetadataObject::User],
             _ => Vec::new(),

@@ -63,6 +63,9 @@ impl ClusterTopology {
             HistoryStep::Restore(broker) => {
                 self.stopped.contains(broker) && self.backed_up.contains(broker)
             }
+            HistoryStep::RunOnEmptyDirectory { broker, .. } => {
+                self.stopped.contains(broker) && restarts_from_any_log(broker)
+            }
             HistoryStep::MoveShard(broker) => self.stopped.contains(broker),
             HistoryStep::Salvage { broker, .. } => {
                 self.stopped.contains(broker)
@@ -74,6 +77,7 @@ impl ClusterTopology {
                     || self.decommissioned.contains(broker)
             }
             HistoryStep::Failover(broker)
+            | HistoryStep::DisturbMaster { broker, .. }
             | HistoryStep::ContinueAlone(broker)
             | HistoryStep::RepairSlave(broker) => {
                 self.online.contains(broker) && is_replicated(broker)
@@ -82,6 +86,7 @@ impl ClusterTopology {
             | HistoryStep::Retire { broker, .. }
             | HistoryStep::SetMoveRate { broker, .. }
             | HistoryStep::Alter { only_on: Some(broker), .. }
+            | HistoryStep::LengthenRetention(Some(broker))
             | HistoryStep::Drain(broker)
             | HistoryStep::Undrain(broker) => self.online.contains(broker),
             HistoryStep::RestartNameServers | HistoryStep::Wait { .. } => true,

@@ -3,7 +3,7 @@
 use crate::servers::{DriverResult, HistoryServers, poll_interval, program_path};
 use std::fs::File;
 use std::io::Seek;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 /// After this time the operator interrupts a command, such as one that watches a move whose target
@@ -40,15 +40,28 @@ impl RunningCommand {
 
     /// Returns the output of a command that exits with 0.
     pub(crate) fn finish(mut self) -> DriverResult<String> {
+        let status = self.wait()?;
+        let text = read_all(if status.success() { self.stdout } else { self.stderr })?;
+        if status.success() { Ok(text) } else { Err(format!("{status}: {text}").into()) }
+    }
+
+    /// Returns the output, whatever the exit code.
+    pub(crate) fn output(mut self) -> DriverResult<String> {
+        self.wait()?;
+        read_all(self.stdout)
+    }
+
+    fn wait(&mut self) -> DriverResult<ExitStatus> {
         let started = Instant::now();
         while self.child.try_wait()?.is_none() && started.elapsed() < COMMAND_TIMEOUT {
             std::thread::sleep(poll_interval(started));
         }
         self.child.kill()?;
-        let status = self.child.wait()?;
-        let mut file = if status.success() { self.stdout } else { self.stderr };
-        file.rewind()?;
-        let text = std::io::read_to_string(file)?;
-        if status.success() { Ok(text) } else { Err(format!("{status}: {text}").into()) }
+        Ok(self.child.wait()?)
     }
+}
+
+fn read_all(mut file: File) -> DriverResult<String> {
+    file.rewind()?;
+    Ok(std::io::read_to_string(file)?)
 }

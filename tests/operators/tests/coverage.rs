@@ -2,7 +2,6 @@
 //!
 //! The command reference is generated from the grammar, so a new command appears in it.
 
-use ringmq_operators::OperatorHistory;
 use std::collections::BTreeSet;
 
 const REFERENCE: &str = include_str!("../../../docs/reference/cli.md");
@@ -28,7 +27,7 @@ const NOT_GENERATED: [&str; 4] = [
 /// The command lines of the seeds of a full run.
 fn generated_commands() -> BTreeSet<String> {
     let mut lines = BTreeSet::new();
-    for history in (1..=crate::FULL_RUN_SEEDS).map(OperatorHistory::from_seed) {
+    for history in (1..=crate::FULL_RUN_SEEDS).map(crate::generate) {
         lines.extend(history.steps.iter().flat_map(|step| step.commands(&history.setup)));
     }
     lines

@@ -1,14 +1,19 @@
 //! Performs steps on real processes: commands with the program `ringmq`, and traffic with the client.
 
+mod replica_set;
+
+use crate::background::BackgroundApplication;
 use crate::command_line::RunningCommand;
 use crate::observer;
-use crate::servers::{DriverResult, HistoryServers, data_dir_name, list_masters};
+use crate::servers::{DriverResult, HistoryServers};
 use crate::traffic::{ApplicationRun, message_number, scan_message_numbers};
-use ringmq::{Client, MessageId};
+use ringmq::{Client, ConsumeFrom, MessageId};
 use ringmq_operators::{
-    ClusterDriver, ClusterObservation, ClusterSetup, HistoryBroker, HistoryGroup, HistoryStep,
-    HistoryTopic, MessageNumber, MetadataObject, ObjectField, StepOutcome, StepStatus,
+    ClusterDriver, ClusterObservation, ClusterSetup, HistoryBatch, HistoryBroker, HistoryGroup,
+    HistoryStep, HistoryTopic, MessageNumber, MetadataObject, ObjectField, StepOutcome, StepStatus,
+    TRAFFIC_TOPIC,
 };
+use ringmq_test_kit::wait::WAIT_TIMEOUT;
 use ringmq_tests::modules::filter_wasm;
 use serde_json::Value;
 use std::collections::{BTreeSet, HashMap};
@@ -21,6 +26,7 @@ const DEGRADED_TIMEOUT: Duration = Duration::from_millis(1500);
 const MAX_LISTED: usize = 1000;
 
 pub(crate) struct ProcessDriver {
+    background: Option<BackgroundApplication>,
     pub(crate) servers: HistoryServers,
     number_by_message_id: HashMap<MessageId, MessageNumber>,
     /// The topics that messages were sent to.
@@ -43,18 +49,37 @@ impl ClusterDriver for ProcessDriver {
             matches!(step, HistoryStep::Delete { .. } | HistoryStep::Restore(_));
         let result = self.perform(step);
         let status = self.servers.check_running().and(result);
-        let outcome = status.and_then(|status| {
-            Ok(StepOutcome {
-                failed_over: self.unrequested_failover(step)?,
-                have_moves_ended: self.have_moves_ended(step),
-                ..status.into()
-            })
+        let mut outcome = StepOutcome::from(StepStatus::Done);
+        // The slave must get what is reported before the step counts as replicated.
+        self.background.iter().for_each(|it| it.report_to(&mut outcome.traffic));
+        let status = status.and_then(|status| {
+            outcome.failed_over = self.forced_failover(step)?;
+            Ok(status)
         });
-        let outcome = outcome.unwrap_or_else(|error| StepStatus::Crashed(error.to_string()).into());
-        StepOutcome { reported_messages: std::mem::take(&mut self.reported_messages), ..outcome }
+        let changes_hosts = matches!(
+            step,
+            HistoryStep::Restore(_)
+                | HistoryStep::Salvage { .. }
+                | HistoryStep::Rebalance { .. }
+                | HistoryStep::Retire { .. }
+        );
+        if let Some(background) = &self.background
+            && (changes_hosts || outcome.failed_over.is_some())
+        {
+            background.ignore_sends_in_flight();
+            background.report_to(&mut outcome.traffic);
+        }
+        StepOutcome {
+            status: status.unwrap_or_else(|error| StepStatus::Crashed(error.to_string())),
+            reported_messages: std::mem::take(&mut self.reported_messages),
+            have_moves_ended: self.have_moves_ended(step),
+            ..outcome
+        }
     }
 
     fn observe(&mut self) -> Result<ClusterObservation, String> {
+        self.background.iter_mut().for_each(BackgroundApplication::stop_producer);
+        self.command_count += 1;
         let observation = self.servers.with_client(async |client| {
             let mut observation =
                 observer::observe(client, self.servers.setup.access_control).await?;
@@ -63,10 +88,20 @@ impl ClusterDriver for ProcessDriver {
                     self.delayed_or_half_messages(client, *topic).await?.iter().map(|it| it.0),
                 );
             }
+            if self.background.is_some() {
+                let mut replay =
+                    ApplicationRun { timeout: WAIT_TIMEOUT, sent_or_received: Vec::new() };
+                let group = format!("replay-{}", self.command_count);
+                replay
+                    .pull(client, (&group, Some(ConsumeFrom::First)), TRAFFIC_TOPIC, usize::MAX)
+                    .await?;
+                observation.replayed = replay.sent_or_received.into_iter().map(|it| it.0).collect();
+            }
             Ok(observation)
         });
         Ok(ClusterObservation {
             trash: self.export_trash(),
+            findings: Some(self.finding_kinds().map_err(|error| error.to_string())?),
             ..observation.map_err(|error| error.to_string())?
         })
     }
@@ -85,6 +120,7 @@ impl ProcessDriver {
         let servers = HistoryServers::new(setup);
         servers.write_private_file("password", b"the-password-of-shop");
         ProcessDriver {
+            background: None,
             servers,
             number_by_message_id: HashMap::new(),
             topics: BTreeSet::new(),
@@ -116,6 +152,20 @@ impl ProcessDriver {
             HistoryStep::Salvage { broker, lost_shard } => {
                 self.salvage(step, broker, lost_shard)?
             }
+            HistoryStep::RunOnEmptyDirectory { broker, ref batch } => {
+                return self.run_on_empty_directory(broker, batch);
+            }
+            HistoryStep::Create { object: MetadataObject::Topic(TRAFFIC_TOPIC), .. }
+                if self.servers.setup.has_traffic && self.background.is_none() =>
+            {
+                self.run_commands(step)?;
+                self.topics.insert(TRAFFIC_TOPIC);
+                self.background = Some(BackgroundApplication::start(self.servers.namesrv_address)?);
+            }
+            HistoryStep::GrowInOrder => return self.grow_in_order(step),
+            HistoryStep::DisturbMaster { broker, slow_slave_ms, event } => {
+                return self.disturb_master(broker, slow_slave_ms, event);
+            }
             HistoryStep::RestartNameServers => {
                 self.servers.setup.released_name_server = false;
                 self.servers.start_name_server(self.servers.setup.controller)?;
@@ -138,15 +188,6 @@ impl ProcessDriver {
         Ok(StepStatus::Done)
     }
 
-    /// With the default timeouts, a master on a busy machine can seem silent, and is replaced.
-    fn unrequested_failover(&mut self, step: &HistoryStep) -> DriverResult<Option<HistoryBroker>> {
-        let before = self.epoch.take();
-        let Some(broker) = self.servers.elected_async_set() else { return Ok(None) };
-        self.epoch = Some(self.servers.await_replication(broker)?);
-        let is_requested = matches!(step, HistoryStep::Failover(_) | HistoryStep::ContinueAlone(_));
-        Ok((before.is_some() && before != self.epoch && !is_requested).then_some(broker))
-    }
-
     fn have_moves_ended(&mut self, step: &HistoryStep) -> bool {
         self.may_be_moving |= matches!(
             step,
@@ -161,6 +202,58 @@ impl ProcessDriver {
 
     fn run_cli(&self, line: &str) -> DriverResult<String> {
         RunningCommand::start(&self.servers, line, false).finish()
+    }
+
+    fn finding_kinds(&self) -> DriverResult<BTreeSet<String>> {
+        let output = RunningCommand::start(&self.servers, "doctor -o json", false).output()?;
+        self.servers.write_private_file("doctor.log", output.as_bytes());
+        let document: Value = serde_json::from_str(&output)?;
+        let findings =
+            document["doctor"]["findings"].as_array().ok_or("doctor lists no findings")?;
+        Ok(findings.iter().filter_map(|it| Some(it["kind"].as_str()?.to_owned())).collect())
+    }
+
+    fn run_on_empty_directory(
+        &mut self,
+        broker: HistoryBroker,
+        batch: &HistoryBatch,
+    ) -> DriverResult<StepStatus> {
+        let directory = self.servers.path(&broker.to_string());
+        let unmounted = self.servers.path("unmounted");
+        std::fs::rename(&directory, &unmounted)?;
+        self.background.iter().for_each(BackgroundApplication::ignore_sends_in_flight);
+        self.servers.start(broker, false)?;
+        let status = to_step_status(self.run_application(&HistoryStep::Send(batch.clone())));
+        std::thread::sleep(DEGRADED_TIMEOUT);
+        self.servers.stop(broker, false)?;
+        self.background.iter().for_each(BackgroundApplication::ignore_sends_in_flight);
+        std::fs::remove_dir_all(&directory)?;
+        std::fs::rename(unmounted, directory)?;
+        Ok(status)
+    }
+
+    /// Follows the manual, with a new producer instead of the wait for its old route to expire.
+    fn grow_in_order(&mut self, step: &HistoryStep) -> DriverResult<StepStatus> {
+        let Some(mut background) = self.background.take() else { return Ok(StepStatus::Skipped) };
+        let lines = step.commands(&self.servers.setup);
+        let deadline = Instant::now() + HEALTHY_TIMEOUT;
+        let mut grown = self.run_cli(&lines[0]);
+        while grown.is_ok() {
+            grown = self.run_cli(&lines[1]);
+            match &grown {
+                Err(error)
+                    if error.to_string().contains("must consume") && Instant::now() < deadline =>
+                {
+                    grown = Ok(String::new())
+                }
+                _ => break,
+            }
+            std::thread::sleep(Duration::from_millis(500));
+        }
+        background.stop_producer();
+        let restarted = self.run_cli(&lines[2]).and_then(|_| background.start_producer());
+        self.background = Some(background);
+        Ok(to_step_status(grown.and(restarted).map(|()| StepStatus::Done)))
     }
 
     fn salvage(
@@ -197,7 +290,8 @@ impl ProcessDriver {
                 application.pop(client, topic, max as usize, reject).await
             }
             HistoryStep::Consume { group, topic, max, .. } => {
-                application.pull(client, group, topic, max as usize).await
+                let from = (group == HistoryGroup::Earliest).then_some(ConsumeFrom::First);
+                application.pull(client, (&group.to_string(), from), topic, max as usize).await
             }
             _ => unreachable!("{step:?} is no application"),
         });
@@ -304,55 +398,6 @@ impl ProcessDriver {
         Ok(messages.into_iter().map(|(_, id)| id).reduce(|ids, id| ids + " " + &id))
     }
 
-    fn change_replica_set(
-        &mut self,
-        step: &HistoryStep,
-        broker: HistoryBroker,
-    ) -> DriverResult<StepStatus> {
-        let roles = self.servers.with_client(async |client| {
-            let name = broker.to_string();
-            let master = list_masters(client).await?.into_iter().find(|it| it.broker == name);
-            let shards = client.admin().shards(&name).await?;
-            Ok(master.zip(shards[0].slaves.first().map(|slave| slave.number)))
-        });
-        let Ok(Some((master, id))) = roles else { return Ok(StepStatus::Skipped) };
-        let stops_controller = matches!(step, HistoryStep::ContinueAlone(_));
-        let stops_slave = !matches!(step, HistoryStep::Failover(_));
-        if stops_controller {
-            self.servers.start_name_server(false)?;
-        }
-        if stops_slave {
-            self.servers.stop_replica((broker, id), stops_controller)?;
-        }
-        let source = format!("{} --from {}", data_dir_name((broker, id)), master.address);
-        let result = step.commands(&self.servers.setup).iter().try_for_each(|line| {
-            let line =
-                line.replace("$SLAVE_FROM_MASTER", &source).replace("$SLAVE", &id.to_string());
-            // The master rejects the command until its lease has expired.
-            let deadline = Instant::now() + HEALTHY_TIMEOUT;
-            loop {
-                match self.run_cli(&line) {
-                    Err(_) if stops_controller && Instant::now() < deadline => {
-                        std::thread::sleep(Duration::from_secs(2));
-                    }
-                    result => return result.map(drop),
-                }
-            }
-        });
-        if result.is_err() && !stops_slave && !self.servers.setup.controller {
-            // A slave that was behind rejects its promotion. The demoted master has every message.
-            let _ = self.run_cli(&format!("cluster promote {broker} --number {} --force", 1 - id));
-        }
-        if stops_controller {
-            self.servers.start_name_server(true)?;
-        }
-        if stops_slave {
-            self.servers.start_replica((broker, id))?;
-        }
-        self.servers.await_registrations().map_err(|error| format!("{error}, after {result:?}"))?;
-        Ok(to_step_status(result.map(|()| StepStatus::Done)))
-    }
-
     /// The pending messages of a topic, each with the ID by which commands name it.
     async fn delayed_or_half_messages(
         &self,
@@ -377,6 +422,12 @@ impl ProcessDriver {
             }
             _ => Vec::new(),
         })
+    }
+
+    /// Kills the servers, and returns their logs.
+    pub(crate) fn into_logs(mut self) -> String {
+        self.background = None;
+        self.servers.into_logs()
     }
 
     /// The messages that an operator can export from the trash. An export that fails recovers

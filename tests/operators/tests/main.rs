@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `RINGMQ_OPS_FIRST`, `RINGMQ_OPS_SEEDS` | the first seed, and how many |
 //! | `RINGMQ_OPS_SEED` | only these seeds, separated by commas |
+//! | `RINGMQ_OPS_TRAFFIC` | 1: only the seeds that run under traffic, which end in 3 or 9 |
 //! | `RINGMQ_OPS_STEPS` | only these steps of each seed, as a shrunk failure prints them |
 //! | `RINGMQ_OPS_SHRINK` | how many failures are shrunk; default: none, since one takes minutes |
 //! | `RINGMQ_OPS_AT_ONCE` | how many clusters run side by side |
 //! | `TEST_RELEASED_PROGRAMS` | a directory with the last release's programs, which every tenth seed mixes in |
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
+mod background;
 mod command_line;
 mod coverage;
 mod driver;
@@ -33,7 +35,7 @@ use std::sync::Mutex;
 const TEST_NAME: &str = "generated_histories_are_clean";
 const FULL_RUN_SEEDS: u64 = 500;
 /// A cluster mostly waits. With too many, idle brokers take most of the CPU.
-const CLUSTERS_PER_CPU: u64 = 5;
+const CLUSTERS_PER_CPU: u64 = 4;
 /// The seed does not fix the scheduling, so a history can pass by chance.
 const SHRINK_ATTEMPTS: usize = 3;
 /// The seeds of the short run: those that have found bugs. A change of the generator needs new
@@ -120,9 +122,27 @@ fn selected_seeds() -> Vec<u64> {
     env_list("RINGMQ_OPS_SEED").unwrap_or_else(|| {
         match rounds("RINGMQ_OPS_SEEDS", 0, FULL_RUN_SEEDS) {
             0 => REGRESSION_SEEDS.to_vec(),
-            count => (first..first + count).collect(),
+            count => {
+                let wants_all = rounds("RINGMQ_OPS_TRAFFIC", 0, 0) == 0;
+                (first..)
+                    .filter(|it| wants_all || is_traffic_seed(*it))
+                    .take(count as usize)
+                    .collect()
+            }
         }
     })
+}
+
+fn is_traffic_seed(seed: u64) -> bool {
+    matches!(seed % 10, 3 | 9)
+}
+
+fn generate(seed: u64) -> OperatorHistory {
+    if is_traffic_seed(seed) {
+        OperatorHistory::under_traffic_from_seed(seed)
+    } else {
+        OperatorHistory::from_seed(seed)
+    }
 }
 
 fn is_mixed_version_seed(seed: u64) -> bool {
@@ -133,7 +153,7 @@ fn history_for_seed(seed: u64) -> OperatorHistory {
     let history = if is_mixed_version_seed(seed) {
         OperatorHistory::mixed_versions_from_seed(seed)
     } else {
-        OperatorHistory::from_seed(seed)
+        generate(seed)
     };
     env_list("RINGMQ_OPS_STEPS").map(|steps| history.subsequence(&steps)).unwrap_or(history)
 }
@@ -159,7 +179,7 @@ fn run_all(
                 while let Some((index, history)) = next() {
                     let mut driver = ProcessDriver::new(&history.setup);
                     let verdict = run_history(history, &mut driver);
-                    let logs = driver.servers.into_logs();
+                    let logs = driver.into_logs();
                     on_verdict.lock().unwrap()(index, &verdict, &logs);
                 }
             });

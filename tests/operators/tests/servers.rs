@@ -4,12 +4,14 @@
 //! of a stopped one. A start or a stop ends when the name server lists exactly the running brokers.
 
 use ringmq::{BrokerStatus, Client};
-use ringmq_operators::{ClusterSetup, HistoryBroker};
+use ringmq_operators::{ClusterSetup, HistoryBroker, SHORT_RETENTION_S};
 use ringmq_test_kit::is_replicated;
+use ringmq_test_kit::proxy::TcpProxy;
+use ringmq_test_kit::runtime::TestRuntime;
 use ringmq_tests::elections::free_address;
 use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,7 +21,7 @@ pub(crate) const CLUSTER_KEY: &str = "a-cluster-key-for-generated-histories-0123
 
 /// Small files and few threads, because many clusters run at once. With a `clock_hold`, nothing would
 /// expire during a history.
-const BROKER_FLAGS: &str = "--port=0 --http-listen=off --cores=1 --busy-poll-us=0 --clock-hold=0s \
+const BROKER_FLAGS: &str = "--http-listen=off --cores=1 --busy-poll-us=0 --clock-hold=0s \
     --delay-hold=0s --first-segment-bytes=64KiB --segment-bytes=1MiB --unit-bytes=64KiB \
     --snapshot-bytes=1MiB --snapshot-pause=1s --zero-ahead-bytes=0 --ready-memory-bytes=0 \
     --disk-free-bytes=64MiB --scrub-rate=0 --transfer-threads=0";
@@ -39,6 +41,9 @@ pub(crate) struct HistoryServers {
     /// The brokers that last started with the last release.
     brokers_on_last_release: BTreeSet<HistoryBroker>,
     running: BTreeMap<ReplicaKey, ServerProcess>,
+    /// Under traffic, each replica of the replica set has a port of its own, behind a proxy.
+    proxies: BTreeMap<ReplicaKey, (u16, TcpProxy)>,
+    proxy_runtime: Option<TestRuntime>,
     name_server: Option<ServerProcess>,
     root: tempfile::TempDir,
 }
@@ -73,6 +78,8 @@ impl HistoryServers {
             stopped: BTreeSet::new(),
             brokers_on_last_release: BTreeSet::new(),
             running: BTreeMap::new(),
+            proxies: BTreeMap::new(),
+            proxy_runtime: None,
             name_server: None,
             root: tempfile::tempdir().unwrap(),
         };
@@ -151,6 +158,20 @@ impl HistoryServers {
             format!("--listen={}", self.namesrv_address.ip()),
             format!("--namesrv={}", self.namesrv_address),
         ]);
+        if self.setup.has_traffic && self.setup.replica_set == Some(broker) {
+            let (port, proxy) = self.proxy(replica);
+            command.args([format!("--port={port}"), format!("--advertise={}", proxy.address())]);
+        } else {
+            command.arg("--port=0");
+        }
+        if self.setup.has_short_default_retention {
+            // A flag would outrank `config set`.
+            self.write_private_file(
+                "broker.toml",
+                format!("retention = \"{SHORT_RETENTION_S}s\"").as_bytes(),
+            );
+            command.arg("--config=broker.toml");
+        }
         let is_tuned = !self.setup.settings.is_default();
         if is_tuned {
             command.args(TUNED_BROKER_FLAGS.split_whitespace());
@@ -162,6 +183,21 @@ impl HistoryServers {
         }
         self.running.insert(replica, ServerProcess::spawn(&name, command)?);
         Ok(())
+    }
+
+    /// The port of a replica, and the proxy in front of it.
+    pub(crate) fn proxy(&mut self, replica: ReplicaKey) -> &(u16, TcpProxy) {
+        let runtime = self.proxy_runtime.get_or_insert_default();
+        self.proxies.entry(replica).or_insert_with(|| {
+            // No other cluster has this host, and no port that is in use here is chosen again soon.
+            let free =
+                TcpListener::bind((self.namesrv_address.ip(), 0)).unwrap().local_addr().unwrap();
+            (free.port(), TcpProxy::start(runtime, free))
+        })
+    }
+
+    pub(crate) fn heal_proxies(&self) {
+        self.proxies.values().for_each(|(_, proxy)| proxy.heal());
     }
 
     pub(crate) fn stop(&mut self, broker: HistoryBroker, kill: bool) -> DriverResult {
@@ -208,10 +244,10 @@ impl HistoryServers {
         Ok(())
     }
 
-    /// The replica set whose `async_master` the controller can replace at any time, if it is online.
+    /// The replica set whose `async_master` the controller can replace at any time.
     pub(crate) fn elected_async_set(&self) -> Option<HistoryBroker> {
         let can_lose = self.setup.controller && self.setup.settings.is_default();
-        self.setup.replica_set.filter(|it| can_lose && self.online().contains(it))
+        self.setup.replica_set.filter(|_| can_lose)
     }
 
     /// Waits until the replica set's slave has everything. Returns the master's epoch.
@@ -239,7 +275,7 @@ impl HistoryServers {
     }
 
     /// Repeats `attempt` until it has a result, or a server has exited.
-    fn poll<T: std::fmt::Debug>(
+    pub(crate) fn poll<T: std::fmt::Debug>(
         &mut self,
         failure: &str,
         attempt: impl AsyncFn(&Client) -> DriverResult<Option<T>>,

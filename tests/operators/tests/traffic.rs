@@ -37,9 +37,12 @@ pub(crate) fn parse_broker(name: &str) -> HistoryBroker {
     HistoryBroker(name.as_bytes()[0] - b'a')
 }
 
+pub(crate) fn message_body(number: MessageNumber, bytes: u32) -> String {
+    format!("{number:0NUMBER_DIGITS$}{}", ".".repeat(bytes as usize - NUMBER_DIGITS))
+}
+
 fn build_message(batch: &HistoryBatch, number: MessageNumber) -> Message {
-    let padding = ".".repeat(batch.body_bytes as usize - NUMBER_DIGITS);
-    let body = format!("{number:0NUMBER_DIGITS$}{padding}");
+    let body = message_body(number, batch.body_bytes);
     let key = format!("key-{}", number % batch.keys);
     let message = Message::new(batch.topic.to_string(), body).id(number.to_string()).key(&key);
     match batch.topic {
@@ -101,15 +104,15 @@ impl ApplicationRun {
     pub(crate) async fn pull(
         &mut self,
         client: &Client,
-        group: HistoryGroup,
+        (group, from): (&str, Option<ConsumeFrom>),
         topic: HistoryTopic,
         max: usize,
     ) -> DriverResult {
         let started = Instant::now();
         let queues = client.admin().topic_stats(&topic.to_string()).await?;
-        let mut builder = client.pull_consumer(group.to_string()).max_records(max.min(100));
-        if group == HistoryGroup::Earliest {
-            builder = builder.from(ConsumeFrom::First);
+        let mut builder = client.pull_consumer(group).max_records(max.min(100));
+        if let Some(from) = from {
+            builder = builder.from(from);
         }
         let mut consumer = builder.subscribe(topic.to_string(), Filter::all()).build().await?;
         let is_done = loop {

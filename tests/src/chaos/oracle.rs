@@ -5,9 +5,9 @@
 //! be there or not.
 
 use crate::transactions::{LocalOutcome, local_outcome};
-use ringmq_test_kit::numbered;
+use ringmq_test_support::order;
 use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 /// An ordered message is in the message group of its number modulo this.
 pub const MESSAGE_GROUPS: u64 = 3;
@@ -178,7 +178,7 @@ pub fn numbers<'a>(observed: impl IntoIterator<Item = &'a ObservedMessage>) -> B
 /// Returns acknowledged messages first seen after a later one of their message group. Each was
 /// stored before the next was sent, so this must not happen.
 fn find_out_of_order(expected: &BTreeSet<u64>, observed: &[ObservedMessage]) -> BTreeSet<u64> {
-    let late = numbered::find_out_of_order(observed.iter().map(|it| it.number), MESSAGE_GROUPS);
+    let late = order::find_out_of_order(observed.iter().map(|it| it.number), MESSAGE_GROUPS);
     late.into_iter().filter(|number| expected.contains(number)).collect()
 }
 

@@ -198,7 +198,7 @@ impl ExpectedDefinition {
             {
                 self.allow_existence()
             }
-            HistoryStep::Grow(_) => {
+            HistoryStep::Grow(_) | HistoryStep::GrowInOrder => {
                 self.may_have_fixed_layout = true;
                 self.set(ObjectField::Queues, 0, None, false);
             }

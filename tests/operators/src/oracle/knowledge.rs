@@ -203,6 +203,18 @@ impl BrokerKnowledge {
         self.creation_steps.get(&object).is_some_and(|steps| steps.contains(&index))
     }
 
+    /// Whether a broker that is online can take the messages of a topic instead of a stopped one.
+    pub(super) fn has_other_writable_broker(&self, topic: HistoryTopic) -> bool {
+        let object = MetadataObject::Topic(topic);
+        let is_on_all = |step: &usize| self.brokers_unaware_of_step(*step).is_empty();
+        !(&self.topology.online - &self.maybe_without_new_topics).is_empty()
+            && !self.maybe_moved_topics.contains(&topic)
+            && !self.last_deletion_step.contains_key(&object)
+            && self.creation_steps.get(&object).is_some_and(|steps| steps.iter().all(is_on_all))
+            && self.with_unknown_peers.is_empty()
+            && self.restored.is_empty()
+    }
+
     pub(super) fn all_online(&self) -> bool {
         self.topology.stopped.is_empty()
     }

@@ -3,13 +3,16 @@
 //! The trash counts only after a conflict or a restore. A restore brings back what its backup has,
 //! even if a command has deleted that since.
 
+mod reports;
+
+use super::default_retention::DefaultRetention;
 use super::definitions::ExpectedDefinitions;
 use super::knowledge::BrokerKnowledge;
 use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for};
-use crate::driver::ClusterObservation;
+use crate::driver::{ClusterObservation, TrafficReceipt};
 use crate::step::{
     HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, MessageNumber, MetadataObject,
-    ObjectField, SHORT_RETENTION_S,
+    ObjectField, SHORT_RETENTION_S, TRAFFIC_TOPIC,
 };
 use crate::topology::HistoryBrokers;
 use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
@@ -54,6 +57,10 @@ pub(super) struct SentMessage {
     backups_if_host: HistoryBrokers,
     /// More than a segment follows the message in its queue.
     is_in_sealed_segment: bool,
+    /// The broker that has acknowledged the message, while it has the disk of that time.
+    pub(super) intact_receiver: Option<HistoryBroker>,
+    /// Why the message may be in a log that does not continue as its queue's.
+    pub(super) stray_under: Option<SafetyException>,
 }
 
 #[derive(Default)]
@@ -61,6 +68,7 @@ pub(super) struct MessageModel {
     pub(super) sent: BTreeMap<MessageNumber, SentMessage>,
     /// An upper bound of each topic's size.
     max_bytes_by_topic: BTreeMap<HistoryTopic, u64>,
+    default_retention: DefaultRetention,
 }
 
 impl ExpectedPresence {
@@ -75,6 +83,47 @@ impl ExpectedPresence {
 }
 
 impl SentMessage {
+    /// A message that `receiver` has acknowledged during a step.
+    fn new(
+        topic: HistoryTopic,
+        receiver: Option<HistoryBroker>,
+        event: &JournaledStep<'_>,
+        knowledge: &BrokerKnowledge,
+    ) -> SentMessage {
+        let host = receiver.filter(|_| !knowledge.moving_topics.contains(&topic));
+        let risk = knowledge.risk_of_new_writes(topic);
+        let mut message = SentMessage {
+            topic,
+            hosts: host
+                .map_or_else(|| knowledge.topology.existing(), |it| HistoryBrokers::from([it])),
+            may_be_delayed_or_half: false,
+            is_never_due: false,
+            has_restored_host: false,
+            has_duplicates: topic == HistoryTopic::Compacted,
+            may_be_dead_letter: false,
+            key: 0,
+            bytes: 0,
+            expected: risk.map_or(ExpectedPresence::Kept, ExpectedPresence::KeptOrTrashed),
+            backups: HistoryBrokers::new(),
+            backups_if_host: HistoryBrokers::new(),
+            is_in_sealed_segment: false,
+            intact_receiver: receiver,
+            stray_under: None,
+        };
+        if event.outcome.failed_over.is_some_and(|it| message.hosts.contains(&it)) {
+            message.allow_loss(SafetyException::AsyncFailover);
+            message.stray_under = Some(SafetyException::AsyncFailover);
+        }
+        if let HistoryStep::RunOnEmptyDirectory { broker, .. } = *event.step
+            && receiver == Some(broker)
+            && (topic == TRAFFIC_TOPIC || !knowledge.has_other_writable_broker(topic))
+        {
+            message.allow_loss(SafetyException::EmptyDirectory);
+            message.stray_under = Some(SafetyException::EmptyDirectory);
+        }
+        message
+    }
+
     fn weaken_expectation(&mut self, expected: ExpectedPresence) {
         self.expected = self.expected.max(expected);
     }
@@ -141,7 +190,9 @@ impl MessageModel {
             if is_removed { ExpectedPresence::Removed } else { MAYBE_DELETED }
         };
         match *event.step {
-            HistoryStep::Send(ref batch) => self.record_send(batch, event, knowledge),
+            HistoryStep::Send(ref batch) | HistoryStep::RunOnEmptyDirectory { ref batch, .. } => {
+                self.record_send(batch, event, knowledge)
+            }
             HistoryStep::Delete { object: MetadataObject::Topic(topic), no_trash } => {
                 for message in self.in_topic(topic) {
                     message.weaken_expectation(removed_if(
@@ -208,6 +259,20 @@ impl MessageModel {
             HistoryStep::Retire { .. } => self.move_queues(&HistoryTopic::ALL, knowledge),
             _ => {}
         }
+        self.record_traffic(event, knowledge);
+        if let HistoryStep::Restore(broker)
+        | HistoryStep::Salvage { broker, .. }
+        | HistoryStep::Decommission(broker) = *event.step
+        {
+            self.sent
+                .values_mut()
+                .for_each(|it| _ = it.intact_receiver.take_if(|it| *it == broker));
+        }
+        self.default_retention.apply(event);
+        let short = self.default_retention.short_on(event, knowledge);
+        for message in self.sent.values_mut().filter(|it| !it.hosts.is_disjoint(&short)) {
+            message.allow_expiry(SafetyException::StaleRetention);
+        }
         let full_disks = &event.outcome.full_disks;
         self.allow_trash_loss(SafetyException::TrashFreed, |it| !it.hosts.is_disjoint(full_disks));
         self.apply_retention(event, knowledge, definitions);
@@ -235,31 +300,28 @@ impl MessageModel {
             let key = number % batch.keys;
             self.append(topic, key, bytes);
             let Some(host) = receipts.get(&number) else { continue };
-            let host = host.filter(|_| !knowledge.moving_topics.contains(&topic));
             let following = u64::from(batch.numbers.end - number - 1) * u64::from(batch.body_bytes);
-            let mut message = SentMessage {
-                topic,
-                hosts: host
-                    .map_or_else(|| knowledge.topology.existing(), |it| HistoryBrokers::from([it])),
+            let message = SentMessage {
                 may_be_delayed_or_half: batch.pending,
                 is_never_due: batch.pending && topic == HistoryTopic::Delay,
-                has_restored_host: false,
-                has_duplicates: topic == HistoryTopic::Compacted,
-                may_be_dead_letter: false,
                 key,
                 bytes,
-                expected: knowledge
-                    .risk_of_new_writes(topic)
-                    .map_or(ExpectedPresence::Kept, ExpectedPresence::KeptOrTrashed),
-                backups: HistoryBrokers::new(),
-                backups_if_host: HistoryBrokers::new(),
                 is_in_sealed_segment: event.has_surely_applied
                     && batch.keys == 1
                     && following > MAX_SEGMENT_BYTES,
+                ..SentMessage::new(topic, *host, event, knowledge)
             };
-            if event.outcome.failed_over.is_some_and(|it| message.hosts.contains(&it)) {
-                message.allow_loss(SafetyException::AsyncFailover);
-            }
+            self.sent.insert(number, message);
+        }
+    }
+
+    /// A step's backup need not have these messages, and its moves may have taken them along.
+    fn record_traffic(&mut self, event: &JournaledStep<'_>, knowledge: &BrokerKnowledge) {
+        let moves =
+            matches!(event.step, HistoryStep::Rebalance { .. } | HistoryStep::Retire { .. });
+        for &TrafficReceipt { number, host, .. } in &event.outcome.traffic.acknowledged {
+            let mut message = SentMessage::new(TRAFFIC_TOPIC, Some(host), event, knowledge);
+            message.hosts.extend(knowledge.topology.online.iter().filter(|_| moves));
             self.sent.insert(number, message);
         }
     }

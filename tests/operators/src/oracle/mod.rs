@@ -3,12 +3,15 @@
 //! Invariants:
 //! - a step that failed may have applied, and one that a restore may have undone counts as failed;
 //! - nothing depends on how long a step took;
-//! - an acknowledged message that is missing is a violation, or counts under a named exception.
+//! - an acknowledged message that is missing is a violation, or counts under a named exception;
+//! - a loss that no command has announced is reported by `ringmq doctor`.
 
+mod default_retention;
 mod definitions;
 mod groups;
 mod knowledge;
 mod messages;
+mod traffic;
 
 use crate::driver::{ClusterObservation, ClusterSetup, StepOutcome, StepStatus};
 use crate::step::{FieldValues, HistoryStep, HistoryTopic, MessageNumber, MetadataObject};
@@ -18,12 +21,22 @@ use knowledge::BrokerKnowledge;
 use messages::MessageModel;
 use ringmq_test_support::safety::ExcuseCounts;
 use std::collections::BTreeSet;
+use traffic::TrafficModel;
+
+/// The traffic's numbers have many gaps, and so many ranges.
+const REPORTED_NUMBERS_BYTES_MAX: usize = 400;
 
 /// The ways in which a history can violate the cluster's guarantees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HistoryViolationKind {
     /// An acknowledged message is gone, and no command, retention or restore accounts for it.
     Lost,
+    /// A message is gone under an exception, and neither a command nor `ringmq doctor` says so.
+    Unreported,
+    /// A moved queue has two messages at one offset.
+    ReusedOffset,
+    /// A group has received a message after a later one of its message group.
+    Reordered,
     /// A group has not received a message that was sent after it began.
     Skipped,
     /// A group has received a message from before its committed offset.
@@ -63,6 +76,7 @@ pub(crate) struct HistoryOracle {
     definitions: ExpectedDefinitions,
     messages: MessageModel,
     groups: GroupModel,
+    traffic: TrafficModel,
 }
 
 impl HistoryOracle {
@@ -74,6 +88,7 @@ impl HistoryOracle {
         let mut definitions = ExpectedDefinitions::default();
         let mut messages = MessageModel::default();
         let mut groups = GroupModel::default();
+        let mut traffic = TrafficModel::default();
         let undone = undone_by_restores(journal);
         for (index, (step, outcome)) in journal.iter().enumerate() {
             // The rejection of a repeated command must excuse no later loss.
@@ -87,8 +102,9 @@ impl HistoryOracle {
             definitions.apply(&event, &knowledge);
             messages.apply(&event, &knowledge, &definitions);
             groups.apply(&event, &knowledge, &messages);
+            traffic.apply(&event);
         }
-        HistoryOracle { knowledge, definitions, messages, groups }
+        HistoryOracle { knowledge, definitions, messages, groups, traffic }
     }
 
     /// Compares an observation with the models. With `has_consumed`, all groups have read their
@@ -100,6 +116,8 @@ impl HistoryOracle {
         excused: &mut ExcuseCounts,
     ) -> Vec<HistoryViolation> {
         let mut violations = self.messages.check(observation, &self.definitions, excused);
+        violations.extend(self.messages.check_reports(observation, &self.knowledge));
+        violations.extend(self.traffic.check(observation, &self.messages, has_consumed, excused));
         violations.extend(self.groups.check(observation, has_consumed, excused));
         violations.extend(self.definitions.check(observation, &self.knowledge));
         if !observation.unfinished_moves.is_empty() {
@@ -154,7 +172,8 @@ fn violation_for(
     what: &str,
     numbers: impl Iterator<Item = MessageNumber>,
 ) -> Option<HistoryViolation> {
-    let numbers = format_ranges(numbers);
+    let mut numbers = format_ranges(numbers);
+    numbers.truncate(REPORTED_NUMBERS_BYTES_MAX);
     (!numbers.is_empty()).then(|| HistoryViolation { rule, detail: format!("{what}: {numbers}") })
 }
 

@@ -85,13 +85,13 @@ fn start_cluster(mut set: SupervisedCluster, settings: SeedSettings) -> Supervis
     }
     set.start_all();
     let admin = set.client().admin();
+    let replicas = set.servers().iter().filter(|it| matches!(it, ServerId::Replica(..6))).count();
     let mut step = |what: &str, work: &dyn Fn(&SupervisedCluster) -> ringmq::Result<()>| {
         set.wait_until(what, |set| match work(set) {
             Err(error) if error.kind() != ringmq::ErrorKind::Exists => Err(error.to_string()),
             _ => Ok(()),
         });
     };
-    let replicas = set.servers().iter().filter(|it| matches!(it, ServerId::Replica(..6))).count();
     let all_registered = |set: &SupervisedCluster| {
         set.runtime.block_on(admin.brokers()).is_ok_and(|all| all.len() == replicas)
     };

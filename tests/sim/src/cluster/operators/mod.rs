@@ -37,7 +37,6 @@ const REGISTRATION_TIMEOUT_MS: u64 = 20_000;
 
 struct OperatorSimulation {
     random: SeededRng,
-    setup: ClusterSetup,
     has_crashes: bool,
     has_full_disks: bool,
     /// The steps of the history that are yet to come. Those that heal the cluster meet no fault.
@@ -116,7 +115,7 @@ impl ClusterDriver for OperatorSimulation {
 impl OperatorSimulation {
     fn new(history: &OperatorHistory, seed: u64, bug: Option<MetadataBug>) -> OperatorSimulation {
         let mut random = SeededRng::new(seed).fork();
-        let setup = history.setup.clone();
+        let setup = &history.setup;
         let node = |(broker, shards)| {
             let skew_ms = random.below(2 * SKEW_MS_MAX) as i64 - SKEW_MS_MAX as i64;
             let mut clock = SimClock::new();
@@ -128,7 +127,6 @@ impl OperatorSimulation {
             has_crashes: random.percent(40),
             has_full_disks: draw_host_faults(seed).1,
             random,
-            setup,
             steps_eligible_for_faults: history.steps.clone(),
             bug_injector: planted::MetadataBugInjector::new(bug),
             clock: SimClock::new(),

@@ -1,0 +1,84 @@
+//! What the consumers of the traffic's topic must get: every message that the topic has, and each
+//! message group in order. That holds for the orderly listener, and for a new group at the end. The host of a
+//! moved queue gives no offset that an earlier host has given.
+
+use super::messages::MessageModel;
+use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for};
+use crate::driver::{ClusterObservation, TrafficReceipt};
+use crate::step::{HistoryBroker, HistoryStep, MessageNumber, TRAFFIC_MESSAGE_GROUPS};
+use ringmq_test_support::order::find_out_of_order;
+use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+pub(super) struct TrafficModel {
+    acknowledged: BTreeSet<MessageNumber>,
+    delivered: Vec<MessageNumber>,
+    receipt_by_offset: BTreeMap<((HistoryBroker, u32), u64), TrafficReceipt>,
+    /// Two messages to which different brokers have given the same offset, the earlier one first.
+    with_equal_offsets: Vec<(MessageNumber, MessageNumber)>,
+    has_grown: bool,
+}
+
+impl TrafficModel {
+    pub(super) fn apply(&mut self, event: &JournaledStep<'_>) {
+        self.has_grown |= *event.step == HistoryStep::GrowInOrder;
+        for receipt in &event.outcome.traffic.acknowledged {
+            self.acknowledged.insert(receipt.number);
+            let earlier = self.receipt_by_offset.insert((receipt.queue, receipt.offset), *receipt);
+            let earlier = earlier.filter(|it| it.host != receipt.host);
+            self.with_equal_offsets.extend(earlier.map(|it| (it.number, receipt.number)));
+        }
+        self.delivered.extend(&event.outcome.traffic.delivered);
+    }
+
+    pub(super) fn check(
+        &self,
+        observation: &ClusterObservation,
+        messages: &MessageModel,
+        has_consumed: bool,
+        excused: &mut ExcuseCounts,
+    ) -> Vec<HistoryViolation> {
+        // What an earlier host has lost with its disk, or in a failover, never reached a later one.
+        let reused = self.with_equal_offsets.iter().filter(|(earlier, later)| {
+            let earlier = &messages.sent[earlier];
+            earlier.intact_receiver.is_some()
+                && earlier.stray_under.is_none()
+                && observation.readable.contains(later)
+        });
+        let mut violations = Vec::from_iter(violation_for(
+            HistoryViolationKind::ReusedOffset,
+            "messages",
+            reused.map(|it| it.1),
+        ));
+        let readable = &self.acknowledged & &observation.readable;
+        for (who, received, is_replay) in
+            [("the listener", &self.delivered, false), ("a new group", &observation.replayed, true)]
+        {
+            let in_order = |is_counted: &dyn Fn(&MessageNumber) -> bool| {
+                let counted =
+                    received.iter().filter(|it| self.acknowledged.contains(it) && is_counted(it));
+                find_out_of_order(counted.map(|it| u64::from(*it)), TRAFFIC_MESSAGE_GROUPS.into())
+            };
+            // What a broker has taken on the wrong directory overtakes what is in the right one.
+            let stray = |number: &MessageNumber| {
+                messages.sent[number]
+                    .stray_under
+                    .filter(|it| *it == SafetyException::EmptyDirectory)
+            };
+            let mut late = in_order(&|number| stray(number).is_none());
+            if let Some(exception) = self.acknowledged.iter().find_map(stray) {
+                excused.add(exception, in_order(&|_| true).len().saturating_sub(late.len()) as u64);
+            }
+            if is_replay && self.has_grown {
+                excused.add(SafetyException::ReplayAfterGrowth, late.drain(..).len() as u64);
+            }
+            let late = late.into_iter().map(|it| it as MessageNumber);
+            violations.extend(violation_for(HistoryViolationKind::Reordered, who, late));
+            let received: BTreeSet<MessageNumber> = received.iter().copied().collect();
+            let skipped = readable.difference(&received).copied().filter(|_| has_consumed);
+            violations.extend(violation_for(HistoryViolationKind::Skipped, who, skipped));
+        }
+        violations
+    }
+}
