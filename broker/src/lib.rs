@@ -20,6 +20,7 @@ extern crate ringmq_service;
 
 mod advertise;
 mod broker;
+mod caught_up;
 mod clock;
 pub mod config;
 pub mod control;
@@ -41,10 +42,11 @@ pub mod file_names {
     pub use crate::config::live::OVERRIDES_FILE;
     pub use crate::data_dir::{FORMAT_MAX, IDENTITY, LOCK, PEERS, REMOVED_PEERS, TRUNCATED};
     pub use crate::disk::names::{STAGING_RING, base_of, file_name, index_name};
-    pub use crate::shard_dirs::{COMPLETE, shard_dir_name as shard_name};
+    pub use crate::shard_dirs::{COMPLETE, INCOMPLETE_RESTORE, shard_dir_name as shard_name};
 }
 
 pub use broker::{Broker, BrokerHandle};
+pub use caught_up::read_caught_up_ms;
 pub use config::BrokerConfig;
 pub use data_dir::salvage::SalvagePlan;
 #[doc(hidden)]

@@ -19,6 +19,9 @@ use std::path::{Path, PathBuf};
 
 /// Marker file: every shard has had a log, so an empty shard directory has lost it.
 pub const COMPLETE: &str = "complete";
+/// Folder with the download of a restore. Releases up to 0.4.0 take it for a shard without
+/// `ringmq.toml`, and do not start either.
+pub const INCOMPLETE_RESTORE: &str = "shard-incomplete-restore";
 /// Copy of `ringmq.toml` in each shard directory on an extra disk, in case the data directory is
 /// lost.
 pub(crate) const IDENTITY_COPY: &str = "identity.toml";
@@ -50,6 +53,12 @@ impl<'a> ShardPlacement<'a> {
     /// `data_dir` is canonical. Extra directories that do not exist are created only when a shard
     /// needs them.
     pub(crate) fn new(data_dir: &'a Path, extra: &[PathBuf]) -> anyhow::Result<ShardPlacement<'a>> {
+        if has_files(&data_dir.join(INCOMPLETE_RESTORE)) {
+            bail!(
+                "{} has an incomplete restore: repeat its `ringmq log copy`, which continues",
+                data_dir.display()
+            );
+        }
         let mut placement = ShardPlacement { data_dir, extra: Vec::new() };
         for path in extra {
             let found = fs::canonicalize(path).or_else(|_| std::path::absolute(path));

@@ -5,6 +5,7 @@
 
 use super::audit::AuditLog;
 use super::mesh::ExecutorMesh;
+use crate::caught_up::CaughtUpWriter;
 use crate::clock::BrokerUptimeClock;
 use crate::config::live::LiveConfig;
 use crate::config::{BrokerConfig, BrokerRole};
@@ -92,6 +93,7 @@ pub(crate) struct BrokerState {
     pub(crate) live_config: Arc<LiveConfig>,
     pub(crate) role_state: RoleState,
     pub(crate) data_dir: DataDir,
+    pub(crate) caught_up: CaughtUpWriter,
     pub(crate) executors: usize,
     /// A different number at every start.
     pub(crate) instance: u64,
@@ -145,10 +147,11 @@ impl BrokerState {
         BrokerState {
             disk_spaces: parts.disk_spaces,
             certificates: parts.config.certificate_mapping(),
-            config: parts.config,
             live_config: Arc::new(parts.live),
             role_state: parts.role_state,
+            caught_up: CaughtUpWriter::start(&parts.config.data_dir, parts.data_dir.shards()),
             data_dir: parts.data_dir,
+            config: parts.config,
             executors: parts.executors,
             instance: parts.instance,
             control: parts.control,

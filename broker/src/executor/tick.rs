@@ -175,6 +175,7 @@ fn run_each_second(executor: &Rc<Executor>) {
             busy_us,
         });
         let stats = shard.metrics();
+        executor.state.caught_up.record(slot.number, &shard.controller_view(), &stats);
         log_clock_jump(executor, slot, stats.clock_ahead_ms);
         log_rewound_queues(slot, stats.queues_rewound);
         log_retention_ignores_peers(slot, stats.ignores_peers);
