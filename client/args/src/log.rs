@@ -102,7 +102,7 @@ pub enum ExportedMessageKind {
 pub struct LogBackupRestoreArgs {
     /// A broker's data directory, or the URL of a backup to restore
     pub from: PathBuf,
-    /// A new or empty directory, or the URL of an incremental backup: `s3://BUCKET/PREFIX` or `file:///DIR`
+    /// A new or empty directory, that of an incomplete restore, or the URL of an incremental backup: `s3://BUCKET/PREFIX` or `file:///DIR`
     pub to: PathBuf,
     /// Keep running, and make a restore point at this interval
     #[arg(long, value_parser = values::duration, value_name = "TIME")]
@@ -119,6 +119,9 @@ pub struct LogBackupRestoreArgs {
     /// Restore for the replica with this ID, instead of the one that was backed up
     #[arg(long, value_name = "N")]
     pub broker_id: Option<u32>,
+    /// URL of another broker's backup that you restore too: fail if the two points would lose a moved queue
+    #[arg(long, value_name = "URL")]
+    pub with_backup: Vec<String>,
     /// Serve /metrics, /healthz and /readyz at this address
     #[arg(long, value_name = "HOST:PORT", requires = "every")]
     pub http_listen: Option<SocketAddr>,
@@ -139,12 +142,15 @@ fn duration_with_unit(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// How a command authenticates at an object store.
+/// How a command reaches an object store.
 #[derive(Debug, Args)]
 pub struct ObjectStoreAuthArgs {
     /// Without AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, use the role of this host or pod for S3
     #[arg(long)]
     pub instance_credentials: bool,
+    /// Give up after the object store has failed for this long without progress [default: 15m; with --every, up to 10s]
+    #[arg(long, value_parser = values::duration, value_name = "TIME")]
+    pub retry_for: Option<Duration>,
 }
 
 /// `log move`.

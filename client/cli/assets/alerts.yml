@@ -133,6 +133,13 @@ groups:
         annotations:
           summary: The backup at {{ $labels.instance }} has no recent restore point.
           manual: docs/runbook.md#ringmqbackupold
+      - alert: RingmqBackupDataOld
+        expr: ringmq_backup_data_age_seconds > ringmq_backup_age_seconds + 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The backup at {{ $labels.instance }} copies a broker that is stopped, cut off or lagging.
+          manual: docs/runbook.md#ringmqbackupdataold
       - alert: RingmqFault
         expr: sum by (instance) (increase(ringmq_stalled_fetches_total[10m])) > 0
         labels: {severity: warning}

@@ -246,3 +246,17 @@ tests:
               summary: "The backup at b has no recent restore point."
               manual: docs/runbook.md#ringmqbackupold
       - {eval_time: 15m, alertname: RingmqBackupOld}
+  - interval: 1m
+    input_series:
+      - {series: 'ringmq_backup_age_seconds{instance="b"}', values: '30x18'}
+      - {series: 'ringmq_backup_data_age_seconds{instance="b"}', values: '31x2 60+60x9 31x5'}
+    alert_rule_test:
+      - {eval_time: 7m, alertname: RingmqBackupDataOld}
+      - eval_time: 11m
+        alertname: RingmqBackupDataOld
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: b}
+            exp_annotations:
+              summary: "The backup at b copies a broker that is stopped, cut off or lagging."
+              manual: docs/runbook.md#ringmqbackupdataold
+      - {eval_time: 15m, alertname: RingmqBackupDataOld}

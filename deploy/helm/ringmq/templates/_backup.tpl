@@ -36,8 +36,11 @@ envFrom: [{ secretRef: { name: {{ quote . }} } }]
         *) exit 0 ;;
       esac
       if [ -e /data/broker ]; then exit 0; fi
-      rm -rf /data/restoring
+      if [ -e /data/restoring/ringmq.toml ]; then rm -rf /data/restoring; fi
       url=$1; shift
+      {{- range $backup.restore.pods }}
+      set -- "$@" --with-backup "$url/{{ . }}"
+      {{- end }}
       ringmq log copy "$url/$from" /data/restoring --broker-id 0 "$@"
       mv /data/restoring /data/broker
     - sh

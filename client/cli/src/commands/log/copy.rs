@@ -63,7 +63,7 @@ pub(super) fn run(args: &LogBackupRestoreArgs, global: &GlobalOptions) -> Result
 }
 
 /// Creates the new directory. It must be empty and outside of the original. Returns false if it existed.
-pub(super) fn create_empty_destination(from: &Path, to: &Path) -> Result<bool, CommandError> {
+fn create_empty_destination(from: &Path, to: &Path) -> Result<bool, CommandError> {
     check_not_inside_source(from, to)?;
     let is_new = !to.exists();
     fs::create_dir_all(to).map_err(|error| write_error(to, &error))?;
@@ -84,18 +84,18 @@ pub(super) fn check_not_inside_source(from: &Path, to: &Path) -> Result<(), Comm
     Ok(())
 }
 
-fn bad_destination_error(to: &Path, reason: &str) -> CommandError {
+pub(super) fn bad_destination_error(to: &Path, reason: &str) -> CommandError {
     CommandError::usage(format!("{} {reason}", to.display()), "name a new directory for the copy")
 }
 
 /// Lists a directory, without `lost+found`.
-fn list_entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn list_entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
     paths.filter(|path| !path.as_ref().is_ok_and(|path| path.ends_with("lost+found"))).collect()
 }
 
 /// Removes an incomplete copy. If this fails, a broker and the next copy reject what is left.
-pub(super) fn remove_incomplete_copy(to: &Path, is_new: bool) {
+fn remove_incomplete_copy(to: &Path, is_new: bool) {
     for path in list_entries(to).unwrap_or_default() {
         let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
     }

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use ringmq_args::GlobalOptions;
 use ringmq_broker::file_names::{
-    COMPLETE, FORMAT_MAX, IDENTITY, LOCK, OVERRIDES_FILE, PEERS, REMOVED_PEERS, base_of, shard_name,
+    COMPLETE, FORMAT_MAX, IDENTITY, INCOMPLETE_RESTORE, LOCK, OVERRIDES_FILE, PEERS, REMOVED_PEERS,
+    base_of, shard_name,
 };
 use ringmq_core::offline::LogIdentity;
 use ringmq_core::{RecoveredRingUnits, SegmentFile};
@@ -101,6 +102,12 @@ impl LogDirectory {
         let shard_dir = ShardDirectory::open(path, shard.unwrap_or(0), None)?;
         if shard.is_none() && shard_dir.segments.is_empty() {
             let message = format!("{} has neither {IDENTITY} nor segments", path.display());
+            if path.join(INCOMPLETE_RESTORE).is_dir() {
+                return Err(CommandError::not_found(
+                    message,
+                    "repeat its restore, which continues",
+                ));
+            }
             if path.join("points").is_dir() {
                 let advice = format!("name a backup by its URL: file://{}", path.display());
                 return Err(CommandError::not_found(message, advice));
@@ -231,12 +238,17 @@ pub(super) fn read_identity(path: &Path) -> Result<Option<DirectoryIdentity>, Co
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(read_error(&file, &error)),
     };
+    parse_identity(&text, &file).map(Some)
+}
+
+/// Parses the text of `file`, which is a `ringmq.toml`.
+pub(super) fn parse_identity(text: &str, file: &Path) -> Result<DirectoryIdentity, CommandError> {
     let advice = "restore it from a backup; the folder of a single shard can be read without it";
     let corrupt = |reason: String| {
         CommandError::new(format!("{} is corrupt: {reason}", file.display()), advice)
     };
     // The format is read first, because all else may differ in a newer one.
-    let table: toml::Table = toml::from_str(&text).map_err(|e| corrupt(e.message().to_owned()))?;
+    let table: toml::Table = toml::from_str(text).map_err(|e| corrupt(e.message().to_owned()))?;
     let format = table.get("format").and_then(toml::Value::as_integer).unwrap_or_default();
     if format > i64::from(NEWEST_FORMAT) {
         let message = format!(
@@ -247,11 +259,11 @@ pub(super) fn read_identity(path: &Path) -> Result<Option<DirectoryIdentity>, Co
         return Err(CommandError::new(message, "use the ringmq of the same version as the broker"));
     }
     let identity: DirectoryIdentity =
-        toml::from_str(&text).map_err(|error| corrupt(error.message().to_owned()))?;
+        toml::from_str(text).map_err(|error| corrupt(error.message().to_owned()))?;
     if (0..identity.shards).any(|shard| identity.log_identity(u32::from(shard)).is_none()) {
         return Err(corrupt(format!("{} shards need a log id each", identity.shards)));
     }
-    Ok(Some(identity))
+    Ok(identity)
 }
 
 /// Whether a broker uses the directory.

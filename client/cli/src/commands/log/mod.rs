@@ -52,6 +52,9 @@ fn copy(args: &LogBackupRestoreArgs, global: &GlobalOptions) -> Result<(), Comma
         (None, _) if args.at.is_some() || args.broker_id.is_some() => {
             usage_error("--at and --broker-id need a URL as the source")
         }
+        (None, _) if !args.with_backup.is_empty() => {
+            usage_error("--with-backup needs a URL as the source")
+        }
         (_, None) if args.every.is_some() || args.keep.is_some() || args.take_over => {
             usage_error("--every, --keep and --take-over need a URL as the destination")
         }

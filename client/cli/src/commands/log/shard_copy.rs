@@ -331,10 +331,24 @@ impl SparseFileWriter {
         Ok(SparseFileWriter { file: File::create(path)?, end: 0 })
     }
 
+    /// Opens a file that may have content already.
+    pub(super) fn open(path: &Path) -> io::Result<SparseFileWriter> {
+        let file =
+            File::options().read(true).write(true).create(true).truncate(false).open(path)?;
+        Ok(SparseFileWriter { end: file.metadata()?.len(), file })
+    }
+
+    /// `None`: the file is shorter, or was not opened with [`SparseFileWriter::open`].
+    pub(super) fn read(&self, at: u64, bytes: u64) -> Option<Vec<u8>> {
+        let mut content = (at + bytes <= self.end).then(|| vec![0; bytes as usize])?;
+        self.file.read_exact_at(&mut content, at).ok().map(|()| content)
+    }
+
     pub(super) fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
         for (part, at) in bytes.chunks(ZERO_BLOCK_BYTES).zip((at..).step_by(ZERO_BLOCK_BYTES)) {
             // Beyond the last write the file reads as zeros and needs no disk space.
-            if at >= self.end && ZERO_BLOCK.starts_with(part) {
+            let is_there = || self.read(at, part.len() as u64).is_some_and(|it| it == part);
+            if ZERO_BLOCK.starts_with(part) && (at >= self.end || is_there()) {
                 continue;
             }
             self.file.write_all_at(part, at)?;

@@ -1,9 +1,11 @@
 //! The format of a backup.
 //!
 //! ```text
-//! points/ROUND-TIME-SHA256   a restore point, as JSON: its writer, and the pages of its manifest
-//! data/ROUND-SHA256          a chunk of a log, or a page of a manifest's JSON
+//! points/ROUND-TIME-DATA_TIME-SHA256   a restore point, as JSON: its writer, and its manifest's pages
+//! data/ROUND-SHA256                    a chunk of a log, or a page of a manifest's JSON
 //! ```
+//!
+//! `DATA_TIME` is left out if it is unknown. 0.4.0 writes none, and ignores it.
 //!
 //! Invariants:
 //! - an object never changes, and is verified against its name whenever it is read;
@@ -19,7 +21,7 @@ use ringmq_terminal::failure::CommandError;
 use serde::{Deserialize, Serialize};
 
 use super::super::directory::DirectoryIdentity;
-use super::store::{BackupStore, REQUESTS_MAX, StoreRequest};
+use super::store::{BackupStore, OBJECT_BYTES_MAX, REQUESTS_MAX, StoreRequest};
 
 pub(super) const BACKUP_FORMAT: u32 = 1;
 pub(super) const POINTS_PREFIX: &str = "points";
@@ -34,6 +36,8 @@ pub(super) struct RestorePointName {
     pub(super) round: u64,
     /// Nothing in the point is newer.
     pub(super) time_ms: u64,
+    /// The point has all that its replica set had acknowledged before this time.
+    pub(super) data_time_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -78,6 +82,9 @@ pub(super) struct SegmentChunk {
     pub(super) last_unit: Option<WriteUnitId>,
     pub(super) bytes: u64,
     pub(super) object: String,
+    /// The store time in the last unit that has a record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) store_ms: Option<u64>,
 }
 
 /// Identifies a write unit. Two logs that have the same one are equal up to it.
@@ -105,9 +112,21 @@ impl From<CommandError> for BackupReadError {
 }
 
 impl RestorePointName {
-    pub(super) fn new(round: u64, time_ms: u64, content: &[u8]) -> RestorePointName {
-        let name = format!("{POINTS_PREFIX}/{round:010}-{time_ms}-{}", sha256(content));
-        RestorePointName { name, round, time_ms }
+    pub(super) fn new(
+        round: u64,
+        time_ms: u64,
+        data_time_ms: Option<u64>,
+        content: &[u8],
+    ) -> RestorePointName {
+        let data_time = data_time_ms.map(|ms| format!("{ms}-")).unwrap_or_default();
+        let name = format!("{POINTS_PREFIX}/{round:010}-{time_ms}-{data_time}{}", sha256(content));
+        RestorePointName { name, round, time_ms, data_time_ms }
+    }
+
+    fn parse(name: String) -> Option<RestorePointName> {
+        let mut times = name.rsplit_once('-')?.0.split('-').skip(1).map(|it| it.parse().ok());
+        let (time_ms, data_time_ms) = (times.next()??, times.next().flatten());
+        Some(RestorePointName { round: object_round(&name)?, time_ms, data_time_ms, name })
     }
 
     /// Lists all restore points, or those after the name `after`, oldest first.
@@ -115,11 +134,8 @@ impl RestorePointName {
         store: &BackupStore,
         after: Option<&str>,
     ) -> Result<Vec<RestorePointName>, CommandError> {
-        let parse = |name: String| {
-            let time_ms = name.split('-').nth(1)?.parse().ok()?;
-            Some(RestorePointName { round: object_round(&name)?, time_ms, name })
-        };
-        Ok(store.list_object_sizes(POINTS_PREFIX, after)?.into_keys().filter_map(parse).collect())
+        let names = store.list_object_sizes(POINTS_PREFIX, after)?.into_keys();
+        Ok(names.filter_map(RestorePointName::parse).collect())
     }
 
     pub(super) fn read(&self, store: &BackupStore) -> Result<RestorePoint, BackupReadError> {
@@ -135,15 +151,21 @@ impl RestorePointName {
         store: &BackupStore,
     ) -> Result<(RestorePoint, BackupManifest), BackupReadError> {
         let point = self.read(store)?;
-        let manifest = serde_json::from_slice(&download_concatenated(store, &point.pages)?).ok();
-        Ok((
-            point,
-            manifest.filter(BackupManifest::is_valid).ok_or_else(|| unknown_format_error(store))?,
-        ))
+        let manifest = BackupManifest::parse(&download_concatenated(store, &point.pages)?);
+        Ok((point, manifest.ok_or_else(|| unknown_format_error(store))?))
     }
 }
 
 impl BackupManifest {
+    fn parse(json: &[u8]) -> Option<BackupManifest> {
+        serde_json::from_slice(json).ok().filter(BackupManifest::is_valid)
+    }
+
+    /// The objects that a point with this manifest uses.
+    pub(super) fn objects_with_pages(&self, point: &RestorePoint) -> Vec<String> {
+        self.chunks().map(|chunk| &chunk.object).chain(&point.pages).cloned().collect()
+    }
+
     pub(super) fn chunks(&self) -> impl Iterator<Item = &SegmentChunk> {
         self.shards.iter().flat_map(|shard| shard.chunks.values())
     }
@@ -160,24 +182,29 @@ impl BackupManifest {
         pages.map(|page| page.concat()).collect()
     }
 
-    /// Whether each chunk and hole is within one segment.
+    /// Whether each chunk fits into an object, and each chunk and hole is within one segment.
     fn is_valid(&self) -> bool {
-        self.shards.iter().all(|shard| {
-            let segments = shard.segments.iter().map(|(base, it)| (*base, it.bytes));
-            let chunks = shard.chunks.iter().map(|(position, it)| (*position, it.bytes));
-            let holes = shard.segments.values().flat_map(|it| it.holes.iter().copied());
-            segments.chain(chunks).chain(holes).all(|(position, bytes)| {
-                let segment = shard.segments.range(..=position).next_back();
-                let both = segment.zip(position.checked_add(bytes));
-                both.is_some_and(|((base, segment), end)| end - base <= segment.bytes)
+        self.chunks().all(|chunk| chunk.bytes <= OBJECT_BYTES_MAX)
+            && self.shards.iter().all(|shard| {
+                let segments = shard.segments.iter().map(|(base, it)| (*base, it.bytes));
+                let chunks = shard.chunks.iter().map(|(position, it)| (*position, it.bytes));
+                let holes = shard.segments.values().flat_map(|it| it.holes.iter().copied());
+                segments.chain(chunks).chain(holes).all(|(position, bytes)| {
+                    let segment = shard.segments.range(..=position).next_back();
+                    let both = segment.zip(position.checked_add(bytes));
+                    both.is_some_and(|((base, segment), end)| end - base <= segment.bytes)
+                })
             })
-        })
     }
 }
 
 impl ShardManifest {
     pub(super) fn last_unit(&self) -> Option<WriteUnitId> {
         self.chunks.values().rev().find_map(|chunk| chunk.last_unit)
+    }
+
+    pub(super) fn last_store_ms(&self) -> Option<u64> {
+        self.chunks.values().rev().find_map(|chunk| chunk.store_ms)
     }
 
     pub(super) fn end_position(&self) -> u64 {
@@ -221,16 +248,27 @@ pub(super) fn download<'a>(
         let free = REQUESTS_MAX - in_flight.len();
         in_flight.extend(requests.by_ref().take(free));
         let (name, request) = in_flight.pop_front()?;
-        let state = match store.wait(request) {
-            Ok(Some(content)) if sha256(&content) == object_checksum(name) => {
-                return Some(Ok(content));
+        Some(match wait_and_verify(store, name, request) {
+            // The error may have happened on the way.
+            Err(BackupReadError::MissingOrCorruptObject { .. }) => {
+                wait_and_verify(store, name, store.get(name))
             }
-            Ok(Some(_)) => "corrupt",
-            Ok(None) => "missing",
-            Err(failure) => return Some(Err(BackupReadError::Other(failure))),
-        };
-        Some(Err(BackupReadError::MissingOrCorruptObject { name: name.clone(), state }))
+            result => result,
+        })
     })
+}
+
+fn wait_and_verify(
+    store: &BackupStore,
+    name: &str,
+    request: StoreRequest<Option<Vec<u8>>>,
+) -> Result<Vec<u8>, BackupReadError> {
+    let state = match store.wait(request)? {
+        Some(content) if sha256(&content) == object_checksum(name) => return Ok(content),
+        Some(_) => "corrupt",
+        None => "missing",
+    };
+    Err(BackupReadError::MissingOrCorruptObject { name: name.to_owned(), state })
 }
 
 fn download_concatenated(
@@ -271,4 +309,106 @@ pub(super) fn object_round(name: &str) -> Option<u64> {
     let (round, rest) = name.split_once('/')?.1.split_once('-')?;
     let is_ours = round.len() == 10 && object_checksum(rest).len() == 64 && !rest.contains('/');
     round.parse().ok().filter(|_| is_ours)
+}
+
+#[cfg(test)]
+mod tests {
+    use ringmq_test_support::random::SeededRng;
+
+    use super::*;
+
+    const SEEDS: u64 = 200;
+
+    fn random_shard(random: &mut SeededRng) -> ShardManifest {
+        let mut shard = ShardManifest::default();
+        let mut base = random.below(1 << 40);
+        for _ in 0..random.below(4) {
+            let mut position = base;
+            for _ in 0..random.between(1, 8) {
+                let bytes = random.between(1, OBJECT_BYTES_MAX);
+                let next = position + bytes;
+                let unit = WriteUnitId { position, epoch: 1, epoch_id: 2, snapshot: base, next };
+                let chunk = SegmentChunk {
+                    last_unit: random.percent(80).then_some(unit),
+                    bytes,
+                    object: format!("{DATA_PREFIX}/0000000001-{}", sha256(&next.to_le_bytes())),
+                    store_ms: random.percent(50).then(|| random.next_u64()),
+                };
+                shard.chunks.insert(position, chunk);
+                position = next + random.below(3);
+            }
+            let holes = vec![(base, random.below(position - base))];
+            shard.segments.insert(base, SegmentEntry { bytes: position - base, holes });
+            base = position;
+        }
+        shard
+    }
+
+    /// Replaces a number with an extreme one, or changes or removes bytes.
+    fn mutate(text: &mut Vec<u8>, random: &mut SeededRng) {
+        let at = random.index(text.len());
+        match random.below(6) {
+            0 => text[at] = random.next_u64() as u8,
+            1 => text.truncate(at),
+            _ => {
+                let digits = |it: &&u8| it.is_ascii_digit();
+                let start = at - text[..at].iter().rev().take_while(digits).count();
+                let end = at + text[at..].iter().take_while(digits).count();
+                let number = *random.pick(&[0, 1, 1 << 63, u64::MAX - 1, u64::MAX]);
+                text.splice(start..end, number.to_string().into_bytes());
+            }
+        }
+    }
+
+    #[test]
+    fn a_manifest_survives_its_pages_and_a_changed_one_is_rejected_or_safe_to_use() {
+        let (mut accepted, mut rejected) = (0, 0);
+        for seed in 0..SEEDS {
+            let random = &mut SeededRng::new(seed);
+            let shards = (0..random.between(1, 3)).map(|_| random_shard(random)).collect();
+            let pages = BackupManifest { files: BTreeMap::new(), shards }.split_json_into_pages();
+            let parsed = BackupManifest::parse(&pages.concat()).unwrap();
+            assert_eq!(parsed.split_json_into_pages(), pages, "seed {seed}");
+            for _ in 0..10 {
+                let mut json = pages.concat();
+                mutate(&mut json, random);
+                let Some(manifest) = BackupManifest::parse(&json) else {
+                    rejected += 1;
+                    continue;
+                };
+                accepted += 1;
+                assert!(manifest.bytes() <= manifest.chunks().count() as u64 * OBJECT_BYTES_MAX);
+                for shard in &manifest.shards {
+                    for (&base, segment) in &shard.segments {
+                        let range = base..base + segment.bytes;
+                        for gap in shard.ranges_without_chunks(range.clone()) {
+                            assert!(
+                                range.start <= gap.start && gap.end <= range.end,
+                                "seed {seed}"
+                            );
+                        }
+                        assert!(segment.holes.iter().all(|it| it.0.checked_add(it.1).is_some()));
+                    }
+                    assert!(shard.holes().iter().count() <= shard.segments.len(), "seed {seed}");
+                }
+            }
+        }
+        assert!(accepted > SEEDS && rejected > SEEDS, "{accepted} and {rejected}");
+    }
+
+    #[test]
+    fn the_name_of_a_point_has_its_fields_with_and_without_a_data_time() {
+        for seed in 0..SEEDS {
+            let random = &mut SeededRng::new(seed);
+            let data_time_ms = random.percent(50).then(|| random.next_u64());
+            let fields = (random.below(10_000_000_000), random.next_u64(), data_time_ms);
+            let name = RestorePointName::new(fields.0, fields.1, fields.2, b"").name;
+            let parsed = RestorePointName::parse(name.clone()).unwrap();
+            assert_eq!((parsed.round, parsed.time_ms, parsed.data_time_ms), fields);
+            let mut changed = name.into_bytes();
+            mutate(&mut changed, random);
+            let parsed = RestorePointName::parse(String::from_utf8_lossy(&changed).into_owned());
+            assert!(parsed.is_none_or(|it| it.round.checked_add(1).is_some()), "seed {seed}");
+        }
+    }
 }

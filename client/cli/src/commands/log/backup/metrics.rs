@@ -8,10 +8,14 @@ use indicatif::ProgressBar;
 use ringmq_service::http::StatusReporter;
 use ringmq_terminal::output::epoch_ms;
 
+use super::writer::CLOCK_SKEW_MS_MAX;
+
 pub(super) struct BackupMetrics {
     pub(super) interval: Duration,
     /// Time up to which the newest restore point is complete; 0: no point is known.
     pub(super) newest_restore_point_ms: AtomicU64,
+    /// The data time of the newest restore point; 0: it is unknown.
+    pub(super) data_time_ms: AtomicU64,
     /// Counts uploaded bytes, even while the bar is hidden.
     pub(super) uploaded_bytes: ProgressBar,
     pub(super) failures: AtomicU64,
@@ -19,9 +23,11 @@ pub(super) struct BackupMetrics {
 
 impl StatusReporter for BackupMetrics {
     fn metrics(&self) -> Result<String, fmt::Error> {
-        let age = match self.newest_restore_point_ms.load(Relaxed) {
-            0 => "+Inf".to_owned(),
-            ms => (epoch_ms(SystemTime::now()).saturating_sub(ms) as f64 / 1e3).to_string(),
+        let now_ms = epoch_ms(SystemTime::now());
+        let age = |time_ms: &AtomicU64| match time_ms.load(Relaxed) {
+            // A time in the future says nothing of the age.
+            ms if ms == 0 || ms > now_ms + CLOCK_SKEW_MS_MAX => "+Inf".to_owned(),
+            ms => (now_ms.saturating_sub(ms) as f64 / 1e3).to_string(),
         };
         let mut text = String::new();
         let mut add = |name: &str, help: &str, value: &dyn fmt::Display| {
@@ -29,7 +35,16 @@ impl StatusReporter for BackupMetrics {
                 name.strip_suffix("_total").map_or((name, "gauge"), |family| (family, "counter"));
             writeln!(text, "# HELP {family} {help}\n# TYPE {family} {kind}\n{name} {value}")
         };
-        add("ringmq_backup_age_seconds", "Age of the newest restore point.", &age)?;
+        add(
+            "ringmq_backup_age_seconds",
+            "Age of the newest restore point.",
+            &age(&self.newest_restore_point_ms),
+        )?;
+        add(
+            "ringmq_backup_data_age_seconds",
+            "Age of the data in the newest restore point.",
+            &age(&self.data_time_ms),
+        )?;
         add("ringmq_backup_interval_seconds", "Value of --every.", &self.interval.as_secs_f64())?;
         add(
             "ringmq_backup_uploaded_bytes_total",

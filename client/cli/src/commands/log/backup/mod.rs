@@ -2,9 +2,15 @@
 //! to a point in time.
 
 mod cursor;
+mod incomplete;
 mod manifest;
 mod metrics;
+mod mounts;
+mod moves;
+mod prune;
 mod restore;
+mod retry;
+mod s3;
 mod shard;
 mod store;
 mod uploads;
@@ -21,33 +27,57 @@ use std::time::{Duration, Instant, SystemTime};
 use indicatif::{ProgressBar, ProgressStyle};
 use ringmq_args::values::{QueuePositionArg, format_utc};
 use ringmq_args::{GlobalOptions, LogBackupRestoreArgs, ObjectStoreAuthArgs};
+use ringmq_broker::file_names::INCOMPLETE_RESTORE;
 use ringmq_terminal::failure::{CommandError, CommandExit};
 use ringmq_terminal::interrupt::InterruptListener;
 use ringmq_terminal::output::{self, ListColumn, OutputFormat, bytes, epoch_ms};
 use serde::Serialize;
 use serde_json::json;
 
-use super::directory::{DirectoryIdentity, LogDirectory};
+use super::directory::DirectoryIdentity;
 use super::{copy, scan};
 use crate::commands::metrics_port;
 use manifest::{BackupManifest, RestorePointName, none_if_missing_or_corrupt, sha256};
 use metrics::BackupMetrics;
+use prune::BackupPruner;
+use retry::RetryLimits;
 use store::BackupStore;
 use writer::BackupWriter;
 
 /// Maximum backoff after a failed backup round.
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Data that is older than its restore point by more than this gets a warning.
+const DATA_LAG_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Serialize)]
 struct RestorePointRow {
     round: u64,
     time_ms: u64,
+    data_time_ms: Option<u64>,
 }
 
 const COLUMNS: &[ListColumn<RestorePointRow>] = &[
     ListColumn::number("ROUND", |row: &RestorePointRow| row.round.to_string()),
     ListColumn::text("TIME", |row: &RestorePointRow| format_utc(row.time_ms as i64)),
+    ListColumn::text("DATA TIME", |row: &RestorePointRow| format_data_time(row.data_time_ms)),
 ];
+
+fn format_data_time(time_ms: Option<u64>) -> String {
+    time_ms.map_or("unknown".to_owned(), |ms| format_utc(ms as i64))
+}
+
+fn warn_of_old_data(point: &RestorePointName) {
+    let Some(data_time_ms) = point.data_time_ms else { return };
+    let lag = Duration::from_millis(point.time_ms.saturating_sub(data_time_ms));
+    if lag > DATA_LAG_MAX {
+        eprintln!(
+            "warning: the restore point may lack what was acknowledged in the {} before it, after \
+             {}: its broker was stopped, cut off or lagging",
+            output::age(lag),
+            format_utc(data_time_ms as i64)
+        );
+    }
+}
 
 /// The argument, if it is a URL and not a directory.
 pub(super) fn as_store_url(argument: &Path) -> Option<&str> {
@@ -66,7 +96,11 @@ pub(super) fn back_up(
     if args.every.is_some_and(|every| every.is_zero()) {
         return Err(CommandError::usage("--every must be more than 0", "write --every 60s"));
     }
-    let store = BackupStore::open(url, &args.access)?;
+    let limits = match args.every {
+        Some(every) => RetryLimits::for_rounds(args.access.retry_for, every),
+        None => RetryLimits::for_command(args.access.retry_for),
+    };
+    let store = Arc::new(BackupStore::open(url, &args.access, limits)?);
     if let Some(directory) = &store.directory {
         copy::check_not_inside_source(&args.from, directory)?;
     }
@@ -75,6 +109,7 @@ pub(super) fn back_up(
     let metrics = Arc::new(BackupMetrics {
         interval: args.every.unwrap_or_default(),
         newest_restore_point_ms: 0.into(),
+        data_time_ms: 0.into(),
         uploaded_bytes: if global.quiet { ProgressBar::hidden() } else { ProgressBar::no_length() }
             .with_style(style.expect("a constant template that parses")),
         failures: 0.into(),
@@ -83,7 +118,7 @@ pub(super) fn back_up(
         dir: &args.from,
         store: &store,
         metrics: &metrics,
-        retention: args.keep.unwrap_or(Duration::MAX),
+        pruner: BackupPruner::new(&store, &metrics, args),
         may_take_over_backup: args.take_over,
         newest_point: None,
     };
@@ -157,6 +192,7 @@ fn print_restore_point(
         let document = json!({
             "round": name.round,
             "time_ms": name.time_ms,
+            "data_time_ms": name.data_time_ms,
             "log_bytes": manifest.bytes(),
             "uploaded_bytes": uploaded_bytes,
             "corrupt_ranges": corrupt,
@@ -167,10 +203,12 @@ fn print_restore_point(
         let done = uploaded_bytes.map_or("verified".into(), |it| format!("{} uploaded", bytes(it)));
         let time = format_utc(name.time_ms as i64);
         output::print(&format!(
-            "restore point {time}: {} of log, {done}\n",
-            bytes(manifest.bytes())
+            "restore point {time}: {} of log, {done}; data time {}\n",
+            bytes(manifest.bytes()),
+            format_data_time(name.data_time_ms)
         ))?;
     }
+    warn_of_old_data(name);
     if corrupt == 0 {
         return Ok(());
     }
@@ -191,12 +229,24 @@ fn point_at_time_and_earlier(
         let message = format!("{} has no restore point", store.url);
         return Err(CommandError::not_found(message, "name the same URL as the backup did"));
     };
-    points.retain(|it| at.is_none_or(|at| it.time_ms <= epoch_ms(at)));
-    let point = points.pop().ok_or_else(|| {
-        let message = format!("the oldest restore point of {} is {oldest}", store.url);
-        CommandError::not_found(message, "choose a later time for --at")
-    })?;
-    Ok((point, points))
+    if let Some(at_ms) = at.map(epoch_ms) {
+        // After a wrong clock, the order of the times is not that of the rounds.
+        let candidates = || points.iter().enumerate().filter(|(_, it)| it.time_ms <= at_ms);
+        let (index, point) = candidates().max_by_key(|(_, it)| it.time_ms).ok_or_else(|| {
+            let message = format!("the oldest restore point of {} is {oldest}", store.url);
+            CommandError::not_found(message, "choose a later time for --at")
+        })?;
+        if let Some((_, later)) = candidates().next_back().filter(|(later, _)| *later > index) {
+            eprintln!(
+                "warning: a clock was wrong: the restore point {} was made after {}, which --at \
+                 chooses",
+                format_utc(later.time_ms as i64),
+                format_utc(point.time_ms as i64)
+            );
+        }
+        points.truncate(index + 1);
+    }
+    Ok((points.pop().expect("the chosen point is left"), points))
 }
 
 pub(super) fn restore(
@@ -205,18 +255,19 @@ pub(super) fn restore(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let started_at = Instant::now();
-    let store = BackupStore::open(url, &args.access)?;
+    let limits = RetryLimits::for_restore(args.access.retry_for);
+    let store = BackupStore::open(url, &args.access, limits)?;
     let (point, earlier) =
         point_at_time_and_earlier(&store, args.at.and_then(QueuePositionArg::time))?;
-    let is_new = copy::create_empty_destination(&args.from, &args.to)?;
-    restore::restore_directory(&store, &point, &args.to, args.broker_id, global.quiet).map_err(
-        |error| {
-            copy::remove_incomplete_copy(&args.to, is_new);
+    warn_of_old_data(&point);
+    let (restored, shards) =
+        restore::restore_directory(&store, &point, args, global).map_err(|error| {
+            if !global.quiet && args.to.join(INCOMPLETE_RESTORE).exists() {
+                let to = args.to.display();
+                eprintln!("{to} keeps what was downloaded, and the next restore to it continues");
+            }
             restore::explain_read_error(&store, error, &earlier, global.quiet)
-        },
-    )?;
-    let restored = LogDirectory::find(&args.to)?;
-    let shards = restore::check_restored(&restored, global)?;
+        })?;
     super::verify::print_report(
         "copy",
         false,
@@ -244,7 +295,7 @@ pub(super) fn verify(
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
     let started_at = Instant::now();
-    let store = BackupStore::open(url, access)?;
+    let store = BackupStore::open(url, access, RetryLimits::for_command(access.retry_for))?;
     let (point, earlier) = point_at_time_and_earlier(&store, None)?;
     let manifest = restore::verify(&store, &point, &mut HashSet::new(), global.quiet)
         .map_err(|error| restore::explain_read_error(&store, error, &earlier, global.quiet))?;
@@ -256,9 +307,13 @@ pub(super) fn inspect(
     access: &ObjectStoreAuthArgs,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
-    let store = BackupStore::open(url, access)?;
+    let store = BackupStore::open(url, access, RetryLimits::for_command(access.retry_for))?;
     let (point, earlier) = point_at_time_and_earlier(&store, None)?;
-    let row = |it: &RestorePointName| RestorePointRow { round: it.round, time_ms: it.time_ms };
+    let row = |it: &RestorePointName| RestorePointRow {
+        round: it.round,
+        time_ms: it.time_ms,
+        data_time_ms: it.data_time_ms,
+    };
     let rows: Vec<RestorePointRow> = earlier.iter().chain([&point]).map(row).collect();
     let mut newest = json!(null);
     let mut summary = "its manifest is missing or corrupt".to_owned();
@@ -279,6 +334,7 @@ pub(super) fn inspect(
             "epoch": epoch,
             "position": position,
             "log_bytes": manifest.bytes(),
+            "data_time_ms": point.data_time_ms,
         });
     }
     if global.output == OutputFormat::Json {

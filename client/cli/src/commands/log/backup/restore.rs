@@ -1,113 +1,51 @@
 //! Reads a restore point: into a new data directory, or only to verify it.
-//!
-//! Invariant: the directory gets its `ringmq.toml` last, because a broker refuses one without it.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::path::Path;
 
-use indicatif::ProgressBar;
-use ringmq_args::GlobalOptions;
 use ringmq_args::values::format_utc;
-use ringmq_broker::file_names::{IDENTITY, file_name, shard_name};
-use ringmq_core::offline::{VerifyLevel, WalkEvent, handed_over_moves_in};
+use ringmq_args::{GlobalOptions, LogBackupRestoreArgs};
+use ringmq_broker::file_names::IDENTITY;
+use ringmq_core::offline::VerifyLevel;
 use ringmq_terminal::failure::CommandError;
 
-use super::super::copy::{sync, write_error, write_file_durably};
-use super::super::directory::{LogDirectory, OPTIONAL_FILES};
+use super::super::directory::{LogDirectory, parse_identity};
 use super::super::scan::{self, ShardScan};
-use super::super::shard_copy::{SparseFileWriter, zero_and_preallocate_tail};
+use super::incomplete::IncompleteRestore;
 use super::manifest::{
-    BackupManifest, BackupReadError, RestorePointName, ShardManifest, download, object_round,
-    unknown_format_error,
+    BackupManifest, BackupReadError, RestorePointName, download, object_round, unknown_format_error,
 };
+use super::moves::RestoredMoves;
 use super::store::BackupStore;
 
+/// Restores a point to `args.to`. Returns the directory, and what its verification has found.
 pub(super) fn restore_directory(
     store: &BackupStore,
     name: &RestorePointName,
-    to: &Path,
-    broker_id: Option<u32>,
-    quiet: bool,
-) -> Result<(), BackupReadError> {
-    let (_, manifest) = name.read_with_manifest(store)?;
-    let mut identity =
-        manifest.files.get(IDENTITY).ok_or_else(|| unknown_format_error(store))?.clone();
-    if let Some(id) = broker_id {
-        let mut table: toml::Table = identity.parse().map_err(|_| unknown_format_error(store))?;
-        table.insert("broker_id".to_owned(), toml::Value::Integer(id.into()));
-        identity = table.to_string();
-    }
-    let bar = scan::progress_bar(manifest.bytes(), quiet);
-    for (number, shard) in (0..=u16::MAX).zip(&manifest.shards) {
-        write_shard(store, shard, &to.join(shard_name(number)), &bar)?;
-    }
-    for name in OPTIONAL_FILES {
-        if let Some(text) = manifest.files.get(name) {
-            write_file_durably(name, text.as_bytes(), to)?;
-        }
-    }
-    Ok(write_file_durably(IDENTITY, identity.as_bytes(), to)?)
-}
-
-fn write_shard(
-    store: &BackupStore,
-    shard: &ShardManifest,
-    to: &Path,
-    bar: &ProgressBar,
-) -> Result<(), BackupReadError> {
-    let failed = |error: std::io::Error| write_error(to, &error);
-    std::fs::create_dir(to).map_err(failed)?;
-    for (&base, segment) in &shard.segments {
-        let path = to.join(file_name(base));
-        let mut file = SparseFileWriter::create(&path).map_err(failed)?;
-        let chunks = shard.chunks.range(base..base + segment.bytes);
-        let contents = download(store, chunks.clone().map(|(_, chunk)| &chunk.object));
-        for ((&position, _), content) in chunks.zip(contents) {
-            let mut content = content?;
-            let bytes = content.len() as u64;
-            let index = |at: u64| at.saturating_sub(position).min(bytes) as usize;
-            for &(from, length) in &segment.holes {
-                content[index(from)..index(from + length)].fill(0);
-            }
-            file.write(position - base, &content).map_err(failed)?;
-            bar.inc(bytes);
-        }
-        file.finish(segment.bytes).map_err(failed)?;
-        if (base..base + segment.bytes).contains(&shard.end_position()) {
-            zero_and_preallocate_tail(&path, shard.end_position() - base, segment.bytes)
-                .map_err(failed)?;
-        }
-    }
-    Ok(sync(to).map_err(failed)?)
-}
-
-/// Verifies a restored directory, and warns which brokers must not be restored to an earlier time:
-/// a target would open a moved queue without its messages.
-pub(super) fn check_restored(
-    restored: &LogDirectory,
+    args: &LogBackupRestoreArgs,
     global: &GlobalOptions,
-) -> Result<Vec<ShardScan>, CommandError> {
-    let mut switches = BTreeMap::<String, BTreeMap<u64, i64>>::new();
-    let shards =
-        scan::scan_all_shards_with(restored, VerifyLevel::Everything, global, &mut |event| {
-            let WalkEvent::Record { record, .. } = event else { return };
-            for (id, target) in handed_over_moves_in(record) {
-                switches
-                    .entry(target)
-                    .or_default()
-                    .entry(id)
-                    .or_insert(record.header.store_ms.get());
-            }
-        })?;
-    for (target, times) in switches {
-        let time = format_utc(times.into_values().max().unwrap_or_default());
-        eprintln!(
-            "warning: a queue moved to {target} at {time}, and loses messages if {target} is \
-             restored from an earlier point; if it has no later one, restore this broker with an \
-             earlier --at"
-        );
+) -> Result<(LogDirectory, Vec<ShardScan>), BackupReadError> {
+    let (_, mut manifest) = name.read_with_manifest(store)?;
+    let mut text = manifest.files.remove(IDENTITY).ok_or_else(|| unknown_format_error(store))?;
+    if let Some(id) = args.broker_id {
+        let mut table: toml::Table = text.parse().map_err(|_| unknown_format_error(store))?;
+        table.insert("broker_id".to_owned(), toml::Value::Integer(id.into()));
+        text = table.to_string();
     }
-    Ok(shards)
+    let identity = parse_identity(&text, &Path::new(&store.url).join(IDENTITY))?;
+    if usize::from(identity.shards) != manifest.shards.len() {
+        return Err(unknown_format_error(store).into());
+    }
+    let mut moves = RestoredMoves::new(args)?;
+    let restore = IncompleteRestore::open(&args.to, &manifest)?;
+    let downloaded = restore.download(store, identity, global.quiet)?;
+    let shards =
+        scan::scan_all_shards_with(&downloaded, VerifyLevel::Everything, global, &mut |event| {
+            moves.add_from(event);
+        })?;
+    moves.check_targets()?;
+    restore.complete(&text)?;
+    Ok((LogDirectory::find(&args.to)?, shards))
 }
 
 /// Downloads the objects of a point, except those that are known to be `intact`.

@@ -15,7 +15,7 @@ use std::path::Path;
 
 use ringmq_core::SegmentFile;
 use ringmq_core::hole::PunchedLogHoles;
-use ringmq_schema::record::UnitHeader;
+use ringmq_schema::record::{self, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_terminal::failure::CommandError;
 
 use super::super::directory::ShardDirectory;
@@ -269,6 +269,7 @@ impl ShardBackupPass<'_, '_> {
             }
             chunk.content.extend_from_slice(piece.bytes);
             chunk.last_unit = header.and(previous);
+            chunk.store_ms = header.and_then(|_| first_store_ms(piece.bytes)).or(chunk.store_ms);
             position = piece.next;
         }
         self.upload_chunk(chunk)?;
@@ -294,11 +295,13 @@ impl ShardBackupPass<'_, '_> {
     }
 
     fn upload_chunk(&mut self, chunk: ChunkBeingFilled) -> Result<(), CommandError> {
-        let ChunkBeingFilled { position, content, last_unit } = chunk;
+        let ChunkBeingFilled { position, content, last_unit, store_ms } = chunk;
         if !content.is_empty() {
             let bytes = content.len() as u64;
             let object = self.uploads.start_upload_unless_stored(content)?;
-            self.manifest.chunks.insert(position, SegmentChunk { last_unit, bytes, object });
+            self.manifest
+                .chunks
+                .insert(position, SegmentChunk { last_unit, bytes, object, store_ms });
         }
         Ok(())
     }
@@ -319,6 +322,12 @@ struct ChunkBeingFilled {
     position: u64,
     content: Vec<u8>,
     last_unit: Option<WriteUnitId>,
+    store_ms: Option<u64>,
+}
+
+fn first_store_ms(unit: &[u8]) -> Option<u64> {
+    let (_, record) = record::read_at(unit, UNIT_HEADER_BYTES).ok()?;
+    record?.header.store_ms.get().try_into().ok()
 }
 
 fn is_same_epoch(unit: WriteUnitId, header: &UnitHeader) -> bool {

@@ -1,43 +1,38 @@
 //! A prefix of an object store, with blocking calls.
 //!
-//! Invariants:
-//! - without keys no client is built, unless `--instance-credentials` allows it: the library would
-//!   query the host's metadata service;
-//! - the directory of a `file://` URL is never created. While its file system is unmounted, a backup
-//!   would fill the disk below the mount point, and look healthy.
+//! Invariant: the directory of a `file://` URL is never created. While its file system is unmounted,
+//! a backup would fill the disk below the mount point, and look healthy.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Component, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use object_store::{
+    Error, GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutPayload,
+};
 use ringmq_args::ObjectStoreAuthArgs;
-use ringmq_terminal::failure::{CommandError, CommandExit};
+use ringmq_terminal::failure::CommandError;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
+use super::retry::{RequestBackoff, RetryLimits, StoreRetries, is_transient, store_error};
+use super::s3::{S3Prefix, is_valid_name};
+
 /// Maximum number of requests in flight.
 pub(super) const REQUESTS_MAX: usize = 4;
 /// No chunk is longer, even with the longest write unit at its end.
-const OBJECT_BYTES_MAX: u64 = 128 << 20;
-/// Timeout of one request, unless `AWS_TIMEOUT` is set.
-const REQUEST_TIMEOUT: &str = "120s";
-/// Few retries per request, because a failed round is repeated anyway.
-const RETRIES_MAX: usize = 3;
-const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
+pub(super) const OBJECT_BYTES_MAX: u64 = 128 << 20;
 const URL_FORMS: &str = "write s3://BUCKET/PREFIX or file:///DIRECTORY";
 
-/// A request in flight.
-pub(super) type StoreRequest<T> = JoinHandle<Result<T, Error>>;
+/// A request in flight, with its retries.
+pub(super) type StoreRequest<T> = JoinHandle<Result<T, CommandError>>;
 
 pub(super) struct BackupStore {
     pub(super) url: String,
@@ -45,44 +40,49 @@ pub(super) struct BackupStore {
     pub(super) directory: Option<PathBuf>,
     pub(super) runtime: Runtime,
     objects: Arc<dyn ObjectStore>,
+    s3: Option<S3Prefix>,
+    retries: Arc<StoreRetries>,
 }
 
 impl BackupStore {
     pub(super) fn open(
         url: &str,
         access: &ObjectStoreAuthArgs,
+        limits: RetryLimits,
     ) -> Result<BackupStore, CommandError> {
         // Like a data directory, a `file://` backup and a restore must be inaccessible to the
         // host's other users.
         umask(umask(Mode::RWXO) | Mode::RWXO);
         let invalid = || CommandError::usage(format!("{url} names no object store"), URL_FORMS);
-        let (objects, directory): (Arc<dyn ObjectStore>, _) = match url.split_once("://") {
+        let unusable = |error: object_store::path::Error| {
+            CommandError::usage(format!("{url} has an unusable path: {error}"), URL_FORMS)
+        };
+        let (objects, directory, s3): (Arc<dyn ObjectStore>, _, _) = match url.split_once("://") {
             Some(("file", directory))
-                if directory.starts_with('/') || directory.starts_with("./") =>
+                if ["/", "./", "../"].iter().any(|start| directory.starts_with(start)) =>
             {
                 let directory = std::path::absolute(directory).map_err(|_| invalid())?;
-                let prefix = Path::from_absolute_path(&directory).map_err(|_| invalid())?;
+                let directory = resolve_parent_components(&directory);
+                let prefix = Path::from_absolute_path(&directory).map_err(unusable)?;
                 let files = LocalFileSystem::new().with_fsync(true);
-                (Arc::new(PrefixStore::new(files, prefix)), Some(directory))
+                (Arc::new(PrefixStore::new(files, prefix)), Some(directory), None)
             }
             Some(("s3", rest)) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-                let prefix = Path::parse(prefix).ok().filter(|_| is_valid_name(bucket));
-                let prefix = prefix.ok_or_else(invalid)?;
-                let builder = s3_settings(access)?.with_bucket_name(bucket);
-                // An error means that a crypto provider is already installed.
-                let _ = Arc::unwrap_or_clone(ringmq_tls::crypto_provider()).install_default();
-                let bucket = builder.build().map_err(|error| CommandError {
-                    exit: CommandExit::Usage,
-                    ..store_error(url, &error)
-                })?;
-                (Arc::new(PrefixStore::new(bucket, prefix)), None)
+                if !is_valid_name(bucket) {
+                    return Err(invalid());
+                }
+                let prefix = Path::parse(prefix).map_err(unusable)?;
+                let s3 = S3Prefix::open(url, bucket, prefix, access)?;
+                (Arc::new(PrefixStore::new(s3.bucket.clone(), s3.prefix.clone())), None, Some(s3))
             }
             _ => return Err(invalid()),
         };
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        Ok(BackupStore { url: url.trim_end_matches('/').to_owned(), directory, runtime, objects })
+        let url = url.trim_end_matches('/').to_owned();
+        let retries = Arc::new(StoreRetries::new(&url, limits));
+        Ok(BackupStore { url, directory, runtime, objects, s3, retries })
     }
 
     /// The library lists a missing directory as empty, and creates it with the first object.
@@ -104,28 +104,35 @@ impl BackupStore {
         content: Vec<u8>,
     ) -> Result<StoreRequest<()>, CommandError> {
         self.check_directory_exists()?;
-        let objects = Arc::clone(&self.objects);
-        let path = Path::from(name);
-        Ok(self.runtime.spawn(async move { objects.put(&path, content.into()).await.map(drop) }))
+        let (objects, retries) = (Arc::clone(&self.objects), Arc::clone(&self.retries));
+        let (path, content) = (Path::from(name), PutPayload::from(content));
+        Ok(self.runtime.spawn(async move {
+            retries.run(|| objects.put(&path, content.clone())).await.map(drop)
+        }))
     }
 
     /// The result is `None` for a missing object, and empty for one that is too long to be ours.
     pub(super) fn get(&self, name: &str) -> StoreRequest<Option<Vec<u8>>> {
-        let objects = Arc::clone(&self.objects);
+        let (objects, retries) = (Arc::clone(&self.objects), Arc::clone(&self.retries));
         let path = Path::from(name);
         self.runtime.spawn(async move {
-            match objects.get(&path).await {
-                Ok(found) if found.meta.size > OBJECT_BYTES_MAX => Ok(Some(Vec::new())),
-                Ok(found) => Ok(Some(found.bytes().await?.into())),
-                Err(Error::NotFound { .. }) => Ok(None),
-                Err(error) => Err(error),
+            let mut backoff = retries.backoff();
+            let mut download =
+                ObjectDownload { content: Vec::new(), longest_bytes: 0, has_ranges: true };
+            loop {
+                let is_range = download.has_ranges && !download.content.is_empty();
+                match download.receive_rest(&*objects, &path, &mut backoff).await {
+                    Ok(()) => return Ok(Some(download.content)),
+                    Err(Error::NotFound { .. }) => return Ok(None),
+                    Err(error) if is_range && !is_transient(&error) => download.has_ranges = false,
+                    Err(error) => backoff.wait_or_give_up(error).await?,
+                }
             }
         })
     }
 
     pub(super) fn wait<T>(&self, request: StoreRequest<T>) -> Result<T, CommandError> {
-        let result = self.runtime.block_on(request).map_err(std::io::Error::other)?;
-        result.map_err(|error| store_error(&self.url, &error))
+        self.runtime.block_on(request).map_err(std::io::Error::other)?
     }
 
     /// Lists the names and sizes of the objects in a directory: all, or those after the name
@@ -136,26 +143,31 @@ impl BackupStore {
         after: Option<&str>,
     ) -> Result<BTreeMap<String, u64>, CommandError> {
         self.check_directory_exists()?;
-        let directory = Path::from(directory);
-        let listed = self.runtime.block_on(async {
-            let objects = match after {
-                Some(name) => self.objects.list_with_offset(Some(&directory), &Path::from(name)),
-                None => self.objects.list(Some(&directory)),
-            };
-            objects.map_ok(|object| (object.location.to_string(), object.size)).try_collect().await
-        });
-        listed.map_err(|error| store_error(&self.url, &error))
+        let mut sizes = self.runtime.block_on(async {
+            if let Some(s3) = &self.s3 {
+                return s3.list(&self.url, &self.retries, directory, after).await;
+            }
+            let offset = Path::from(after.unwrap_or_default());
+            let objects = self.objects.list_with_offset(Some(&Path::from(directory)), &offset);
+            let sizes = objects.map_ok(|object| (object.location.to_string(), object.size));
+            sizes.try_collect().await.map_err(|error| store_error(&self.url, &error))
+        })?;
+        sizes.retain(|name, _| Some(name.as_str()) > after);
+        Ok(sizes)
     }
 
     pub(super) fn delete(&self, names: Vec<String>) -> Result<(), CommandError> {
         let delete = |name: String| async move {
-            match self.objects.delete(&Path::from(name)).await {
-                Err(Error::NotFound { .. }) => Ok(()),
-                deleted => deleted,
-            }
+            let path = Path::from(name);
+            let request = || async {
+                match self.objects.delete(&path).await {
+                    Err(Error::NotFound { .. }) => Ok(()),
+                    deleted => deleted,
+                }
+            };
+            self.retries.run(request).await
         };
-        let deleted = stream::iter(names).map(delete).buffered(REQUESTS_MAX).try_collect::<()>();
-        self.runtime.block_on(deleted).map_err(|error| store_error(&self.url, &error))
+        self.runtime.block_on(stream::iter(names).map(delete).buffered(REQUESTS_MAX).try_collect())
     }
 
     /// Removes the files `NAME#1` that a killed backup has left below `prefix`, if `is_ours` accepts
@@ -172,78 +184,59 @@ impl BackupStore {
     }
 }
 
-/// Reads the variables `AWS_*`. The library panics on values that are invalid in a URL or header.
-fn s3_settings(access: &ObjectStoreAuthArgs) -> Result<AmazonS3Builder, CommandError> {
-    let builder = AmazonS3Builder::from_env();
-    let value = |key: Key| builder.get_config_value(&key);
-    let is_set = |key: Key| value(key).is_some_and(|text| !text.is_empty());
-    let has_keys = is_set(Key::AccessKeyId) && is_set(Key::SecretAccessKey);
-    if !has_keys && !access.instance_credentials {
-        return Err(CommandError::usage(
-            "there are no keys for the object store",
-            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or use the role of this host or pod \
-             with --instance-credentials",
-        ));
+/// Resolves `..` as the kernel does. The library rejects it.
+fn resolve_parent_components(path: &std::path::Path) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            resolved = fs::canonicalize(&resolved).unwrap_or(resolved);
+            resolved.pop();
+        } else {
+            resolved.push(component);
+        }
     }
-    let check =
-        |key: Key, variable: &str, is_valid: fn(&str) -> bool, advice: &str| match value(key)
-            .is_none_or(|text| is_valid(&text))
-        {
-            true => Ok(()),
-            false => Err(CommandError::usage(format!("{variable} is invalid"), advice)),
+    resolved
+}
+
+/// An object that is being downloaded, over as many requests as it takes.
+struct ObjectDownload {
+    content: Vec<u8>,
+    /// The most that `content` has had. Only more is progress.
+    longest_bytes: usize,
+    has_ranges: bool,
+}
+
+impl ObjectDownload {
+    /// Requests what `content` lacks.
+    async fn receive_rest(
+        &mut self,
+        objects: &dyn ObjectStore,
+        path: &Path,
+        backoff: &mut RequestBackoff<'_>,
+    ) -> Result<(), Error> {
+        if !self.has_ranges {
+            self.content.clear();
+        }
+        let range = Some(self.content.len() as u64..).filter(|range| range.start > 0);
+        let found = objects.get_opts(path, GetOptions::new().with_range(range)).await?;
+        if found.meta.size > OBJECT_BYTES_MAX {
+            self.content.clear();
+            return Ok(());
+        }
+        self.content.reserve((found.meta.size as usize).saturating_sub(self.content.len()));
+        let GetResultPayload::Stream(mut body) = found.payload else {
+            self.content = found.bytes().await?.into();
+            return Ok(());
         };
-    let trim = "remove spaces and line breaks";
-    check(Key::AccessKeyId, "AWS_ACCESS_KEY_ID", is_visible_ascii, trim)?;
-    check(Key::Token, "AWS_SESSION_TOKEN", is_visible_ascii, trim)?;
-    check(Key::Region, "AWS_REGION", is_valid_name, "write it like eu-west-1")?;
-    check(Key::Endpoint, "AWS_ENDPOINT_URL", is_endpoint, "write https://HOST:PORT")?;
-    check(Key::S3Endpoint, "AWS_ENDPOINT_URL_S3", is_endpoint, "write https://HOST:PORT")?;
-    let endpoint = value(Key::S3Endpoint).or_else(|| value(Key::Endpoint)).unwrap_or_default();
-    let timeout = std::env::var("AWS_TIMEOUT").unwrap_or_else(|_| REQUEST_TIMEOUT.to_owned());
-    Ok(builder
-        .with_allow_http(endpoint.starts_with("http://"))
-        .with_config(Key::Client(ClientConfigKey::Timeout), timeout)
-        // Some stores do not support bulk deletion.
-        .with_disable_bulk_delete(true)
-        .with_retry(RetryConfig {
-            max_retries: RETRIES_MAX,
-            retry_timeout: RETRY_TIME_MAX,
-            ..RetryConfig::default()
-        }))
-}
-
-fn is_visible_ascii(text: &str) -> bool {
-    text.bytes().all(|byte| byte.is_ascii_graphic())
-}
-
-fn is_valid_name(text: &str) -> bool {
-    !text.is_empty() && text.chars().all(|it| it.is_ascii_alphanumeric() || "-._".contains(it))
-}
-
-fn is_endpoint(text: &str) -> bool {
-    let rest = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://"));
-    rest.is_some_and(|rest| is_valid_name(&rest.replace([':', '/', '[', ']'], "")))
-        && reqwest::Url::parse(text).is_ok()
-}
-
-fn store_error(url: &str, error: &Error) -> CommandError {
-    let mut message = format!("{url}: {error}");
-    // Only the innermost error tells a refused connection from a bad certificate.
-    let cause = anyhow::Chain::new(error).next_back().map(ToString::to_string);
-    if let Some(cause) = cause.filter(|cause| !message.contains(cause)) {
-        message = format!("{message}: {cause}");
+        while self.content.len() as u64 <= OBJECT_BYTES_MAX
+            && let Some(bytes) = body.try_next().await?
+        {
+            self.content.extend_from_slice(&bytes);
+            if self.content.len() > self.longest_bytes {
+                self.longest_bytes = self.content.len();
+                backoff.record_progress();
+            }
+        }
+        Ok(())
     }
-    let is_unreachable = anyhow::Chain::new(error).any(|cause| cause.is::<reqwest::Error>());
-    // The error of a listing has its status only in the text.
-    let (exit, advice) = if message.contains("403 Forbidden") {
-        (CommandExit::Denied, "check the keys, and that they may list, get, put and delete objects")
-    } else if is_unreachable {
-        (CommandExit::Unreachable, "check AWS_ENDPOINT_URL; SSL_CERT_FILE names a private CA")
-    } else {
-        (
-            CommandExit::Failed,
-            "check that the bucket or directory exists and has space, and AWS_REGION",
-        )
-    };
-    CommandError { exit, message, advice: advice.to_owned() }
 }

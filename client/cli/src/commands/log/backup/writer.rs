@@ -1,20 +1,20 @@
-//! Creates restore points, and deletes old ones.
+//! Creates restore points.
 //!
 //! Invariants:
-//! - a point is stored after its objects, and deleted before them;
-//! - ages count from the newest point, so nothing expires while rounds fail;
+//! - a point is stored after its objects;
 //! - after an error, the cached state of the store is read again;
 //! - the data directory is only read. Its lock is not even probed, which could fail a broker's start.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 
 use ringmq_broker::file_names::{IDENTITY, shard_name};
+use ringmq_broker::read_caught_up_ms;
 use ringmq_terminal::failure::CommandError;
-use ringmq_terminal::output::{epoch_ms, milliseconds};
+use ringmq_terminal::output::epoch_ms;
 
 use super::super::directory::{self, DirectoryIdentity, OPTIONAL_FILES, ShardDirectory};
 use super::manifest::{
@@ -22,6 +22,8 @@ use super::manifest::{
     none_if_missing_or_corrupt, object_round,
 };
 use super::metrics::BackupMetrics;
+use super::mounts;
+use super::prune::BackupPruner;
 use super::shard;
 use super::store::BackupStore;
 use super::uploads::BackupRoundUploader;
@@ -34,12 +36,14 @@ const LOOKAHEAD_BYTES: u64 = 2 << 20;
 /// If reading all shards takes longer, it is repeated, so that they end at about the same time.
 const SWEEP_TIME_MAX: Duration = Duration::from_secs(2);
 const SWEEPS_MAX: u32 = 3;
+/// A time that is further in the future comes from a wrong clock.
+pub(super) const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
 pub(super) struct BackupWriter<'a> {
     pub(super) dir: &'a Path,
     pub(super) store: &'a BackupStore,
     pub(super) metrics: &'a BackupMetrics,
-    pub(super) retention: Duration,
+    pub(super) pruner: BackupPruner,
     /// `--take-over`. Applies only to the first point, so that two writers cannot alternate.
     pub(super) may_take_over_backup: bool,
     pub(super) newest_point: Option<NewestRestorePoint>,
@@ -65,22 +69,26 @@ impl BackupWriter<'_> {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let mut point =
             RestorePoint { format: BACKUP_FORMAT, host, identity, begun_ms: 0, pages: vec![] };
-        let interval = (self.retention / AUDITS_PER_RETENTION).min(AUDIT_INTERVAL_MAX);
+        let interval = (self.pruner.retention / AUDITS_PER_RETENTION).min(AUDIT_INTERVAL_MAX);
         let cached = self.newest_point.take().filter(|it| it.store_listed_at.elapsed() < interval);
         let lookahead_bytes = if cached.is_some() { LOOKAHEAD_BYTES } else { u64::MAX };
         let NewestRestorePoint {
             name: last,
             newest_intact_point: head,
             mut manifest,
-            reusable_objects: usable,
+            reusable_objects: mut usable,
             store_listed_at: audited,
         } = cached.map_or_else(|| self.list_store_and_prune(&point), Ok)?;
         self.check_same_host_and_log(head.as_ref(), &point)?;
 
+        let bad_objects = self.pruner.bad_objects();
+        usable.retain(|name| !bad_objects.contains(name));
+
         let round = last.as_ref().map_or(0, |it| it.round) + 1;
         let mut uploads =
             BackupRoundUploader::new(self.store, round, usable, &self.metrics.uploaded_bytes);
-        point.begun_ms =
+        let data_time_ms;
+        (point.begun_ms, data_time_ms) =
             self.back_up_shards(&point.identity, &mut manifest, lookahead_bytes, &mut uploads)?;
         let time_ms = epoch_ms(SystemTime::now());
         for page in manifest.split_json_into_pages() {
@@ -90,13 +98,14 @@ impl BackupWriter<'_> {
 
         self.check_point_is_still_newest(last.as_ref())?;
         let content = serde_json::to_vec(&point).expect("it has no map");
-        let name = RestorePointName::new(round, time_ms, &content);
+        let name = RestorePointName::new(round, time_ms, data_time_ms, &content);
         let bytes = content.len() as u64;
         self.store.wait(self.store.put(&name.name, content)?)?;
         self.metrics.uploaded_bytes.inc(bytes);
         self.metrics.newest_restore_point_ms.store(point.begun_ms, Relaxed);
+        self.metrics.data_time_ms.store(data_time_ms.unwrap_or(0), Relaxed);
         self.may_take_over_backup = false;
-        let usable = referenced_objects(&point, &manifest);
+        let usable = manifest.objects_with_pages(&point);
         let newest = NewestRestorePoint {
             name: Some(name.clone()),
             newest_intact_point: Some(point),
@@ -129,19 +138,21 @@ impl BackupWriter<'_> {
         })
     }
 
-    /// Uploads the changes of all shards and updates the manifest. Returns the time up to which it
-    /// is complete.
+    /// Uploads the changes of all shards and updates the manifest. Returns up to when it has all of
+    /// the directory, and up to when all of the replica set.
     fn back_up_shards(
         &self,
         identity: &DirectoryIdentity,
         manifest: &mut BackupManifest,
         mut lookahead_bytes: u64,
         uploads: &mut BackupRoundUploader<'_>,
-    ) -> Result<u64, CommandError> {
+    ) -> Result<(u64, Option<u64>), CommandError> {
         manifest.shards.resize_with(identity.shards.into(), Default::default);
         let mut started_at = SystemTime::now();
+        let mut caught_up_ms = Vec::new();
         for _ in 0..SWEEPS_MAX {
             started_at = SystemTime::now();
+            caught_up_ms = read_caught_up_ms(self.dir);
             // The home shard has the newest topics and groups, and comes last.
             for (number, shard) in (0..identity.shards).zip(&mut manifest.shards).rev() {
                 let path = self.dir.join(shard_name(number));
@@ -177,7 +188,8 @@ impl BackupWriter<'_> {
             let message = format!("{} was replaced while it was read", self.dir.display());
             return Err(CommandError::new(message, "repeat the command"));
         }
-        Ok(epoch_ms(started_at))
+        let begun_ms = epoch_ms(started_at);
+        Ok((begun_ms, data_time_ms(manifest, &caught_up_ms, begun_ms)))
     }
 
     fn check_same_host_and_log(
@@ -200,8 +212,11 @@ impl BackupWriter<'_> {
         Err(CommandError::usage(message, advice))
     }
 
-    /// Reads the state of the store, and deletes what has expired.
-    fn list_store_and_prune(&self, own: &RestorePoint) -> Result<NewestRestorePoint, CommandError> {
+    /// Reads the state of the store, and starts to delete what has expired.
+    fn list_store_and_prune(
+        &mut self,
+        own: &RestorePoint,
+    ) -> Result<NewestRestorePoint, CommandError> {
         let points = RestorePointName::list(self.store, None)?;
         let had_point = self.metrics.newest_restore_point_ms.load(Relaxed) != 0;
         // A directory that is itself a mount point still exists while it is unmounted.
@@ -211,6 +226,9 @@ impl BackupWriter<'_> {
                 "mount its file system, or restart the backup to upload everything again",
             ));
         }
+        if let Some(directory) = &self.store.directory {
+            self.check_mounted(directory, points.is_empty())?;
+        }
         let mut heads =
             points.iter().rev().map(|name| none_if_missing_or_corrupt(name.read(self.store)));
         let head = heads.find_map(Result::transpose).transpose()?;
@@ -219,11 +237,13 @@ impl BackupWriter<'_> {
             .newest_restore_point_ms
             .store(head.as_ref().map_or(0, |it| it.begun_ms), Relaxed);
         let name = points.last().cloned();
+        let data_time_ms = name.as_ref().and_then(|it| it.data_time_ms);
+        self.metrics.data_time_ms.store(data_time_ms.unwrap_or(0), Relaxed);
         let newest = name
             .as_ref()
             .map(|name| none_if_missing_or_corrupt(name.read_with_manifest(self.store)));
         let (mut usable, manifest) = match newest.transpose()?.flatten() {
-            Some((point, manifest)) => (referenced_objects(&point, &manifest), manifest),
+            Some((point, manifest)) => (manifest.objects_with_pages(&point), manifest),
             None => Default::default(),
         };
         let stored = self.store.list_object_sizes(DATA_PREFIX, None)?;
@@ -235,11 +255,7 @@ impl BackupWriter<'_> {
         let round = name.as_ref().map_or(0, |it| it.round) + 1;
         usable.extend(stored.keys().filter(|name| object_round(name) == Some(round)).cloned());
         self.store.remove_partial_uploads(DATA_PREFIX, |name| object_round(name).is_some());
-        // A store that rejects deletions still gets new points.
-        if let Err(failure) = self.prune(&points, stored.into_keys().collect()) {
-            self.metrics.failures.fetch_add(1, Relaxed);
-            eprintln!("warning: old restore points stay: {}", failure.message);
-        }
+        self.pruner.start(points, stored.into_keys().collect());
         Ok(NewestRestorePoint {
             name,
             newest_intact_point: head,
@@ -249,34 +265,43 @@ impl BackupWriter<'_> {
         })
     }
 
-    /// Deletes what no restore to a time within `retention` needs.
-    fn prune(
-        &self,
-        points: &[RestorePointName],
-        mut objects: Vec<String>,
-    ) -> Result<(), CommandError> {
-        let limit_ms =
-            points.last().map_or(0, |it| it.time_ms).saturating_sub(milliseconds(self.retention));
-        let oldest = points.iter().take_while(|it| it.time_ms <= limit_ms).last();
-        let Some(&RestorePointName { round, .. }) = oldest else { return Ok(()) };
-        let mut used = HashSet::new();
-        // A request that timed out may have stored a second point of this round.
-        for name in points.iter().filter(|it| it.round == round) {
-            let read = none_if_missing_or_corrupt(name.read_with_manifest(self.store))?;
-            // The point is unreadable, so its objects are unknown. A later audit prunes up to a
-            // later point.
-            let Some((point, manifest)) = read else { return Ok(()) };
-            used.extend(referenced_objects(&point, &manifest));
+    /// Refuses to begin a backup below a mount point that is not mounted, and warns of a directory
+    /// that may be one.
+    fn check_mounted(&self, directory: &Path, is_new: bool) -> Result<(), CommandError> {
+        if let Some(mount_point) = mounts::unmounted_ancestor(directory) {
+            let message = format!(
+                "{} is not mounted, so {} is on the disk below it",
+                mount_point.display(),
+                self.store.url
+            );
+            if is_new && !self.may_take_over_backup {
+                let advice = "mount it, or add --take-over to back up to that disk";
+                return Err(CommandError::new(message, advice));
+            }
+            eprintln!("warning: {message}");
+        } else if is_new
+            && let Some(local) = [self.dir, Path::new("/")]
+                .into_iter()
+                .find(|local| mounts::is_same_file_system(directory, local))
+        {
+            eprintln!(
+                "warning: the new backup {} is on the file system of {}, and would be lost with \
+                 it; is its own mounted?",
+                self.store.url,
+                local.display()
+            );
         }
-        let expired = points.iter().filter(|it| it.round < round);
-        self.store.delete(expired.map(|it| it.name.clone()).collect())?;
-        objects.retain(|name| {
-            object_round(name).is_some_and(|it| it <= round) && !used.contains(name)
-        });
-        self.store.delete(objects)
+        Ok(())
     }
 }
 
-fn referenced_objects(point: &RestorePoint, manifest: &BackupManifest) -> Vec<String> {
-    manifest.chunks().map(|chunk| &chunk.object).chain(&point.pages).cloned().collect()
+/// Up to when a manifest has all that the replica set had acknowledged. `caught_up_ms` and
+/// `begun_ms` are from before its logs were read.
+fn data_time_ms(manifest: &BackupManifest, caught_up_ms: &[u64], begun_ms: u64) -> Option<u64> {
+    let plausible_ms = 1..=epoch_ms(SystemTime::now()) + CLOCK_SKEW_MS_MAX;
+    manifest.shards.iter().enumerate().try_fold(begun_ms, |earliest_ms, (number, shard)| {
+        // A log is complete up to its last record, which is all that a lagging slave knows.
+        let times = caught_up_ms.get(number).copied().into_iter().chain(shard.last_store_ms());
+        Some(times.filter(|ms| plausible_ms.contains(ms)).max()?.min(earliest_ms))
+    })
 }
