@@ -10,6 +10,19 @@ use std::process::Command;
 /// The access key of every test's store, and its secret.
 pub const ACCESS_KEY: &str = "key-of-the-tests";
 
+/// A library that shifts the wall clock of one process.
+const WRONG_CLOCK_SOURCE: &str = r#"
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+int clock_gettime(clockid_t clock, struct timespec *now) {
+    int result = syscall(SYS_clock_gettime, clock, now);
+    if (clock == CLOCK_REALTIME) now->tv_sec += atol(getenv("CLOCK_ERROR_SECONDS"));
+    return result;
+}
+"#;
+
 /// The working directory and the S3 endpoint for backup commands.
 #[derive(Debug)]
 pub struct BackupCommandRunner {
@@ -29,6 +42,22 @@ impl BackupCommandRunner {
         // Reading the host's CAs would take longer than most commands.
         command.env("AWS_DISABLE_SYSTEM_CERTIFICATES", "true");
         command.current_dir(&self.directory).arg("log").args(line.split(' '));
+        command
+    }
+
+    /// Like [`BackupCommandRunner::command`], with a wall clock that is ahead by this many seconds.
+    pub fn command_with_clock_error(&self, line: &str, seconds: i64) -> Command {
+        let library = self.directory.join("clock.so");
+        if !library.exists() {
+            let source = library.with_extension("c");
+            std::fs::write(&source, WRONG_CLOCK_SOURCE).expect("there is space");
+            let mut compiler = Command::new("cc");
+            compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]);
+            let output = CommandOutput::capture(&mut compiler);
+            assert_eq!(output.code, Some(0), "{output:?}");
+        }
+        let mut command = self.command(line);
+        command.env("LD_PRELOAD", library).env("CLOCK_ERROR_SECONDS", seconds.to_string());
         command
     }
 

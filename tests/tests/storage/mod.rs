@@ -1,6 +1,8 @@
 //! The log on disk: crashes, corruption, retention, backups and released formats.
 
 mod backup;
+mod backup_faults;
+mod backup_history;
 mod cores;
 mod corrupt_files;
 mod fake_s3;

@@ -1,6 +1,8 @@
 //! Incremental backups to an object store that fails, and restores from it.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use super::backup_faults::backup_metric;
+use super::backup_history;
 use super::fake_s3::FakeS3;
 use ringmq::{Message, TopicSpec};
 use ringmq_tests::backup::BackupCommandRunner;
@@ -10,33 +12,33 @@ use ringmq_tests::server::ServerProcess;
 use ringmq_tests::test_cluster::{TestCluster, read_topic, send_all, wait_for_topic};
 use ringmq_tests::wait::{eventually, eventually_ok};
 use ringmq_tests::{corruption, rounds};
-use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-const FLAGS: &[&str] = &[
+pub(super) const FLAGS: &[&str] = &[
     "--snapshot-bytes=256 KiB",
     "--snapshot-pause=50ms",
     "--hole-bytes-min=64 KiB",
     "--staging-bytes=4 MiB",
     "--flush=async",
 ];
-const URL: &str = "s3://b/a";
-const BACKUP_COMMAND: &str = "copy data s3://b/a";
+pub(super) const URL: &str = "s3://b/a";
+pub(super) const BACKUP_COMMAND: &str = "copy data s3://b/a";
 
 /// A broker with the topics `kept` and `expiring`, and a fake object store.
-struct BackupFixture {
-    cluster: TestCluster,
-    store: FakeS3,
-    host: BackupCommandRunner,
+pub(super) struct BackupFixture {
+    pub(super) cluster: TestCluster,
+    pub(super) store: FakeS3,
+    pub(super) host: BackupCommandRunner,
     /// The bodies sent to the topic `kept`.
-    kept_topic_bodies: Vec<String>,
-    random: SeededRng,
+    pub(super) kept_topic_bodies: Vec<String>,
+    pub(super) random: SeededRng,
 }
 
 impl BackupFixture {
-    fn new(seed: u64) -> BackupFixture {
+    pub(super) fn new(seed: u64) -> BackupFixture {
         let dir = tempfile::tempdir().unwrap();
         let store = FakeS3::start(seed);
         let host =
@@ -61,7 +63,7 @@ impl BackupFixture {
     }
 
     /// Sends this many messages of 4 KB to `expiring`, and one to `kept`.
-    fn send(&mut self, expiring_count: u64) {
+    pub(super) fn send(&mut self, expiring_count: u64) {
         let body = format!("body-{}", self.random.next_u64());
         self.cluster.run(async |client| {
             wait_for_topic(&client, "kept").await;
@@ -82,83 +84,36 @@ impl BackupFixture {
     }
 
     /// The bodies in `kept` of a broker that starts from a restore point.
-    fn restore_and_read(&self, restore_point: &str) -> Vec<String> {
+    pub(super) fn restore_and_read(&self, restore_point: &str) -> Vec<String> {
         let dir = tempfile::tempdir().unwrap();
         self.host.json(&format!("copy {URL} {}/data --at {restore_point}", dir.path().display()));
-        let cluster = TestCluster::new(dir.path(), FLAGS);
-        let queues = cluster.run(async |client| {
-            wait_for_topic(&client, "kept").await;
-            read_topic(&client, "kept").await
-        });
-        assert!(!cluster.broker().log().contains("corrupt"), "{}", cluster.broker().log());
-        queues.values().flatten().map(|it| String::from_utf8_lossy(it.body()).into()).collect()
+        read_restored(&dir.path().join("data"))
     }
 
-    fn assert_fails(&self, line: &str, code: i32, text: &str) {
+    pub(super) fn assert_fails(&self, line: &str, code: i32, text: &str) {
         let output = self.host.run(line);
         assert!(output.code == Some(code) && output.stderr.contains(text), "{line}: {output:?}");
     }
 }
 
+/// The bodies in `kept` of a broker that starts with this directory, which it uses up.
+pub(super) fn read_restored(data: &Path) -> Vec<String> {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::rename(data, dir.path().join("data")).unwrap();
+    let cluster = TestCluster::new(dir.path(), FLAGS);
+    let queues = cluster.run(async |client| {
+        wait_for_topic(&client, "kept").await;
+        read_topic(&client, "kept").await
+    });
+    assert!(!cluster.broker().log().contains("corrupt"), "{}", cluster.broker().log());
+    queues.values().flatten().map(|it| String::from_utf8_lossy(it.body()).into()).collect()
+}
+
 #[test]
 fn every_listed_restore_point_is_complete_however_the_store_fails() {
-    for seed in 0..rounds("TEST_BACKUP_SEEDS", 1, 24) {
-        eprintln!("[test] seed {seed}");
-        let mut fixture = BackupFixture::new(seed);
-        let data = fixture.host.directory.join("data");
-        let older = fixture.host.directory.join("older");
-        let mut expected = std::collections::BTreeMap::new();
-        for step in 0..8 {
-            // The log loses what was backed up, and continues differently, as after a failover.
-            if fixture.random.once_in(4) && seed % 4 != 3 {
-                fixture.host.json("copy data older");
-                fixture.send(200);
-                fixture.host.json(BACKUP_COMMAND);
-                expected.insert(
-                    fixture.host.restore_points(URL).pop().unwrap(),
-                    fixture.kept_topic_bodies.clone(),
-                );
-                fixture.kept_topic_bodies.pop();
-                fixture.cluster.kill_broker(0);
-                std::fs::remove_dir_all(&data).unwrap();
-                std::fs::rename(&older, &data).unwrap();
-                fixture.cluster.restart(0);
-            }
-            let count = fixture.random.below(500);
-            fixture.send(count);
-            let is_killed = fixture.random.once_in(4);
-            if is_killed {
-                fixture.cluster.kill_broker(0);
-            }
-            let failing_percent = if step == 7 { 0 } else { *fixture.random.pick(&[0, 5, 20]) };
-            fixture.store.bucket().failing_percent = failing_percent;
-            let keep = *fixture.random.pick(&["0s", "1s", "1h"]);
-            let before = expected.keys().next_back().cloned();
-            let output = fixture.host.run(&format!("{BACKUP_COMMAND} --keep {keep}"));
-            fixture.store.bucket().failing_percent = 0;
-            let points = fixture.host.restore_points(URL);
-            assert!(before.iter().all(|time| points.contains(time)), "{before:?} is deleted");
-            match output.code {
-                Some(0) => assert!(points.last() > before.as_ref(), "{output:?}"),
-                _ => assert!(failing_percent > 0 && output.stderr.contains(URL), "{output:?}"),
-            }
-            for time in &points {
-                expected.entry(time.clone()).or_insert_with(|| fixture.kept_topic_bodies.clone());
-            }
-            // Deletions endanger the oldest restore point, and failed uploads the newest.
-            let checked = if step % 2 == 0 { points.first() } else { points.last() };
-            if let Some(time) = checked {
-                assert_eq!(
-                    fixture.restore_and_read(time),
-                    expected[time],
-                    "seed {seed}, step {step}"
-                );
-            }
-            if is_killed {
-                fixture.cluster.restart(0);
-            }
-        }
-    }
+    let seeds = 0..rounds("TEST_BACKUP_SEEDS", 2, 48);
+    let findings: Vec<String> = seeds.flat_map(backup_history::run).collect();
+    assert!(findings.is_empty(), "{}", findings.join("\n"));
 }
 
 #[test]
@@ -222,7 +177,9 @@ fn a_bad_object_is_reported_with_the_newest_intact_point_and_uploaded_again() {
         fixture.store.bucket().objects.get_mut(name).unwrap()[0] ^= 1;
         fixture.assert_fails("verify s3://b/a", 1, &format!("{name} is corrupt"));
         fixture.assert_fails("copy s3://b/a new", 1, &format!("--at {}", points[1]));
-        assert!(!fixture.host.directory.join("new").exists());
+        assert!(!fixture.host.directory.join("new/ringmq.toml").exists());
+        // The next restore would not need the objects that this one has downloaded.
+        let _ = std::fs::remove_dir_all(fixture.host.directory.join("new"));
         fixture.store.bucket().objects.clone_from(&intact);
     }
     let has_second =
@@ -231,9 +188,9 @@ fn a_bad_object_is_reported_with_the_newest_intact_point_and_uploaded_again() {
     fixture.store.bucket().objects.remove(name);
     std::fs::create_dir_all(fixture.host.directory.join("new/lost+found")).unwrap();
     fixture.assert_fails("copy s3://b/a new", 1, &format!("{name} is missing"));
-    assert_eq!(std::fs::read_dir(fixture.host.directory.join("new")).unwrap().count(), 1);
     fixture.assert_fails("copy s3://b/a new", 1, &format!("--at {}", points[0]));
-    assert_eq!(fixture.restore_and_read(&points[0]), fixture.kept_topic_bodies[..1]);
+    fixture.host.json(&format!("copy s3://b/a new --at {}", points[0]));
+    assert_eq!(read_restored(&fixture.host.directory.join("new")), fixture.kept_topic_bodies[..1]);
     fixture.host.json(BACKUP_COMMAND);
     assert_eq!(fixture.restore_and_read("-0s"), fixture.kept_topic_bodies);
 }
@@ -259,15 +216,7 @@ fn a_frozen_or_full_store_shows_in_the_metrics_and_loses_no_restore_point() {
         fixture.host.command(&format!("{BACKUP_COMMAND} --every 100ms --http-listen 127.0.0.1:0"));
     command.env("AWS_TIMEOUT", "200ms");
     let backup = ServerProcess::spawn("backup", command).unwrap();
-    eventually("it listens", || backup.log().contains("/metrics"));
-    let address = backup.log().split('/').nth(2).unwrap().to_owned();
-    let metric = |name: &str| {
-        let mut stream = std::net::TcpStream::connect(&address).unwrap();
-        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-        let text = std::io::read_to_string(stream).unwrap();
-        let prefix = format!("ringmq_backup_{name} ");
-        text.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap().parse::<f64>().unwrap()
-    };
+    let metric = |name: &str| backup_metric(&backup, name);
     eventually("there is a point", || metric("age_seconds").is_finite());
     assert_eq!(metric("interval_seconds"), 0.1);
     fixture.assert_fails(BACKUP_COMMAND, 1, "another process");
@@ -373,12 +322,13 @@ fn bad_settings_and_the_prefix_of_another_log_are_rejected() {
 }
 
 #[test]
-fn a_restore_names_the_brokers_that_queues_have_moved_to() {
+fn a_restore_names_the_targets_of_moves_and_refuses_their_points_from_before() {
     let mut fixture = BackupFixture::new(0);
     fixture.send(0);
     fixture.cluster = fixture.cluster.with_brokers(&["b"], FLAGS);
     fixture.cluster.run(async |_| {});
     fixture.host.json(BACKUP_COMMAND);
+    fixture.host.json("copy b s3://b/b");
     assert!(!fixture.host.run("copy s3://b/a before").stderr.contains("moved"));
     let retired = ringmq(&fixture.cluster.namesrv(), "cluster retire broker-a --yes");
     assert_eq!(retired.code, Some(0), "{retired:?}");
@@ -388,6 +338,18 @@ fn a_restore_names_the_brokers_that_queues_have_moved_to() {
         output.code == Some(0) && output.stderr.contains("a queue moved to b at 2"),
         "{output:?}"
     );
+
+    let restore = "copy s3://b/a fitting --with-backup s3://b/a --with-backup s3://b/b";
+    let refused = fixture.host.run(restore);
+    assert!(refused.code == Some(1) && refused.stderr.contains("neither broker"), "{refused:?}");
+    let at = refused.stderr.split_once("--at ").unwrap().1.split_once(';').unwrap().0;
+    fixture.host.json(&format!("{restore} --at {at}"));
+    assert_eq!(read_restored(&fixture.host.directory.join("fitting")), fixture.kept_topic_bodies);
+    eventually("a later point of the target fits", || {
+        fixture.host.json("copy b s3://b/b");
+        let output = fixture.host.run("copy s3://b/a newest --with-backup s3://b/b");
+        output.code == Some(0) && !output.stderr.contains("moved")
+    });
 }
 
 #[test]
