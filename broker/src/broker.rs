@@ -3,6 +3,7 @@
 //! Invariants:
 //! - all validation happens before a thread starts, and a failure leaves nothing behind;
 //! - the broker counts as ready only when every shard is ready;
+//! - a master that is told to stop first hands over, as for a failover;
 //! - a stopping broker accepts no more requests, finishes those in flight, makes them durable, and
 //!   unregisters from the name servers.
 
@@ -19,7 +20,7 @@ use crate::executor::accept::max_accepted_only_to_reject;
 use crate::executor::audit::AuditLog;
 use crate::executor::mesh::{ExecutorMesh, MeshMessage};
 use crate::executor::state::{
-    AccessServices, BackgroundThreads, BrokerParts, BrokerState, RoleState,
+    AccessServices, BackgroundThreads, BrokerParts, BrokerState, HANDOVER_POLL_INTERVAL, RoleState,
 };
 use crate::executor::transfer_tracker::transfers_max;
 use crate::executor::{self, ExecutorParams};
@@ -31,7 +32,7 @@ use crate::{preflight, sys};
 use anyhow::{Context, bail};
 use ringmq_access::authenticator::Authenticator;
 use ringmq_access::handshake::Credentials;
-use ringmq_core::election::{LocalReplica, RestartRole};
+use ringmq_core::election::{HandoverFailure, LocalReplica, RestartRole, Succession};
 use ringmq_service::MetricsToken;
 use ringmq_service::tls::{PeerDialer, ServerTls};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -47,6 +48,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const TRANSFER_NICE: i32 = 7;
 /// If the shards are open but not ready after this time, the start fails.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// What a master that has stopped waits for from the controller, and for how long. If it gives up,
+/// the controller notices its silence.
+const AWAIT_ELECTION: (Succession, Duration) = (Succession::Electing, Duration::from_secs(2));
+const AWAIT_SUCCESSOR: (Succession, Duration) = (Succession::Settled, Duration::from_secs(10));
 
 /// Starts brokers.
 #[derive(Debug)]
@@ -334,7 +339,7 @@ impl BrokerHandle {
 
     /// Restarts the broker on the same addresses, in its newly assigned role. `on_stopped` is
     /// called between stop and start.
-    pub fn restart(self, on_stopped: impl FnOnce()) -> anyhow::Result<BrokerHandle> {
+    pub fn restart(mut self, on_stopped: impl FnOnce()) -> anyhow::Result<BrokerHandle> {
         // The rest of the state must be dropped: it holds the lock of the data directory.
         let live = Arc::clone(&self.state.live_config);
         let port = self.address().port();
@@ -363,7 +368,17 @@ impl BrokerHandle {
             term.incarnation = random_id();
         }
         let _reserved = (self.port.clone(), self.control.as_ref().map(|it| it.http_port.clone()));
-        self.stop()?;
+        let control = &self.state.control;
+        let is_elected = control.has_controller() && !self.state.is_slave();
+        // After a failover it must not register before the election has ended: it would be a
+        // candidate again, and with the longest log.
+        let is_failover = is_elected && control.is_handing_over();
+        if is_elected && control.pending_role().is_none() {
+            // A failover has done this already, but a reload of the log after a repair has not.
+            self.hand_over();
+        }
+        self.shut_down(if is_failover { AWAIT_SUCCESSOR } else { AWAIT_ELECTION })?;
+        drop(self);
         on_stopped();
         let mut config = BrokerConfig::clone(&live.config());
         config.port = port;
@@ -384,10 +399,31 @@ impl BrokerHandle {
         Broker::start_in_role(config, &live, term, dialer, metrics_token)
     }
 
-    /// Stops the broker. It accepts no more connections and requests, finishes those in flight,
-    /// makes them durable, notifies the name servers, and joins every thread.
+    /// Stops the broker. A master first hands over to its slaves. Then it accepts no more
+    /// connections and requests, finishes those in flight, makes them durable, notifies the name
+    /// servers, and joins every thread.
     pub fn stop(mut self) -> anyhow::Result<()> {
-        self.shut_down()
+        if !self.state.is_slave() {
+            self.hand_over();
+        }
+        self.shut_down(AWAIT_ELECTION)
+    }
+
+    fn hand_over(&self) {
+        let mut handover = self.state.new_handover(None, self.state.config.stop_timeout);
+        self.state.control.begin_handover(&handover, true);
+        loop {
+            match self.state.poll_handover(&mut handover) {
+                None => std::thread::sleep(HANDOVER_POLL_INTERVAL),
+                Some(Ok(()) | Err(HandoverFailure::NeverReplicated)) => return,
+                Some(Err(failure)) => {
+                    return tracing::warn!(
+                        "stopping without a handover: {failure}. Start this broker again, because \
+                         it may have the only copy of acknowledged messages"
+                    );
+                }
+            }
+        }
     }
 
     fn start_threads(
@@ -503,7 +539,7 @@ impl BrokerHandle {
         Ok(())
     }
 
-    fn shut_down(&mut self) -> anyhow::Result<()> {
+    fn shut_down(&mut self, (awaited, timeout): (Succession, Duration)) -> anyhow::Result<()> {
         self.state.control.set_ready(false);
         self.state.stop();
         let mut result = Ok(());
@@ -511,6 +547,9 @@ impl BrokerHandle {
             let joined =
                 executor.join().unwrap_or_else(|_| Err(anyhow::anyhow!("an executor panicked")));
             result = result.and(joined);
+        }
+        if self.control.is_some() && self.state.control.pending_role().is_none() {
+            self.state.control.step_down(awaited, timeout);
         }
         self.state.threads.blocking_pool.stop();
         self.state.threads.removals.stop();
@@ -532,7 +571,7 @@ impl BrokerHandle {
 
 impl Drop for BrokerHandle {
     fn drop(&mut self) {
-        if let Err(error) = self.shut_down() {
+        if let Err(error) = self.shut_down(AWAIT_ELECTION) {
             tracing::error!("stopping: {error:#}");
         }
     }

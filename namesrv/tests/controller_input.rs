@@ -72,7 +72,7 @@ fn malformed_requests_are_rejected() {
     }
     let error = client.call_for_entry(Opcode::FailOver, |fbb| {
         let set = Some(fbb.create_string("a"));
-        FailOver::create(fbb, &FailOverArgs { set, to: -7, accept_loss: true })
+        FailOver::create(fbb, &FailOverArgs { set, to: -7, accept_loss: true, epoch: 0 })
     });
     assert!(error.unwrap_err().contains("-7 is not a valid replica number"));
     let (_, table) = client.call(Opcode::Controller, |fbb| {

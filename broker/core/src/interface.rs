@@ -358,6 +358,9 @@ pub enum Input<'a, B> {
     },
     /// For a master: the controller's in-sync set, the slaves to wait for.
     InSync(Arc<InSyncSet>),
+    /// For a master: reject writes for the [handover](crate::election::Handover) with this number,
+    /// or accept them again.
+    Handover(Option<u64>),
     /// The numbers of all replicas that the controller knows, at most
     /// [`ROSTER_MAX`](crate::log::replica_page::ROSTER_MAX).
     Roster(&'a [u32]),

@@ -332,7 +332,7 @@ ringmq_service::settings! {
     /// Time after which a connection is closed if the peer does not read any of the data sent to
     /// it.
     send_timeout: Duration = Duration::from_secs(30);
-    /// Maximum time to wait for in-flight work during shutdown.
+    /// Maximum time to wait during shutdown for in-flight work, and for a slave to catch up.
     stop_timeout: Duration = Duration::from_secs(30);
     /// Maximum number of clients registered on one connection (a gateway registers many); 0 allows
     /// none.

@@ -3,7 +3,7 @@
 
 use super::shared::{ControlPlaneState, lock};
 use ringmq_core::config::{ElectedEpoch, InSyncSet};
-use ringmq_core::election::{DesiredRole, RestartRole};
+use ringmq_core::election::{DesiredRole, Handover, RestartRole, Succession};
 use ringmq_core::replicate::view::ShardReplicationView;
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
@@ -13,8 +13,10 @@ use std::time::{Duration, Instant};
 
 /// A copy to the staging ring that takes longer than a lease indicates a hung disk.
 const STAGING_COPY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval for checking whether the controller has followed a master's request for an election.
+const STEP_DOWN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The controller's decisions that every shard must apply.
+/// The controller's decisions, and the broker's own handover, which every shard must apply.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ControllerDirectives {
     /// A slave accepts no data from epochs below this one.
@@ -25,6 +27,8 @@ pub(crate) struct ControllerDirectives {
     pub(crate) in_sync: Option<Arc<InSyncSet>>,
     /// See [`DesiredRole::replica_numbers`].
     pub(crate) known_replicas: Vec<u32>,
+    /// The number of the handover for which a master rejects writes.
+    pub(crate) handover: Option<u64>,
 }
 
 /// Election state that the executors and the control plane share.
@@ -43,6 +47,13 @@ pub(super) struct SharedElectionState {
     /// Incremented whenever the directives change.
     directives_version: AtomicU64,
     next_role: Mutex<Option<RestartRole>>,
+    /// The replica to which this master has handed over, if an operator named one.
+    successor: OnceLock<u32>,
+    /// The shards of this master have stopped, so it asks for an election.
+    is_stepping_down: AtomicBool,
+    succession: Mutex<Succession>,
+    /// The controller asks this master to hand over: to this replica, or to any.
+    requested_handover: Mutex<Option<Option<u32>>>,
     /// Sockets that wake the executors.
     executor_wakers: OnceLock<Vec<UnixStream>>,
 }
@@ -58,6 +69,10 @@ impl SharedElectionState {
             directives: Mutex::default(),
             directives_version: AtomicU64::new(0),
             next_role: Mutex::default(),
+            successor: OnceLock::new(),
+            is_stepping_down: AtomicBool::new(false),
+            succession: Mutex::new(Succession::Settled),
+            requested_handover: Mutex::default(),
             executor_wakers: OnceLock::new(),
         }
     }
@@ -103,6 +118,12 @@ impl ControlPlaneState {
 
     /// Returns the latest view of each shard, or `None` if some shards are not open yet.
     pub(super) fn shard_replication_views(&self) -> Option<Vec<ShardReplicationView>> {
+        let views = self.latest_views();
+        views.iter().all(|view| view.is_open).then_some(views)
+    }
+
+    /// Returns what each shard has published last.
+    pub(crate) fn latest_views(&self) -> Vec<ShardReplicationView> {
         self.elections.needs_shard_views.store(true, Ordering::Relaxed);
         let mut views: Vec<ShardReplicationView> =
             self.elections.views.iter().map(|view| lock(view).clone()).collect();
@@ -110,10 +131,10 @@ impl ControlPlaneState {
             view.is_disk_stuck |=
                 lock(since).is_some_and(|since| since.elapsed() > STAGING_COPY_TIMEOUT);
         }
-        views.iter().all(|view| view.is_open).then_some(views)
+        views
     }
 
-    /// Applies the controller's decision, and wakes the executors if their directives changed.
+    /// Applies the controller's decision.
     pub(super) fn apply_desired_role(&self, desired: DesiredRole, is_confirmed: bool) {
         let DesiredRole {
             epoch_to_promise: promise,
@@ -132,17 +153,91 @@ impl ControlPlaneState {
         if let Some(next) = next {
             lock(&self.elections.next_role).get_or_insert(next);
         }
-        let directives = ControllerDirectives {
-            promised_epoch: promise,
-            allows_message_loss: may_lose,
-            in_sync: in_sync.map(Arc::new),
-            known_replicas: roster,
-        };
+        self.change_directives(|directives| {
+            *directives = ControllerDirectives {
+                promised_epoch: promise,
+                allows_message_loss: may_lose,
+                in_sync: in_sync.map(Arc::new),
+                known_replicas: roster,
+                handover: directives.handover,
+            };
+        });
+    }
+
+    pub(super) fn request_handover(&self, successor: Option<u32>) {
+        *lock(&self.elections.requested_handover) = Some(successor);
+    }
+
+    /// Takes the controller's request for a handover, which may name a successor.
+    pub(crate) fn take_requested_handover(&self) -> Option<Option<u32>> {
+        lock(&self.elections.requested_handover).take()
+    }
+
+    /// Makes the shards reject writes, unless they do already. Returns whether it did. A handover
+    /// that `is_final` replaces any other, which could be cancelled.
+    pub(crate) fn begin_handover(&self, handover: &Handover, is_final: bool) -> bool {
+        self.elections.needs_shard_views.store(true, Ordering::Relaxed);
+        let mut has_begun = false;
+        self.change_directives(|directives| {
+            if is_final || directives.handover.is_none() {
+                (directives.handover, has_begun) = (Some(handover.number()), true);
+            }
+        });
+        has_begun
+    }
+
+    pub(crate) fn is_handing_over(&self) -> bool {
+        lock(&self.elections.directives).handover.is_some()
+    }
+
+    /// Lets the shards accept writes again, unless another handover has begun since.
+    pub(crate) fn cancel_handover(&self, handover: &Handover) {
+        self.change_directives(|directives| {
+            directives.handover.take_if(|number| *number == handover.number());
+        });
+    }
+
+    /// Names the replica that the controller is to elect when this master steps down.
+    pub(crate) fn name_successor(&self, replica: u32) {
+        self.elections.successor.get_or_init(|| replica);
+    }
+
+    pub(super) fn successor(&self) -> Option<u32> {
+        self.elections.successor.get().copied()
+    }
+
+    /// Asks the controller for an election until it has come as far as `awaited`, or for `timeout`.
+    /// This blocks the thread.
+    pub(crate) fn step_down(&self, awaited: Succession, timeout: Duration) {
+        self.elections.is_stepping_down.store(true, Ordering::Relaxed);
+        self.changed.notify_one();
+        let started = Instant::now();
+        while *lock(&self.elections.succession) < awaited && self.namesrv_link_count() > 0 {
+            if started.elapsed() > timeout {
+                return tracing::warn!(
+                    "the controller has elected no successor within {timeout:?}"
+                );
+            }
+            std::thread::sleep(STEP_DOWN_POLL_INTERVAL);
+        }
+    }
+
+    pub(super) fn is_stepping_down(&self) -> bool {
+        self.elections.is_stepping_down.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_succession(&self, succession: Succession) {
+        *lock(&self.elections.succession) = succession;
+    }
+
+    /// Wakes the executors if `change` changes their directives.
+    fn change_directives(&self, change: impl FnOnce(&mut ControllerDirectives)) {
         let mut current = lock(&self.elections.directives);
-        if *current == directives {
+        let before = current.clone();
+        change(&mut current);
+        if *current == before {
             return;
         }
-        *current = directives;
         self.elections.directives_version.fetch_add(1, Ordering::Release);
         drop(current);
         for mut waker in

@@ -3,17 +3,17 @@
 //! This broker's election state is in [`ElectionParticipant`], which all connections share. Every request may
 //! be sent on several of them: duplicates have no effect.
 
-use super::ControlPlaneConfig;
 use super::session::NamesrvSession;
+use super::{ControlPlaneConfig, ControlPlaneState};
 use ringmq_core::election::{
-    ControllerRegistration, ElectionParticipant, InSyncChange, ReplicaSetEntry,
+    ControllerRegistration, ElectionParticipant, InSyncChange, ReplicaSetEntry, Succession,
 };
 use ringmq_core::replicate::view::ShardReplicationView;
 use ringmq_schema::connection::Refusal;
 use ringmq_schema::controller::{
-    ChangeInSync, ChangeInSyncArgs, PromiseEpoch, PromiseEpochArgs, RegisterReplica,
-    RegisterReplicaArgs, ReportReplica, ReportReplicaArgs, SetEntry, ShardLog, StepDown,
-    StepDownArgs, WatchSet, WatchSetArgs,
+    ChangeInSync, ChangeInSyncArgs, FailOver, FailOverArgs, HandOver, PromiseEpoch,
+    PromiseEpochArgs, RegisterReplica, RegisterReplicaArgs, ReportReplica, ReportReplicaArgs,
+    SetEntry, ShardLog, StepDown, StepDownArgs, WatchSet, WatchSetArgs,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, Frame};
@@ -72,6 +72,7 @@ impl ControllerSession {
     pub(super) fn append_due_requests(
         &mut self,
         config: &ControlPlaneConfig,
+        shared: &ControlPlaneState,
         candidate: &ElectionParticipant,
         views: &[ShardReplicationView],
         session: &mut NamesrvSession,
@@ -125,9 +126,9 @@ impl ControllerSession {
                 )
             });
         }
-        // A master without its lease cannot serve, so it sends no heartbeats.
-        let has_lease = views.iter().all(|view| !view.is_lease_expired);
-        if has_lease && self.reported_at.is_none_or(|at| now >= at + RESEND_INTERVAL) {
+        // A master without its lease sends heartbeats too, or the slave that it waits for would
+        // replace it.
+        if self.reported_at.is_none_or(|at| now >= at + RESEND_INTERVAL) {
             self.reported_at = Some(now);
             let reached =
                 if leads > 0 { candidate.replicas_caught_up_to_epoch(views) } else { Vec::new() };
@@ -146,6 +147,7 @@ impl ControllerSession {
                     wall_ms: super::wall_ms(),
                     full: views.iter().any(|view| view.is_disk_full),
                     lacks_master: views.iter().any(|view| view.is_master_silent),
+                    hands_over: leads > 0,
                 };
                 ReportReplica::create(fbb, &args)
             });
@@ -170,11 +172,13 @@ impl ControllerSession {
             });
         }
         let change = candidate.entry().revision;
-        if candidate.wants_failover(views)
+        let has_stopped =
+            shared.is_stepping_down() && candidate.succession() == Succession::Possible;
+        if (has_stopped || candidate.wants_failover(views))
             && is_new_or_resend_due(&self.last_step_down, &change, now)
         {
             self.last_step_down = Some((change, now));
-            self.step_down(config, candidate, views, session, out);
+            self.step_down(config, candidate, views, shared.successor(), session, out);
         }
         if let Some(epoch) = candidate
             .promised_epoch(views)
@@ -199,18 +203,26 @@ impl ControllerSession {
         }
     }
 
-    /// Appends a `StepDown` for a master that stops or cannot write, so that another broker can be
-    /// elected at once.
-    pub(super) fn step_down(
+    /// Appends a `StepDown` for a master that has stopped or cannot write, so that another broker can be
+    /// elected at once: `successor`, or the best one.
+    fn step_down(
         &self,
         config: &ControlPlaneConfig,
         candidate: &ElectionParticipant,
         views: &[ShardReplicationView],
+        successor: Option<u32>,
         session: &mut NamesrvSession,
         out: &mut Vec<u8>,
     ) {
         let entry = candidate.entry();
         if self.is_active() && entry.epoch > 0 && candidate.master_epoch(views) == entry.epoch {
+            if let Some(successor) = successor {
+                session.request(out, Opcode::FailOver, |fbb| {
+                    let set = Some(fbb.create_string(&config.broker));
+                    let (to, epoch) = (successor.into(), entry.epoch);
+                    FailOver::create(fbb, &FailOverArgs { set, to, epoch, accept_loss: false })
+                });
+            }
             session.request(out, Opcode::StepDown, |fbb| {
                 let set = Some(fbb.create_string(&config.broker));
                 let epoch = entry.epoch;
@@ -226,6 +238,7 @@ impl ControllerSession {
         &mut self,
         opcode: Opcode,
         frame: &Frame<'_>,
+        shared: &ControlPlaneState,
     ) -> Option<ReplicaSetEntry> {
         let status = frame.header.status();
         self.has_register_response |= opcode == Opcode::RegisterReplica;
@@ -234,6 +247,10 @@ impl ControllerSession {
         }
         if status == Status::Ok {
             if opcode == Opcode::ReportReplica {
+                if !frame.table.is_empty() {
+                    let request = frame::read_table::<HandOver<'_>>(frame.table).ok()?;
+                    shared.request_handover(u32::try_from(request.to()).ok());
+                }
                 return None;
             }
             let entry = ReplicaSetEntry::decode(

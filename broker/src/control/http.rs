@@ -75,6 +75,10 @@ impl StatusReporter for BrokerHealthReport {
                 "ready, but registered at no name server: new clients do not find this broker";
             return Ok(text.to_owned());
         }
+        // Its readers are served, and a restart would only delay it.
+        if let Some(bytes) = self.shared.out_of_sync_bytes() {
+            return Ok(format!("ready, but not in sync: this slave is {bytes} bytes behind"));
+        }
         Ok(match self.shared.unrepaired_bytes() {
             0 => "ready".to_owned(),
             // All other messages are served.

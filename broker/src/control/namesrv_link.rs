@@ -157,7 +157,15 @@ impl NamesrvLinks {
         if desired != DesiredRole::default() {
             self.shared.apply_desired_role(desired, candidate.local_replica().has_had_complete_log);
         }
-        controller.append_due_requests(&self.config, &candidate, &views, session, out);
+        self.shared.set_succession(candidate.succession());
+        controller.append_due_requests(
+            &self.config,
+            &self.shared,
+            &candidate,
+            &views,
+            session,
+            out,
+        );
         // A rejection ends the connection, so a restored master would never learn that it must
         // become a slave.
         let may_be_replaced = self.shared.has_controller() || self.shared.has_rival_master();
@@ -379,7 +387,7 @@ impl NamesrvLink<'_> {
             input.reserve(READ_BYTES);
             tokio::select! {
                 () = until_stopped(stopped) => {
-                    return self.unregister(&mut stream, &mut session, &controller, &mut input).await;
+                    return self.unregister(&mut stream, &mut session, &mut input).await;
                 }
                 _ = report.tick(), if controller.is_active() => {}
                 changed = changes.changed() => changed.context("the control plane has ended")?,
@@ -414,7 +422,8 @@ impl NamesrvLink<'_> {
             let length = frame.header.length.get() as usize;
             let opcode = frame.header.opcode();
             if let Some(opcode) = opcode.filter(|opcode| is_controller_opcode(*opcode)) {
-                if let Some(entry) = controller.handle_response(opcode, &frame) {
+                if let Some(entry) = controller.handle_response(opcode, &frame, &self.links.shared)
+                {
                     self.links.candidate().update_entry(entry);
                 }
                 input.advance(length);
@@ -459,14 +468,9 @@ impl NamesrvLink<'_> {
         &mut self,
         stream: &mut MaybeTlsStream,
         session: &mut NamesrvSession,
-        controller: &ControllerSession,
         input: &mut BytesMut,
     ) -> anyhow::Result<()> {
         let mut out = Vec::new();
-        if let Some(views) = self.links.shared.shard_replication_views() {
-            let candidate = self.links.candidate();
-            controller.step_down(&self.links.config, &candidate, &views, session, &mut out);
-        }
         let permanently = self.links.may_namesrv_forget_broker(&self.links.state().topics);
         if !session.unregister(permanently, &mut out)
             || send(stream, &mut out, UNREGISTER_TIMEOUT).await.is_err()

@@ -324,6 +324,13 @@ impl ControlPlaneState {
         self.shards.iter().map(|shard| lock(&shard.published).stats.unrepaired_bytes).sum()
     }
 
+    /// By how many bytes a slave is behind its master, unless it has all that is in sync.
+    pub(super) fn out_of_sync_bytes(&self) -> Option<u64> {
+        let stats = || self.shards.iter().map(|shard| lock(&shard.published).stats);
+        let is_behind = stats().any(|it| it.seen_elsewhere_bytes > 0);
+        is_behind.then(|| stats().map(|it| it.replica_lag_bytes).sum())
+    }
+
     /// Returns why the broker is unavailable: a shard has failed, or it is starting or stopping.
     pub(crate) fn unavailable_reason(&self) -> Option<String> {
         for (number, shard) in self.shards.iter().enumerate() {

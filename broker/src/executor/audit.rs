@@ -219,6 +219,7 @@ fn describe_change(
             match (role.alone(), role.leads()) {
                 (true, _) => format!("broker {broker} goes on without its slaves"),
                 (false, true) => format!("promote broker {broker}"),
+                (false, false) if role.elects() => format!("fail over broker {broker}"),
                 (false, false) => format!("demote broker {broker}"),
             }
         }

@@ -7,14 +7,13 @@
 use super::access::{Rejection, request_caller};
 use super::executor::{Executor, RequestArrival};
 use super::operator;
+use super::role_change::handle_change_role;
 use super::state::BrokerState;
-use crate::config::BrokerRole;
 use crate::control::wall_ms;
 use crate::net::connection::Connection;
 use crate::net::read_stall::SocketReadPause;
 use ringmq_access::Caller;
 use ringmq_core::{ClientHello, Input, Now};
-use ringmq_schema::admin::ChangeRole;
 use ringmq_schema::connection::{
     Hello, HelloAnswer, HelloAnswerArgs, Ping, PingAnswer, PingAnswerArgs, RefusalArgs,
 };
@@ -412,71 +411,12 @@ fn respond_to_hello(
     executor.schedule_flush(Rc::clone(connection));
 }
 
-/// Handles `ChangeRole`. The broker restarts in the new role once the response is sent.
-fn handle_change_role(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Frame<'_>) {
-    let header = frame.header;
-    let state = &executor.state;
-    let reject = |status: Status, message: &str| {
-        send_error(executor, connection, header, status, message, &RefusalArgs::default());
-    };
-    let Ok(request) = frame::read_table::<ChangeRole<'_>>(frame.table) else {
-        return reject(Status::BadRequest, "malformed ChangeRole request");
-    };
-    let broker = &state.config.broker;
-    if !request.alone() && state.control.has_controller() {
-        let message = format!(
-            "the controller elects the master of replica set {broker}: use `ringmq cluster \
-             failover {broker}`"
-        );
-        return reject(Status::Unsupported, &message);
-    }
-    match (request.leads(), state.is_slave()) {
-        _ if request.alone() => {
-            if state.is_slave() || !state.control.restart_alone_if_lease_lost() {
-                let message = format!(
-                    "this broker is not a master of {broker} that is waiting for unreachable slaves"
-                );
-                return reject(Status::BadRequest, &message);
-            }
-        }
-        (true, true) => {
-            if let Some(master) = state.control.master_address().filter(|_| !request.force()) {
-                let message =
-                    format!("{master} is the master of replica set {broker}: demote it first");
-                return reject(Status::Denied, &message);
-            }
-            let mut stats: Vec<_> =
-                state.control.published_metrics().iter().map(|p| p.stats).collect();
-            // The published statistics may be a second old.
-            stats.extend(executor.slots.iter().map(|slot| slot.shard.borrow().metrics()));
-            let is_behind = stats.iter().any(|f| f.is_in_doubt || f.seen_elsewhere_bytes > 0);
-            if is_behind && !request.force() {
-                let message = "this slave was paused, restarted or behind when it last heard from \
-                               its master, and may be missing acknowledged messages: promote \
-                               another one, or start the old master again";
-                return reject(Status::BadRequest, message);
-            }
-            state.request_restart_in_role(BrokerRole::AsyncMaster);
-        }
-        (false, false) => state.request_restart_in_role(BrokerRole::Slave),
-        (true, false) => {
-            return reject(
-                Status::BadRequest,
-                &format!("this broker is already the master of replica set {broker}"),
-            );
-        }
-        (false, true) => {
-            return reject(
-                Status::BadRequest,
-                &format!("this broker is a slave of {broker} already"),
-            );
-        }
-    }
-    respond_ok(executor, connection, header);
-}
-
 /// Sends an empty success response.
-fn respond_ok(executor: &Rc<Executor>, connection: &Rc<Connection>, header: &FrameHeader) {
+pub(super) fn respond_ok(
+    executor: &Rc<Executor>,
+    connection: &Rc<Connection>,
+    header: &FrameHeader,
+) {
     if header.is_one_way() {
         return;
     }
@@ -517,7 +457,7 @@ fn handle_ping(executor: &Rc<Executor>, connection: &Rc<Connection>, frame: Fram
     executor.schedule_flush(Rc::clone(connection));
 }
 
-fn send_error(
+pub(super) fn send_error(
     executor: &Rc<Executor>,
     connection: &Rc<Connection>,
     header: &FrameHeader,

@@ -479,7 +479,8 @@ impl Executor {
 
     /// Publishes each shard's replication status for the controller, if it changed or with `force`.
     pub(crate) fn publish_replication_views(&self, force: bool) {
-        if !self.state.control.needs_shard_views() {
+        // A master that closes its connections at the end must not report its slaves as offline.
+        if !self.state.control.needs_shard_views() || self.has_finished() {
             return;
         }
         for slot in &self.slots {
@@ -507,12 +508,14 @@ impl Executor {
             allows_message_loss: may_lose,
             in_sync,
             known_replicas: roster,
+            handover,
         }) = directives
         else {
             return;
         };
         let now = self.state.now();
         for slot_index in 0..self.slots.len() {
+            self.drive_shard(slot_index, now, Input::Handover(handover));
             if !roster.is_empty() {
                 self.drive_shard(slot_index, now, Input::Roster(&roster));
             }

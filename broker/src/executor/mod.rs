@@ -24,6 +24,7 @@ pub(crate) mod mesh;
 mod operator;
 mod quotas;
 mod repair;
+mod role_change;
 mod serve;
 mod settings;
 mod settings_diff;

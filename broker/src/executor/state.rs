@@ -19,13 +19,18 @@ use ringmq_access::quotas::UsageByUser;
 use ringmq_access::rates::MessageRateLimiters;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Duration;
 
 use ringmq_access::CertificateMapping;
 use ringmq_access::authenticator::Authenticator;
 use ringmq_core::config::ElectedEpoch;
+use ringmq_core::election::{Handover, HandoverFailure};
 use ringmq_core::replicate::page::ReplicaPage;
 use ringmq_core::{DiskError, Now};
 use ringmq_service::tls::PeerDialer;
+
+/// Interval for checking whether a handover has ended. Producers wait meanwhile.
+pub(crate) const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Channels to the threads that work for the executors. Results return as mesh messages.
 #[derive(Debug)]
@@ -192,6 +197,20 @@ impl BrokerState {
     /// Requests a restart of the broker in this role.
     pub(crate) fn request_restart_in_role(&self, role: BrokerRole) {
         *self.next_role.lock().unwrap_or_else(PoisonError::into_inner) = Some(role);
+    }
+
+    /// A handover with a new number, whose timeout runs from now.
+    pub(crate) fn new_handover(&self, successor: Option<u32>, timeout: Duration) -> Handover {
+        let timeout_us = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
+        Handover::new(random_id(), successor, timeout_us, self.clock.elapsed_us())
+    }
+
+    /// See [`Handover::poll`].
+    pub(crate) fn poll_handover(
+        &self,
+        handover: &mut Handover,
+    ) -> Option<Result<(), HandoverFailure>> {
+        handover.poll(&self.control.latest_views(), self.clock.elapsed_us())
     }
 
     pub(crate) fn next_role(&self) -> Option<BrokerRole> {

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Interval for polling flags that other threads set. Ten wake-ups a second cost a quarter of a
 /// percent of an executor.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The poll interval until the executor's shards are ready, because the broker waits for them.
+/// The poll interval while the shards start or stop, because the broker waits for them.
 const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const SECOND_US: u64 = 1_000_000;
 
@@ -70,6 +70,9 @@ pub(crate) async fn run(executor: Rc<Executor>) {
             }
         }
         poll_shard_health(&executor);
+        if executor.id == 0 {
+            super::role_change::hand_over_if_requested(&executor);
+        }
         executor.publish_replication_views(true);
         if is_second {
             next_second = now.mono_us + SECOND_US;
@@ -97,8 +100,8 @@ pub(crate) async fn run(executor: Rc<Executor>) {
         let has_begun =
             |slot: &ShardSlot| slot.was_ready.get() || slot.shard.borrow().failure().is_some();
         let has_begun = executor.slots.iter().all(has_begun);
-        let interval =
-            if has_begun && !catch_up.is_starting { POLL_INTERVAL } else { STARTUP_POLL_INTERVAL };
+        let is_serving = has_begun && !catch_up.is_starting && stop_seen.is_none();
+        let interval = if is_serving { POLL_INTERVAL } else { STARTUP_POLL_INTERVAL };
         let poll_at = now.mono_us + interval.as_micros() as u64;
         executor.tick_timer.set(next_wake.map_or(poll_at, |at| at.clamp(now.mono_us + 1, poll_at)));
         let now_us = || executor.state.now().mono_us;

@@ -283,13 +283,17 @@ pub enum ClusterVerb {
     )]
     Controller,
     /// Fail over to another broker of a replica set
+    #[command(
+        after_help = "A running master rejects writes until its successor has all its messages. If \
+                      that takes longer than --timeout, the master resumes, and the command fails."
+    )]
     Failover {
         /// Name of the replica set, which is the name of its brokers
         set: String,
         /// Number of the replica that becomes the master [default: the best one]
         #[arg(long, value_name = "REPLICA")]
         to: Option<u32>,
-        /// Allow a replica that may be missing acknowledged messages, if no other can be elected
+        /// Do not wait for the master, and allow a replica that may be missing acknowledged messages
         #[arg(long)]
         accept_loss: bool,
     },
@@ -348,10 +352,17 @@ pub enum ClusterVerb {
         #[arg(long)]
         cancel: bool,
     },
-    /// Demote the master of a replica set to a slave, after its slaves have caught up
+    /// Demote the master of a replica set to a slave, after a slave has caught up
+    #[command(
+        after_help = "The master rejects writes until a slave has all its messages. If none has \
+                      within --timeout, the master resumes, and the command fails."
+    )]
     Demote {
         /// Name of the replica set
         broker: String,
+        /// Wait for no slave; messages that only the master has are lost if another is promoted
+        #[arg(long)]
+        force: bool,
     },
     /// Promote a slave to master of its replica set
     Promote {

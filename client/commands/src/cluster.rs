@@ -54,8 +54,10 @@ pub(super) async fn run(verb: &ClusterVerb, global: &GlobalOptions) -> Result<()
             }
             Ok(())
         }
-        ClusterVerb::Demote { broker } => {
-            admin.demote(broker).await.map_err(with_unknown_broker_advice)?;
+        ClusterVerb::Demote { broker, force } => {
+            let demoted =
+                if *force { admin.force_demote(broker).await } else { admin.demote(broker).await };
+            demoted.map_err(with_unknown_broker_advice)?;
             if !global.quiet {
                 let name = shell_quote(broker);
                 eprintln!("{broker} has no master: `ringmq cluster promote {name}` makes one");

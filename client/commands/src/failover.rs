@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - it succeeds only when the new master is registered and all its shards accept messages;
-//! - the election and the start of the new master each get `--timeout`, and a timeout says what was
+//! - the handover, the election and the start of the new master each get `--timeout`, and a timeout says what was
 //!   missing.
 
 use std::time::Duration;
@@ -25,6 +25,8 @@ const ACCEPT_LOSS_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 const ELECTION_ADVICE: &str =
     "the election continues; `ringmq cluster controller` shows which brokers are online";
+const ELECTED_AGAIN_ADVICE: &str =
+    "`ringmq cluster controller` shows which replicas are online and in sync";
 const START_ADVICE: &str =
     "it may still be replaying its log: see `ringmq cluster status`, and the broker's own log";
 
@@ -37,7 +39,10 @@ pub(super) async fn run(
 ) -> Result<(), CommandError> {
     let status = admin.controller().await.map_err(controller_failure)?;
     check_quorum(&status)?;
-    let old_epoch = status.sets.iter().find(|known| known.name == set).map_or(0, |set| set.epoch);
+    let before = status.sets.iter().find(|known| known.name == set);
+    let old_epoch = before.map_or(0, |set| set.epoch);
+    let old_master =
+        before.filter(|set| set.electing.is_none() && !accept_loss).and_then(|set| set.master);
     admin.fail_over(set, to, accept_loss).await.map_err(controller_failure)?;
     let timeout =
         if accept_loss { global.timeout.max(ACCEPT_LOSS_TIMEOUT_MIN) } else { global.timeout };
@@ -60,6 +65,10 @@ pub(super) async fn run(
             "replica {number} is the master of {set}: replica {to} did not respond in time"
         );
         return Err(CommandError::new(message, "try again"));
+    }
+    if to.is_none() && old_master == Some(number) {
+        let message = format!("replica {number} is the master of {set} again: no other took over");
+        return Err(CommandError::new(message, ELECTED_AGAIN_ADVICE));
     }
     let timeout_message =
         format!("replica {number} of {set} was elected, but did not serve within {}", age(timeout));

@@ -3,6 +3,7 @@
 use super::Admin;
 use crate::connection::{RequestHeader, TableBuilder};
 use crate::error::{Error, ErrorKind, Result};
+use ringmq_schema::admin::ChangeRoleArgs;
 use ringmq_schema::controller::{
     FailOver, FailOverArgs, ForgetReplica, ForgetReplicaArgs, QueryController,
     QueryControllerAnswer, QueryControllerArgs, SetEntry,
@@ -14,6 +15,9 @@ use tokio::time::{Instant, sleep};
 
 /// Longest wait for name servers that do not respond at once.
 const CONNECT_GRACE: Duration = Duration::from_secs(1);
+/// A master that does not respond, and has sent the controller no heartbeat for this long, is dead or
+/// cut off.
+const MASTER_SILENCE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The controller as its name servers see it.
@@ -136,10 +140,16 @@ impl Admin {
         })
     }
 
-    /// Fails over a replica set to another broker: replica `to`, or the best candidate. A replica
-    /// that may be missing acknowledged messages is chosen only with `accept_loss`, and only if no
-    /// other can become the master.
+    /// Fails over a replica set to another broker: replica `to`, or the best candidate. A running
+    /// master first rejects writes until that replica has its whole log. If it has not within the
+    /// request timeout, the master resumes, and the call fails.
+    ///
+    /// With `accept_loss` nothing waits for the master, and a replica that may be missing
+    /// acknowledged messages is chosen if no other can become the master.
     pub async fn fail_over(&self, set: &str, to: Option<u32>, accept_loss: bool) -> Result<()> {
+        if !accept_loss && Box::pin(self.hand_over(set, to)).await? {
+            return Ok(());
+        }
         let request = RequestHeader::new(Opcode::FailOver, "fail over");
         let routes = self.routes();
         let acts_for = self.impersonated_user();
@@ -148,9 +158,50 @@ impl Admin {
         let response = routes.call_first_reachable(acts_for.as_ref(), request, |fbb| {
             let set = Some(fbb.create_string(set));
             let to = to.map_or(-1, i64::from);
-            FailOver::create(fbb, &FailOverArgs { set, to, accept_loss })
+            FailOver::create(fbb, &FailOverArgs { set, to, accept_loss, epoch: 0 })
         });
         response.await.map(drop).map_err(|error| error.on(set))
+    }
+
+    /// Has the master hand over and request the election. Returns false if the controller must
+    /// decide alone: there is no running master, it is of 0.4.0, or the request is invalid.
+    async fn hand_over(&self, name: &str, to: Option<u32>) -> Result<bool> {
+        let operation = "fail over";
+        let deadline = Instant::now() + self.request_timeout();
+        let mut failure: Option<(u32, Error)> = None;
+        loop {
+            let sets = self.controller().await?.sets;
+            let Some(set) = sets.iter().find(|set| set.name == name) else { return Ok(false) };
+            let Some(master) = master_to_replace(set, to) else { return Ok(false) };
+            match failure {
+                // Only the response was lost.
+                Some((epoch, _)) if epoch < set.epoch && to.is_none() => return Ok(true),
+                Some(_) if master.idle.is_none_or(|idle| idle > MASTER_SILENCE) => {
+                    return Ok(false);
+                }
+                Some((_, error)) if Instant::now() >= deadline => return Err(error),
+                _ => {}
+            }
+            let brokers = self.brokers().await?;
+            let registered =
+                brokers.iter().find(|it| it.broker_id == 0 && it.address == master.address);
+            let args =
+                ChangeRoleArgs { elects: true, to: to.map_or(-1, i64::from), ..Default::default() };
+            let result = match registered {
+                Some(master) => self.change_role(operation, master, args).await,
+                None => {
+                    let text = "its master is running, but not registered with the name servers";
+                    Err(Error::new(ErrorKind::Unreachable, operation, text).on(name))
+                }
+            };
+            let Err(error) = result else { return Ok(true) };
+            match error.kind() {
+                ErrorKind::Unsupported => return Ok(false),
+                ErrorKind::Invalid | ErrorKind::Denied => return Err(error),
+                _ => failure = Some((set.epoch, error)),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Forgets a replica that is offline and will not return. If it does return, it joins the
@@ -188,6 +239,14 @@ impl Admin {
             result => result,
         }
     }
+}
+
+/// The master of a replica set that has one, and a replica that `to` could name as its successor.
+fn master_to_replace(set: &BrokerSetStatus, to: Option<u32>) -> Option<&ReplicaStatus> {
+    let master = set.master.filter(|_| set.electing.is_none() && set.rivals.is_empty())?;
+    let mut others = set.replicas.iter().filter(|replica| replica.number != master);
+    others.find(|replica| to.is_none_or(|to| to == replica.number))?;
+    set.replicas.iter().find(|replica| replica.number == master)
 }
 
 /// Keeps the newest entry of each replica set, and the latest heartbeat of each replica.

@@ -16,13 +16,24 @@ const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Admin {
-    /// Makes the master of a replica set a slave. It first finishes its work, and waits until its
-    /// slaves have caught up. Then the replica set has no master until one of its brokers is
-    /// promoted.
+    /// Makes the master of a replica set a slave. It first rejects writes until a slave has its whole
+    /// log. If none has within the request timeout, it resumes, and the call fails. Afterwards the
+    /// replica set has no master until one of its brokers is promoted.
     pub async fn demote(&self, broker: &str) -> Result<()> {
+        self.make_slave(broker, false).await
+    }
+
+    /// Like [`Admin::demote`], but waits for no slave. Messages that only this broker has are lost if
+    /// another one is promoted.
+    pub async fn force_demote(&self, broker: &str) -> Result<()> {
+        self.make_slave(broker, true).await
+    }
+
+    async fn make_slave(&self, broker: &str, force: bool) -> Result<()> {
         let operation = "demote broker";
         let master = self.find_broker(operation, broker, |found| found.broker_id == 0).await?;
-        self.change_role(operation, &master, wire::ChangeRoleArgs::default()).await?;
+        let args = wire::ChangeRoleArgs { force, ..Default::default() };
+        self.change_role(operation, &master, args).await?;
         let is_master = |found: &BrokerStatus| {
             found.broker == broker && found.broker_id == 0 && found.instance == master.instance
         };
@@ -158,7 +169,7 @@ impl Admin {
         Connection::open(to.address.as_str().into(), opening).await
     }
 
-    async fn change_role(
+    pub(super) async fn change_role(
         &self,
         operation: &'static str,
         replica: &BrokerStatus,
@@ -166,8 +177,12 @@ impl Admin {
     ) -> Result<()> {
         let connection = self.connect_to_replica(replica).await?;
         let request = RequestHeader::new(Opcode::ChangeRole, operation);
-        let response = connection
-            .call(request, self.request_timeout(), |fbb| wire::ChangeRole::create(fbb, &args));
+        // A handover may take the request timeout, and its response as long again.
+        let wait_ms = u32::try_from(self.request_timeout().as_millis()).unwrap_or(u32::MAX);
+        let timeout = self.request_timeout().saturating_mul(if args.leads { 1 } else { 2 });
+        let args = wire::ChangeRoleArgs { wait_ms, ..args };
+        let response =
+            connection.call(request, timeout, |fbb| wire::ChangeRole::create(fbb, &args));
         response.await.map_err(|error| error.on(&*replica.broker))?;
         connection.close(Error::closed(operation));
         Ok(())

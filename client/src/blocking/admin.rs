@@ -44,6 +44,7 @@ waiting! { Admin {
     fn forget_broker(self: &Self, broker: &str) -> Result<()>;
     fn forget_replica(self: &Self, set: &str, number: u32) -> Result<()>;
     fn demote(self: &Self, broker: &str) -> Result<()>;
+    fn force_demote(self: &Self, broker: &str) -> Result<()>;
     fn read_log(
         self: &Self, address: &str, shard: u16, position: u64, bytes: u32
     ) -> Result<Vec<u8>>;

@@ -1,11 +1,43 @@
-//! A master that is cut off from its slaves hands over to them, if they can reach `min_in_sync`
-//! without it and it cannot without them.
+//! When a running master is replaced.
 //!
-//! A master cannot tell slaves that died from slaves that it cannot reach. The name servers can, so
-//! they review each request to remove a slave. Either outcome keeps every acknowledged message.
+//! An election makes the slaves stop replicating at once. So a planned one begins only at the request
+//! of the master, which first waits until they have its whole log.
+//!
+//! A master that is cut off from its slaves yields to them, if they can reach `min_in_sync` without
+//! it and it cannot without them. A master cannot tell slaves that died from slaves that it cannot
+//! reach. The name servers can, so they review each request to remove a slave. Either outcome keeps
+//! every acknowledged message.
 
-use crate::liveness::LivenessTracker;
+use crate::liveness::{HANDOVER_SILENCE_MS, HandoverRequest, LivenessTracker};
 use crate::replica_set::{ControllerCommand, ReplicaNumber, ReplicaSetState};
+
+/// Asks the master to hand over, in place of a command of an operator or of the scheduler that would
+/// begin a planned election. Returns false if the command is to be proposed as it is.
+pub fn ask_master_instead(
+    name: &str,
+    set: &ReplicaSetState,
+    liveness: &mut LivenessTracker,
+    command: &ControllerCommand,
+    now_ms: u64,
+) -> bool {
+    let successor = match *command {
+        ControllerCommand::FailOver { to, accept_loss: false, .. } => to,
+        ControllerCommand::Call { leaving: Some(_), is_cut_off: false, .. } => None,
+        _ => return false,
+    };
+    let Some(master) = set.master.filter(|_| set.election.is_none()) else { return false };
+    let last = liveness.last_heartbeat(name, master.number, now_ms);
+    let can_hand_over = last.is_some_and(|(idle_ms, it)| {
+        let is_master = (it.incarnation, it.master_epoch) == (master.run, set.epoch);
+        is_master && it.can_hand_over && idle_ms < HANDOVER_SILENCE_MS
+    });
+    // An invalid command gets its rejection.
+    let asks = can_hand_over && set.clone().apply(command).is_ok();
+    if asks {
+        liveness.request_handover(name, set.epoch, HandoverRequest { successor }, now_ms);
+    }
+    asks
+}
 
 /// Returns what to do instead of a request to change the in-sync set: the request itself, an
 /// election, or `None` if it is too early to tell. `min_in_sync` is 0 for an `async_master`.

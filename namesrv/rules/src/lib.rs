@@ -9,7 +9,7 @@
 //! - [`table`]: all replica sets;
 //! - [`liveness`]: the last heartbeat of each replica;
 //! - [`scheduler`]: when elections begin and end. [`candidates`]: who wins;
-//! - [`handover`]: when a master that is cut off from its slaves is replaced.
+//! - [`handover`]: when a running master is replaced.
 //!
 //! Name servers of different releases apply the same commands to their tables, and must elect the
 //! same master. So [`transitions`] keeps its outcomes, and the leader alone applies newer rules, by the

@@ -12,6 +12,10 @@ use std::collections::BTreeMap;
 /// least every 2 s. Until then, missing heartbeats mean nothing.
 pub const BROKER_RECONNECT_MS: u64 = 2_500;
 
+/// A master that has been silent for this long is not asked to hand over, however long elections
+/// wait for it.
+pub(crate) const HANDOVER_SILENCE_MS: u64 = 2_000;
+
 /// An operator's acceptance of a loss holds for this long. `ringmq cluster failover` waits longer.
 const ACCEPT_LOSS_TTL_MS: u64 = 4_000;
 
@@ -38,6 +42,15 @@ pub struct ReplicaHeartbeat {
     pub is_disk_full: bool,
     /// Slaves only: the replica receives nothing from a master.
     pub master_unreachable: bool,
+    /// Masters only: the replica hands over when it is asked to.
+    pub can_hand_over: bool,
+}
+
+/// Asks a running master to hand over, and then to request an election.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HandoverRequest {
+    /// The replica that an operator has named.
+    pub successor: Option<ReplicaNumber>,
 }
 
 /// Whether a master is alive, as seen by one name server.
@@ -64,6 +77,8 @@ pub struct LivenessTracker {
     /// By replica set: when an operator accepted a loss. It is not durable, so it ends with an
     /// outage of the leader.
     loss_accepted_at: BTreeMap<String, u64>,
+    /// By replica set: the epoch whose master is to hand over, and when that was requested.
+    handover_requests: BTreeMap<String, (u32, u64, HandoverRequest)>,
 }
 
 impl LivenessTracker {
@@ -77,6 +92,7 @@ impl LivenessTracker {
             watermarks,
             pending_in_sync_removals: removals,
             loss_accepted_at,
+            handover_requests: BTreeMap::new(),
         }
     }
 
@@ -131,6 +147,30 @@ impl LivenessTracker {
         // An election waits for one heartbeat timeout before it ends.
         let ttl_ms = ACCEPT_LOSS_TTL_MS.max(self.heartbeat_timeout_ms.saturating_mul(2));
         self.loss_accepted_at.get(set).is_some_and(|at_ms| now_ms.saturating_sub(*at_ms) < ttl_ms)
+    }
+
+    pub(crate) fn request_handover(
+        &mut self,
+        set: &str,
+        epoch: u32,
+        request: HandoverRequest,
+        now_ms: u64,
+    ) {
+        self.handover_requests.insert(set.to_owned(), (epoch, now_ms, request));
+    }
+
+    /// Takes the request that the response to a heartbeat of this epoch's master carries. One that
+    /// has waited for long is dropped: nobody expects it any more.
+    pub fn take_handover_request(
+        &mut self,
+        set: &str,
+        master_epoch: u32,
+        now_ms: u64,
+    ) -> Option<HandoverRequest> {
+        self.handover_requests.get(set).filter(|(epoch, ..)| *epoch <= master_epoch)?;
+        let (epoch, at_ms, request) = self.handover_requests.remove(set)?;
+        let is_fresh = now_ms.saturating_sub(at_ms) < HANDOVER_SILENCE_MS;
+        (epoch == master_epoch && is_fresh).then_some(request)
     }
 
     /// Returns the replica's last heartbeat and its age in milliseconds.

@@ -18,7 +18,8 @@ use crate::config::NamesrvConfig;
 use anyhow::{Context, ensure};
 use openraft::{Config, SnapshotPolicy};
 use ringmq_rules::candidates::ElectionPolicy;
-use ringmq_rules::liveness::{LivenessTracker, LivenessVerdict, ReplicaHeartbeat};
+use ringmq_rules::handover;
+use ringmq_rules::liveness::{HandoverRequest, LivenessTracker, LivenessVerdict, ReplicaHeartbeat};
 use ringmq_rules::replica_set::{CommandRejection, ControllerCommand, ElectedMaster};
 use ringmq_rules::scheduler::{ElectionScheduler, LeaderAction};
 use ringmq_rules::table::{CommandProposal, ControllerTable, ReplicaSetEntry, unknown_replica_set};
@@ -339,19 +340,34 @@ impl Controller {
         }
     }
 
+    /// Returns the unchanged entry if the master is [asked to hand over](handover::ask_master_instead)
+    /// in place of this command.
+    pub fn ask_master_instead(&self, proposal: &CommandProposal) -> Option<ReplicaSetEntry> {
+        let CommandProposal { set: name, command } = proposal;
+        let entry = self.with_table(|table| table.sets.get(name).cloned())?;
+        let now_ms = self.now_ms();
+        let asks =
+            handover::ask_master_instead(name, &entry.set, &mut self.liveness(), command, now_ms);
+        if asks {
+            tracing::info!(set = name, "the master is asked to hand over");
+        }
+        asks.then_some(entry)
+    }
+
     /// Records a replica's heartbeat. Fails if the replica has to register first.
     pub fn handle_heartbeat(
         &self,
         set: &str,
         number: u32,
         heartbeat: ReplicaHeartbeat,
-    ) -> Result<(), CommandRejection> {
+    ) -> Result<Option<HandoverRequest>, CommandRejection> {
         if !self.is_registered(set, number, heartbeat.data_dir_id, heartbeat.incarnation) {
             let text = format!("replica {number} of {set:?} has not registered since it started");
             return Err(CommandRejection::Unknown(text));
         }
-        self.liveness().record_heartbeat(set, number, heartbeat, self.now_ms());
-        Ok(())
+        let (mut liveness, master_epoch) = (self.liveness(), heartbeat.master_epoch);
+        liveness.record_heartbeat(set, number, heartbeat, self.now_ms());
+        Ok(liveness.take_handover_request(set, master_epoch, self.now_ms()))
     }
 
     /// Calls `read` with the table. This takes a lock, so `read` must be short.
@@ -556,6 +572,9 @@ impl Controller {
 
     async fn execute_action(self: Arc<Controller>, action: LeaderAction) {
         let proposal = match action {
+            LeaderAction::Propose(proposal) if self.ask_master_instead(&proposal).is_some() => {
+                return;
+            }
             LeaderAction::Propose(proposal) => proposal,
             LeaderAction::SuspectMaster(master, proposal) => {
                 let Some(command) = self.confirm_master_failure(master, &proposal).await else {

@@ -20,10 +20,10 @@ use ringmq_rules::table::{CommandProposal, ReplicaSetEntry, unknown_replica_set}
 use ringmq_rules::transitions::REPLICAS_MAX;
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::controller::{
-    ChangeInSync, FailOver, ForgetReplica, PeerMessage, PeerMessageArgs, PromiseEpoch,
-    QueryController, QueryControllerAnswer, QueryControllerAnswerArgs, RegisterReplica,
-    ReplicaEntry, ReplicaEntryArgs, ReportReplica, SetEntry, SetEntryArgs, ShardLog, StepDown,
-    Voter, VoterArgs, WatchSet,
+    ChangeInSync, FailOver, ForgetReplica, HandOver, HandOverArgs, PeerMessage, PeerMessageArgs,
+    PromiseEpoch, QueryController, QueryControllerAnswer, QueryControllerAnswerArgs,
+    RegisterReplica, ReplicaEntry, ReplicaEntryArgs, ReportReplica, SetEntry, SetEntryArgs,
+    ShardLog, StepDown, Voter, VoterArgs, WatchSet,
 };
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, Follow, Vector, Verifiable, WIPOffset};
@@ -43,8 +43,18 @@ pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = Vec<u8>> + Send>>;
 /// A decoded and validated request to the controller.
 enum ControllerRequest {
     Propose(CommandProposal),
-    Heartbeat { set: String, number: ReplicaNumber, heartbeat: ReplicaHeartbeat },
-    Watch { set: String, after: u64, wait: Duration },
+    /// An operator's failover, which a running master carries out itself.
+    PlannedFailover(CommandProposal),
+    Heartbeat {
+        set: String,
+        number: ReplicaNumber,
+        heartbeat: ReplicaHeartbeat,
+    },
+    Watch {
+        set: String,
+        after: u64,
+        wait: Duration,
+    },
     Query,
     Peer(Vec<u8>),
 }
@@ -140,13 +150,24 @@ async fn execute_request(
             let set = proposal.set.clone();
             (set, controller.propose(proposal).await?)
         }
+        ControllerRequest::PlannedFailover(proposal) => {
+            match controller.ask_master_instead(&proposal) {
+                Some(entry) => (proposal.set, entry),
+                None => (proposal.set.clone(), controller.propose(proposal).await?),
+            }
+        }
         ControllerRequest::Watch { set, after, wait } => {
             let entry = controller.watch(&set, after, wait).await?;
             (set, entry)
         }
         ControllerRequest::Heartbeat { set, number, heartbeat } => {
-            controller.handle_heartbeat(&set, number, heartbeat)?;
-            builder.empty_response(out, code, correlation);
+            match controller.handle_heartbeat(&set, number, heartbeat)? {
+                None => builder.empty_response(out, code, correlation),
+                Some(request) => builder.response(out, code, correlation, 0, |fbb| {
+                    let to = request.successor.map_or(-1, i64::from);
+                    HandOver::create(fbb, &HandOverArgs { to })
+                }),
+            }
             return Ok(());
         }
         ControllerRequest::Query => {
@@ -245,15 +266,15 @@ fn decode_request(
                 check_rival_has_longest_log(controller, table.set(), to, &known)?;
             }
             let ReplicaSetState { epoch, version, .. } = known;
-            (
-                table.set(),
-                ControllerCommand::FailOver {
-                    epoch,
-                    version,
-                    to,
-                    accept_loss: table.accept_loss(),
-                },
-            )
+            let accept_loss = table.accept_loss();
+            let command = |epoch| ControllerCommand::FailOver { epoch, version, to, accept_loss };
+            if table.epoch() == 0 {
+                let proposal =
+                    CommandProposal { set: table.set().to_owned(), command: command(epoch) };
+                return Ok(ControllerRequest::PlannedFailover(proposal));
+            }
+            // A master asks all name servers, and a late duplicate must not depose its successor.
+            (table.set(), command(table.epoch()))
         }
         Opcode::ForgetReplica => {
             let table = decode_table::<ForgetReplica<'_>>(frame)?;
@@ -482,6 +503,7 @@ fn decode_heartbeat(table: &ReportReplica<'_>) -> Result<ReplicaHeartbeat, Contr
         clock_ahead_ms,
         is_disk_full: is_full,
         master_unreachable,
+        can_hand_over: table.hands_over(),
     })
 }
 

@@ -217,7 +217,7 @@ impl TestQuorum {
         let mut client = ControllerTestClient::connect(&self.addresses[&node_id]).unwrap();
         client.call_for_entry(Opcode::FailOver, |fbb| {
             let set = Some(fbb.create_string("s"));
-            FailOver::create(fbb, &FailOverArgs { set, to: to_replica, accept_loss })
+            FailOver::create(fbb, &FailOverArgs { set, to: to_replica, accept_loss, epoch: 0 })
         })
     }
 }

@@ -5873,6 +5873,9 @@ impl<'a> ChangeRole<'a> {
   pub const VT_LEADS: ::flatbuffers::VOffsetT = 4;
   pub const VT_FORCE: ::flatbuffers::VOffsetT = 6;
   pub const VT_ALONE: ::flatbuffers::VOffsetT = 8;
+  pub const VT_ELECTS: ::flatbuffers::VOffsetT = 10;
+  pub const VT_TO: ::flatbuffers::VOffsetT = 12;
+  pub const VT_WAIT_MS: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -5884,6 +5887,9 @@ impl<'a> ChangeRole<'a> {
     args: &'args ChangeRoleArgs
   ) -> ::flatbuffers::WIPOffset<ChangeRole<'bldr>> {
     let mut builder = ChangeRoleBuilder::new(_fbb);
+    builder.add_to(args.to);
+    builder.add_wait_ms(args.wait_ms);
+    builder.add_elects(args.elects);
     builder.add_alone(args.alone);
     builder.add_force(args.force);
     builder.add_leads(args.leads);
@@ -5898,7 +5904,7 @@ impl<'a> ChangeRole<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ChangeRole::VT_LEADS, Some(false)).unwrap()}
   }
-  /// Lead even if the name servers know another master.
+  /// Lead even if the name servers know another master, or step down without a handover.
   #[inline]
   pub fn force(&self) -> bool {
     // Safety:
@@ -5914,6 +5920,30 @@ impl<'a> ChangeRole<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ChangeRole::VT_ALONE, Some(false)).unwrap()}
   }
+  /// The master hands over, and then has the controller elect its successor. Brokers of 0.4.0 respond `Unsupported`.
+  #[inline]
+  pub fn elects(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ChangeRole::VT_ELECTS, Some(false)).unwrap()}
+  }
+  /// The replica that shall succeed it; -1: any.
+  #[inline]
+  pub fn to(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(ChangeRole::VT_TO, Some(-1)).unwrap()}
+  }
+  /// If no slave has the whole log after this time, the master resumes and the request fails.
+  #[inline]
+  pub fn wait_ms(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ChangeRole::VT_WAIT_MS, Some(2000)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ChangeRole<'_> {
@@ -5925,6 +5955,9 @@ impl ::flatbuffers::Verifiable for ChangeRole<'_> {
      .visit_field::<bool>("leads", Self::VT_LEADS, false)?
      .visit_field::<bool>("force", Self::VT_FORCE, false)?
      .visit_field::<bool>("alone", Self::VT_ALONE, false)?
+     .visit_field::<bool>("elects", Self::VT_ELECTS, false)?
+     .visit_field::<i64>("to", Self::VT_TO, false)?
+     .visit_field::<u32>("wait_ms", Self::VT_WAIT_MS, false)?
      .finish();
     Ok(())
   }
@@ -5933,6 +5966,9 @@ pub struct ChangeRoleArgs {
     pub leads: bool,
     pub force: bool,
     pub alone: bool,
+    pub elects: bool,
+    pub to: i64,
+    pub wait_ms: u32,
 }
 impl<'a> Default for ChangeRoleArgs {
   #[inline]
@@ -5941,6 +5977,9 @@ impl<'a> Default for ChangeRoleArgs {
       leads: false,
       force: false,
       alone: false,
+      elects: false,
+      to: -1,
+      wait_ms: 2000,
     }
   }
 }
@@ -5963,6 +6002,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ChangeRoleBuilder<'a, 'b, A> 
     self.fbb_.push_slot::<bool>(ChangeRole::VT_ALONE, alone, false);
   }
   #[inline]
+  pub fn add_elects(&mut self, elects: bool) {
+    self.fbb_.push_slot::<bool>(ChangeRole::VT_ELECTS, elects, false);
+  }
+  #[inline]
+  pub fn add_to(&mut self, to: i64) {
+    self.fbb_.push_slot::<i64>(ChangeRole::VT_TO, to, -1);
+  }
+  #[inline]
+  pub fn add_wait_ms(&mut self, wait_ms: u32) {
+    self.fbb_.push_slot::<u32>(ChangeRole::VT_WAIT_MS, wait_ms, 2000);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ChangeRoleBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ChangeRoleBuilder {
@@ -5983,6 +6034,9 @@ impl ::core::fmt::Debug for ChangeRole<'_> {
       ds.field("leads", &self.leads());
       ds.field("force", &self.force());
       ds.field("alone", &self.alone());
+      ds.field("elects", &self.elects());
+      ds.field("to", &self.to());
+      ds.field("wait_ms", &self.wait_ms());
       ds.finish()
   }
 }

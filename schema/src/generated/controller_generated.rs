@@ -1024,6 +1024,7 @@ impl<'a> ReportReplica<'a> {
   pub const VT_WALL_MS: ::flatbuffers::VOffsetT = 22;
   pub const VT_FULL: ::flatbuffers::VOffsetT = 24;
   pub const VT_LACKS_MASTER: ::flatbuffers::VOffsetT = 26;
+  pub const VT_HANDS_OVER: ::flatbuffers::VOffsetT = 28;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1044,6 +1045,7 @@ impl<'a> ReportReplica<'a> {
     if let Some(x) = args.shards { builder.add_shards(x); }
     builder.add_replica(args.replica);
     if let Some(x) = args.set { builder.add_set(x); }
+    builder.add_hands_over(args.hands_over);
     builder.add_lacks_master(args.lacks_master);
     builder.add_full(args.full);
     builder.add_alone(args.alone);
@@ -1142,6 +1144,14 @@ impl<'a> ReportReplica<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ReportReplica::VT_LACKS_MASTER, Some(false)).unwrap()}
   }
+  /// Of a master: it understands `HandOver`.
+  #[inline]
+  pub fn hands_over(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ReportReplica::VT_HANDS_OVER, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReportReplica<'_> {
@@ -1162,6 +1172,7 @@ impl ::flatbuffers::Verifiable for ReportReplica<'_> {
      .visit_field::<i64>("wall_ms", Self::VT_WALL_MS, false)?
      .visit_field::<bool>("full", Self::VT_FULL, false)?
      .visit_field::<bool>("lacks_master", Self::VT_LACKS_MASTER, false)?
+     .visit_field::<bool>("hands_over", Self::VT_HANDS_OVER, false)?
      .finish();
     Ok(())
   }
@@ -1179,6 +1190,7 @@ pub struct ReportReplicaArgs<'a> {
     pub wall_ms: i64,
     pub full: bool,
     pub lacks_master: bool,
+    pub hands_over: bool,
 }
 impl<'a> Default for ReportReplicaArgs<'a> {
   #[inline]
@@ -1196,6 +1208,7 @@ impl<'a> Default for ReportReplicaArgs<'a> {
       wall_ms: 0,
       full: false,
       lacks_master: false,
+      hands_over: false,
     }
   }
 }
@@ -1254,6 +1267,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReportReplicaBuilder<'a, 'b, 
     self.fbb_.push_slot::<bool>(ReportReplica::VT_LACKS_MASTER, lacks_master, false);
   }
   #[inline]
+  pub fn add_hands_over(&mut self, hands_over: bool) {
+    self.fbb_.push_slot::<bool>(ReportReplica::VT_HANDS_OVER, hands_over, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReportReplicaBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReportReplicaBuilder {
@@ -1284,6 +1301,105 @@ impl ::core::fmt::Debug for ReportReplica<'_> {
       ds.field("wall_ms", &self.wall_ms());
       ds.field("full", &self.full());
       ds.field("lacks_master", &self.lacks_master());
+      ds.field("hands_over", &self.hands_over());
+      ds.finish()
+  }
+}
+pub enum HandOverOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// Instead of the empty response to `ReportReplica`: the master is to hand over, and then request an election.
+pub struct HandOver<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for HandOver<'a> {
+  type Inner = HandOver<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> HandOver<'a> {
+  pub const VT_TO: ::flatbuffers::VOffsetT = 4;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    HandOver { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args HandOverArgs
+  ) -> ::flatbuffers::WIPOffset<HandOver<'bldr>> {
+    let mut builder = HandOverBuilder::new(_fbb);
+    builder.add_to(args.to);
+    builder.finish()
+  }
+
+
+  /// The replica that shall succeed it; -1: any.
+  #[inline]
+  pub fn to(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(HandOver::VT_TO, Some(-1)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for HandOver<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<i64>("to", Self::VT_TO, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct HandOverArgs {
+    pub to: i64,
+}
+impl<'a> Default for HandOverArgs {
+  #[inline]
+  fn default() -> Self {
+    HandOverArgs {
+      to: -1,
+    }
+  }
+}
+
+pub struct HandOverBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> HandOverBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_to(&mut self, to: i64) {
+    self.fbb_.push_slot::<i64>(HandOver::VT_TO, to, -1);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> HandOverBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    HandOverBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<HandOver<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for HandOver<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("HandOver");
+      ds.field("to", &self.to());
       ds.finish()
   }
 }
@@ -2010,7 +2126,7 @@ impl ::core::fmt::Debug for PromiseEpoch<'_> {
 pub enum FailOverOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// An operator wants another master.
+/// An operator wants another master, or a master that has handed over names its successor.
 pub struct FailOver<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -2027,6 +2143,7 @@ impl<'a> FailOver<'a> {
   pub const VT_SET: ::flatbuffers::VOffsetT = 4;
   pub const VT_TO: ::flatbuffers::VOffsetT = 6;
   pub const VT_ACCEPT_LOSS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_EPOCH: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2039,6 +2156,7 @@ impl<'a> FailOver<'a> {
   ) -> ::flatbuffers::WIPOffset<FailOver<'bldr>> {
     let mut builder = FailOverBuilder::new(_fbb);
     builder.add_to(args.to);
+    builder.add_epoch(args.epoch);
     if let Some(x) = args.set { builder.add_set(x); }
     builder.add_accept_loss(args.accept_loss);
     builder.finish()
@@ -2067,6 +2185,14 @@ impl<'a> FailOver<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(FailOver::VT_ACCEPT_LOSS, Some(false)).unwrap()}
   }
+  /// Only from a master that has handed over: its epoch.
+  #[inline]
+  pub fn epoch(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(FailOver::VT_EPOCH, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for FailOver<'_> {
@@ -2078,6 +2204,7 @@ impl ::flatbuffers::Verifiable for FailOver<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("set", Self::VT_SET, true)?
      .visit_field::<i64>("to", Self::VT_TO, false)?
      .visit_field::<bool>("accept_loss", Self::VT_ACCEPT_LOSS, false)?
+     .visit_field::<u32>("epoch", Self::VT_EPOCH, false)?
      .finish();
     Ok(())
   }
@@ -2086,6 +2213,7 @@ pub struct FailOverArgs<'a> {
     pub set: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub to: i64,
     pub accept_loss: bool,
+    pub epoch: u32,
 }
 impl<'a> Default for FailOverArgs<'a> {
   #[inline]
@@ -2094,6 +2222,7 @@ impl<'a> Default for FailOverArgs<'a> {
       set: None, // required field
       to: -1,
       accept_loss: false,
+      epoch: 0,
     }
   }
 }
@@ -2114,6 +2243,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> FailOverBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_accept_loss(&mut self, accept_loss: bool) {
     self.fbb_.push_slot::<bool>(FailOver::VT_ACCEPT_LOSS, accept_loss, false);
+  }
+  #[inline]
+  pub fn add_epoch(&mut self, epoch: u32) {
+    self.fbb_.push_slot::<u32>(FailOver::VT_EPOCH, epoch, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> FailOverBuilder<'a, 'b, A> {
@@ -2137,6 +2270,7 @@ impl ::core::fmt::Debug for FailOver<'_> {
       ds.field("set", &self.set());
       ds.field("to", &self.to());
       ds.field("accept_loss", &self.accept_loss());
+      ds.field("epoch", &self.epoch());
       ds.finish()
   }
 }

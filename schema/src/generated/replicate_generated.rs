@@ -970,6 +970,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
   pub const VT_FORMAT: ::flatbuffers::VOffsetT = 20;
   pub const VT_SETTINGS: ::flatbuffers::VOffsetT = 22;
   pub const VT_FUNCTIONS_FROM: ::flatbuffers::VOffsetT = 24;
+  pub const VT_RESIGNS: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -992,6 +993,7 @@ impl<'a> ReplicateFetchAnswer<'a> {
     builder.add_position(args.position);
     if let Some(x) = args.settings { builder.add_settings(x); }
     builder.add_format(args.format);
+    builder.add_resigns(args.resigns);
     builder.finish()
   }
 
@@ -1085,6 +1087,14 @@ impl<'a> ReplicateFetchAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(ReplicateFetchAnswer::VT_FUNCTIONS_FROM, Some(0)).unwrap()}
   }
+  /// The master is stopping, and no longer uses the lease that acknowledgements on this connection have granted.
+  #[inline]
+  pub fn resigns(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ReplicateFetchAnswer::VT_RESIGNS, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
@@ -1104,6 +1114,7 @@ impl ::flatbuffers::Verifiable for ReplicateFetchAnswer<'_> {
      .visit_field::<u32>("format", Self::VT_FORMAT, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("settings", Self::VT_SETTINGS, false)?
      .visit_field::<u64>("functions_from", Self::VT_FUNCTIONS_FROM, false)?
+     .visit_field::<bool>("resigns", Self::VT_RESIGNS, false)?
      .finish();
     Ok(())
   }
@@ -1120,6 +1131,7 @@ pub struct ReplicateFetchAnswerArgs<'a> {
     pub format: u32,
     pub settings: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub functions_from: u64,
+    pub resigns: bool,
 }
 impl<'a> Default for ReplicateFetchAnswerArgs<'a> {
   #[inline]
@@ -1136,6 +1148,7 @@ impl<'a> Default for ReplicateFetchAnswerArgs<'a> {
       format: 0,
       settings: None,
       functions_from: 0,
+      resigns: false,
     }
   }
 }
@@ -1190,6 +1203,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ReplicateFetchAnswerBuilder<'
     self.fbb_.push_slot::<u64>(ReplicateFetchAnswer::VT_FUNCTIONS_FROM, functions_from, 0);
   }
   #[inline]
+  pub fn add_resigns(&mut self, resigns: bool) {
+    self.fbb_.push_slot::<bool>(ReplicateFetchAnswer::VT_RESIGNS, resigns, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ReplicateFetchAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ReplicateFetchAnswerBuilder {
@@ -1218,6 +1235,7 @@ impl ::core::fmt::Debug for ReplicateFetchAnswer<'_> {
       ds.field("format", &self.format());
       ds.field("settings", &self.settings());
       ds.field("functions_from", &self.functions_from());
+      ds.field("resigns", &self.resigns());
       ds.finish()
   }
 }

@@ -25,6 +25,7 @@ pub struct ClusterBuilder {
     /// The name of each replica set, and its number of replicas.
     replica_sets: Vec<(String, usize)>,
     gateways: usize,
+    name_server_flags: Vec<String>,
     broker_flags: Vec<String>,
     master_flags: Vec<String>,
     gateway_flags: Vec<String>,
@@ -58,6 +59,12 @@ impl ClusterBuilder {
     /// Clients and slaves reach each broker through a [proxy](ClusterServer::proxy) of its own.
     pub fn proxies(mut self) -> ClusterBuilder {
         self.has_proxies = true;
+        self
+    }
+
+    /// Gives every name server more flags, each as `--name=value`.
+    pub fn name_server_flags(mut self, flags: &[&str]) -> ClusterBuilder {
+        self.name_server_flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
         self
     }
 
@@ -136,6 +143,7 @@ impl ClusterBuilder {
                 format!("--data-dir={}", directory.display()),
             ]);
         }
+        args.extend_from_slice(&self.name_server_flags);
         ClusterServer::new("ringmq-namesrv", args, addresses[number], directory, None)
     }
 

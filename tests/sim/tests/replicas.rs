@@ -45,15 +45,17 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;
 /// Bugs that few seeds catch, with a seed to try first. An outdated one only costs time.
-const SEED_HINTS: [(ReplicationBug, u64); 8] = [
-    (ReplicationBug::BelievesMaster, 68),
+const SEED_HINTS: [(ReplicationBug, u64); 10] = [
+    (ReplicationBug::BelievesMaster, 113),
     (ReplicationBug::CutIsReused, 301),
-    (ReplicationBug::EmptyIsPromoted, 52),
+    (ReplicationBug::EmptyIsElected, 157),
+    (ReplicationBug::EmptyIsPromoted, 10),
     (ReplicationBug::EpochIdsIgnored, 13),
-    (ReplicationBug::LeadsUnrepaired, 13),
-    (ReplicationBug::PromiseIsForgotten, 159),
-    (ReplicationBug::RestartIsUnnoticed, 165),
+    (ReplicationBug::LeadsUnrepaired, 17),
+    (ReplicationBug::PromiseIsForgotten, 52),
+    (ReplicationBug::RestartIsUnnoticed, 65),
     (ReplicationBug::RingOutlivesCut, 34),
+    (ReplicationBug::SilentWithoutLease, 47),
 ];
 
 #[test]
@@ -105,6 +107,7 @@ fn sets_of_replicas_lose_nothing() {
         count < 80 || !total.masters_behind_slave.contains(&0),
         "no slave was ahead of its master"
     );
+    assert!(count < 80 || total.handovers > 0, "no master handed over");
     assert!(count < 80 || total.staged_units > 0, "no master used its staging ring");
 }
 

@@ -290,9 +290,9 @@ fn name_servers_that_lose_their_disks_during_an_election_elect_a_master() {
     let dir = tempdir_on_build_disk();
     let mut set = replica_set_with_long_timeouts(dir.path());
     start_with_messages(&mut set);
-    // The election waits for the frozen replica.
+    // The election waits for the frozen replica. A handover would wait before the election.
     set.process(Replica(1)).freeze();
-    set.runtime.block_on(set.client().admin().fail_over(FIRST_SET, Some(1), false)).unwrap();
+    set.runtime.block_on(set.client().admin().fail_over(FIRST_SET, Some(1), true)).unwrap();
     set.wait_until("the master steps down", |set| {
         let brokers = set.runtime.block_on(set.client().admin().brokers());
         let brokers = brokers.map_err(|error| error.to_string())?;

@@ -3,6 +3,7 @@
 mod candidates;
 mod chaos;
 mod corruption;
+mod handover;
 mod promotion;
 pub(crate) mod replicas;
 mod restored;

@@ -12,10 +12,12 @@
 //!   its disk may be an old copy.
 
 mod entry;
+mod handover;
 #[cfg(test)]
 mod tests;
 
 pub use entry::{RegisteredReplica, ReplicaSetEntry};
+pub use handover::{HANDOVER_STALL_US, Handover, HandoverFailure};
 
 use crate::config::{ElectedEpoch, InSyncMember, InSyncSet};
 use crate::log::replica_page::ROSTER_MAX;
@@ -87,6 +89,17 @@ pub struct DesiredRole {
     pub restart_as: Option<RestartRole>,
     /// The numbers of all replicas, for the replica pages; empty: they keep what they have.
     pub replica_numbers: Vec<u32>,
+}
+
+/// How far the controller has come in replacing a master.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Succession {
+    /// Another replica is in sync, and could take over.
+    Possible,
+    /// An election has begun.
+    Electing,
+    /// There is nothing to wait for: another master is elected, or none can be.
+    Settled,
 }
 
 /// A broker's part in elections: the controller's last entry, and the in-sync change in flight.
@@ -418,13 +431,24 @@ impl ElectionParticipant {
 
     /// Whether this master requests a failover, because its disk hangs.
     pub fn wants_failover(&self, views: &[ShardReplicationView]) -> bool {
+        self.succession() == Succession::Possible && views.iter().any(|view| view.is_disk_stuck)
+    }
+
+    /// How far the controller has come in replacing this broker as the master.
+    pub fn succession(&self) -> Succession {
+        let entry = &self.controller_entry;
         let can_lead = |record: &RegisteredReplica| {
             record.in_sync && record.replica_number != self.local.replica_number
         };
-        self.local.is_master
-            && self.is_elected()
-            && views.iter().any(|view| view.is_disk_stuck)
-            && self.controller_entry.replicas.iter().any(can_lead)
+        if !self.local.is_master || !entry.replicas.iter().any(can_lead) {
+            Succession::Settled
+        } else if entry.electing_epoch > 0 {
+            Succession::Electing
+        } else if self.is_elected() {
+            Succession::Possible
+        } else {
+            Succession::Settled
+        }
     }
 
     /// Members that have the first unit of the epoch, this broker included.

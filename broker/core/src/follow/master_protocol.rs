@@ -42,6 +42,8 @@ impl<M: Memory> SlaveShard<M> {
         }
         self.link = MasterLinkState::Handshaking;
         self.master.last_heard_us = self.now.mono_us;
+        self.lease.begin_connection();
+        self.transit.begin_connection();
         self.writes.clear_send_times();
         let mut epochs = self.page.page.epochs.clone();
         epochs.truncate(self.received_end);
@@ -81,7 +83,7 @@ impl<M: Memory> SlaveShard<M> {
         if self.link == MasterLinkState::Replicating && !self.stopping {
             let flushed = self.writes.flushed();
             assert!(flushed <= self.received_end, "a slave reports only what is durable");
-            self.acknowledged_us = self.now.mono_us;
+            self.lease.record_ack(self.now.mono_us);
             let under_pressure = self.metrics.host.is_low_on_disk();
             let args = ReplicateFetchArgs { flushed: flushed.0, sent_us, under_pressure };
             self.send_to_master(Opcode::ReplicateFetch, out, |fbb| {
@@ -229,6 +231,10 @@ impl<M: Memory> SlaveShard<M> {
     ) -> Result<(), String> {
         let response = frame::read_table::<ReplicateFetchAnswer<'_>>(frame.table)
             .map_err(|error| format!("its response is malformed: {error}"))?;
+        self.transit.record_response(response.sent_us(), self.now.mono_us);
+        if response.resigns() {
+            self.lease.record_resignation();
+        }
         self.apply_master_metadata(&response, out)?;
         self.readers.set_functions_confirmed_from(LogPosition(response.functions_from()));
         self.append_response(&response, frame.records, out)?;

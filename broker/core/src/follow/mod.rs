@@ -14,6 +14,7 @@
 //! | `readers` | keeps those tables, and serves readers from them |
 //! | `serve` | handles requests |
 //! | `promise` | rejects masters that were replaced |
+//! | `transit` | notices that responses arrive late |
 //!
 //! Invariants:
 //! - it writes nothing of its own into the log;
@@ -31,13 +32,15 @@ mod open;
 mod promise;
 mod readers;
 mod serve;
+mod transit;
 
 use crate::config::{HostStats, ShardConfig, ShardMetrics};
 use crate::follow::append::ReplicatedWriteQueue;
 use crate::follow::apply::ApplyQueue;
 use crate::follow::master_protocol::CREDITS;
-use crate::follow::promise::EpochPromise;
+use crate::follow::promise::{EpochPromise, GrantedLease};
 use crate::follow::readers::ReadOnlyShard;
+use crate::follow::transit::TransitDelay;
 use crate::hole::PunchedSegmentHoles;
 use crate::interface::{Action, DiskError, Input, Memory, Now, Outbox};
 use crate::log::Segment;
@@ -103,8 +106,8 @@ pub struct SlaveShard<M: Memory> {
     /// When a master last sent a part of the log or a heartbeat.
     served_us: u64,
     disk_has_space: bool,
-    /// When the slave last acknowledged its position to a master.
-    acknowledged_us: u64,
+    lease: GrantedLease,
+    transit: TransitDelay,
     page_due_us: u64,
     segments: VecDeque<Segment>,
     /// When to retry creating a segment.
@@ -231,6 +234,7 @@ impl<M: Memory> SlaveShard<M> {
             | Input::Routes(_)
             | Input::ChangeSettings(_)
             | Input::InSync(_)
+            | Input::Handover(_)
             | Input::FunctionsConfirmed(_)
             | Input::CatchUp(_)
             | Input::TurnEnd => {}
@@ -411,7 +415,10 @@ impl<M: Memory> SlaveShard<M> {
         let page = has_page.then_some(self.page_due_us);
         let own =
             page.into_iter().chain(self.segment_retry_us).chain(self.master_silence_deadline_us());
-        own.chain(self.readers.next_wake()).min()
+        // Without a step, the wait for a long response would look like a pause of this process.
+        let awake = (self.link == MasterLinkState::Replicating)
+            .then(|| self.last_step_us + self.config.replication.slave_silence_ms_max * 500);
+        own.chain(awake).chain(self.readers.next_wake()).min()
     }
 
     /// Whether the shard replicates, or waits for its master.

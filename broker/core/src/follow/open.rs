@@ -3,8 +3,9 @@
 use crate::config::{ShardConfig, ShardMetrics};
 use crate::follow::append::ReplicatedWriteQueue;
 use crate::follow::apply::ApplyQueue;
-use crate::follow::promise::EpochPromise;
+use crate::follow::promise::{EpochPromise, GrantedLease};
 use crate::follow::readers::ReadOnlyShard;
+use crate::follow::transit::TransitDelay;
 use crate::follow::{MasterLinkState, MasterProgress, SlaveShard};
 use crate::interface::{LogFiles, Memory, Now};
 use crate::log::error::OpenError;
@@ -89,7 +90,8 @@ impl<M: Memory> SlaveShard<M> {
             catch_up_to: None,
             served_us: now.mono_us,
             disk_has_space: true,
-            acknowledged_us,
+            transit: TransitDelay::default(),
+            lease: GrantedLease::since(acknowledged_us),
             segments,
             segment_retry_us: None,
             segment_failure: None,

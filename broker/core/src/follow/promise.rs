@@ -20,6 +20,38 @@ pub(super) struct EpochPromise {
     pub(super) accepts_data_loss: bool,
 }
 
+/// The acknowledgements with which a slave has granted leases. It cannot become master before these
+/// have expired.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct GrantedLease {
+    /// The last acknowledgement on earlier connections, in `Now::mono_us`.
+    earlier_us: u64,
+    /// The last one on this connection. `None`: its master has resigned, and needs no lease.
+    current_us: Option<u64>,
+}
+
+impl GrantedLease {
+    pub(super) fn since(acknowledged_us: u64) -> GrantedLease {
+        GrantedLease { earlier_us: acknowledged_us, current_us: Some(0) }
+    }
+
+    pub(super) fn begin_connection(&mut self) {
+        *self = GrantedLease::since(self.acknowledged_us());
+    }
+
+    pub(super) fn record_ack(&mut self, now_us: u64) {
+        self.current_us = self.current_us.and(Some(now_us));
+    }
+
+    pub(super) fn record_resignation(&mut self) {
+        self.current_us = None;
+    }
+
+    fn acknowledged_us(self) -> u64 {
+        self.earlier_us.max(self.current_us.unwrap_or(0))
+    }
+}
+
 impl<M: Memory> SlaveShard<M> {
     /// Promises an epoch, if it is higher than the one before.
     pub(super) fn promise_epoch(&mut self, epoch: u32, may_lose: bool, out: &mut Outbox<M::Block>) {
@@ -92,7 +124,7 @@ impl<M: Memory> SlaveShard<M> {
             has_crashed: self.has_crashed,
             is_corrupt: self.readers.is_corrupt() || self.misses_oldest_segments(),
             replica_id: page.replica_id,
-            acknowledged_us: self.acknowledged_us,
+            acknowledged_us: self.lease.acknowledged_us(),
             ..ShardReplicationView::default()
         }
     }

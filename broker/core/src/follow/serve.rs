@@ -156,6 +156,7 @@ impl<M: Memory> SlaveShard<M> {
     pub fn metrics(&self) -> ShardMetrics {
         let flushed = self.writes.flushed();
         let lag_us = self.now.mono_us.saturating_sub(self.caught_up_us);
+        let is_late = self.transit.delay_us() > self.config.replication.slave_silence_ms_max * 1000;
         let own = &self.metrics;
         let read = self.readers.metrics();
         ShardMetrics {
@@ -166,7 +167,7 @@ impl<M: Memory> SlaveShard<M> {
             flushed: flushed.0,
             watermark: self.master.watermark.min(flushed).0,
             log_bytes: self.segments.iter().map(|segment| segment.bytes).sum(),
-            is_in_doubt: self.is_in_doubt || self.link == MasterLinkState::Truncating,
+            is_in_doubt: self.is_in_doubt || is_late || self.link == MasterLinkState::Truncating,
             is_replicated: true,
             seen_elsewhere_bytes: self.master.watermark.bytes_beyond(flushed),
             replica_lag_bytes: self.master.end.bytes_beyond(flushed),

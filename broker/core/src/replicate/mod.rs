@@ -15,6 +15,7 @@
 //! - the master sends nothing unrequested: each request of a slave is a credit for one response;
 //! - with a controller, the master waits for all members that the controller knows ([`members`]).
 
+mod handover;
 mod master_page;
 pub mod members;
 mod metadata;
@@ -35,6 +36,7 @@ use crate::interface::{ConnectionId, DiskError, Memory, Now, Outbox};
 use crate::log::epochs::{Epoch, EpochHistory};
 use crate::log::replica_page::ReplicaPageFile;
 use crate::position::LogPosition;
+use crate::replicate::handover::WritePause;
 use crate::replicate::master_page::MasterReplicaPageWriter;
 use crate::replicate::members::InSyncTracker;
 use crate::replicate::metadata::slave_too_old_error;
@@ -59,7 +61,8 @@ const GRACE_AT_START_US: u64 = 2_000_000;
 const READER_ROTATION_US: u64 = 1_000_000;
 /// Maximum number of slaves of a master.
 const SLAVES_MAX: usize = 8;
-/// A master that stops waits for its slaves for at most this long.
+/// A master that stops waits this long for its slaves to get the last snapshot. Messages need no
+/// such wait: a handover comes first.
 const STOP_TIMEOUT_US: u64 = 2_000_000;
 
 /// A master's side of replication for one shard: its slaves, its epochs and its replica page.
@@ -81,6 +84,7 @@ pub(crate) struct MasterReplication {
     grace_until_us: u64,
     next_read_id: u64,
     repair_reads: RepairReadsForReplicas,
+    pause: Option<WritePause>,
     stopping_since_us: Option<u64>,
     /// Whether the master had its lease at the last step.
     had_lease: bool,
@@ -127,6 +131,7 @@ impl MasterReplication {
             grace_until_us: 0,
             next_read_id: 0,
             repair_reads: RepairReadsForReplicas::default(),
+            pause: None,
             stopping_since_us: None,
             had_lease: true,
         }
@@ -214,6 +219,19 @@ impl MasterReplication {
             .is_none_or(|members| members.is_lease_valid(now, settings))
     }
 
+    /// Why this master serves only reads, if it does.
+    #[inline]
+    pub(crate) fn write_obstacle<M: Memory>(&self, cx: &ShardContext<M>) -> Option<&'static str> {
+        if self.pause.is_some() {
+            return Some("the master is handing over, and waits for its slaves to catch up");
+        }
+        (!self.has_lease(&cx.config.replication, cx.now)).then_some(
+            "the master's lease has expired: an in-sync slave is offline or more than 1 s behind, \
+             or another broker is the master now. It waits for its slaves until they respond, or \
+             the controller removes them from the in-sync set",
+        )
+    }
+
     /// The master's state for the controller.
     pub(crate) fn controller_view<M: Memory>(&self, cx: &ShardContext<M>) -> ShardReplicationView {
         // No slave joins the in-sync set before a restart of this broker would wait for its
@@ -235,6 +253,7 @@ impl MasterReplication {
                 .filter(|_| knows_controller)
                 .map_or(0, |m| m.version),
             slaves: self.views.clone(),
+            handover: self.handover_view(cx),
             is_lease_expired: !self.has_lease(settings, cx.now),
             is_lease_presumed: self
                 .controller_in_sync_set
@@ -551,7 +570,8 @@ impl MasterReplication {
             member_timed_out = false;
         }
         let views = self.current_views(cx);
-        if views != self.views {
+        // A handover waits for the slaves' positions.
+        if views != self.views || self.pause.is_some() {
             self.views = views;
             self.views_version += 1;
         }
@@ -663,8 +683,8 @@ impl MasterReplication {
         self.repair_reads.start_read(self.next_read_id, reply_to, table, segment_at, end, out)
     }
 
-    /// Whether a stopping shard should still wait for in-sync slaves to catch up, or for the
-    /// replica page.
+    /// Whether a stopping shard should still wait for the replica page, or for in-sync slaves to get
+    /// its last records. It would have to truncate those as a slave.
     pub(crate) fn should_delay_stop<M: Memory>(&mut self, cx: &ShardContext<M>) -> bool {
         let is_missing = cx.log.progress().watermark() < cx.log.progress().flushed();
         let since = *self.stopping_since_us.get_or_insert(cx.now.mono_us);

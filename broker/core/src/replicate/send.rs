@@ -62,7 +62,8 @@ impl ConnectedSlave {
             };
             self.send_chunk(cx, chunk, out);
         }
-        if cx.now.mono_us >= self.sent_us + cx.config.replication.heartbeat_ms * 1000 {
+        let is_due = cx.now.mono_us >= self.sent_us + cx.config.replication.heartbeat_ms * 1000;
+        if is_due || cx.stopping && !self.knows_of_resignation {
             self.send_chunk(cx, ReplicationChunk::empty(self.send_position), out);
         }
     }
@@ -96,7 +97,9 @@ impl ConnectedSlave {
             format: self.take_format_update(cx),
             settings: None,
             functions_from: cx.functions_confirmed_from.0,
+            resigns: cx.stopping,
         };
+        self.knows_of_resignation = cx.stopping;
         let settings = self.take_settings_update(cx);
         let run = chunk.slices.iter().map(|slice| slice.range.len()).sum();
         let head = out.response_heads.len();

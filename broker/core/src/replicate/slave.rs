@@ -36,6 +36,8 @@ pub(super) struct ConnectedSlave {
     pub(super) settings: Option<(RetentionLimits, u32)>,
     /// Version of the settings that were last sent to the slave.
     pub(super) sent_settings_version: u64,
+    /// The slave was told that its master is stopping.
+    pub(super) knows_of_resignation: bool,
     pub(super) sync_state: SlaveSyncState,
     /// Fetch requests that wait for data; each allows one response.
     pub(super) credits: VecDeque<ReplyTo>,
@@ -73,6 +75,7 @@ impl ConnectedSlave {
             sent_format: DataFormat::FIRST,
             settings: None,
             sent_settings_version: 0,
+            knows_of_resignation: false,
             sync_state: SlaveSyncState::OutOfSync,
             credits: VecDeque::new(),
             send_position: cursor,

@@ -13,6 +13,21 @@ pub struct SlaveView {
     pub is_caught_up: bool,
 }
 
+/// How far the slaves of a shard have come since it began to reject writes for a handover.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HandoverView {
+    /// The number of the handover.
+    pub number: u64,
+    /// The connected slaves, each with the bytes that it is missing.
+    pub missing_bytes: Vec<(u32, u64)>,
+    /// The connected slaves that are in sync, and are missing nothing.
+    pub in_sync: Vec<u32>,
+    /// Each replica that may become master, connected or not, has all that was acknowledged.
+    pub is_replicated: bool,
+    /// The log has had a slave at some time.
+    pub has_had_slaves: bool,
+}
+
 /// The replication state of one shard, for elections and the controller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShardReplicationView {
@@ -50,6 +65,8 @@ pub struct ShardReplicationView {
     pub in_sync_version: u64,
     /// The slaves of a master.
     pub slaves: Vec<SlaveView>,
+    /// A master that rejects writes, because it hands over.
+    pub handover: Option<HandoverView>,
     /// A slave that has had everything that its master had when they connected.
     pub has_caught_up: bool,
     /// A slave that has received nothing from a master for two heartbeat intervals.

@@ -57,14 +57,19 @@ impl<M: Memory> Shard<M> {
         let staged = log.staged();
         let watermark = log.watermark();
         let status = self.replicas.send_status(settings);
-        // Without a lease, another master may have been elected that lacks these messages.
-        match settings.is_sync_master || !self.replicas.has_lease(settings, self.cx.now) {
-            true => {
-                let taken = staged.min(self.replicas.watermark_limit(&self.cx).0);
-                AckPositions { async_end: taken, sync_end: watermark, watermark, status }
-            }
-            false => AckPositions { async_end: staged, sync_end: log.flushed(), watermark, status },
-        }
+        // Without a lease, another master may have been elected that lacks these messages. A master
+        // that stops has given up its lease.
+        let waits = settings.is_sync_master
+            || self.cx.stopping
+            || !self.replicas.has_lease(settings, self.cx.now);
+        let (async_end, sync_end) = match waits {
+            true => (staged.min(self.replicas.watermark_limit(&self.cx).0), watermark),
+            false => (staged, log.flushed()),
+        };
+        // promise: handover
+        let limit = self.replicas.handover_end().map_or(u64::MAX, |end| end.0.max(watermark));
+        let (async_end, sync_end) = (async_end.min(limit), sync_end.min(limit));
+        AckPositions { async_end, sync_end, watermark, status }
     }
 
     /// The shard failed: every request that waits for the log is rejected, none is acknowledged.

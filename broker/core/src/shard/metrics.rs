@@ -122,12 +122,7 @@ impl<M: Memory> Shard<M> {
         if self.cx.log.failure().is_some() {
             return None;
         }
-        let has_lease = self.replicas.has_lease(&self.cx.config.replication, self.cx.now);
-        let no_lease_reason = || {
-            "it is waiting for its slaves until the controller removes them from the in-sync set, \
-             which requires a majority of the name servers"
-                .to_owned()
-        };
-        disk_full_reason(&self.cx, 1).or_else(|| (!has_lease).then(no_lease_reason))
+        let obstacle = || self.replicas.write_obstacle(&self.cx).map(str::to_owned);
+        disk_full_reason(&self.cx, 1).or_else(obstacle)
     }
 }

@@ -201,6 +201,11 @@ impl<M: Memory> Shard<M> {
                 self.replicas.update_in_sync(&self.cx, &in_sync, out);
                 self.handle_log_progress(out);
             }
+            Input::Handover(number) => {
+                self.replicas.set_handover(&mut self.cx, number);
+                self.cx.log.group_commit(now, out);
+                self.handle_log_progress(out);
+            }
             Input::Roster(roster) => {
                 self.replicas.persist_replica_list(&self.cx, roster, out);
                 self.refresh_slave_status();
@@ -370,15 +375,10 @@ impl<M: Memory> Shard<M> {
         if self.cx.stopping || !self.cx.catch_up.is_serving {
             self.check_started(opcode)?;
         }
-        if !is_read_only(opcode)
-            && !self.replicas.has_lease(&self.cx.config.replication, self.cx.now)
+        if let Some(text) = self.replicas.write_obstacle(&self.cx).filter(|_| !is_read_only(opcode))
         {
-            let text = "the master's lease has expired: no slave has responded for 1 s, so another \
-                        broker may be the master now";
-            return Err(RequestError {
-                retry_after_ms: 100,
-                ..request_error(Status::NotReady, text)
-            });
+            let error = request_error(Status::NotReady, text);
+            return Err(RequestError { retry_after_ms: 100, ..error });
         }
         if reply_to.one_way && opcode != Opcode::Produce {
             // A one-way request has no response, so a rejection would go unnoticed. Only messages

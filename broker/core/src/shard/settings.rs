@@ -96,8 +96,9 @@ impl<M: Memory> Shard<M> {
 
     fn check_can_change_settings(&self) -> RequestResult {
         let cx = &self.cx;
-        if cx.stopping || !self.replicas.has_lease(&cx.config.replication, cx.now) {
-            let text = "this master is stopping, or has lost contact with its slaves";
+        if cx.stopping || self.replicas.write_obstacle(cx).is_some() {
+            let text =
+                "this master is stopping or handing over, or has lost contact with its slaves";
             return Err(RequestError {
                 retry_after_ms: 100,
                 ..request_error(Status::NotReady, text)

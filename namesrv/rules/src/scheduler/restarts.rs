@@ -2,7 +2,8 @@
 
 use super::tests::{TestController, chosen_replicas};
 use super::*;
-use crate::handover::in_sync_change_or_handover;
+use crate::handover::{ask_master_instead, in_sync_change_or_handover};
+use crate::liveness::HANDOVER_SILENCE_MS;
 use crate::replica_set::{ElectionPromise, ReplicaRegistration, ShardLogEnd};
 
 impl TestController {
@@ -380,4 +381,27 @@ fn a_name_server_that_has_not_seen_the_first_removal_does_not_pass_on_the_second
         ),
         None
     );
+}
+
+#[test]
+fn a_planned_election_is_left_to_a_master_that_is_heard_and_can_hand_over() {
+    let mut controller = TestController::new();
+    let (set, start_ms) = (controller.set().clone(), controller.now_ms);
+    let liveness = &mut controller.liveness;
+    let ReplicaSetState { epoch, version, .. } = set;
+    let to = |to, accept_loss| ControllerCommand::FailOver { epoch, version, to, accept_loss };
+    let older = ReplicaHeartbeat { incarnation: 1, master_epoch: epoch, ..Default::default() };
+    liveness.record_heartbeat("s", 0, older.clone(), start_ms);
+    assert!(!ask_master_instead("s", &set, liveness, &to(None, false), start_ms));
+    liveness.record_heartbeat("s", 0, ReplicaHeartbeat { can_hand_over: true, ..older }, start_ms);
+    let silent_ms = start_ms + HANDOVER_SILENCE_MS;
+    assert!(!ask_master_instead("s", &set, liveness, &to(None, false), silent_ms));
+    assert!(!ask_master_instead("s", &set, liveness, &to(None, true), start_ms));
+    assert!(!ask_master_instead("s", &set, liveness, &to(Some(9), false), start_ms));
+    assert!(ask_master_instead("s", &set, liveness, &to(Some(2), false), start_ms));
+    assert_eq!(liveness.take_handover_request("s", 0, start_ms), None, "a slave's heartbeat");
+    let request = liveness.take_handover_request("s", epoch, start_ms);
+    assert_eq!(request.unwrap().successor, Some(2));
+    assert!(ask_master_instead("s", &set, liveness, &to(None, false), start_ms));
+    assert_eq!(liveness.take_handover_request("s", epoch, silent_ms), None);
 }

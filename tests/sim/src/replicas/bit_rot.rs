@@ -7,6 +7,7 @@
 use super::ReplicaSimulation;
 use super::compare::unit_at;
 use super::events::BrokerEvent;
+use super::handover::HandoverCause;
 use super::planted::ReplicationBug;
 use crate::CheckResult;
 use crate::disk::SimDisk;
@@ -174,7 +175,7 @@ impl ReplicaSimulation {
             && !self.request_failover(broker)?
         {
             self.bit_rot.successor = Some(broker);
-            self.schedule_within(self.master, 1, BrokerEvent::Stop);
+            self.schedule_within(self.master, 1, BrokerEvent::HandOver(HandoverCause::Signal));
         }
         Ok(())
     }

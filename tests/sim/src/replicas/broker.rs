@@ -2,6 +2,7 @@
 
 use super::ReplicaSimulation;
 use super::events::{BrokerEvent, ReplicaSimEvent};
+use super::handover::HandoverCause;
 use super::planted::ReplicationBug;
 use crate::clock::SimClock;
 use crate::disk::{CrashKind, SimDisk};
@@ -11,6 +12,7 @@ use crate::world::recovery::SimLogFiles;
 use crate::{CheckResult, violation};
 use ringmq_core::ShardReplica;
 use ringmq_core::config::ShardConfig;
+use ringmq_core::election::Handover;
 use ringmq_core::interface::{Input, Now, Outbox};
 
 /// A clock's initial monotonic time, µs.
@@ -38,6 +40,10 @@ pub(super) struct SimReplica {
     pub(super) log_end_at_start: u64,
     /// Whether it was ready as a master in this incarnation.
     pub(super) has_served_as_master: bool,
+    /// The handover for which it rejects writes.
+    pub(super) handover: Option<(Handover, HandoverCause)>,
+    /// It has completed a handover since it last began to serve as a master.
+    pub(super) has_handed_over: bool,
     /// Whether the power failed since it last served.
     pub(super) lost_power: bool,
     /// It lost its disk, and its master does not know.
@@ -70,6 +76,8 @@ impl SimReplica {
             master_link: None,
             log_end_at_start: 0,
             has_served_as_master: false,
+            handover: None,
+            has_handed_over: false,
             lost_power: false,
             has_unreported_disk_loss: false,
             actions_until_crash: None,
@@ -243,6 +251,7 @@ impl ReplicaSimulation {
             replica.has_served_as_master = true;
             if self.brokers[broker].is_master() {
                 self.check_master_epoch(broker)?;
+                self.brokers[broker].has_handed_over = false;
             }
             self.check_in_sync_slaves(broker)?;
         }
@@ -281,6 +290,7 @@ impl ReplicaSimulation {
         }
         let replica = &mut self.brokers[broker];
         replica.core = None;
+        replica.handover = None;
         replica.has_failed_write = false;
         replica.max_acked_position = 0;
         replica.out = Outbox::default();

@@ -1,5 +1,6 @@
 //! The event queue of the replica simulation, ordered by time. Ties are broken at random.
 
+use super::handover::HandoverCause;
 use crate::random::SeededRng;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -34,8 +35,12 @@ pub(super) enum BrokerEvent {
         position: u64,
         bytes: u32,
     },
-    /// The broker is asked to shut down.
+    /// The broker shuts down, to start in another role.
     Stop,
+    /// The broker is asked to give up its role, or to shut down.
+    HandOver(HandoverCause),
+    /// A master checks whether its handover has ended.
+    PollHandover,
     /// An operator restarts a broker whose disk has failed.
     Killed,
     /// The broker's agent polls, periodically or because its shard has changed.

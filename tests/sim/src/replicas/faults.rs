@@ -2,6 +2,7 @@
 
 use super::ReplicaSimulation;
 use super::events::{BrokerEvent, ReplicaSimEvent};
+use super::handover::HandoverCause;
 use super::planted::ReplicationBug;
 use crate::CheckResult;
 use crate::disk::{DiskOp, SimDisk};
@@ -11,11 +12,14 @@ impl ReplicaSimulation {
     /// Injects one fault, and schedules the next.
     pub(super) fn inject_fault(&mut self) -> CheckResult {
         self.check_logs()?;
-        if !self.faults_enabled() {
+        if self.now_us >= self.plan.fault_phase_us {
             return Ok(());
         }
         let at_us = self.now_us + self.random.between(1, 2 * self.plan.fault_interval_us);
         self.events.schedule(at_us, ReplicaSimEvent::Fault);
+        if self.plan.has_only_planned_changes {
+            return self.inject_planned_change();
+        }
         self.inject_bit_rot()?;
         if self.inject_controller_fault()? {
             return Ok(());
@@ -35,7 +39,7 @@ impl ReplicaSimulation {
             }
             2 if is_up => {
                 self.trace(|| format!("broker {broker} is told to stop"));
-                self.schedule_within(broker, 1, BrokerEvent::Stop);
+                self.schedule_within(broker, 1, BrokerEvent::HandOver(HandoverCause::Signal));
             }
             3 if is_up => {
                 let us = *self.random.pick(&[10_000, 500_000, 3_000_000]);
@@ -73,6 +77,7 @@ impl ReplicaSimulation {
                     self.close_link(link, false);
                 }
             }
+            7 if self.random.percent(50) => return self.inject_planned_change(),
             _ => {
                 let other = self.random.index(self.brokers.len());
                 let us = *self.random.pick(&[10_000, 500_000, 3_000_000]);

@@ -73,7 +73,10 @@ impl ReplicaSimulation {
 
     /// Queues a frame on a link, and schedules its arrival.
     pub(super) fn send_frame(&mut self, link: u64, to_master: bool, frame: Vec<u8>) {
-        let Some(connection) = self.links.get_mut(&link) else { return };
+        let Some(slave) = self.links.get(&link).map(|link| link.slave) else { return };
+        let sent_us =
+            if to_master { self.now_us } else { self.transmitted_at_us(slave, frame.len()) };
+        let connection = self.links.get_mut(&link).expect("it was just there");
         match to_master {
             true => connection.to_master.push_back(frame),
             false if connection.closed_by_slave => return,
@@ -90,7 +93,7 @@ impl ReplicaSimulation {
                 connection.to_slave.push_back(frame);
             }
         }
-        let at_us = self.now_us + self.random.between(1, 2 * self.plan.network_us);
+        let at_us = sent_us + self.random.between(1, 2 * self.plan.network_us);
         self.events.schedule(at_us, ReplicaSimEvent::Frame { link, to_master });
     }
 

@@ -10,6 +10,7 @@
 //! | `pop_consumer` | a consumer that pops, in some runs |
 //! | `operator` | changes of settings and of a group's offsets, in some runs |
 //! | `faults` | faults, and operators who promote |
+//! | `handover` | planned changes of the master, and slow slaves |
 //! | `bit_rot` | corruption on one disk, which another replica repairs |
 //! | `controller` | name servers that elect the master instead, in every other seed |
 //! | `delayed` | delayed messages, in runs with such corruption |
@@ -28,6 +29,7 @@ mod controller;
 mod delayed;
 mod events;
 mod faults;
+mod handover;
 mod link;
 mod operator;
 mod oracle;
@@ -46,6 +48,7 @@ use clients::ReplicaSetClient;
 use controller::SimControlPlane;
 use delayed::DelayedMessageOracle;
 use events::{BrokerEvent, ReplicaEventQueue, ReplicaSimEvent};
+use handover::SlowSlave;
 use link::SimReplicationLink;
 use operator::SimOperator;
 use oracle::ReplicationOracle;
@@ -93,6 +96,8 @@ pub struct ReplicaRunSummary {
     pub runs_with_controller: u64,
     /// Masters that a controller elected.
     pub masters_elected: u64,
+    /// Handovers that were completed.
+    pub handovers: u64,
 }
 
 impl std::ops::AddAssign for ReplicaRunSummary {
@@ -111,6 +116,7 @@ impl std::ops::AddAssign for ReplicaRunSummary {
         self.delayed_deliveries += other.delayed_deliveries;
         self.runs_with_controller += other.runs_with_controller;
         self.masters_elected += other.masters_elected;
+        self.handovers += other.handovers;
     }
 }
 
@@ -134,6 +140,8 @@ pub struct ReplicaSimulation {
     next_link: u64,
     /// Network partitions: until when nothing gets from one broker to another.
     partitioned_until_us: BTreeMap<(usize, usize), u64>,
+    slow_slave: Option<SlowSlave>,
+    handovers: u64,
     clients: Vec<ReplicaSetClient>,
     /// Topic ids by name.
     topics: BTreeMap<String, u32>,
@@ -186,6 +194,10 @@ impl ReplicaSimulation {
         // Derived from the log id: one more random draw would change every seed's run.
         let log_id = plan.config.log_id;
         let has_bit_rot = bug.map_or((log_id / 2).is_multiple_of(4), ReplicationBug::needs_bit_rot);
+        let is_planned = !has_bit_rot && (log_id / 32).is_multiple_of(4);
+        if bug.map_or(is_planned, ReplicationBug::needs_planned_changes) {
+            plan.keep_only_planned_changes();
+        }
         if has_bit_rot {
             plan.config.scrub_rate = 64 << 20;
             // Replicas are offline for longer.
@@ -229,6 +241,8 @@ impl ReplicaSimulation {
             links: BTreeMap::new(),
             next_link: 0,
             partitioned_until_us: BTreeMap::new(),
+            slow_slave: None,
+            handovers: 0,
             clients: (0..plan.producers
                 + 3
                 + usize::from(has_mixed_workload)
@@ -265,7 +279,7 @@ impl ReplicaSimulation {
 
     /// Whether faults are still being injected.
     fn faults_enabled(&self) -> bool {
-        self.now_us < self.plan.fault_phase_us
+        self.now_us < self.plan.fault_phase_us && !self.plan.has_only_planned_changes
     }
 
     fn run(mut self) -> CheckResult<ReplicaRunSummary> {
@@ -284,6 +298,7 @@ impl ReplicaSimulation {
         self.run_until(self.plan.fault_phase_us, &mut count, |_| None)?;
         self.trace(|| "the trouble is over".to_owned());
         self.partitioned_until_us.clear();
+        self.slow_slave = None;
         self.brokers.iter_mut().for_each(|broker| broker.actions_until_crash = None);
         self.run_until(self.now_us + 1_000_000, &mut count, |_| None)?;
         self.is_producing = false;
@@ -316,6 +331,7 @@ impl ReplicaSimulation {
             delayed_deliveries: self.delayed.delivered_count(),
             runs_with_controller: governed,
             masters_elected: elected,
+            handovers: self.handovers,
         })
     }
 
@@ -349,6 +365,9 @@ impl ReplicaSimulation {
     fn unsettled_reason(&mut self) -> Option<String> {
         if !self.brokers[self.master].is_master() {
             return Some(format!("master {} is not there", self.master));
+        }
+        if self.brokers[self.master].handover.is_some() {
+            return Some(format!("master {} is handing over", self.master));
         }
         let members = self.in_sync_slaves(self.master).len();
         if members + 1 < self.brokers.len() {
@@ -414,6 +433,8 @@ impl ReplicaSimulation {
                     self.deliver_repair_range(broker, of, position, bytes)
                 }
                 BrokerEvent::Stop => self.process_input(broker, Input::Stop),
+                BrokerEvent::HandOver(cause) => self.begin_handover(broker, cause),
+                BrokerEvent::PollHandover => self.poll_handover(broker),
                 BrokerEvent::Killed => self.take_down(broker, CrashKind::Kill),
                 BrokerEvent::PollAgent { is_periodic } => self.poll_agent(broker, is_periodic),
             },

@@ -4,6 +4,7 @@
 //! - What a consumer saw is durable on every in-sync replica, and never changes or disappears;
 //! - what a `sync_master` acknowledged with `SendOk` is in the log of every in-sync replica;
 //! - everything below the watermark survives when an in-sync slave is promoted;
+//! - a master's successor has all that it acknowledged, unless it died or was cut off;
 //! - bit rot on one disk makes no consumer skip an offset;
 //! - a master that restarts still has what it acknowledged. Only a power failure loses ASYNC
 //!   messages.
@@ -417,6 +418,10 @@ impl ReplicaSimulation {
     /// legitimately lost.
     pub(super) fn check_new_master_log(&mut self, master: usize) -> CheckResult {
         let is_another = master != self.last_master;
+        // Without faults no master dies or is cut off, and with them one may still hand over.
+        let has_handed_over =
+            self.brokers.get(self.last_master).is_some_and(|it| it.has_handed_over);
+        let was_planned = has_handed_over || self.plan.has_only_planned_changes;
         self.last_master = master;
         self.ever_in_sync.clear();
         let lost_power = std::mem::take(&mut self.brokers[master].lost_power);
@@ -434,6 +439,8 @@ impl ReplicaSimulation {
             let exception = if !is_another {
                 let is_async = !oracle.sent[number as usize].is_sync;
                 (lost_power && is_async).then_some(SafetyException::PowerLoss)
+            } else if was_planned {
+                None
             } else if !self.plan.config.replication.is_sync_master {
                 Some(SafetyException::AsyncFailover)
             } else {

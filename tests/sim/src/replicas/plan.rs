@@ -27,6 +27,8 @@ pub(super) struct ReplicaSetPlan {
     pub(super) fault_interval_us: u64,
     /// Messages of every other topic expire after this time, ms; 0: never.
     pub(super) retention_ms: u64,
+    /// In place of faults there are only handovers and slow slaves.
+    pub(super) has_only_planned_changes: bool,
 }
 
 impl ReplicaSetPlan {
@@ -78,6 +80,14 @@ impl ReplicaSetPlan {
             fault_phase_us: random.between(1_000_000, 15_000_000),
             fault_interval_us: *random.pick(&[100_000, 500_000, 2_000_000]),
             retention_ms: *random.pick(&[0, 0, 500, 2_000]),
+            has_only_planned_changes: false,
         }
+    }
+
+    /// Replaces the faults by planned changes, and spreads the traffic over all of their time.
+    pub(super) fn keep_only_planned_changes(&mut self) {
+        self.has_only_planned_changes = true;
+        (self.producers, self.messages, self.request_interval_us) = (1, 3_000, 20_000);
+        (self.fault_phase_us, self.fault_interval_us) = (8_000_000, 500_000);
     }
 }

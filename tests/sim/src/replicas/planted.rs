@@ -104,6 +104,12 @@ pub enum ReplicationBug {
     RestartIsUnnoticed,
     /// A controller that has lost its disks takes the first master that it sees.
     RosterIsForgotten,
+    /// A master that is stopped waits for a slow slave only as long as its lease lasts.
+    StopsWithoutHandover,
+    /// A failover begins with the election, while the master still acknowledges.
+    ElectsWithoutHandover,
+    /// A master without its lease sends no heartbeats, so a slow slave replaces it.
+    SilentWithoutLease,
 }
 
 impl ReplicationBug {
@@ -146,6 +152,9 @@ impl ReplicationBug {
         ReplicationBug::OldApprovalCounts,
         ReplicationBug::RestartIsUnnoticed,
         ReplicationBug::RosterIsForgotten,
+        ReplicationBug::StopsWithoutHandover,
+        ReplicationBug::ElectsWithoutHandover,
+        ReplicationBug::SilentWithoutLease,
     ];
 
     /// Whether the bug needs a replica set with a controller.
@@ -161,6 +170,16 @@ impl ReplicationBug {
                 | ReplicationBug::LeadsUnrepaired
                 | ReplicationBug::SkipsRepairable
                 | ReplicationBug::SkipsWhileOffline
+        )
+    }
+
+    /// Whether the bug needs a run in which no master dies or is cut off.
+    pub(super) fn needs_planned_changes(self) -> bool {
+        matches!(
+            self,
+            ReplicationBug::StopsWithoutHandover
+                | ReplicationBug::ElectsWithoutHandover
+                | ReplicationBug::SilentWithoutLease
         )
     }
 

@@ -163,10 +163,7 @@ impl ControllerAgent {
         if !self.is_registered {
             return payloads;
         }
-        // A master without a lease cannot serve, so it sends no heartbeat.
-        let reports =
-            self.last_heartbeat_us.is_none_or(|at_us| now_us >= at_us + RESEND_INTERVAL_US);
-        if reports && !view.is_lease_expired {
+        if self.last_heartbeat_us.is_none_or(|at_us| now_us >= at_us + RESEND_INTERVAL_US) {
             self.last_heartbeat_us = Some(now_us);
             let heartbeat = ReplicaHeartbeat {
                 data_dir_id: id,
@@ -183,6 +180,7 @@ impl ControllerAgent {
                 clock_ahead_ms: Some(self.clock_ahead_ms),
                 is_disk_full: view.is_disk_full,
                 master_unreachable: view.is_master_silent,
+                can_hand_over: leads > 0,
             };
             payloads.push(ControllerPayload::Heartbeat(heartbeat));
         }
@@ -234,24 +232,27 @@ impl ControllerAgent {
         payloads
     }
 
-    /// The request with which a stopping master resigns, so that another can be elected at once.
-    pub(super) fn step_down_request(
+    /// The requests with which a stopping master resigns, so that another can be elected at once.
+    pub(super) fn step_down_requests(
         &self,
         views: &[ShardReplicationView; 1],
-    ) -> Option<ControllerPayload> {
+        successor: Option<u32>,
+    ) -> Vec<ControllerPayload> {
         let entry = self.participant.entry();
-        let number = self.participant.local_replica().replica_number;
-        let leads = self.is_registered
-            && entry.epoch > 0
-            && self.participant.master_epoch(views) == entry.epoch;
-        let epoch = entry.epoch;
-        let version = entry.in_sync_version;
-        leads.then_some(ControllerPayload::Command(ControllerCommand::Call {
+        let leaving = Some(self.participant.local_replica().replica_number);
+        let (epoch, version) = (entry.epoch, entry.in_sync_version);
+        let leads =
+            self.is_registered && epoch > 0 && self.participant.master_epoch(views) == epoch;
+        let name =
+            |to| ControllerCommand::FailOver { epoch, version, to: Some(to), accept_loss: false };
+        let call = ControllerCommand::Call {
             epoch,
             version,
-            leaving: Some(number),
+            leaving,
             is_cut_off: false,
             forbids_loss: false,
-        }))
+        };
+        let commands = successor.map(name).into_iter().chain([call]);
+        commands.filter(|_| leads).map(ControllerPayload::Command).collect()
     }
 }

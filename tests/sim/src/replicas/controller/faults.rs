@@ -47,20 +47,7 @@ impl ReplicaSimulation {
                 if self.random.percent(50) {
                     self.block_inbound(master);
                 }
-                let set = self
-                    .elections
-                    .as_ref()
-                    .and_then(|elections| elections.controller.replica_set());
-                if let Some(set) = set {
-                    let epoch = set.epoch;
-                    let version = set.version;
-                    let to = None;
-                    let accept_loss = false;
-                    self.execute_command(
-                        master,
-                        ControllerCommand::FailOver { epoch, version, to, accept_loss },
-                    )?;
-                }
+                self.fail_over(None)?;
             }
             7 if self.random.percent(50) => {
                 self.wipe_name_servers();
@@ -89,17 +76,20 @@ impl ReplicaSimulation {
     /// Requests a failover to `broker`, as an operator would. Returns false if there is no
     /// controller.
     pub(in super::super) fn request_failover(&mut self, broker: usize) -> CheckResult<bool> {
-        let Some(elections) = &self.elections else { return Ok(false) };
-        if let Some(set) = elections.controller.replica_set() {
-            let epoch = set.epoch;
-            let version = set.version;
-            let to = Some(broker as u32);
-            self.execute_command(
-                self.master,
-                ControllerCommand::FailOver { epoch, version, to, accept_loss: false },
-            )?;
+        self.fail_over(Some(broker as u32))?;
+        Ok(self.elections.is_some())
+    }
+
+    /// Sends the controller an operator's request for another master.
+    pub(in super::super) fn fail_over(&mut self, to: Option<u32>) -> CheckResult {
+        let Some(elections) = &mut self.elections else { return Ok(()) };
+        let Some(set) = elections.controller.replica_set() else { return Ok(()) };
+        let (epoch, version) = (set.epoch, set.version);
+        let command = ControllerCommand::FailOver { epoch, version, to, accept_loss: false };
+        if elections.controller.ask_master_instead(&command, self.now_us / 1000) {
+            return Ok(());
         }
-        Ok(true)
+        self.execute_command(self.master, command)
     }
 
     /// After a change of the in-sync set, may block all traffic to the master.

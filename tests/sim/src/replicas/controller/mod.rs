@@ -24,6 +24,7 @@ mod state;
 use super::ReplicaSimulation;
 use super::broker::SimReplica;
 use super::events::{BrokerEvent, ReplicaSimEvent};
+use super::handover::HandoverCause;
 use super::planted::ReplicationBug;
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
@@ -171,8 +172,9 @@ impl ReplicaSimulation {
         let desired = agent.participant.desired_role(&views);
         agent.replay_old_approval(&self.planted);
         for mut payload in agent.due_requests(&views, now_us) {
-            planted::tamper_request(&self.planted, &mut payload);
-            self.send_control(broker, payload);
+            if planted::tamper_request(&self.planted, &views[0], &mut payload) {
+                self.send_control(broker, payload);
+            }
         }
         self.apply_desired_role(broker, desired)
     }
@@ -229,7 +231,11 @@ impl ReplicaSimulation {
         }
         agent.restarts_in_process = reopens || agent.next_role.is_some();
         let Some(core) = &self.brokers[broker].core else { return };
-        if let Some(payload) = agent.step_down_request(&[core.controller_view()]) {
+        let successor = match self.brokers[broker].handover {
+            Some((_, HandoverCause::Command(successor))) => successor,
+            _ => None,
+        };
+        for payload in agent.step_down_requests(&[core.controller_view()], successor) {
             self.send_control(broker, payload);
         }
     }

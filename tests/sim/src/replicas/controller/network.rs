@@ -2,7 +2,8 @@
 //! whose response is lost has still been executed.
 
 use super::super::ReplicaSimulation;
-use super::super::events::ReplicaSimEvent;
+use super::super::events::{BrokerEvent, ReplicaSimEvent};
+use super::super::handover::HandoverCause;
 use super::disk_id;
 use crate::{CheckResult, violation};
 use ringmq_core::election::ReplicaSetEntry;
@@ -114,12 +115,15 @@ impl ReplicaSimulation {
             }
             ControllerPayload::Heartbeat(heartbeat) => {
                 let Some(elections) = &mut self.elections else { return Ok(()) };
-                if elections
-                    .controller
-                    .record_heartbeat(broker as u32, heartbeat, now_us / 1000)
-                    .is_err()
+                match elections.controller.record_heartbeat(broker as u32, heartbeat, now_us / 1000)
                 {
-                    self.send_control(broker, ControllerPayload::NotRegistered);
+                    Ok(None) => {}
+                    Ok(Some(request)) => {
+                        let event =
+                            BrokerEvent::HandOver(HandoverCause::Command(request.successor));
+                        self.schedule_within(broker, 100_000, event);
+                    }
+                    Err(_) => self.send_control(broker, ControllerPayload::NotRegistered),
                 }
                 Ok(())
             }

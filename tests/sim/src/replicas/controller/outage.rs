@@ -97,7 +97,7 @@ impl ReplicaSimulation {
     }
 
     /// One replica reports a full disk or a wrong clock for a while.
-    pub(super) fn make_replica_unhealthy(&mut self, until_us: u64) {
+    pub(in super::super) fn make_replica_unhealthy(&mut self, until_us: u64) {
         let broker = self.random.index(self.brokers.len());
         let is_full = self.random.percent(50);
         let Some(elections) = &mut self.elections else { return };

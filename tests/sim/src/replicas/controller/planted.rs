@@ -29,9 +29,17 @@ pub(super) struct AgentFaultState {
     received_entries: Vec<ReplicaSetEntry>,
 }
 
-/// Applies the planted bug to a request for the controller.
-pub(super) fn tamper_request(planted: &ReplicationBugInjector, payload: &mut ControllerPayload) {
+/// Applies the planted bug to a request for the controller. Returns whether it is sent.
+pub(super) fn tamper_request(
+    planted: &ReplicationBugInjector,
+    view: &ShardReplicationView,
+    payload: &mut ControllerPayload,
+) -> bool {
     match payload {
+        ControllerPayload::Heartbeat(heartbeat) => {
+            heartbeat.can_hand_over &= !planted.is(ReplicationBug::ElectsWithoutHandover);
+            return !(view.is_lease_expired && planted.is(ReplicationBug::SilentWithoutLease));
+        }
         ControllerPayload::Command(ControllerCommand::Promise { promise, .. })
             if planted.is(ReplicationBug::RestartIsUnnoticed) =>
         {
@@ -44,6 +52,7 @@ pub(super) fn tamper_request(planted: &ReplicationBugInjector, payload: &mut Con
         }
         _ => {}
     }
+    true
 }
 
 impl ControllerAgent {

@@ -3,8 +3,8 @@
 use super::outage::WRONG_CLOCK_MS;
 use ringmq_core::election::{RegisteredReplica, ReplicaSetEntry};
 use ringmq_rules::candidates::ElectionPolicy;
-use ringmq_rules::handover::in_sync_change_or_handover;
-use ringmq_rules::liveness::{LivenessTracker, ReplicaHeartbeat};
+use ringmq_rules::handover::{ask_master_instead, in_sync_change_or_handover};
+use ringmq_rules::liveness::{HandoverRequest, LivenessTracker, ReplicaHeartbeat};
 use ringmq_rules::replica_set::{
     CommandRejection, ControllerCommand, ElectionPromise, ReplicaSetState,
 };
@@ -86,6 +86,14 @@ impl SimController {
         )
     }
 
+    /// Whether the master is asked to hand over in place of this command.
+    pub(super) fn ask_master_instead(&mut self, command: &ControllerCommand, now_ms: u64) -> bool {
+        let entry = self.table.sets.get(SET_NAME);
+        entry.is_some_and(|it| {
+            ask_master_instead(SET_NAME, &it.set, &mut self.liveness, command, now_ms)
+        })
+    }
+
     /// Whether the controller regards a promised log as an old copy.
     pub(super) fn is_promised_log_outdated(&self, promise: &ElectionPromise) -> bool {
         let set = self.replica_set();
@@ -126,21 +134,25 @@ impl SimController {
         number: u32,
         heartbeat: ReplicaHeartbeat,
         now_ms: u64,
-    ) -> Result<(), CommandRejection> {
+    ) -> Result<Option<HandoverRequest>, CommandRejection> {
         let replica = self.replica_set().and_then(|set| set.replicas.get(&number));
         if replica.is_none_or(|replica| {
             (replica.id, replica.run) != (heartbeat.data_dir_id, heartbeat.incarnation)
         }) {
             return Err(unknown_replica_set(SET_NAME));
         }
+        let master_epoch = heartbeat.master_epoch;
         self.liveness.record_heartbeat(SET_NAME, number, heartbeat, now_ms);
-        Ok(())
+        Ok(self.liveness.take_handover_request(SET_NAME, master_epoch, now_ms))
     }
 
     /// Starts and completes the elections that are due.
     pub(super) fn run_elections(&mut self, now_ms: u64) -> Result<(), String> {
         for duty in self.scheduler.due_actions(&self.table, &self.liveness, now_ms) {
             let (LeaderAction::Propose(order) | LeaderAction::SuspectMaster(_, order)) = duty;
+            if self.ask_master_instead(&order.command, now_ms) {
+                continue;
+            }
             let before = self.replica_set().cloned().unwrap_or_default();
             // An earlier command of this round may have made this one stale, so only `Impossible`
             // is an error.
