@@ -365,6 +365,10 @@ pub(super) async fn broker_states(admin: &Admin) -> Result<BrokerStates, Command
 async fn show_status(admin: &Admin, global: &GlobalOptions) -> Result<(), CommandError> {
     let BrokerStates { rows, health } = broker_states(admin).await?;
     output::list(global.output, "brokers", &rows, STATUS_COLUMNS)?;
+    // Brokers wait for a controller that does not form, so no advice about them would help.
+    let is_waiting = rows.is_empty() || !health.roster.sets_without_master().is_empty();
+    let controller = health.roster.controller.as_ref().filter(|_| is_waiting);
+    controller.map_or(Ok(()), super::controller::check_quorum)?;
     if rows.is_empty() {
         let namesrv = resolve_name_servers(global)?.label;
         return Err(CommandError {

@@ -246,18 +246,17 @@ pub(super) fn check_quorum(status: &ControllerStatus) -> Result<(), CommandError
     if status.leader.is_some() {
         return Ok(());
     }
-    let message = "the controller has no quorum of name servers, so no master can be elected";
-    let advice = match status.servers.iter().any(|server| server.fault.is_some()) {
-        true => {
-            "`ringmq cluster controller` shows the cause in the state of each name server; running \
-             brokers keep working meanwhile"
-        }
-        false => "start the missing name servers; running brokers keep working meanwhile",
-    };
-    Err(CommandError {
-        exit: CommandExit::Unreachable,
-        ..CommandError::new(message.to_owned(), advice)
-    })
+    let mut message =
+        "the controller has no quorum of name servers, so no master can be elected".to_owned();
+    let mut advice = "start the missing name servers; running brokers keep working meanwhile";
+    if let Some((number, fault)) =
+        status.servers.iter().find_map(|it| Some((it.number, it.fault.as_ref()?)))
+    {
+        message += &format!(". Name server {number}: {fault}");
+        advice = "`ringmq cluster controller` shows the cause in the state of each name server; \
+                  running brokers keep working meanwhile";
+    }
+    Err(CommandError { exit: CommandExit::Unreachable, ..CommandError::new(message, advice) })
 }
 
 /// `cluster isr`: lists the replicas of one replica set.

@@ -94,14 +94,24 @@ impl Controller {
             check_majority_not_lost(&other.members, &own, &found)?;
             return self.request_join(&own.peers[id], &own, other).await;
         }
+        // This comes first, because a name server that seems to be missing may be listed by mistake.
+        let list = |status: &NodeStatus| {
+            Vec::from_iter(status.peers.iter().map(|(id, at)| format!("{id}={at}"))).join(",")
+        };
+        for (id, other) in &found {
+            ensure!(
+                other.peers == own.peers,
+                "name server {id} was started with other --peers: it has {}, and name server {me} \
+                 has {}. Give all the same",
+                list(other),
+                list(&own)
+            );
+        }
         ensure!(
             missing.is_empty(),
             "the first start needs all name servers, and these are not responding: {}",
             missing.join(", ")
         );
-        for (id, other) in &found {
-            ensure!(other.peers == own.peers, "name server {id} was started with other --peers");
-        }
         if found.first_key_value().is_some_and(|(lowest, _)| *lowest == me) {
             let node = |(id, status): (NodeId, NodeStatus)| {
                 (id, RaftNode { address: own.peers[&id].clone(), disk: status.disk })

@@ -2,10 +2,12 @@
 #![allow(clippy::unwrap_used)] // A panic here fails the test.
 
 use ringmq::{Client, ErrorKind, Message, TopicSpec};
+use ringmq_test_kit::cli::ringmq;
+use ringmq_test_kit::server::unshared_address;
 use ringmq_tests::runtime::TestRuntime;
 use ringmq_tests::server::{BrokerOptions, ServerProcess, WAIT_TIMEOUT, binary, start_namesrv};
 use ringmq_tests::test_cluster::{read_topic, wait_for_brokers};
-use ringmq_tests::wait::eventually;
+use ringmq_tests::wait::{eventually, eventually_ok};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -398,4 +400,26 @@ fn name_servers_have_ipv6_addresses_and_names_with_several_addresses() {
         });
     }
     assert_eq!(broker.terminate(), Some(0));
+}
+
+#[test]
+fn cluster_status_names_peers_that_differ_between_name_servers() {
+    let root = tempfile::tempdir().unwrap();
+    let [first, second, third, replaced] = [(); 4].map(|()| unshared_address());
+    let start = |number: u32, listen, last| {
+        let args = [
+            format!("--listen={listen}"),
+            format!("--controller={number}"),
+            format!("--peers=1={first},2={second},3={last}"),
+            format!("--data-dir={}", root.path().join(number.to_string()).display()),
+        ];
+        ServerProcess::start("names", "ringmq-namesrv", &args)
+    };
+    let _servers = [start(1, first, replaced), start(2, second, third), start(3, third, third)];
+    eventually_ok("the mismatch is named", || {
+        let output = ringmq(&format!("{first};{second};{third}"), "cluster status");
+        let is_named = output.stderr.contains("other --peers")
+            && output.stderr.contains(&replaced.to_string());
+        if is_named && output.code == Some(5) { Ok(()) } else { Err(format!("{output:?}")) }
+    });
 }

@@ -31,8 +31,18 @@ fn restored_replica_set(dir: &Path) -> SupervisedCluster {
 /// promise: ack-is-durable
 #[test]
 fn a_restored_master_serves_nobody_before_the_controller_has_decided() {
+    assert_restored_master_waits("--role=sync_master");
+}
+
+#[test]
+fn a_restored_async_master_waits_for_the_name_servers_too() {
+    assert_restored_master_waits("--role=async_master");
+}
+
+fn assert_restored_master_waits(role: &str) {
     let dir = tempdir_on_build_disk();
     let mut set = restored_replica_set(dir.path());
+    set.add_flags(Replica(0), &[role]);
     set.enable_info_log(Replica(0));
     set.start_or_resume(Replica(0));
     set.wait_until("it waits for a name server", |set| {
@@ -52,6 +62,8 @@ fn a_restored_async_master_that_started_without_name_servers_steps_down() {
     let dir = tempdir_on_build_disk();
     let mut set = restored_replica_set(dir.path());
     set.add_flags(Replica(0), &["--role=async_master"]);
+    // A snapshot of the disk has this file, and so cannot be told from a broker without slaves.
+    std::fs::write(set.directory(Replica(0)).join("lock"), "").unwrap();
     set.start_or_resume(Replica(0));
     set.wait_until("it runs", |set| {
         WireClient::connect(set.address(Replica(0)), 0).map_err(|error| error.to_string())

@@ -10,6 +10,8 @@ use ringmq::ControllerStatus;
 
 const ELECTING_ADVICE: &str =
     "check again in a few seconds: if another replica is in sync, it becomes the master";
+const NO_QUORUM_ADVICE: &str =
+    "brokers wait for the controller: `ringmq cluster controller` shows why it has no quorum";
 
 pub(super) fn check_availability(roster: &BrokerRoster, findings: &mut Vec<Finding>) {
     if let Some(failure) = &roster.controller_failure {
@@ -39,7 +41,10 @@ pub(super) fn check_availability(roster: &BrokerRoster, findings: &mut Vec<Findi
     }
     if roster.connected.is_empty() {
         let text = "no broker is connected to the name servers";
-        let advice = "start one with --namesrv, or `ringmq dev`, which runs both";
+        let advice = match lacks_quorum(roster) {
+            true => NO_QUORUM_ADVICE,
+            false => "start one with --namesrv, or `ringmq dev`, which runs both",
+        };
         findings.push(Finding::new(FindingKind::BrokerOffline, Critical, "cluster", text, advice));
     }
 }
@@ -85,9 +90,14 @@ fn check_controller(status: &ControllerStatus, findings: &mut Vec<Finding>) {
     }
 }
 
+fn lacks_quorum(roster: &BrokerRoster) -> bool {
+    roster.controller.as_ref().is_some_and(|status| status.leader.is_none())
+}
+
 /// How a replica set with running replicas gets a master.
 fn new_master_advice(set: &str, roster: &BrokerRoster) -> String {
     match roster.controller_entry(set) {
+        _ if lacks_quorum(roster) => NO_QUORUM_ADVICE.to_owned(),
         Some(_) => "`ringmq cluster controller` shows what its election waits for".to_owned(),
         None => format!("`ringmq cluster promote {}` makes a slave the master", shell_quote(set)),
     }
