@@ -87,6 +87,13 @@ impl Broker {
         layers: Layers,
     ) -> anyhow::Result<BrokerHandle> {
         config.check()?;
+        if !config.create_data_dir && !DataDir::exists(&config.data_dir) {
+            bail!(
+                "{} is not a data directory, and `create_data_dir` is false: mount its disk. For a \
+                 first start or a new disk, set `create_data_dir = true`",
+                config.data_dir.display()
+            );
+        }
         let live = LiveConfig::open(&mut config, layers)?;
         let page = read_replica_page(&config.data_dir.join("shard-0000"));
         let own_address = advertised_address(&config, SocketAddr::new(config.listen, config.port));

@@ -17,6 +17,9 @@ use ringmq_schema::{names, placement};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+/// The bit of [`BrokerTopic::permission`] that allows writes.
+const PERMISSION_WRITE: u8 = 2;
+
 /// Id of a connection. It is never reused.
 pub type SessionId = u64;
 
@@ -39,6 +42,19 @@ pub struct RegisteredBroker {
     pub data_dir_id: u64,
     /// Feature bits from the broker's `Hello`.
     pub features: u64,
+    /// How a master's log relates to the one that is known under its name.
+    pub log_standing: LogStanding,
+}
+
+/// How a master's log relates to the one that is known under its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogStanding {
+    /// It is the known log.
+    Known,
+    /// It is another log.
+    Unconfirmed,
+    /// It is the known log, and another one has had a master meanwhile.
+    Returned,
 }
 
 impl RegisteredBroker {
@@ -123,6 +139,23 @@ impl TopicRouteSnapshot {
             entries.iter().filter_map(|(_, topic)| topic.layout.as_ref()).max()
         }
         max_layout(&self.brokers).or_else(|| max_layout(&self.offline))
+    }
+
+    /// The permission with which a host is offered. An unconfirmed broker gets only writes that no
+    /// other can take: in a fixed or compacted topic, each message has its queue.
+    pub fn offered_permission(&self, (broker, topic): &TopicHost) -> u8 {
+        let can_take_writes = |(other, its): &TopicHost| {
+            other.log_standing != LogStanding::Unconfirmed
+                && (other.id, &other.cluster) == (0, &broker.cluster)
+                && its.permission & PERMISSION_WRITE != 0
+                && its.write_queues > 0
+        };
+        let is_avoided = broker.log_standing == LogStanding::Unconfirmed
+            && !(topic.latest_per_key
+                || names::is_reserved(&self.topic)
+                || self.layout().is_some())
+            && self.brokers.iter().any(can_take_writes);
+        if is_avoided { topic.permission & !PERMISSION_WRITE } else { topic.permission }
     }
 
     /// The places of moved queues, merged from the brokers that determine the layout.
@@ -444,6 +477,21 @@ impl RouteTable {
     pub fn online_broker(&self, name: &str, id: u32) -> Option<(SessionId, &RegisteredBroker)> {
         let session = *self.session_by_broker.get(&(name.to_owned(), id))?;
         Some((session, &self.sessions.get(&session)?.active_table.as_ref()?.broker))
+    }
+
+    /// Sets the standing of a connected master. Returns its topics if that has changed.
+    pub fn set_log_standing(&mut self, name: &str, standing: LogStanding) -> Option<Vec<Arc<str>>> {
+        let (session, _) =
+            self.online_broker(name, 0).filter(|it| it.1.log_standing != standing)?;
+        let table = self.sessions.get_mut(&session)?.active_table.as_mut()?;
+        Arc::make_mut(&mut table.broker).log_standing = standing;
+        if standing != LogStanding::Unconfirmed {
+            table.lost_topic_count = 0;
+        }
+        let (broker, changed) =
+            (table.broker.clone(), Vec::from_iter(table.topics.keys().cloned()));
+        self.rebuild_snapshots(&changed, &broker);
+        Some(changed)
     }
 
     /// Returns the master of that name, connected or offline.

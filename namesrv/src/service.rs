@@ -7,6 +7,7 @@
 //! - no input panics: tables are verified, and names and counts are checked before they are kept
 //!   (promise: no-trust).
 
+mod broker_logs;
 mod registration;
 
 use crate::config::NamesrvConfig;
@@ -136,6 +137,7 @@ pub struct NamesrvService {
     first_registration_ms: Option<u64>,
     table: RouteTable,
     masterless_sets: UnregisteredMasters,
+    logs: broker_logs::BrokerLogs,
     liveness: SessionLiveness,
     subscriptions: RouteSubscriptions,
     sessions_to_wake: BTreeSet<SessionId>,
@@ -158,6 +160,7 @@ impl NamesrvService {
         NamesrvService {
             table: RouteTable::new(first_version, limits),
             masterless_sets: UnregisteredMasters::default(),
+            logs: Default::default(),
             liveness: SessionLiveness::new(config.expiry.as_millis() as u64),
             subscriptions: RouteSubscriptions::default(),
             sessions_to_wake: BTreeSet::new(),
@@ -357,9 +360,12 @@ impl NamesrvService {
                 let outcome = match opcode {
                     Opcode::RegisterBroker => self.handle_register(peer, frame, now),
                     Opcode::BrokerChanges => self.handle_changes(peer.session, frame),
-                    _ => self.handle_heartbeat(peer.session, frame),
+                    _ => self.handle_heartbeat(peer.session, frame, now),
                 }?;
                 self.first_registration_ms.get_or_insert(now.mono_ms);
+                if let Some(name) = self.table.broker(peer.session).map(|it| it.name.clone()) {
+                    self.review_master_log(&name, now);
+                }
                 self.notify_subscribers(&outcome.changed_topics);
                 let args = BrokerAnswerArgs { need_full: outcome.needs_full_registration };
                 self.builder
@@ -369,7 +375,7 @@ impl NamesrvService {
             Opcode::UnregisterBroker => {
                 self.liveness.remove(peer.session);
                 let changed = if decode_table::<UnregisterBroker>(frame, opcode)?.for_good() {
-                    self.remove_permanently(peer.session)
+                    self.remove_permanently(peer.session, now)
                 } else {
                     self.table.mark_session_offline(peer.session, now.mono_ms)
                 };
@@ -408,7 +414,7 @@ impl NamesrvService {
             Opcode::QueryRoute => self.query_route(peer, frame, now, out),
             Opcode::QueryCluster => self.query_cluster(peer, frame, now, out),
             Opcode::QueryTopics => self.query_topics(peer, frame, out),
-            Opcode::ForgetBroker => self.forget_broker(frame, out),
+            Opcode::ForgetBroker => self.forget_broker(frame, now, out),
             _ if is_controller_opcode(opcode) => {
                 let name = opcode.name();
                 let text = format!(
@@ -579,7 +585,11 @@ impl NamesrvService {
         self.builder.response(out, code, correlation, 0, |fbb| {
             let brokers = Some(wire::encode_brokers(fbb, connected.filter(is_shown)));
             let offline = Some(wire::encode_brokers(fbb, offline.filter(is_shown)));
-            QueryClusterAnswer::create(fbb, &QueryClusterAnswerArgs { brokers, away: offline })
+            let logs = table.broker(peer.session).and_then(|_| self.logs.known.write(fbb));
+            QueryClusterAnswer::create(
+                fbb,
+                &QueryClusterAnswerArgs { brokers, away: offline, logs },
+            )
         });
         Ok(())
     }
@@ -587,9 +597,16 @@ impl NamesrvService {
     fn forget_broker(
         &mut self,
         frame: &Frame<'_>,
+        now: ClockReading,
         out: &mut Vec<u8>,
     ) -> Result<(), NamesrvRequestError> {
         let request = decode_table::<ForgetBroker>(frame, Opcode::ForgetBroker)?;
+        let (code, correlation) = (frame.header.opcode.get(), frame.header.correlation.get());
+        if request.other_logs() {
+            self.confirm_master_log(request.broker(), now)?;
+            self.builder.empty_response(out, code, correlation);
+            return Ok(());
+        }
         let identity = (request.broker().to_owned(), request.broker_id());
         let (name, id) = &identity;
         if let Some((_, broker)) = self.table.online_broker(name, *id) {
@@ -599,6 +616,9 @@ impl NamesrvService {
                 broker.address
             );
             return reject(Status::BadRequest, message);
+        }
+        if *id == 0 {
+            self.logs.decide(name, 0, now);
         }
         let changed = self.table.forget_offline_broker(&identity);
         let is_retired = *id == 0
@@ -614,7 +634,7 @@ impl NamesrvService {
             "a broker was forgotten on request"
         );
         self.notify_subscribers(&changed);
-        self.builder.empty_response(out, frame.header.opcode.get(), frame.header.correlation.get());
+        self.builder.empty_response(out, code, correlation);
         Ok(())
     }
 

@@ -9,7 +9,7 @@
 
 use crate::controller::admission::cluster_of;
 use crate::controller::node::Controller;
-use crate::route::{RegisteredBroker, RouteTable};
+use crate::route::{LogStanding, RegisteredBroker, RouteTable};
 use ringmq_rules::replica_set::ReplicaSetState;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,5 +98,6 @@ fn placeholder(name: &str, cluster: &str, address: &str) -> RegisteredBroker {
         shards: 0,
         data_dir_id: 0,
         features: 0,
+        log_standing: LogStanding::Known,
     }
 }

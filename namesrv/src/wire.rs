@@ -1,7 +1,8 @@
 //! Converts FlatBuffers tables to plain data and back. Input is checked here, once.
 
 use crate::route::{
-    BrokerTableSummary, BrokerTopic, RegisteredBroker, TopicHost, TopicRouteSnapshot, TopicUpdate,
+    BrokerTableSummary, BrokerTopic, LogStanding, RegisteredBroker, TopicHost, TopicRouteSnapshot,
+    TopicUpdate,
 };
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::layout::TopicLayout;
@@ -41,6 +42,7 @@ pub fn decode_broker(
         shards: table.shards(),
         data_dir_id: table.data(),
         features,
+        log_standing: LogStanding::Known,
     })
 }
 
@@ -121,10 +123,10 @@ pub fn encode_routes<'a>(
     let mut strings = (snapshots.len() > 1).then(HashMap::new);
     let mut topics = Vec::with_capacity(snapshots.len());
     for snapshot in snapshots {
-        let brokers = Some(encode_hosts(fbb, &snapshot.brokers, &mut strings));
+        let brokers = Some(encode_hosts(fbb, snapshot, &snapshot.brokers, &mut strings));
         // Present even if it is empty: this tells a client that no broker with the topic is
         // restarting.
-        let offline = Some(encode_hosts(fbb, &snapshot.offline, &mut strings));
+        let offline = Some(encode_hosts(fbb, snapshot, &snapshot.offline, &mut strings));
         let topic = Some(fbb.create_string(&snapshot.topic));
         let layout = snapshot.layout().map(|layout| fbb.create_vector(&layout.to_bytes()));
         let places = snapshot.moved_queue_places().write(fbb);
@@ -148,11 +150,12 @@ type BrokerStringCache<'a> = HashMap<*const RegisteredBroker, [WIPOffset<&'a str
 
 fn encode_hosts<'a>(
     fbb: &mut FlatBufferBuilder<'a>,
+    route: &TopicRouteSnapshot,
     hosts: &[TopicHost],
     strings: &mut Option<BrokerStringCache<'a>>,
 ) -> TableVectorOffset<'a, BrokerRoute<'a>> {
     let mut list = Vec::with_capacity(hosts.len());
-    for (broker, topic) in hosts {
+    for host @ (broker, topic) in hosts {
         let mut write =
             || [&broker.cluster, &broker.name, &broker.address].map(|s| fbb.create_string(s));
         let [cluster, name, address] = match strings {
@@ -169,7 +172,7 @@ fn encode_hosts<'a>(
             topic: topic.id,
             read_queues: topic.read_queues,
             write_queues: topic.write_queues,
-            permission: topic.permission,
+            permission: route.offered_permission(host),
             message_type: topic.message_type,
             latest_per_key: topic.latest_per_key,
         };
@@ -201,6 +204,8 @@ pub fn encode_brokers<'a, 'b>(
                     idle_ms,
                     lost_topics: lost,
                     features: broker.features,
+                    unconfirmed: broker.log_standing == LogStanding::Unconfirmed,
+                    had_other_log: broker.log_standing == LogStanding::Returned,
                 };
                 BrokerEntry::create(fbb, &args)
             },

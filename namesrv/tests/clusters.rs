@@ -59,7 +59,7 @@ fn a_replica_set_without_a_master_is_listed_as_offline_until_it_is_forgotten() {
     assert_eq!(offline(&mut client), [(0, 0)]);
     let forgotten = client.call(Opcode::ForgetBroker, |fbb| {
         let broker = Some(fbb.create_string("s"));
-        ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id: 0 })
+        ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id: 0, other_logs: false })
     });
     assert_eq!((forgotten.status, offline(&mut client)), (Status::Ok, vec![]));
     register_broker(&mut master, "shop", 0);

@@ -29,6 +29,7 @@ pub mod error;
 pub mod field_ids;
 pub mod fields;
 pub mod frame;
+pub mod known_logs;
 pub mod layout;
 pub mod limits;
 mod message_table;

@@ -131,6 +131,9 @@ ringmq_service::settings! {
     namesrv_lookup: Duration = Duration::from_secs(5);
     /// Directory with the broker's identity and the logs of its shards.
     data_dir: PathBuf = PathBuf::from("ringmq-data");
+    /// Whether the broker creates its data directory if that is missing or empty. Turn it off after
+    /// the first start, so that the broker does not start empty when its disk is not mounted.
+    create_data_dir: bool = true;
     /// Directories on further disks, separated by `;` or `,`. When the data directory is created, the
     /// shards are spread over it and these. `ringmq log move` moves a shard later.
     extra_data_dirs: Vec<PathBuf> as ListSettingTextFormat = Vec::new();

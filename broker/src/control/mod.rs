@@ -10,6 +10,7 @@ mod dial;
 mod election_state;
 mod elections;
 mod http;
+mod known_logs;
 mod metadata_sync;
 mod metrics;
 mod missed_users;
@@ -155,6 +156,7 @@ impl ControlPlane {
     ) -> anyhow::Result<ControlPlane> {
         let awaits_peers = config.local_address.is_some() && !config.has_no_name_server();
         shared.peer_store.open(config.peers_file.clone(), awaits_peers)?;
+        shared.known_logs.open(config.peers_file.as_deref());
         let (listener, http_port) = config.http_listen.map(http::bind).transpose()?.unzip();
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()

@@ -21,6 +21,7 @@ use bytes::{Buf, BytesMut};
 use ringmq_addresses::Backoff;
 use ringmq_core::election::{DesiredRole, ElectionParticipant};
 use ringmq_core::metadata_sync::{MasterIncarnationByBroker, PeerBrokers};
+use ringmq_schema::known_logs::KnownLogs;
 use ringmq_schema::{frame, limits};
 use ringmq_tls::MaybeTlsStream;
 use std::collections::{BTreeMap, BTreeSet};
@@ -278,6 +279,16 @@ impl NamesrvLinks {
         });
     }
 
+    /// Stores the logs that a name server knows. Returns what it is missing.
+    fn exchange_known_logs(&self, theirs: &KnownLogs) -> KnownLogs {
+        let missing = self.shared.known_logs.exchange(theirs);
+        if self.shared.known_logs.needs_write() {
+            let shared = Arc::clone(&self.shared);
+            tokio::task::spawn_blocking(move || shared.known_logs.store());
+        }
+        missing
+    }
+
     fn merge_and_publish_routes(
         &self,
         link_id: usize,
@@ -432,6 +443,7 @@ impl NamesrvLink<'_> {
             match session.handle_frame(&frame, out).map_err(anyhow::Error::msg)? {
                 NamesrvEvent::Nothing => {}
                 NamesrvEvent::HandshakeDone { instance, features } => {
+                    session.logs_to_share = self.links.exchange_known_logs(&KnownLogs::default());
                     self.links.shared.set_namesrv_features(self.target.address, features);
                     if !self.links.try_claim_namesrv_instance(instance, self.link_id) {
                         *self.is_duplicate = true;
@@ -453,7 +465,10 @@ impl NamesrvLink<'_> {
                 NamesrvEvent::Routes(routes) => {
                     self.links.merge_and_publish_routes(self.link_id, routes)
                 }
-                NamesrvEvent::Brokers(brokers) => {
+                NamesrvEvent::Brokers(brokers, logs) => {
+                    if let Some(logs) = logs {
+                        session.logs_to_share = self.links.exchange_known_logs(&logs);
+                    }
                     self.links.shared.peer_store.with_peers(PeerBrokers::on_namesrv_response);
                     self.links.handle_broker_list(self.link_id, brokers);
                 }

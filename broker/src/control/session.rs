@@ -18,6 +18,7 @@ use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, ForwardsUOffset, Vector, WIPOffset};
 use ringmq_schema::frame::{self, ANY_SHARD, Frame};
+use ringmq_schema::known_logs::KnownLogs;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{
     BrokerAnswer, BrokerChanges, BrokerChangesArgs, BrokerHeartbeat, BrokerHeartbeatArgs,
@@ -54,8 +55,8 @@ pub(super) enum NamesrvEvent {
     Accepted,
     /// Routes of topics.
     Routes(Vec<(String, Vec<BrokerRoute>)>),
-    /// All brokers that the name server lists.
-    Brokers(Vec<ListedBroker>),
+    /// All brokers that the name server lists, and the logs that it knows if it tells them.
+    Brokers(Vec<ListedBroker>, Option<KnownLogs>),
 }
 
 /// The state of one connection to a name server.
@@ -71,6 +72,8 @@ pub(super) struct NamesrvSession {
     /// Sequence number of the last user change sent; `None` if the name server does not accept
     /// users.
     last_sent_user_sequence: Option<u64>,
+    /// What the name server is missing. The next registration or heartbeat takes it.
+    pub(super) logs_to_share: KnownLogs,
 }
 
 impl NamesrvSession {
@@ -93,6 +96,7 @@ impl NamesrvSession {
             broker_query_countdown: 0,
             handshake: Handshake::begin(hello, config.dial.credentials(), out),
             last_sent_user_sequence: None,
+            logs_to_share: KnownLogs::default(),
         }
     }
 
@@ -175,8 +179,10 @@ impl NamesrvSession {
         match self.registration {
             Some(sent) if sent.next_change_sequence == topics.next_sequence() => {
                 let (version, hash) = topics.version_and_hash();
+                let logs = std::mem::take(&mut self.logs_to_share);
                 self.request(out, Opcode::BrokerHeartbeat, |fbb| {
-                    BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash })
+                    let logs = logs.write(fbb);
+                    BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash, logs })
                 });
             }
             _ if self.is_established() => {
@@ -213,7 +219,7 @@ impl NamesrvSession {
             let message = rejection_message(frame, opcode.name());
             if opcode == Opcode::QueryCluster {
                 tracing::warn!("{message}");
-                return Ok(NamesrvEvent::Brokers(Vec::new()));
+                return Ok(NamesrvEvent::Brokers(Vec::new(), None));
             }
             if opcode == Opcode::QueryRoute {
                 // The registration is still useful without routes.
@@ -253,7 +259,8 @@ impl NamesrvSession {
                     instance: broker.instance(),
                     is_master: is_connected && broker.broker_id() == 0,
                 });
-                Ok(NamesrvEvent::Brokers(known.collect()))
+                let logs = response.logs().map(|logs| KnownLogs::read(Some(logs)));
+                Ok(NamesrvEvent::Brokers(known.collect(), logs))
             }
             _ => Ok(NamesrvEvent::Nothing),
         }
@@ -290,6 +297,9 @@ impl NamesrvSession {
             first_correlation: self.correlation + 1,
         });
         let first = frames.next().unwrap_or_default();
+        let logs = std::mem::take(&mut self.logs_to_share);
+        // The list has what the name server now knows of this broker's log.
+        self.broker_query_countdown = 0;
         self.request(out, Opcode::RegisterBroker, |fbb| {
             let cluster = Some(fbb.create_string(&config.cluster));
             let broker = Some(fbb.create_string(&config.broker));
@@ -309,6 +319,7 @@ impl NamesrvSession {
                 hash,
                 topics,
                 data: config.data_dir_id,
+                logs: logs.write(fbb),
             };
             RegisterBroker::create(fbb, &args)
         });

@@ -6,6 +6,7 @@
 //! The state that concerns the controller is in `election_state`.
 
 use super::election_state::SharedElectionState;
+use super::known_logs::KnownLogStore;
 use super::peer_store::PeerBrokerStore;
 use super::users::UserChangeLog;
 use hdrhistogram::Histogram;
@@ -103,6 +104,7 @@ pub struct ControlPlaneState {
     has_rival_master: AtomicBool,
     pub(super) elections: SharedElectionState,
     pub(crate) peer_store: PeerBrokerStore,
+    pub(super) known_logs: KnownLogStore,
 }
 
 impl ControlPlaneState {
@@ -128,6 +130,7 @@ impl ControlPlaneState {
             has_rival_master: AtomicBool::new(false),
             elections: SharedElectionState::new(shards),
             peer_store: PeerBrokerStore::new(),
+            known_logs: KnownLogStore::default(),
         }
     }
 

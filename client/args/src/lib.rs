@@ -383,7 +383,8 @@ pub enum ClusterVerb {
         /// Only this replica of the replica set, as `cluster controller` shows it
         #[arg(long, value_name = "N")]
         number: Option<u32>,
-        /// Forget it even if it has the gateways' state; MQTT sessions and retained messages are lost
+        /// Forget it even if it has the gateways' state; MQTT sessions and retained messages are lost.
+        /// For a running broker that has had another data directory: confirm the current one
         #[arg(long, conflicts_with = "number")]
         force: bool,
         /// Also delete the fixed topics that have queues only there, so that they can be created again

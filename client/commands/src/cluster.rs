@@ -499,6 +499,12 @@ fn status_row(
                     "came back without the messages of {}: it has a different data directory",
                     output::count(broker.topics_lost.into(), "topic")
                 ),
+                (0, 0) if broker.is_unconfirmed => {
+                    "unconfirmed: it has a different data directory".to_owned()
+                }
+                (0, 0) if broker.had_other_directory => {
+                    "has run with a different data directory meanwhile".to_owned()
+                }
                 (0, 0) if set_back > 0 => format!(
                     "lost the newest messages of {set_back} queues: its data directory is out of \
                      date"

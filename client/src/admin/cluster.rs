@@ -72,7 +72,11 @@ impl Admin {
                 let table = response.read::<QueryClusterAnswer<'_>>("query cluster")?;
                 for broker in table.brokers().into_iter().flatten() {
                     // Prefer a broker's later incarnation, and within one the latest heartbeat.
-                    let order = |b: &BrokerStatus| (b.instance, std::cmp::Reverse(b.idle));
+                    // A name server that has just started may not know of another directory yet.
+                    let order = |b: &BrokerStatus| {
+                        let has_warning = b.is_unconfirmed || b.had_other_directory;
+                        (b.instance, has_warning, std::cmp::Reverse(b.idle))
+                    };
                     insert_if_greater(&mut connected, read_broker(&broker), order);
                 }
                 for broker in table.away().into_iter().flatten() {
@@ -245,13 +249,29 @@ impl Admin {
         self.set_drained("undrain broker", broker, false).await
     }
 
+    /// Makes the cluster know a running master by its current data directory, and forget any other
+    /// that it has had. This ends [`BrokerStatus::is_unconfirmed`] and
+    /// [`BrokerStatus::had_other_directory`].
+    pub async fn confirm_broker(&self, broker: &str) -> Result<()> {
+        self.forget_at_name_servers(broker, 0, true).await
+    }
+
     pub(super) async fn forget_route(&self, broker: &str, broker_id: u32) -> Result<()> {
+        self.forget_at_name_servers(broker, broker_id, false).await
+    }
+
+    async fn forget_at_name_servers(
+        &self,
+        broker: &str,
+        broker_id: u32,
+        other_logs: bool,
+    ) -> Result<()> {
         let request = RequestHeader::new(Opcode::ForgetBroker, "forget broker");
         let routes = self.routes();
         let acts_for = self.impersonated_user();
         let sent = routes.broadcast(acts_for.as_ref(), request, |fbb| {
             let broker = Some(fbb.create_string(broker));
-            ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id })
+            ForgetBroker::create(fbb, &ForgetBrokerArgs { broker, broker_id, other_logs })
         });
         sent.await
     }
@@ -356,5 +376,7 @@ fn read_broker(broker: &BrokerEntry<'_>) -> BrokerStatus {
         version: broker.version(),
         idle: Duration::from_millis(broker.idle_ms()),
         topics_lost: broker.lost_topics(),
+        is_unconfirmed: broker.unconfirmed(),
+        had_other_directory: broker.had_other_log(),
     }
 }

@@ -43,6 +43,7 @@ waiting! { Admin {
     fn cancel_moves(self: &Self, topic: Option<&str>) -> Result<Vec<QueueMove>>;
     fn forget_broker(self: &Self, broker: &str) -> Result<()>;
     fn forget_replica(self: &Self, set: &str, number: u32) -> Result<()>;
+    fn confirm_broker(self: &Self, broker: &str) -> Result<()>;
     fn demote(self: &Self, broker: &str) -> Result<()>;
     fn force_demote(self: &Self, broker: &str) -> Result<()>;
     fn read_log(

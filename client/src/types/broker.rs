@@ -27,4 +27,10 @@ pub struct BrokerStatus {
     /// If not 0, the broker returned with another data directory than before, and is missing the
     /// messages of this many topics.
     pub topics_lost: u32,
+    /// This master has another data directory than the cluster knows under its name. Until it is
+    /// [confirmed](crate::Admin::confirm_broker), it gets only writes that no other broker can take.
+    pub is_unconfirmed: bool,
+    /// This master has the known data directory, but has run with another one meanwhile. Messages
+    /// that it acknowledged then are only there.
+    pub had_other_directory: bool,
 }

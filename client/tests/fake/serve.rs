@@ -235,7 +235,10 @@ impl FakeServer {
                 })
                 .collect();
             let brokers = Some(fbb.create_vector(&entries));
-            QueryClusterAnswer::create(fbb, &QueryClusterAnswerArgs { brokers, away: None })
+            QueryClusterAnswer::create(
+                fbb,
+                &QueryClusterAnswerArgs { brokers, ..Default::default() },
+            )
         });
     }
 

@@ -15,6 +15,7 @@ fn broker(name: &str, instance: u64) -> RegisteredBroker {
         shards: 2,
         data_dir_id: 7,
         features: 0,
+        log_standing: LogStanding::Known,
     }
 }
 

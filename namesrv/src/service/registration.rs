@@ -1,15 +1,15 @@
 //! Requests of brokers: registration, topic changes and heartbeats.
 
 use super::{
-    ClockReading, NamesrvRequestError, NamesrvService, PeerSession, decode_large_table,
-    decode_table, reject,
+    ClockReading, NamesrvRequestError, NamesrvService, PeerSession, decode_large_table, reject,
 };
 use crate::controller::admission::{cluster_mismatch_error, cluster_of};
 use crate::controller::node::Controller;
-use crate::route::{RegisteredBroker, RouteUpdateResult, SessionId};
+use crate::route::{LogStanding, RegisteredBroker, RouteUpdateResult, SessionId};
 use crate::wire;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
+use ringmq_schema::known_logs::KnownLogs;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::route::{BrokerChanges, BrokerHeartbeat, RegisterBroker};
 use std::sync::Arc;
@@ -32,6 +32,7 @@ impl NamesrvService {
             .or_else(|reason| reject(Status::BadRequest, reason))?;
         self.check_replica_set_cluster(&broker)?;
         self.check_name_not_taken(session, &broker, now)?;
+        self.merge_known_logs(&KnownLogs::read(table.logs()), now);
         let name = broker.name.clone();
         let id = broker.id;
         let count = topics.len();
@@ -46,8 +47,15 @@ impl NamesrvService {
     }
 
     /// Removes the session's broker, which will not return. Returns the topics whose route changed.
-    pub(super) fn remove_permanently(&mut self, session: SessionId) -> Vec<Arc<str>> {
+    pub(super) fn remove_permanently(
+        &mut self,
+        session: SessionId,
+        now: ClockReading,
+    ) -> Vec<Arc<str>> {
         let master = self.table.broker(session).filter(|broker| broker.id == 0);
+        if let Some(master) = master.filter(|master| master.log_standing == LogStanding::Known) {
+            self.logs.decide(&master.name, 0, now);
+        }
         let name = master.map(|master| master.name.clone());
         let changed = self.table.remove_permanently(session);
         if let Some(name) = name {
@@ -124,8 +132,10 @@ impl NamesrvService {
         &mut self,
         session: SessionId,
         frame: &Frame<'_>,
+        now: ClockReading,
     ) -> Result<RouteUpdateResult, NamesrvRequestError> {
-        let table = decode_table::<BrokerHeartbeat>(frame, Opcode::BrokerHeartbeat)?;
+        let table = decode_large_table::<BrokerHeartbeat>(frame, Opcode::BrokerHeartbeat)?;
+        self.merge_known_logs(&KnownLogs::read(table.logs()), now);
         // A broker of the wrong cluster may have registered before the replica set's own brokers.
         if let Some(Err(error)) =
             self.table.broker(session).map(|own| self.check_replica_set_cluster(own))

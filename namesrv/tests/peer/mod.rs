@@ -191,6 +191,7 @@ impl NamesrvTestClient {
                 hash,
                 topics,
                 data: 0,
+                logs: None,
             };
             RegisterBroker::create(fbb, &args)
         })
@@ -212,7 +213,7 @@ impl NamesrvTestClient {
 
     pub fn heartbeat(&mut self, version: u64, hash: u64) -> ReceivedFrame {
         self.call(Opcode::BrokerHeartbeat, |fbb| {
-            BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash })
+            BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version, hash, logs: None })
         })
     }
 

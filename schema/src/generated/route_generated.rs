@@ -277,6 +277,176 @@ impl ::core::fmt::Debug for TopicRegistration<'_> {
       ds.finish()
   }
 }
+pub enum KnownLogOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// The log that the cluster knows under a broker's name. See "Known logs" in PROTOCOL.md.
+pub struct KnownLog<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for KnownLog<'a> {
+  type Inner = KnownLog<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> KnownLog<'a> {
+  pub const VT_BROKER: ::flatbuffers::VOffsetT = 4;
+  pub const VT_LOG: ::flatbuffers::VOffsetT = 6;
+  pub const VT_DECIDED_MS: ::flatbuffers::VOffsetT = 8;
+  pub const VT_SEEN_MS: ::flatbuffers::VOffsetT = 10;
+  pub const VT_OTHER_LOG: ::flatbuffers::VOffsetT = 12;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    KnownLog { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args KnownLogArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<KnownLog<'bldr>> {
+    let mut builder = KnownLogBuilder::new(_fbb);
+    builder.add_other_log(args.other_log);
+    builder.add_seen_ms(args.seen_ms);
+    builder.add_decided_ms(args.decided_ms);
+    builder.add_log(args.log);
+    if let Some(x) = args.broker { builder.add_broker(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn broker(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(KnownLog::VT_BROKER, None).unwrap()}
+  }
+  /// `RegisterBroker.data` of that log; 0: the name is free.
+  #[inline]
+  pub fn log(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(KnownLog::VT_LOG, Some(0)).unwrap()}
+  }
+  /// When the name was last confirmed or freed, ms since 1970; 0: never.
+  #[inline]
+  pub fn decided_ms(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(KnownLog::VT_DECIDED_MS, Some(0)).unwrap()}
+  }
+  /// When a name server first saw `log`, ms since 1970.
+  #[inline]
+  pub fn seen_ms(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(KnownLog::VT_SEEN_MS, Some(0)).unwrap()}
+  }
+  /// Another log that has had a master under this name since; 0: none.
+  #[inline]
+  pub fn other_log(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(KnownLog::VT_OTHER_LOG, Some(0)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for KnownLog<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("broker", Self::VT_BROKER, true)?
+     .visit_field::<u64>("log", Self::VT_LOG, false)?
+     .visit_field::<u64>("decided_ms", Self::VT_DECIDED_MS, false)?
+     .visit_field::<u64>("seen_ms", Self::VT_SEEN_MS, false)?
+     .visit_field::<u64>("other_log", Self::VT_OTHER_LOG, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct KnownLogArgs<'a> {
+    pub broker: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub log: u64,
+    pub decided_ms: u64,
+    pub seen_ms: u64,
+    pub other_log: u64,
+}
+impl<'a> Default for KnownLogArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    KnownLogArgs {
+      broker: None, // required field
+      log: 0,
+      decided_ms: 0,
+      seen_ms: 0,
+      other_log: 0,
+    }
+  }
+}
+
+pub struct KnownLogBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> KnownLogBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_broker(&mut self, broker: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(KnownLog::VT_BROKER, broker);
+  }
+  #[inline]
+  pub fn add_log(&mut self, log: u64) {
+    self.fbb_.push_slot::<u64>(KnownLog::VT_LOG, log, 0);
+  }
+  #[inline]
+  pub fn add_decided_ms(&mut self, decided_ms: u64) {
+    self.fbb_.push_slot::<u64>(KnownLog::VT_DECIDED_MS, decided_ms, 0);
+  }
+  #[inline]
+  pub fn add_seen_ms(&mut self, seen_ms: u64) {
+    self.fbb_.push_slot::<u64>(KnownLog::VT_SEEN_MS, seen_ms, 0);
+  }
+  #[inline]
+  pub fn add_other_log(&mut self, other_log: u64) {
+    self.fbb_.push_slot::<u64>(KnownLog::VT_OTHER_LOG, other_log, 0);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> KnownLogBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    KnownLogBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<KnownLog<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, KnownLog::VT_BROKER,"broker");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for KnownLog<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("KnownLog");
+      ds.field("broker", &self.broker());
+      ds.field("log", &self.log());
+      ds.field("decided_ms", &self.decided_ms());
+      ds.field("seen_ms", &self.seen_ms());
+      ds.field("other_log", &self.other_log());
+      ds.finish()
+  }
+}
 pub enum RegisterBrokerOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -304,6 +474,7 @@ impl<'a> RegisterBroker<'a> {
   pub const VT_HASH: ::flatbuffers::VOffsetT = 18;
   pub const VT_TOPICS: ::flatbuffers::VOffsetT = 20;
   pub const VT_DATA: ::flatbuffers::VOffsetT = 22;
+  pub const VT_LOGS: ::flatbuffers::VOffsetT = 24;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -319,6 +490,7 @@ impl<'a> RegisterBroker<'a> {
     builder.add_hash(args.hash);
     builder.add_version(args.version);
     builder.add_instance(args.instance);
+    if let Some(x) = args.logs { builder.add_logs(x); }
     if let Some(x) = args.topics { builder.add_topics(x); }
     if let Some(x) = args.address { builder.add_address(x); }
     builder.add_broker_id(args.broker_id);
@@ -402,6 +574,14 @@ impl<'a> RegisterBroker<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(RegisterBroker::VT_DATA, Some(0)).unwrap()}
   }
+  /// What it has stored, unless it knows that the name server has it.
+  #[inline]
+  pub fn logs(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog>>>>(RegisterBroker::VT_LOGS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for RegisterBroker<'_> {
@@ -420,6 +600,7 @@ impl ::flatbuffers::Verifiable for RegisterBroker<'_> {
      .visit_field::<u64>("hash", Self::VT_HASH, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<TopicRegistration>>>>("topics", Self::VT_TOPICS, false)?
      .visit_field::<u64>("data", Self::VT_DATA, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<KnownLog>>>>("logs", Self::VT_LOGS, false)?
      .finish();
     Ok(())
   }
@@ -435,6 +616,7 @@ pub struct RegisterBrokerArgs<'a> {
     pub hash: u64,
     pub topics: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TopicRegistration<'a>>>>>,
     pub data: u64,
+    pub logs: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>>>,
 }
 impl<'a> Default for RegisterBrokerArgs<'a> {
   #[inline]
@@ -450,6 +632,7 @@ impl<'a> Default for RegisterBrokerArgs<'a> {
       hash: 0,
       topics: None,
       data: 0,
+      logs: None,
     }
   }
 }
@@ -500,6 +683,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RegisterBrokerBuilder<'a, 'b,
     self.fbb_.push_slot::<u64>(RegisterBroker::VT_DATA, data, 0);
   }
   #[inline]
+  pub fn add_logs(&mut self, logs: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<KnownLog<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(RegisterBroker::VT_LOGS, logs);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RegisterBrokerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     RegisterBrokerBuilder {
@@ -530,6 +717,7 @@ impl ::core::fmt::Debug for RegisterBroker<'_> {
       ds.field("hash", &self.hash());
       ds.field("topics", &self.topics());
       ds.field("data", &self.data());
+      ds.field("logs", &self.logs());
       ds.finish()
   }
 }
@@ -700,6 +888,7 @@ impl<'a> ::flatbuffers::Follow<'a> for BrokerHeartbeat<'a> {
 impl<'a> BrokerHeartbeat<'a> {
   pub const VT_VERSION: ::flatbuffers::VOffsetT = 4;
   pub const VT_HASH: ::flatbuffers::VOffsetT = 6;
+  pub const VT_LOGS: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -708,11 +897,12 @@ impl<'a> BrokerHeartbeat<'a> {
   #[allow(unused_mut)]
   pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
     _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
-    args: &'args BrokerHeartbeatArgs
+    args: &'args BrokerHeartbeatArgs<'args>
   ) -> ::flatbuffers::WIPOffset<BrokerHeartbeat<'bldr>> {
     let mut builder = BrokerHeartbeatBuilder::new(_fbb);
     builder.add_hash(args.hash);
     builder.add_version(args.version);
+    if let Some(x) = args.logs { builder.add_logs(x); }
     builder.finish()
   }
 
@@ -731,6 +921,14 @@ impl<'a> BrokerHeartbeat<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(BrokerHeartbeat::VT_HASH, Some(0)).unwrap()}
   }
+  /// As in `RegisterBroker`.
+  #[inline]
+  pub fn logs(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog>>>>(BrokerHeartbeat::VT_LOGS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for BrokerHeartbeat<'_> {
@@ -741,20 +939,23 @@ impl ::flatbuffers::Verifiable for BrokerHeartbeat<'_> {
     v.visit_table(pos)?
      .visit_field::<u64>("version", Self::VT_VERSION, false)?
      .visit_field::<u64>("hash", Self::VT_HASH, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<KnownLog>>>>("logs", Self::VT_LOGS, false)?
      .finish();
     Ok(())
   }
 }
-pub struct BrokerHeartbeatArgs {
+pub struct BrokerHeartbeatArgs<'a> {
     pub version: u64,
     pub hash: u64,
+    pub logs: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>>>,
 }
-impl<'a> Default for BrokerHeartbeatArgs {
+impl<'a> Default for BrokerHeartbeatArgs<'a> {
   #[inline]
   fn default() -> Self {
     BrokerHeartbeatArgs {
       version: 0,
       hash: 0,
+      logs: None,
     }
   }
 }
@@ -771,6 +972,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> BrokerHeartbeatBuilder<'a, 'b
   #[inline]
   pub fn add_hash(&mut self, hash: u64) {
     self.fbb_.push_slot::<u64>(BrokerHeartbeat::VT_HASH, hash, 0);
+  }
+  #[inline]
+  pub fn add_logs(&mut self, logs: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<KnownLog<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(BrokerHeartbeat::VT_LOGS, logs);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> BrokerHeartbeatBuilder<'a, 'b, A> {
@@ -792,6 +997,7 @@ impl ::core::fmt::Debug for BrokerHeartbeat<'_> {
     let mut ds = f.debug_struct("BrokerHeartbeat");
       ds.field("version", &self.version());
       ds.field("hash", &self.hash());
+      ds.field("logs", &self.logs());
       ds.finish()
   }
 }
@@ -1801,6 +2007,8 @@ impl<'a> BrokerEntry<'a> {
   pub const VT_IDLE_MS: ::flatbuffers::VOffsetT = 20;
   pub const VT_LOST_TOPICS: ::flatbuffers::VOffsetT = 22;
   pub const VT_FEATURES: ::flatbuffers::VOffsetT = 24;
+  pub const VT_UNCONFIRMED: ::flatbuffers::VOffsetT = 26;
+  pub const VT_HAD_OTHER_LOG: ::flatbuffers::VOffsetT = 28;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1823,6 +2031,8 @@ impl<'a> BrokerEntry<'a> {
     if let Some(x) = args.broker { builder.add_broker(x); }
     if let Some(x) = args.cluster { builder.add_cluster(x); }
     builder.add_shards(args.shards);
+    builder.add_had_other_log(args.had_other_log);
+    builder.add_unconfirmed(args.unconfirmed);
     builder.finish()
   }
 
@@ -1907,6 +2117,22 @@ impl<'a> BrokerEntry<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(BrokerEntry::VT_FEATURES, Some(0)).unwrap()}
   }
+  /// A master whose log is not the known one of its name.
+  #[inline]
+  pub fn unconfirmed(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(BrokerEntry::VT_UNCONFIRMED, Some(false)).unwrap()}
+  }
+  /// A master with the known log of its name, under which another log has had a master meanwhile.
+  #[inline]
+  pub fn had_other_log(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(BrokerEntry::VT_HAD_OTHER_LOG, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for BrokerEntry<'_> {
@@ -1926,6 +2152,8 @@ impl ::flatbuffers::Verifiable for BrokerEntry<'_> {
      .visit_field::<u64>("idle_ms", Self::VT_IDLE_MS, false)?
      .visit_field::<u32>("lost_topics", Self::VT_LOST_TOPICS, false)?
      .visit_field::<u64>("features", Self::VT_FEATURES, false)?
+     .visit_field::<bool>("unconfirmed", Self::VT_UNCONFIRMED, false)?
+     .visit_field::<bool>("had_other_log", Self::VT_HAD_OTHER_LOG, false)?
      .finish();
     Ok(())
   }
@@ -1942,6 +2170,8 @@ pub struct BrokerEntryArgs<'a> {
     pub idle_ms: u64,
     pub lost_topics: u32,
     pub features: u64,
+    pub unconfirmed: bool,
+    pub had_other_log: bool,
 }
 impl<'a> Default for BrokerEntryArgs<'a> {
   #[inline]
@@ -1958,6 +2188,8 @@ impl<'a> Default for BrokerEntryArgs<'a> {
       idle_ms: 0,
       lost_topics: 0,
       features: 0,
+      unconfirmed: false,
+      had_other_log: false,
     }
   }
 }
@@ -2012,6 +2244,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> BrokerEntryBuilder<'a, 'b, A>
     self.fbb_.push_slot::<u64>(BrokerEntry::VT_FEATURES, features, 0);
   }
   #[inline]
+  pub fn add_unconfirmed(&mut self, unconfirmed: bool) {
+    self.fbb_.push_slot::<bool>(BrokerEntry::VT_UNCONFIRMED, unconfirmed, false);
+  }
+  #[inline]
+  pub fn add_had_other_log(&mut self, had_other_log: bool) {
+    self.fbb_.push_slot::<bool>(BrokerEntry::VT_HAD_OTHER_LOG, had_other_log, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> BrokerEntryBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     BrokerEntryBuilder {
@@ -2042,6 +2282,8 @@ impl ::core::fmt::Debug for BrokerEntry<'_> {
       ds.field("idle_ms", &self.idle_ms());
       ds.field("lost_topics", &self.lost_topics());
       ds.field("features", &self.features());
+      ds.field("unconfirmed", &self.unconfirmed());
+      ds.field("had_other_log", &self.had_other_log());
       ds.finish()
   }
 }
@@ -2063,6 +2305,7 @@ impl<'a> ::flatbuffers::Follow<'a> for QueryClusterAnswer<'a> {
 impl<'a> QueryClusterAnswer<'a> {
   pub const VT_BROKERS: ::flatbuffers::VOffsetT = 4;
   pub const VT_AWAY: ::flatbuffers::VOffsetT = 6;
+  pub const VT_LOGS: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2074,6 +2317,7 @@ impl<'a> QueryClusterAnswer<'a> {
     args: &'args QueryClusterAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<QueryClusterAnswer<'bldr>> {
     let mut builder = QueryClusterAnswerBuilder::new(_fbb);
+    if let Some(x) = args.logs { builder.add_logs(x); }
     if let Some(x) = args.away { builder.add_away(x); }
     if let Some(x) = args.brokers { builder.add_brokers(x); }
     builder.finish()
@@ -2095,6 +2339,14 @@ impl<'a> QueryClusterAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerEntry>>>>(QueryClusterAnswer::VT_AWAY, None)}
   }
+  /// Only for a registered broker, which stores them.
+  #[inline]
+  pub fn logs(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog>>>>(QueryClusterAnswer::VT_LOGS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryClusterAnswer<'_> {
@@ -2105,6 +2357,7 @@ impl ::flatbuffers::Verifiable for QueryClusterAnswer<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<BrokerEntry>>>>("brokers", Self::VT_BROKERS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<BrokerEntry>>>>("away", Self::VT_AWAY, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<KnownLog>>>>("logs", Self::VT_LOGS, false)?
      .finish();
     Ok(())
   }
@@ -2112,6 +2365,7 @@ impl ::flatbuffers::Verifiable for QueryClusterAnswer<'_> {
 pub struct QueryClusterAnswerArgs<'a> {
     pub brokers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerEntry<'a>>>>>,
     pub away: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerEntry<'a>>>>>,
+    pub logs: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<KnownLog<'a>>>>>,
 }
 impl<'a> Default for QueryClusterAnswerArgs<'a> {
   #[inline]
@@ -2119,6 +2373,7 @@ impl<'a> Default for QueryClusterAnswerArgs<'a> {
     QueryClusterAnswerArgs {
       brokers: None,
       away: None,
+      logs: None,
     }
   }
 }
@@ -2135,6 +2390,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryClusterAnswerBuilder<'a,
   #[inline]
   pub fn add_away(&mut self, away: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<BrokerEntry<'b >>>>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryClusterAnswer::VT_AWAY, away);
+  }
+  #[inline]
+  pub fn add_logs(&mut self, logs: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<KnownLog<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryClusterAnswer::VT_LOGS, logs);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryClusterAnswerBuilder<'a, 'b, A> {
@@ -2156,6 +2415,7 @@ impl ::core::fmt::Debug for QueryClusterAnswer<'_> {
     let mut ds = f.debug_struct("QueryClusterAnswer");
       ds.field("brokers", &self.brokers());
       ds.field("away", &self.away());
+      ds.field("logs", &self.logs());
       ds.finish()
   }
 }
@@ -2178,6 +2438,7 @@ impl<'a> ::flatbuffers::Follow<'a> for ForgetBroker<'a> {
 impl<'a> ForgetBroker<'a> {
   pub const VT_BROKER: ::flatbuffers::VOffsetT = 4;
   pub const VT_BROKER_ID: ::flatbuffers::VOffsetT = 6;
+  pub const VT_OTHER_LOGS: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2191,6 +2452,7 @@ impl<'a> ForgetBroker<'a> {
     let mut builder = ForgetBrokerBuilder::new(_fbb);
     builder.add_broker_id(args.broker_id);
     if let Some(x) = args.broker { builder.add_broker(x); }
+    builder.add_other_logs(args.other_logs);
     builder.finish()
   }
 
@@ -2209,6 +2471,14 @@ impl<'a> ForgetBroker<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(ForgetBroker::VT_BROKER_ID, Some(0)).unwrap()}
   }
+  /// Forgets only the other logs of a connected master, whose own log becomes the known one.
+  #[inline]
+  pub fn other_logs(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ForgetBroker::VT_OTHER_LOGS, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ForgetBroker<'_> {
@@ -2219,6 +2489,7 @@ impl ::flatbuffers::Verifiable for ForgetBroker<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("broker", Self::VT_BROKER, true)?
      .visit_field::<u32>("broker_id", Self::VT_BROKER_ID, false)?
+     .visit_field::<bool>("other_logs", Self::VT_OTHER_LOGS, false)?
      .finish();
     Ok(())
   }
@@ -2226,6 +2497,7 @@ impl ::flatbuffers::Verifiable for ForgetBroker<'_> {
 pub struct ForgetBrokerArgs<'a> {
     pub broker: Option<::flatbuffers::WIPOffset<&'a str>>,
     pub broker_id: u32,
+    pub other_logs: bool,
 }
 impl<'a> Default for ForgetBrokerArgs<'a> {
   #[inline]
@@ -2233,6 +2505,7 @@ impl<'a> Default for ForgetBrokerArgs<'a> {
     ForgetBrokerArgs {
       broker: None, // required field
       broker_id: 0,
+      other_logs: false,
     }
   }
 }
@@ -2249,6 +2522,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ForgetBrokerBuilder<'a, 'b, A
   #[inline]
   pub fn add_broker_id(&mut self, broker_id: u32) {
     self.fbb_.push_slot::<u32>(ForgetBroker::VT_BROKER_ID, broker_id, 0);
+  }
+  #[inline]
+  pub fn add_other_logs(&mut self, other_logs: bool) {
+    self.fbb_.push_slot::<bool>(ForgetBroker::VT_OTHER_LOGS, other_logs, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ForgetBrokerBuilder<'a, 'b, A> {
@@ -2271,6 +2548,7 @@ impl ::core::fmt::Debug for ForgetBroker<'_> {
     let mut ds = f.debug_struct("ForgetBroker");
       ds.field("broker", &self.broker());
       ds.field("broker_id", &self.broker_id());
+      ds.field("other_logs", &self.other_logs());
       ds.finish()
   }
 }

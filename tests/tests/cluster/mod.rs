@@ -3,6 +3,7 @@
 mod bad_input;
 mod bad_luck;
 mod crashes;
+mod data_directories;
 mod fields;
 pub(crate) mod fixed_topics;
 mod frozen;

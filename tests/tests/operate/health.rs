@@ -330,7 +330,7 @@ fn a_replica_registered_only_with_the_controller_needs_attention() {
 }
 
 #[test]
-fn a_loss_is_reported_until_the_broker_restarts() {
+fn a_loss_is_reported_until_it_is_confirmed() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::from_brokers(dir.path(), &["a", "b"], &[]);
     let operator = OperatorCli(cluster.namesrv());
@@ -347,6 +347,8 @@ fn a_loss_is_reported_until_the_broker_restarts() {
     operator.wait_for_finding("messages_lost", "b");
     cluster.stop_broker(1);
     cluster.restart(1);
+    operator.wait_for_output("cluster status", 1, "b: it has a different data directory");
+    operator.wait_for_output("cluster forget b --force", 0, "");
     operator.wait_until_healthy();
 }
 

@@ -84,7 +84,7 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
 
     // What a broker sends each second when nothing has changed, and for a changed topic.
     let heartbeat = encode_frame(Opcode::BrokerHeartbeat, |fbb| {
-        BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version: 1, hash })
+        BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version: 1, hash, logs: None })
     });
     let changed = {
         let old_hash = topic_route_hash(&names[0], 1, 1, options.queues);
@@ -105,7 +105,10 @@ pub fn run(options: &RoutesArgs) -> anyhow::Result<GoalBenchmarkResults> {
         loop {
             for broker in &mut brokers {
                 let response = broker.call(Opcode::BrokerHeartbeat, |fbb| {
-                    BrokerHeartbeat::create(fbb, &BrokerHeartbeatArgs { version: 1, hash })
+                    BrokerHeartbeat::create(
+                        fbb,
+                        &BrokerHeartbeatArgs { version: 1, hash, logs: None },
+                    )
                 })?;
                 let need_full = frame::read_table::<BrokerAnswer<'_>>(&response)?.need_full();
                 ensure!(!need_full, "the name server's table differs");
@@ -255,6 +258,7 @@ fn register_broker(
                     hash,
                     topics: Some(registrations(fbb, names, first_id, 1, options.queues)),
                     data: 0,
+                    logs: None,
                 };
                 RegisterBroker::create(fbb, &args)
             })?

@@ -1,4 +1,5 @@
-//! `cluster forget`: removes an offline replica or replica set from the cluster's metadata.
+//! `cluster forget`: removes an offline replica or replica set from the cluster's metadata, or
+//! the other data directory of a running broker.
 //!
 //! Invariant: nothing that may hold the only copy of a message is forgotten without a warning. An
 //! offline broker cannot report what is left on it, so only one that had no topics counts as empty.
@@ -51,6 +52,11 @@ pub(super) async fn forget_replica_set(
     admin: &Admin,
     global: &GlobalOptions,
 ) -> Result<(), CommandError> {
+    let is_in_doubt =
+        |it: &BrokerStatus| it.broker == broker && (it.is_unconfirmed || it.had_other_directory);
+    if !delete_topics && admin.brokers().await?.iter().any(is_in_doubt) {
+        return forget_other_directory(broker, force, admin, global).await;
+    }
     let gateway_topics = table_locations::compacted_topics_on(admin, broker).await;
     if !gateway_topics.is_empty() && !force {
         let message = format!("{broker} has the gateways' state: {}", gateway_topics.join(", "));
@@ -84,6 +90,26 @@ pub(super) async fn forget_replica_set(
             let advice = fixed_topics::missing_broker_advice(broker);
             eprintln!("sends to its queues of fixed topics still fail ({topics}): {advice}");
         }
+    }
+    Ok(())
+}
+
+/// Confirms the data directory of a running broker that has had two.
+async fn forget_other_directory(
+    broker: &str,
+    force: bool,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let risk = format!("{broker} has had another data directory, whose messages it does not have");
+    if !force {
+        let advice = "add --force if that directory is lost, or you have recovered its messages";
+        return Err(CommandError::new(risk, advice));
+    }
+    warn_and_confirm(&risk, &format!("confirms the current data directory of {broker}"), global)?;
+    admin.confirm_broker(broker).await.map_err(with_unknown_broker_advice)?;
+    if !global.quiet {
+        eprintln!("{broker} is confirmed with its current data directory");
     }
     Ok(())
 }

@@ -32,6 +32,7 @@ pub(super) fn check_connected_brokers(health: &ClusterHealth, findings: &mut Vec
         check.check_query_failures();
         check.check_writes();
         check.check_data_loss();
+        check.check_data_directory();
         check.check_truncation();
         check.check_failing_moves();
         check.check_disk();
@@ -146,20 +147,49 @@ impl BrokerChecker<'_> {
                       ends this report";
         let set_back: u64 = shards.iter().map(|shard| shard.queues_set_back).sum();
         let set_back = set_back.max(report.map_or(0, |report| report.queues_set_back));
-        if set_back > 0 {
+        // Consumers have read from the other directory, and this one is the right one.
+        if set_back > 0 && !probe.status.had_other_directory {
             let queues = pluralize(set_back, "queue");
             let text = format!(
                 "it lost the newest messages of {queues}: its data directory is out of date"
             );
             self.add_finding(FindingKind::MessagesLost, Warning, &text, advice);
         }
-        // Only for masters: a slave replicates the lost topics again.
-        if probe.status.topics_lost > 0 && probe.status.broker_id == 0 {
-            let topics = pluralize(probe.status.topics_lost.into(), "topic");
+    }
+
+    fn check_data_directory(&mut self) {
+        let status = &self.probe.status;
+        let forget = format!("`ringmq cluster forget {} --force`", self.quoted_set_name());
+        let different = match status.topics_lost {
+            0 => "it has a different data directory than the cluster knows".to_owned(),
+            topics => format!(
+                "it came back without the messages of {}: it has a different data directory",
+                pluralize(topics.into(), "topic")
+            ),
+        };
+        if status.is_unconfirmed {
             let text = format!(
-                "it came back without the messages of {topics}: it has a different data directory"
+                "{different}. Until that is confirmed, it gets only messages that no other broker \
+                 can take"
             );
-            self.add_finding(FindingKind::MessagesLost, Warning, &text, advice);
+            let advice = format!(
+                "start it with its own data directory, and keep this one, which may have \
+                 acknowledged messages. If its own is lost, {forget} confirms this one"
+            );
+            self.add_finding(FindingKind::MessagesLost, Critical, &text, &advice);
+        } else if status.had_other_directory {
+            let text = "it has its own data directory, but has run with another one meanwhile: \
+                        messages that it acknowledged then are only there";
+            let advice = format!(
+                "recover them as in \"A broker has started with the wrong directory\" in \
+                 docs/operating/replace.md; {forget} then ends this report"
+            );
+            self.add_finding(FindingKind::MessagesLost, Critical, text, &advice);
+        } else if status.topics_lost > 0 && status.broker_id == 0 {
+            // Name servers of 0.4.0 cannot tell which directory is the right one.
+            let advice =
+                "keep both directories, and run it with its own; a restart ends this report";
+            self.add_finding(FindingKind::MessagesLost, Warning, &different, advice);
         }
     }
 

@@ -1,0 +1,83 @@
+//! The broker's copy of the [`KnownLogs`], for name servers that restart. Slaves have one too.
+//!
+//! The file `peers.logs` has a line for each name: the name, the log, the other log, and both times.
+//! It only guards against a mistake, so a broker starts and runs even if it cannot use the file.
+
+use super::shared::lock;
+use crate::directory::replace_file;
+use ringmq_schema::known_logs::{KnownLog, KnownLogs};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, OnceLock};
+
+const FILE: &str = "peers.logs";
+
+/// The known logs, and their file.
+#[derive(Debug, Default)]
+pub(super) struct KnownLogStore {
+    logs: Mutex<KnownLogs>,
+    path: OnceLock<PathBuf>,
+    /// What the file has, and whether the last write failed. The lock is held during a write.
+    stored: Mutex<(KnownLogs, bool)>,
+}
+
+impl KnownLogStore {
+    /// Reads the file that is beside that of the peers.
+    pub(super) fn open(&self, peers_file: Option<&Path>) {
+        let Some(peers_file) = peers_file else { return };
+        let path = self.path.get_or_init(|| peers_file.with_file_name(FILE));
+        let text = match std::fs::read_to_string(path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
+            Err(error) => return tracing::warn!("cannot read {}: {error}", path.display()),
+        };
+        let mut logs = lock(&self.logs);
+        for line in text.lines() {
+            match parse_line(line) {
+                Some((name, known)) => _ = logs.merge(name, known),
+                None => tracing::warn!("{} has a corrupt line: {line:?}", path.display()),
+            }
+        }
+        lock(&self.stored).0 = logs.clone();
+    }
+
+    /// Adds what a name server knows. Returns what that one is missing.
+    pub(super) fn exchange(&self, theirs: &KnownLogs) -> KnownLogs {
+        let mut logs = lock(&self.logs);
+        logs.merge_all(theirs);
+        logs.unknown_to(theirs)
+    }
+
+    /// Whether the file is outdated, and no write is in flight.
+    pub(super) fn needs_write(&self) -> bool {
+        self.stored.try_lock().is_ok_and(|stored| stored.0 != *lock(&self.logs))
+    }
+
+    /// Writes the file. This blocks the thread.
+    pub(super) fn store(&self) {
+        let Some(path) = self.path.get() else { return };
+        let (stored, has_failed) = &mut *lock(&self.stored);
+        let logs = lock(&self.logs).clone();
+        if logs == *stored {
+            return;
+        }
+        let result = replace_file(path, &logs.iter().map(format_line).collect::<String>());
+        match (std::mem::replace(has_failed, result.is_err()), result) {
+            (_, Ok(())) => *stored = logs,
+            (false, Err(error)) => tracing::warn!("the brokers' logs are not stored: {error:#}"),
+            (true, Err(_)) => {}
+        }
+    }
+}
+
+fn format_line((name, known): (&str, KnownLog)) -> String {
+    let KnownLog { log, other_log, decided_ms, seen_ms } = known;
+    format!("{name} {log:016x} {other_log:016x} {decided_ms} {seen_ms}\n")
+}
+
+fn parse_line(line: &str) -> Option<(&str, KnownLog)> {
+    let mut words = line.split(' ');
+    let name = words.next()?;
+    let mut number = |radix| u64::from_str_radix(words.next()?, radix).ok();
+    let (log, other_log) = (number(16)?, number(16)?);
+    Some((name, KnownLog { log, other_log, decided_ms: number(10)?, seen_ms: number(10)? }))
+}

@@ -1,0 +1,131 @@
+//! Compares the log of each master with the one that is [known](KnownLogs) under its name.
+//!
+//! A master with another log, as after a start without its disk, is *unconfirmed*: what it stores is
+//! gone when the right disk returns. It still registers, because its disk may be lost for good.
+//!
+//! Invariant: the standing of every connected master follows from the known logs, after each change
+//! of either.
+
+use super::{ClockReading, NamesrvRequestError, NamesrvService, reject};
+use crate::route::LogStanding;
+use ringmq_schema::error::Status;
+use ringmq_schema::known_logs::{KnownLog, KnownLogs};
+use std::collections::BTreeMap;
+
+/// An unconfirmed master is confirmed after this time: nobody has brought the other disk back.
+const CONFIRM_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// A name server's known logs.
+#[derive(Debug, Default)]
+pub(super) struct BrokerLogs {
+    pub(super) known: KnownLogs,
+    /// By name: the log of its unconfirmed master, and since when this name server has seen it.
+    unconfirmed_since_ms: BTreeMap<String, (u64, u64)>,
+}
+
+impl BrokerLogs {
+    /// Records that a master with this log is connected.
+    fn observe(&mut self, name: &str, log: u64, now: ClockReading) -> LogStanding {
+        let known = self.known.get(name).unwrap_or_default();
+        // A wrong clock must not make this log seem older than the known one.
+        let seen_ms = now.wall_ms.unsigned_abs().max(known.seen_ms.saturating_add(1));
+        self.known.merge(name, KnownLog { log, seen_ms, other_log: 0, ..known });
+        let Some(known) = self.known.get(name) else { return LogStanding::Known };
+        if known.log == log {
+            self.unconfirmed_since_ms.remove(name);
+            return if known.other_log == 0 { LogStanding::Known } else { LogStanding::Returned };
+        }
+        let since = self.unconfirmed_since_ms.entry(name.to_owned()).or_insert((log, now.mono_ms));
+        if since.0 != log {
+            *since = (log, now.mono_ms);
+        }
+        if now.mono_ms.saturating_sub(since.1) < CONFIRM_AFTER_MS {
+            return LogStanding::Unconfirmed;
+        }
+        self.decide(name, log, now);
+        LogStanding::Known
+    }
+
+    /// Makes `log` the only one of a known name; 0 frees the name.
+    pub(super) fn decide(&mut self, name: &str, log: u64, now: ClockReading) {
+        let Some(known) = self.known.get(name) else { return };
+        let seen_ms = now.wall_ms.unsigned_abs();
+        let decided_ms = seen_ms.max(known.decided_ms.saturating_add(1));
+        self.known.merge(name, KnownLog { log, decided_ms, seen_ms, other_log: 0 });
+        self.unconfirmed_since_ms.remove(name);
+    }
+}
+
+impl NamesrvService {
+    /// Adds what a broker has stored, and updates the standing of the masters that it names.
+    pub(super) fn merge_known_logs(&mut self, theirs: &KnownLogs, now: ClockReading) {
+        if self.logs.known.merge_all(theirs) {
+            theirs.iter().for_each(|(name, _)| self.review_master_log(name, now));
+        }
+    }
+
+    /// Updates the standing of the connected master with this name, and its routes.
+    pub(super) fn review_master_log(&mut self, name: &str, now: ClockReading) {
+        let Some(log) = self.connected_master_log(name) else { return };
+        let standing = self.logs.observe(name, log, now);
+        let Some(changed) = self.table.set_log_standing(name, standing) else { return };
+        if standing == LogStanding::Unconfirmed {
+            tracing::warn!(
+                broker = name,
+                "a broker has another data directory than before: it is offered for writes only \
+                 where no other broker can take them"
+            );
+        }
+        self.notify_subscribers(&changed);
+    }
+
+    /// Makes the log of a connected master the known one, at an operator's request.
+    pub(super) fn confirm_master_log(
+        &mut self,
+        name: &str,
+        now: ClockReading,
+    ) -> Result<(), NamesrvRequestError> {
+        let Some(log) = self.connected_master_log(name) else {
+            return reject(Status::NotFound, format!("no master of {name} is connected"));
+        };
+        self.logs.decide(name, log, now);
+        self.review_master_log(name, now);
+        tracing::info!(broker = name, "a broker's data directory was confirmed on request");
+        Ok(())
+    }
+
+    fn connected_master_log(&self, name: &str) -> Option<u64> {
+        let (_, master) = self.table.online_broker(name, 0)?;
+        Some(master.data_dir_id).filter(|log| *log != 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> ClockReading {
+        ClockReading { mono_ms: ms, wall_ms: 1_000 }
+    }
+
+    #[test]
+    fn another_log_is_confirmed_after_a_day_in_which_the_known_one_has_not_returned() {
+        let mut logs = BrokerLogs::default();
+        assert_eq!(logs.observe("b", 7, at(0)), LogStanding::Known);
+        assert_eq!(logs.observe("b", 8, at(1)), LogStanding::Unconfirmed);
+        assert_eq!(logs.observe("b", 7, at(2)), LogStanding::Returned);
+        assert_eq!(logs.observe("b", 7, at(2 * CONFIRM_AFTER_MS)), LogStanding::Returned);
+        assert_eq!(logs.observe("b", 8, at(2 * CONFIRM_AFTER_MS)), LogStanding::Unconfirmed);
+        assert_eq!(logs.observe("b", 8, at(3 * CONFIRM_AFTER_MS - 1)), LogStanding::Unconfirmed);
+        assert_eq!(logs.observe("b", 8, at(3 * CONFIRM_AFTER_MS)), LogStanding::Known);
+        assert_eq!(logs.observe("b", 7, at(3 * CONFIRM_AFTER_MS)), LogStanding::Unconfirmed);
+    }
+
+    #[test]
+    fn a_name_that_was_forgotten_takes_any_log() {
+        let mut logs = BrokerLogs::default();
+        logs.observe("b", 7, at(0));
+        logs.decide("b", 0, at(1));
+        assert_eq!(logs.observe("b", 8, at(2)), LogStanding::Known);
+    }
+}

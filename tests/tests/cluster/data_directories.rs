@@ -1,0 +1,136 @@
+//! A broker's name is known by its log: a start with another data directory does not go unnoticed.
+#![cfg(target_os = "linux")]
+#![allow(clippy::unwrap_used)] // A panic fails the test.
+
+use ringmq::{MessageType, TopicSpec};
+use ringmq_test_kit::server::{BrokerOptions, ServerProcess};
+use ringmq_test_kit::wait::{eventually, eventually_ok};
+use ringmq_test_kit::{Cluster, ClusterServer};
+
+/// Stops a broker, and exchanges its data directory with a spare one, which is missing at first.
+fn exchange_directory(broker: &ClusterServer) {
+    assert_eq!(broker.stop(), Some(0));
+    let own = broker.directory();
+    let (spare, moving) = (own.with_extension("spare"), own.with_extension("moving"));
+    std::fs::rename(own, &moving).unwrap();
+    if spare.exists() {
+        std::fs::rename(&spare, own).unwrap();
+    }
+    std::fs::rename(&moving, &spare).unwrap();
+}
+
+fn restart_name_server(cluster: &Cluster) {
+    cluster.name_servers()[0].kill();
+    cluster.name_servers()[0].start();
+}
+
+fn wait_until_stored(broker: &ClusterServer, name: &str) {
+    eventually("the broker has stored the name's log", || {
+        let text = std::fs::read_to_string(broker.directory().join("peers.logs"));
+        text.is_ok_and(|text| text.lines().any(|line| line.starts_with(&format!("{name} "))))
+    });
+}
+
+/// Waits until `doctor` fails with this text.
+fn wait_for_doctor(cluster: &Cluster, text: &str) -> String {
+    eventually_ok(text, || {
+        let output = cluster.cli("doctor -o json").output();
+        let is_found = output.code != Some(0) && output.stdout.contains(text);
+        if is_found { Ok(output.stdout) } else { Err(format!("{output:?}")) }
+    })
+}
+
+fn wait_for_writable(cluster: &Cluster, topic: &str, expected: &[&str]) {
+    eventually_ok("the route is as expected", || {
+        let route = cluster.run(async |client| client.admin().route(topic).await);
+        let brokers = route.map_err(|error| error.to_string())?.brokers;
+        let writable = brokers.iter().filter(|it| it.permission & 2 != 0).map(|it| &*it.broker);
+        let is_expected = brokers.len() == 2 && writable.eq(expected.iter().copied());
+        if is_expected { Ok(()) } else { Err(format!("{brokers:?}")) }
+    });
+}
+
+/// promise: known-log
+#[test]
+fn a_broker_with_an_empty_directory_gets_only_what_no_other_can_take_and_is_reported() {
+    let fifo = TopicSpec::new("fifo").queues(4).message_type(MessageType::Fifo);
+    let cluster =
+        Cluster::builder().broker("a").broker("b").topic("plain", 4).topic_with(fifo).start();
+    let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
+    let before = cluster.send_numbered("fifo", 100);
+    wait_until_stored(a, "b");
+    exchange_directory(b);
+    // Only the other broker remembers.
+    restart_name_server(&cluster);
+    b.start();
+    wait_for_doctor(&cluster, "different data directory");
+    wait_for_writable(&cluster, "plain", &["a"]);
+    wait_for_writable(&cluster, "fifo", &["a", "b"]);
+    let plain = cluster.send_numbered("plain", 100);
+    cluster.send_numbered("fifo", 100);
+    let output = cluster.cli("cluster forget b").output();
+    assert!(output.code == Some(1) && output.stderr.contains("--force"), "{output:?}");
+
+    exchange_directory(b);
+    b.start();
+    let report = wait_for_doctor(&cluster, "has run with another one meanwhile");
+    assert!(!report.contains("came back without"), "{report}");
+    wait_for_writable(&cluster, "plain", &["a", "b"]);
+    cluster.assert_stored(&before);
+    cluster.assert_stored(&plain);
+    cluster.cli("cluster forget b --force").succeeds();
+    cluster.cli("cluster status").eventually_succeeds();
+}
+
+#[test]
+fn a_confirmed_or_forgotten_name_takes_an_empty_directory() {
+    let cluster = Cluster::builder().broker("a").broker("b").topic("plain", 4).start();
+    let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
+    wait_until_stored(a, "b");
+    exchange_directory(b);
+    b.start();
+    wait_for_writable(&cluster, "plain", &["a"]);
+    cluster.cli("cluster forget b --force").succeeds();
+    wait_for_writable(&cluster, "plain", &["a", "b"]);
+    cluster.cli("cluster status").eventually_succeeds();
+
+    assert_eq!(b.stop(), Some(0));
+    std::fs::remove_dir_all(b.directory()).unwrap();
+    cluster.cli("cluster forget b").eventually_succeeds();
+    b.start();
+    wait_for_writable(&cluster, "plain", &["a", "b"]);
+    cluster.cli("cluster status").eventually_succeeds();
+}
+
+#[test]
+fn an_async_master_that_starts_empty_before_its_slave_is_reported() {
+    let cluster = Cluster::builder().replica_set("a", 2).topic("plain", 1).start();
+    let [master, slave] = cluster.replicas("a") else { panic!("there are two replicas") };
+    let sent = cluster.send_numbered("plain", 100);
+    wait_until_stored(slave, "a");
+    exchange_directory(master);
+    assert_eq!(slave.stop(), Some(0));
+    restart_name_server(&cluster);
+    master.start();
+    cluster.master("a");
+    slave.start();
+    wait_for_doctor(&cluster, "different data directory");
+
+    assert_eq!(master.stop(), Some(0));
+    cluster.cli("cluster promote a --number 1 --force").eventually_succeeds();
+    cluster.assert_stored(&sent);
+    wait_for_doctor(&cluster, "has run with another one meanwhile");
+}
+
+#[test]
+fn a_broker_that_may_not_create_its_data_directory_starts_only_with_one() {
+    let root = tempfile::tempdir().unwrap();
+    let options = BrokerOptions::new("a", &root.path().join("data"));
+    let strict = options.clone().with_flag("--create-data-dir", "false");
+    let error = ServerProcess::try_start("a", "ringmq-broker", &strict.args()).unwrap_err();
+    assert!(error.contains("`create_data_dir` is false"), "{error}");
+    assert!(!options.data_dir.exists());
+    assert_eq!(options.start().terminate(), Some(0));
+    ringmq_test_kit::server::wait_until_unlocked(&options.data_dir);
+    assert_eq!(strict.start().terminate(), Some(0));
+}
