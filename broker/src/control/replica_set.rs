@@ -5,7 +5,7 @@ use super::dial::connect;
 use super::peer::ServerConnection;
 use crate::advertise::advertised_address;
 use crate::config::{BrokerConfig, BrokerRole};
-use crate::data_dir::{DataDir, InitialLogIds, random_id};
+use crate::data_dir::{DataDir, InitialLogIds, LOCK, random_id};
 use anyhow::{Context, bail};
 use ringmq_access::handshake::ServerHello;
 use ringmq_addresses::Backoff;
@@ -151,10 +151,10 @@ async fn role_for_empty_data_dir(
     Ok(config.role)
 }
 
-/// Queries the name servers; a `sync_master` retries until the result is conclusive. With a
-/// replaced disk it must not begin a second log only because it started first, or because restarted
-/// name servers have not heard of its slaves yet. They get `grace` for that. `state` describes the
-/// data directory.
+/// Queries the name servers; a `sync_master` or a restored broker retries until the result is
+/// conclusive. With a replaced disk it must not begin a second log only because it started first, or
+/// because restarted name servers have not heard of its slaves yet. They get `grace` for that.
+/// `state` describes the data directory.
 async fn discover_conclusively(
     config: &BrokerConfig,
     dial: &PeerDialer,
@@ -163,6 +163,9 @@ async fn discover_conclusively(
 ) -> anyhow::Result<DiscoveredReplicaSet> {
     let started = Instant::now();
     let has_servers = !config.name_servers().is_empty() || config.namesrv_endpoint()?.is_some();
+    // A backup has no lock file, so no broker has run in this directory since it was restored.
+    let is_restored = DataDir::exists(&config.data_dir) && !config.data_dir.join(LOCK).exists();
+    let waits = has_servers && (config.role == BrokerRole::SyncMaster || is_restored);
     let mut reported = false;
     let mut conclusive_since = None;
     loop {
@@ -171,7 +174,7 @@ async fn discover_conclusively(
         let exists =
             set.has_controller || set.is_conclusive && (set.master.is_some() || set.has_slaves);
         let is_new = conclusive_since.is_some_and(|since| since.elapsed() >= grace);
-        if exists || is_new || config.role != BrokerRole::SyncMaster || !has_servers {
+        if exists || is_new || !waits {
             return Ok(set);
         }
         let reason = format!(
