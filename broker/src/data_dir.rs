@@ -91,8 +91,8 @@ pub(crate) struct DataDirOwner<'a> {
 pub(crate) struct InitialLogIds {
     /// The log ID of each shard.
     pub(crate) ids: Vec<u64>,
-    /// False for the slave of a master whose upgrade can still be rolled back.
-    pub(crate) is_upgrade_finalized: bool,
+    /// Lower than the newest for the slave of a master whose upgrade can still be rolled back.
+    pub(crate) format_max: DataFormat,
 }
 
 impl DataDir {
@@ -306,9 +306,7 @@ fn initialize(
     }
     // Otherwise a power loss could lose the directory's entry, and so the whole directory.
     sync_ancestors(path)?;
-    let format_max =
-        if logs.is_upgrade_finalized { DataFormat::NEWEST } else { DataFormat::UNFINALIZED_MAX };
-    replace_file(&path.join(FORMAT_MAX), &format!("{}\n", format_max.0))?;
+    replace_file(&path.join(FORMAT_MAX), &format!("{}\n", logs.format_max.0))?;
     let log_ids = logs.ids.iter().map(|id| format!("{id:016x}")).collect();
     let identity = DataDirIdentity {
         format: DataFormat::FIRST.0,
@@ -328,14 +326,17 @@ fn write_identity(path: &Path, identity: &DataDirIdentity) -> anyhow::Result<()>
     replace_file(&path.join(IDENTITY), &text)
 }
 
-/// Changes the one digit of the format in place, which needs no free space and cannot be torn.
+/// Changes the format in place, which needs no free space and cannot be torn. A second digit takes
+/// the place of the space before it.
 fn overwrite_format(path: &Path, format: DataFormat) -> anyhow::Result<()> {
-    const KEY: &str = "format = ";
-    const _: () = assert!(DataFormat::NEWEST.0 <= 9);
+    const KEY: &str = "format =";
     let file = path.join(IDENTITY);
-    anyhow::ensure!(fs::read_to_string(&file)?.starts_with(KEY), "it was edited");
+    let text = fs::read_to_string(&file)?;
+    let width = text.lines().next().and_then(|line| line.strip_prefix(KEY)).map_or(0, str::len);
+    let value = format!("{:>width$}", format.0);
+    anyhow::ensure!(value.len() == width, "it was edited");
     let out = OpenOptions::new().write(true).open(&file)?;
-    out.write_all_at(format.0.to_string().as_bytes(), KEY.len() as u64)?;
+    out.write_all_at(value.as_bytes(), KEY.len() as u64)?;
     out.sync_all()?;
     sync_directory(path)
 }
@@ -395,7 +396,10 @@ fn parse_log_ids(identity: &DataDirIdentity, file: &Path) -> anyhow::Result<Vec<
 
 /// Generates random log IDs for a new broker.
 pub(crate) fn random_log_ids(shards: u16) -> InitialLogIds {
-    InitialLogIds { ids: (0..shards).map(|_| random_id()).collect(), is_upgrade_finalized: true }
+    InitialLogIds {
+        ids: (0..shards).map(|_| random_id()).collect(),
+        format_max: DataFormat::NEWEST,
+    }
 }
 
 /// 64 random bits.
@@ -452,6 +456,19 @@ mod tests {
     }
 
     #[test]
+    fn a_format_with_two_digits_is_stored_without_free_space() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(DataDir::open(dir.path(), OWNER, 2, None).unwrap());
+        let bytes = || fs::metadata(dir.path().join(IDENTITY)).unwrap().len();
+        let before = bytes();
+        for format in [DataFormat::STAGING, DataFormat::V0_5] {
+            overwrite_format(dir.path(), format).unwrap();
+            assert_eq!(DataDir::open(dir.path(), OWNER, 2, None).unwrap().format(), format);
+        }
+        assert_eq!(bytes(), before);
+    }
+
+    #[test]
     fn foreign_newer_and_differing_directories_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         drop(DataDir::open(dir.path(), OWNER, 2, None).unwrap());
@@ -460,9 +477,9 @@ mod tests {
         assert!(error.contains("belongs to broker \"b\""), "{error}");
         let error = DataDir::open(dir.path(), OWNER, 2, Some(4)).unwrap_err().to_string();
         assert!(error.contains("has 2 shards"), "{error}");
-        fs::write(dir.path().join(IDENTITY), "format = 10\nnew = 1\n").unwrap();
+        fs::write(dir.path().join(IDENTITY), "format = 99\nnew = 1\n").unwrap();
         let error = DataDir::open(dir.path(), OWNER, 2, None).unwrap_err().to_string();
-        assert!(error.contains("format 10"), "{error}");
+        assert!(error.contains("format 99"), "{error}");
         fs::remove_file(dir.path().join(IDENTITY)).unwrap();
         let error = DataDir::open(dir.path(), OWNER, 2, None).unwrap_err().to_string();
         assert!(error.contains("identity is lost"), "{error}");

@@ -286,6 +286,12 @@ opcodes! {
     ExportTimers = 91, Peer, Shard, true;
     /// `ImportRun` + run → `ImportRunAnswer`.
     ImportRun = 92, Peer, Shard, true;
+    /// `RestoreQueues` → `RestoreQueuesAnswer`. Only for administrators.
+    RestoreQueues = 93, Update, Home, true;
+    /// `ImportRun` + run → `ImportRunAnswer`: an import of a restore. Only for administrators.
+    RestoreRun = 94, Update, Shard, true;
+    /// `QueryTrashed` → `QueryTrashedAnswer`. Only for administrators.
+    QueryTrashed = 95, Get, Shard, true;
     // controller.fbs
     /// `RegisterReplica` → `SetEntry`: a broker joins its replica set.
     RegisterReplica = 96, Peer, NameServer, true;

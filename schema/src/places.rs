@@ -18,6 +18,11 @@ use flatbuffers::{FlatBufferBuilder, Vector, WIPOffset};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// No queue reaches this offset, and sums of lower ones do not overflow.
+pub const OFFSET_MAX: u64 = 1 << 62;
+/// The position in the cursor of a restore that is complete.
+pub const RESTORED_POSITION: u64 = u64::MAX;
+
 /// The broker and the id with which a queue was created.
 pub type OriginalQueueId = (Arc<str>, u32);
 
@@ -30,6 +35,39 @@ pub struct QueuePlace {
     pub host: Arc<str>,
     /// The queue's number on its host.
     pub number_on_host: u32,
+    /// What the queue had when it came to its host. `None`: it was created there, or an earlier
+    /// release has moved it.
+    pub arrival: Option<QueueArrival>,
+}
+
+/// What a queue had when it switched to its host, and where that came from.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct QueueArrival {
+    /// The source of the move.
+    pub source: Arc<str>,
+    /// The queue's number on the source.
+    pub number_on_source: u32,
+    /// The offset of its first message.
+    pub first_offset: u64,
+    /// Its host never gives a lower offset to a new message.
+    pub end_offset: u64,
+    /// Whether it had delayed messages.
+    pub has_timers: bool,
+    /// Rises when the host finds messages missing, and again when it has them back.
+    pub repairs: u8,
+}
+
+impl QueueArrival {
+    /// Whether the host is missing messages, so that only the source's trash may have them.
+    pub fn is_incomplete(&self) -> bool {
+        self.repairs % 2 == 1
+    }
+
+    /// The arrival after its host has found that it is incomplete, or no longer is.
+    pub fn with_incomplete(self, is_incomplete: bool) -> QueueArrival {
+        let step = u8::from(self.is_incomplete() != is_incomplete);
+        QueueArrival { repairs: self.repairs.saturating_add(step), ..self }
+    }
 }
 
 /// Where the moved queues of a topic are. It is cheap to clone.
@@ -79,6 +117,7 @@ impl QueuePlaces {
             generation: 0,
             host: Arc::clone(broker),
             number_on_host: id,
+            arrival: None,
         })
     }
 
@@ -136,13 +175,22 @@ impl QueuePlaces {
         self.with_change(|table| all.for_each(|(name, place)| table.insert_if_newer(&name, &place)))
     }
 
+    /// The table without what the queues had when they moved.
+    pub fn without_arrivals(&self) -> QueuePlaces {
+        if self.is_empty() {
+            return self.clone();
+        }
+        self.with_change(|table| table.places.values_mut().for_each(|it| it.arrival = None))
+    }
+
     /// The subset of the table that is needed to name these queue numbers of `host`.
     pub fn subset_for(&self, host: &str, numbers: impl Iterator<Item = u32>) -> QueuePlaces {
         let Some(all) = &self.0 else { return QueuePlaces::default() };
         QueuePlaces::default().with_change(|part| {
             for name in numbers.filter_map(|number| all.queues_by_place.get(&(host.into(), number)))
             {
-                part.insert_if_newer(name, &self.place(&name.0, name.1));
+                let place = QueuePlace { arrival: None, ..self.place(&name.0, name.1) };
+                part.insert_if_newer(name, &place);
                 part.count_and_topic_id_by_broker.extend(
                     all.count_and_topic_id_by_broker
                         .get(&name.0)
@@ -216,10 +264,28 @@ impl QueuePlaces {
                     .insert(Arc::clone(name), (bounded(count)?, topic_id));
             }
         }
-        for queue in queues {
-            let host = broker(queue.host())?;
-            let number = bounded(queue.number())?;
-            let place = QueuePlace { generation: queue.generation(), host, number_on_host: number };
+        let mut arrivals = BTreeMap::new();
+        for arrival in table.arrivals().into_iter().flatten() {
+            if arrival.first() > arrival.end() || arrival.end() >= OFFSET_MAX {
+                return Err(MalformedPlaces);
+            }
+            let read = QueueArrival {
+                source: broker(arrival.source())?,
+                number_on_source: bounded(arrival.number())?,
+                first_offset: arrival.first(),
+                end_offset: arrival.end(),
+                has_timers: arrival.has_timers() != 0,
+                repairs: arrival.repairs(),
+            };
+            arrivals.insert(arrival.place(), read);
+        }
+        for (index, queue) in (0..).zip(queues) {
+            let place = QueuePlace {
+                generation: queue.generation(),
+                host: broker(queue.host())?,
+                number_on_host: bounded(queue.number())?,
+                arrival: arrivals.remove(&index),
+            };
             read.insert_if_newer(&(broker(queue.broker())?, bounded(queue.id())?), &place);
         }
         Ok(QueuePlaces::default().with_change(|table| *table = read))
@@ -234,7 +300,10 @@ impl QueuePlaces {
     pub fn encoded_bytes(&self) -> usize {
         self.0.as_ref().map_or(0, |table| {
             let brokers: usize = table.brokers().iter().map(|name| 20 + name.len()).sum();
-            64 + brokers + size_of::<wire::PlacedQueue>() * table.places.len()
+            let arrivals = table.places.values().filter(|it| it.arrival.is_some()).count();
+            80 + brokers
+                + size_of::<wire::PlacedQueue>() * table.places.len()
+                + size_of::<wire::Arrival>() * arrivals
         })
     }
 }
@@ -249,6 +318,7 @@ impl PlaceTable {
     fn brokers(&self) -> Vec<&Arc<str>> {
         let named = self.places.iter().flat_map(|((broker, _), place)| [broker, &place.host]);
         named
+            .chain(self.places.values().flat_map(|it| &it.arrival).map(|it| &it.source))
             .chain(self.count_and_topic_id_by_broker.keys())
             .collect::<BTreeSet<_>>()
             .into_iter()
@@ -268,6 +338,19 @@ impl PlaceTable {
                 place.generation,
             )
         });
+        let arrivals = (0..).zip(self.places.values()).filter_map(|(index, place)| {
+            let it = place.arrival.as_ref()?;
+            Some(wire::Arrival::new(
+                it.first_offset,
+                it.end_offset,
+                index,
+                it.number_on_source,
+                at(&it.source),
+                it.repairs,
+                it.has_timers.into(),
+            ))
+        });
+        let arrivals: Vec<_> = arrivals.collect();
         let own = brokers.iter().map(|name| {
             self.count_and_topic_id_by_broker.get(*name).copied().unwrap_or((u32::MAX, 0))
         });
@@ -277,6 +360,7 @@ impl PlaceTable {
             own: Some(fbb.create_vector_from_iter(own.clone().map(|(count, _)| count))),
             topic_ids: Some(fbb.create_vector_from_iter(own.map(|(_, id)| id))),
             queues: Some(fbb.create_vector_from_iter(queues)),
+            arrivals: (!arrivals.is_empty()).then(|| fbb.create_vector(&arrivals)),
         };
         let table = wire::Places::create(&mut fbb, &args);
         fbb.finish_minimal(table);
@@ -296,9 +380,17 @@ mod tests {
         host: &str,
         number: u32,
     ) -> QueuePlaces {
+        let arrival = Some(QueueArrival {
+            source: "a".into(),
+            number_on_source: id,
+            first_offset: 3,
+            end_offset: 9,
+            has_timers: true,
+            repairs: 0,
+        });
         from.with_place(
             &("a".into(), id),
-            &QueuePlace { generation, host: host.into(), number_on_host: number },
+            &QueuePlace { generation, host: host.into(), number_on_host: number, arrival },
         )
     }
 
@@ -339,6 +431,21 @@ mod tests {
         assert_eq!(one.merged(&other), other.merged(&one));
         assert_eq!(hosted(&one.merged(&other), "b"), ["0=b0", "3=a2"]);
         assert_eq!(one.merged(&sample()), one);
+    }
+
+    #[test]
+    fn an_arrival_outlasts_a_copy_without_it_and_its_last_state_wins() {
+        assert_eq!(sample().without_arrivals().merged(&sample()), sample());
+        assert_eq!(sample().merged(&sample().without_arrivals()), sample());
+        let name = ("a".into(), 1);
+        let mut places = sample();
+        for is_incomplete in [true, false, true] {
+            let mut place = places.place(&name.0, name.1);
+            place.arrival = place.arrival.map(|it| it.with_incomplete(is_incomplete));
+            places = places.merged(&places.with_place(&name, &place)).merged(&sample());
+            let arrival = places.place(&name.0, name.1).arrival.unwrap();
+            assert_eq!(arrival.is_incomplete(), is_incomplete);
+        }
     }
 
     #[test]

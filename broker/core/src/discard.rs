@@ -25,18 +25,20 @@ pub enum DiscardReason {
     Deleted = 4,
     /// Another broker's metadata removes messages that may exist nowhere else.
     Conflict = 5,
+    /// Messages that a queue should have are missing. The trash has only this report of them.
+    Lost = 6,
 }
 
 impl DiscardReason {
     /// All reasons, by number.
-    pub const ALL: [DiscardReason; 6] = {
-        use DiscardReason::{Cancelled, Command, Conflict, Deleted, Moved, Retention};
-        [Command, Retention, Cancelled, Moved, Deleted, Conflict]
+    pub const ALL: [DiscardReason; 7] = {
+        use DiscardReason::{Cancelled, Command, Conflict, Deleted, Lost, Moved, Retention};
+        [Command, Retention, Cancelled, Moved, Deleted, Conflict, Lost]
     };
 
     /// Its name in metrics, log lines and responses.
     pub fn label(self) -> &'static str {
-        ["command", "retention", "cancelled", "moved", "deleted", "conflict"][self as usize]
+        ["command", "retention", "cancelled", "moved", "deleted", "conflict", "lost"][self as usize]
     }
 
     /// Whether the data goes to the trash.

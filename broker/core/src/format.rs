@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a directory keeps its format until a record needs a newer one, so an upgrade can be rolled back;
-//! - ordinary commands would need formats 8 and 9, so an upgraded directory gets them only when an operator
+//! - ordinary commands would need formats 8 to 10, so an upgraded directory gets them only when an operator
 //!   finalizes the upgrade ([`ShardConfig::format_max`](crate::ShardConfig::format_max));
 //! - the directory names the newer format durably before such a record is written, on a master and
 //!   on a slave ([`Action::RaiseFormat`](crate::Action::RaiseFormat));
@@ -35,17 +35,30 @@ impl DataFormat {
     /// Adds orderly groups, and the staging ring, whose acknowledged messages an older broker would
     /// ignore.
     pub const STAGING: DataFormat = DataFormat(9);
+    /// Adds what 0.5.0 stores: queues that are being restored, and the settings of topics and the
+    /// reports of lost messages in the trash.
+    pub const V0_5: DataFormat = DataFormat(10);
     /// The newest format that this version reads.
-    pub const NEWEST: DataFormat = DataFormat::STAGING;
+    pub const NEWEST: DataFormat = DataFormat::V0_5;
     /// The newest format that an upgraded directory gets before the upgrade is finalized.
     pub const UNFINALIZED_MAX: DataFormat = DataFormat::MOVES;
+
+    /// The newest format that a broker's directory may get, from the fields of its
+    /// `QueryBrokerAnswer`.
+    pub fn reported(format_max: u32, is_finalized: Option<bool>) -> DataFormat {
+        match (format_max, is_finalized) {
+            (0, Some(true)) => DataFormat::STAGING,
+            _ => DataFormat(format_max).clamp(DataFormat::UNFINALIZED_MAX, DataFormat::NEWEST),
+        }
+    }
 
     /// The oldest release that reads all of this format.
     pub fn oldest_release(self) -> &'static str {
         match self {
             _ if self <= DataFormat::FIRST => "0.2.0",
             _ if self <= DataFormat::MOVES => "0.3.0",
-            _ => "0.4.0",
+            _ if self <= DataFormat::STAGING => "0.4.0",
+            _ => "0.5.0",
         }
     }
 }

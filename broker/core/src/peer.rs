@@ -278,6 +278,9 @@ impl RegistryOp {
             RegistryOp::User { user: Some(user), .. } if user.needs_release_0_3() => {
                 DataFormat::USER_LIMITS
             }
+            RegistryOp::Topic { settings, .. } if settings.moves().any(QueueMove::is_restore) => {
+                DataFormat::V0_5
+            }
             RegistryOp::Topic { settings, .. } if settings.moves().any(|it| it.terms.is_some()) => {
                 DataFormat::METADATA
             }
@@ -455,6 +458,8 @@ pub enum PeerMessage {
     },
     /// From a queue's shard to the group's shard at start: the last owner of a queue.
     RecoveredOwnership(QueueOwnership),
+    /// To the home shard: this queue is missing messages that it had when it moved here.
+    QueueIncomplete(QueueId),
     /// To all shards: the upgrade is finalized.
     UpgradeFinalized,
     /// To all shards: these groups consume these topics, so their lag counts on every shard.

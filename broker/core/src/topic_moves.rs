@@ -5,13 +5,14 @@
 //! - a local queue number is open only while the places map a queue name to it and no move has
 //!   frozen it. So a target opens a queue only when it learns that the source has handed it over,
 //!   never on a timeout;
+//! - a queue that arrives without a complete copy stays closed while it is restored;
 //! - queue numbers only rise, so data stored under one is never mistaken for another queue's.
 
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::read_large_table;
 use ringmq_schema::limits::QUEUES_PER_TOPIC_MAX;
 use ringmq_schema::moves::{self as wire, MoveTerms, Stage};
-use ringmq_schema::places::{OriginalQueueId, QueuePlace, QueuePlaces};
+use ringmq_schema::places::{OriginalQueueId, QueueArrival, QueuePlace, QueuePlaces};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -30,6 +31,8 @@ pub struct QueueMove {
     pub cutoff_ms: i64,
     pub bytes: u64,
     pub terms: Option<MoveTerms>,
+    pub source_topic: u32,
+    pub source_number: u32,
 }
 
 /// The places of a topic's queues, and the moves in which this broker takes part.
@@ -45,6 +48,25 @@ pub struct TopicMoves {
 }
 
 impl QueueMove {
+    /// A move of this queue that has not begun.
+    pub(crate) fn new(id: u64, name: OriginalQueueId, number: u32, peer: Arc<str>) -> QueueMove {
+        QueueMove {
+            id,
+            name,
+            generation: 0,
+            local_queue_number: number,
+            peer_broker: peer,
+            stage: Stage::Copying,
+            round: 0,
+            end: 0,
+            cutoff_ms: 0,
+            bytes: 0,
+            terms: None,
+            source_topic: 0,
+            source_number: 0,
+        }
+    }
+
     /// Whether the move is outgoing and can still be cancelled.
     pub fn is_cancellable(&self) -> bool {
         self.stage < Stage::Given
@@ -53,6 +75,16 @@ impl QueueMove {
     /// Whether this broker is the source, and the move has steps left.
     pub fn is_outgoing(&self) -> bool {
         self.stage < Stage::Done
+    }
+
+    /// Whether this broker's [`QueueMover`](crate::moves::QueueMover) has work to do for it.
+    pub fn needs_mover(&self) -> bool {
+        self.is_outgoing() || self.stage == Stage::Restoring
+    }
+
+    /// Whether the queue is closed for a restore.
+    pub(crate) fn is_restore(&self) -> bool {
+        matches!(self.stage, Stage::Restoring | Stage::Importing)
     }
 
     pub(crate) fn read(table: &wire::Move<'_>) -> Option<QueueMove> {
@@ -70,6 +102,8 @@ impl QueueMove {
             cutoff_ms: table.cutoff_ms(),
             bytes: table.bytes(),
             terms: table.terms().copied(),
+            source_topic: table.source_topic(),
+            source_number: table.source_number(),
         })
     }
 
@@ -87,6 +121,8 @@ impl QueueMove {
             cutoff_ms: self.cutoff_ms,
             bytes: self.bytes,
             terms: self.terms.as_ref(),
+            source_topic: self.source_topic,
+            source_number: self.source_number,
         };
         wire::Move::create(fbb, &args)
     }
@@ -110,7 +146,11 @@ impl TopicMoves {
         let places = &self.places;
         self.list.retain(|it| {
             let is_open = it.is_cancellable() || it.stage == Stage::Incoming;
-            !is_open || places.place(&it.name.0, it.name.1).generation < it.generation
+            let place = places.place(&it.name.0, it.name.1);
+            match it.is_restore() {
+                true => (&place.host, place.number_on_host) == (broker, it.local_queue_number),
+                false => !is_open || place.generation < it.generation,
+            }
         });
         let hosted = places.hosted_queues(broker, 0).last().map_or(0, |(number, _)| number + 1);
         self.next_local_queue_number = self
@@ -123,6 +163,62 @@ impl TopicMoves {
             self.list.iter().filter(|it| it.stage >= Stage::Frozen).map(|it| it.local_queue_number);
         self.closed_queue_numbers = nameless.chain(frozen).collect();
         self
+    }
+
+    /// Merges the places that another broker knows. A queue that arrives by them without a complete
+    /// copy, as after a restore of this broker, is restored if `restore_id` has an id for that.
+    pub(crate) fn merge_places(
+        &mut self,
+        theirs: &QueuePlaces,
+        restore_id: impl Fn(u32) -> Option<u64>,
+    ) {
+        let merged = self.places.merged(theirs);
+        let before = std::mem::replace(&mut self.places, merged.clone());
+        let host = Arc::clone(&self.broker);
+        for (name, place) in merged.moved().filter(|(_, place)| place.host == host) {
+            let number = place.number_on_host;
+            let known = before.place(&name.0, name.1);
+            let is_new = (&known.host, known.number_on_host) != (&place.host, number);
+            let Some(arrival) = place.arrival.as_ref().filter(|_| is_new) else { continue };
+            let copy = self.move_by_queue(number).filter(|it| it.stage == Stage::Incoming);
+            let is_empty = arrival.first_offset == arrival.end_offset && !arrival.has_timers;
+            if is_empty || copy.is_some_and(|it| it.round > 0 && it.end == arrival.end_offset) {
+                continue;
+            }
+            // The id of the copy finds its cursor.
+            let id = restore_id(number).map(|new| copy.map_or(new, |it| it.id));
+            self.list.extend(id.map(|id| {
+                Arc::new(QueueMove {
+                    stage: Stage::Restoring,
+                    end: arrival.end_offset,
+                    source_number: arrival.number_on_source,
+                    ..QueueMove::new(id, name.clone(), number, Arc::clone(&arrival.source))
+                })
+            }));
+            self.set_incomplete(number, true);
+        }
+    }
+
+    /// What the queue with this number had when it moved here.
+    pub(crate) fn arrival_of(&self, number: u32) -> Option<QueueArrival> {
+        let (broker, id) = self.hosted_queue_name(number)?;
+        self.places.place(&broker, id).arrival
+    }
+
+    /// Tells the source of a queue, through its place, whether its trash has the only copy.
+    pub(crate) fn set_incomplete(&mut self, number: u32, is_incomplete: bool) {
+        let Some(name) = self.hosted_queue_name(number) else { return };
+        let mut place = self.places.place(&name.0, name.1);
+        if let Some(arrival) = place.arrival.take() {
+            place.arrival = Some(arrival.with_incomplete(is_incomplete));
+            self.places = self.places.with_place(&name, &place);
+        }
+    }
+
+    /// The arrivals of the queues that have moved from this broker to their hosts.
+    pub(crate) fn departures(&self) -> impl Iterator<Item = &QueueArrival> {
+        let arrivals = self.places.moved().filter_map(|(_, place)| place.arrival.as_ref());
+        arrivals.filter(|it| it.source == self.broker)
     }
 
     fn hosted_queue_name(&self, number: u32) -> Option<OriginalQueueId> {
@@ -190,7 +286,9 @@ impl TopicMoves {
         if !self.places.is_empty() {
             let generation = entry.generation.saturating_add(1);
             let host = Arc::clone(&self.broker);
-            let place = QueuePlace { generation, host, number_on_host: entry.local_queue_number };
+            let number = entry.local_queue_number;
+            let arrival = self.arrival_of(number);
+            let place = QueuePlace { generation, host, number_on_host: number, arrival };
             self.places = self.places.with_place(&entry.name, &place);
         }
     }
@@ -208,7 +306,7 @@ impl TopicMoves {
     pub(crate) fn cancel_orphaned(&mut self, incoming: &[Arc<QueueMove>]) -> bool {
         let before = self.places.clone();
         for copy in incoming {
-            let QueuePlace { generation, host, number_on_host: number } =
+            let QueuePlace { generation, host, number_on_host: number, .. } =
                 self.places.place(&copy.name.0, copy.name.1);
             let is_here =
                 host == self.broker && self.hosted_queue_name(number).as_ref() == Some(&copy.name);

@@ -142,7 +142,7 @@ fn delete_on_peer(shard: &mut TestShard, name: &str) {
 /// Delivers a peer's definition that places the queue of this incarnation of topic `t` on broker b.
 fn move_to_peer(shard: &mut TestShard, incarnation: u64) {
     let layout = TopicLayout::new(vec![("a".into(), 1)]).unwrap().to_bytes();
-    let place = QueuePlace { generation: 1, host: "b".into(), number_on_host: 0 };
+    let place = QueuePlace { generation: 1, host: "b".into(), number_on_host: 0, arrival: None };
     let places = QueuePlaces::default().with_created_count(&"a".into(), 1, 1).with_created_count(
         &"b".into(),
         0,

@@ -409,13 +409,13 @@ pub const METRICS: &[BrokerMetric] = &[
         name: "ringmq_discarded_messages_total",
         kind: MetricKind::Counter,
         help: "Messages that this broker removed, by `reason`: command, retention, cancelled, \
-               moved, deleted or conflict.",
+               moved, deleted, conflict or lost.",
         source: MetricSource::ByDiscardReason(|p, reason| Some(p.stats.discarded.count(reason))),
     },
     BrokerMetric {
         name: "ringmq_trash_messages",
         kind: MetricKind::Gauge,
-        help: "Messages in the trash, by `reason`: moved, deleted or conflict.",
+        help: "Messages in the trash, by `reason`: moved, deleted, conflict or lost.",
         source: MetricSource::ByDiscardReason(|p, reason| {
             reason.goes_to_trash().then(|| p.stats.trashed.count(reason))
         }),

@@ -1,4 +1,4 @@
-//! Runs queue moves away from this broker: gives the core's mover connections and a clock, and
+//! Runs queue moves away from this broker, and its restores: gives the core's mover connections and a clock, and
 //! schedules the moves.
 
 use super::metadata_sync::ListedBroker;
@@ -52,7 +52,7 @@ pub(super) fn handle_topic_change(
     TopicChange { settings, deleted, .. }: &TopicChange,
 ) {
     let moves: Vec<QueueMove> =
-        settings.moves().filter(|it| it.is_outgoing() && !deleted).cloned().collect();
+        settings.moves().filter(|it| it.needs_mover() && !deleted).cloned().collect();
     shared.moves.send_if_modified(|all| {
         if moves.is_empty() {
             return all.remove(&settings.name).is_some();
@@ -112,7 +112,7 @@ async fn run_outgoing_moves(
         // Failed moves go last, so that they do not starve the others.
         all.sort_by_key(|(_, it)| failed.get(&it.id).map(|(at, _)| *at));
         let mut copying =
-            all.iter().filter(|(_, it)| it.is_cancellable() && running.contains(&it.id)).count();
+            all.iter().filter(|(_, it)| is_limited(it) && running.contains(&it.id)).count();
         for (topic, entry) in all {
             let is_copying = entry.stage == Stage::Copying;
             let backoff = if is_copying {
@@ -125,7 +125,8 @@ async fn run_outgoing_moves(
             if is_backing_off || running.contains(&entry.id) {
                 continue;
             }
-            if is_copying && copying >= mover.max_concurrent() {
+            if (is_copying || entry.stage == Stage::Restoring) && copying >= mover.max_concurrent()
+            {
                 if let Some((at, reason)) = failed.get_mut(&entry.id)
                     && !reason.is_empty()
                     && at.elapsed() > backoff + REQUEUE_AFTER
@@ -136,7 +137,7 @@ async fn run_outgoing_moves(
                 continue;
             }
             running.insert(entry.id);
-            copying += usize::from(entry.is_cancellable());
+            copying += usize::from(is_limited(entry));
             let mover = Rc::clone(&mover);
             let topic = topic.clone();
             let entry = entry.clone();
@@ -147,18 +148,27 @@ async fn run_outgoing_moves(
         tokio::select! {
             Some(Ok((result, topic, entry))) = tasks.join_next() => {
                 running.remove(&entry.id);
-                let QueueMove { id, name: (broker, queue), peer_broker: peer, .. } = entry;
+                let QueueMove { id, name: (broker, queue), peer_broker: peer, stage, .. } = entry;
+                let what = match stage {
+                    Stage::Restoring => format!("restore of queue {topic}/{broker}/{queue} from the trash of {peer}"),
+                    _ => format!("move of queue {topic}/{broker}/{queue} to {peer}"),
+                };
                 let reason = result.err().map(|it| it.reason).unwrap_or_default();
                 let before = failed.insert(id, (Instant::now(), reason.clone()));
                 if reason.is_empty() {
-                    tracing::info!("the move of queue {topic}/{broker}/{queue} to {peer} has ended");
+                    tracing::info!("the {what} has ended");
                 } else if before.is_none_or(|(_, before)| before != reason) {
-                    tracing::warn!("the move of queue {topic}/{broker}/{queue} to {peer} will be retried: {reason}");
+                    tracing::warn!("the {what} will be retried: {reason}");
                 }
             }
             () = sleep(SCHEDULE_INTERVAL) => {}
         }
     }
+}
+
+/// Whether a move counts towards `max_moves`.
+fn is_limited(entry: &QueueMove) -> bool {
+    entry.is_cancellable() || entry.stage == Stage::Restoring
 }
 
 impl QueueMoverConnections {

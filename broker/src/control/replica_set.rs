@@ -428,7 +428,7 @@ async fn query_log_ids(
     }
     let args = QueryBrokerArgs::default();
     let report = peer.request(Opcode::QueryBroker, |fbb| QueryBroker::create(fbb, &args)).await?;
-    let is_finalized =
-        frame::read_table::<QueryBrokerAnswer<'_>>(&report)?.finalized() == Some(true);
-    Ok((InitialLogIds { ids, is_upgrade_finalized: is_finalized }, is_replicated))
+    let report = frame::read_table::<QueryBrokerAnswer<'_>>(&report)?;
+    let format_max = ringmq_core::DataFormat::reported(report.format_max(), report.finalized());
+    Ok((InitialLogIds { ids, format_max }, is_replicated))
 }

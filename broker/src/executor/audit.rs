@@ -146,6 +146,7 @@ fn action_and_resource(opcode: Opcode, table: &[u8]) -> Option<(&'static str, St
             | Opcode::BeginMoves
             | Opcode::CancelMoves
             | Opcode::GrowTopic
+            | Opcode::RestoreQueues
             | Opcode::ChangeRole
             | Opcode::ChangeConfig
     );
@@ -190,6 +191,12 @@ fn describe_change(
             let request = frame::read_table::<GrowTopic<'_>>(table).ok()?;
             let verb = if request.opens() { "open" } else { "create" };
             format!("{verb} {} times as many queues", request.factor())
+        }
+        Opcode::RestoreQueues => {
+            let request =
+                frame::read_table::<ringmq_schema::moves::RestoreQueues<'_>>(table).ok()?;
+            let verb = if request.dry_run() { "check the restore of" } else { "restore" };
+            format!("{verb} topic {} on broker {broker}", request.topic())
         }
         Opcode::CancelMoves => {
             let topic = frame::read_table::<CancelMoves<'_>>(table).ok()?.topic();

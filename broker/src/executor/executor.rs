@@ -594,7 +594,7 @@ fn log_discard(shard: u16, DiscardEvent { data: what, action, user }: &DiscardEv
     let reason = what.reason.label();
     let messages = what.message_count();
     let user = user.as_deref();
-    if what.reason == DiscardReason::Conflict {
+    if what.reason >= DiscardReason::Conflict {
         tracing::warn!(shard, reason, messages, user, "{action}: {what}");
     } else {
         tracing::info!(shard, reason, messages, user, "{action}: {what}");

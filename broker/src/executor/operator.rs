@@ -134,6 +134,7 @@ fn query_broker(
             name_servers: Some(fbb.create_vector(&seen)),
             finalized: Some(state.data_dir.max_format_before_finalize() >= DataFormat::NEWEST),
             peers: Some(fbb.create_vector(&peers)),
+            format_max: state.data_dir.max_format_before_finalize().0,
         };
         QueryBrokerAnswer::create(fbb, &args)
     });

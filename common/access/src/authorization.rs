@@ -480,6 +480,11 @@ pub fn for_each_requirement(
         Opcode::QueryProfile => check(AccessRequirement::OnResource(Alter, Cluster)),
         // The client checks the lag of all groups first, and only an administrator sees them all.
         Opcode::GrowTopic => check(AccessRequirement::Administrator),
+        // A restore writes messages, and the offsets of any group.
+        Opcode::RestoreQueues | Opcode::RestoreRun | Opcode::QueryTrashed => {
+            check(AccessRequirement::Administrator)?;
+            check(AccessRequirement::OnResource(Alter, Cluster))
+        }
         Opcode::ListMoves => check(AccessRequirement::OnResource(Get, Cluster)),
         Opcode::FinalizeFormat => check(AccessRequirement::OnResource(Alter, Cluster)),
         Opcode::ForgetPeer => check(AccessRequirement::OnResource(Delete, Cluster)),

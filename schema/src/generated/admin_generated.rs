@@ -7432,6 +7432,7 @@ impl<'a> QueryBrokerAnswer<'a> {
   pub const VT_NAME_SERVERS: ::flatbuffers::VOffsetT = 16;
   pub const VT_FINALIZED: ::flatbuffers::VOffsetT = 18;
   pub const VT_PEERS: ::flatbuffers::VOffsetT = 20;
+  pub const VT_FORMAT_MAX: ::flatbuffers::VOffsetT = 22;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -7445,6 +7446,7 @@ impl<'a> QueryBrokerAnswer<'a> {
     let mut builder = QueryBrokerAnswerBuilder::new(_fbb);
     if let Some(x) = args.room_bytes { builder.add_room_bytes(x); }
     builder.add_server_ms(args.server_ms);
+    builder.add_format_max(args.format_max);
     if let Some(x) = args.peers { builder.add_peers(x); }
     if let Some(x) = args.name_servers { builder.add_name_servers(x); }
     if let Some(x) = args.metrics { builder.add_metrics(x); }
@@ -7526,6 +7528,14 @@ impl<'a> QueryBrokerAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>(QueryBrokerAnswer::VT_PEERS, None)}
   }
+  /// The newest format that its data directory may get until the next `FinalizeFormat`. 0 before 0.5.0.
+  #[inline]
+  pub fn format_max(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(QueryBrokerAnswer::VT_FORMAT_MAX, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryBrokerAnswer<'_> {
@@ -7543,6 +7553,7 @@ impl ::flatbuffers::Verifiable for QueryBrokerAnswer<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<SeenNameServer>>>>("name_servers", Self::VT_NAME_SERVERS, false)?
      .visit_field::<bool>("finalized", Self::VT_FINALIZED, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<&'_ str>>>>("peers", Self::VT_PEERS, false)?
+     .visit_field::<u32>("format_max", Self::VT_FORMAT_MAX, false)?
      .finish();
     Ok(())
   }
@@ -7557,6 +7568,7 @@ pub struct QueryBrokerAnswerArgs<'a> {
     pub name_servers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<SeenNameServer<'a>>>>>,
     pub finalized: Option<bool>,
     pub peers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<&'a str>>>>,
+    pub format_max: u32,
 }
 impl<'a> Default for QueryBrokerAnswerArgs<'a> {
   #[inline]
@@ -7571,6 +7583,7 @@ impl<'a> Default for QueryBrokerAnswerArgs<'a> {
       name_servers: None,
       finalized: None,
       peers: None,
+      format_max: 0,
     }
   }
 }
@@ -7617,6 +7630,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryBrokerAnswerBuilder<'a, 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryBrokerAnswer::VT_PEERS, peers);
   }
   #[inline]
+  pub fn add_format_max(&mut self, format_max: u32) {
+    self.fbb_.push_slot::<u32>(QueryBrokerAnswer::VT_FORMAT_MAX, format_max, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryBrokerAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     QueryBrokerAnswerBuilder {
@@ -7644,6 +7661,7 @@ impl ::core::fmt::Debug for QueryBrokerAnswer<'_> {
       ds.field("name_servers", &self.name_servers());
       ds.field("finalized", &self.finalized());
       ds.field("peers", &self.peers());
+      ds.field("format_max", &self.format_max());
       ds.finish()
   }
 }

@@ -10,10 +10,10 @@ pub mod moves {
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_STAGE: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_STAGE: u8 = 7;
+pub const ENUM_MAX_STAGE: u8 = 9;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_STAGE: [Stage; 8] = [
+pub const ENUM_VALUES_STAGE: [Stage; 10] = [
   Stage::Copying,
   Stage::Releasing,
   Stage::Frozen,
@@ -22,6 +22,8 @@ pub const ENUM_VALUES_STAGE: [Stage; 8] = [
   Stage::Forwarding,
   Stage::Done,
   Stage::Incoming,
+  Stage::Restoring,
+  Stage::Importing,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -44,9 +46,13 @@ impl Stage {
   pub const Done: Self = Self(6);
   /// On the target, until the queue is given.
   pub const Incoming: Self = Self(7);
+  /// The queue is closed while its host fills it from the trash of `peer`. From format 10 on.
+  pub const Restoring: Self = Self(8);
+  /// The queue is closed while a client fills it. From format 10 on.
+  pub const Importing: Self = Self(9);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 7;
+  pub const ENUM_MAX: u8 = 9;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::Copying,
     Self::Releasing,
@@ -56,6 +62,8 @@ impl Stage {
     Self::Forwarding,
     Self::Done,
     Self::Incoming,
+    Self::Restoring,
+    Self::Importing,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -68,6 +76,8 @@ impl Stage {
       Self::Forwarding => Some("Forwarding"),
       Self::Done => Some("Done"),
       Self::Incoming => Some("Incoming"),
+      Self::Restoring => Some("Restoring"),
+      Self::Importing => Some("Importing"),
       _ => None,
     }
   }
@@ -125,16 +135,17 @@ impl ::flatbuffers::SimpleToVerifyInSlice for Stage {}
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 pub const ENUM_MIN_IMPORT: u8 = 0;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
-pub const ENUM_MAX_IMPORT: u8 = 5;
+pub const ENUM_MAX_IMPORT: u8 = 6;
 #[deprecated(since = "2.0.0", note = "Use associated constants instead. This will no longer be generated in 2021.")]
 #[allow(non_camel_case_types)]
-pub const ENUM_VALUES_IMPORT: [Import; 6] = [
+pub const ENUM_VALUES_IMPORT: [Import; 7] = [
   Import::Probe,
   Import::Copy,
   Import::Bounds,
   Import::State,
   Import::Tail,
   Import::Timers,
+  Import::End,
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -152,9 +163,11 @@ impl Import {
   /// Messages that get new offsets.
   pub const Tail: Self = Self(4);
   pub const Timers: Self = Self(5);
+  /// Only in `RestoreRun`: the restore is complete, except for `end` delayed and half messages.
+  pub const End: Self = Self(6);
 
   pub const ENUM_MIN: u8 = 0;
-  pub const ENUM_MAX: u8 = 5;
+  pub const ENUM_MAX: u8 = 6;
   pub const ENUM_VALUES: &'static [Self] = &[
     Self::Probe,
     Self::Copy,
@@ -162,6 +175,7 @@ impl Import {
     Self::State,
     Self::Tail,
     Self::Timers,
+    Self::End,
   ];
   /// Returns the variant's name or "" if unknown.
   pub fn variant_name(self) -> Option<&'static str> {
@@ -172,6 +186,7 @@ impl Import {
       Self::State => Some("State"),
       Self::Tail => Some("Tail"),
       Self::Timers => Some("Timers"),
+      Self::End => Some("End"),
       _ => None,
     }
   }
@@ -444,6 +459,296 @@ impl<'a> PlacedQueue {
         &x_le as *const _ as *const u8,
         self.0[12..].as_mut_ptr(),
         ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
+/// What a queue had when it switched to its host. `place` is an index into `Places.queues`, and `source` into `Places.brokers`.
+// struct Arrival, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct Arrival(pub [u8; 32]);
+impl Default for Arrival { 
+  fn default() -> Self { 
+    Self([0; 32])
+  }
+}
+impl ::core::fmt::Debug for Arrival {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("Arrival")
+      .field("first", &self.first())
+      .field("end", &self.end())
+      .field("place", &self.place())
+      .field("number", &self.number())
+      .field("source", &self.source())
+      .field("repairs", &self.repairs())
+      .field("has_timers", &self.has_timers())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for Arrival {}
+impl<'a> ::flatbuffers::Follow<'a> for Arrival {
+  type Inner = &'a Arrival;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a Arrival>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a Arrival {
+  type Inner = &'a Arrival;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<Arrival>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for Arrival {
+    type Output = Arrival;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const Arrival as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for Arrival {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> Arrival {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    first: u64,
+    end: u64,
+    place: u32,
+    number: u32,
+    source: u16,
+    repairs: u8,
+    has_timers: u8,
+  ) -> Self {
+    let mut s = Self([0; 32]);
+    s.set_first(first);
+    s.set_end(end);
+    s.set_place(place);
+    s.set_number(number);
+    s.set_source(source);
+    s.set_repairs(repairs);
+    s.set_has_timers(has_timers);
+    s
+  }
+
+  pub fn first(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_first(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn end(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_end(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn place(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[16..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_place(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[16..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  /// Its number on the source.
+  pub fn number(&self) -> u32 {
+    let mut mem = ::core::mem::MaybeUninit::<<u32 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[20..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_number(&mut self, x: u32) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[20..].as_mut_ptr(),
+        ::core::mem::size_of::<<u32 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn source(&self) -> u16 {
+    let mut mem = ::core::mem::MaybeUninit::<<u16 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[24..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u16 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_source(&mut self, x: u16) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[24..].as_mut_ptr(),
+        ::core::mem::size_of::<<u16 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  /// Odd while the host is missing messages of the move. Only the host raises it.
+  pub fn repairs(&self) -> u8 {
+    let mut mem = ::core::mem::MaybeUninit::<<u8 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[26..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_repairs(&mut self, x: u8) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[26..].as_mut_ptr(),
+        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn has_timers(&self) -> u8 {
+    let mut mem = ::core::mem::MaybeUninit::<<u8 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[27..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_has_timers(&mut self, x: u8) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[27..].as_mut_ptr(),
+        ::core::mem::size_of::<<u8 as ::flatbuffers::EndianScalar>::Scalar>(),
       );
     }
   }
@@ -1000,6 +1305,134 @@ impl<'a> Cursor {
 
 }
 
+/// A part of one segment.
+// struct LogRange, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct LogRange(pub [u8; 16]);
+impl Default for LogRange { 
+  fn default() -> Self { 
+    Self([0; 16])
+  }
+}
+impl ::core::fmt::Debug for LogRange {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("LogRange")
+      .field("start", &self.start())
+      .field("end", &self.end())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for LogRange {}
+impl<'a> ::flatbuffers::Follow<'a> for LogRange {
+  type Inner = &'a LogRange;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a LogRange>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a LogRange {
+  type Inner = &'a LogRange;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<LogRange>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for LogRange {
+    type Output = LogRange;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const LogRange as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for LogRange {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> LogRange {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    start: u64,
+    end: u64,
+  ) -> Self {
+    let mut s = Self([0; 16]);
+    s.set_start(start);
+    s.set_end(end);
+    s
+  }
+
+  pub fn start(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_start(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn end(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_end(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
 pub enum PlacesOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
@@ -1021,6 +1454,7 @@ impl<'a> Places<'a> {
   pub const VT_OWN: ::flatbuffers::VOffsetT = 6;
   pub const VT_TOPIC_IDS: ::flatbuffers::VOffsetT = 8;
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 10;
+  pub const VT_ARRIVALS: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1032,6 +1466,7 @@ impl<'a> Places<'a> {
     args: &'args PlacesArgs<'args>
   ) -> ::flatbuffers::WIPOffset<Places<'bldr>> {
     let mut builder = PlacesBuilder::new(_fbb);
+    if let Some(x) = args.arrivals { builder.add_arrivals(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
     if let Some(x) = args.topic_ids { builder.add_topic_ids(x); }
     if let Some(x) = args.own { builder.add_own(x); }
@@ -1070,6 +1505,14 @@ impl<'a> Places<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, PlacedQueue>>>(Places::VT_QUEUES, None)}
   }
+  /// Releases before 0.5.0 drop them. Without one, the length of a queue is unknown.
+  #[inline]
+  pub fn arrivals(&self) -> Option<::flatbuffers::Vector<'a, Arrival>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, Arrival>>>(Places::VT_ARRIVALS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Places<'_> {
@@ -1082,6 +1525,7 @@ impl ::flatbuffers::Verifiable for Places<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("own", Self::VT_OWN, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("topic_ids", Self::VT_TOPIC_IDS, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, PlacedQueue>>>("queues", Self::VT_QUEUES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, Arrival>>>("arrivals", Self::VT_ARRIVALS, false)?
      .finish();
     Ok(())
   }
@@ -1091,6 +1535,7 @@ pub struct PlacesArgs<'a> {
     pub own: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
     pub topic_ids: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, PlacedQueue>>>,
+    pub arrivals: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, Arrival>>>,
 }
 impl<'a> Default for PlacesArgs<'a> {
   #[inline]
@@ -1100,6 +1545,7 @@ impl<'a> Default for PlacesArgs<'a> {
       own: None,
       topic_ids: None,
       queues: None,
+      arrivals: None,
     }
   }
 }
@@ -1126,6 +1572,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> PlacesBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Places::VT_QUEUES, queues);
   }
   #[inline]
+  pub fn add_arrivals(&mut self, arrivals: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , Arrival>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Places::VT_ARRIVALS, arrivals);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> PlacesBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     PlacesBuilder {
@@ -1147,6 +1597,7 @@ impl ::core::fmt::Debug for Places<'_> {
       ds.field("own", &self.own());
       ds.field("topic_ids", &self.topic_ids());
       ds.field("queues", &self.queues());
+      ds.field("arrivals", &self.arrivals());
       ds.finish()
   }
 }
@@ -1178,6 +1629,8 @@ impl<'a> Move<'a> {
   pub const VT_CUTOFF_MS: ::flatbuffers::VOffsetT = 22;
   pub const VT_BYTES: ::flatbuffers::VOffsetT = 24;
   pub const VT_TERMS: ::flatbuffers::VOffsetT = 26;
+  pub const VT_SOURCE_TOPIC: ::flatbuffers::VOffsetT = 28;
+  pub const VT_SOURCE_NUMBER: ::flatbuffers::VOffsetT = 30;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1193,6 +1646,8 @@ impl<'a> Move<'a> {
     builder.add_cutoff_ms(args.cutoff_ms);
     builder.add_end(args.end);
     builder.add_id(args.id);
+    builder.add_source_number(args.source_number);
+    builder.add_source_topic(args.source_topic);
     if let Some(x) = args.terms { builder.add_terms(x); }
     builder.add_round(args.round);
     if let Some(x) = args.peer { builder.add_peer(x); }
@@ -1259,7 +1714,7 @@ impl<'a> Move<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<Stage>(Move::VT_STAGE, Some(Stage::Copying)).unwrap()}
   }
-  /// How often it was frozen.
+  /// How often it was frozen. `Incoming`: 1 once the copy is complete up to `end`.
   #[inline]
   pub fn round(&self) -> u32 {
     // Safety:
@@ -1298,6 +1753,21 @@ impl<'a> Move<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<MoveTerms>(Move::VT_TERMS, None)}
   }
+  /// `Restoring`: the id of the topic and the number of the queue on `peer`. Id 0: the queue has moved here from there.
+  #[inline]
+  pub fn source_topic(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Move::VT_SOURCE_TOPIC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn source_number(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(Move::VT_SOURCE_NUMBER, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Move<'_> {
@@ -1318,6 +1788,8 @@ impl ::flatbuffers::Verifiable for Move<'_> {
      .visit_field::<i64>("cutoff_ms", Self::VT_CUTOFF_MS, false)?
      .visit_field::<u64>("bytes", Self::VT_BYTES, false)?
      .visit_field::<MoveTerms>("terms", Self::VT_TERMS, false)?
+     .visit_field::<u32>("source_topic", Self::VT_SOURCE_TOPIC, false)?
+     .visit_field::<u32>("source_number", Self::VT_SOURCE_NUMBER, false)?
      .finish();
     Ok(())
   }
@@ -1335,6 +1807,8 @@ pub struct MoveArgs<'a> {
     pub cutoff_ms: i64,
     pub bytes: u64,
     pub terms: Option<&'a MoveTerms>,
+    pub source_topic: u32,
+    pub source_number: u32,
 }
 impl<'a> Default for MoveArgs<'a> {
   #[inline]
@@ -1352,6 +1826,8 @@ impl<'a> Default for MoveArgs<'a> {
       cutoff_ms: 0,
       bytes: 0,
       terms: None,
+      source_topic: 0,
+      source_number: 0,
     }
   }
 }
@@ -1410,6 +1886,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> MoveBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<&MoveTerms>(Move::VT_TERMS, terms);
   }
   #[inline]
+  pub fn add_source_topic(&mut self, source_topic: u32) {
+    self.fbb_.push_slot::<u32>(Move::VT_SOURCE_TOPIC, source_topic, 0);
+  }
+  #[inline]
+  pub fn add_source_number(&mut self, source_number: u32) {
+    self.fbb_.push_slot::<u32>(Move::VT_SOURCE_NUMBER, source_number, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> MoveBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     MoveBuilder {
@@ -1441,6 +1925,8 @@ impl ::core::fmt::Debug for Move<'_> {
       ds.field("cutoff_ms", &self.cutoff_ms());
       ds.field("bytes", &self.bytes());
       ds.field("terms", &self.terms());
+      ds.field("source_topic", &self.source_topic());
+      ds.field("source_number", &self.source_number());
       ds.finish()
   }
 }
@@ -2775,6 +3261,8 @@ impl<'a> StepMove<'a> {
   pub const VT_NEXT: ::flatbuffers::VOffsetT = 12;
   pub const VT_END: ::flatbuffers::VOffsetT = 14;
   pub const VT_PEER_NUMBER: ::flatbuffers::VOffsetT = 16;
+  pub const VT_FIRST: ::flatbuffers::VOffsetT = 18;
+  pub const VT_HAS_TIMERS: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -2786,11 +3274,13 @@ impl<'a> StepMove<'a> {
     args: &'args StepMoveArgs<'args>
   ) -> ::flatbuffers::WIPOffset<StepMove<'bldr>> {
     let mut builder = StepMoveBuilder::new(_fbb);
+    builder.add_first(args.first);
     builder.add_end(args.end);
     builder.add_id(args.id);
     builder.add_peer_number(args.peer_number);
     builder.add_round(args.round);
     if let Some(x) = args.topic { builder.add_topic(x); }
+    builder.add_has_timers(args.has_timers);
     builder.add_next(args.next);
     builder.add_stage(args.stage);
     builder.finish()
@@ -2848,6 +3338,20 @@ impl<'a> StepMove<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(StepMove::VT_PEER_NUMBER, Some(0)).unwrap()}
   }
+  #[inline]
+  pub fn first(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(StepMove::VT_FIRST, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn has_timers(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(StepMove::VT_HAS_TIMERS, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for StepMove<'_> {
@@ -2863,6 +3367,8 @@ impl ::flatbuffers::Verifiable for StepMove<'_> {
      .visit_field::<Stage>("next", Self::VT_NEXT, false)?
      .visit_field::<u64>("end", Self::VT_END, false)?
      .visit_field::<u32>("peer_number", Self::VT_PEER_NUMBER, false)?
+     .visit_field::<u64>("first", Self::VT_FIRST, false)?
+     .visit_field::<bool>("has_timers", Self::VT_HAS_TIMERS, false)?
      .finish();
     Ok(())
   }
@@ -2875,6 +3381,8 @@ pub struct StepMoveArgs<'a> {
     pub next: Stage,
     pub end: u64,
     pub peer_number: u32,
+    pub first: u64,
+    pub has_timers: bool,
 }
 impl<'a> Default for StepMoveArgs<'a> {
   #[inline]
@@ -2887,6 +3395,8 @@ impl<'a> Default for StepMoveArgs<'a> {
       next: Stage::Copying,
       end: 0,
       peer_number: 0,
+      first: 0,
+      has_timers: false,
     }
   }
 }
@@ -2925,6 +3435,14 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> StepMoveBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<u32>(StepMove::VT_PEER_NUMBER, peer_number, 0);
   }
   #[inline]
+  pub fn add_first(&mut self, first: u64) {
+    self.fbb_.push_slot::<u64>(StepMove::VT_FIRST, first, 0);
+  }
+  #[inline]
+  pub fn add_has_timers(&mut self, has_timers: bool) {
+    self.fbb_.push_slot::<bool>(StepMove::VT_HAS_TIMERS, has_timers, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> StepMoveBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     StepMoveBuilder {
@@ -2950,13 +3468,15 @@ impl ::core::fmt::Debug for StepMove<'_> {
       ds.field("next", &self.next());
       ds.field("end", &self.end());
       ds.field("peer_number", &self.peer_number());
+      ds.field("first", &self.first());
+      ds.field("has_timers", &self.has_timers());
       ds.finish()
   }
 }
 pub enum AcceptMoveOffset {}
 #[derive(Copy, Clone, PartialEq)]
 
-/// To the target, which takes over `places`. If the move is `Copying`, it reserves a number.
+/// To the target, which takes over `places`. If the move is `Copying`, it reserves a number. If it is `Frozen`, the copy is complete.
 pub struct AcceptMove<'a> {
   pub _tab: ::flatbuffers::Table<'a>,
 }
@@ -4425,6 +4945,7 @@ impl<'a> ::flatbuffers::Follow<'a> for ImportRunAnswer<'a> {
 impl<'a> ImportRunAnswer<'a> {
   pub const VT_CURSOR: ::flatbuffers::VOffsetT = 4;
   pub const VT_MIN: ::flatbuffers::VOffsetT = 6;
+  pub const VT_RUN_BYTES_MAX: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4437,6 +4958,7 @@ impl<'a> ImportRunAnswer<'a> {
   ) -> ::flatbuffers::WIPOffset<ImportRunAnswer<'bldr>> {
     let mut builder = ImportRunAnswerBuilder::new(_fbb);
     builder.add_min(args.min);
+    builder.add_run_bytes_max(args.run_bytes_max);
     if let Some(x) = args.cursor { builder.add_cursor(x); }
     builder.finish()
   }
@@ -4457,6 +4979,13 @@ impl<'a> ImportRunAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(ImportRunAnswer::VT_MIN, Some(0)).unwrap()}
   }
+  #[inline]
+  pub fn run_bytes_max(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(ImportRunAnswer::VT_RUN_BYTES_MAX, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ImportRunAnswer<'_> {
@@ -4467,6 +4996,7 @@ impl ::flatbuffers::Verifiable for ImportRunAnswer<'_> {
     v.visit_table(pos)?
      .visit_field::<Cursor>("cursor", Self::VT_CURSOR, false)?
      .visit_field::<u64>("min", Self::VT_MIN, false)?
+     .visit_field::<u32>("run_bytes_max", Self::VT_RUN_BYTES_MAX, false)?
      .finish();
     Ok(())
   }
@@ -4474,6 +5004,7 @@ impl ::flatbuffers::Verifiable for ImportRunAnswer<'_> {
 pub struct ImportRunAnswerArgs<'a> {
     pub cursor: Option<&'a Cursor>,
     pub min: u64,
+    pub run_bytes_max: u32,
 }
 impl<'a> Default for ImportRunAnswerArgs<'a> {
   #[inline]
@@ -4481,6 +5012,7 @@ impl<'a> Default for ImportRunAnswerArgs<'a> {
     ImportRunAnswerArgs {
       cursor: None,
       min: 0,
+      run_bytes_max: 0,
     }
   }
 }
@@ -4497,6 +5029,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ImportRunAnswerBuilder<'a, 'b
   #[inline]
   pub fn add_min(&mut self, min: u64) {
     self.fbb_.push_slot::<u64>(ImportRunAnswer::VT_MIN, min, 0);
+  }
+  #[inline]
+  pub fn add_run_bytes_max(&mut self, run_bytes_max: u32) {
+    self.fbb_.push_slot::<u32>(ImportRunAnswer::VT_RUN_BYTES_MAX, run_bytes_max, 0);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ImportRunAnswerBuilder<'a, 'b, A> {
@@ -4518,6 +5054,994 @@ impl ::core::fmt::Debug for ImportRunAnswer<'_> {
     let mut ds = f.debug_struct("ImportRunAnswer");
       ds.field("cursor", &self.cursor());
       ds.field("min", &self.min());
+      ds.field("run_bytes_max", &self.run_bytes_max());
+      ds.finish()
+  }
+}
+pub enum RestoreQueuesOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// To the host of queues: closes them for a restore, or opens them again.
+pub struct RestoreQueues<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for RestoreQueues<'a> {
+  type Inner = RestoreQueues<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> RestoreQueues<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_DEFINITION: ::flatbuffers::VOffsetT = 6;
+  pub const VT_CHANGE: ::flatbuffers::VOffsetT = 8;
+  pub const VT_MOVES: ::flatbuffers::VOffsetT = 10;
+  pub const VT_DRY_RUN: ::flatbuffers::VOffsetT = 12;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    RestoreQueues { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args RestoreQueuesArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<RestoreQueues<'bldr>> {
+    let mut builder = RestoreQueuesBuilder::new(_fbb);
+    builder.add_change(args.change);
+    if let Some(x) = args.moves { builder.add_moves(x); }
+    if let Some(x) = args.definition { builder.add_definition(x); }
+    if let Some(x) = args.topic { builder.add_topic(x); }
+    builder.add_dry_run(args.dry_run);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topic(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(RestoreQueues::VT_TOPIC, None).unwrap()}
+  }
+  /// The topic as a log stores it. It is created if it does not exist.
+  #[inline]
+  pub fn definition(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(RestoreQueues::VT_DEFINITION, None)}
+  }
+  /// As in `admin.Topic`.
+  #[inline]
+  pub fn change(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(RestoreQueues::VT_CHANGE, Some(0)).unwrap()}
+  }
+  /// `Restoring` and `Importing` close a queue, and `Done` opens it. Any other stage only looks it up.
+  /// `Done` with `round` 1: nothing is missing.
+  #[inline]
+  pub fn moves(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move>>>>(RestoreQueues::VT_MOVES, None)}
+  }
+  /// Only checks the request.
+  #[inline]
+  pub fn dry_run(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(RestoreQueues::VT_DRY_RUN, Some(false)).unwrap()}
+  }
+}
+
+impl ::flatbuffers::Verifiable for RestoreQueues<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, true)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("definition", Self::VT_DEFINITION, false)?
+     .visit_field::<u64>("change", Self::VT_CHANGE, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<Move>>>>("moves", Self::VT_MOVES, false)?
+     .visit_field::<bool>("dry_run", Self::VT_DRY_RUN, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct RestoreQueuesArgs<'a> {
+    pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub definition: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub change: u64,
+    pub moves: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<Move<'a>>>>>,
+    pub dry_run: bool,
+}
+impl<'a> Default for RestoreQueuesArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    RestoreQueuesArgs {
+      topic: None, // required field
+      definition: None,
+      change: 0,
+      moves: None,
+      dry_run: false,
+    }
+  }
+}
+
+pub struct RestoreQueuesBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RestoreQueuesBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(RestoreQueues::VT_TOPIC, topic);
+  }
+  #[inline]
+  pub fn add_definition(&mut self, definition: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(RestoreQueues::VT_DEFINITION, definition);
+  }
+  #[inline]
+  pub fn add_change(&mut self, change: u64) {
+    self.fbb_.push_slot::<u64>(RestoreQueues::VT_CHANGE, change, 0);
+  }
+  #[inline]
+  pub fn add_moves(&mut self, moves: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<Move<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(RestoreQueues::VT_MOVES, moves);
+  }
+  #[inline]
+  pub fn add_dry_run(&mut self, dry_run: bool) {
+    self.fbb_.push_slot::<bool>(RestoreQueues::VT_DRY_RUN, dry_run, false);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RestoreQueuesBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    RestoreQueuesBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<RestoreQueues<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, RestoreQueues::VT_TOPIC,"topic");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for RestoreQueues<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("RestoreQueues");
+      ds.field("topic", &self.topic());
+      ds.field("definition", &self.definition());
+      ds.field("change", &self.change());
+      ds.field("moves", &self.moves());
+      ds.field("dry_run", &self.dry_run());
+      ds.finish()
+  }
+}
+pub enum RestoreQueuesAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct RestoreQueuesAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for RestoreQueuesAnswer<'a> {
+  type Inner = RestoreQueuesAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> RestoreQueuesAnswer<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_SHARDS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_NUMBERS: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    RestoreQueuesAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args RestoreQueuesAnswerArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<RestoreQueuesAnswer<'bldr>> {
+    let mut builder = RestoreQueuesAnswerBuilder::new(_fbb);
+    if let Some(x) = args.numbers { builder.add_numbers(x); }
+    builder.add_topic(args.topic);
+    builder.add_shards(args.shards);
+    builder.finish()
+  }
+
+
+  /// 0: the topic would be created.
+  #[inline]
+  pub fn topic(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(RestoreQueuesAnswer::VT_TOPIC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn shards(&self) -> u16 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u16>(RestoreQueuesAnswer::VT_SHARDS, Some(0)).unwrap()}
+  }
+  /// For each of `moves`.
+  #[inline]
+  pub fn numbers(&self) -> Option<::flatbuffers::Vector<'a, u32>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u32>>>(RestoreQueuesAnswer::VT_NUMBERS, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for RestoreQueuesAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("topic", Self::VT_TOPIC, false)?
+     .visit_field::<u16>("shards", Self::VT_SHARDS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u32>>>("numbers", Self::VT_NUMBERS, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct RestoreQueuesAnswerArgs<'a> {
+    pub topic: u32,
+    pub shards: u16,
+    pub numbers: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u32>>>,
+}
+impl<'a> Default for RestoreQueuesAnswerArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    RestoreQueuesAnswerArgs {
+      topic: 0,
+      shards: 0,
+      numbers: None,
+    }
+  }
+}
+
+pub struct RestoreQueuesAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> RestoreQueuesAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: u32) {
+    self.fbb_.push_slot::<u32>(RestoreQueuesAnswer::VT_TOPIC, topic, 0);
+  }
+  #[inline]
+  pub fn add_shards(&mut self, shards: u16) {
+    self.fbb_.push_slot::<u16>(RestoreQueuesAnswer::VT_SHARDS, shards, 0);
+  }
+  #[inline]
+  pub fn add_numbers(&mut self, numbers: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u32>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(RestoreQueuesAnswer::VT_NUMBERS, numbers);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> RestoreQueuesAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    RestoreQueuesAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<RestoreQueuesAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for RestoreQueuesAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("RestoreQueuesAnswer");
+      ds.field("topic", &self.topic());
+      ds.field("shards", &self.shards());
+      ds.field("numbers", &self.numbers());
+      ds.finish()
+  }
+}
+pub enum QueryTrashedOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+/// What the trash of a shard has of the topics with this name.
+pub struct QueryTrashed<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for QueryTrashed<'a> {
+  type Inner = QueryTrashed<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> QueryTrashed<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_SOURCE_TOPIC: ::flatbuffers::VOffsetT = 6;
+  pub const VT_SOURCE_NUMBER: ::flatbuffers::VOffsetT = 8;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    QueryTrashed { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args QueryTrashedArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<QueryTrashed<'bldr>> {
+    let mut builder = QueryTrashedBuilder::new(_fbb);
+    if let Some(x) = args.source_number { builder.add_source_number(x); }
+    builder.add_source_topic(args.source_topic);
+    if let Some(x) = args.topic { builder.add_topic(x); }
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topic(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(QueryTrashed::VT_TOPIC, None).unwrap()}
+  }
+  /// With `source_number`: only this queue, as in `Move`, with all that is needed to read it.
+  #[inline]
+  pub fn source_topic(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(QueryTrashed::VT_SOURCE_TOPIC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn source_number(&self) -> Option<u32> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(QueryTrashed::VT_SOURCE_NUMBER, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for QueryTrashed<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("topic", Self::VT_TOPIC, true)?
+     .visit_field::<u32>("source_topic", Self::VT_SOURCE_TOPIC, false)?
+     .visit_field::<u32>("source_number", Self::VT_SOURCE_NUMBER, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct QueryTrashedArgs<'a> {
+    pub topic: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub source_topic: u32,
+    pub source_number: Option<u32>,
+}
+impl<'a> Default for QueryTrashedArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    QueryTrashedArgs {
+      topic: None, // required field
+      source_topic: 0,
+      source_number: None,
+    }
+  }
+}
+
+pub struct QueryTrashedBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryTrashedBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryTrashed::VT_TOPIC, topic);
+  }
+  #[inline]
+  pub fn add_source_topic(&mut self, source_topic: u32) {
+    self.fbb_.push_slot::<u32>(QueryTrashed::VT_SOURCE_TOPIC, source_topic, 0);
+  }
+  #[inline]
+  pub fn add_source_number(&mut self, source_number: u32) {
+    self.fbb_.push_slot_always::<u32>(QueryTrashed::VT_SOURCE_NUMBER, source_number);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryTrashedBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    QueryTrashedBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<QueryTrashed<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, QueryTrashed::VT_TOPIC,"topic");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for QueryTrashed<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("QueryTrashed");
+      ds.field("topic", &self.topic());
+      ds.field("source_topic", &self.source_topic());
+      ds.field("source_number", &self.source_number());
+      ds.finish()
+  }
+}
+pub enum TrashedQueueOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct TrashedQueue<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for TrashedQueue<'a> {
+  type Inner = TrashedQueue<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> TrashedQueue<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_NUMBER: ::flatbuffers::VOffsetT = 6;
+  pub const VT_BROKER: ::flatbuffers::VOffsetT = 8;
+  pub const VT_QUEUE: ::flatbuffers::VOffsetT = 10;
+  pub const VT_FIRST: ::flatbuffers::VOffsetT = 12;
+  pub const VT_END: ::flatbuffers::VOffsetT = 14;
+  pub const VT_DELAYED: ::flatbuffers::VOffsetT = 16;
+  pub const VT_TRASHED_MS: ::flatbuffers::VOffsetT = 18;
+  pub const VT_CUTOFF_MS: ::flatbuffers::VOffsetT = 20;
+  pub const VT_RANGES: ::flatbuffers::VOffsetT = 22;
+  pub const VT_STATE: ::flatbuffers::VOffsetT = 24;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    TrashedQueue { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args TrashedQueueArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<TrashedQueue<'bldr>> {
+    let mut builder = TrashedQueueBuilder::new(_fbb);
+    builder.add_cutoff_ms(args.cutoff_ms);
+    builder.add_trashed_ms(args.trashed_ms);
+    builder.add_delayed(args.delayed);
+    builder.add_end(args.end);
+    builder.add_first(args.first);
+    if let Some(x) = args.state { builder.add_state(x); }
+    if let Some(x) = args.ranges { builder.add_ranges(x); }
+    builder.add_queue(args.queue);
+    if let Some(x) = args.broker { builder.add_broker(x); }
+    builder.add_number(args.number);
+    builder.add_topic(args.topic);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topic(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(TrashedQueue::VT_TOPIC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn number(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(TrashedQueue::VT_NUMBER, Some(0)).unwrap()}
+  }
+  /// The queue's name.
+  #[inline]
+  pub fn broker(&self) -> &'a str {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(TrashedQueue::VT_BROKER, None).unwrap()}
+  }
+  #[inline]
+  pub fn queue(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(TrashedQueue::VT_QUEUE, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn first(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TrashedQueue::VT_FIRST, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn end(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TrashedQueue::VT_END, Some(0)).unwrap()}
+  }
+  /// Delayed and half messages.
+  #[inline]
+  pub fn delayed(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(TrashedQueue::VT_DELAYED, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn trashed_ms(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(TrashedQueue::VT_TRASHED_MS, Some(0)).unwrap()}
+  }
+  /// The source delivers the delayed messages that are due until then.
+  #[inline]
+  pub fn cutoff_ms(&self) -> i64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<i64>(TrashedQueue::VT_CUTOFF_MS, Some(0)).unwrap()}
+  }
+  /// Where its messages are.
+  #[inline]
+  pub fn ranges(&self) -> Option<::flatbuffers::Vector<'a, LogRange>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, LogRange>>>(TrashedQueue::VT_RANGES, None)}
+  }
+  /// The offsets of its groups.
+  #[inline]
+  pub fn state(&self) -> Option<ExportStateAnswer<'a>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<ExportStateAnswer>>(TrashedQueue::VT_STATE, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for TrashedQueue<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("topic", Self::VT_TOPIC, false)?
+     .visit_field::<u32>("number", Self::VT_NUMBER, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("broker", Self::VT_BROKER, true)?
+     .visit_field::<u32>("queue", Self::VT_QUEUE, false)?
+     .visit_field::<u64>("first", Self::VT_FIRST, false)?
+     .visit_field::<u64>("end", Self::VT_END, false)?
+     .visit_field::<u64>("delayed", Self::VT_DELAYED, false)?
+     .visit_field::<i64>("trashed_ms", Self::VT_TRASHED_MS, false)?
+     .visit_field::<i64>("cutoff_ms", Self::VT_CUTOFF_MS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, LogRange>>>("ranges", Self::VT_RANGES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<ExportStateAnswer>>("state", Self::VT_STATE, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct TrashedQueueArgs<'a> {
+    pub topic: u32,
+    pub number: u32,
+    pub broker: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub queue: u32,
+    pub first: u64,
+    pub end: u64,
+    pub delayed: u64,
+    pub trashed_ms: i64,
+    pub cutoff_ms: i64,
+    pub ranges: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, LogRange>>>,
+    pub state: Option<::flatbuffers::WIPOffset<ExportStateAnswer<'a>>>,
+}
+impl<'a> Default for TrashedQueueArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    TrashedQueueArgs {
+      topic: 0,
+      number: 0,
+      broker: None, // required field
+      queue: 0,
+      first: 0,
+      end: 0,
+      delayed: 0,
+      trashed_ms: 0,
+      cutoff_ms: 0,
+      ranges: None,
+      state: None,
+    }
+  }
+}
+
+pub struct TrashedQueueBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TrashedQueueBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: u32) {
+    self.fbb_.push_slot::<u32>(TrashedQueue::VT_TOPIC, topic, 0);
+  }
+  #[inline]
+  pub fn add_number(&mut self, number: u32) {
+    self.fbb_.push_slot::<u32>(TrashedQueue::VT_NUMBER, number, 0);
+  }
+  #[inline]
+  pub fn add_broker(&mut self, broker: ::flatbuffers::WIPOffset<&'b  str>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TrashedQueue::VT_BROKER, broker);
+  }
+  #[inline]
+  pub fn add_queue(&mut self, queue: u32) {
+    self.fbb_.push_slot::<u32>(TrashedQueue::VT_QUEUE, queue, 0);
+  }
+  #[inline]
+  pub fn add_first(&mut self, first: u64) {
+    self.fbb_.push_slot::<u64>(TrashedQueue::VT_FIRST, first, 0);
+  }
+  #[inline]
+  pub fn add_end(&mut self, end: u64) {
+    self.fbb_.push_slot::<u64>(TrashedQueue::VT_END, end, 0);
+  }
+  #[inline]
+  pub fn add_delayed(&mut self, delayed: u64) {
+    self.fbb_.push_slot::<u64>(TrashedQueue::VT_DELAYED, delayed, 0);
+  }
+  #[inline]
+  pub fn add_trashed_ms(&mut self, trashed_ms: i64) {
+    self.fbb_.push_slot::<i64>(TrashedQueue::VT_TRASHED_MS, trashed_ms, 0);
+  }
+  #[inline]
+  pub fn add_cutoff_ms(&mut self, cutoff_ms: i64) {
+    self.fbb_.push_slot::<i64>(TrashedQueue::VT_CUTOFF_MS, cutoff_ms, 0);
+  }
+  #[inline]
+  pub fn add_ranges(&mut self, ranges: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , LogRange>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TrashedQueue::VT_RANGES, ranges);
+  }
+  #[inline]
+  pub fn add_state(&mut self, state: ::flatbuffers::WIPOffset<ExportStateAnswer<'b >>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<ExportStateAnswer>>(TrashedQueue::VT_STATE, state);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TrashedQueueBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    TrashedQueueBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<TrashedQueue<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    self.fbb_.required(o, TrashedQueue::VT_BROKER,"broker");
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for TrashedQueue<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("TrashedQueue");
+      ds.field("topic", &self.topic());
+      ds.field("number", &self.number());
+      ds.field("broker", &self.broker());
+      ds.field("queue", &self.queue());
+      ds.field("first", &self.first());
+      ds.field("end", &self.end());
+      ds.field("delayed", &self.delayed());
+      ds.field("trashed_ms", &self.trashed_ms());
+      ds.field("cutoff_ms", &self.cutoff_ms());
+      ds.field("ranges", &self.ranges());
+      ds.field("state", &self.state());
+      ds.finish()
+  }
+}
+pub enum TrashedTopicOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct TrashedTopic<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for TrashedTopic<'a> {
+  type Inner = TrashedTopic<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> TrashedTopic<'a> {
+  pub const VT_TOPIC: ::flatbuffers::VOffsetT = 4;
+  pub const VT_DEFINITION: ::flatbuffers::VOffsetT = 6;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    TrashedTopic { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args TrashedTopicArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<TrashedTopic<'bldr>> {
+    let mut builder = TrashedTopicBuilder::new(_fbb);
+    if let Some(x) = args.definition { builder.add_definition(x); }
+    builder.add_topic(args.topic);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn topic(&self) -> u32 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u32>(TrashedTopic::VT_TOPIC, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn definition(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TrashedTopic::VT_DEFINITION, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for TrashedTopic<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<u32>("topic", Self::VT_TOPIC, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("definition", Self::VT_DEFINITION, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct TrashedTopicArgs<'a> {
+    pub topic: u32,
+    pub definition: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+}
+impl<'a> Default for TrashedTopicArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    TrashedTopicArgs {
+      topic: 0,
+      definition: None,
+    }
+  }
+}
+
+pub struct TrashedTopicBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TrashedTopicBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_topic(&mut self, topic: u32) {
+    self.fbb_.push_slot::<u32>(TrashedTopic::VT_TOPIC, topic, 0);
+  }
+  #[inline]
+  pub fn add_definition(&mut self, definition: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TrashedTopic::VT_DEFINITION, definition);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TrashedTopicBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    TrashedTopicBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<TrashedTopic<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for TrashedTopic<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("TrashedTopic");
+      ds.field("topic", &self.topic());
+      ds.field("definition", &self.definition());
+      ds.finish()
+  }
+}
+pub enum QueryTrashedAnswerOffset {}
+#[derive(Copy, Clone, PartialEq)]
+
+pub struct QueryTrashedAnswer<'a> {
+  pub _tab: ::flatbuffers::Table<'a>,
+}
+
+impl<'a> ::flatbuffers::Follow<'a> for QueryTrashedAnswer<'a> {
+  type Inner = QueryTrashedAnswer<'a>;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    Self { _tab: unsafe { ::flatbuffers::Table::new(buf, loc) } }
+  }
+}
+
+impl<'a> QueryTrashedAnswer<'a> {
+  pub const VT_QUEUES: ::flatbuffers::VOffsetT = 4;
+  pub const VT_TOPICS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_LOG_ID: ::flatbuffers::VOffsetT = 8;
+  pub const VT_SHARDS: ::flatbuffers::VOffsetT = 10;
+  pub const VT_RANGES: ::flatbuffers::VOffsetT = 12;
+
+  #[inline]
+  pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
+    QueryTrashedAnswer { _tab: table }
+  }
+  #[allow(unused_mut)]
+  pub fn create<'bldr: 'args, 'args: 'mut_bldr, 'mut_bldr, A: ::flatbuffers::Allocator + 'bldr>(
+    _fbb: &'mut_bldr mut ::flatbuffers::FlatBufferBuilder<'bldr, A>,
+    args: &'args QueryTrashedAnswerArgs<'args>
+  ) -> ::flatbuffers::WIPOffset<QueryTrashedAnswer<'bldr>> {
+    let mut builder = QueryTrashedAnswerBuilder::new(_fbb);
+    builder.add_log_id(args.log_id);
+    if let Some(x) = args.ranges { builder.add_ranges(x); }
+    if let Some(x) = args.topics { builder.add_topics(x); }
+    if let Some(x) = args.queues { builder.add_queues(x); }
+    builder.add_shards(args.shards);
+    builder.finish()
+  }
+
+
+  #[inline]
+  pub fn queues(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TrashedQueue<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TrashedQueue>>>>(QueryTrashedAnswer::VT_QUEUES, None)}
+  }
+  /// Those whose settings the trash has.
+  #[inline]
+  pub fn topics(&self) -> Option<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TrashedTopic<'a>>>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TrashedTopic>>>>(QueryTrashedAnswer::VT_TOPICS, None)}
+  }
+  #[inline]
+  pub fn log_id(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(QueryTrashedAnswer::VT_LOG_ID, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn shards(&self) -> u16 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u16>(QueryTrashedAnswer::VT_SHARDS, Some(0)).unwrap()}
+  }
+  /// With `source_number`: the whole log.
+  #[inline]
+  pub fn ranges(&self) -> Option<::flatbuffers::Vector<'a, LogRange>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, LogRange>>>(QueryTrashedAnswer::VT_RANGES, None)}
+  }
+}
+
+impl ::flatbuffers::Verifiable for QueryTrashedAnswer<'_> {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.visit_table(pos)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<TrashedQueue>>>>("queues", Self::VT_QUEUES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<TrashedTopic>>>>("topics", Self::VT_TOPICS, false)?
+     .visit_field::<u64>("log_id", Self::VT_LOG_ID, false)?
+     .visit_field::<u16>("shards", Self::VT_SHARDS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, LogRange>>>("ranges", Self::VT_RANGES, false)?
+     .finish();
+    Ok(())
+  }
+}
+pub struct QueryTrashedAnswerArgs<'a> {
+    pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TrashedQueue<'a>>>>>,
+    pub topics: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<TrashedTopic<'a>>>>>,
+    pub log_id: u64,
+    pub shards: u16,
+    pub ranges: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, LogRange>>>,
+}
+impl<'a> Default for QueryTrashedAnswerArgs<'a> {
+  #[inline]
+  fn default() -> Self {
+    QueryTrashedAnswerArgs {
+      queues: None,
+      topics: None,
+      log_id: 0,
+      shards: 0,
+      ranges: None,
+    }
+  }
+}
+
+pub struct QueryTrashedAnswerBuilder<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> {
+  fbb_: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>,
+  start_: ::flatbuffers::WIPOffset<::flatbuffers::TableUnfinishedWIPOffset>,
+}
+impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryTrashedAnswerBuilder<'a, 'b, A> {
+  #[inline]
+  pub fn add_queues(&mut self, queues: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<TrashedQueue<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryTrashedAnswer::VT_QUEUES, queues);
+  }
+  #[inline]
+  pub fn add_topics(&mut self, topics: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , ::flatbuffers::ForwardsUOffset<TrashedTopic<'b >>>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryTrashedAnswer::VT_TOPICS, topics);
+  }
+  #[inline]
+  pub fn add_log_id(&mut self, log_id: u64) {
+    self.fbb_.push_slot::<u64>(QueryTrashedAnswer::VT_LOG_ID, log_id, 0);
+  }
+  #[inline]
+  pub fn add_shards(&mut self, shards: u16) {
+    self.fbb_.push_slot::<u16>(QueryTrashedAnswer::VT_SHARDS, shards, 0);
+  }
+  #[inline]
+  pub fn add_ranges(&mut self, ranges: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , LogRange>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryTrashedAnswer::VT_RANGES, ranges);
+  }
+  #[inline]
+  pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryTrashedAnswerBuilder<'a, 'b, A> {
+    let start = _fbb.start_table();
+    QueryTrashedAnswerBuilder {
+      fbb_: _fbb,
+      start_: start,
+    }
+  }
+  #[inline]
+  pub fn finish(self) -> ::flatbuffers::WIPOffset<QueryTrashedAnswer<'a>> {
+    let o = self.fbb_.end_table(self.start_);
+    ::flatbuffers::WIPOffset::new(o.value())
+  }
+}
+
+impl ::core::fmt::Debug for QueryTrashedAnswer<'_> {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter<'_>) -> ::core::fmt::Result {
+    let mut ds = f.debug_struct("QueryTrashedAnswer");
+      ds.field("queues", &self.queues());
+      ds.field("topics", &self.topics());
+      ds.field("log_id", &self.log_id());
+      ds.field("shards", &self.shards());
+      ds.field("ranges", &self.ranges());
       ds.finish()
   }
 }

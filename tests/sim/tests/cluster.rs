@@ -73,10 +73,21 @@ fn a_moved_queue_is_complete_in_one_place() {
     let sent = sum(|it| it.acknowledged);
     let crashes = sum(|it| it.crashes);
     let failovers = sum(|it| it.failovers);
+    let restores = sum(|it| it.restores);
     ringmq_sim::print_uncaptured(format_args!(
-        "moves: {count} seeds, {moved} moves, {sent} acknowledged, {crashes} crashes, {failovers} failovers"
+        "moves: {count} seeds, {moved} moves, {sent} acknowledged, {crashes} crashes, {failovers} \
+         failovers, {restores} restores"
     ));
+    assert!(only.is_some() || restores >= count / 2);
     assert!(only.is_some() || moved >= 3 * count && sent >= 30 * count && failovers > 0);
+}
+
+#[test]
+fn a_restored_target_waits_30_s_for_its_source_and_reuses_no_offset() {
+    for seed in 1..=5 {
+        let closed_seconds = moves::restore_without_source(seed).unwrap();
+        assert!((29..35).contains(&closed_seconds), "seed {seed}: {closed_seconds}");
+    }
 }
 
 #[test]

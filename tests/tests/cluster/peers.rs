@@ -174,7 +174,7 @@ fn an_upgraded_replica_set_keeps_its_format_until_it_is_finalized() {
     for replica in [1, 0] {
         run_ok(&cluster, "cluster finalize --yes");
         let identity = read_broker_file(&cluster, replica, "ringmq.toml");
-        assert!(identity.starts_with("format = 9\noldest_release = \"0.4.0\""), "{identity}");
+        assert!(identity.starts_with("format = 10\noldest_release = \"0.5.0\""), "{identity}");
     }
     wait_for_doctor_finding(&cluster, "not_finalized", false);
 }

@@ -51,6 +51,10 @@
 //! open in a snapshot, committed, and open after the snapshot. One of each pair was due soon after
 //! the kill, and the other is due in 2100.
 //!
+//! `log-format-10-restores` is from 0.5.0. The trash has `gone` with its settings (a retention of
+//! 36 500 days) and 4 messages. The queue of `orders` came from `first` with 10 messages, which are
+//! reported as lost, and has one more. The queue of `half-restored` is closed for a restore.
+//!
 //! Add a sample here whenever a release changes what is stored.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -388,6 +392,28 @@ fn a_directory_with_delayed_half_messages_opens_intact() {
         bodies.sort_unstable();
         assert_eq!(bodies, ["committed soon", "open soon", "snapshot soon"]);
         assert_eq!(admin.pending_messages(Some("orders"), 100).await.unwrap().messages.len(), 3);
+    });
+}
+
+#[test]
+fn a_directory_with_restores_opens_intact() {
+    assert_sample_opens("log-format-10-restores", async |client| {
+        let admin = client.admin();
+        wait_for_topic(client, "orders").await;
+        let trash = admin.trash(&admin.brokers().await.unwrap()[0], Some("orders")).await.unwrap();
+        let lost = &trash.entries[..];
+        assert!(matches!(lost, [it] if it.reason == "lost" && it.messages == 10), "{lost:?}");
+        let queue = ringmq::Queue::new("orders", "first", 0);
+        assert_eq!(body_text(&admin.pull(&queue, 10, 99).await.unwrap().records[0]), "later");
+        let moves = admin.moves().await.unwrap();
+        assert!(
+            matches!(&moves[..], [it] if it.stage == ringmq::MoveStage::Restoring),
+            "{moves:?}"
+        );
+        admin.restore_topic_from_trash("gone", None).await.unwrap();
+        assert_eq!(read_topic(client, "gone").await[&0].len(), 4);
+        let retention = admin.describe_topic("gone").await.unwrap()[0].retention;
+        assert_eq!(retention, Some(Duration::from_secs(36_500 * 86_400)));
     });
 }
 

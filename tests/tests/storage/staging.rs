@@ -186,7 +186,7 @@ fn an_upgraded_directory_gets_a_ring_when_it_is_finalized() {
         assert!(identity().starts_with(&before) && !ring_path(data).exists());
         eventually("the upgrade is finalized", || {
             ringmq(&name_server.address().to_string(), "cluster finalize --yes").code == Some(0)
-                && identity().starts_with("format = 9")
+                && identity().starts_with("format = 10")
         });
         sender.send_until_only_in_ring(data);
         assert_eq!(broker.terminate(), Some(0));

@@ -13,6 +13,7 @@ use crate::discard::{
 use crate::interface::{Action, Memory, Outbox};
 use crate::peer::{GroupStartTime, QueueId, RegistryChange, RegistryOp};
 use crate::state::ShardState;
+use crate::state::records::write_change;
 use crate::state::removals::MessageRemoval;
 use crate::state::snapshot::SnapshotSlice;
 use crate::state::tombstones::skips_trash;
@@ -147,7 +148,30 @@ impl<M: Memory> ShardContext<M> {
     ) {
         if let Some(data) = self.state.departing_queues(change) {
             self.put_in_trash(&data, change.version, out);
+        } else if let Some(data) = self.queues_handing_over_timers(change) {
+            self.put_in_trash(&data, change.version, out);
         }
+    }
+
+    /// The queues whose delayed messages this shard ceases to deliver by a change, as rows without
+    /// messages. Their entry keeps the records, in case the target is restored.
+    fn queues_handing_over_timers(&self, change: &RegistryChange) -> Option<DiscardedMessages> {
+        let RegistryOp::Topic { id: topic, settings } = &change.change else { return None };
+        let moves = settings.moves.as_ref()?;
+        let before = self.state.registry.moves(*topic).map(Arc::as_ref);
+        let numbers = moves.queues_reaching(Stage::Waiting, before);
+        let mut data =
+            self.state.empty_discarded_data(ObjectId::Topic(*topic), DiscardReason::Moved);
+        for moved in moves.departures().filter(|it| it.has_timers) {
+            let queue = moved.number_on_source;
+            if numbers.contains(&queue)
+                && self.check_queue_shard(QueueId { topic: *topic, queue }).is_ok()
+            {
+                let offsets = moved.end_offset..moved.end_offset;
+                data.queues.push(DiscardedQueue { queue, offsets, delayed_and_half_messages: 0 });
+            }
+        }
+        Some(data)
     }
 
     /// Moves an object's data to the trash before the home shard applies a peer's deletion.
@@ -206,7 +230,23 @@ impl ShardState {
         })
     }
 
-    fn empty_discarded_data(&self, object: ObjectId, reason: DiscardReason) -> DiscardedMessages {
+    /// The record of a topic without its moves, from which a restore creates it again.
+    pub(crate) fn topic_definition(&self, id: u32) -> Option<Vec<u8>> {
+        let topic = self.registry.topic(id)?;
+        let mut settings = topic.settings.clone();
+        if let Some(moves) = settings.moves.as_mut().map(Arc::make_mut) {
+            moves.list.clear();
+            moves.places = moves.places.without_arrivals();
+        }
+        let change = RegistryOp::Topic { id, settings };
+        Some(write_change(&RegistryChange::new(topic.version, topic.origin, change)))
+    }
+
+    pub(super) fn empty_discarded_data(
+        &self,
+        object: ObjectId,
+        reason: DiscardReason,
+    ) -> DiscardedMessages {
         let name = self.name_of(object).unwrap_or_default();
         DiscardedMessages { object, name, reason, queues: Vec::new(), offsets: Vec::new() }
     }
@@ -274,7 +314,7 @@ impl ShardState {
             return None;
         }
         let reason_of = |number| match before.and_then(|moves| moves.move_by_queue(number)) {
-            Some(known) if known.stage == Stage::Incoming => DiscardReason::Cancelled,
+            Some(known) if known.stage >= Stage::Incoming => DiscardReason::Cancelled,
             Some(known) if !known.is_cancellable() => DiscardReason::Moved,
             // This log never gave the queue away, so it is older than the cluster's metadata.
             _ => DiscardReason::Conflict,

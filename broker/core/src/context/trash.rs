@@ -3,17 +3,20 @@
 //! Invariants:
 //! - the trash is evicted on a disk that is nearly full: finished moves first and conflicts last,
 //!   each oldest first. So it never keeps a broker from accepting messages;
+//! - a moved queue counts as a conflict while its host is missing messages of it;
 //! - an entry that cannot be logged pins its segments all the same, and is logged as soon as it can be.
 
 use crate::context::ShardContext;
 use crate::discard::{
-    DiscardEvent, DiscardReason, DiscardedMessages, MessagesByDiscardReason, ObjectId,
+    DiscardEvent, DiscardReason, DiscardedMessages, DiscardedQueue, MessagesByDiscardReason,
+    ObjectId,
 };
 use crate::format::DataFormat;
 use crate::interface::{Action, Memory, Outbox};
-use crate::peer::QueueId;
+use crate::peer::{PeerMessage, QueueId};
 use crate::state::snapshot::SnapshotSlice;
 use crate::state::trash::{PART_ROWS_MAX, TrashEntry, TrashKey};
+use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::record::RecordKind;
 use std::ops::Range;
 use std::sync::Arc;
@@ -32,7 +35,7 @@ impl<M: Memory> ShardContext<M> {
         out: &mut Outbox<M::Block>,
     ) -> bool {
         let DiscardedMessages { object, reason, .. } = *data;
-        let keep_ms = self.conflict_retention_ms(data).unwrap_or(0);
+        let keep_ms = self.conflict_retention_ms(object, reason).unwrap_or(0);
         let is_empty = data.queues.is_empty() && (data.offsets.is_empty() || !object.is_group());
         if is_empty || !reason.goes_to_trash() || keep_ms.max(self.config.deletion_grace_ms) == 0 {
             return false;
@@ -48,12 +51,20 @@ impl<M: Memory> ShardContext<M> {
             if self.state.trash.get(key).is_none_or(|known| known.contents != data) {
                 let pinned = self.log_range_to_pin(&data).unwrap_or_default();
                 let at_ms = self.now.wall_ms;
+                let has_definition = part == 0
+                    && reason != DiscardReason::Moved
+                    && self.may_write_format(DataFormat::V0_5);
+                let definition = match object {
+                    ObjectId::Topic(id) if has_definition => self.state.topic_definition(id),
+                    _ => None,
+                };
                 let entry = TrashEntry {
                     key,
                     contents: data,
                     discarded_ms: at_ms,
                     keep_ms,
                     pinned_log_range: pinned,
+                    definition,
                     is_logged: false,
                 };
                 self.store_trash_entry(entry, out);
@@ -62,10 +73,63 @@ impl<M: Memory> ShardContext<M> {
         true
     }
 
-    /// How long the trash keeps the data of a conflict: as long as its topic would have kept the
-    /// messages.
-    fn conflict_retention_ms(&self, data: &DiscardedMessages) -> Option<u64> {
-        let (ObjectId::Topic(id), DiscardReason::Conflict) = (data.object, data.reason) else {
+    /// Reports that a queue will never have the messages with these offsets.
+    pub(crate) fn report_lost(
+        &mut self,
+        id: QueueId,
+        offsets: Range<u64>,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if offsets.is_empty() {
+            return;
+        }
+        let (object, reason) = (ObjectId::Topic(id.topic), DiscardReason::Lost);
+        let key = TrashKey { object, deletion_or_move_stamp: offsets.start, part: id.queue };
+        let mut data = self.state.empty_discarded_data(object, reason);
+        data.queues.push(DiscardedQueue { queue: id.queue, offsets, delayed_and_half_messages: 0 });
+        self.metrics.discarded.permit(reason).count_discarded(data.message_count());
+        let entry = TrashEntry {
+            key,
+            contents: data.clone(),
+            discarded_ms: self.now.wall_ms,
+            keep_ms: self.conflict_retention_ms(object, reason).unwrap_or(0),
+            pinned_log_range: 0..0,
+            definition: None,
+            is_logged: false,
+        };
+        self.store_trash_entry(entry, out);
+        let action = "missing after a restore, and skipped";
+        out.actions.push(Action::Discarded(Box::new(DiscardEvent { data, action, user: None })));
+    }
+
+    /// The reason that counts for an entry at this moment.
+    pub(crate) fn trash_reason(&self, entry: &TrashEntry) -> DiscardReason {
+        let DiscardedMessages { object, reason, queues, .. } = &entry.contents;
+        let (ObjectId::Topic(topic), DiscardReason::Moved) = (*object, *reason) else {
+            return *reason;
+        };
+        let departures =
+            self.state.registry.moves(topic).into_iter().flat_map(|it| it.departures());
+        let mut incomplete = departures.filter(|it| it.is_incomplete());
+        match incomplete.any(|it| queues.iter().any(|own| own.queue == it.number_on_source)) {
+            true => DiscardReason::Conflict,
+            false => DiscardReason::Moved,
+        }
+    }
+
+    /// When an entry is freed, ms since epoch; `i64::MAX`: never.
+    pub(crate) fn trash_deadline_ms(&self, entry: &TrashEntry) -> i64 {
+        let is_only_copy = self.trash_reason(entry) != entry.contents.reason;
+        let kept_ms = self.conflict_retention_ms(entry.contents.object, DiscardReason::Conflict);
+        let keep_ms = kept_ms.filter(|_| is_only_copy).unwrap_or(entry.keep_ms);
+        entry.discarded_ms.saturating_add_unsigned(keep_ms.max(self.config.deletion_grace_ms))
+    }
+
+    /// How long the trash keeps a conflict or the report of a loss: as long as its topic would have
+    /// kept the messages.
+    fn conflict_retention_ms(&self, object: ObjectId, reason: DiscardReason) -> Option<u64> {
+        let (ObjectId::Topic(id), DiscardReason::Conflict | DiscardReason::Lost) = (object, reason)
+        else {
             return None;
         };
         let settings = &self.state.registry.topic(id)?.settings;
@@ -75,9 +139,10 @@ impl<M: Memory> ShardContext<M> {
     }
 
     /// The log range from the first segment with any of these messages to the last.
-    fn log_range_to_pin(&self, data: &DiscardedMessages) -> Option<Range<u64>> {
+    pub(crate) fn log_range_to_pin(&self, data: &DiscardedMessages) -> Option<Range<u64>> {
         let ObjectId::Topic(topic) = data.object else { return None };
-        if data.queues.iter().any(|queue| queue.delayed_and_half_messages > 0) {
+        // A row without messages stands for the delayed ones that a move has handed over.
+        if data.queues.iter().any(|it| it.delayed_and_half_messages > 0 || it.offsets.is_empty()) {
             // No table says where the delayed messages of one topic are.
             return Some(self.log.start_position()..self.log.appended());
         }
@@ -94,13 +159,13 @@ impl<M: Memory> ShardContext<M> {
             .reduce(|all, one| all.start.min(one.start)..all.end.max(one.end))
     }
 
-    fn can_log_trash(&self) -> bool {
-        self.may_write_format(DataFormat::METADATA) && self.check_can_write().is_ok()
+    fn can_log_trash(&self, entry: &TrashEntry) -> bool {
+        self.may_write_format(entry.required_format()) && self.check_can_write().is_ok()
     }
 
     fn store_trash_entry(&mut self, mut entry: TrashEntry, out: &mut Outbox<M::Block>) {
-        if self.can_log_trash() {
-            self.raise_format(DataFormat::METADATA, out);
+        if self.can_log_trash(&entry) {
+            self.raise_format(entry.required_format(), out);
             let mut slice = SnapshotSlice::trash();
             slice.add_trash(&entry);
             self.log.append_state(RecordKind::Snapshot, slice.payload(), true, self.now, out);
@@ -152,9 +217,13 @@ impl<M: Memory> ShardContext<M> {
     /// Frees the trash entries that have expired or must be evicted, once per retention pass.
     pub(crate) fn expire_trash(&mut self, wall_ms: i64, out: &mut Outbox<M::Block>) {
         let appended = self.log.appended();
-        let grace_ms = self.config.deletion_grace_ms;
-        let due =
-            self.state.trash.iter_after(None).filter(|it| it.deadline_ms(grace_ms) <= wall_ms);
+        // A broker that has missed changes may not know that it has the only copy of a moved queue.
+        let is_current = |it: &TrashEntry| match (it.contents.object, it.contents.reason) {
+            (ObjectId::Topic(id), DiscardReason::Moved) => self.may_apply_retention(id),
+            _ => true,
+        };
+        let all = self.state.trash.iter_after(None);
+        let due = all.filter(|it| self.trash_deadline_ms(it) <= wall_ms && is_current(it));
         for key in due.map(|entry| entry.key).collect::<Vec<_>>() {
             self.free_trash_entry(key, "expired in the trash", None, out);
         }
@@ -162,12 +231,26 @@ impl<M: Memory> ShardContext<M> {
             self.free_trash_entry(key, "removed from the trash for lack of space", None, out);
         }
         let unlogged = self.state.trash.iter_after(None).filter(|it| !it.is_logged);
-        for entry in unlogged.take_while(|_| self.can_log_trash()).cloned().collect::<Vec<_>>() {
+        for entry in unlogged.filter(|it| self.can_log_trash(it)).cloned().collect::<Vec<_>>() {
             self.store_trash_entry(entry, out);
+        }
+        for queue in self.losses_unknown_to_sources() {
+            self.send_to_shard(HOME_SHARD, PeerMessage::QueueIncomplete(queue), out);
         }
         if self.log.appended() != appended {
             self.log.group_commit(self.now, out);
         }
+    }
+
+    /// The moved queues that have lost messages, and whose places do not say so yet.
+    fn losses_unknown_to_sources(&self) -> Vec<QueueId> {
+        let all = self.state.trash.iter_after(None);
+        let lost = all.filter(|it| it.contents.reason == DiscardReason::Lost).filter_map(|it| {
+            let ObjectId::Topic(topic) = it.key.object else { return None };
+            let arrival = self.state.registry.moves(topic)?.arrival_of(it.key.part)?;
+            (!arrival.is_incomplete()).then_some(QueueId { topic, queue: it.key.part })
+        });
+        lost.collect()
     }
 
     /// Selects the trash entries to evict. They share segments, so freeing one may gain nothing.
@@ -180,13 +263,13 @@ impl<M: Memory> ShardContext<M> {
         let is_full = self.is_low_on_space()
             || host.disk_free / LAST_RESORT_PERCENT < host.disk_reserve / 100;
         let is_pressed = is_full || self.is_any_replica_low_on_disk();
-        let is_evictable = |entry: &&TrashEntry| match entry.contents.reason {
+        let is_evictable = |entry: &&TrashEntry| match self.trash_reason(entry) {
             DiscardReason::Conflict => is_full,
             _ => excess > 0 || is_pressed && !entry.pinned_log_range.is_empty(),
         };
         let mut order: Vec<_> = all()
             .filter(is_evictable)
-            .map(|it| (it.contents.reason, it.discarded_ms, it.key))
+            .map(|it| (self.trash_reason(it), it.discarded_ms, it.key))
             .collect();
         order.sort_unstable();
         let least_severe = order.chunk_by(|a, b| a.0 == b.0).next().map_or(0, <[_]>::len);
@@ -199,9 +282,9 @@ impl<M: Memory> ShardContext<M> {
     /// The number of messages in the trash, by reason.
     pub(crate) fn trash_counts(&self) -> MessagesByDiscardReason {
         let mut counts = MessagesByDiscardReason::default();
-        for TrashEntry { contents: data, .. } in self.state.trash.iter_after(None) {
-            let count = &mut counts.0[data.reason as usize];
-            *count = count.saturating_add(data.message_count());
+        for entry in self.state.trash.iter_after(None) {
+            let count = &mut counts.0[self.trash_reason(entry) as usize];
+            *count = count.saturating_add(entry.contents.message_count());
         }
         counts
     }

@@ -176,7 +176,7 @@ impl LagTracker {
                 work += self.add_queue_lag(cx, key, out) / TIMED_OUT_PER_OFFSET;
             } else {
                 to_announce.extend(self.should_announce_to_shards(cx, pair).then_some(pair));
-                if has_consumed(cx, pair.0, pair.1) {
+                if has_consumed(&cx.state, pair.0, pair.1) {
                     cx.request_start_time_record(pair.0, pair.1, out);
                 }
             }

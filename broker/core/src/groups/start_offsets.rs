@@ -18,6 +18,7 @@ use crate::interface::{Memory, Outbox};
 use crate::lookup::{ActiveLookups, InternalTimeSearchPurpose, QueueTimeSearch};
 use crate::peer::{PeerMessage, QueueId};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
+use crate::state::ShardState;
 use crate::state::records as state;
 use crate::state::records::StartOffsetEntry;
 use crate::state::start_offsets::topic_name_hash;
@@ -458,7 +459,7 @@ pub(crate) fn handle_start_step<M: Memory>(
     let PendingGroupStartReport { group_shard: to, number, group } = report;
     let now = cx.now;
     if !write {
-        let consumed = topics.iter().map(|(topic, _)| has_consumed(cx, group, *topic));
+        let consumed = topics.iter().map(|(topic, _)| has_consumed(&cx.state, group, *topic));
         let message = PeerMessage::StartOffsetsDone {
             request_id: number,
             group,
@@ -505,10 +506,10 @@ pub(crate) fn handle_start_step<M: Memory>(
 }
 
 /// Whether a group has committed or popped in a topic, as far as this shard knows.
-pub(crate) fn has_consumed<M: Memory>(cx: &ShardContext<M>, group: u32, topic: u32) -> bool {
+pub(crate) fn has_consumed(state: &ShardState, group: u32, topic: u32) -> bool {
     let first = QueueId { topic, queue: 0 };
-    let popped = cx.state.pops.iter_from((group, first)).next();
-    cx.state.offsets.has_committed(group, topic)
+    let popped = state.pops.iter_from((group, first)).next();
+    state.offsets.has_committed(group, topic)
         || popped.is_some_and(|(id, queue, _)| (id, queue.topic) == (group, topic))
 }
 

@@ -8,12 +8,14 @@ use crate::groups::start_offsets::has_consumed;
 use crate::interface::{Memory, Outbox};
 use crate::peer::QueueId;
 use crate::request::{ReplyTo, RequestResult, parse_table};
+use crate::state::ShardState;
 use crate::state::in_flight::QueuePopState;
 use crate::state::pop_ops::{PopOp, PopOpWriter};
 use crate::state::records::StartOffsetEntry;
 use crate::state::registry::RegisteredGroup;
 use crate::state::snapshot::SnapshotSlice;
 use crate::state::start_offsets::topic_name_hash;
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::moves::{self as wire, StateKey};
 use ringmq_schema::names;
 use ringmq_schema::placement::is_lock_holder;
@@ -90,53 +92,79 @@ pub(crate) fn export_state<M: Memory>(
     let request = parse_table::<wire::ExportState<'_>>(table)?;
     let id = QueueId { topic: request.topic(), queue: request.number() };
     let topic = cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?;
-    let mut page = QueueStateExportPage {
-        id,
-        topic_hash: topic_name_hash(&topic.settings.name),
-        slices: Vec::new(),
-        bytes: 0,
-    };
-    let next = page.fill(cx, request.from().copied().unwrap_or_default()).err();
-    cx.respond(reply_to, out, |fbb| {
-        let mut slices = Vec::with_capacity(page.slices.len());
-        for (group, slice) in &page.slices {
-            let life = group.as_ref().map_or(0, |(_, life)| *life);
-            let group = group.as_ref().map(|(name, _)| fbb.create_string(name));
-            let bytes = Some(fbb.create_vector(slice.payload()));
-            slices
-                .push(wire::StateSlice::create(fbb, &wire::StateSliceArgs { group, bytes, life }));
-        }
-        let args = wire::ExportStateAnswerArgs {
-            slices: Some(fbb.create_vector(&slices)),
-            next: next.as_ref(),
-        };
-        wire::ExportStateAnswer::create(fbb, &args)
-    });
+    let mut page =
+        QueueStateExportPage::new(id, &topic.settings.name, cx.state.pops.now_ms(cx.now));
+    let next = page.fill(&cx.state, request.from().copied().unwrap_or_default()).err();
+    cx.respond(reply_to, out, |fbb| write_state_slices(fbb, &page.slices, next));
     Ok(())
+}
+
+/// A snapshot slice, with the name and creation stamp of its group.
+pub(super) type StateSlice = (Option<(String, u64)>, SnapshotSlice);
+
+pub(super) fn write_state_slices<'a>(
+    fbb: &mut FlatBufferBuilder<'a>,
+    all: &[StateSlice],
+    next: Option<StateKey>,
+) -> WIPOffset<wire::ExportStateAnswer<'a>> {
+    let mut slices = Vec::with_capacity(all.len());
+    for (group, slice) in all {
+        let life = group.as_ref().map_or(0, |(_, life)| *life);
+        let group = group.as_ref().map(|(name, _)| fbb.create_string(name));
+        let bytes = Some(fbb.create_vector(slice.payload()));
+        slices.push(wire::StateSlice::create(fbb, &wire::StateSliceArgs { group, bytes, life }));
+    }
+    let slices = Some(fbb.create_vector(&slices));
+    wire::ExportStateAnswer::create(
+        fbb,
+        &wire::ExportStateAnswerArgs { slices, next: next.as_ref() },
+    )
+}
+
+/// All that one shard has of a queue's state, with the clock of its pops at `pop_ms`.
+pub(super) fn all_state_slices(
+    state: &ShardState,
+    id: QueueId,
+    topic: &str,
+    pop_ms: i64,
+) -> Vec<StateSlice> {
+    let mut page = QueueStateExportPage::new(id, topic, pop_ms);
+    let mut next = Some(StateKey::default());
+    while let Some(from) = next {
+        page.bytes = 0;
+        next = page.fill(state, from).err();
+    }
+    page.slices
 }
 
 struct QueueStateExportPage {
     id: QueueId,
     /// The hash of the topic's name.
     topic_hash: u64,
-    /// Snapshot slices, each with the name and creation stamp of its group.
-    slices: Vec<(Option<(String, u64)>, SnapshotSlice)>,
+    /// The clock of the shard's pops.
+    pop_ms: i64,
+    slices: Vec<StateSlice>,
     bytes: usize,
 }
 
 impl QueueStateExportPage {
+    fn new(id: QueueId, topic: &str, pop_ms: i64) -> QueueStateExportPage {
+        let topic_hash = topic_name_hash(topic);
+        QueueStateExportPage { id, topic_hash, pop_ms, slices: Vec::new(), bytes: 0 }
+    }
+
     /// Fills the page, starting at `from`. `Err` has the key at which the next page begins.
-    fn fill<M: Memory>(&mut self, cx: &ShardContext<M>, from: StateKey) -> Result<(), StateKey> {
+    fn fill(&mut self, state: &ShardState, from: StateKey) -> Result<(), StateKey> {
         let mut first = from.key();
         if from.section() == SECTION_GROUPS {
-            for group in cx.state.registry.groups().filter(|it| u64::from(it.id) >= first) {
+            for group in state.registry.groups().filter(|it| u64::from(it.id) >= first) {
                 let offset = if u64::from(group.id) == first { from.offset() } else { 0 };
-                self.add_group(cx, group, offset)?;
+                self.add_group(state, group, offset)?;
             }
             first = 0;
         }
         let mut slice = SnapshotSlice::producer_histories();
-        for (producer, sent) in cx.state.sequences.iter_queue(self.id, first) {
+        for (producer, sent) in state.sequences.iter_queue(self.id, first) {
             if slice.payload().len() >= SLICE_BYTES {
                 self.add(None, std::mem::replace(&mut slice, SnapshotSlice::producer_histories()));
                 self.check_capacity(StateKey::new(SECTION_PRODUCERS, producer, 0))?;
@@ -149,13 +177,12 @@ impl QueueStateExportPage {
 
     /// Adds a group's state. `from` is the offset of the first in-flight message that no earlier
     /// page has.
-    fn add_group<M: Memory>(
+    fn add_group(
         &mut self,
-        cx: &ShardContext<M>,
+        state: &ShardState,
         group: &RegisteredGroup,
         from: u64,
     ) -> Result<(), StateKey> {
-        let state = &cx.state;
         let queue = self.id;
         self.check_capacity(StateKey::new(SECTION_GROUPS, group.id.into(), from))?;
         let progress = state.offsets.get(group.id, queue);
@@ -167,7 +194,7 @@ impl QueueStateExportPage {
         // The target may not know that the group has started consuming, and would start it at the
         // last message.
         let has_begun = state.start_offsets.started_at_ms(group.id, self.topic_hash).is_some()
-            || has_consumed(cx, group.id, queue.topic);
+            || has_consumed(state, group.id, queue.topic);
         let end = state.start_offsets.start_offset(group.id, queue).or(has_begun.then_some(0));
         if let Some(end) = end.filter(|_| progress.committed.is_none()) {
             let mut slice = SnapshotSlice::start_offsets();
@@ -179,8 +206,9 @@ impl QueueStateExportPage {
             self.add(Some(group), slice);
         }
         let Some(flights) = state.pops.get(group.id, queue) else { return Ok(()) };
+        let pop_ms = self.pop_ms;
         let writer = || {
-            let mut ops = PopOpWriter::new(group.id, state.pops.now_ms(cx.now));
+            let mut ops = PopOpWriter::new(group.id, pop_ms);
             ops.add(queue, PopOp::LastUsed { at_ms: flights.last_used_ms() });
             ops
         };

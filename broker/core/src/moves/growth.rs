@@ -109,10 +109,9 @@ fn with_new_queues(
         return Err(request_error(Status::TooMany, text));
     }
     let placed = (moves.next_local_queue_number..).zip(missing).map(|(number, (broker, id, _))| {
-        (
-            (Arc::clone(broker), id),
-            QueuePlace { generation: 1, host: Arc::clone(&moves.broker), number_on_host: number },
-        )
+        let host = Arc::clone(&moves.broker);
+        let place = QueuePlace { generation: 1, host, number_on_host: number, arrival: None };
+        ((Arc::clone(broker), id), place)
     });
     moves.places = places.with_places(placed);
     Ok(settings.with_moves(moves))

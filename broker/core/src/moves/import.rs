@@ -1,4 +1,4 @@
-//! Stores what the source of a move sends, in the usual records.
+//! Stores what the source of a move or a restore sends, in the usual records.
 //!
 //! The cursor of a move is kept like an idempotent producer of the queue. So it is replicated, in
 //! snapshots, and follows the queue if that moves on before the source has finished.
@@ -12,7 +12,7 @@ use crate::context::checks::unknown_topic;
 use crate::discard::DiscardPermit;
 use crate::format::DataFormat;
 use crate::interface::{Memory, Now, Outbox};
-use crate::peer::{PeerMessage, QueueId, QueueOwnership};
+use crate::peer::{PeerMessage, QueueId, QueueOwnership, TopicSettings};
 use crate::position::QueueOffset;
 use crate::queue::{Queue, QueueSnapshot};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
@@ -21,11 +21,14 @@ use crate::state::records::{self, CommittedOffset, StartOffsetEntry};
 use crate::state::sequences::{ProducerHistory, StoredBatch};
 use crate::state::snapshot::{self, SnapshotItem, SnapshotSlice};
 use crate::timers::TimerScheduler;
+use crate::topic_moves::TopicMoves;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::moves::{self as wire, Cursor, Import, Stage};
 use ringmq_schema::names;
+use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{HOME_SHARD, fnv1a, is_lock_holder};
+use ringmq_schema::places::{OFFSET_MAX, RESTORED_POSITION};
 use ringmq_schema::record::{self, FLAG_MOVED, HEADER_BYTES, RecordHeader, RecordKind};
 use ringmq_schema::zerocopy::IntoBytes;
 use std::ops::Range;
@@ -34,8 +37,6 @@ use std::ops::Range;
 const CURSOR_RETENTION_MS: i64 = 365 * 86_400_000;
 /// Upper bound of the length of a cursor record.
 const CURSOR_BYTES: usize = 512;
-/// No queue reaches this offset, and sums of lower ones do not overflow.
-const OFFSET_MAX: u64 = 1 << 62;
 
 pub(crate) fn import_moved_records<M: Memory>(
     cx: &mut ShardContext<M>,
@@ -46,14 +47,36 @@ pub(crate) fn import_moved_records<M: Memory>(
 ) -> RequestResult {
     let request = parse_table::<wire::ImportRun<'_>>(frame.table)?;
     let id = QueueId { topic: request.topic(), queue: request.number() };
-    let mut cursor = check_import(cx, id, &request)?;
+    let is_restore = frame.header.opcode() == Some(Opcode::RestoreRun);
+    let mut cursor = check_import(cx, id, &request, is_restore)?;
     let state = request.state().map_or(&[][..], |it| it.bytes());
     cx.check_capacity(frame.records.len() + state.len() + CURSOR_BYTES)?;
     let slices = decode_imported_queue_state(cx, state, out)?;
     match request.kind() {
         Import::Probe => {}
         Import::Bounds => {
-            set_queue_offset_bounds(cx, id, request.min()..request.end(), &mut cursor, out)?
+            let (min, end) = (request.min(), request.end());
+            if min > end || !(cursor.next()..OFFSET_MAX).contains(&end) {
+                let next = cursor.next();
+                let text = format!("the copy ends at {next}, and cannot have {min} to {end}");
+                return Err(request_error(Status::BadRequest, text));
+            }
+            let lost = cursor.next().max(min)..end;
+            match is_restore {
+                true => {
+                    cursor.set_skipped(cursor.skipped().saturating_add(lost.end - lost.start));
+                    cursor.set_next(end);
+                    cx.report_lost(id, lost, out);
+                }
+                false => skip_offsets(&mut cursor, end),
+            }
+            // What a move's source has lost before its first message is not a gap on the target.
+            let is_empty = !is_restore && cx.state.queues.get(id).is_none_or(|it| it.next == 0);
+            set_queue_offset_bounds(cx, id, if is_empty { end..end } else { min..end }, out);
+        }
+        Import::End if is_restore => {
+            cursor.set_skipped(cursor.skipped().saturating_add(request.end()));
+            cursor.set_position(RESTORED_POSITION);
         }
         Import::State => slices
             .into_iter()
@@ -97,7 +120,8 @@ pub(crate) fn import_moved_records<M: Memory>(
         assert!(cx.state.registry.is_queue_closed_by_move(id), "no client reaches a copy");
         assert_eq!(next, cursor.next(), "a copy has the offsets of its source");
     }
-    let args = wire::ImportRunAnswerArgs { cursor: Some(&cursor), min };
+    let run_bytes_max = u32::try_from(cx.log.batch_bytes_max()).unwrap_or(u32::MAX);
+    let args = wire::ImportRunAnswerArgs { cursor: Some(&cursor), min, run_bytes_max };
     cx.respond_when_durable(reply_to, |fbb| wire::ImportRunAnswer::create(fbb, &args));
     Ok(())
 }
@@ -107,6 +131,7 @@ fn check_import<M: Memory>(
     cx: &ShardContext<M>,
     id: QueueId,
     request: &wire::ImportRun<'_>,
+    is_restore: bool,
 ) -> Result<Cursor, RequestError> {
     let settings =
         &cx.state.registry.topic(id.topic).ok_or_else(|| unknown_topic(id.topic))?.settings;
@@ -122,6 +147,9 @@ fn check_import<M: Memory>(
         cx.state.sequences.iter_queue(id, request.id()).next().filter(|it| it.0 == request.id());
     for (word, batch) in cursor.0.chunks_mut(8).zip(sent.iter().flat_map(|it| &it.1.batches)) {
         word.copy_from_slice(&batch.offset.to_le_bytes());
+    }
+    if is_restore {
+        return check_restore(cx, id, settings, request, &cursor).map(|()| cursor);
     }
     let is_expected = match request.kind() {
         Import::Probe => is_incoming || is_open,
@@ -140,6 +168,90 @@ fn check_import<M: Memory>(
         ));
     }
     Ok(cursor)
+}
+
+/// Checks that an import of a restore neither overwrites other messages nor mixes with them. Only
+/// `Tail` adds messages to a queue that is in use, and a `Probe` with `end` 0 asks for that.
+fn check_restore<M: Memory>(
+    cx: &ShardContext<M>,
+    id: QueueId,
+    settings: &TopicSettings,
+    request: &wire::ImportRun<'_>,
+    cursor: &Cursor,
+) -> RequestResult {
+    let entry = settings.moves().find(|it| it.local_queue_number == id.queue);
+    let is_closed_for_it = entry.is_some_and(|it| it.is_restore() && it.id == request.id());
+    if !is_closed_for_it {
+        check_restorable_name(&settings.name)?;
+    }
+    let is_open = id.queue < settings.read_queues && entry.is_none();
+    let is_open = is_open && !settings.is_queue_closed_by_move(id.queue);
+    let is_next = request.step() == cursor.step();
+    let is_expected = match request.kind() {
+        Import::Probe => is_closed_for_it || is_open,
+        Import::Tail => is_open && is_next,
+        Import::Timers => (is_closed_for_it || is_open) && is_next,
+        _ => is_closed_for_it && is_next,
+    };
+    if !is_expected {
+        let text = "the queue is moving or being restored by another command, or this restore was \
+                    cancelled: see `ringmq cluster moves`";
+        return Err(request_error(Status::Fenced, text));
+    }
+    let has_only_copies = cx.state.queues.get(id).map_or(0, |it| it.next) == cursor.next();
+    let has_pending =
+        || cx.state.delayed_and_half_counts(id.topic).any(|it| it.0 == id && it.1 > 0);
+    let is_unmixed = match request.kind() {
+        Import::Copy | Import::Bounds => has_only_copies,
+        Import::Probe if request.end() == 0 || cursor.position() == RESTORED_POSITION => true,
+        Import::Probe if cursor.step() == 0 => has_only_copies && !has_pending(),
+        // Restored delayed messages that fall due are delivered into the closed queue.
+        Import::Probe => has_only_copies || is_closed_for_it && cursor.position() > 0,
+        _ => true,
+    };
+    if is_unmixed {
+        return Ok(());
+    }
+    let (broker, queue) = cx.state.registry.queue_name(id);
+    let broker = broker.as_deref().unwrap_or(&cx.config.broker);
+    let text = format!("queue {}/{broker}/{queue} has got other messages", settings.name);
+    Err(request_error(Status::TopicExists, text))
+}
+
+/// Operators restore neither retries and dead letters nor the state of gateways.
+pub(super) fn check_restorable_name(topic: &str) -> RequestResult {
+    names::check_application_topic(topic)
+        .map_err(|error| request_error(Status::BadName, error.to_string()))
+}
+
+/// Lets each queue of this shard that opens shorter than it arrived skip the missing offsets, and
+/// reports their loss. `before` has the moves by which some were open already: these may have new
+/// messages, and replay accepts a gap after those only in a new epoch.
+pub(crate) fn skip_missing_offsets<M: Memory>(
+    cx: &mut ShardContext<M>,
+    topic: u32,
+    before: Option<&TopicMoves>,
+    out: &mut Outbox<M::Block>,
+) {
+    let Some(moves) = cx.state.registry.moves(topic).cloned() else { return };
+    for (name, place) in moves.places.moved().filter(|(_, place)| place.host == moves.broker) {
+        let Some(arrival) = &place.arrival else { continue };
+        let id = QueueId { topic, queue: place.number_on_host };
+        let next = cx.state.queues.get(id).map_or(0, |it| it.next);
+        let was_open = |it: &TopicMoves| {
+            !it.is_closed(id.queue) && it.queue_name(id.queue).as_ref() == Some(name)
+        };
+        if next < arrival.end_offset
+            && !moves.is_closed(id.queue)
+            && !before.is_some_and(was_open)
+            && cx.check_queue_shard(id).is_ok()
+            && cx.log.failure().is_none()
+        {
+            // promise: moved-offsets
+            cx.report_lost(id, next.max(arrival.first_offset)..arrival.end_offset, out);
+            set_queue_offset_bounds(cx, id, arrival.first_offset..arrival.end_offset, out);
+        }
+    }
 }
 
 /// Verifies a batch, addresses its records to this queue, and advances the cursor past them.
@@ -240,18 +352,15 @@ fn set_queue_offset_bounds<M: Memory>(
     cx: &mut ShardContext<M>,
     id: QueueId,
     bounds: Range<u64>,
-    cursor: &mut Cursor,
     out: &mut Outbox<M::Block>,
-) -> RequestResult {
+) {
     let Range { start: min, end } = bounds;
-    if min > end || !(cursor.next()..OFFSET_MAX).contains(&end) {
-        let text = format!("the copy ends at {}, and cannot have {min} to {end}", cursor.next());
-        return Err(request_error(Status::BadRequest, text));
-    }
-    skip_offsets(cursor, end);
     let slot = cx.state.queues.slot_or_new(id);
     let queue = cx.state.queues.at_mut(slot);
-    skip_queue_to_offset(queue, QueueOffset(end));
+    if queue.next == 0 {
+        queue.begin_at(QueueOffset(min));
+    }
+    queue.skip_lost_offsets_to(QueueOffset(end));
     // No consumer sees the queue before this is durable.
     queue.visible_end = end;
     queue.drop_before(min, &mut DiscardPermit::for_replay());
@@ -264,7 +373,6 @@ fn set_queue_offset_bounds<M: Memory>(
     });
     cx.log.ensure_unit_space(2 * CURSOR_BYTES, cx.now, out);
     cx.log.append_state(RecordKind::Snapshot, slice.payload(), true, cx.now, out);
-    Ok(())
 }
 
 /// Returns the items of each slice, with the id of their group here. Missing groups are created.

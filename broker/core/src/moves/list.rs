@@ -1,4 +1,4 @@
-//! Lists the moves away from a broker, with what its mover last reported. Reports are not in the log.
+//! Lists the moves away from a broker and its restores, with what its mover last reported. Reports are not in the log.
 //! Nor are the terms of moves while the data directory has an older format.
 
 use crate::context::ShardContext;
@@ -9,7 +9,7 @@ use crate::request::{ReplyTo, RequestResult, parse_table};
 use crate::state::registry::{MetadataRegistry, RegisteredTopic};
 use crate::topic_moves::QueueMove;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
-use ringmq_schema::moves::{self as wire, MoveTerms};
+use ringmq_schema::moves::{self as wire, MoveTerms, Stage};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A page ends with the topic that reaches this many moves.
@@ -40,8 +40,12 @@ struct MoveProgress {
     last_speed_sample: (u64, u64),
 }
 
-fn outgoing_moves(registry: &MetadataRegistry) -> impl Iterator<Item = &QueueMove> {
-    registry.moving_topics().flat_map(|topic| topic.settings.moves()).filter(|it| it.is_outgoing())
+fn listed_moves(registry: &MetadataRegistry) -> impl Iterator<Item = &QueueMove> {
+    registry.moving_topics().flat_map(|topic| topic.settings.moves()).filter(|it| is_listed(it))
+}
+
+fn is_listed(entry: &QueueMove) -> bool {
+    entry.is_outgoing() || entry.is_restore()
 }
 
 impl MoveReports {
@@ -105,7 +109,7 @@ impl MoveReports {
         };
         if self.by_id.insert(request.id(), report).is_none() {
             self.terms.retain(|queue, _| cx.state.registry.topic(queue.topic).is_some());
-            let known: BTreeSet<u64> = outgoing_moves(&cx.state.registry).map(|it| it.id).collect();
+            let known: BTreeSet<u64> = listed_moves(&cx.state.registry).map(|it| it.id).collect();
             self.by_id.retain(|id, _| known.contains(id));
         }
         Ok(())
@@ -116,15 +120,14 @@ impl MoveReports {
         &self,
         registry: &MetadataRegistry,
     ) -> (u64, u64, u64) {
-        outgoing_moves(registry).fold((0, 0, 0), |(moves, failing, bytes), entry| {
+        listed_moves(registry).fold((0, 0, 0), |(moves, failing, bytes), entry| {
             let report = self.by_id.get(&entry.id);
             let left =
                 report.map_or(entry.bytes, |it| it.left_bytes) * u64::from(entry.is_cancellable());
-            (
-                moves + 1,
-                failing + u64::from(report.is_some_and(|it| it.has_failed)),
-                left.saturating_add(bytes),
-            )
+            // The broker cannot tell whether the command that imports a queue still runs.
+            let is_stuck =
+                entry.stage == Stage::Importing || report.is_some_and(|it| it.has_failed);
+            (moves + 1, failing + u64::from(is_stuck), left.saturating_add(bytes))
         })
     }
 
@@ -175,9 +178,7 @@ impl MoveReports {
         id: u64,
     ) -> WIPOffset<wire::MovingTopic<'a>> {
         let mut moves = Vec::new();
-        for entry in
-            topic.settings.moves().filter(|it| it.is_outgoing() && (id == 0 || it.id == id))
-        {
+        for entry in topic.settings.moves().filter(|it| is_listed(it) && (id == 0 || it.id == id)) {
             let terms = self.terms_of(topic.id, entry);
             let report = self.by_id.get(&entry.id).map(
                 |MoveProgress {

@@ -3,8 +3,9 @@
 //! It has no I/O but its [`MoverTransport`], so the simulation runs it too. It keeps no essential state:
 //! after any failure it, or the mover of the next master, resumes from the state in the two logs.
 
+use super::refill::{SilentSources, refill_from_trash};
 use super::requests::{
-    ExportedBatch, MoveError, MoveResult, MoveRpc, MoveTargetQueue, MoverTransport,
+    ExportedBatch, Handover, MoveError, MoveResult, MoveRpc, MoveTargetQueue, MoverTransport,
     SourceMoveState, fail_on_objections, move_error,
 };
 use crate::state::timer_key::TimerKey;
@@ -45,6 +46,7 @@ pub struct QueueMover<L> {
     /// By move, the corrupt messages that it has skipped and their number. A retry can skip them again.
     skipped_corrupt_by_move: RefCell<BTreeMap<u64, BTreeMap<String, u64>>>,
     loss_descriptions: RefCell<Vec<String>>,
+    silent_sources: SilentSources,
 }
 
 /// One attempt to drive a move to its end.
@@ -68,6 +70,7 @@ impl<L: MoverTransport> QueueMover<L> {
             max_concurrent: Cell::new(1),
             skipped_corrupt_by_move: RefCell::default(),
             loss_descriptions: RefCell::default(),
+            silent_sources: RefCell::default(),
         }
     }
 
@@ -87,11 +90,14 @@ impl<L: MoverTransport> QueueMover<L> {
         rpc.report_progress(None, ReportMoveArgs { id, ..Default::default() }).await
     }
 
-    /// Continues a move until it has ended. After a failure, it is to be called again.
+    /// Continues a move or a restore until it has ended. After a failure, it is to be called again.
     pub async fn drive_move_to_end(&self, topic: &str, id: u64) -> Result<(), MoveError> {
         let rpc = MoveRpc { link: &self.link, source: &self.broker, deadline_us: None };
         let Some(listed) = rpc.query_move(topic, id).await? else { return Ok(()) };
         self.max_concurrent.set(listed.max_concurrent);
+        if listed.entry.stage == Stage::Restoring {
+            return refill_from_trash(&rpc, &self.silent_sources, topic, &listed).await;
+        }
         // An objection stays in the list of moves while the next attempt runs into it.
         let report_due_us =
             if listed.has_objection { self.link.now_us() + REPORT_INTERVAL_US } else { 0 };
@@ -243,7 +249,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         if is_copied && target.first_offset < queue.min.min(self.offset) {
             // What has expired on the source since it was copied must not count against limits.
             let bounds = queue.min.min(self.offset)..self.offset;
-            self.rpc.import(&self.listed, &mut target, Import::Bounds, &[], bounds).await?;
+            self.rpc.import(&mut target, Import::Bounds, &[], bounds).await?;
         }
         let bytes = if is_copied { 0 } else { queue.bytes };
         let uncopied = MessageVolume { bytes, delayed_messages: queue.delayed };
@@ -266,21 +272,24 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         let deadline_us = link.now_us().saturating_add(freeze_us);
         self.enter_stage(Stage::Frozen, None).await?;
         self.rpc.deadline_us = Some(deadline_us);
+        let queue = self.rpc.inspect_move(&self.listed, 0).await?;
         if is_copied {
-            let queue = self.rpc.inspect_move(&self.listed, 0).await?;
             while self.offset < queue.next {
                 self.copy_batch(&mut target, Import::Copy, queue.next).await?;
             }
             let bounds = queue.min..self.offset;
-            self.rpc.import(&self.listed, &mut target, Import::Bounds, &[], bounds).await?;
+            self.rpc.import(&mut target, Import::Bounds, &[], bounds).await?;
             self.copy_state(&mut target, Import::State).await?;
             self.verify_copy_start(&target, queue.min).await?;
+            self.rpc.confirm_copy(self.topic, &self.listed, &target).await?;
         }
         // After the last import, so the replicas that are counted have all of the queue.
         self.check_target_meets_terms(&source, &target, uncopied).await?;
         self.rpc.deadline_us = None;
         // promise: one-place
-        self.enter_stage(Stage::Given, Some(&target)).await
+        let has_timers = queue.delayed + queue.delayed_transactions > 0;
+        let handover = Handover { target: &target, first_offset: queue.min, has_timers };
+        self.enter_stage(Stage::Given, Some(handover)).await
     }
 
     /// Checks that the source has the last copied message. A source that was restored, or elected
@@ -351,11 +360,11 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             self.skip_corrupt_if_accepted(lost, format!("from offset {}", self.offset))?;
         }
         if records(&run).next().is_some() {
-            self.rpc.import(&self.listed, target, kind, &run, 0..0).await?;
+            self.rpc.import(target, kind, &run, 0..0).await?;
         } else if kind == Import::Copy && lost == 0 && target.cursor.next() > 0 {
             // Retention has overtaken the copy. What lies before the gap is dropped too, because
             // the gap can hide tombstones.
-            self.rpc.import(&self.listed, target, Import::Bounds, &[], next..next).await?;
+            self.rpc.import(target, Import::Bounds, &[], next..next).await?;
         }
         self.offset = next;
         Ok(run.len())
@@ -389,7 +398,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             if page.slices().is_none_or(|all| all.is_empty()) {
                 return Ok(next);
             }
-            match self.rpc.import(&self.listed, target, kind, &response.table, 0..0).await {
+            match self.rpc.import(target, kind, &response.table, 0..0).await {
                 Err(failed) if failed.status == Status::UnknownGroup => {
                     backoff.wait().await;
                     if backoff.remaining_ms() == 0 {
@@ -450,7 +459,7 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
             next = page.next;
             // Not throttled: a message that falls due before the scan ends is delivered twice.
             if !run.is_empty() {
-                self.rpc.import(&self.listed, target, Import::Timers, &run, 0..0).await?;
+                self.rpc.import(target, Import::Timers, &run, 0..0).await?;
             }
             self.forward_late_messages(target).await?;
             self.report_progress_if_due(0, "delayed messages that are being copied").await?;
@@ -485,12 +494,8 @@ impl<L: MoverTransport> MoveAttempt<'_, L> {
         self.enter_stage(Stage::Forwarding, None).await
     }
 
-    async fn enter_stage(
-        &mut self,
-        next: Stage,
-        target: Option<&MoveTargetQueue>,
-    ) -> MoveResult<()> {
-        self.rpc.request_next_stage(self.topic, &self.listed.entry, next, target).await?;
+    async fn enter_stage(&mut self, next: Stage, handover: Option<Handover<'_>>) -> MoveResult<()> {
+        self.rpc.request_next_stage(self.topic, &self.listed.entry, next, handover).await?;
         self.listed.entry.stage = next;
         self.listed.entry.round += u32::from(next == Stage::Frozen);
         self.report_due_us = 0;

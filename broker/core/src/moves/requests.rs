@@ -1,5 +1,6 @@
 //! The requests of one move, to its source and to its target.
 
+use crate::peer::QueueId;
 use crate::state::timer_key::TimerKey;
 use crate::topic_moves::QueueMove;
 use ringmq_schema::build::FrameBuilder;
@@ -121,13 +122,50 @@ pub(super) struct SourceMoveState {
 pub(super) struct MoveTargetQueue {
     pub(super) broker: Arc<str>,
     pub(super) shards: u16,
-    topic: u32,
+    pub(super) topic: u32,
     pub(super) number: u32,
-    shard: u16,
+    /// The id of the move, under which the target keeps the cursor.
+    pub(super) id: u64,
+    /// `ImportRun`, or `RestoreRun`.
+    pub(super) opcode: Opcode,
     pub(super) batch_bytes: u32,
     pub(super) cursor: Cursor,
     /// The first offset of the copy.
     pub(super) first_offset: u64,
+}
+
+impl MoveTargetQueue {
+    /// The queue before its first `Probe`.
+    pub(super) fn new(
+        broker: Arc<str>,
+        shards: u16,
+        QueueId { topic, queue: number }: QueueId,
+        id: u64,
+        opcode: Opcode,
+    ) -> MoveTargetQueue {
+        MoveTargetQueue {
+            broker,
+            shards: shards.max(1),
+            topic,
+            number,
+            id,
+            opcode,
+            batch_bytes: BATCH_BYTES_MAX,
+            cursor: Cursor::default(),
+            first_offset: 0,
+        }
+    }
+
+    fn limit_batches(&mut self, run_bytes_max: u32) {
+        self.batch_bytes = BATCH_BYTES_MAX.min(run_bytes_max / 4);
+    }
+}
+
+/// What the source hands over with a queue.
+pub(super) struct Handover<'a> {
+    pub(super) target: &'a MoveTargetQueue,
+    pub(super) first_offset: u64,
+    pub(super) has_timers: bool,
 }
 
 /// Exponential backoff between the attempts of a request, and its deadline.
@@ -149,7 +187,7 @@ impl<L: MoverTransport> RequestBackoff<'_, L> {
 }
 
 impl<L: MoverTransport> MoveRpc<'_, L> {
-    async fn call<T>(
+    pub(super) async fn call<T>(
         &self,
         broker: &str,
         shard: u16,
@@ -291,16 +329,17 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         topic: &str,
         entry: &QueueMove,
         next: Stage,
-        to: Option<&MoveTargetQueue>,
+        handover: Option<Handover<'_>>,
     ) -> MoveResult<()> {
         let QueueMove { id, stage, round, .. } = *entry;
-        let (end, peer_number) = to.map_or((0, 0), |to| (to.cursor.next(), to.number));
+        let mut args = wire::StepMoveArgs { id, stage, round, next, ..Default::default() };
+        if let Some(Handover { target, first_offset, has_timers }) = handover {
+            (args.end, args.peer_number) = (target.cursor.next(), target.number);
+            (args.first, args.has_timers) = (first_offset, has_timers);
+        }
         let sent = self.call(self.source, HOME_SHARD, Opcode::StepMove, &[], |fbb| {
             let topic = Some(fbb.create_string(topic));
-            wire::StepMove::create(
-                fbb,
-                &wire::StepMoveArgs { topic, id, stage, round, next, end, peer_number },
-            )
+            wire::StepMove::create(fbb, &wire::StepMoveArgs { topic, ..args })
         });
         sent.await.map(drop)
     }
@@ -317,43 +356,51 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
             true => Arc::clone(&entry.peer_broker),
             false => places.place(&entry.name.0, entry.name.1).host,
         };
-        let response = self.call(&broker, HOME_SHARD, Opcode::AcceptMove, &[], |fbb| {
-            let topic = Some(fbb.create_string(topic));
-            let entry = Some(entry.write(fbb));
+        let response = self.accept_move(&broker, topic, listed, entry).await?;
+        let accepted = response.read::<wire::AcceptMoveAnswer<'_>>()?;
+        let queue = QueueId { topic: accepted.topic(), queue: accepted.number() };
+        let mut target =
+            MoveTargetQueue::new(broker, accepted.shards(), queue, entry.id, Opcode::ImportRun);
+        target.limit_batches(accepted.run_bytes_max());
+        self.import(&mut target, Import::Probe, &[], 0..0).await?;
+        Ok(target)
+    }
+
+    /// Lets the target record that its copy of the frozen queue is complete. A target without that
+    /// record does not open the queue as it is.
+    pub(super) async fn confirm_copy(
+        &self,
+        topic: &str,
+        listed: &SourceMoveState,
+        target: &MoveTargetQueue,
+    ) -> MoveResult<()> {
+        let entry = QueueMove { end: target.cursor.next(), ..listed.entry.clone() };
+        self.accept_move(&target.broker, topic, listed, &entry).await.map(drop)
+    }
+
+    async fn accept_move(
+        &self,
+        broker: &str,
+        topic: &str,
+        listed: &SourceMoveState,
+        entry: &QueueMove,
+    ) -> MoveResult<MoveResponse> {
+        let response = self.call(broker, HOME_SHARD, Opcode::AcceptMove, &[], |fbb| {
             let args = wire::AcceptMoveArgs {
-                topic,
+                topic: Some(fbb.create_string(topic)),
                 life: listed.topic_incarnation,
-                places: places.write(fbb),
-                entry,
+                places: listed.places.write(fbb),
+                entry: Some(entry.write(fbb)),
             };
             wire::AcceptMove::create(fbb, &args)
         });
-        let response = response.await?;
-        let accepted = response.read::<wire::AcceptMoveAnswer<'_>>()?;
-        let topic = accepted.topic();
-        let number = accepted.number();
-        let shards = accepted.shards().max(1);
-        let shard = shard_of_queue(topic, number, shards);
-        let run_bytes = BATCH_BYTES_MAX.min(accepted.run_bytes_max() / 4);
-        let mut target = MoveTargetQueue {
-            broker,
-            shards,
-            topic,
-            number,
-            shard,
-            batch_bytes: run_bytes,
-            cursor: Cursor::default(),
-            first_offset: 0,
-        };
-        self.import(listed, &mut target, Import::Probe, &[], 0..0).await?;
-        Ok(target)
+        response.await
     }
 
     /// Sends an import to the target. `bytes` are records, or for `Probe` and `State` a page of the
     /// state.
     pub(super) async fn import(
         &self,
-        listed: &SourceMoveState,
         to: &mut MoveTargetQueue,
         kind: Import,
         bytes: &[u8],
@@ -364,8 +411,9 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         let MoveTargetQueue { topic, number, .. } = &*to;
         let step = to.cursor.step();
         let run = if is_state { &[] } else { bytes };
-        let response = self.call(&to.broker, to.shard, Opcode::ImportRun, run, |fbb| {
-            let id = listed.entry.id;
+        let shard = shard_of_queue(*topic, *number, to.shards);
+        let response = self.call(&to.broker, shard, to.opcode, run, |fbb| {
+            let id = to.id;
             let state = is_state.then(|| fbb.create_vector(bytes));
             let args = wire::ImportRunArgs {
                 topic: *topic,
@@ -382,6 +430,9 @@ impl<L: MoverTransport> MoveRpc<'_, L> {
         let response = response.await?;
         let imported = response.read::<wire::ImportRunAnswer<'_>>()?;
         to.first_offset = imported.min();
+        if imported.run_bytes_max() > 0 {
+            to.limit_batches(imported.run_bytes_max());
+        }
         // A later probe must not hide that the target has lost imports, or has those of another mover.
         if kind != Import::Probe || bytes.is_empty() {
             to.cursor = imported.cursor().copied().unwrap_or_default();

@@ -16,8 +16,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::limits::{BROKER_NAME_BYTES_MAX, MOVED_QUEUES_MAX, QUEUES_PER_TOPIC_MAX};
 use ringmq_schema::moves::{self as wire, AcceptMoveAnswer, AcceptMoveAnswerArgs, Stage};
 use ringmq_schema::names;
-use ringmq_schema::placement::mix_bits;
-use ringmq_schema::places::{QueuePlace, QueuePlaces};
+use ringmq_schema::places::{OFFSET_MAX, QueueArrival, QueuePlace, QueuePlaces};
 use std::sync::Arc;
 
 impl RegistryCoordinator {
@@ -43,7 +42,7 @@ impl RegistryCoordinator {
         }
         for entry in requested {
             let QueueMove { name, peer_broker: peer, bytes, .. } = read_move(&entry)?;
-            let QueuePlace { generation, host, number_on_host: number } =
+            let QueuePlace { generation, host, number_on_host: number, .. } =
                 moves.places.place(&name.0, name.1);
             let queue = format!("queue {}/{}/{}", request.topic(), name.0, name.1);
             let is_here = moves.places.original_queue_id(&moves.broker, count, number).as_ref()
@@ -55,6 +54,10 @@ impl RegistryCoordinator {
                     let text = format!("{queue} is not on broker {}", moves.broker);
                     return Err(request_error(Status::NotFound, text));
                 }
+                Some(known) if known.is_restore() => {
+                    let text = format!("{queue} is being restored");
+                    return Err(request_error(Status::BadRequest, text));
+                }
                 Some(known) if known.peer_broker == peer => continue,
                 Some(known) => {
                     let text = format!("{queue} is already moving to {}", known.peer_broker);
@@ -62,22 +65,9 @@ impl RegistryCoordinator {
                 }
                 None => {}
             }
-            let id = new_move_id(cx, number);
+            let id = cx.new_move_id(number);
             let generation = generation.saturating_add(1);
-            let stage = Stage::Copying;
-            let entry = QueueMove {
-                id,
-                name,
-                generation,
-                local_queue_number: number,
-                peer_broker: peer,
-                stage,
-                round: 0,
-                end: 0,
-                cutoff_ms: 0,
-                bytes,
-                terms: None,
-            };
+            let entry = QueueMove { generation, bytes, ..QueueMove::new(id, name, number, peer) };
             reports.forget_terms(topic.id, &entry);
             moves.list.push(Arc::new(entry));
         }
@@ -118,6 +108,7 @@ impl RegistryCoordinator {
                 .filter(|it| it.is_cancellable())
                 .for_each(|it| moves.cancel(it));
         }
+        moves.list.retain(|it| it.stage != Stage::Importing);
         self.persist_moves(cx, topic, moves, reply_to, out);
         Ok(())
     }
@@ -139,11 +130,13 @@ impl RegistryCoordinator {
             (Stage::Copying, Stage::Copying) => {
                 moves.cancel(&entry);
                 (entry.id, entry.generation) =
-                    (new_move_id(cx, entry.local_queue_number), entry.generation.saturating_add(2));
+                    (cx.new_move_id(entry.local_queue_number), entry.generation.saturating_add(2));
                 entry.round += 1;
             }
             (Stage::Releasing, Stage::Frozen) => entry.round += 1,
-            (Stage::Frozen, Stage::Given) if request.peer_number() < QUEUES_PER_TOPIC_MAX => {
+            (Stage::Frozen, Stage::Given)
+                if request.peer_number() < QUEUES_PER_TOPIC_MAX && request.end() < OFFSET_MAX =>
+            {
                 // promise: one-place
                 assert!(
                     topic.settings.is_queue_closed_by_move(entry.local_queue_number),
@@ -153,10 +146,20 @@ impl RegistryCoordinator {
                 entry.cutoff_ms = cx.read_delay_clock().wall_ms.saturating_add_unsigned(lead_ms);
                 entry.end = request.end();
                 if !is_merged {
-                    let host = Arc::clone(&entry.peer_broker);
-                    let number = request.peer_number();
-                    let place =
-                        QueuePlace { generation: entry.generation, host, number_on_host: number };
+                    let arrival = QueueArrival {
+                        source: Arc::clone(&moves.broker),
+                        number_on_source: entry.local_queue_number,
+                        first_offset: request.first().min(entry.end),
+                        end_offset: entry.end,
+                        has_timers: request.has_timers(),
+                        repairs: 0,
+                    };
+                    let place = QueuePlace {
+                        generation: entry.generation,
+                        host: Arc::clone(&entry.peer_broker),
+                        number_on_host: request.peer_number(),
+                        arrival: Some(arrival),
+                    };
                     moves.places = moves.places.with_place(&entry.name, &place);
                 }
             }
@@ -197,7 +200,7 @@ impl RegistryCoordinator {
         let request = parse_table::<wire::AcceptMove<'_>>(table)?;
         let name = request.topic();
         let entry = read_move(&request.entry())?;
-        if entry.is_cancellable() && cx.state.registry.is_drained() {
+        if entry.stage < Stage::Frozen && cx.state.registry.is_drained() {
             let text = format!("broker {} is drained, and accepts no queues", cx.config.broker);
             return Err(request_error(Status::NotWritable, text));
         }
@@ -274,11 +277,8 @@ fn reserve_queue_number<M: Memory>(
     }
     let theirs = QueuePlaces::read(request.places())
         .map_err(|e| request_error(Status::BadRequest, e.to_string()))?;
-    moves.places = moves.places.merged(&theirs).with_created_count(
-        &moves.broker,
-        settings.read_queues,
-        topic.id,
-    );
+    moves.merge_places(&theirs, |number| cx.new_restore_id(number));
+    moves.places = moves.places.with_created_count(&moves.broker, settings.read_queues, topic.id);
     *moves = moves.clone().normalize();
     let place = moves.places.place(&entry.name.0, entry.name.1);
     if !entry.is_cancellable() && place.host == moves.broker {
@@ -290,8 +290,16 @@ fn reserve_queue_number<M: Memory>(
             format!("the queue is on broker {}", place.host),
         ));
     }
-    if let Some(known) = moves.move_by_id(entry.id) {
+    if let Some(known) = moves.list.iter_mut().find(|it| it.id == entry.id) {
+        // A late request of an earlier freeze has a lower end.
+        if entry.stage == Stage::Frozen && entry.end >= known.end {
+            let known = Arc::make_mut(known);
+            (known.round, known.end) = (1, entry.end);
+        }
         return Ok(known.local_queue_number);
+    }
+    if entry.stage == Stage::Frozen {
+        return Err(request_error(Status::Fenced, "the target has lost its copy"));
     }
     let number = moves.next_local_queue_number;
     if number >= QUEUES_PER_TOPIC_MAX {
@@ -309,6 +317,8 @@ fn reserve_queue_number<M: Memory>(
         local_queue_number: number,
         peer_broker: place.host,
         stage: Stage::Incoming,
+        round: 0,
+        end: 0,
         terms: None,
         ..entry
     };
@@ -330,19 +340,12 @@ pub(super) fn move_at_expected_stage(
     found.ok_or_else(|| request_error(Status::Fenced, "the move has ended, or is at another step"))
 }
 
-fn read_move(table: &wire::Move<'_>) -> Result<QueueMove, RequestError> {
+pub(super) fn read_move(table: &wire::Move<'_>) -> Result<QueueMove, RequestError> {
     let is_name = |name: &str| (1..=BROKER_NAME_BYTES_MAX).contains(&name.len());
     let entry = QueueMove::read(table).filter(|it| is_name(&it.peer_broker) && is_name(&it.name.0));
     entry.ok_or_else(|| {
         request_error(Status::BadRequest, "the move has an invalid broker, queue or stage")
     })
-}
-
-/// Generates a move id. The target keeps its cursor under this id, among the producers. Clients
-/// cannot guess it.
-fn new_move_id<M: Memory>(cx: &ShardContext<M>, number: u32) -> u64 {
-    let parts = [cx.state.registry.staged_version(), cx.now.mono_us, number.into()];
-    parts.into_iter().fold(mix_bits(cx.config.log_id), |id, part| mix_bits(id ^ part)).max(1)
 }
 
 fn check_topic_has_fixed_layout<M: Memory>(

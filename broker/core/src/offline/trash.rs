@@ -74,6 +74,12 @@ impl TrashScan {
         self.entries.values()
     }
 
+    /// Whether a delayed or half message is pending at the end of the log.
+    pub(crate) fn is_pending(&self, record: &RecordRef<'_>) -> bool {
+        self.delayed_and_half_positions.get(&identifying_position(record))
+            == Some(&record.header.position.get())
+    }
+
     /// Whether a record is one of the messages of an entry.
     pub fn entry_contains(&self, entry: &TrashEntry, record: &RecordRef<'_>) -> bool {
         let header = record.header;
@@ -90,8 +96,7 @@ impl TrashScan {
             Some(RecordKind::Message) if is_open => offset >= queue.offsets.start,
             Some(RecordKind::Message) => queue.offsets.contains(&offset),
             Some(RecordKind::Timer | RecordKind::Half) if queue.delayed_and_half_messages > 0 => {
-                self.delayed_and_half_positions.get(&identifying_position(record))
-                    == Some(&header.position.get())
+                self.is_pending(record)
             }
             _ => false,
         })

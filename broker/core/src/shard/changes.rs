@@ -4,12 +4,16 @@
 use crate::context::deferred::DeferredStep;
 use crate::groups::commit::{append_ownership_record, wake_queue};
 use crate::interface::{Action, Memory, Outbox};
+use crate::moves::import::skip_missing_offsets;
 use crate::peer::{FullRegistry, PeerMessage, QueueId, QueueOwnership, RegistryChange, RegistryOp};
 use crate::route::TopicRoutes;
 use crate::shard::Shard;
+use crate::topic_moves::TopicMoves;
 use ringmq_schema::placement::{HOME_SHARD, is_lock_holder, shard_of_group};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+
+type MovesOfTopic = Option<Arc<TopicMoves>>;
 
 impl<M: Memory> Shard<M> {
     /// Applies a topic or group change that has become durable on this shard, and notifies the home
@@ -21,7 +25,7 @@ impl<M: Memory> Shard<M> {
     ) {
         let Some(change) = self.cx.state.registry.pop_durable_change() else { return };
         assert_eq!(change.version, version, "changes become durable in order");
-        let moves = self.closed_queues_before_change(&change);
+        let moves = self.moves_before_change(&change);
         let appended = self.cx.log.appended();
         let (state, mut permit) = self.cx.discard_for_change(&change, out);
         let woken = state.change_registry(&change, &mut permit);
@@ -30,8 +34,8 @@ impl<M: Memory> Shard<M> {
         if self.cx.log.appended() != appended {
             self.cx.log.group_commit(self.cx.now, out);
         }
-        if let Some((topic, closed)) = moves {
-            self.wake_moved_queues(topic, &closed, out);
+        if let Some((topic, before)) = moves {
+            self.wake_moved_queues(topic, &before, out);
         }
         match &change.change {
             RegistryOp::Topic { settings, .. } => self.groups.on_topic_changed(&settings.name),
@@ -60,29 +64,27 @@ impl<M: Memory> Shard<M> {
         self.cx.send_to_shard(HOME_SHARD, PeerMessage::RegistryDone { version }, out);
     }
 
-    /// If a change affects a topic with moves, returns the topic and its closed queues before the
-    /// change.
-    fn closed_queues_before_change(&self, change: &RegistryChange) -> Option<(u32, BTreeSet<u32>)> {
-        match &change.change {
-            RegistryOp::Topic { id, settings } if settings.moves.is_some() => {
-                Some((*id, self.queues_closed_by_moves(*id)))
-            }
-            _ => None,
-        }
-    }
-
-    fn queues_closed_by_moves(&self, topic: u32) -> BTreeSet<u32> {
-        self.cx.state.registry.moves(topic).iter().flat_map(|moves| moves.closed_queues()).collect()
+    /// If a change affects a topic with moves, returns the topic and its moves before the change.
+    fn moves_before_change(&self, change: &RegistryChange) -> Option<(u32, MovesOfTopic)> {
+        let RegistryOp::Topic { id, settings } = &change.change else { return None };
+        let before = self.cx.state.registry.moves(*id).cloned();
+        (before.is_some() || settings.moves.is_some()).then_some((*id, before))
     }
 
     /// Wakes the waiters of this shard's queues that a move has closed or opened.
-    fn wake_moved_queues(
-        &mut self,
-        topic: u32,
-        before: &BTreeSet<u32>,
-        out: &mut Outbox<M::Block>,
-    ) {
-        for queue in before.symmetric_difference(&self.queues_closed_by_moves(topic)).copied() {
+    fn wake_moved_queues(&mut self, topic: u32, moves: &MovesOfTopic, out: &mut Outbox<M::Block>) {
+        let appended = self.cx.log.appended();
+        skip_missing_offsets(&mut self.cx, topic, moves.as_deref(), out);
+        if self.cx.log.appended() != appended {
+            self.cx.log.group_commit(self.cx.now, out);
+        }
+        let closed = |moves: Option<&Arc<TopicMoves>>| -> BTreeSet<u32> {
+            moves.iter().flat_map(|it| it.closed_queues()).collect()
+        };
+        let before = closed(moves.as_ref());
+        for queue in
+            before.symmetric_difference(&closed(self.cx.state.registry.moves(topic))).copied()
+        {
             let cx = &mut self.cx;
             let id = QueueId { topic, queue };
             if cx.check_queue_shard(id).is_err() {
@@ -126,15 +128,15 @@ impl<M: Memory> Shard<M> {
         let missing: Vec<RegistryChange> =
             self.cx.state.registry.missing_changes(full_registry).cloned().collect();
         let moves: Vec<_> =
-            missing.iter().filter_map(|change| self.closed_queues_before_change(change)).collect();
+            missing.iter().filter_map(|change| self.moves_before_change(change)).collect();
         for change in &missing {
             let (state, mut permit) = self.cx.discard_for_change(change, out);
             state.forget_queues_moved_by(&change.change, &mut permit);
         }
         self.cx.state.registry.finish_restoring(full_registry, &missing);
         self.cx.update_send_restrictions();
-        for (topic, closed) in moves {
-            self.wake_moved_queues(topic, &closed, out);
+        for (topic, before) in moves {
+            self.wake_moved_queues(topic, &before, out);
         }
         for change in &missing {
             match &change.change {

@@ -29,6 +29,7 @@ use crate::moves::export::{export_state, inspect_move};
 use crate::moves::import::import_moved_records;
 use crate::moves::list::MoveReports;
 use crate::moves::profile::query_profile;
+use crate::moves::trashed::query_trashed;
 use crate::topics::purge::purge_queue;
 pub use open::check_segment_identity;
 
@@ -579,7 +580,11 @@ impl<M: Memory> Shard<M> {
             Opcode::ExportTimers => {
                 self.timers.export_timers(&mut self.cx, reply_to, frame.table, out)
             }
-            Opcode::ImportRun => {
+            Opcode::RestoreQueues => {
+                self.changes.restore_queues(&mut self.cx, reply_to, frame.table, out)
+            }
+            Opcode::QueryTrashed => query_trashed(&mut self.cx, reply_to, frame.table, out),
+            Opcode::ImportRun | Opcode::RestoreRun => {
                 self.replicas.check_min_in_sync(&self.cx.config)?;
                 import_moved_records(&mut self.cx, &mut self.timers, reply_to, frame, out)
             }

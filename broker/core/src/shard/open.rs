@@ -29,6 +29,7 @@ use crate::maintenance::LogMaintenance;
 use crate::maintenance::early_roll::two_snapshots_bytes;
 use crate::maintenance::retention::RetentionScanner;
 use crate::maintenance::snapshots::SnapshotWriter;
+use crate::moves::import::skip_missing_offsets;
 use crate::moves::list::MoveReports;
 use crate::peer::PeerMessage;
 use crate::pop::pending::PendingPops;
@@ -397,6 +398,10 @@ impl<M: Memory> Shard<M> {
         for offsets in rewound_offsets.chunks(QUEUES_PER_REQUEST_MAX) {
             let payload = state::write_offsets(offsets);
             end = self.cx.log.append_state(RecordKind::Offsets, &payload, true, now, out);
+        }
+        let topics = self.cx.state.registry.topics().filter(|it| it.settings.moves.is_some());
+        for topic in topics.map(|it| it.id).collect::<Vec<_>>() {
+            skip_missing_offsets(&mut self.cx, topic, None, out);
         }
         self.replicas.set_epoch_record_end(LogPosition(end));
         self.cx.deferred.push(end, true, DeferredStep::EpochDurable);

@@ -91,6 +91,9 @@ impl<M: Memory> Shard<M> {
                     StorageQuotaUsage { stored_bytes: bytes, delayed_messages: delayed },
                 );
             }
+            PeerMessage::QueueIncomplete(queue) => {
+                self.changes.mark_queue_incomplete(&mut self.cx, queue, out)
+            }
             PeerMessage::UpgradeFinalized => {
                 self.cx.config.format_max = crate::format::DataFormat::NEWEST;
                 self.cx.await_repeated_start_reports();

@@ -8,7 +8,8 @@
 //! key    u8 is group, u32 id, u64 event, u32 part
 //! entry  key, u8 reason, i64 trashed at, u64 keep ms, u64 first pinned, u64 end of pinned, name,
 //!        u32 count, (u32 queue, u64 first offset, u64 end, u64 pending)*,
-//!        u32 count, (name, u32 queue, u64 committed)*
+//!        u32 count, (name, u32 queue, u64 committed)*,
+//!        if the reason has the bit 128: u32 bytes, the topic as its record has it
 //! name   u16 bytes, UTF-8
 //! ```
 //!
@@ -19,6 +20,7 @@
 use crate::discard::{
     DiscardReason, DiscardedCommittedOffset, DiscardedMessages, DiscardedQueue, ObjectId,
 };
+use crate::format::DataFormat;
 use crate::reader::ByteReader;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -27,11 +29,14 @@ use std::ops::Range;
 /// Maximum number of queues, and of committed offsets, in one part: at most 20 KiB with the longest
 /// names.
 pub(crate) const PART_ROWS_MAX: usize = 64;
+/// In the byte of the reason: the definition of the topic follows the entry.
+const HAS_DEFINITION: u8 = 128;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TrashKey {
     pub(crate) object: ObjectId,
-    /// The stamp of the deletion, or the version of the change that moved the queues away.
+    /// The stamp of the deletion, or the version of the change that moved the queues away. For
+    /// lost messages, their first offset; `part` is their queue then.
     pub(crate) deletion_or_move_stamp: u64,
     pub(crate) part: u32,
 }
@@ -48,6 +53,8 @@ pub struct TrashEntry {
     pub(crate) keep_ms: u64,
     /// Positions of the segments that are neither deleted nor punched.
     pub pinned_log_range: Range<u64>,
+    /// The record of a deleted topic, by which a restore creates it again. Only part 0 has it.
+    pub(crate) definition: Option<Vec<u8>>,
     /// False while the format or a full disk keeps the entry out of the log.
     pub(crate) is_logged: bool,
 }
@@ -118,16 +125,19 @@ impl TrashEntry {
         self.contents.object.is_group() == is_group && self.contents.name == name
     }
 
-    /// When the entry is freed, ms since epoch; `i64::MAX`: never.
-    pub(crate) fn deadline_ms(&self, grace_ms: u64) -> i64 {
-        self.discarded_ms.saturating_add_unsigned(self.keep_ms.max(grace_ms))
+    /// The format that a log needs to hold the entry.
+    pub(crate) fn required_format(&self) -> DataFormat {
+        match self.definition.is_some() || self.contents.reason == DiscardReason::Lost {
+            true => DataFormat::V0_5,
+            false => DataFormat::METADATA,
+        }
     }
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let DiscardedMessages { name, reason, queues, offsets, .. } = &self.contents;
         assert!(queues.len().max(offsets.len()) <= PART_ROWS_MAX, "it was split into parts");
         self.key.write(out);
-        out.push(*reason as u8);
+        out.push(*reason as u8 | self.definition.as_ref().map_or(0, |_| HAS_DEFINITION));
         for number in [
             self.discarded_ms as u64,
             self.keep_ms,
@@ -151,11 +161,16 @@ impl TrashEntry {
             out.extend_from_slice(&offset.queue.to_le_bytes());
             out.extend_from_slice(&offset.offset.to_le_bytes());
         }
+        if let Some(definition) = &self.definition {
+            out.extend_from_slice(&(definition.len() as u32).to_le_bytes());
+            out.extend_from_slice(definition);
+        }
     }
 
     pub(super) fn read(reader: &mut ByteReader<'_>) -> Option<TrashEntry> {
         let key = TrashKey::read(reader)?;
-        let reason = *DiscardReason::ALL.get(usize::from(reader.u8()?))?;
+        let flags = reader.u8()?;
+        let reason = *DiscardReason::ALL.get(usize::from(flags & !HAS_DEFINITION))?;
         let at_ms = reader.u64()? as i64;
         let keep_ms = reader.u64()?;
         let pinned = read_range(reader)?;
@@ -174,6 +189,11 @@ impl TrashEntry {
                 offset: row.u64()?,
             })
         })?;
+        let mut definition = None;
+        if flags & HAS_DEFINITION != 0 {
+            let bytes = reader.u32()?;
+            definition = Some(reader.take(bytes as usize)?.to_vec());
+        }
         let contents = DiscardedMessages { object: key.object, name, reason, queues, offsets };
         Some(TrashEntry {
             key,
@@ -181,6 +201,7 @@ impl TrashEntry {
             discarded_ms: at_ms,
             keep_ms,
             pinned_log_range: pinned,
+            definition,
             is_logged: true,
         })
     }

@@ -98,6 +98,18 @@ impl<M: Memory> ShardContext<M> {
         )
     }
 
+    /// Generates a move id. The target keeps its cursor under this id, among the producers. Clients
+    /// cannot guess it.
+    pub(crate) fn new_move_id(&self, number: u32) -> u64 {
+        let parts = [self.state.registry.staged_version(), self.now.mono_us, number.into()];
+        parts.into_iter().fold(mix_bits(self.config.log_id), |id, part| mix_bits(id ^ part)).max(1)
+    }
+
+    /// The id for the restore of a queue that arrives without its messages, if the log may have one.
+    pub(crate) fn new_restore_id(&self, number: u32) -> Option<u64> {
+        self.may_write_format(DataFormat::V0_5).then(|| self.new_move_id(number))
+    }
+
     /// Returns the creation stamp of a new topic or group, which identifies its incarnation.
     pub(crate) fn new_creation_stamp(
         &mut self,
@@ -506,7 +518,7 @@ fn with_merged_places<M: Memory>(
     theirs: &QueuePlaces,
 ) -> TopicSettings {
     let mut moves = settings.moves_or_new(&cx.config.broker);
-    moves.places = moves.places.merged(theirs);
+    moves.merge_places(theirs, |number| cx.new_restore_id(number));
     // After a restore, only the source of a move may know that this broker was its target.
     let arrived = moves.places.moved().filter(|(_, place)| place.host == moves.broker);
     if let Some(first) = arrived.map(|(_, place)| place.number_on_host).min() {

@@ -1,12 +1,12 @@
 //! Requests to list and empty the trash of a shard.
 
 use crate::context::ShardContext;
+use crate::discard::DiscardReason;
 use crate::interface::{Memory, Outbox};
 use crate::request::{ReplyTo, RequestResult, parse_table};
 use crate::state::registry::RegisteredTopic;
 use crate::state::trash::TrashEntry;
 use ringmq_access::AclResource;
-use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::names;
 use ringmq_schema::placement::HOME_SHARD;
 use ringmq_schema::retry as wire;
@@ -33,7 +33,8 @@ pub(crate) fn list_trash<M: Memory>(
     };
     let all = cx.state.trash.iter_after(None);
     let listed = all.filter(|it| is_listed(it.contents.object.is_group(), &it.contents.name));
-    let page: Vec<_> = listed.skip(request.skip() as usize).take(PAGE_ENTRIES).cloned().collect();
+    let page = listed.skip(request.skip() as usize).take(PAGE_ENTRIES);
+    let page: Vec<_> = page.map(|it| (it.contents.name.clone(), describe_entry(cx, it))).collect();
     let has_survivors =
         cx.config.shard == HOME_SHARD && request.skip() == 0 && request.name().is_none();
     let topics = cx.state.registry.topics().take_while(|_| has_survivors);
@@ -41,10 +42,14 @@ pub(crate) fn list_trash<M: Memory>(
         topics.filter(|it| has_survived_deletion(cx, it) && is_listed(false, &it.settings.name));
     let survivors: Vec<_> =
         survivors.take(SURVIVORS_MAX).map(|it| it.settings.name.clone()).collect();
-    let grace_ms = cx.config.deletion_grace_ms;
     cx.respond(reply_to, out, |fbb| {
-        let entries: Vec<_> =
-            page.iter().map(|entry| write_trash_entry(fbb, entry, grace_ms)).collect();
+        let mut entries = Vec::with_capacity(page.len());
+        for (name, (reason, args)) in &page {
+            let name = Some(fbb.create_string(name));
+            let reason = Some(fbb.create_string(reason.label()));
+            let args = wire::TrashEntryArgs { name, reason, ..*args };
+            entries.push(wire::TrashEntry::create(fbb, &args));
+        }
         let survivors: Vec<_> = survivors.iter().map(|name| fbb.create_string(name)).collect();
         let args = wire::ListTrashAnswerArgs {
             entries: Some(fbb.create_vector(&entries)),
@@ -79,20 +84,19 @@ fn has_survived_deletion<M: Memory>(cx: &ShardContext<M>, topic: &RegisteredTopi
         && cx.state.registry.tombstones().has_survived_deletion(name, topic.origin.created_stamp)
 }
 
-fn write_trash_entry<'a>(
-    fbb: &mut FlatBufferBuilder<'a>,
+/// The reason of an entry, and its fields that are not text.
+fn describe_entry<M: Memory>(
+    cx: &ShardContext<M>,
     entry: &TrashEntry,
-    grace_ms: u64,
-) -> WIPOffset<wire::TrashEntry<'a>> {
+) -> (DiscardReason, wire::TrashEntryArgs<'static>) {
     let args = wire::TrashEntryArgs {
-        name: Some(fbb.create_string(&entry.contents.name)),
         is_group: entry.contents.object.is_group(),
-        reason: Some(fbb.create_string(entry.contents.reason.label())),
         messages: entry.contents.message_count(),
         offsets: entry.contents.offsets.len() as u64,
         trashed_ms: entry.discarded_ms,
-        expires_ms: entry.deadline_ms(grace_ms),
+        expires_ms: cx.trash_deadline_ms(entry),
         is_logged: entry.is_logged,
+        ..Default::default()
     };
-    wire::TrashEntry::create(fbb, &args)
+    (cx.trash_reason(entry), args)
 }

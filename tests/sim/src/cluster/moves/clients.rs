@@ -128,7 +128,7 @@ impl QueueClientsAndJournal {
         world: &mut QueueMoveSimulation,
     ) -> CheckResult<bool> {
         self.refresh_route(world)?;
-        let mut is_done = self.sent.last().is_none_or(|it| it.is_acknowledged);
+        let mut is_done = self.is_last_acknowledged();
         if !is_done {
             self.send(world)?;
         }
@@ -189,9 +189,13 @@ impl QueueClientsAndJournal {
         u128::from(self.queue_id + 1) << 64 | number as u128
     }
 
-    fn send(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
+    pub(super) fn is_last_acknowledged(&self) -> bool {
+        self.sent.last().is_none_or(|it| it.is_acknowledged)
+    }
+
+    pub(super) fn send(&mut self, world: &mut QueueMoveSimulation) -> CheckResult {
         let now_ms = world.clock.now().wall_ms;
-        if self.sent.last().is_none_or(|it| it.is_acknowledged) {
+        if self.is_last_acknowledged() {
             if self.topic == EVENTS && self.sent.len() == EVENTS_MAX {
                 return Ok(());
             }

@@ -3,14 +3,17 @@
 //! Replica sets crash between any two actions and fail over. Requests of movers are lost, or arrive
 //! long after their sender gave up. An operator cancels moves, and clients have stale routes.
 //! `clients` has what must hold for each queue. Every move must end once the faults stop, and no
-//! queue may be given to a replica set whose slave has missed a part of it.
+//! queue may be given to a replica set whose slave has missed a part of it. At the end, the target of
+//! one more move is restored from a backup (`restores`).
 
 mod clients;
 mod planted;
 mod replica_set;
 mod replicas;
+mod restores;
 
 pub use planted::MoveBug;
+pub use restores::restore_without_source;
 
 use super::ShardAddress;
 use super::broker::parse_frame;
@@ -56,6 +59,8 @@ pub struct MoveRunSummary {
     pub crashes: u64,
     /// Crashes after which the slave was the master.
     pub failovers: u64,
+    /// Targets of moves that were restored from a backup without the whole queue.
+    pub restores: u64,
 }
 
 type MoveAttempt = Pin<Box<dyn Future<Output = Result<(), MoveError>>>>;
@@ -108,6 +113,12 @@ pub fn run(seed: u64, bug: Option<MoveBug>) -> CheckResult<MoveRunSummary> {
     }
     world.stop_faults_and_finish_moves(&mut journals)?;
     let mut summary = MoveRunSummary::default();
+    if bug.is_none_or(|it| it == MoveBug::OpensWithoutRestore) {
+        summary.restores = world.move_and_restore_target(&mut journals)?.into();
+        world.stop_faults_and_finish_moves(&mut journals)?;
+    }
+    world.advance(clients::FAR_MS as u64 * 1000)?;
+    (0..8).try_for_each(|_| world.advance(200_000))?;
     for journal in &mut journals {
         summary.acknowledged += journal.audit_and_count_acked(&mut world)?;
         summary.moves += journal.move_count();
@@ -260,11 +271,21 @@ impl QueueMoveSimulation {
         let at = self.set_index(&self.place(journal.topic, journal.queue_id).host);
         let to = self.sets[(at + 1 + self.random.index(2)) % 3].name.clone();
         let opcode = if self.random.once_in(6) { Opcode::CancelMoves } else { Opcode::BeginMoves };
-        let terms = self.move_terms_for(&to);
+        self.send_move_request(journal, at, &to, opcode)
+    }
+
+    fn send_move_request(
+        &mut self,
+        journal: &QueueClientsAndJournal,
+        at: usize,
+        to: &str,
+        opcode: Opcode,
+    ) -> CheckResult {
+        let terms = self.move_terms_for(to);
         // `CancelMoves` has the first field of this table.
         let sent = self.call(ShardAddress::home(at), opcode, &[], |fbb| {
             let broker = Some(fbb.create_string("a"));
-            let peer = Some(fbb.create_string(&to));
+            let peer = Some(fbb.create_string(to));
             let entry = moves::Move::create(
                 fbb,
                 &moves::MoveArgs { broker, queue: journal.queue_id, peer, ..Default::default() },
@@ -320,7 +341,7 @@ impl QueueMoveSimulation {
         for (at, set) in self.sets.iter_mut().enumerate() {
             set.tick(self.clock.mono_us())?;
             for (topic, change) in set.registered_topics.iter().filter(|_| set.is_ready()) {
-                for id in change.settings.moves().filter(|it| it.is_outgoing()).map(|it| it.id) {
+                for id in change.settings.moves().filter(|it| it.needs_mover()).map(|it| it.id) {
                     self.running_movers.entry((at, id)).or_insert_with(|| {
                         let mover = QueueMover::new(&set.name, self.transport.clone());
                         let topic = topic.clone();
@@ -346,6 +367,9 @@ impl QueueMoveSimulation {
         if self.bug == Some(MoveBug::NumberUsedAgain) {
             self.reuse_queue_number(&mut call);
         }
+        if self.bug == Some(MoveBug::OpensWithoutRestore) {
+            planted::hide_trash(&mut call);
+        }
         let to = self.set_index(&call.to);
         let mut response = None;
         match if self.has_faults { self.random.below(100) } else { u64::MAX } {
@@ -363,7 +387,7 @@ impl QueueMoveSimulation {
         Ok(())
     }
 
-    /// Ends the faults, waits for the moves, and lets all delayed messages fall due.
+    /// Ends the faults, and waits for the moves.
     fn stop_faults_and_finish_moves(
         &mut self,
         journals: &mut [QueueClientsAndJournal],
@@ -391,7 +415,6 @@ impl QueueMoveSimulation {
                 _ => {}
             }
         }
-        self.advance(clients::FAR_MS as u64 * 1000)?;
-        (0..8).try_for_each(|_| self.advance(200_000))
+        Ok(())
     }
 }

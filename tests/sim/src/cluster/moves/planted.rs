@@ -34,11 +34,13 @@ pub enum MoveBug {
     NoCheckBeforeGiven,
     /// The first message of one queue is acknowledged, and not stored.
     OneMessageDropped,
+    /// A restored target opens a moved queue without asking its source for the messages.
+    OpensWithoutRestore,
 }
 
 impl MoveBug {
     /// Every planted bug.
-    pub const ALL: [MoveBug; 7] = [
+    pub const ALL: [MoveBug; 8] = [
         MoveBug::ForeignPositions,
         MoveBug::NumberUsedAgain,
         MoveBug::StaleRouteAccepted,
@@ -46,6 +48,7 @@ impl MoveBug {
         MoveBug::EqualShardShares,
         MoveBug::NoCheckBeforeGiven,
         MoveBug::OneMessageDropped,
+        MoveBug::OpensWithoutRestore,
     ];
 }
 
@@ -67,6 +70,16 @@ pub(super) fn fake_full_topic_sizes(message: &PeerMessage) -> Option<PeerMessage
     let PeerMessage::TopicSizes(sizes) = message else { return None };
     let full = sizes.iter().map(|size| TopicSizeOnShard { bytes: u64::MAX, ..*size });
     Some(PeerMessage::TopicSizes(full.collect()))
+}
+
+/// Asks for the trash of a topic that does not exist.
+pub(super) fn hide_trash(call: &mut PendingPeerCall) {
+    if parse_frame(&call.frame).is_ok_and(|it| it.header.opcode() == Some(Opcode::QueryTrashed)) {
+        call.frame = encode_request(Opcode::QueryTrashed, call.shard, &[], |fbb| {
+            let topic = Some(fbb.create_string("none"));
+            wire::QueryTrashed::create(fbb, &wire::QueryTrashedArgs { topic, ..Default::default() })
+        });
+    }
 }
 
 impl QueueMoveSimulation {
@@ -111,7 +124,16 @@ impl QueueMoveSimulation {
             let topic = Some(fbb.create_string(step.topic()));
             wire::StepMove::create(
                 fbb,
-                &wire::StepMoveArgs { topic, id, stage, round, next, end, peer_number },
+                &wire::StepMoveArgs {
+                    topic,
+                    id,
+                    stage,
+                    round,
+                    next,
+                    end,
+                    peer_number,
+                    ..Default::default()
+                },
             )
         });
         Some(())
@@ -126,6 +148,7 @@ impl QueueMoveSimulation {
             };
             let Some(entry) = topic.settings.moves().find(is_orphaned) else { continue };
             let place = QueuePlace {
+                arrival: None,
                 generation: entry.generation,
                 host: self.sets[at].name.clone(),
                 number_on_host: entry.local_queue_number,

@@ -145,6 +145,33 @@ impl SimReplicaSet {
         self.run_until_idle()
     }
 
+    /// Copies the disks of all replicas.
+    pub(super) fn back_up(&self) -> BTreeMap<(u64, u16), SimDisk> {
+        let copy = |it: &ReplicaShardWithDisk| {
+            ((it.config.replication.replica_id, it.config.shard), it.disk.clone())
+        };
+        self.nodes.iter().map(copy).collect()
+    }
+
+    /// Stops all replicas, and gives each its disks of a backup. `master` led the set then.
+    pub(super) fn restore(&mut self, mut backup: BTreeMap<(u64, u16), SimDisk>, master: u64) {
+        if self.master_id() != master {
+            self.nodes.rotate_left(self.shards.into());
+        }
+        for ReplicaShardWithDisk { config, disk, core } in &mut self.nodes {
+            *core = None;
+            *disk =
+                backup.remove(&(config.replication.replica_id, config.shard)).expect("it has all");
+            disk.crash(CrashKind::Kill);
+        }
+        self.events.clear();
+        (self.actions_until_crash, self.crashes) = (None, self.crashes + 1);
+    }
+
+    pub(super) fn master_id(&self) -> u64 {
+        self.nodes[0].config.replication.replica_id
+    }
+
     /// Starts the replicas that are offline.
     pub(super) fn start(&mut self) -> CheckResult {
         self.unreplicated_moves.clear();
@@ -201,7 +228,7 @@ impl SimReplicaSet {
     }
 
     /// Crashes all replicas. An in-sync slave may become the next master.
-    fn crash(&mut self) {
+    pub(super) fn crash(&mut self) {
         let masters = &self.nodes[..self.shards.into()];
         let is_in_sync = self.is_ready()
             && !self.is_slave_offline()

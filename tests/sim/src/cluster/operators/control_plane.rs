@@ -93,7 +93,7 @@ impl SimControlPlane {
         let transport = &self.link.transport;
         transport.now_us.set(now_us);
         for (topic, change) in topics {
-            for id in change.settings.moves().filter(|it| it.is_outgoing()).map(|it| it.id) {
+            for id in change.settings.moves().filter(|it| it.needs_mover()).map(|it| it.id) {
                 self.movers.entry(id).or_insert_with(|| {
                     let mover = QueueMover::new(name, transport.clone());
                     let topic = topic.clone();

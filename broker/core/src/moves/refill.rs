@@ -1,0 +1,213 @@
+//! Fills a closed queue of this broker from the trash of a broker, and opens it.
+//!
+//! Invariant: a queue that has moved here opens when its source has nothing of it, or has not
+//! responded for a while. Its shard then skips what is missing, and reports the loss.
+
+use super::requests::{MoveResponse, MoveResult, MoveRpc, MoverTransport, SourceMoveState};
+use super::restorer::{QueueRestore, QueueRestores, RestoreTarget, SourceLog};
+use crate::offline::TrashScan;
+use crate::peer::QueueId;
+use crate::topic_moves::QueueMove;
+use ringmq_schema::error::Status;
+use ringmq_schema::flatbuffers::{FlatBufferBuilder, Vector};
+use ringmq_schema::moves::{self as wire, LogRange, ReportMoveArgs, Stage};
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::placement::HOME_SHARD;
+use ringmq_schema::record::{RecordKind, RecordRef, records};
+use ringmq_schema::replicate::{ReplicateRead, ReplicateReadArgs};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// How long a queue stays closed for a source that does not respond. A restart or a failover takes
+/// less, and a retired broker never returns.
+const SOURCE_WAIT_US: u64 = 30_000_000;
+const SOURCE_POLL_MS: u64 = 250;
+
+/// Since when each source has not responded. Queues are restored a few at a time, and wait together.
+pub(super) type SilentSources = RefCell<BTreeMap<Arc<str>, u64>>;
+
+pub(super) async fn refill_from_trash<L: MoverTransport>(
+    rpc: &MoveRpc<'_, L>,
+    silent: &SilentSources,
+    topic: &str,
+    listed: &SourceMoveState,
+) -> MoveResult<()> {
+    let entry = &listed.entry;
+    let is_whole = match refill(rpc, silent, topic, listed).await {
+        // The queue has other messages, or its incomplete copy is corrupt.
+        Err(failed) if failed.status == Status::TopicExists => false,
+        Err(failed) => {
+            let args = ReportMoveArgs { id: entry.id, has_failed: true, ..Default::default() };
+            rpc.report_progress(Some(&failed.reason), args).await?;
+            return Err(failed);
+        }
+        Ok(is_whole) => is_whole,
+    };
+    let done = QueueMove { stage: Stage::Done, round: is_whole.into(), ..entry.clone() };
+    let opened = rpc.call(rpc.source, HOME_SHARD, Opcode::RestoreQueues, &[], |fbb| {
+        let done = done.write(fbb);
+        let args = wire::RestoreQueuesArgs {
+            topic: Some(fbb.create_string(topic)),
+            moves: Some(fbb.create_vector(&[done])),
+            ..Default::default()
+        };
+        wire::RestoreQueues::create(fbb, &args)
+    });
+    opened.await.map(drop)
+}
+
+/// Returns whether the queue has all its messages afterwards.
+async fn refill<L: MoverTransport>(
+    rpc: &MoveRpc<'_, L>,
+    silent: &SilentSources,
+    topic: &str,
+    listed: &SourceMoveState,
+) -> MoveResult<bool> {
+    let entry = &listed.entry;
+    let arrival = listed.places.place(&entry.name.0, entry.name.1).arrival;
+    let arrival = arrival.filter(|_| entry.source_topic == 0);
+    let Some((shard, response)) = await_source(rpc, silent, topic, entry).await? else {
+        return Ok(false);
+    };
+    let answer = response.read::<wire::QueryTrashedAnswer<'_>>()?;
+    let Some(trashed) = answer.queues().and_then(|all| all.iter().next()) else { return Ok(false) };
+    let target = RestoreTarget {
+        broker: rpc.source.to_owned(),
+        shards: listed.shards,
+        queue: QueueId { topic: listed.topic, queue: entry.local_queue_number },
+        id: entry.id,
+    };
+    // A row without messages may be all that is left, and does not say that the others have expired.
+    let first = match &arrival {
+        Some(arrival) if trashed.first() >= trashed.end() => arrival.first_offset,
+        _ => trashed.first(),
+    };
+    let end = trashed.end().max(entry.end);
+    let offsets = first.min(end)..end;
+    let id = QueueId { topic: trashed.topic(), queue: trashed.number() };
+    let restore = QueueRestore::resume(rpc, &target, offsets, false).await?;
+    if restore.is_complete() {
+        return Ok(true);
+    }
+    let mut queues = QueueRestores::from([(id, restore)]);
+    let read = async |position, bytes| {
+        let args = ReplicateReadArgs { position, bytes };
+        let request = rpc.call(&entry.peer_broker, shard, Opcode::ReplicateRead, &[], |fbb| {
+            ReplicateRead::create(fbb, &args)
+        });
+        match request.await {
+            // The segment was deleted since, or its disk fails. What it had counts as lost.
+            Err(failed)
+                if matches!(failed.status, Status::OffsetOutOfRange | Status::ReadFailed) =>
+            {
+                Ok(vec![0; bytes as usize])
+            }
+            response => Ok(response?.records),
+        }
+    };
+    let mut log = SourceLog { log_id: answer.log_id(), shard, read };
+    log.import_messages(rpc, &to_ranges(trashed.ranges()), &mut queues).await?;
+    for slice in trashed.state().and_then(|it| it.slices()).into_iter().flatten() {
+        for queue in queues.values_mut() {
+            queue.import_state(rpc, &page_of(&slice)).await?;
+        }
+    }
+    let has_timers = trashed.delayed() > 0 || arrival.as_ref().is_some_and(|it| it.has_timers);
+    if has_timers && trashed.cutoff_ms() < i64::MAX {
+        // Only the whole log tells which of them were delivered or recalled.
+        let ranges = to_ranges(answer.ranges());
+        let mut pending = TrashScan::default();
+        let mut scan = log.scan(&ranges);
+        let is_own = |it: &RecordRef<'_>| {
+            it.header.prefix.kind == RecordKind::TimerEnd as u8 || it.header.topic.get() == id.topic
+        };
+        while let Some(run) = log.next_records(&mut scan, is_own).await? {
+            records(&run).flatten().for_each(|it| pending.add_record(&it));
+        }
+        let is_pending = |it: &RecordRef<'_>| {
+            it.header.deliver_ms.get() > trashed.cutoff_ms() && pending.is_pending(it)
+        };
+        log.import_timers(rpc, &ranges, &mut queues, is_pending).await?;
+    }
+    let Some((_, mut queue)) = queues.pop_first() else { return Ok(false) };
+    let missing = trashed.delayed().saturating_sub(queue.timers);
+    // The source of a move may still use the cursor.
+    if entry.source_topic != 0 {
+        queue.complete(rpc, missing).await?;
+    }
+    Ok(queue.target.cursor.skipped() == 0 && missing == 0)
+}
+
+/// The shard of the source that has the queue, and its response. `None`: there is none.
+async fn await_source<L: MoverTransport>(
+    rpc: &MoveRpc<'_, L>,
+    silent: &SilentSources,
+    topic: &str,
+    entry: &QueueMove,
+) -> MoveResult<Option<(u16, MoveResponse)>> {
+    loop {
+        let failed = match query_source(rpc, topic, entry).await {
+            Err(failed) if failed.status == Status::UnknownOpcode => return Ok(None),
+            Err(failed) => failed,
+            found => {
+                silent.borrow_mut().remove(&entry.peer_broker);
+                return found;
+            }
+        };
+        let now_us = rpc.link.now_us();
+        let since_us = *silent.borrow_mut().entry(Arc::clone(&entry.peer_broker)).or_insert(now_us);
+        if now_us - since_us >= SOURCE_WAIT_US {
+            return Ok(None);
+        }
+        let args = ReportMoveArgs { id: entry.id, ..Default::default() };
+        rpc.report_progress(Some(&failed.reason), args).await?;
+        rpc.link.sleep(SOURCE_POLL_MS).await;
+    }
+}
+
+async fn query_source<L: MoverTransport>(
+    rpc: &MoveRpc<'_, L>,
+    topic: &str,
+    entry: &QueueMove,
+) -> MoveResult<Option<(u16, MoveResponse)>> {
+    let (mut shard, mut shards) = (0, 1);
+    while shard < shards {
+        let request = rpc.call(&entry.peer_broker, shard, Opcode::QueryTrashed, &[], |fbb| {
+            let args = wire::QueryTrashedArgs {
+                topic: Some(fbb.create_string(topic)),
+                source_topic: entry.source_topic,
+                source_number: Some(entry.source_number),
+            };
+            wire::QueryTrashed::create(fbb, &args)
+        });
+        let response = request.await?;
+        let answer = response.read::<wire::QueryTrashedAnswer<'_>>()?;
+        if answer.queues().is_some_and(|all| !all.is_empty()) {
+            return Ok(Some((shard, response)));
+        }
+        (shard, shards) = (shard + 1, answer.shards());
+    }
+    Ok(None)
+}
+
+fn to_ranges(all: Option<Vector<'_, LogRange>>) -> Vec<Range<u64>> {
+    all.into_iter().flatten().map(|it| it.start()..it.end()).collect()
+}
+
+/// An `ExportStateAnswer` with only this slice.
+fn page_of(slice: &wire::StateSlice<'_>) -> Vec<u8> {
+    let mut fbb = FlatBufferBuilder::new();
+    let args = wire::StateSliceArgs {
+        group: slice.group().map(|it| fbb.create_string(it)),
+        bytes: slice.bytes().map(|it| fbb.create_vector(it.bytes())),
+        life: slice.life(),
+    };
+    let slice = wire::StateSlice::create(&mut fbb, &args);
+    let args =
+        wire::ExportStateAnswerArgs { slices: Some(fbb.create_vector(&[slice])), next: None };
+    let page = wire::ExportStateAnswer::create(&mut fbb, &args);
+    fbb.finish_minimal(page);
+    fbb.finished_data().to_vec()
+}
