@@ -170,9 +170,9 @@ pub use admin::{
     FunctionFault, Gone, GroupDescription, GroupLag, GroupMember, GroupSettings, GroupSpec,
     KeyQuery, LagBounds, LeftMember, Membership, MessageTrace, MovePlan, MoveStage, Obstacle,
     OpenTransaction, OwnedQueue, PendingMessage, PendingMessages, PlannedMove, QueueLag, QueueMove,
-    QueuePosition, QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo, RetryPauses,
-    RunningMessage, ShardStatus, SlaveStatus, Throttled, TopicDescription, TopicFigures, Trash,
-    TrashEntry,
+    QueuePosition, QueueProgress, QueueReset, QueueStats, ReplicaStatus, ResetTo, RestoredQueue,
+    RetryPauses, RunningMessage, ShardStatus, SlaveStatus, Throttled, TopicDescription,
+    TopicFigures, Trash, TrashEntry, TruncatedFiles,
 };
 pub use client::Client;
 pub use compression::Compression;

@@ -61,7 +61,7 @@ pub use server::{DevClusterArgs, PassThroughServerArgs};
 pub use timer::{TimerListArgs, TimerRecallArgs, TimerVerb};
 pub use topic::{
     InputFormat, MessageTypeArg, PermissionArg, TopicConsumeArgs, TopicCreateOrAlterArgs,
-    TopicProduceArgs, TopicRequestArgs, TopicSettingsArgs, TopicVerb,
+    TopicProduceArgs, TopicRequestArgs, TopicRestoreArgs, TopicSettingsArgs, TopicVerb,
 };
 pub use transaction::{TxListArgs, TxResolveArgs, TxVerb};
 pub use trash::TrashVerb;

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use ringmq::{MessageType, Permission};
 use ringmq_inspect::record_format::RecordFormat;
 
-use super::FlushArg;
+use super::{FlushArg, ObjectStoreAuthArgs};
 use crate::values::{self, QueuePositionArg};
 
 /// `topic`.
@@ -66,6 +66,12 @@ pub enum TopicVerb {
         #[arg(long)]
         no_trash: bool,
     },
+    /// Bring a deleted topic back from the trash or from backups
+    ///
+    /// The topic gets its settings, its messages with their offsets, its delayed messages, and the
+    /// offsets of its groups. The command changes nothing if the topic exists and its queues have
+    /// got messages. If it is interrupted, repeat it. It needs an administrator.
+    Restore(TopicRestoreArgs),
     /// Remove all messages of a topic, and keep its settings and offsets
     ///
     /// Groups skip what they had not consumed. Pending delayed messages and open transactions are
@@ -350,4 +356,32 @@ pub struct TopicConsumeArgs {
     /// Trace every delivery, for `message trace`
     #[arg(long)]
     pub trace: bool,
+}
+
+/// `topic restore`.
+#[derive(Debug, Args)]
+pub struct TopicRestoreArgs {
+    /// The topic
+    pub topic: String,
+    /// Instead of the trash: a copy of a broker's data directory, or the URL of its backup; once for each broker
+    #[arg(long, value_name = "DIR|URL")]
+    pub from: Vec<PathBuf>,
+    /// Only from the trash of this broker
+    #[arg(long, value_name = "NAME", conflicts_with = "from")]
+    pub broker: Option<String>,
+    /// For a URL: the newest restore point at or before this time: -10m or 2026-01-31T12:00:00Z
+    #[arg(long, value_parser = values::time, allow_hyphen_values = true, value_name = "TIME", requires = "from")]
+    pub at: Option<QueuePositionArg>,
+    /// For a URL: where the restore point is kept while the command runs [default: the current directory]
+    #[arg(long, value_name = "DIR", requires = "from")]
+    pub download_dir: Option<PathBuf>,
+    /// Add the messages to those that the topic has, with new offsets, so that groups consume them
+    #[arg(long, requires = "from")]
+    pub append: bool,
+    /// Leave out corrupt messages, and those of open transactions
+    #[arg(long)]
+    pub accept_loss: bool,
+    /// For a URL.
+    #[command(flatten)]
+    pub access: ObjectStoreAuthArgs,
 }

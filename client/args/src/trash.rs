@@ -5,7 +5,7 @@ use clap::Subcommand;
 /// `trash`.
 #[derive(Debug, Subcommand)]
 pub enum TrashVerb {
-    /// List the trash of all brokers; `ringmq log trash` exports it
+    /// List the trash of all brokers; `ringmq topic restore` brings a topic back
     Ls {
         /// List only the topic or group of this name
         name: Option<String>,

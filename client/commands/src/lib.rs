@@ -38,6 +38,7 @@ mod produce;
 mod purge;
 mod queues;
 mod request;
+pub mod restore;
 mod stdout;
 mod timer;
 mod top;

@@ -39,6 +39,9 @@ pub(super) async fn run(verb: &TopicVerb, global: &GlobalOptions) -> Result<(), 
         TopicVerb::Purge { topic } => {
             super::purge::run(topic, &connect_admin(global).await?, global).await
         }
+        TopicVerb::Restore(args) => {
+            super::restore::run(args, &connect_admin(global).await?, global).await
+        }
         TopicVerb::Stats { topic } => {
             show_stats(topic, &connect_admin(global).await?, global).await
         }
@@ -515,9 +518,11 @@ async fn rm(
         output::count(messages, "message"),
         output::count(queues.len() as u64, "queue")
     );
-    OfflineBrokers::with_topic(topic, admin)
-        .await?
-        .warn("messages there are not counted, and are deleted later");
+    let offline = OfflineBrokers::with_topic(topic, admin).await?;
+    offline.warn("messages there are not counted, and are deleted later");
+    if !no_trash {
+        super::trash::warn_before_missed_deletion(admin, offline.names()).await;
+    }
     let trash = super::trash::TrashEntriesToFree::for_topic(topic, admin).await?;
     confirm::require_confirmation(&trash.extend_prompt(effect), global.yes)?;
     if no_trash {

@@ -18,7 +18,7 @@ use super::connect_admin;
 use super::offline::OfflineBrokers;
 
 #[derive(Serialize)]
-struct TrashEntryRow {
+pub(crate) struct TrashEntryRow {
     broker: String,
     shard: u16,
     kind: &'static str,
@@ -31,7 +31,7 @@ struct TrashEntryRow {
     durable: bool,
 }
 
-const COLUMNS: &[ListColumn<TrashEntryRow>] = &[
+pub(crate) const COLUMNS: &[ListColumn<TrashEntryRow>] = &[
     ListColumn::text("NAME", |row: &TrashEntryRow| row.name.clone()),
     ListColumn::text("KIND", |row: &TrashEntryRow| row.kind.to_owned()),
     ListColumn::text("BROKER", |row: &TrashEntryRow| row.broker.clone()),
@@ -87,7 +87,7 @@ async fn list(
         output::list(global.output, "trash", &rows, COLUMNS)?;
     }
     offline.warn("the trash there is not shown");
-    if rows.iter().any(|row| !row.durable) {
+    if rows.iter().any(|row| !row.durable && row.reason != "lost") {
         print_note(
             "some entries cannot be exported, and a restart frees them, until \
              `ringmq cluster finalize` has run",
@@ -96,7 +96,32 @@ async fn list(
     Ok(())
 }
 
-fn entry_row(entry: TrashEntry) -> TrashEntryRow {
+/// Says that a command relies on a trash that a restart of these brokers would empty.
+pub(crate) fn warn_of_volatile_trash(brokers: &[String], contents: &str) {
+    if !brokers.is_empty() {
+        print_note(&format!(
+            "the upgrade of {} is not finalized, so a restart frees {contents}: run `ringmq cluster \
+             finalize` first if you rely on the trash",
+            brokers.join(", ")
+        ));
+    }
+}
+
+/// Warns before a deletion that offline brokers will put into their trash, if the online ones show
+/// that the upgrade is not finalized. Not every user may ask that.
+pub(crate) async fn warn_before_missed_deletion(admin: &Admin, offline: &[String]) {
+    if offline.is_empty() {
+        return;
+    }
+    let masters =
+        admin.brokers().await.unwrap_or_default().into_iter().filter(|it| it.broker_id == 0);
+    let reports = join_all(masters.map(async |it| admin.broker_report(&it).await)).await;
+    if reports.iter().flatten().any(|it| !it.is_trash_durable) {
+        warn_of_volatile_trash(offline, "what it puts into its trash when it returns");
+    }
+}
+
+pub(crate) fn entry_row(entry: TrashEntry) -> TrashEntryRow {
     TrashEntryRow {
         broker: entry.broker,
         shard: entry.shard,
@@ -187,7 +212,8 @@ impl TrashEntriesToFree {
     }
 
     fn format_message_count(&self) -> String {
-        count(self.0.iter().map(|entry| entry.messages).sum(), "message")
+        let kept = self.0.iter().filter(|entry| entry.reason != "lost");
+        count(kept.map(|entry| entry.messages).sum(), "message")
     }
 
     /// Appends the size of these entries to the text of a confirmation prompt.

@@ -37,7 +37,8 @@ pub struct TrashEntry {
     pub name: String,
     /// True for a consumer group.
     pub is_group: bool,
-    /// `moved`, `deleted`, or `conflict` for messages that may exist nowhere else.
+    /// `moved`, `deleted`, or `conflict` for messages that may exist nowhere else. An entry with
+    /// `lost` only reports messages that the broker is missing.
     pub reason: String,
     /// Number of messages, with delayed and half ones.
     pub messages: u64,

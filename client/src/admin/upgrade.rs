@@ -23,7 +23,16 @@ impl Admin {
         self.check_feature(operation, FEATURE_METADATA).await?;
         for replica in &online {
             // A replica that is listed as online may still not respond.
-            self.broker_report(replica).await?;
+            let report = self.broker_report(replica).await?;
+            if report.format_max == 0 {
+                let text = format!(
+                    "this needs RingMQ 0.5.0 on all brokers, and {} runs {}. Nothing was changed",
+                    replica.address, report.version
+                );
+                return Err(
+                    Error::new(ErrorKind::Unsupported, operation, text).on(&*replica.broker)
+                );
+            }
         }
         for replica in &online {
             let request = RequestHeader::new(Opcode::FinalizeFormat, operation);

@@ -73,6 +73,9 @@ waiting! { Admin {
     fn delete_topic_without_trash(self: &Self, topic: &str) -> Result<()>;
     fn trash(self: &Self, broker: &BrokerStatus, name: Option<&str>) -> Result<Trash>;
     fn empty_trash(self: &Self, entry: &TrashEntry) -> Result<u64>;
+    fn restore_topic_from_trash(
+        self: &Self, topic: &str, broker: Option<&str>
+    ) -> Result<Vec<crate::RestoredQueue>>;
     fn topics(self: &Self, prefix: &str) -> Result<Vec<String>>;
     fn brokers_want_topics(self: &Self) -> Result<bool>;
     fn describe_topic(self: &Self, topic: &str) -> Result<Vec<TopicDescription>>;

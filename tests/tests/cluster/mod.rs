@@ -18,4 +18,6 @@ mod offline_topics;
 mod outages;
 mod peers;
 mod queue_moves;
+mod restored_moves;
+mod topic_restore;
 mod trash;

@@ -81,6 +81,10 @@ pub(crate) fn run(arguments: CliArgs) -> Result<(), CommandError> {
         #[cfg(target_os = "linux")]
         TopLevelCommand::Config(ConfigVerb::Import { file }) => import::run(&file, &global),
         TopLevelCommand::Cluster(verb) => nouns::cluster(&verb, &global),
+        #[cfg(target_os = "linux")]
+        TopLevelCommand::Topic(ringmq_args::TopicVerb::Restore(args)) if !args.from.is_empty() => {
+            log::topic_restore::run(args, &global)
+        }
         TopLevelCommand::Topic(verb) => nouns::topic(&verb, &global),
         TopLevelCommand::Message(verb) => nouns::message(&verb, &global),
         #[cfg(target_os = "linux")]

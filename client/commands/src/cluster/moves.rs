@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use ringmq::{Admin, MovePlan, PlannedMove, Queue, QueueMove};
+use ringmq::{Admin, MovePlan, PlannedMove, Queue, QueueMove, TruncatedFiles};
 use ringmq_args::{GlobalOptions, QueueMoveOptions};
 use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
@@ -13,7 +13,7 @@ use ringmq_terminal::output::{
 };
 use serde::Serialize;
 
-use crate::fixed_topics;
+use crate::{fixed_topics, trash};
 
 /// Interval between queries of the brokers while moves are watched.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -167,7 +167,14 @@ pub(super) async fn retire(
     if let Err(error) = admin.finish_retirement(broker).await {
         eprintln!("warning: {error}. Repeat the command, or other brokers may wait for {broker}");
     }
-    print_status(global, &format!("{broker} holds nothing any more, and can be shut down"));
+    let text = match plan.trash.is_empty() && plan.truncated.is_empty() {
+        true => format!("{broker} holds nothing any more, and can be shut down"),
+        false => format!(
+            "{broker} has no queues any more, and can be shut down; keep its data directory while \
+             you may need its trash or its truncated messages"
+        ),
+    };
+    print_status(global, &text);
     Ok(())
 }
 
@@ -230,6 +237,10 @@ fn show_and_confirm(
     let rows: Vec<PlannedMoveRow> = plan.moves.iter().map(row).collect();
     if global.output == OutputFormat::Json {
         let obstacles: Vec<&str> = plan.obstacles.iter().map(|it| &*it.reason).collect();
+        let trash: Vec<_> = plan.trash.iter().cloned().map(trash::entry_row).collect();
+        let truncated = plan.truncated.iter();
+        let truncated =
+            truncated.map(|it| serde_json::json!({ "replica": it.replica, "files": it.files }));
         output::json(
             "plan",
             &serde_json::json!({
@@ -237,11 +248,14 @@ fn show_and_confirm(
                 "fixes": plan.fixes,
                 "brokers": plan.brokers,
                 "obstacles": obstacles,
+                "trash": trash,
+                "truncated": truncated.collect::<Vec<_>>(),
             }),
         )?;
     } else if !rows.is_empty() {
         output::list(global.output, "moves", &rows, PLAN_COLUMNS)?;
     }
+    print_what_stays(plan, global)?;
     check_obstacles(plan, options)?;
     let size = bytes(rows.iter().map(|it| it.bytes).sum());
     let mut effect = format!("moves {} with {size}", count(rows.len() as u64, "queue"));
@@ -258,6 +272,27 @@ fn show_and_confirm(
         false if plan.fixes.is_empty() => confirm::confirm_if_interactive(&effect, global.yes)?,
         false => confirm::require_confirmation(&effect, global.yes)?,
     }
+    Ok(())
+}
+
+/// Shows what no move takes along, and where a source would not keep its copy.
+fn print_what_stays(plan: &MovePlan, global: &GlobalOptions) -> Result<(), CommandError> {
+    if !plan.trash.is_empty() && global.output != OutputFormat::Json {
+        failure::print_note("this trash does not move, and stays in the broker's data directory:");
+        let rows: Vec<_> = plan.trash.iter().cloned().map(trash::entry_row).collect();
+        output::list(global.output, "trash", &rows, trash::COLUMNS)?;
+    }
+    for TruncatedFiles { replica, files, .. } in &plan.truncated {
+        let found = files.map_or_else(
+            || "does not respond, and may have files".to_owned(),
+            |files| format!("has {}", count(files, "file")),
+        );
+        failure::print_note(&format!(
+            "the replica at {replica} {found} of truncated messages, which do not move: \
+             `ringmq log truncated` lists them"
+        ));
+    }
+    trash::warn_of_volatile_trash(&plan.sources_without_trash, "its copies of moved queues");
     Ok(())
 }
 

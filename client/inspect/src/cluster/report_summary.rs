@@ -38,6 +38,9 @@ pub struct BrokerReportSummary {
     /// Messages in the broker's trash, by reason.
     pub(crate) trashed_conflicts: u64,
     pub(crate) trashed_deletions: u64,
+    /// Messages that the trash reports as lost.
+    pub(crate) lost_messages: u64,
+    pub(crate) is_trash_durable: bool,
     /// Moves of queues whose last attempt failed.
     pub(crate) failing_moves: u64,
 }
@@ -86,6 +89,8 @@ impl BrokerReportSummary {
             truncated_files: sum("ringmq_truncated_files"),
             trashed_conflicts: trashed("conflict"),
             trashed_deletions: trashed("deleted"),
+            lost_messages: trashed("lost"),
+            is_trash_durable: report.is_trash_durable,
             failing_moves: sum("ringmq_moves_failing"),
         }
     }

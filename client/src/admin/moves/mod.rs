@@ -5,7 +5,7 @@ mod balance;
 mod plan;
 mod terms;
 
-pub use plan::{MovePlan, Obstacle, PlannedMove};
+pub use plan::{MovePlan, Obstacle, PlannedMove, TruncatedFiles};
 
 use super::{Admin, ShardStatus};
 use crate::boxed::BoxFuture;
@@ -70,6 +70,9 @@ pub enum MoveStage {
     Switching,
     /// The new broker has the queue. The old one forwards delayed and transactional messages.
     Forwarding,
+    /// The queue is closed while its host gets its messages back: from the trash of the broker
+    /// `from`, or from `ringmq topic restore`.
+    Restoring,
 }
 
 impl fmt::Display for MoveStage {
@@ -79,6 +82,7 @@ impl fmt::Display for MoveStage {
             MoveStage::Copying => "copying",
             MoveStage::Switching => "switching",
             MoveStage::Forwarding => "forwarding",
+            MoveStage::Restoring => "restoring",
         })
     }
 }
@@ -192,11 +196,16 @@ impl Admin {
     }
 
     /// Cancels the moves whose queues are still on their old brokers, of one topic or of all.
-    /// Copies are discarded. Returns the moves that continue.
+    /// Copies are discarded. A restore from a data directory ends too, and its queues open as they are.
+    /// Returns the moves that continue.
     pub async fn cancel_moves(&self, topic: Option<&str>) -> Result<Vec<QueueMove>> {
         let is_selected = |it: &QueueMove| topic.is_none_or(|name| *name == *it.queue.topic);
         let moves = self.moves().await?.into_iter().filter(is_selected);
-        for (broker, topic) in moves.map(|it| (it.from, it.queue.topic)).collect::<BTreeSet<_>>() {
+        let driver = |it: QueueMove| match it.stage {
+            MoveStage::Restoring => (it.to, it.queue.topic),
+            _ => (it.from, it.queue.topic),
+        };
+        for (broker, topic) in moves.map(driver).collect::<BTreeSet<_>>() {
             let sent = self.call_broker(
                 &broker,
                 RequestHeader::new(Opcode::CancelMoves, "cancel moves"),
@@ -268,12 +277,18 @@ fn read_move(broker: &str, topic: &str, listed: &wire::ListedMove<'_>) -> QueueM
         (Stage::Copying, None) => (MoveStage::Queued, entry.bytes()),
         (Stage::Copying, Some(report)) => (MoveStage::Copying, report.left_bytes()),
         (Stage::Releasing | Stage::Frozen, _) => (MoveStage::Switching, 0),
+        (Stage::Restoring | Stage::Importing, _) => (MoveStage::Restoring, 0),
         _ => (MoveStage::Forwarding, 0),
     };
+    let (from, to) = match stage {
+        MoveStage::Restoring => (entry.peer(), broker),
+        _ => (broker, entry.peer()),
+    };
+    let command = "`ringmq topic restore`; repeat that if it was interrupted";
     QueueMove {
         queue: Queue::new(topic, entry.broker(), entry.queue()),
-        from: broker.to_owned(),
-        to: entry.peer().to_owned(),
+        from: from.to_owned(),
+        to: to.to_owned(),
         stage,
         bytes: entry.bytes(),
         bytes_left,
@@ -286,6 +301,7 @@ fn read_move(broker: &str, topic: &str, listed: &wire::ListedMove<'_>) -> QueueM
         waits_for: report
             .and_then(|it| it.waits_for())
             .filter(|it| !it.is_empty())
+            .or((entry.stage() == Stage::Importing).then_some(command))
             .map(str::to_owned),
         has_failed: report.is_some_and(|it| it.has_failed()),
         lost: report.map_or(0, |it| it.lost()),

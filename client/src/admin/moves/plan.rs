@@ -4,7 +4,7 @@ use super::QueueMove;
 use super::balance::{MovableQueue, QueueBalancer};
 use super::terms::PlanTerms;
 use crate::admin::cluster::is_master;
-use crate::admin::{Admin, QueueStats, TopicDescription};
+use crate::admin::{Admin, QueueStats, TopicDescription, TrashEntry};
 use crate::boxed::BoxFuture;
 use crate::error::{Error, ErrorKind, Result};
 use crate::types::{BrokerStatus, Queue};
@@ -33,6 +33,13 @@ pub struct MovePlan {
     /// Set it to let the moves skip corrupt messages, also those of this plan's broker or topics that
     /// have begun. Otherwise a move waits at such a message.
     pub accepts_loss: bool,
+    /// The trash of a broker that is retired, without the queues that have moved. It stays in the
+    /// broker's data directory.
+    pub trash: Vec<TrashEntry>,
+    /// What its replicas have saved before they truncated their logs. That stays there too.
+    pub truncated: Vec<TruncatedFiles>,
+    /// Sources whose trash does not outlast a restart, until [`Admin::finalize_upgrade`].
+    pub sources_without_trash: Vec<String>,
     pub(super) terms: PlanTerms,
     pub(super) retiring_broker: Option<String>,
 }
@@ -49,6 +56,16 @@ pub struct PlannedMove {
     pub to: String,
     /// The queue's size in bytes.
     pub bytes: u64,
+}
+
+/// The files in which a replica has saved messages before it truncated its log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TruncatedFiles {
+    /// The address of the replica.
+    pub replica: String,
+    /// The number of files. `None`: the replica does not respond.
+    pub files: Option<u64>,
 }
 
 /// A reason to reject a [`MovePlan`].
@@ -68,7 +85,8 @@ pub(super) struct SurveyedBroker {
     pub(super) status: BrokerStatus,
     is_drained: bool,
     has_failed_shard: bool,
-    is_upgrade_finalized: bool,
+    /// The data directory may have format 8, which also has the starts of groups.
+    is_trash_durable: bool,
     /// Number of replicas including offline ones, and number of in-sync replicas.
     pub(super) total_and_in_sync_replicas: (usize, usize),
     /// Usable free space of the master.
@@ -163,7 +181,7 @@ impl Admin {
         };
         let is_finalized = hosts
             .iter()
-            .all(|it| it.is_upgrade_finalized || it.status.cluster != source.status.cluster);
+            .all(|it| it.is_trash_durable || it.status.cluster != source.status.cluster);
         // Offsets move with their queues. In other topics a group needs its start offset, which
         // needs format 8.
         let needs_start = |topic: &str| {
@@ -211,7 +229,34 @@ impl Admin {
             );
             plan.obstacles.push(Obstacle { reason, can_be_forced: true, is_loss: false });
         }
+        self.add_what_stays(&mut plan, &survey.online_masters[at]).await?;
         self.check_targets_and_set_terms(plan, &survey.online_masters).await
+    }
+
+    /// Adds the messages that no move takes off a retired broker.
+    async fn add_what_stays(&self, plan: &mut MovePlan, broker: &SurveyedBroker) -> Result<()> {
+        plan.trash = self.trash(&broker.status, None).await?.entries;
+        plan.trash.retain(|it| !["moved", "lost"].contains(&&*it.reason));
+        let mut conflicts: BTreeMap<&str, u64> = BTreeMap::new();
+        for entry in plan.trash.iter().filter(|it| it.reason == "conflict" && it.messages > 0) {
+            *conflicts.entry(&entry.name).or_default() += entry.messages;
+        }
+        for (topic, messages) in conflicts {
+            let reason = format!(
+                "the trash of {} has {messages} messages of {topic} that may exist nowhere else: \
+                 restore or export them, or free them with `ringmq trash rm`",
+                broker.name()
+            );
+            plan.obstacles.push(Obstacle { reason, can_be_forced: false, is_loss: true });
+        }
+        for replica in [&broker.status].into_iter().chain(&broker.online_slaves) {
+            let report = self.broker_report(replica).await.ok();
+            let files = report.map(|it| truncated_file_count(&it.metrics));
+            if files != Some(0) {
+                plan.truncated.push(TruncatedFiles { replica: replica.address.clone(), files });
+            }
+        }
+        Ok(())
     }
 
     /// Plans to move these queues to a broker.
@@ -256,6 +301,13 @@ impl Admin {
                 survey.online_masters.push(self.survey_broker(status, &online, lost).await?);
             }
             survey.add_name_server_obstacles();
+            let is_restored = |it: &mut QueueMove| it.stage == super::MoveStage::Restoring;
+            let restored =
+                survey.running_moves.extract_if(.., is_restored).map(|it| it.queue.topic);
+            for topic in BTreeSet::from_iter(restored) {
+                let reason = format!("topic {topic} is being restored: see `ringmq cluster moves`");
+                survey.add_obstacle(reason, false);
+            }
             Ok(survey)
         })
     }
@@ -310,7 +362,7 @@ impl Admin {
                 1 + slaves.max(in_sync.unwrap_or(0) + offline_replicas),
                 1 + in_sync.unwrap_or(0),
             ),
-            is_upgrade_finalized: report.is_finalized == Some(true),
+            is_trash_durable: report.is_trash_durable,
             free_bytes: report.free_bytes,
             online_slaves,
             name_server_features: report.name_server_features,
@@ -527,6 +579,11 @@ impl ClusterSurvey {
                 if !described.fixed && !names::has_one_queue_per_shard(&queue.topic) {
                     plan.fixes.push(described.name.clone());
                 }
+                if !from.is_trash_durable
+                    && !plan.sources_without_trash.iter().any(|it| it == from.name())
+                {
+                    plan.sources_without_trash.push(from.name().to_owned());
+                }
                 let from = from.name().to_owned();
                 let to = to.name().to_owned();
                 plan.moves.push(PlannedMove { queue: queue.clone(), from, to, bytes: *bytes });
@@ -566,4 +623,9 @@ impl ClusterSurvey {
 
 fn format_size(bytes: u64) -> String {
     format_bytes(bytes, DisplayPrecision::Fixed)
+}
+
+fn truncated_file_count(metrics: &str) -> u64 {
+    let samples = metrics.lines().filter(|line| line.starts_with("ringmq_truncated_files"));
+    samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>() as u64
 }

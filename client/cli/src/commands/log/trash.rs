@@ -12,6 +12,7 @@ use ringmq::Queue;
 use ringmq_args::values::format_utc;
 use ringmq_args::{ExportedMessageKind, GlobalOptions, LogTrashArgs};
 use ringmq_core::DataFormat;
+use ringmq_core::discard::DiscardReason;
 use ringmq_core::offline::{LogWalker, TrashEntry, TrashScan, VerifyLevel, WalkEvent};
 use ringmq_schema::record::RecordRef;
 use ringmq_terminal::failure::{CommandError, print_note};
@@ -117,8 +118,8 @@ fn export_topic(
     let mut found = BTreeMap::<_, u64>::new();
     let mut missing = 0u64;
     for (shard_dir, trash) in shards {
-        let entries: Vec<_> =
-            trash.entries().filter(|entry| entry.contents.name == topic).collect();
+        let kept = trash.entries().filter(|entry| entry.contents.reason != DiscardReason::Lost);
+        let entries: Vec<_> = kept.filter(|entry| entry.contents.name == topic).collect();
         let mut remaining: Vec<_> =
             entries.iter().map(|entry| entry.contents.message_count()).collect();
         let is_pinned = |base| entries.iter().any(|entry| entry.pinned_log_range.contains(&base));

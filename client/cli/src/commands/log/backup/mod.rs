@@ -289,6 +289,22 @@ pub(super) fn restore(
     scan::fail_if_corrupt(&shards)
 }
 
+/// Restores a point to a directory that a command reads by itself, and prints no report.
+pub(super) fn download(
+    url: &str,
+    args: &LogBackupRestoreArgs,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let limits = RetryLimits::for_restore(args.access.retry_for);
+    let store = BackupStore::open(url, &args.access, limits)?;
+    let (point, earlier) =
+        point_at_time_and_earlier(&store, args.at.and_then(QueuePositionArg::time))?;
+    warn_of_old_data(&point);
+    restore::restore_directory(&store, &point, args, global)
+        .map(drop)
+        .map_err(|error| restore::explain_read_error(&store, error, &earlier, global.quiet))
+}
+
 pub(super) fn verify(
     url: &str,
     access: &ObjectStoreAuthArgs,

@@ -1,0 +1,306 @@
+//! The steps that all restores of a topic share: check every queue, close them, and open them again.
+//! In between, their hosts fill them from a trash, or the command line does from a data directory.
+//!
+//! Invariants:
+//! - nothing is changed before every host has accepted every queue;
+//! - each step can be repeated.
+
+use super::Admin;
+use super::fan_out::new_change_id;
+use crate::boxed::BoxFuture;
+use crate::connection::{RequestHeader, ResponseFrame};
+use crate::error::{Error, ErrorKind, Result};
+use crate::types::Queue;
+use bytes::Bytes;
+use ringmq_schema::frame::read_large_table;
+use ringmq_schema::moves::{self as wire, Cursor, Import, Stage};
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::placement::{mix_bits, shard_of_queue};
+use ringmq_schema::places::RESTORED_POSITION;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+pub(super) const RESTORE: &str = "restore topic";
+
+/// A queue that a restore has brought back.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RestoredQueue {
+    /// The queue.
+    pub queue: Queue,
+    /// The broker that has it.
+    pub host: String,
+    /// The offsets of its messages in the source.
+    pub offsets: Range<u64>,
+    /// Its delayed and half messages in the source.
+    pub pending: u64,
+    /// How many of all these are missing: corrupt messages, and half messages.
+    pub missing: u64,
+}
+
+/// A restore of one topic.
+#[derive(Debug, Clone, Default)]
+pub struct TopicRestore {
+    /// The topic's name.
+    pub topic: String,
+    /// The topic's settings, by the broker that has saved them.
+    pub definitions: BTreeMap<String, Vec<u8>>,
+    /// The queues that have anything to restore.
+    pub queues: Vec<QueueRestore>,
+    /// The messages get new offsets, after those that the topic has.
+    pub appends: bool,
+}
+
+/// One queue of a [`TopicRestore`].
+#[derive(Debug, Clone)]
+pub struct QueueRestore {
+    /// The queue, as the caller will report it.
+    pub restored: RestoredQueue,
+    /// The broker that has saved it.
+    pub source: String,
+    /// The same in each repetition of the restore.
+    pub fingerprint: u64,
+    /// Its topic id and its number in the source's trash, if it is restored from there.
+    pub trashed_as: Option<(u32, u32)>,
+    /// The id of the topic on its host; 0 while it does not exist.
+    pub topic_id: u32,
+    /// Its number on its host.
+    pub number: u32,
+    /// The number of shards of its host.
+    pub shards: u16,
+    /// Whether its host has all of it.
+    pub is_complete: bool,
+}
+
+impl QueueRestore {
+    /// A queue that a broker has saved.
+    pub fn new(
+        queue: Queue,
+        source: &str,
+        offsets: Range<u64>,
+        pending: u64,
+        fingerprint: u64,
+    ) -> QueueRestore {
+        let host = source.to_owned();
+        QueueRestore {
+            restored: RestoredQueue { queue, host, offsets, pending, missing: 0 },
+            source: source.to_owned(),
+            fingerprint,
+            trashed_as: None,
+            topic_id: 0,
+            number: 0,
+            shards: 1,
+            is_complete: false,
+        }
+    }
+}
+
+impl TopicRestore {
+    /// The id under which a queue's host keeps the progress of its restore. A later copy of the same
+    /// log continues appended messages, and is another source for a whole queue.
+    pub fn cursor_id(&self, queue: &QueueRestore) -> u64 {
+        let end = if self.appends { u64::MAX } else { queue.restored.offsets.end };
+        mix_bits(queue.fingerprint ^ mix_bits(end)).max(1)
+    }
+
+    /// Checks all queues, creates the topic if it does not exist, and closes those that are not
+    /// complete yet.
+    pub fn begin<'a>(&'a mut self, admin: &'a Admin) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.choose_hosts(admin).await?;
+            let stage = match self.queues.iter().any(|it| it.trashed_as.is_some()) {
+                _ if self.appends => Stage::Copying,
+                true => Stage::Restoring,
+                false => Stage::Importing,
+            };
+            self.send_stage(admin, stage, true).await?;
+            self.probe(admin).await?;
+            if self.appends {
+                return Ok(());
+            }
+            self.send_stage(admin, stage, false).await?;
+            // A producer may have come first. The hosts of a restore from the trash check that.
+            if stage == Stage::Importing
+                && let Err(error) = self.probe(admin).await
+            {
+                if error.kind() == ErrorKind::Exists {
+                    self.send_stage(admin, Stage::Done, false).await?;
+                }
+                return Err(error);
+            }
+            Ok(())
+        })
+    }
+
+    /// Opens the queues, and waits until clients find them. Fails if one is not complete.
+    pub fn finish<'a>(&'a mut self, admin: &'a Admin) -> BoxFuture<'a, Result<Vec<RestoredQueue>>> {
+        Box::pin(async move {
+            if !self.appends {
+                self.probe(admin).await?;
+                if let Some(left) = self.queues.iter().find(|it| !it.is_complete) {
+                    let text =
+                        "its restore has not ended: see the log of its broker, and repeat it";
+                    let error = Error::new(ErrorKind::Unreachable, RESTORE, text);
+                    return Err(error.on(left.restored.queue.to_string()));
+                }
+                self.send_stage(admin, Stage::Done, false).await?;
+                let hosts = self.hosts();
+                let routed = admin.wait_until_route_matches(RESTORE, &self.topic, |route| {
+                    hosts.iter().all(|host| route.master(host).is_some())
+                });
+                routed.await?;
+            }
+            Ok(self.queues.iter().map(|it| it.restored.clone()).collect())
+        })
+    }
+
+    /// A queue returns to the broker that saved it, unless the topic exists and has it elsewhere.
+    async fn choose_hosts(&mut self, admin: &Admin) -> Result<()> {
+        admin.check_one_cluster().await.map_err(|error| error.during(RESTORE))?;
+        let user = admin.impersonated_user();
+        let route = admin.routes().query_route_once(user.as_ref(), &self.topic).await?;
+        let mut sources = BTreeMap::new();
+        for QueueRestore { restored: RestoredQueue { queue, host, .. }, source, .. } in
+            &mut self.queues
+        {
+            if let Some(other) = sources.insert(queue.clone(), source.clone()) {
+                let text = format!("both {other} and {source} have saved it: choose one of them");
+                return Err(Error::invalid(RESTORE, text).on(queue.to_string()));
+            }
+            if let Some(route) = &route {
+                *host = route.places.place(&queue.broker, queue.id).host.to_string();
+            }
+        }
+        let masters = admin.masters(RESTORE).await?;
+        if let Some(host) =
+            self.hosts().iter().find(|host| masters.iter().all(|it| it.broker != **host))
+        {
+            let text = "the topic had queues on this broker, which is not online: start it, even with \
+                        an empty data directory";
+            return Err(Error::new(ErrorKind::Unreachable, RESTORE, text).on(host.as_str()));
+        }
+        if self.appends
+            && admin.describe_topic(&self.topic).await?.iter().any(|it| it.latest_per_key)
+        {
+            let text = "the topic is compacted, so appended messages would replace newer values";
+            return Err(Error::invalid(RESTORE, text).on(&*self.topic));
+        }
+        Ok(())
+    }
+
+    fn hosts(&self) -> BTreeSet<String> {
+        let hosts = self.queues.iter().map(|it| it.restored.host.clone());
+        // A topic without messages still has its settings.
+        hosts.chain(self.definitions.keys().filter(|_| self.queues.is_empty()).cloned()).collect()
+    }
+
+    /// Sends `RestoreQueues` to each host, and notes where the queues are.
+    async fn send_stage(&mut self, admin: &Admin, stage: Stage, dry_run: bool) -> Result<()> {
+        let change = new_change_id();
+        for host in self.hosts() {
+            let is_selected = |it: &QueueRestore| {
+                it.restored.host == host && (stage == Stage::Done || !it.is_complete)
+            };
+            let selected: Vec<_> = self.queues.iter().filter(|it| is_selected(it)).collect();
+            let saved = self.definitions.get(&host);
+            let saved = saved.or_else(|| self.definitions.get(&selected.first()?.source));
+            let saved = saved.filter(|_| !self.appends && stage != Stage::Done);
+            let request = RequestHeader::new(Opcode::RestoreQueues, RESTORE);
+            let response = admin.call_broker(&host, request, |fbb| {
+                let mut moves = Vec::with_capacity(selected.len());
+                for queue in &selected {
+                    let (source_topic, source_number) = queue.trashed_as.unwrap_or_default();
+                    let args = wire::MoveArgs {
+                        id: self.cursor_id(queue),
+                        broker: Some(fbb.create_string(&queue.restored.queue.broker)),
+                        queue: queue.restored.queue.id,
+                        peer: Some(fbb.create_string(&queue.source)),
+                        stage,
+                        source_topic,
+                        source_number,
+                        ..Default::default()
+                    };
+                    moves.push(wire::Move::create(fbb, &args));
+                }
+                let args = wire::RestoreQueuesArgs {
+                    topic: Some(fbb.create_string(&self.topic)),
+                    definition: saved.map(|it| fbb.create_vector(it)),
+                    change,
+                    moves: Some(fbb.create_vector(&moves)),
+                    dry_run,
+                };
+                wire::RestoreQueues::create(fbb, &args)
+            });
+            let response = response.await.map_err(|error| error.on(&*host))?;
+            let answer = response.read::<wire::RestoreQueuesAnswer<'_>>(RESTORE)?;
+            let selected = self.queues.iter_mut().filter(|it| is_selected(it));
+            for (queue, number) in selected.zip(answer.numbers().into_iter().flatten()) {
+                (queue.topic_id, queue.number) = (answer.topic(), number);
+                queue.shards = answer.shards().max(1);
+            }
+        }
+        Ok(())
+    }
+
+    /// Asks how far each queue has come. Fails if one has other messages.
+    async fn probe(&mut self, admin: &Admin) -> Result<()> {
+        for at in 0..self.queues.len() {
+            let queue = &self.queues[at];
+            if queue.topic_id == 0 {
+                continue;
+            }
+            let args = wire::ImportRunArgs {
+                topic: queue.topic_id,
+                number: queue.number,
+                id: self.cursor_id(queue),
+                kind: Import::Probe,
+                end: (!self.appends).into(),
+                ..Default::default()
+            };
+            let shard = shard_of_queue(queue.topic_id, queue.number, queue.shards);
+            let request = RequestHeader::new(Opcode::RestoreRun, RESTORE).shard(shard);
+            let host = &*queue.restored.host;
+            let response =
+                admin.call_broker(host, request, |fbb| wire::ImportRun::create(fbb, &args));
+            let response = response.await.map_err(|error| error.on(host))?;
+            let cursor = response.read::<wire::ImportRunAnswer<'_>>(RESTORE)?.cursor();
+            let cursor: Cursor = cursor.copied().unwrap_or_default();
+            let queue = &mut self.queues[at];
+            queue.is_complete = cursor.position() == RESTORED_POSITION;
+            queue.restored.missing = cursor.skipped();
+        }
+        Ok(())
+    }
+}
+
+/// Sends the table and the records of a `RestoreRun` once, and returns the table of its response.
+pub fn send_restore_run<'a>(
+    admin: &'a Admin,
+    broker: &'a str,
+    shard: u16,
+    table: &'a [u8],
+    records: &'a [u8],
+) -> BoxFuture<'a, Result<Vec<u8>>> {
+    Box::pin(async move {
+        let run = read_large_table::<wire::ImportRun<'_>>(table)
+            .map_err(|error| Error::invalid(RESTORE, error))?;
+        let connection = admin.rpc().control_connection(&broker.into()).await?;
+        let request = RequestHeader::new(Opcode::RestoreRun, RESTORE).shard(shard);
+        let records = Bytes::copy_from_slice(records);
+        let sent =
+            connection.call_with_records(request, admin.request_timeout(), &records, |fbb| {
+                let args = wire::ImportRunArgs {
+                    topic: run.topic(),
+                    number: run.number(),
+                    id: run.id(),
+                    kind: run.kind(),
+                    step: run.step(),
+                    min: run.min(),
+                    end: run.end(),
+                    state: run.state().map(|it| fbb.create_vector(it.bytes())),
+                };
+                wire::ImportRun::create(fbb, &args)
+            });
+        sent.await.map(|response: ResponseFrame| response.table().to_vec())
+    })
+}

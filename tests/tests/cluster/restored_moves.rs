@@ -1,0 +1,166 @@
+//! promise: moved-offsets. The target of a move that is restored from an older backup gets the queue
+//! back from the source's trash, or reports the loss. It never gives the queue's offsets again.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use super::topic_restore::{
+    any_type, back_up, commit_all_but, committed, pending_count, send_delayed, trash,
+};
+use ringmq::{ErrorKind, MessageType, Queue, TopicSpec};
+use ringmq_test_kit::Cluster;
+use ringmq_test_kit::wait::{eventually, eventually_ok};
+use std::fs;
+use std::path::Path;
+
+const TOPIC: &str = "orders";
+
+fn start_with_topic_on_a(flags: &[&str]) -> Cluster {
+    let topic = any_type(2).on_broker("a");
+    let cluster =
+        Cluster::builder().broker("a").broker("b").broker_flags(flags).topic_with(topic).start();
+    cluster.cli("topic alter orders --fixed").eventually_succeeds();
+    eventually_ok("b knows the topic", || {
+        let topics = cluster.run(async |client| client.admin().topics_of("b").await);
+        let knows = topics.is_ok_and(|all| all.iter().any(|it| it.name == TOPIC && it.fixed));
+        knows.then_some(()).ok_or_else(String::new)
+    });
+    cluster
+}
+
+fn restore(cluster: &Cluster, broker: &str, backup: &Path) {
+    let server = &cluster.replicas(broker)[0];
+    server.stop();
+    fs::remove_dir_all(server.directory()).unwrap();
+    fs::rename(backup, server.directory()).unwrap();
+    server.start();
+}
+
+/// The kinds of the findings about a broker for which `doctor` fails.
+fn urgent_findings(cluster: &Cluster, broker: &str) -> Vec<String> {
+    let output = cluster.cli("doctor -o json").output();
+    let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+    let all = report["doctor"]["findings"].as_array().into_iter().flatten();
+    let urgent = all.filter(|it| it["subject"] == broker && it["urgency"] != "note");
+    urgent.map(|it| it["kind"].as_str().unwrap().to_owned()).collect()
+}
+
+fn await_finding(cluster: &Cluster, broker: &str, kind: &str) {
+    eventually(kind, || urgent_findings(cluster, broker).iter().any(|it| it == kind));
+}
+
+fn end_offsets(cluster: &Cluster) -> Result<u64, String> {
+    let stats = cluster.run(async |client| client.admin().topic_stats(TOPIC).await);
+    Ok(stats.map_err(|error| error.to_string())?.iter().map(|it| it.max_offset).sum())
+}
+
+#[test]
+fn a_target_from_before_the_move_gets_messages_offsets_and_timers_back() {
+    let cluster = start_with_topic_on_a(&["--move-timer-lead=1s"]);
+    let sent = cluster.send_numbered(TOPIC, 2_000);
+    let offsets = commit_all_but(&cluster, TOPIC, "billing", 7);
+    send_delayed(&cluster, TOPIC, 5);
+    let backup = back_up(&cluster, "b");
+    cluster.cli("cluster retire a --yes").succeeds();
+    restore(&cluster, "b", &backup);
+
+    cluster.assert_stored(&sent);
+    eventually("the queues are open", || committed(&cluster, TOPIC, "billing") == offsets);
+    assert_eq!(pending_count(&cluster, TOPIC), 5);
+    let later = cluster.send_numbered(TOPIC, 100);
+    cluster.assert_stored(&later);
+    cluster.assert_stored(&sent);
+    eventually("the trash is a spare copy", || trash(&cluster, "a", "moved") == 2_000);
+    assert_eq!(trash(&cluster, "b", "lost"), 0);
+}
+
+#[test]
+fn a_target_from_during_the_copy_gets_the_rest() {
+    let cluster = start_with_topic_on_a(&[]);
+    let sent = cluster.send_numbered(TOPIC, 6_000);
+    // One batch of a queue takes minutes at this rate.
+    cluster.cli("config set a move_rate=1KiB").succeeds();
+    cluster.cli("cluster retire a --yes --no-wait").succeeds();
+    let copied =
+        || cluster.replicas("b")[0].with_process(|it| it.metric("ringmq_moved_in_bytes_total"));
+    eventually("a part is copied", || copied() > 0.0);
+    let backup = back_up(&cluster, "b");
+    cluster.cli("config set a move_rate=default").succeeds();
+    cluster.cli("cluster retire a --yes").succeeds();
+    restore(&cluster, "b", &backup);
+
+    cluster.assert_stored(&sent);
+    cluster.assert_stored(&cluster.send_numbered(TOPIC, 100));
+    assert_eq!(end_offsets(&cluster), Ok(6_100));
+}
+
+#[test]
+fn a_target_whose_source_has_no_trash_skips_the_offsets_and_reports_the_loss() {
+    let cluster = start_with_topic_on_a(&[]);
+    cluster.send_numbered(TOPIC, 500);
+    let backup = back_up(&cluster, "b");
+    cluster.cli("cluster retire a --yes").succeeds();
+    cluster.cli("trash rm orders --yes").succeeds();
+    restore(&cluster, "b", &backup);
+
+    await_finding(&cluster, "b", "messages_lost");
+    eventually("both queues are open", || trash(&cluster, "b", "lost") == 500);
+    let queue = Queue::new(TOPIC, "a", 0);
+    eventually_ok("a consumer learns of the loss", || {
+        match cluster.run(async |client| client.admin().pull(&queue, 0, 10).await) {
+            Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    cluster.send_numbered(TOPIC, 100);
+    assert_eq!(end_offsets(&cluster), Ok(600));
+
+    cluster.replicas("b")[0].kill();
+    cluster.replicas("b")[0].start();
+    await_finding(&cluster, "b", "messages_lost");
+    eventually("no offset is used again", || end_offsets(&cluster) == Ok(600));
+    cluster.cli("trash rm orders --broker b --yes").eventually_succeeds();
+    eventually("the report has ended", || trash(&cluster, "b", "lost") == 0);
+}
+
+#[test]
+fn the_trash_is_a_conflict_while_it_has_the_only_copy() {
+    let cluster = start_with_topic_on_a(&[]);
+    cluster.send_numbered(TOPIC, 500);
+    let backup = back_up(&cluster, "b");
+    // As 0.4.0 has left it: the target may not record a restore.
+    fs::write(backup.join("format-max"), "9\n").unwrap();
+    cluster.cli("cluster retire a --yes").succeeds();
+    restore(&cluster, "b", &backup);
+
+    await_finding(&cluster, "b", "messages_lost");
+    await_finding(&cluster, "a", "trash_conflict");
+    assert_eq!(trash(&cluster, "a", "conflict"), 500);
+    let entry = &cluster.cli("trash ls").json()["trash"][0];
+    let kept_ms = entry["expires_ms"].as_u64().unwrap() - entry["trashed_ms"].as_u64().unwrap();
+    assert_eq!(kept_ms, 72 * 3_600_000, "{entry}");
+    let refused = cluster.cli("cluster retire a --dry-run").output();
+    assert!(refused.stderr.contains("500 messages of orders"), "{refused:?}");
+    cluster.send_numbered(TOPIC, 100);
+    assert_eq!(end_offsets(&cluster), Ok(600));
+    let identity = cluster.replicas("b")[0].directory().join("ringmq.toml");
+    assert!(!fs::read_to_string(identity).unwrap().contains("format = 10"));
+}
+
+#[test]
+fn a_move_says_that_an_unfinalized_source_keeps_no_trash() {
+    let topic = TopicSpec::new(TOPIC).queues(1).message_type(MessageType::Fifo).on_broker("a");
+    let cluster = Cluster::builder().broker("a").broker("b").start();
+    let source = &cluster.replicas("a")[0];
+    source.stop();
+    fs::write(source.directory().join("format-max"), "7\n").unwrap();
+    source.start();
+    cluster.create_topic(topic);
+    let notes = || {
+        eventually_ok("there is a plan", || {
+            let output = cluster.cli("cluster retire a --dry-run").output();
+            if output.code == Some(0) { Ok(output.stderr) } else { Err(output.stderr) }
+        })
+    };
+    assert!(notes().contains("a restart frees its copies of moved queues"));
+    cluster.cli("cluster finalize --yes").eventually_succeeds();
+    assert!(!notes().contains("a restart frees"));
+}

@@ -1,0 +1,364 @@
+//! promise: topic-restore. `ringmq topic restore` brings one topic back whole, and never overwrites
+//! live messages or mixes with them.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use ringmq::{Message, MessageType, Queue, TopicSpec};
+use ringmq_test_kit::Cluster;
+use ringmq_test_kit::cli::CommandOutput;
+use ringmq_test_kit::numbered::NumberedMessages;
+use ringmq_test_kit::server::binary;
+use ringmq_test_kit::wait::{WAIT_TIMEOUT, eventually, eventually_ok, until_ok};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+const TOPIC: &str = "orders";
+
+/// The topic, for normal and delayed messages.
+pub(super) fn any_type(queues: u32) -> TopicSpec {
+    TopicSpec::new(TOPIC).queues(queues).message_type(MessageType::Unspecified)
+}
+
+/// Copies the data directory of a broker, and returns the copy.
+pub(super) fn back_up(cluster: &Cluster, broker: &str) -> PathBuf {
+    let copy = cluster.directory().join(format!("copy-of-{broker}"));
+    let directory = cluster.replicas(broker)[0].directory().display();
+    cluster.cli(&format!("log copy {directory} {}", copy.display())).succeeds();
+    copy
+}
+
+/// Commits all but the last messages of each queue, and returns the offsets when they are durable.
+pub(super) fn commit_all_but(
+    cluster: &Cluster,
+    topic: &str,
+    group: &str,
+    left: u64,
+) -> BTreeMap<Queue, u64> {
+    cluster.run(async |client| {
+        let mut offsets = BTreeMap::new();
+        for stats in client.admin().topic_stats(topic).await.unwrap() {
+            let offset = stats.max_offset.saturating_sub(left);
+            let access = client.group_access(group);
+            until_ok("it commits", async || access.commit(&stats.queue, offset).await).await;
+            offsets.insert(stats.queue, offset);
+        }
+        offsets.retain(|_, offset| *offset > 0);
+        offsets
+    })
+}
+
+pub(super) fn committed(cluster: &Cluster, topic: &str, group: &str) -> BTreeMap<Queue, u64> {
+    cluster.run(async |client| {
+        let mut offsets = BTreeMap::new();
+        for stats in client.admin().topic_stats(topic).await.unwrap_or_default() {
+            let offset = client.group_access(group).committed(&stats.queue).await;
+            offsets.extend(offset.ok().flatten().filter(|it| *it > 0).map(|it| (stats.queue, it)));
+        }
+        offsets
+    })
+}
+
+/// Sends messages that are due in a day, and one more that it recalls.
+pub(super) fn send_delayed(cluster: &Cluster, topic: &str, count: usize) {
+    cluster.run(async |client| {
+        let producer =
+            client.producer("delays").topic(topic).timeout(WAIT_TIMEOUT).build().await.unwrap();
+        let message = || Message::new(topic, "later").deliver_after(Duration::from_secs(86_400));
+        for _ in 0..count {
+            _ = producer.send(message()).await.unwrap();
+        }
+        let receipt = producer.send(message()).await.unwrap();
+        producer.recall(&receipt.recall_handle().unwrap()).await.unwrap();
+        producer.close(WAIT_TIMEOUT).await.unwrap();
+    });
+}
+
+pub(super) fn pending_count(cluster: &Cluster, topic: &str) -> usize {
+    let pending =
+        cluster.run(async |client| client.admin().pending_messages(Some(topic), 1_000).await);
+    pending.unwrap().messages.len()
+}
+
+/// The number of messages that a broker's trash has for this reason.
+pub(super) fn trash(cluster: &Cluster, broker: &str, reason: &str) -> u64 {
+    let listed = cluster.cli("trash ls -o json").eventually_succeeds();
+    let listed: serde_json::Value = serde_json::from_str(&listed).unwrap();
+    let all = listed["trash"].as_array().unwrap().iter();
+    let selected = all.filter(|it| it["broker"] == broker && it["reason"] == reason);
+    selected.map(|it| it["messages"].as_u64().unwrap()).sum()
+}
+
+/// Each message with its queue, offset and store time.
+fn contents(cluster: &Cluster) -> Vec<String> {
+    let records =
+        eventually_ok("it is read", || cluster.read_topic(TOPIC).map_err(|it| it.to_string()));
+    let lines = records
+        .iter()
+        .map(|it| format!("{} {} {} {:?}", it.queue(), it.offset(), it.id(), it.stored_at()));
+    let mut lines: Vec<_> = lines.collect();
+    lines.sort();
+    lines
+}
+
+fn assert_refused(output: &CommandOutput, reason: &str) {
+    assert!(output.code != Some(0) && output.stderr.contains(reason), "{output:?}");
+}
+
+#[test]
+fn a_topic_returns_whole_from_the_copies_of_two_brokers() {
+    let cluster = Cluster::builder().broker("a").broker("b").start();
+    cluster
+        .cli("topic create orders --type unspecified --queues 3 --retention 30d")
+        .eventually_succeeds();
+    let sent = cluster.send_numbered(TOPIC, 1_000);
+    let offsets = commit_all_but(&cluster, TOPIC, "billing", 10);
+    send_delayed(&cluster, TOPIC, 50);
+    let before = contents(&cluster);
+    // A stop makes the commits durable.
+    for broker in ["a", "b"] {
+        cluster.replicas(broker)[0].stop();
+    }
+    let (a, b) = (back_up(&cluster, "a"), back_up(&cluster, "b"));
+    ["a", "b"].iter().for_each(|it| cluster.replicas(it)[0].start());
+    cluster.assert_stored(&sent);
+    let restore = format!("topic restore orders --from {} --from {}", a.display(), b.display());
+    assert_refused(&cluster.cli(&restore).output(), "has got other messages");
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+
+    cluster.cli(&restore).succeeds();
+    assert_eq!(contents(&cluster), before);
+    assert_eq!(committed(&cluster, TOPIC, "billing"), offsets);
+    assert_eq!(pending_count(&cluster, TOPIC), 50);
+    let described = cluster.run(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
+    assert!(described.iter().all(|it| it.retention == Some(Duration::from_secs(30 * 86_400))));
+
+    // A repetition changes nothing, also after the topic was used.
+    let later = cluster.send_numbered(TOPIC, 100);
+    let offsets = commit_all_but(&cluster, TOPIC, "billing", 0);
+    cluster.cli(&restore).succeeds();
+    assert_eq!(committed(&cluster, TOPIC, "billing"), offsets);
+    cluster.replicas("a")[0].kill();
+    cluster.replicas("a")[0].start();
+    cluster.assert_stored(&sent);
+    cluster.assert_stored(&later);
+    assert_eq!(pending_count(&cluster, TOPIC), 50);
+}
+
+#[test]
+fn a_topic_with_moved_queues_returns_from_restore_points() {
+    let topic = TopicSpec::new(TOPIC).queues(4).message_type(MessageType::Fifo).on_broker("a");
+    let cluster = Cluster::builder().broker("a").broker("b").topic_with(topic).start();
+    let sent = cluster.send_numbered(TOPIC, 500);
+    cluster.cli("cluster rebalance --yes").eventually_succeeds();
+    let before = contents(&cluster);
+    let mut restore =
+        format!("topic restore orders --download-dir {}", cluster.directory().display());
+    for broker in ["a", "b"] {
+        let store = cluster.directory().join(format!("store-{broker}"));
+        fs::create_dir(&store).unwrap();
+        let url = format!("file://{}/points", store.display());
+        fs::create_dir(store.join("points")).unwrap();
+        let directory = cluster.replicas(broker)[0].directory().display();
+        cluster.cli(&format!("log copy {directory} {url}")).succeeds();
+        restore += &format!(" --from {url}");
+    }
+    cluster.cli("topic rm orders --yes").succeeds();
+
+    let restored = cluster.cli(&restore).json();
+    assert!(
+        restored["restored"].as_array().unwrap().iter().any(|it| it["host"] == "b"),
+        "{restored}"
+    );
+    assert_eq!(contents(&cluster), before);
+    let later = cluster.send_numbered(TOPIC, 100);
+    cluster.assert_stored(&NumberedMessages { numbers: 0..later.numbers.end, ..sent });
+}
+
+#[test]
+fn an_interrupted_restore_keeps_its_queues_closed_and_continues() {
+    let cluster = Cluster::builder().broker("a").proxies().topic(TOPIC, 1).start();
+    let sent = cluster.send_numbered(TOPIC, 12_000);
+    let copy = back_up(&cluster, "a");
+    cluster.cli("topic rm orders --yes").succeeds();
+    let restore = format!("topic restore orders --from {}", copy.display());
+    let broker = &cluster.replicas("a")[0];
+    broker.proxy().throttle(200 << 10);
+    let mut command = Command::new(binary("ringmq"));
+    command.args(["--namesrv", cluster.namesrv()]).args(restore.split(' ')).stdout(Stdio::null());
+    let mut running = command.spawn().unwrap();
+    eventually("a part is imported", || {
+        broker.with_process(|it| it.metric("ringmq_moved_in_bytes_total")) > 0.0
+    });
+    running.kill().unwrap();
+    running.wait().unwrap();
+    broker.proxy().heal();
+    broker.kill();
+    broker.start();
+
+    let moves = cluster.cli("cluster moves").eventually_succeeds();
+    assert!(moves.contains("restoring") && moves.contains("topic restore"), "{moves}");
+    cluster.cli(&restore).succeeds();
+    cluster.assert_stored(&sent);
+    assert!(!cluster.cli("cluster moves").succeeds().contains("restoring"));
+}
+
+#[test]
+fn a_topic_with_too_many_used_queues_is_refused() {
+    let cluster = Cluster::builder().broker("a").topic(TOPIC, 1_025).start();
+    cluster.run(async |client| {
+        let producer = client.producer("wide").timeout(WAIT_TIMEOUT).build().await.unwrap();
+        for id in 0..1_025 {
+            let message = Message::new(TOPIC, "one").queue(Queue::new(TOPIC, "a", id));
+            drop(producer.enqueue(message).await.unwrap());
+        }
+        producer.close(WAIT_TIMEOUT).await.unwrap();
+    });
+    let copy = back_up(&cluster, "a");
+    cluster.cli("topic rm orders --yes").succeeds();
+    let restore = format!("topic restore orders --from {}", copy.display());
+    assert_refused(&cluster.cli(&restore).output(), "at most 1024 queues");
+    assert!(!cluster.cli("topic ls").succeeds().contains(TOPIC));
+}
+
+#[test]
+fn corrupt_messages_are_left_out_only_on_request() {
+    let cluster =
+        Cluster::builder().broker("a").broker_flags(&["--shards=1"]).topic(TOPIC, 1).start();
+    cluster.run(async |client| {
+        let producer = client.producer("three").timeout(WAIT_TIMEOUT).build().await.unwrap();
+        for body in ["first", "the-corrupt-one", "last"] {
+            _ = producer.send(Message::new(TOPIC, body)).await.unwrap();
+        }
+    });
+    cluster.replicas("a")[0].stop();
+    let copy = cluster.directory().join("copy");
+    let copied =
+        Command::new("cp").arg("-r").arg(cluster.replicas("a")[0].directory()).arg(&copy).status();
+    assert!(copied.unwrap().success());
+    cluster.replicas("a")[0].start();
+    for file in fs::read_dir(copy.join("shard-0000")).unwrap().map(|it| it.unwrap().path()) {
+        let mut bytes = fs::read(&file).unwrap();
+        let early = &bytes[..bytes.len().min(1 << 20)];
+        if let Some(at) = early.windows(15).position(|it| it == b"the-corrupt-one") {
+            bytes[at] ^= 1;
+            fs::write(&file, bytes).unwrap();
+        }
+    }
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+
+    let restore = format!("topic restore orders --from {}", copy.display());
+    assert_refused(&cluster.cli(&restore).output(), "1 corrupt or missing message");
+    assert!(!cluster.cli("topic ls").succeeds().contains(TOPIC));
+    let restored = cluster.cli(&format!("{restore} --accept-loss")).json();
+    assert_eq!(restored["restored"][0]["missing"], 1, "{restored}");
+    let last =
+        cluster.run(async |client| client.admin().pull(&Queue::new(TOPIC, "a", 0), 2, 9).await);
+    assert_eq!(last.unwrap().records[0].body(), b"last");
+    assert_eq!(trash(&cluster, "a", "lost"), 1);
+}
+
+#[test]
+fn messages_of_another_directory_are_appended_once() {
+    let cluster = Cluster::builder().broker("a").topic_with(any_type(2)).start();
+    let first = cluster.send_numbered(TOPIC, 200);
+    let broker = &cluster.replicas("a")[0];
+    let (own, other) = (cluster.directory().join("own"), cluster.directory().join("other"));
+    broker.stop();
+    fs::rename(broker.directory(), &own).unwrap();
+    broker.start();
+    cluster.create_topic(any_type(2));
+    let meanwhile = cluster.send_numbered(TOPIC, 100);
+    send_delayed(&cluster, TOPIC, 3);
+    broker.stop();
+    fs::rename(broker.directory(), &other).unwrap();
+    fs::rename(&own, broker.directory()).unwrap();
+    broker.start();
+    cluster.assert_stored(&first);
+
+    let restore = format!("topic restore orders --from {}", other.display());
+    assert_refused(&cluster.cli(&restore).output(), "--append");
+    for _ in 0..2 {
+        cluster.cli(&format!("{restore} --append --yes")).succeeds();
+        cluster.assert_stored(&NumberedMessages {
+            numbers: 0..meanwhile.numbers.end,
+            ..first.clone()
+        });
+        assert_eq!(pending_count(&cluster, TOPIC), 3);
+    }
+}
+
+#[test]
+fn a_topic_returns_whole_from_the_trash_of_a_broker_that_missed_its_deletion() {
+    let cluster = Cluster::builder().broker("a").broker("b").start();
+    cluster
+        .cli("topic create orders --type unspecified --queues 3 --retention 30d --broker b")
+        .eventually_succeeds();
+    let sent = cluster.send_numbered(TOPIC, 1_000);
+    let offsets = commit_all_but(&cluster, TOPIC, "billing", 10);
+    send_delayed(&cluster, TOPIC, 20);
+    let before = contents(&cluster);
+    cluster.cli("topic create orders --type unspecified --queues 1 --broker a").succeeds();
+    cluster.replicas("b")[0].stop();
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+    assert_refused(&cluster.cli("topic restore orders").output(), "offline");
+    cluster.replicas("b")[0].start();
+    eventually("it is in the trash", || trash(&cluster, "b", "deleted") == 1_020);
+    // The settings come from the log.
+    cluster.replicas("b")[0].kill();
+    cluster.replicas("b")[0].start();
+
+    let plan = cluster.cli("cluster retire b --dry-run").eventually_succeeds();
+    assert!(plan.contains("deleted") && plan.contains(TOPIC), "{plan}");
+    cluster.cli("topic restore orders").succeeds();
+    cluster.assert_stored(&sent);
+    assert_eq!(contents(&cluster), before);
+    assert_eq!(committed(&cluster, TOPIC, "billing"), offsets);
+    assert_eq!(pending_count(&cluster, TOPIC), 20);
+    let described = cluster.run(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
+    assert_eq!(described[0].retention, Some(Duration::from_secs(30 * 86_400)));
+    assert_eq!(trash(&cluster, "b", "deleted"), 0);
+    assert_refused(&cluster.cli("topic restore orders").output(), "no deleted topic");
+}
+
+#[test]
+fn a_conflict_stops_a_retirement_until_it_is_restored_or_accepted() {
+    let topic = TopicSpec::new(TOPIC).queues(1).latest_per_key();
+    let cluster = Cluster::builder().broker("a").broker("b").topic_with(topic).start();
+    let (a, b) = (&cluster.replicas("a")[0], &cluster.replicas("b")[0]);
+    b.stop();
+    cluster.cli("topic rm orders --yes").eventually_succeeds();
+    a.stop();
+    b.start();
+    let queue = Queue::new(TOPIC, "b", 0);
+    _ = cluster.run(async |client| {
+        until_ok("b accepts a message", async || {
+            let producer = client.producer("prices").topic(TOPIC).build().await?;
+            producer.send(Message::new(TOPIC, "7").key("tea").queue(queue.clone())).await
+        })
+        .await
+    });
+    a.start();
+    eventually("it is a conflict", || trash(&cluster, "b", "conflict") > 0);
+    let truncated = b.directory().join("truncated");
+    fs::create_dir_all(&truncated).unwrap();
+    fs::write(truncated.join("shard-0000-0-1.records"), "saved").unwrap();
+    b.stop();
+    b.start();
+
+    eventually_ok("the plan is refused", || {
+        let output = cluster.cli("cluster retire b --yes").output();
+        assert_ne!(output.code, Some(0), "{output:?}");
+        let parts = ["may exist nowhere else", "--accept-loss", "1 file of truncated messages"];
+        let is_named = parts.iter().all(|it| output.stderr.contains(it));
+        (is_named && output.stdout.contains("conflict")).then_some(()).ok_or(format!("{output:?}"))
+    });
+    cluster.cli("cluster retire b --dry-run --accept-loss").succeeds();
+    cluster.cli("topic restore orders").succeeds();
+    let pulled = cluster.run(async |client| client.admin().pull(&queue, 0, 9).await).unwrap();
+    assert_eq!(pulled.records[0].body(), b"7");
+    let described = cluster.run(async |client| client.admin().describe_topic(TOPIC).await).unwrap();
+    assert!(described.iter().all(|it| it.latest_per_key && it.fixed));
+    cluster.cli("cluster retire b --dry-run").eventually_succeeds();
+}
