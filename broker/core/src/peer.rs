@@ -272,7 +272,7 @@ impl RegistryOp {
     /// read has an arm here.
     pub fn required_format(&self) -> DataFormat {
         match self {
-            RegistryOp::ReplicaSetSettings(_) => DataFormat::V0_3,
+            RegistryOp::ReplicaSetSettings(settings) => settings.required_format(),
             RegistryOp::Function { .. } => DataFormat::FUNCTIONS,
             RegistryOp::GroupStart(_) => DataFormat::METADATA,
             RegistryOp::User { user: Some(user), .. } if user.needs_release_0_3() => {

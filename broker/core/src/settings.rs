@@ -3,11 +3,24 @@
 //! They are a record of the log, so every replica that may become the master has them. The runtime
 //! knows what their names and texts mean.
 
+use crate::format::DataFormat;
 use ringmq_schema::checksum::crc32;
 use std::collections::BTreeMap;
 
 /// Settings that `ringmq config set` changed, by name, each as a settings file has it.
 pub type SettingOverrides = BTreeMap<String, String>;
+
+/// In a request and in a record, this precedes the name of a setting for the whole cluster.
+pub const CLUSTER_PREFIX: &str = "cluster.";
+
+/// A value that `ringmq config set --cluster` has given to a setting. The greatest one wins.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClusterSetting {
+    /// Orders the commands.
+    pub stamp: u64,
+    /// As a settings file has it. `None`: the command has removed it.
+    pub value: Option<String>,
+}
 
 /// The settings that all brokers of a replica set share.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,12 +30,37 @@ pub struct ReplicaSetSettings {
     pub version: u64,
     /// All overrides. They replace those before.
     pub overrides: SettingOverrides,
+    /// By name: what this replica set knows of the cluster's settings. Masters exchange them with their
+    /// definitions. They rank below the overrides.
+    pub cluster: BTreeMap<String, ClusterSetting>,
     /// By replica number: the configuration of each master that had a slave which retains less.
     /// Later masters retain at least as much.
     pub retention_by_master: BTreeMap<u32, RetentionLimits>,
 }
 
 impl ReplicaSetSettings {
+    /// The cluster's value of a setting, if it has one.
+    pub fn cluster_value(&self, name: &str) -> Option<&str> {
+        self.cluster.get(name)?.value.as_deref()
+    }
+
+    /// Applies one entry of a [`SettingOverridesRequest`]. `stamp` returns a stamp above its argument.
+    pub fn change(&mut self, name: String, value: Option<String>, stamp: impl FnOnce(u64) -> u64) {
+        match (name.strip_prefix(CLUSTER_PREFIX), value) {
+            (Some(name), value) => {
+                let setting = self.cluster.entry(name.to_owned()).or_default();
+                *setting = ClusterSetting { stamp: stamp(setting.stamp), value };
+            }
+            (None, Some(value)) => _ = self.overrides.insert(name, value),
+            (None, None) => _ = self.overrides.remove(&name),
+        }
+    }
+
+    /// An older release would ignore the cluster's retention, and delete messages.
+    pub(crate) fn required_format(&self) -> DataFormat {
+        if self.cluster.is_empty() { DataFormat::V0_3 } else { DataFormat::V0_5 }
+    }
+
     /// Tells whether two replicas have the same overrides.
     pub fn overrides_checksum(&self) -> u32 {
         let lines = self.overrides.iter().map(|(key, value)| format!("{key}={value}\n"));
@@ -49,7 +87,7 @@ pub struct SettingOverridesRequest {
     pub connection: u64,
     /// Correlation id of the request.
     pub correlation: u64,
-    /// Each name with its new value; `None` removes the override.
+    /// Each name with its new value; `None` removes the override. A name may have the [`CLUSTER_PREFIX`].
     pub overrides: Vec<(String, Option<String>)>,
     /// Only check that the change can be made.
     pub dry_run: bool,

@@ -11,11 +11,11 @@
 //! - flags and environment variables take precedence over the file. So a setting that has one
 //!   cannot be changed here: the next start would revert the change.
 
-use super::overrides::{ConfigWithoutOverrides, EffectiveConfig, LIVE_KEYS};
+use super::overrides::{ConfigWithoutOverrides, EffectiveConfig, LIVE_KEYS, RETENTION_KEYS};
 use super::{BrokerConfig, KEYS, Layers, SettingSource};
 use crate::directory::replace_file;
 use ringmq_core::ShardConfig;
-use ringmq_core::settings::ReplicaSetSettings;
+use ringmq_core::settings::{CLUSTER_PREFIX, ReplicaSetSettings};
 use ringmq_service::settings::{ConfigError, SettingKey, find_key, nearest_key};
 use std::fs;
 use std::path::Path;
@@ -48,6 +48,18 @@ pub(crate) struct ConfigChangePlan {
     pub(crate) overrides: Vec<(String, Option<String>)>,
     before: Arc<EffectiveConfig>,
     after: EffectiveConfig,
+}
+
+impl ConfigChangePlan {
+    /// Whether it changes a setting of the cluster.
+    pub(crate) fn is_for_cluster(&self) -> bool {
+        self.overrides.iter().any(|(name, _)| name.starts_with(CLUSTER_PREFIX))
+    }
+
+    /// Whether it changes a setting that deletes messages.
+    pub(crate) fn changes_retention(&self) -> bool {
+        self.descriptions.iter().any(|it| RETENTION_KEYS.contains(&it.key))
+    }
 }
 
 /// The broker's current settings, including those changed at run time.
@@ -159,23 +171,35 @@ impl LiveConfig {
         let mut keys = Vec::new();
         let mut overrides = Vec::new();
         for (name, value) in requested {
+            let (name, prefix) =
+                name.strip_prefix(CLUSTER_PREFIX).map_or((*name, ""), |it| (it, CLUSTER_PREFIX));
             let key = find_live_key(name)?;
-            // An override that came from another replica can be removed whatever is set here.
-            if *value != DEFAULT || !next.overrides.contains_key(key.name) {
-                self.base.check_not_set_by_flag_or_env(key.name)?;
+            if prefix.is_empty() {
+                // An override that came from another replica can be removed whatever is set here.
+                if *value != DEFAULT || !next.overrides.contains_key(key.name) {
+                    self.base.check_not_set_by_flag_or_env(key.name)?;
+                }
+            } else if !RETENTION_KEYS.contains(&key.name) {
+                let all = RETENTION_KEYS.join(", ");
+                return Err(format!(
+                    "{} is set for each broker. These settings can be set for the cluster: {all}",
+                    key.name
+                ));
             }
-            if *value == DEFAULT {
-                next.overrides.remove(key.name);
-            } else {
+            let mut shown = None;
+            if *value != DEFAULT {
                 // Here a wrong value deletes messages at once.
                 if let Some(doubt) = (key.ambiguity)(value) {
                     return Err(format!("{}: {doubt}", key.name));
                 }
                 (key.set)(&mut config, value)
                     .map_err(|reason| format!("{}: {reason}", key.name))?;
-                next.overrides.insert(key.name.to_owned(), (key.show)(&config));
+                shown = Some((key.show)(&config));
             }
-            overrides.push((key.name.to_owned(), next.overrides.get(key.name).cloned()));
+            let name = format!("{prefix}{}", key.name);
+            // The shard gives the stamp.
+            next.change(name.clone(), shown.clone(), |known| known);
+            overrides.push((name, shown));
             keys.push(key);
         }
         config.check().map_err(|error| error.to_string())?;
@@ -198,8 +222,10 @@ impl LiveConfig {
     /// Whether the current overrides match `plan`.
     pub(crate) fn is_applied(&self, plan: &ConfigChangePlan) -> bool {
         let now = self.current();
-        let planned = &plan.after.settings.overrides;
-        plan.overrides.iter().all(|(key, _)| now.settings.overrides.get(key) == planned.get(key))
+        plan.overrides.iter().all(|(key, value)| match key.strip_prefix(CLUSTER_PREFIX) {
+            Some(key) => now.settings.cluster_value(key) == value.as_deref(),
+            None => now.settings.overrides.get(key) == value.as_ref(),
+        })
     }
 
     /// Changes all of these settings in this directory, or none if one is rejected. With `dry_run`
@@ -213,6 +239,9 @@ impl LiveConfig {
         let plan = self.plan_change(requested, false)?;
         if dry_run {
             return Ok(plan.descriptions);
+        }
+        if plan.is_for_cluster() {
+            return Err("a slave gets the cluster's settings from its master".to_owned());
         }
         if plan.before.settings.version == 0 {
             write_overrides(&self.base.overrides_file, &plan.after)
@@ -450,6 +479,7 @@ mod tests {
             overrides: overrides.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
             retention_by_master: [(1, ringmq_core::settings::RetentionLimits([1, u64::MAX, 1]))]
                 .into(),
+            ..Default::default()
         });
         assert!(
             first.adopt_replica_set_settings(Arc::clone(&settings))
@@ -472,6 +502,40 @@ mod tests {
                 "10s"
             );
         }
+    }
+
+    #[test]
+    fn the_clusters_retention_ranks_between_the_file_and_an_override() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut layers = Layers::default();
+        layers.put("retention", "9d".to_owned(), SettingSource::File("b.toml".into())).unwrap();
+        layers
+            .put(
+                "retention_bytes",
+                "2 MiB".to_owned(),
+                SettingSource::Flag("--retention-bytes".into()),
+            )
+            .unwrap();
+        let (_, live) = live(dir.path(), layers);
+        let change = |key: &str, value| {
+            let plan = live.plan_change(&[(key, value)], true).unwrap();
+            assert!(
+                live.adopt_replica_set_settings(Arc::clone(&plan.after.settings))
+                    && live.is_applied(&plan)
+            );
+            shown(&live, key.trim_start_matches(CLUSTER_PREFIX)).0
+        };
+        assert_eq!(change("cluster.retention", "5d"), "5d");
+        assert_eq!(change("retention", "1d"), "1d");
+        assert_eq!(change("cluster.retention", "6d"), "1d");
+        assert_eq!(change("retention", "default"), "6d");
+        assert_eq!(change("cluster.retention", "default"), "9d");
+        assert_eq!(change("cluster.retention_bytes", "1 MiB"), "2 MiB", "a flag retains more");
+        assert_eq!(change("cluster.retention_bytes", "3 MiB"), "3 MiB");
+        let error = live.plan_change(&[("cluster.max_topics", "7")], true).unwrap_err();
+        assert!(error.contains("retention, retention_bytes, keep_deleted_keys"), "{error}");
+        let settings = Arc::clone(&live.current().settings);
+        assert_eq!(ReplicaSetSettings::from_bytes(&settings.to_bytes()).as_ref(), Some(&*settings));
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! Computes a broker's effective settings from its own configuration and the settings of its
 //! replica set.
 //!
-//! Flags and the environment win over overrides, and overrides over the file. Settings that delete
-//! messages differ, so that a failover deletes nothing that the last master kept:
-//! - an override wins over a flag or variable that retains less;
+//! Flags and the environment win over overrides, overrides over the cluster's settings, and those over
+//! the file. Settings that delete messages differ, so that a failover deletes nothing that the last
+//! master kept:
+//! - an override or the cluster's setting wins over a flag or variable that retains less;
 //! - without an override, a broker retains at least what the replica set's earlier masters are
 //!   configured to.
 
@@ -52,8 +53,11 @@ pub(crate) const LIVE_KEYS: &[&str] = &[
     "function_share",
 ];
 
-/// Names of the settings in a [`RetentionLimits`].
-const RETENTION_KEYS: [&str; 3] = ["retention", "retention_bytes", "keep_deleted_keys"];
+/// Names of the settings in a [`RetentionLimits`]. They can be set for the cluster.
+pub(super) const RETENTION_KEYS: [&str; 3] = ["retention", "retention_bytes", "keep_deleted_keys"];
+
+/// The source of a value that was set for the cluster. `ringmq config set` looks for this text.
+const CLUSTER_SOURCE: &str = "config set, for the cluster";
 
 /// A broker's own configuration, before overrides are applied.
 #[derive(Debug, Clone)]
@@ -118,9 +122,18 @@ impl ConfigWithoutOverrides {
             _ => "config set, for the replica set".to_owned(),
         };
         set_retention(&mut config, self.retention);
+        for key in KEYS.iter().filter(|key| RETENTION_KEYS.contains(&key.name)) {
+            let Some(value) = settings.cluster_value(key.name) else { continue };
+            let mut next = config.clone();
+            if (key.set)(&mut next, value).is_ok() && self.outranks_own(key.name, &next, &config) {
+                config = next;
+                sources.insert(key.name, CLUSTER_SOURCE.to_owned());
+            }
+        }
         for key in KEYS {
             let Some(value) = settings.overrides.get(key.name) else {
-                if applied.overrides.contains_key(key.name) {
+                // The retention has been reset above.
+                if applied.overrides.contains_key(key.name) && !RETENTION_KEYS.contains(&key.name) {
                     self.reset(&mut config, key);
                 }
                 continue;
@@ -131,10 +144,7 @@ impl ConfigWithoutOverrides {
                 continue;
             }
             unused.remove(key.name);
-            let mut limits = retention_of(&next).0.into_iter().zip(retention_of(&config).0);
-            if self.check_not_set_by_flag_or_env(key.name).is_ok()
-                || limits.any(|(new, own)| new > own)
-            {
+            if self.outranks_own(key.name, &next, &config) {
                 config = next;
                 sources.insert(key.name, source.clone());
             }
@@ -165,6 +175,12 @@ impl ConfigWithoutOverrides {
             sources,
             unusable_override_keys: unused,
         }
+    }
+
+    /// Whether a value from `ringmq config set`, which `next` has, replaces that in `present`.
+    fn outranks_own(&self, key: &str, next: &BrokerConfig, present: &BrokerConfig) -> bool {
+        let mut limits = retention_of(next).0.into_iter().zip(retention_of(present).0);
+        self.check_not_set_by_flag_or_env(key).is_ok() || limits.any(|(new, own)| new > own)
     }
 
     /// Returns a human-readable source of a setting's value.

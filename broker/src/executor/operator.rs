@@ -212,12 +212,15 @@ fn change_config(
         );
         out
     };
-    // A broker that never had a slave leaves its log readable for older releases.
-    let is_in_set = live.is_managed_by_replica_set()
-        || read_replica_page(&state.data_dir.shard_path(HOME_SHARD)).is_some();
-    if is_in_set && !state.is_slave() {
-        let ConfigChangePlan { descriptions, overrides, .. } =
-            live.plan_change(&requested, true)?;
+    // A broker that never had a slave leaves its log readable for older releases. But the log takes
+    // the cluster's settings to other brokers, and a retention to each disk that may outlive the first.
+    let plan = live.plan_change(&requested, true)?;
+    let needs_log = live.is_managed_by_replica_set()
+        || read_replica_page(&state.data_dir.shard_path(HOME_SHARD)).is_some()
+        || plan.is_for_cluster()
+        || plan.changes_retention() && !state.config.extra_data_dirs.is_empty();
+    if needs_log && !state.is_slave() {
+        let ConfigChangePlan { descriptions, overrides, .. } = plan;
         let response = respond(&descriptions);
         let change = SettingOverridesRequest {
             connection,
@@ -229,7 +232,6 @@ fn change_config(
         return Ok(AdminOutcome::ReplicateSettingsFirst(Box::new(change)));
     }
     if live.is_managed_by_replica_set() {
-        let plan = live.plan_change(&requested, true)?;
         if !dry_run {
             await_change_from_master(state, &plan)?;
         }

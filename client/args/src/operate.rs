@@ -57,11 +57,14 @@ pub enum ConfigVerb {
                       `ringmq config show BROKER -o wide` says which settings can change while a broker runs."
     )]
     Set {
-        /// Name of the broker
+        /// Name of the broker; omit it with --cluster
         broker: String,
         /// New values, as in retention=24h
-        #[arg(required = true, value_name = "KEY=VALUE", value_parser = values::property)]
+        #[arg(required_unless_present = "cluster", value_name = "KEY=VALUE", value_parser = values::property)]
         settings: Vec<(String, String)>,
+        /// Set retention, retention_bytes or keep_deleted_keys for all brokers, also offline and future ones
+        #[arg(long)]
+        cluster: bool,
         /// Only show what would change
         #[arg(long)]
         dry_run: bool,

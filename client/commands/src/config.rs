@@ -1,5 +1,7 @@
 //! `config`: the settings of running brokers.
 
+pub(crate) mod cluster;
+
 use futures_util::future::join_all;
 use ringmq::{Admin, BrokerSetting, BrokerStatus};
 use ringmq_args::GlobalOptions;

@@ -9,6 +9,7 @@ use ringmq_terminal::failure::CommandError;
 use crate::block_on_command;
 use crate::host_check::HostCheck;
 
+pub use crate::config::cluster::run_set as config_set_for_cluster;
 pub use crate::config::{run_set as config_set, run_show as config_show};
 pub use crate::context::run as context;
 

@@ -121,6 +121,9 @@ impl Admin {
     /// keeps them over restarts, and the value `default` reverts a change. With `dry_run`, only
     /// reports what would change. In a replica set, send it to the master: its slaves replicate the
     /// change. Brokers of 0.2.0 each have their own settings.
+    ///
+    /// The keys `cluster.retention`, `cluster.retention_bytes` and `cluster.keep_deleted_keys` set the
+    /// value for all brokers without an override. A master passes them on to the others.
     pub async fn change_settings(
         &self,
         broker: &BrokerStatus,

@@ -3886,6 +3886,7 @@ impl<'a> Definition<'a> {
   pub const VT_GROUP_START: ::flatbuffers::VOffsetT = 32;
   pub const VT_ENTRIES: ::flatbuffers::VOffsetT = 34;
   pub const VT_INCOMING: ::flatbuffers::VOffsetT = 36;
+  pub const VT_CLUSTER_SETTINGS: ::flatbuffers::VOffsetT = 38;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3899,6 +3900,7 @@ impl<'a> Definition<'a> {
     let mut builder = DefinitionBuilder::new(_fbb);
     builder.add_changed(args.changed);
     builder.add_life(args.life);
+    if let Some(x) = args.cluster_settings { builder.add_cluster_settings(x); }
     if let Some(x) = args.incoming { builder.add_incoming(x); }
     if let Some(x) = args.entries { builder.add_entries(x); }
     if let Some(x) = args.group_start { builder.add_group_start(x); }
@@ -4050,6 +4052,14 @@ impl<'a> Definition<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Definition::VT_INCOMING, None)}
   }
+  /// Instead of these: the settings of the cluster, as the log's record of a replica set's settings has them.
+  #[inline]
+  pub fn cluster_settings(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Definition::VT_CLUSTER_SETTINGS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Definition<'_> {
@@ -4075,6 +4085,7 @@ impl ::flatbuffers::Verifiable for Definition<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<GroupStart>>("group_start", Self::VT_GROUP_START, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("entries", Self::VT_ENTRIES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("incoming", Self::VT_INCOMING, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("cluster_settings", Self::VT_CLUSTER_SETTINGS, false)?
      .finish();
     Ok(())
   }
@@ -4097,6 +4108,7 @@ pub struct DefinitionArgs<'a> {
     pub group_start: Option<::flatbuffers::WIPOffset<GroupStart<'a>>>,
     pub entries: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub incoming: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub cluster_settings: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for DefinitionArgs<'a> {
   #[inline]
@@ -4119,6 +4131,7 @@ impl<'a> Default for DefinitionArgs<'a> {
       group_start: None,
       entries: None,
       incoming: None,
+      cluster_settings: None,
     }
   }
 }
@@ -4197,6 +4210,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> DefinitionBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_INCOMING, incoming);
   }
   #[inline]
+  pub fn add_cluster_settings(&mut self, cluster_settings: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Definition::VT_CLUSTER_SETTINGS, cluster_settings);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> DefinitionBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     DefinitionBuilder {
@@ -4231,6 +4248,7 @@ impl ::core::fmt::Debug for Definition<'_> {
       ds.field("group_start", &self.group_start());
       ds.field("entries", &self.entries());
       ds.field("incoming", &self.incoming());
+      ds.field("cluster_settings", &self.cluster_settings());
       ds.finish()
   }
 }

@@ -19,5 +19,6 @@ mod outages;
 mod peers;
 mod queue_moves;
 mod restored_moves;
+mod retention;
 mod topic_restore;
 mod trash;

@@ -7,6 +7,7 @@
 
 use crate::context::ShardContext;
 use crate::interface::{Memory, MetadataSyncStatus};
+use crate::settings::ReplicaSetSettings;
 
 /// Even a shard without space waits this long, so that it syncs with the brokers that are online.
 const WAIT_US_MIN: u64 = 3_000_000;
@@ -48,8 +49,23 @@ impl<M: Memory> ShardContext<M> {
             ..
         } = self.catch_up;
         let has_lease = until_us.is_none_or(|until_us| self.now.mono_us < until_us);
-        has_lease && self.state.registry.version() >= version
+        has_lease && self.state.registry.version() >= version && self.has_applied_cluster_settings()
             || self.has_given_up_on_metadata_sync(Some(topic))
+    }
+
+    /// The runtime turns the cluster's settings into those of the shard, a moment after the log has them.
+    fn has_applied_cluster_settings(&self) -> bool {
+        let applied = &self.config.replication.replica_set_settings;
+        let logged = self.state.registry.replica_set_settings();
+        logged.is_none_or(|it| it.version <= applied.version || it.cluster == applied.cluster)
+    }
+
+    /// The base for the next settings record: the last logged settings, or the runtime's if those
+    /// are newer.
+    pub(crate) fn newest_settings(&self) -> &ReplicaSetSettings {
+        let known = &self.config.replication.replica_set_settings;
+        let logged = self.state.registry.staged_settings();
+        logged.filter(|logged| logged.version >= known.version).unwrap_or(known)
     }
 
     /// Whether the shard is not caught up and has ceased to wait, for this topic or for any.

@@ -32,18 +32,18 @@ impl<M: Memory> Shard<M> {
         let opcode = Opcode::ChangeConfig.code();
         let one_way = change.success_frame.is_empty();
         let reply_to = ReplyTo { connection, correlation, opcode, one_way };
-        if let Err(rejection) = self.check_can_change_settings() {
+        let mut next = self.cx.newest_settings().clone();
+        for (name, value) in change.overrides {
+            next.change(name, value, |known| self.cx.change_stamp(0, known));
+        }
+        let format = next.required_format();
+        if let Err(rejection) =
+            self.check_can_change_settings().and_then(|()| self.cx.check_format_writable(format))
+        {
             return self.cx.reject(reply_to, &rejection, out);
         }
         if change.dry_run {
             return push_frame(reply_to.connection, &change.success_frame, out);
-        }
-        let mut next = self.newest_settings().clone();
-        for (name, value) in change.overrides {
-            match value {
-                Some(value) => next.overrides.insert(name, value),
-                None => next.overrides.remove(&name),
-            };
         }
         self.write_settings(next, Some(reply_to), out);
         self.changes.set_response(change.success_frame);
@@ -71,7 +71,7 @@ impl<M: Memory> Shard<M> {
             return;
         }
         self.needs_settings_check = false;
-        let newest = self.newest_settings();
+        let newest = self.cx.newest_settings();
         let local = &self.cx.config.replication;
         let logged = self.cx.state.registry.staged_settings().map_or(0, |logged| logged.version);
         let mut next = newest.clone();
@@ -106,14 +106,6 @@ impl<M: Memory> Shard<M> {
         }
         self.changes.check_can_change_on_full_disk(cx)?;
         cx.check_format_writable(DataFormat::V0_3)
-    }
-
-    /// The base for the next settings record: the last logged settings, or the runtime's if those
-    /// are newer.
-    fn newest_settings(&self) -> &ReplicaSetSettings {
-        let known = &self.cx.config.replication.replica_set_settings;
-        let logged = self.cx.state.registry.staged_settings();
-        logged.filter(|logged| logged.version >= known.version).unwrap_or(known)
     }
 
     fn write_settings(

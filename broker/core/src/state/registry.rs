@@ -411,6 +411,7 @@ impl MetadataRegistry {
             Start,
             User(&'a str),
             Function(&'a RegistryChange),
+            Settings,
         }
         let topics = self.topic_versions.range((version + 1, 0)..).take(max);
         let topics = topics.map(|(version, id)| (*version, ChangedEntry::Topic(*id)));
@@ -425,8 +426,13 @@ impl MetadataRegistry {
             .names_changed_since(version)
             .map(|(at, name)| (at, ChangedEntry::User(name)));
         let functions = self.functions.changes().map(|it| (it.version, ChangedEntry::Function(it)));
-        let changed =
-            topics.chain(groups).chain(functions).filter(|(changed, _)| *changed > version);
+        let settings = self.settings.iter().filter(|(_, it)| !it.cluster.is_empty());
+        let settings = settings.map(|(at, _)| (*at, ChangedEntry::Settings));
+        let changed = topics
+            .chain(groups)
+            .chain(functions)
+            .chain(settings)
+            .filter(|(changed, _)| *changed > version);
         let mut candidates: Vec<_> = changed.chain(tombstones).chain(starts).chain(users).collect();
         if candidates.len() > max {
             candidates.select_nth_unstable_by_key(max, |(version, _)| *version);
@@ -441,6 +447,7 @@ impl MetadataRegistry {
                 self.with_group_origin(self.starts.changes_since(version - 1).next()?)
             }
             ChangedEntry::Function(change) => Some(change.clone()),
+            ChangedEntry::Settings => self.drain_and_settings_changes().last(),
             ChangedEntry::User(name) => self.accounts.last_change(name),
         });
         changes.collect()

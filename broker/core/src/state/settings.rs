@@ -4,9 +4,12 @@
 //! u64 number, u32 masters, (u32 replica, u64 time, u64 bytes, u64 tombstones)*,
 //! (u32 length, name, u32 length, value)*
 //! ```
+//!
+//! A setting of the cluster has [`CLUSTER_PREFIX`] before its name, and its stamp before its value, with a
+//! space. One that was removed has only the stamp.
 
 use crate::reader::ByteReader;
-use crate::settings::{ReplicaSetSettings, RetentionLimits};
+use crate::settings::{CLUSTER_PREFIX, ClusterSetting, ReplicaSetSettings, RetentionLimits};
 
 impl ReplicaSetSettings {
     /// Encodes the settings in the format that the module describes.
@@ -17,7 +20,12 @@ impl ReplicaSetSettings {
             out.extend_from_slice(&replica.to_le_bytes());
             out.extend(retention.0.iter().flat_map(|limit| limit.to_le_bytes()));
         }
-        for text in self.overrides.iter().flat_map(|(name, value)| [name, value]) {
+        let cluster = self.cluster.iter().map(|(name, ClusterSetting { stamp, value })| {
+            let text = value.as_ref().map_or(stamp.to_string(), |value| format!("{stamp} {value}"));
+            (format!("{CLUSTER_PREFIX}{name}"), text)
+        });
+        for text in self.overrides.clone().into_iter().chain(cluster).flat_map(<[String; 2]>::from)
+        {
             out.extend_from_slice(&(text.len() as u32).to_le_bytes());
             out.extend_from_slice(text.as_bytes());
         }
@@ -35,7 +43,17 @@ impl ReplicaSetSettings {
             settings.retention_by_master.insert(replica, retention);
         }
         while !reader.0.is_empty() {
-            settings.overrides.insert(read_text(&mut reader)?, read_text(&mut reader)?);
+            let (name, text) = (read_text(&mut reader)?, read_text(&mut reader)?);
+            let Some(name) = name.strip_prefix(CLUSTER_PREFIX) else {
+                settings.overrides.insert(name, text);
+                continue;
+            };
+            let mut words = text.splitn(2, ' ');
+            let stamp = words.next()?.parse().ok()?;
+            settings.cluster.insert(
+                name.to_owned(),
+                ClusterSetting { stamp, value: words.next().map(str::to_owned) },
+            );
         }
         Some(settings)
     }

@@ -30,6 +30,7 @@ use crate::state::tombstones::STAMP_BITS;
 use crate::topic_moves::{QueueMove, TopicMoves};
 use crate::topics::admin::{read_topic, write_group, write_topic};
 use crate::topics::changes::RegistryCoordinator;
+use crate::topics::cluster_settings::encode_cluster_settings;
 use ringmq_access::user::check_name;
 use ringmq_access::{User, UserDefinition};
 use ringmq_schema::admin::{
@@ -246,6 +247,8 @@ impl RegistryCoordinator {
                 origin,
                 out,
             )
+        } else if let Some(settings) = definition.cluster_settings() {
+            self.merge_cluster_settings(cx, settings.bytes(), out)
         } else if let Some(start) = definition.group_start() {
             self.merge_peer_start(cx, &start, origin.created_stamp, out)
         } else if let Some(name) = definition.deleted_topic() {
@@ -569,12 +572,15 @@ fn write_definition(
             args.function_wasm = Some(fbb.create_vector(&module.wasm));
             args.function_deployed_by = Some(fbb.create_string(&module.deployed_by));
         }
+        RegistryOp::ReplicaSetSettings(settings) => {
+            args.cluster_settings =
+                encode_cluster_settings(settings).map(|it| fbb.create_vector(&it));
+        }
         // The registry returns deletions as `DeletedElsewhere`, and the rest concerns this broker
         // only.
         RegistryOp::TopicDeleted { .. }
         | RegistryOp::GroupDeleted { .. }
-        | RegistryOp::BrokerDrained(_)
-        | RegistryOp::ReplicaSetSettings(_) => {}
+        | RegistryOp::BrokerDrained(_) => {}
     }
     admin::Definition::create(fbb, &args)
 }

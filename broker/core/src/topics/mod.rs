@@ -7,6 +7,7 @@
 pub(crate) mod admin;
 pub(crate) mod changes;
 mod closing;
+mod cluster_settings;
 pub(crate) mod definitions;
 pub(crate) mod deletions;
 mod fields;

@@ -75,7 +75,13 @@ pub(crate) fn run(arguments: CliArgs) -> Result<(), CommandError> {
         TopLevelCommand::Config(ConfigVerb::Show { broker, keys, set }) => {
             nouns::config_show(&broker, &keys, set, &global)
         }
-        TopLevelCommand::Config(ConfigVerb::Set { broker, settings, dry_run }) => {
+        TopLevelCommand::Config(ConfigVerb::Set {
+            broker: first,
+            settings,
+            dry_run,
+            cluster: true,
+        }) => nouns::config_set_for_cluster(&first, settings, dry_run, &global),
+        TopLevelCommand::Config(ConfigVerb::Set { broker, settings, dry_run, .. }) => {
             nouns::config_set(&broker, &settings, dry_run, &global)
         }
         #[cfg(target_os = "linux")]

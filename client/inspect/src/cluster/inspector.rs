@@ -287,6 +287,8 @@ impl ClusterInspector {
         for stats in self.brokers.values().flat_map(|cached| &cached.topics) {
             let (topic, stored) = topics.entry(stats.topic.clone()).or_default();
             topic.message_type = stats.message_type;
+            topic.compaction_differs |=
+                topic.brokers > 0 && topic.is_compacted != stats.latest_per_key;
             topic.is_compacted = stats.latest_per_key;
             topic.retention_differs |= topic.brokers > 0 && topic.retention != stats.retention;
             topic.retention = stats.retention;

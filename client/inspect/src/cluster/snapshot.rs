@@ -101,6 +101,8 @@ pub struct TopicRow {
     pub retention: Option<Duration>,
     /// Whether the retention differs between brokers.
     pub retention_differs: bool,
+    /// Whether some brokers compact the topic, and others do not.
+    pub compaction_differs: bool,
     /// Number of readable messages.
     pub messages: u64,
     /// Total size of the readable messages.

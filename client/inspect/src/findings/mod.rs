@@ -116,8 +116,10 @@ pub enum FindingKind {
     FunctionMissing,
     /// A topic does not keep the order of its messages.
     TopicOrder,
-    /// A topic's retention differs between brokers.
+    /// A topic's retention, or the default, differs between brokers.
     RetentionDiffers,
+    /// A topic is compacted on some brokers only.
+    CompactionDiffers,
     /// Access control would reject somebody.
     Access,
     /// A setting of the local host.
@@ -206,7 +208,9 @@ pub fn check_brokers(health: &ClusterHealth) -> Vec<Finding> {
 pub fn check_cluster(cluster: &ClusterSnapshot) -> Vec<Finding> {
     let mut findings = check_brokers(&cluster.health);
     brokers::check_snapshot(cluster, &mut findings);
+    topics::check_default_retention(cluster, &mut findings);
     topics::check_retention_mismatch(cluster, &mut findings);
+    topics::check_compaction_mismatch(cluster, &mut findings);
     groups::check_consumer_groups(cluster, &mut findings);
     functions::check_filter_functions(cluster, &mut findings);
     findings.sort_by_key(|finding| finding.urgency);

@@ -488,6 +488,11 @@ mod tests {
             RegistryOp::DeletedElsewhere { is_group: true, name: "g".to_owned() },
             RegistryOp::BrokerDrained(true),
             RegistryOp::ReplicaSetSettings(Arc::new(ReplicaSetSettings {
+                cluster: [(
+                    "retention".to_owned(),
+                    crate::settings::ClusterSetting { stamp: 7, value: Some("1d 2h".to_owned()) },
+                )]
+                .into(),
                 version: 2,
                 overrides: [("retention".to_owned(), "30d".to_owned())].into(),
                 retention_by_master: [(1, crate::settings::RetentionLimits([3, 4, 5]))].into(),
