@@ -51,6 +51,10 @@ impl HistoryStep {
             HistoryStep::Delete { object, no_trash } => {
                 format!("{} rm {object}{}", command_noun(*object), flag(*no_trash, " --no-trash"))
             }
+            HistoryStep::RestoreTopic { topic, from } => {
+                let sources = from.iter().map(|broker| format!(" --from {broker}-backup"));
+                format!("topic restore {topic}{}", sources.collect::<String>())
+            }
             HistoryStep::Purge(topic) => format!("topic purge {topic}"),
             HistoryStep::Fix(topic) => format!("topic alter {topic} --fixed"),
             HistoryStep::Grow(topic) => format!("topic grow {topic}"),

@@ -152,6 +152,8 @@ pub enum HistoryStep {
     Alter { object: MetadataObject, fields: FieldValues, only_on: Option<HistoryBroker> },
     /// Deletes an object.
     Delete { object: MetadataObject, no_trash: bool },
+    /// `topic restore`, from the backups of these brokers.
+    RestoreTopic { topic: HistoryTopic, from: Vec<HistoryBroker> },
     /// `topic purge`.
     Purge(HistoryTopic),
     /// `topic alter --fixed`.
@@ -230,6 +232,7 @@ impl HistoryStep {
             | HistoryStep::Resend(topic)
             | HistoryStep::Discard(topic)
             | HistoryStep::Rebalance { topic, .. }
+            | HistoryStep::RestoreTopic { topic, .. }
             | HistoryStep::Send(HistoryBatch { topic, .. }) => vec![MetadataObject::Topic(topic)],
             HistoryStep::Consume { group, topic, .. }
             | HistoryStep::Reset { group, topic, .. }

@@ -66,6 +66,10 @@ impl ClusterTopology {
             HistoryStep::RunOnEmptyDirectory { broker, .. } => {
                 self.stopped.contains(broker) && restarts_from_any_log(broker)
             }
+            HistoryStep::RestoreTopic { from, .. } => {
+                !from.is_empty()
+                    && from.iter().all(|it| self.backed_up.contains(it) && self.online.contains(it))
+            }
             HistoryStep::MoveShard(broker) => self.stopped.contains(broker),
             HistoryStep::Salvage { broker, .. } => {
                 self.stopped.contains(broker)

@@ -12,12 +12,13 @@ const B: HistoryBroker = HistoryBroker(1);
 const NORMAL: HistoryTopic = HistoryTopic::Normal;
 
 /// Each history, with its name.
-pub(crate) fn histories() -> [(&'static str, OperatorHistory); 6] {
+pub(crate) fn histories() -> [(&'static str, OperatorHistory); 7] {
     [
         ("access", access()),
         ("groups", groups()),
         ("files", pending_messages_and_files()),
         ("moves", moves()),
+        ("topic", restored_topic()),
         ("promotion", replica_set(false, &[Failover(A), RepairSlave(A)])),
         ("election", replica_set(true, &[Failover(A), ContinueAlone(A)])),
     ]
@@ -97,6 +98,16 @@ fn groups() -> OperatorHistory {
         Resend(NORMAL),
         Purge(NORMAL),
         delete(MetadataObject::Topic(NORMAL)),
+    ])
+}
+
+fn restored_topic() -> OperatorHistory {
+    history(&[
+        create_topic(NORMAL),
+        send(NORMAL, 0),
+        Backup(A),
+        delete(MetadataObject::Topic(NORMAL)),
+        RestoreTopic { topic: NORMAL, from: vec![A] },
     ])
 }
 

@@ -78,6 +78,9 @@ impl HistoryGenerator {
         while self.steps.len() < count {
             self.random.pick(&actions)(&mut self);
         }
+        if self.random.percent(25) {
+            self.delete_and_restore_topic();
+        }
         OperatorHistory { setup, steps: self.steps }
     }
 
@@ -154,6 +157,17 @@ impl HistoryGenerator {
         self.push(HistoryStep::RunOnEmptyDirectory { broker, batch });
         self.maybe_restart_name_servers();
         self.start(broker);
+    }
+
+    fn delete_and_restore_topic(&mut self) {
+        let topic = HistoryTopic::Normal;
+        self.start_all();
+        self.send();
+        self.consume();
+        self.topology.online.clone().into_iter().for_each(|it| self.push(HistoryStep::Backup(it)));
+        self.push(HistoryStep::Delete { object: MetadataObject::Topic(topic), no_trash: false });
+        let from = Vec::from_iter(&self.topology.backed_up & &self.topology.online);
+        self.push(HistoryStep::RestoreTopic { topic, from });
     }
 
     /// What only a name server remembers is then gone.

@@ -182,6 +182,14 @@ impl ExpectedDefinition {
                     );
                 }
             }
+            // The settings are those of the backups.
+            HistoryStep::RestoreTopic { .. } => {
+                self.allow_defaults();
+                self.allow_surviving_deletion();
+                if is_certain {
+                    self.existence = ExpectedExistence::Present;
+                }
+            }
             HistoryStep::Delete { .. } if is_certain => {
                 self.existence = ExpectedExistence::Absent;
                 self.possible_values_by_broker.clear();

@@ -22,6 +22,8 @@ pub(super) struct BrokerKnowledge {
     last_deletion_step: BTreeMap<MetadataObject, usize>,
     /// The steps that may have begun an incarnation of each topic or group that is not deleted.
     creation_steps: BTreeMap<MetadataObject, Vec<usize>>,
+    /// The number of steps so far that have taken a broker's disk, or a part of it.
+    pub(super) lost_disks: usize,
     /// The brokers that the name servers remember.
     known_to_name_servers: HistoryBrokers,
     /// The brokers that each one waits for before it applies retention.
@@ -54,6 +56,13 @@ impl BrokerKnowledge {
     pub(super) fn apply(&mut self, event: &JournaledStep<'_>) {
         let online = self.topology.online.clone();
         self.record_incarnations(event);
+        self.lost_disks += usize::from(matches!(
+            event.step,
+            HistoryStep::Restore(_)
+                | HistoryStep::Salvage { .. }
+                | HistoryStep::RunOnEmptyDirectory { .. }
+                | HistoryStep::Decommission(_)
+        ));
         self.moving_topics.retain(|_| !self.have_moves_ended);
         match *event.step {
             HistoryStep::Start { broker, .. } => {
@@ -162,7 +171,8 @@ impl BrokerKnowledge {
                     self.creation_steps.remove(&object);
                     continue;
                 }
-                (HistoryStep::Create { .. }, _) | (_, MetadataObject::Group(_)) => true,
+                (HistoryStep::Create { .. } | HistoryStep::RestoreTopic { .. }, _)
+                | (_, MetadataObject::Group(_)) => true,
                 _ => false,
             };
             // An object that outlives its deletion is another incarnation too.

@@ -9,10 +9,10 @@ use super::default_retention::DefaultRetention;
 use super::definitions::ExpectedDefinitions;
 use super::knowledge::BrokerKnowledge;
 use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for};
-use crate::driver::{ClusterObservation, TrafficReceipt};
+use crate::driver::{ClusterObservation, StepStatus, TrafficReceipt};
 use crate::step::{
     HistoryBatch, HistoryBroker, HistoryStep, HistoryTopic, MessageNumber, MetadataObject,
-    ObjectField, SHORT_RETENTION_S, TRAFFIC_TOPIC,
+    ObjectField, SHORT_RETENTION_S, TRAFFIC_NUMBER_BASE, TRAFFIC_TOPIC,
 };
 use crate::topology::HistoryBrokers;
 use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
@@ -201,6 +201,17 @@ impl MessageModel {
                     message.backups.retain(|_| !no_trash);
                 }
             }
+            HistoryStep::RestoreTopic { topic, ref from } => {
+                let is_done = event.outcome.status == StepStatus::Done;
+                for message in self.in_topic(topic) {
+                    let is_saved = from.iter().any(|it| message.backups.contains(it));
+                    message.expected = message.expected.min(if is_done && is_saved {
+                        ExpectedPresence::Kept
+                    } else {
+                        MAYBE_DELETED
+                    });
+                }
+            }
             HistoryStep::Purge(topic) => {
                 // A short delay may still be pending.
                 let is_complete = event.has_surely_applied
@@ -248,7 +259,14 @@ impl MessageModel {
             }
             HistoryStep::Backup(broker) => self.sent.values_mut().for_each(|it| it.back_up(broker)),
             HistoryStep::Restore(broker) => {
-                for message in self.sent.values_mut() {
+                // With one lost disk and all others online, a queue's host or a trash has what they took.
+                let has_all_others =
+                    knowledge.lost_disks == 1 && knowledge.topology.stopped.len() == 1;
+                for (number, message) in &mut self.sent {
+                    let is_elsewhere = message.intact_receiver.is_some_and(|it| it != broker);
+                    if has_all_others && is_elsewhere && *number >= TRAFFIC_NUMBER_BASE {
+                        continue;
+                    }
                     message.restore(broker, knowledge.has_missed_move(broker, message.topic));
                 }
                 for topic in HistoryTopic::ALL {
