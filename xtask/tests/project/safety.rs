@@ -10,7 +10,7 @@ const SAFETY_PAGE: &str = include_str!("../../../docs/concepts/safety.md");
 const ADMITTED: &str = "retention deletion \
     power-loss disk-loss corruption empty-directory async-failover under-replicated lost-tail \
     forced-election \
-    restore stale-backup restored-move restored-master stale-retention missed-deletion trash-freed \
+    restore restored-move restored-master stale-retention missed-deletion trash-freed \
     wrong-cluster rejected-publish \
     group-start filter-change stale-function mixed-kinds dlq-retry unseen-dead-letter last-attempt dropped-retry \
     grpc-lost-response undeliverable reused-offsets old-release \
