@@ -346,6 +346,8 @@ pub enum Input<'a, B> {
     MasterConnected,
     /// The connection to the master is closed.
     MasterDisconnected,
+    /// For a slave: a part of a response has arrived, so the master is slow to reach, but not silent.
+    MasterIsSending,
     /// A response from the master.
     FromMaster {
         /// Parsed and within the limits; its table is not verified yet.

@@ -204,6 +204,9 @@ impl Executor {
                 consumed += frame_bytes;
                 frame_bytes = 0;
             }
+            if consumed == 0 {
+                self.drive_shard(slot_index, self.state.now(), Input::MasterIsSending);
+            }
             self.end_of_turn_signal.set();
             buffer.copy_within(consumed..filled, 0);
             filled -= consumed;

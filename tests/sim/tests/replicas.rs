@@ -45,7 +45,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;
 /// Bugs that few seeds catch, with a seed to try first. An outdated one only costs time.
-const SEED_HINTS: [(ReplicationBug, u64); 10] = [
+const SEED_HINTS: [(ReplicationBug, u64); 11] = [
     (ReplicationBug::BelievesMaster, 113),
     (ReplicationBug::CutIsReused, 301),
     (ReplicationBug::EmptyIsElected, 157),
@@ -56,6 +56,7 @@ const SEED_HINTS: [(ReplicationBug, u64); 10] = [
     (ReplicationBug::RestartIsUnnoticed, 65),
     (ReplicationBug::RingOutlivesCut, 34),
     (ReplicationBug::SilentWithoutLease, 47),
+    (ReplicationBug::StopsWithoutHandover, 63),
 ];
 
 #[test]

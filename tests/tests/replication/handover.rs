@@ -31,6 +31,8 @@ const SLOW_BYTES_PER_SECOND: u64 = 512 << 10;
 const BURST_MESSAGES: u64 = 90;
 const BURST_BODY_BYTES: usize = 8 << 10;
 const BEHIND_BYTES: u64 = 300 << 10;
+/// Longer than a lease, so that a master is without one while it stops.
+const SLOW_ROUND_TRIP: Duration = Duration::from_millis(1_100);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Kind {
@@ -189,7 +191,9 @@ fn change_master(cluster: &Cluster, kind: Kind, names_successor: bool) {
 
 /// Returns the longest pause of each handover beside fast slaves.
 fn hand_over_in_one_cluster(kind: Kind, role: &str, count: u64) -> Vec<Duration> {
-    let cluster = replica_set(3, kind != Kind::Demote).broker_flags(&["--stop-timeout=60s"]);
+    // With a higher minimum, a stall of the proxy would replace a `sync_master` as cut off.
+    let flags = ["--stop-timeout=60s", "--min-in-sync=1"];
+    let cluster = replica_set(3, kind != Kind::Demote).broker_flags(&flags);
     let cluster = cluster.master_flags(&[role]).proxies().start();
     let traffic = Traffic::new(&cluster);
     let mut pauses = Vec::new();
@@ -198,6 +202,9 @@ fn hand_over_in_one_cluster(kind: Kind, role: &str, count: u64) -> Vec<Duration>
         cluster.wait_until_in_sync("a");
         let pause = traffic.during(|| {
             let burst = if is_slow { traffic.leave_slaves_behind() } else { Vec::new() };
+            if is_slow && kind == Kind::Signal {
+                cluster.master("a").proxy().delay(SLOW_ROUND_TRIP);
+            }
             // Every combination of a slow slave and a named successor comes up.
             change_master(&cluster, kind, (round / 2 + u64::from(role == ROLES[0])) % 2 == 1);
             burst.into_iter().for_each(|send| _ = traffic.finish(send));
@@ -312,6 +319,23 @@ fn a_master_that_waits_for_a_slave_keeps_sending_heartbeats() {
         let status = cluster.run(async |client| client.admin().controller().await);
         let idle = status.ok().and_then(|status| status.sets.first()?.replicas[0].idle);
         idle.is_some_and(|idle| idle + Duration::from_millis(500) < passed)
+    });
+}
+
+/// One response takes longer than a slave waits for a silent master.
+#[test]
+fn slaves_that_receive_a_long_response_keep_their_master_and_catch_up() {
+    let cluster = replica_set(3, true).master_flags(&[ROLES[1]]).proxies().start();
+    let traffic = Traffic::new(&cluster);
+    // On a busy machine the proxy can stall, and then the master is really cut off.
+    eventually("the master stays", || {
+        let (master, before) = (cluster.master("a"), epoch(&cluster));
+        master.proxy().throttle(SLOW_BYTES_PER_SECOND);
+        traffic.finish(traffic.enqueue(1 << 20));
+        cluster.wait_until_in_sync("a");
+        master.proxy().heal();
+        traffic.send_until_acknowledged();
+        epoch(&cluster) == before
     });
 }
 

@@ -11,8 +11,8 @@
 use crate::replicate::view::{HandoverView, ShardReplicationView};
 use std::fmt;
 
-/// A handover fails if no slave comes closer for this long. A slave that receives nothing for 3 s
-/// reconnects, so a slower one would never catch up.
+/// A handover fails if no slave comes closer for this long: it is frozen, or receives less than one
+/// response of 1 MiB in this time.
 pub const HANDOVER_STALL_US: u64 = 4_000_000;
 
 /// A master's wait for a successor. Plain data in and out.

@@ -187,6 +187,9 @@ impl<M: Memory> SlaveShard<M> {
             }
             Input::MasterConnected => self.send_handshake(out),
             Input::MasterDisconnected => self.on_disconnected(),
+            Input::MasterIsSending if self.link == MasterLinkState::Replicating => {
+                (self.master.last_heard_us, self.served_us) = (now.mono_us, now.mono_us);
+            }
             Input::FromMaster { frame } => self.handle_master_response(&frame, out),
             Input::Written { write, result: Ok(()) } => self.on_write_complete(write, out),
             Input::Written { result: Err(error), .. } | Input::DiskFailed { error } => {
@@ -235,6 +238,7 @@ impl<M: Memory> SlaveShard<M> {
             | Input::ChangeSettings(_)
             | Input::InSync(_)
             | Input::Handover(_)
+            | Input::MasterIsSending
             | Input::FunctionsConfirmed(_)
             | Input::CatchUp(_)
             | Input::TurnEnd => {}

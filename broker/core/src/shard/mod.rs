@@ -221,6 +221,7 @@ impl<M: Memory> Shard<M> {
             Input::Promise { .. }
             | Input::MasterConnected
             | Input::MasterDisconnected
+            | Input::MasterIsSending
             | Input::FromMaster { .. } => {}
         }
     }
