@@ -7,6 +7,7 @@
 //! DIR/peers                   names of the other brokers; see `control/peer_store.rs`
 //! DIR/lock                    held locked for the life of the process
 //! DIR/complete                empty; every shard has had a log
+//! DIR/caught-up               up to when each log is complete, for backups; see `caught_up.rs`
 //! DIR/probe                   4 KiB, so that each executor finds out what the device can do
 //! DIR/shard-0000/<base>.log   segments: position of the first byte, 20 digits
 //! DIR/shard-0001              may be a link to another disk; see `shard_dirs.rs`
