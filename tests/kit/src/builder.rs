@@ -11,7 +11,7 @@ use crate::server::{BrokerOptions, gateway_arguments, unshared_address};
 use crate::wait::until_ok;
 use ringmq::{Client, TopicSpec};
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The name servers of a cluster with the controller.
 const CONTROLLER_MEMBERS: usize = 3;
@@ -25,6 +25,7 @@ pub struct ClusterBuilder {
     /// The name of each replica set, and its number of replicas.
     replica_sets: Vec<(String, usize)>,
     gateways: usize,
+    release: Option<PathBuf>,
     name_server_flags: Vec<String>,
     broker_flags: Vec<String>,
     master_flags: Vec<String>,
@@ -59,6 +60,12 @@ impl ClusterBuilder {
     /// Clients and slaves reach each broker through a [proxy](ClusterServer::proxy) of its own.
     pub fn proxies(mut self) -> ClusterBuilder {
         self.has_proxies = true;
+        self
+    }
+
+    /// The servers begin with another release's programs, which are in this directory.
+    pub fn release(mut self, programs: &Path) -> ClusterBuilder {
+        self.release = Some(programs.to_owned());
         self
     }
 
@@ -105,13 +112,17 @@ impl ClusterBuilder {
         let addresses: Vec<SocketAddr> = (0..count).map(|_| unshared_address()).collect();
         let name_servers: Vec<_> =
             (0..count).map(|number| self.name_server(root.path(), &addresses, number)).collect();
-        name_servers.iter().for_each(ClusterServer::start);
+        let start = |server: &ClusterServer| {
+            server.use_release(self.release.as_deref());
+            server.start();
+        };
+        name_servers.iter().for_each(start);
         let replica_set = |(name, replicas): &(String, usize)| {
             let replica = |number| self.replica(root.path(), &runtime, &addresses, name, number);
             (name.clone(), (0..*replicas).map(replica).collect::<Vec<_>>())
         };
         let replica_sets: Vec<_> = self.replica_sets.iter().map(replica_set).collect();
-        replica_sets.iter().flat_map(|(_, replicas)| replicas).for_each(ClusterServer::start);
+        replica_sets.iter().flat_map(|(_, replicas)| replicas).for_each(start);
         let namesrv = addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(";");
         let connect = until_ok("a name server responds", async || Client::connect(&namesrv).await);
         let cluster = Cluster {
@@ -127,7 +138,7 @@ impl ClusterBuilder {
             root,
         };
         self.replica_sets.iter().for_each(|(name, _)| cluster.wait_until_in_sync(name));
-        cluster.gateways.iter().for_each(ClusterServer::start);
+        cluster.gateways.iter().for_each(start);
         self.topics.into_iter().for_each(|spec| cluster.create_topic(spec));
         cluster
     }

@@ -12,6 +12,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 #[derive(Debug)]
 pub struct ClusterServer {
     program: &'static str,
+    /// The directory of another release's programs.
+    release: Mutex<Option<PathBuf>>,
     args: Vec<String>,
     address: SocketAddr,
     directory: PathBuf,
@@ -27,7 +29,8 @@ impl ClusterServer {
         directory: PathBuf,
         proxy: Option<TcpProxy>,
     ) -> ClusterServer {
-        ClusterServer { program, args, address, directory, proxy, process: Mutex::default() }
+        let (release, process) = Default::default();
+        ClusterServer { program, release, args, address, directory, proxy, process }
     }
 
     /// Where it listens.
@@ -50,10 +53,17 @@ impl ClusterServer {
         self.proxy.as_ref().expect("the cluster was built with proxies")
     }
 
+    /// From its next start on, it runs the program in this directory. `None`: that of this build.
+    pub fn use_release(&self, programs: Option<&Path>) {
+        *self.release.lock().unwrap_or_else(PoisonError::into_inner) = programs.map(Path::to_owned);
+    }
+
     /// Starts it, and does not wait: it may need a server that starts later.
     pub fn start(&self) {
         let name = self.directory.file_name().unwrap_or_default().to_string_lossy();
-        let mut command = Command::new(binary(self.program));
+        let release = self.release.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut command =
+            Command::new(release.map_or_else(|| binary(self.program), |it| it.join(self.program)));
         command.args(&self.args);
         let mut process = self.lock();
         assert!(process.is_none(), "{name} runs already");

@@ -32,3 +32,4 @@ pub mod wait;
 pub use builder::ClusterBuilder;
 pub use cluster::{Cluster, is_replicated, read_queue, read_topic};
 pub use cluster_server::ClusterServer;
+pub use programs::last_release_bin_dir;

@@ -78,3 +78,9 @@ fn remove_package_env(cargo: &mut Command) {
         }
     }
 }
+
+/// The directory with the programs of the last release, if the environment names one.
+pub fn last_release_bin_dir() -> Option<PathBuf> {
+    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    Some(workspace.join(std::env::var_os("TEST_RELEASED_PROGRAMS")?))
+}

@@ -151,7 +151,7 @@ fn generate(seed: u64) -> OperatorHistory {
 }
 
 fn is_mixed_version_seed(seed: u64) -> bool {
-    seed.is_multiple_of(10) && servers::last_release_bin_dir().is_some()
+    seed.is_multiple_of(10) && ringmq_test_kit::last_release_bin_dir().is_some()
 }
 
 fn history_for_seed(seed: u64) -> OperatorHistory {

@@ -5,14 +5,14 @@
 
 use ringmq::{BrokerStatus, Client};
 use ringmq_operators::{ClusterSetup, HistoryBroker, SHORT_RETENTION_S};
-use ringmq_test_kit::is_replicated;
 use ringmq_test_kit::proxy::TcpProxy;
 use ringmq_test_kit::runtime::TestRuntime;
+use ringmq_test_kit::{is_replicated, last_release_bin_dir};
 use ringmq_tests::elections::free_address;
 use ringmq_tests::server::{ServerProcess, WAIT_TIMEOUT, binary};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -46,12 +46,6 @@ pub(crate) struct HistoryServers {
     proxy_runtime: Option<TestRuntime>,
     name_server: Option<ServerProcess>,
     root: tempfile::TempDir,
-}
-
-/// The directory with the programs of the last release, if the environment names one.
-pub(crate) fn last_release_bin_dir() -> Option<PathBuf> {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    Some(workspace.join(std::env::var_os("TEST_RELEASED_PROGRAMS")?))
 }
 
 pub(crate) fn program_path(name: &str, use_last_release: bool) -> PathBuf {

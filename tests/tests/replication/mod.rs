@@ -7,6 +7,7 @@ mod handover;
 mod promotion;
 pub(crate) mod replicas;
 mod restored;
+mod rolling_upgrade;
 mod settings;
 mod slave_readers;
 mod truncated;

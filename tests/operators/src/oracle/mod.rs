@@ -23,7 +23,7 @@ use ringmq_test_support::safety::ExcuseCounts;
 use std::collections::BTreeSet;
 use traffic::TrafficModel;
 
-/// The traffic's numbers have many gaps, and so many ranges.
+/// The traffic's numbers have many gaps, which makes their list long.
 const REPORTED_NUMBERS_BYTES_MAX: usize = 400;
 
 /// The ways in which a history can violate the cluster's guarantees.
