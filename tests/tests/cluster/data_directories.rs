@@ -70,6 +70,9 @@ fn a_broker_with_an_empty_directory_gets_only_what_no_other_can_take_and_is_repo
     cluster.send_numbered("fifo", 100);
     let output = cluster.cli("cluster forget b").output();
     assert!(output.code == Some(1) && output.stderr.contains("--force"), "{output:?}");
+    let output = cluster.cli("cluster retire b --yes --force --accept-loss").output();
+    let is_explained = output.stderr.contains("different data directory");
+    assert!(output.code == Some(1) && is_explained, "{output:?}");
 
     exchange_directory(b);
     b.start();

@@ -229,6 +229,12 @@ impl Admin {
             );
             plan.obstacles.push(Obstacle { reason, can_be_forced: true, is_loss: false });
         }
+        // An empty directory has nothing to move, but the broker's own may have.
+        if let Some(reason) = survey.online_masters[at].unconfirmed_obstacle()
+            && plan.obstacles.iter().all(|it| it.reason != reason)
+        {
+            plan.obstacles.push(Obstacle { reason, can_be_forced: false, is_loss: false });
+        }
         self.add_what_stays(&mut plan, &survey.online_masters[at]).await?;
         self.check_targets_and_set_terms(plan, &survey.online_masters).await
     }
@@ -413,6 +419,17 @@ impl SurveyedBroker {
         &self.status.broker
     }
 
+    /// A move would put this directory's queues in the place of those in the broker's own.
+    fn unconfirmed_obstacle(&self) -> Option<String> {
+        let name = self.name();
+        self.status.is_unconfirmed.then(|| {
+            format!(
+                "broker {name} has a different data directory: start it with its own, or confirm \
+                 this one with `ringmq cluster forget {name} --force`"
+            )
+        })
+    }
+
     /// Why no queue can move from here to that broker.
     fn obstacles_to_target(&self, to: &SurveyedBroker) -> Vec<String> {
         let failed = [self, to].into_iter().filter(|it| it.has_failed_shard);
@@ -420,6 +437,7 @@ impl SurveyedBroker {
         let reason =
             |it: &SurveyedBroker| format!("a shard of broker {} has failed: {advice}", it.name());
         let mut found = Vec::from_iter(failed.map(reason));
+        found.extend([self, to].into_iter().filter_map(SurveyedBroker::unconfirmed_obstacle));
         if to.status.cluster != self.status.cluster {
             found.push(format!(
                 "broker {} is in cluster {}, and {} in {}: queues stay in their cluster",
