@@ -70,6 +70,8 @@ pub struct QueueRestore {
     pub shards: u16,
     /// Whether its host has all of it.
     pub is_complete: bool,
+    /// The first offset that its host has.
+    pub min_offset: u64,
 }
 
 impl QueueRestore {
@@ -91,16 +93,17 @@ impl QueueRestore {
             number: 0,
             shards: 1,
             is_complete: false,
+            min_offset: 0,
         }
     }
 }
 
 impl TopicRestore {
-    /// The id under which a queue's host keeps the progress of its restore. A later copy of the same
-    /// log continues appended messages, and is another source for a whole queue.
+    /// The id under which a queue's host keeps the progress of its restore. A copy with other
+    /// messages is another source.
     pub fn cursor_id(&self, queue: &QueueRestore) -> u64 {
-        let end = if self.appends { u64::MAX } else { queue.restored.offsets.end };
-        mix_bits(queue.fingerprint ^ mix_bits(end)).max(1)
+        let end = mix_bits(queue.restored.offsets.end);
+        mix_bits(queue.fingerprint ^ end ^ u64::from(self.appends)).max(1)
     }
 
     /// Checks all queues, creates the topic if it does not exist, and closes those that are not
@@ -117,6 +120,13 @@ impl TopicRestore {
             self.probe(admin).await?;
             if self.appends {
                 return Ok(());
+            }
+            if let Some(purged) = self.queue_purged_since_restore() {
+                // The earlier command may have ended before it opened the queues.
+                self.send_stage(admin, Stage::Done, false).await?;
+                let text = "it is already restored from this source, and messages were purged or \
+                            have expired since";
+                return Err(Error::new(ErrorKind::Exists, RESTORE, text).on(purged.to_string()));
             }
             self.send_stage(admin, stage, false).await?;
             // A producer may have come first. The hosts of a restore from the trash check that.
@@ -186,6 +196,19 @@ impl TopicRestore {
             return Err(Error::invalid(RESTORE, text).on(&*self.topic));
         }
         Ok(())
+    }
+
+    /// A queue whose messages a repetition of a complete restore would report, but not bring back.
+    fn queue_purged_since_restore(&self) -> Option<Queue> {
+        let is_purged = |it: &&QueueRestore| {
+            !it.restored.offsets.is_empty() && it.min_offset > it.restored.offsets.start
+        };
+        let is_repetition = self.queues.iter().all(|it| it.is_complete && it.trashed_as.is_none());
+        self.queues
+            .iter()
+            .find(is_purged)
+            .filter(|_| is_repetition)
+            .map(|it| it.restored.queue.clone())
     }
 
     fn hosts(&self) -> BTreeSet<String> {
@@ -263,9 +286,10 @@ impl TopicRestore {
             let response =
                 admin.call_broker(host, request, |fbb| wire::ImportRun::create(fbb, &args));
             let response = response.await.map_err(|error| error.on(host))?;
-            let cursor = response.read::<wire::ImportRunAnswer<'_>>(RESTORE)?.cursor();
-            let cursor: Cursor = cursor.copied().unwrap_or_default();
+            let answer = response.read::<wire::ImportRunAnswer<'_>>(RESTORE)?;
+            let cursor: Cursor = answer.cursor().copied().unwrap_or_default();
             let queue = &mut self.queues[at];
+            queue.min_offset = answer.min();
             queue.is_complete = cursor.position() == RESTORED_POSITION;
             queue.restored.missing = cursor.skipped();
         }

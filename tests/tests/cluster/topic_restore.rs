@@ -144,6 +144,9 @@ fn a_topic_returns_whole_from_the_copies_of_two_brokers() {
     cluster.assert_stored(&sent);
     cluster.assert_stored(&later);
     assert_eq!(pending_count(&cluster, TOPIC), 50);
+
+    cluster.cli("topic purge orders --yes").succeeds();
+    assert_refused(&cluster.cli(&restore).output(), "already restored");
 }
 
 #[test]
@@ -287,6 +290,34 @@ fn messages_of_another_directory_are_appended_once() {
         });
         assert_eq!(pending_count(&cluster, TOPIC), 3);
     }
+}
+
+#[test]
+fn two_directories_that_continue_one_log_are_both_appended() {
+    let cluster = Cluster::builder().broker("a").topic(TOPIC, 1).start();
+    let broker = &cluster.replicas("a")[0];
+    broker.stop();
+    let empty = back_up(&cluster, "a");
+    let mut directories = Vec::new();
+    let mut batches = Vec::new();
+    for name in ["first", "second"] {
+        broker.start();
+        batches.push(cluster.send_numbered(TOPIC, 100));
+        broker.stop();
+        let aside = cluster.directory().join(name);
+        fs::rename(broker.directory(), &aside).unwrap();
+        let own = broker.directory().display();
+        cluster.cli(&format!("log copy {} {own}", empty.display())).succeeds();
+        directories.push(aside);
+    }
+    broker.start();
+    cluster.cli("topic describe orders").eventually_succeeds();
+
+    for directory in directories {
+        let from = directory.display();
+        cluster.cli(&format!("topic restore orders --from {from} --append --yes")).succeeds();
+    }
+    batches.iter().for_each(|sent| cluster.assert_stored(sent));
 }
 
 #[test]

@@ -59,7 +59,8 @@ pub struct SavedQueue {
     pub delayed: u64,
     /// Its half messages, which no restore brings back.
     pub half: u64,
-    /// The same in each copy of the log, and for no other queue.
+    /// The same in each copy that has the same messages in this queue. Two directories that continue
+    /// one backup share their log's id, so that is not enough.
     pub fingerprint: u64,
     id: QueueId,
     shard: u16,
@@ -117,13 +118,17 @@ impl SavedTopic {
         for (number, name) in places.hosted_queues(&broker.into(), topic.settings.read_queues) {
             let id = QueueId { topic: topic.id, queue: number };
             let shard = shard_of_queue(id.topic, number, logs.len() as u16);
-            let SavedLog { state, log_id, .. } = &logs[usize::from(shard)];
+            let SavedLog { state, log_id, ranges, .. } = &logs[usize::from(shard)];
             let offsets = state.queues.get(id).map_or(0..0, |it| it.min_offset..it.next);
             let delayed = state.delayed.count(id);
             let halves = state.transactions.open_after(None).filter(|(_, it)| it.queue == id);
             let half = halves.count() as u64;
-            let fingerprint =
-                mix_bits(mix_bits(*log_id) ^ u64::from(id.topic) << 32 ^ u64::from(number));
+            let last_store_ms = state.queues.get(id).map_or(0, |it| it.last_store_ms);
+            // Delayed messages are known by their positions.
+            let log_end = ranges.last().filter(|_| delayed > 0).map_or(0, |it| it.end);
+            let queue = u64::from(id.topic) << 32 | u64::from(number);
+            let parts = [*log_id, queue, last_store_ms as u64, log_end];
+            let fingerprint = parts.into_iter().fold(0, |all, part| mix_bits(all ^ part));
             if offsets.end > 0 || delayed > 0 || half > 0 {
                 queues.push(SavedQueue { name, offsets, delayed, half, fingerprint, id, shard });
             }
