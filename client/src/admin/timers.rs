@@ -63,7 +63,14 @@ impl Admin {
                 let text = format!("broker {broker} does not have topic {topic}, or is offline");
                 Error::new(ErrorKind::NotFound, RECALL, text)
             })?;
-            self.recall_on_shard(master, master.shard_of(*id), Some(*id), handle).await
+            let shard = master.shard_of(*id);
+            match self.recall_on_shard(master, shard, Some(*id), handle).await {
+                // A restore of its topic has given the message another position.
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    self.recall_on_shard(master, shard, None, handle).await
+                }
+                recalled => recalled,
+            }
         };
         recalled.map_err(|error| error.on(handle.message_id.to_string()))
     }

@@ -115,6 +115,8 @@ fn a_topic_returns_whole_from_the_copies_of_two_brokers() {
     let sent = cluster.send_numbered(TOPIC, 1_000);
     let offsets = commit_all_but(&cluster, TOPIC, "billing", 10);
     send_delayed(&cluster, TOPIC, 50);
+    let pending = cluster.run(async |client| client.admin().pending_messages(Some(TOPIC), 1).await);
+    let handle = pending.unwrap().messages.remove(0).handle;
     let before = contents(&cluster);
     // A stop makes the commits durable.
     for broker in ["a", "b"] {
@@ -144,6 +146,8 @@ fn a_topic_returns_whole_from_the_copies_of_two_brokers() {
     cluster.assert_stored(&sent);
     cluster.assert_stored(&later);
     assert_eq!(pending_count(&cluster, TOPIC), 50);
+    cluster.run(async |client| client.admin().recall(&handle).await).unwrap();
+    assert_eq!(pending_count(&cluster, TOPIC), 49);
 
     cluster.cli("topic purge orders --yes").succeeds();
     assert_refused(&cluster.cli(&restore).output(), "already restored");
