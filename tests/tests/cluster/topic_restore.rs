@@ -206,6 +206,7 @@ fn an_interrupted_restore_keeps_its_queues_closed_and_continues() {
 
     let moves = cluster.cli("cluster moves").eventually_succeeds();
     assert!(moves.contains("restoring") && moves.contains("topic restore"), "{moves}");
+    assert_refused(&cluster.cli("cluster moves --cancel").output(), "not restored yet: orders/a/0");
     cluster.cli(&restore).succeeds();
     cluster.assert_stored(&sent);
     assert!(!cluster.cli("cluster moves").succeeds().contains("restoring"));

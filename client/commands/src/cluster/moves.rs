@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use ringmq::{Admin, MovePlan, PlannedMove, Queue, QueueMove, TruncatedFiles};
+use ringmq::{Admin, MovePlan, MoveStage, PlannedMove, Queue, QueueMove, TruncatedFiles};
 use ringmq_args::{GlobalOptions, QueueMoveOptions};
 use ringmq_inspect::text::shell_quote;
 use ringmq_terminal::confirm;
@@ -187,6 +187,9 @@ pub(super) async fn list_or_cancel_moves(
     if let Some(topic) = topic {
         admin.route(topic).await?;
     }
+    if cancel {
+        confirm_incomplete_restores(topic, admin, global).await?;
+    }
     let mut moves = if cancel { admin.cancel_moves(topic).await? } else { admin.moves().await? };
     moves.retain(|it| topic.is_none_or(|name| *name == *it.queue.topic));
     let offline = admin.brokers_away().await?.into_iter().filter(|it| it.broker_id == 0);
@@ -219,6 +222,25 @@ pub(super) async fn list_or_cancel_moves(
         failure::print_note(&text);
     }
     Ok(())
+}
+
+/// A cancelled move loses nothing, but a cancelled restore leaves its queues without their last messages.
+async fn confirm_incomplete_restores(
+    topic: Option<&str>,
+    admin: &Admin,
+    global: &GlobalOptions,
+) -> Result<(), CommandError> {
+    let mut moves = admin.moves().await?;
+    moves.retain(|it| {
+        it.stage == MoveStage::Restoring && topic.is_none_or(|name| *name == *it.queue.topic)
+    });
+    if moves.is_empty() {
+        return Ok(());
+    }
+    let queues: Vec<String> = moves.iter().map(|it| it.queue.to_string()).collect();
+    eprintln!("warning: these queues are not restored yet: {}", queues.join(", "));
+    let effect = "opens those that are restored from a directory without their missing messages";
+    confirm::require_confirmation(effect, global.yes)
 }
 
 fn print_status(global: &GlobalOptions, text: &str) {
