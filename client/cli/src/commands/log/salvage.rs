@@ -13,7 +13,7 @@ pub(super) fn run(args: &SalvageLostDiskArgs, global: &GlobalOptions) -> Result<
         salvage.lost_shards.iter().map(|shard| format!("shard {shard}")).collect();
     if salvage.is_directory_lost {
         lost.push(
-            "the settings that `ringmq config set` changed, such as a longer retention".to_owned(),
+            "the settings that `ringmq config set` changed".to_owned(),
         );
     }
     let lost = lost.join(", ");

@@ -23,7 +23,7 @@ use ringmq_terminal::confirm;
 use ringmq_terminal::failure::{CommandError, print_note};
 use ringmq_terminal::output::count;
 
-use super::backup;
+use super::backup::{self, DownloadDirectory};
 use super::directory::LogDirectory;
 use super::saved_files::ReadOnlyLogFiles;
 
@@ -48,10 +48,10 @@ pub(crate) fn run(mut args: TopicRestoreArgs, global: &GlobalOptions) -> Result<
     for mut source in args.from.clone() {
         if let Some(url) = backup::as_store_url(&source) {
             let parent = args.download_dir.as_deref().unwrap_or(Path::new("."));
-            let download = tempfile::Builder::new().prefix("ringmq-restore-").tempdir_in(parent)?;
+            let download = DownloadDirectory::open(parent, url, &args.topic)?;
             let copy = LogBackupRestoreArgs {
                 from: source.clone(),
-                to: download.path().to_owned(),
+                to: download.data_dir(),
                 every: None,
                 keep: None,
                 take_over: false,

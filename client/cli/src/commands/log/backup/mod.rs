@@ -2,6 +2,7 @@
 //! to a point in time.
 
 mod cursor;
+mod download_directory;
 mod incomplete;
 mod manifest;
 mod metrics;
@@ -37,6 +38,7 @@ use serde_json::json;
 use super::directory::DirectoryIdentity;
 use super::{copy, scan};
 use crate::commands::metrics_port;
+pub(super) use download_directory::DownloadDirectory;
 use manifest::{BackupManifest, RestorePointName, none_if_missing_or_corrupt, sha256};
 use metrics::BackupMetrics;
 use prune::BackupPruner;
@@ -300,6 +302,11 @@ pub(super) fn download(
     let (point, earlier) =
         point_at_time_and_earlier(&store, args.at.and_then(QueuePositionArg::time))?;
     warn_of_old_data(&point);
+    if !global.quiet {
+        // The newest point, or one at a relative time, is another one in a repetition.
+        let at = format_utc(point.time_ms as i64);
+        eprintln!("downloading {}; --at {at} chooses the same restore point again", store.url);
+    }
     restore::restore_directory(&store, &point, args, global)
         .map(drop)
         .map_err(|error| restore::explain_read_error(&store, error, &earlier, global.quiet))
