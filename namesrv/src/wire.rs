@@ -88,7 +88,10 @@ fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicUpdate, String> {
         let max = limits::QUEUES_PER_TOPIC_MAX;
         return Err(format!("topic {name} has {queues} queues, at most {max} are allowed"));
     }
-    let layout = entry.layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes())).transpose();
+    let layout = entry.layout().map(|bytes| {
+        let growths = entry.growths().unwrap_or_default();
+        TopicLayout::from_bytes(bytes.bytes())?.with_growths_from_bytes(growths.bytes())
+    });
     let topic = BrokerTopic {
         id: entry.id(),
         version: entry.version(),
@@ -97,7 +100,7 @@ fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicUpdate, String> {
         permission: entry.permission(),
         message_type: entry.message_type(),
         latest_per_key: entry.latest_per_key(),
-        layout: layout.map_err(|error| format!("topic {name}: {error}"))?,
+        layout: layout.transpose().map_err(|error| format!("topic {name}: {error}"))?,
         moved_queue_places: QueuePlaces::read(entry.places())
             .map_err(|error| format!("topic {name}: {error}"))?,
     };
@@ -108,7 +111,9 @@ fn decode_topic(entry: &TopicRegistration<'_>) -> Result<TopicUpdate, String> {
 pub fn max_encoded_route_bytes(snapshot: &TopicRouteSnapshot) -> usize {
     // Measured on the tables: 36 for a topic, and 96 for a broker without its strings, which are
     // shared.
-    let layout = snapshot.layout().map_or(0, |layout| 16 + layout.encoded_bytes())
+    let layout = snapshot
+        .layout()
+        .map_or(0, |layout| 32 + layout.encoded_bytes() + layout.encoded_growths_bytes())
         + snapshot.moved_queue_places().encoded_bytes();
     64 + snapshot.topic.len() + layout + (snapshot.brokers.len() + snapshot.offline.len()) * 112
 }
@@ -129,6 +134,8 @@ pub fn encode_routes<'a>(
         let offline = Some(encode_hosts(fbb, snapshot, &snapshot.offline, &mut strings));
         let topic = Some(fbb.create_string(&snapshot.topic));
         let layout = snapshot.layout().map(|layout| fbb.create_vector(&layout.to_bytes()));
+        let growths = snapshot.layout().and_then(TopicLayout::growths_to_bytes);
+        let growths = growths.map(|bytes| fbb.create_vector(&bytes));
         let places = snapshot.moved_queue_places().write(fbb);
         let args = TopicRouteArgs {
             topic,
@@ -137,6 +144,7 @@ pub fn encode_routes<'a>(
             away: offline,
             layout,
             places,
+            growths,
         };
         topics.push(TopicRoute::create(fbb, &args));
     }

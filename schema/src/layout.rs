@@ -6,7 +6,8 @@
 //! The wire and the log have the same bytes: for each broker `u32 queues, u16 length`, then its
 //! name; little endian, sorted by name.
 
-use crate::limits::{LAYOUT_BYTES_MAX, QUEUES_PER_TOPIC_MAX};
+use crate::growth::TopicGrowth;
+use crate::limits::{GROWTH_ENDS_MAX, LAYOUT_BYTES_MAX, QUEUES_PER_TOPIC_MAX};
 use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
@@ -23,8 +24,13 @@ const ENTRY_BYTES: usize = 6;
 ///
 /// Brokers that could not reach each other may have fixed a topic differently. Then the greater
 /// layout wins everywhere: the one with more brokers, and among those the one that sorts last.
+/// With the same queues, the one that records more [growths](crate::growth) wins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TopicLayout(Arc<[(Arc<str>, u32)]>);
+pub struct TopicLayout {
+    brokers: Arc<[(Arc<str>, u32)]>,
+    /// Encoded apart from the brokers, so that older releases can read those.
+    pub(crate) growths: Arc<[TopicGrowth]>,
+}
 
 /// Why a layout is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +51,12 @@ pub enum LayoutError {
     /// The bytes end within an entry, or a name is not UTF-8.
     #[error("the layout is malformed")]
     Malformed,
+    /// A growth has end offsets, although its new queues have no single parent.
+    #[error("its brokers have different numbers of queues")]
+    UnequalQueueCounts,
+    /// The growths have this many end offsets, which exceeds the limit.
+    #[error("its growths would record {0} queues, at most {GROWTH_ENDS_MAX} are allowed")]
+    TooManyEnds(usize),
 }
 
 impl TopicLayout {
@@ -58,7 +70,7 @@ impl TopicLayout {
         if let Some((name, queues)) = brokers.iter().find(|(_, queues)| !allowed.contains(queues)) {
             return Err(LayoutError::Queues(Arc::clone(name), *queues));
         }
-        let layout = TopicLayout(brokers.into());
+        let layout = TopicLayout { brokers: brokers.into(), growths: Arc::default() };
         match layout.encoded_bytes() {
             bytes if bytes > LAYOUT_BYTES_MAX => Err(LayoutError::TooLong(bytes)),
             _ => Ok(layout),
@@ -90,23 +102,29 @@ impl TopicLayout {
 
     /// Length of [`TopicLayout::to_bytes`].
     pub fn encoded_bytes(&self) -> usize {
-        self.0.iter().map(|(name, _)| ENTRY_BYTES + name.len()).sum()
+        self.brokers.iter().map(|(name, _)| ENTRY_BYTES + name.len()).sum()
     }
 
     /// The brokers, sorted by name, each with its number of queues.
     pub fn brokers(&self) -> &[(Arc<str>, u32)] {
-        &self.0
+        &self.brokers
+    }
+
+    /// Whether both have the same queues, whichever growths they record.
+    pub fn has_same_queues(&self, other: &TopicLayout) -> bool {
+        self.brokers == other.brokers
     }
 
     /// The layout with `factor` times as many queues on each broker.
     pub fn with_queues_multiplied(&self, factor: u32) -> Result<TopicLayout, LayoutError> {
-        let grown = self.0.iter().map(|(name, n)| (Arc::clone(name), n.saturating_mul(factor)));
-        TopicLayout::new(grown.collect())
+        let grown =
+            self.brokers.iter().map(|(name, n)| (Arc::clone(name), n.saturating_mul(factor)));
+        Ok(TopicLayout { growths: Arc::clone(&self.growths), ..TopicLayout::new(grown.collect())? })
     }
 
     /// Number of queues on a broker; 0 outside the layout.
     pub fn queue_count_on(&self, broker: &str) -> u32 {
-        self.0.iter().find(|(name, _)| **name == *broker).map_or(0, |(_, queues)| *queues)
+        self.brokers.iter().find(|(name, _)| **name == *broker).map_or(0, |(_, queues)| *queues)
     }
 }
 
@@ -120,7 +138,9 @@ fn read_entry(bytes: &mut &[u8]) -> Option<(Arc<str>, u32)> {
 
 impl Ord for TopicLayout {
     fn cmp(&self, other: &TopicLayout) -> Ordering {
-        (self.0.len(), &self.0).cmp(&(other.0.len(), &other.0))
+        let [ours, theirs] =
+            [self, other].map(|it| (it.brokers.len(), &it.brokers, it.growths.len(), &it.growths));
+        ours.cmp(&theirs)
     }
 }
 
@@ -133,7 +153,7 @@ impl PartialOrd for TopicLayout {
 /// Formats as `8 on broker-a, 8 on broker-b`.
 impl fmt::Display for TopicLayout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, (name, queues)) in self.0.iter().enumerate() {
+        for (at, (name, queues)) in self.brokers.iter().enumerate() {
             write!(f, "{}{queues} on {name}", if at == 0 { "" } else { ", " })?;
         }
         Ok(())

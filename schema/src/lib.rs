@@ -12,7 +12,7 @@
 //! - [`limits`]: every number a peer must respect;
 //! - [`placement`]: the shard of each queue and group;
 //! - [`compacted`]: the permission bit that makes old releases reject compacted topics;
-//! - [`layout`]: the queues of a fixed topic;
+//! - [`layout`] and [`growth`]: the queues of a fixed topic, and how it has grown;
 //! - [`places`]: which brokers host moved queues;
 //! - [`entries`], [`field_ids`]: how topics, groups and users merge per field, and the numbers of the fields;
 //! - [`names`]: rules for the names of topics and groups;
@@ -29,6 +29,7 @@ pub mod error;
 pub mod field_ids;
 pub mod fields;
 pub mod frame;
+pub mod growth;
 pub mod known_logs;
 pub mod layout;
 pub mod limits;

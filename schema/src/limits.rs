@@ -100,6 +100,8 @@ pub const LONG_POLL_MS_MAX: u32 = 60_000;
 pub const QUEUES_PER_TOPIC_MAX: u32 = 65_536;
 /// Longest layout of a fixed topic. Each broker takes 6 bytes and its name.
 pub const LAYOUT_BYTES_MAX: usize = 16 << 10;
+/// End offsets that all growths of a topic record together. Each takes 8 bytes of its route.
+pub const GROWTH_ENDS_MAX: usize = 4_096;
 /// Highest number of moved queues of one topic. Each route of the topic lists them.
 pub const MOVED_QUEUES_MAX: usize = 1_024;
 /// Longest name of a broker.

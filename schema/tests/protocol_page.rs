@@ -165,6 +165,7 @@ fn limits_are_documented() {
         ("LONG_POLL_MS_MAX", limits::LONG_POLL_MS_MAX as usize),
         ("QUEUES_PER_TOPIC_MAX", limits::QUEUES_PER_TOPIC_MAX as usize),
         ("LAYOUT_BYTES_MAX", limits::LAYOUT_BYTES_MAX),
+        ("GROWTH_ENDS_MAX", limits::GROWTH_ENDS_MAX),
         ("VERIFIER_DEPTH_MAX", limits::VERIFIER_DEPTH_MAX),
         ("VERIFIER_TABLES_MAX", limits::VERIFIER_TABLES_MAX),
         ("VERIFIER_RESPONSE_TABLES_MAX", limits::VERIFIER_RESPONSE_TABLES_MAX),

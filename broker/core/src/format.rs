@@ -35,7 +35,7 @@ impl DataFormat {
     /// Adds orderly groups, and the staging ring, whose acknowledged messages an older broker would
     /// ignore.
     pub const STAGING: DataFormat = DataFormat(9);
-    /// Adds what 0.5.0 stores: queues that are being restored, and the settings of topics and the
+    /// Adds what 0.5.0 stores: growths of topics, queues that are being restored, and the settings of topics and the
     /// reports of lost messages in the trash.
     pub const V0_5: DataFormat = DataFormat(10);
     /// The newest format that this version reads.

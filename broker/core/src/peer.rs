@@ -278,7 +278,10 @@ impl RegistryOp {
             RegistryOp::User { user: Some(user), .. } if user.needs_release_0_3() => {
                 DataFormat::USER_LIMITS
             }
-            RegistryOp::Topic { settings, .. } if settings.moves().any(QueueMove::is_restore) => {
+            RegistryOp::Topic { settings, .. }
+                if settings.moves().any(QueueMove::is_restore)
+                    || settings.layout.as_ref().is_some_and(TopicLayout::has_growths) =>
+            {
                 DataFormat::V0_5
             }
             RegistryOp::Topic { settings, .. } if settings.moves().any(|it| it.terms.is_some()) => {

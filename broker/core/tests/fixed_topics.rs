@@ -211,7 +211,10 @@ fn multiply_queues(shard: &mut TestShard, factor: u32, opens: bool) -> Status {
     let response = shard.call(Opcode::GrowTopic, &[], |fbb| {
         let topic = Some(fbb.create_string("t"));
         let layout = Some(fbb.create_vector(&layout(&[("a", 2)]).unwrap().to_bytes()));
-        moves::GrowTopic::create(fbb, &moves::GrowTopicArgs { topic, layout, factor, opens })
+        moves::GrowTopic::create(
+            fbb,
+            &moves::GrowTopicArgs { topic, layout, factor, opens, ends: None },
+        )
     });
     response.status
 }

@@ -390,7 +390,11 @@ fn split_into_frames<'a>(
     let mut used = 0;
     for (index, topic) in topics.iter().enumerate() {
         // Vector slot, table, vtable, string with its length and padding: at most 64 bytes.
-        let layout = topic.settings.layout.as_ref().map_or(0, |layout| 16 + layout.encoded_bytes());
+        let layout = topic
+            .settings
+            .layout
+            .as_ref()
+            .map_or(0, |layout| 32 + layout.encoded_bytes() + layout.encoded_growths_bytes());
         let size =
             64 + topic.settings.name.len() + layout + topic.settings.places().encoded_bytes();
         if used + size > bytes && index > start {
@@ -424,6 +428,8 @@ fn encode_registrations(
             latest_per_key: settings.latest_per_key,
             layout: settings.layout.as_ref().map(|layout| fbb.create_vector(&layout.to_bytes())),
             places: settings.places().write(fbb),
+            growths: (settings.layout.as_ref())
+                .and_then(|layout| Some(fbb.create_vector(&layout.growths_to_bytes()?))),
         };
         list.push(TopicRegistration::create(fbb, &args));
     }

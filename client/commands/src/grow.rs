@@ -26,7 +26,9 @@ pub(super) async fn run(
         );
         confirm::require_confirmation(&effect, global.yes)?;
     }
-    admin.grow_topic(topic, factor).await?;
+    if let Some(warning) = ringmq::gateway::grow_topic(admin, topic, factor).await? {
+        eprintln!("warning: {warning}");
+    }
     if global.output == OutputFormat::Json {
         return output::json("grown", &serde_json::json!({ "topic": topic, "queues": queues }));
     }

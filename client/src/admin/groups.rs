@@ -8,6 +8,7 @@ use super::types::{
 use super::{Admin, GroupSettings, GroupSpec};
 use crate::boxed::BoxFuture;
 use crate::connection::RequestHeader;
+use crate::consumer::OPEN_CHILD_LEASE;
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
 use crate::queues::may_be_moving;
@@ -407,10 +408,20 @@ impl Admin {
     ) -> Result<Vec<(Queue, u64)>> {
         let mut reset = BTreeMap::new();
         let mut deadline = None;
+        let mut parents_max = 0;
         loop {
-            let result = self.reset_remaining_queues(group, topic, to, &chosen, &mut reset).await;
-            if !may_be_moving(&result) || !self.rpc().back_off_for_move(&mut deadline).await {
-                return result.map(|()| reset.into_iter().collect());
+            let result = self
+                .reset_remaining_queues(group, topic, to, &chosen, parents_max, &mut reset)
+                .await;
+            if let Ok(Some(parents)) = result {
+                // Consumers must find a parent reset before they get its child's first messages.
+                if !reset.is_empty() && !matches!(to, ResetTo::Last) {
+                    tokio::time::sleep(OPEN_CHILD_LEASE).await;
+                }
+                parents_max = parents;
+            } else if !may_be_moving(&result) || !self.rpc().back_off_for_move(&mut deadline).await
+            {
+                return result.map(|_| reset.into_iter().collect());
             }
         }
     }
@@ -428,16 +439,17 @@ impl Admin {
         id.ok_or_else(|| Error::protocol(operation, "the response names no group"))
     }
 
-    /// Resets the chosen queues that are not in `reset`, and adds them. Fails if one of them is
-    /// switching brokers.
+    /// Resets the chosen queues that are not in `reset` and have at most `parents_max` parents, and adds
+    /// them. Returns the least number of parents among the rest. Fails if a queue is switching brokers.
     async fn reset_remaining_queues(
         &self,
         group: &str,
         topic: &str,
         to: ResetTo,
         chosen: impl Fn(&str, u32) -> bool,
+        parents_max: usize,
         reset: &mut BTreeMap<Queue, u64>,
-    ) -> Result<()> {
+    ) -> Result<Option<usize>> {
         let operation = "reset offsets";
         let route = self.route_with_online_queues(operation, topic).await?;
         let on_brokers = self.group_on_brokers(operation, group).await?;
@@ -448,7 +460,11 @@ impl Admin {
         for master in route.masters() {
             let on = on_brokers.iter().find(|on| on.broker.broker == *master.broker);
             let mut by_shard: HashMap<u16, Vec<u32>> = HashMap::new();
-            let is_remaining = |it: &Queue| chosen(&it.broker, it.id) && !reset.contains_key(it);
+            let is_remaining = |it: &Queue| {
+                chosen(&it.broker, it.id)
+                    && !reset.contains_key(it)
+                    && route.parents_of(it).len() <= parents_max
+            };
             for queue in route.queues_on(master).filter(is_remaining).map(|it| it.number_on_host())
             {
                 by_shard.entry(master.shard_of(queue)).or_default().push(queue);
@@ -500,7 +516,8 @@ impl Admin {
                 reset.extend(offsets.into_iter().filter_map(named));
             }
         }
-        Ok(())
+        let rest = route.queues().into_iter().filter(|it| chosen(&it.broker, it.id));
+        Ok(rest.map(|it| route.parents_of(&it).len()).filter(|it| *it > parents_max).min())
     }
 
     async fn reset_on_shard(

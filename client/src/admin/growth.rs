@@ -15,6 +15,7 @@ use ringmq_schema::layout::TopicLayout;
 use ringmq_schema::moves::{GrowTopic, GrowTopicArgs};
 use ringmq_schema::opcode::Opcode;
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 const GROW: &str = "grow topic";
 
@@ -28,12 +29,23 @@ impl Admin {
     /// none of its queues may be moving, and all servers must be of 0.4.0 or later. With access control,
     /// only an administrator may call this.
     ///
+    /// The brokers record where the queues of a FIFO topic end, so that a replay keeps its order. If they
+    /// cannot, as before [`Admin::finalize_upgrade`], the topic still grows, and a warning is logged.
+    ///
     /// After an error, repeat the call only if [`TopicRoute::layout`] has not grown.
     pub async fn grow_topic(&self, topic: &str, factor: u32) -> Result<()> {
-        self.multiply_queues(topic, factor).await
+        if let Some(warning) = self.multiply_queues(topic, factor).await? {
+            tracing::warn!("{warning}");
+        }
+        Ok(())
     }
 
-    fn multiply_queues<'a>(&'a self, topic: &'a str, factor: u32) -> BoxFuture<'a, Result<()>> {
+    /// Returns a warning if a replay will not keep the topic's order.
+    pub(crate) fn multiply_queues<'a>(
+        &'a self,
+        topic: &'a str,
+        factor: u32,
+    ) -> BoxFuture<'a, Result<Option<String>>> {
         Box::pin(async move {
             let invalid = |text: &str| Error::invalid(GROW, text).on(topic);
             if factor < 2 {
@@ -52,8 +64,16 @@ impl Admin {
                 return Err(Error::new(ErrorKind::Unreachable, GROW, text).on(topic));
             }
             self.check_feature(GROW, FEATURE_METADATA).await.map_err(|error| error.on(topic))?;
-            self.check_fifo_drained(topic, &hosts).await?;
+            let is_fifo = self.check_fifo_drained(topic, &hosts).await?;
+            let mut ends = Vec::new();
+            let mut obstacle = None;
+            let has_ends = AtomicBool::new(false);
             for opens in [false, true] {
+                if opens && is_fifo {
+                    ends = self.end_offsets(topic, before).await?;
+                    obstacle = before.with_growth(factor, ends.clone()).err();
+                    ends.retain(|_| obstacle.is_none());
+                }
                 let change = FanOutRequest {
                     opcode: Opcode::GrowTopic,
                     operation: GROW,
@@ -63,25 +83,51 @@ impl Admin {
                 let sent = self.fan_out(change, &hosts, |fbb| {
                     let topic = Some(fbb.create_string(topic));
                     let layout = Some(fbb.create_vector(&before.to_bytes()));
-                    GrowTopic::create(fbb, &GrowTopicArgs { topic, layout, factor, opens })
+                    let ends = Some(fbb.create_vector(&ends));
+                    GrowTopic::create(fbb, &GrowTopicArgs { topic, layout, factor, opens, ends })
                 });
                 sent.await?;
+                let has_grown = |it: &TopicLayout| it.has_same_queues(&after) || *it > after;
                 let is_shown = |route: &TopicRoute| {
+                    has_ends.store(
+                        route.layout.iter().any(|it| it.has_ends_of(before)),
+                        Ordering::Relaxed,
+                    );
                     has_all_layout_queues(route, &after)
-                        && (!opens || route.layout.as_ref() >= Some(&after))
+                        && (!opens || route.layout.as_ref().is_some_and(has_grown))
                 };
                 self.wait_until_route_matches(GROW, topic, is_shown).await?;
             }
-            Ok(())
+            let old = "a server is older than 0.5.0, or `ringmq cluster finalize` has not run";
+            let reason = obstacle.map_or_else(|| old.to_owned(), |it| it.to_string());
+            Ok((is_fifo && !has_ends.into_inner()).then(|| {
+                format!(
+                    "a group that reads {topic} from before this growth may get messages out of \
+                     order: {reason}"
+                )
+            }))
         })
     }
 
-    /// Fails if a new message of a FIFO topic could overtake one that is not consumed yet.
-    async fn check_fifo_drained(&self, topic: &str, hosts: &[&str]) -> Result<()> {
+    /// The end offsets of the queues of a layout, sorted by broker and id.
+    async fn end_offsets(&self, topic: &str, layout: &TopicLayout) -> Result<Vec<u64>> {
+        let stats = self.topic_stats(topic).await?;
+        let stats = stats.iter().filter(|it| it.queue.id < layout.queue_count_on(&it.queue.broker));
+        let ends = Vec::from_iter(stats.map(|it| it.max_offset));
+        if ends.len() != layout.brokers().iter().map(|(_, count)| *count as usize).sum() {
+            let text = "not all brokers have reported their queues";
+            return Err(Error::new(ErrorKind::Unreachable, GROW, text).on(topic));
+        }
+        Ok(ends)
+    }
+
+    /// Fails if a new message of a FIFO topic could overtake one that is not consumed yet. Returns
+    /// whether it is a FIFO topic.
+    async fn check_fifo_drained(&self, topic: &str, hosts: &[&str]) -> Result<bool> {
         let mut described = self.describe_topic(topic).await?;
         described.retain(|it| hosts.contains(&&*it.broker));
         if described.iter().all(|it| it.message_type != MessageType::Fifo) {
-            return Ok(());
+            return Ok(false);
         }
         let reject = |need: &str| {
             let text = format!("the message groups of a FIFO topic change their queues, so {need}");
@@ -105,7 +151,7 @@ impl Admin {
                 }
             }
         }
-        Ok(())
+        Ok(true)
     }
 }
 

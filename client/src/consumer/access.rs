@@ -5,6 +5,8 @@
 //!   (promise: one-owner);
 //! - a group's id on a broker is looked up again when the broker no longer knows it.
 
+use super::ConsumeFrom;
+use super::growth_gate::GrowthGate;
 use super::retry::{SendBackContent, SendBackRequest, send_back_to_broker};
 use super::simple::{AckSender, ReceiptHandle, SettleAction, check_invisible_time};
 use crate::boxed::BoxFuture;
@@ -42,6 +44,7 @@ pub struct GroupAccess {
     /// Cached id of the group on each broker.
     group_id_by_broker: Arc<Mutex<HashMap<Arc<str>, u32>>>,
     ack_sender: Arc<AckSender>,
+    pub(super) growth_gate: Arc<GrowthGate>,
 }
 
 /// A gateway's consumer for which an offset is committed.
@@ -59,7 +62,21 @@ impl GroupAccess {
         let receipts = Arc::new(AckSender::new(pool, timeout));
         let (high, low) = Uuid::new_v4().as_u64_pair();
         let id = wire::MemberId::new(high, low);
-        GroupAccess { client, group, id, group_id_by_broker: Arc::default(), ack_sender: receipts }
+        // Only commits tell where the consumers of a gateway start.
+        let gate = GrowthGate::new(
+            client.inner.routes(),
+            client.admin().rpc(),
+            &group,
+            ConsumeFrom::First,
+        );
+        GroupAccess {
+            client,
+            group,
+            id,
+            group_id_by_broker: Arc::default(),
+            ack_sender: receipts,
+            growth_gate: Arc::new(gate),
+        }
     }
 
     /// Returns at most `max` records of a queue from `offset` on. If there are none yet, it waits

@@ -4,13 +4,14 @@
 //! records while a poll waits at the broker get a poll of their own. When that returns, they join
 //! the others.
 
-use super::feed::{AssignmentId, FetchPlan};
+use super::feed::{AssignmentId, FetchPlan, QueueFetchEntry};
 use super::reader::QueueConsumer;
 use super::slaves::FetchSource;
 use crate::connection::{Connection, RequestHeader, ResponseFrame};
 use crate::error::{ErrorKind, Result};
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
+use crate::types::Queue;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_schema::consume as wire;
 use ringmq_schema::opcode::Opcode;
@@ -26,7 +27,7 @@ const LONG_POLL_WAIT: Duration = Duration::from_secs(15);
 /// With this many waiting polls at a shard, new ones are short, so that their queues soon share a
 /// poll again.
 const SHORT_POLL_THRESHOLD: usize = 4;
-/// Wait time of a poll once [`SHORT_POLL_THRESHOLD`] is reached.
+/// Wait time of a poll once [`SHORT_POLL_THRESHOLD`] is reached, or while others wait for its position.
 const SHORT_POLL_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of pending long polls at a shard.
 const PENDING_POLLS_MAX: usize = 16;
@@ -50,7 +51,13 @@ pub(super) async fn run_fetch_loop(
         if polls.len() < PENDING_POLLS_MAX {
             match reader.buffer.plan_fetch(&broker, shard) {
                 Ok(plan) => {
-                    let wait = if polls.len() < SHORT_POLL_THRESHOLD {
+                    // A position passes what the filter leaves out only when the poll ends.
+                    let is_awaited = |it: &QueueFetchEntry| {
+                        !it.filter.is_all() && reader.routes.holds_up_children(&it.name, it.offset)
+                    };
+                    let wait = if polls.len() < SHORT_POLL_THRESHOLD
+                        && !plan.queues.iter().any(is_awaited)
+                    {
                         LONG_POLL_WAIT
                     } else {
                         SHORT_POLL_WAIT
@@ -80,14 +87,22 @@ async fn sleep_until(at: Option<Instant>) {
 }
 
 fn handle_fetch_result(
-    reader: &QueueConsumer,
+    reader: &Arc<QueueConsumer>,
     broker: &Arc<str>,
     shard: u16,
     plan: &FetchPlan,
     response: Result<ResponseFrame>,
 ) {
-    let applied = response
-        .and_then(|response| reader.buffer.buffer_response_and_drop_fenced(plan, &response));
+    let mut withheld = Vec::new();
+    let withhold = |id, queue: &Queue| {
+        let is_child = !reader.routes.parents_of(queue).is_empty();
+        withheld.extend(is_child.then_some(id));
+        is_child
+    };
+    let applied = response.and_then(|response| {
+        reader.buffer.buffer_response_and_drop_fenced(plan, &response, withhold)
+    });
+    withheld.into_iter().for_each(|id| reader.spawn(Arc::clone(reader).open_after_parents(id)));
     match applied {
         Ok(fenced) => {
             let place = BrokerShard { broker: Arc::clone(broker), shard };

@@ -154,6 +154,24 @@ impl Foreign {
         })
     }
 
+    /// Whether the consumer may get the first message of a queue: the group has committed the earlier
+    /// messages of its message groups, which are in other queues if the topic has grown. Unless the
+    /// consumer `always_commits`, this stops waiting for a group that commits nothing.
+    pub fn may_begin_queue<'a>(
+        &'a self,
+        queue: &'a Queue,
+        always_commits: bool,
+    ) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            for (parent, end) in self.access.client.inner.routes().parents_of(queue) {
+                if !self.access.growth_gate.is_parent_done(&parent, end, always_commits).await {
+                    return false;
+                }
+            }
+            true
+        })
+    }
+
     /// Commits an offset, with `rewinds` also a lower one. After a reset that the consumer has not
     /// followed, nothing happens.
     pub fn commit<'a>(

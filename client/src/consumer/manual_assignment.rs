@@ -31,6 +31,7 @@ impl QueueConsumer {
                 filter.check().map_err(|error| error.on(queue.to_string()))?;
                 self.routes.get(&queue.topic).await?;
             }
+            self.named_queues.get_or_init(|| assigned.iter().map(|it| it.0.clone()).collect());
             let topics: BTreeSet<_> = assigned.iter().map(|(queue, _)| &queue.topic).collect();
             self.group_starts.record_start_on_all_brokers(&self.routes, topics.into_iter()).await?;
             for (queue, filter) in assigned {

@@ -13,6 +13,7 @@ mod feed;
 mod fetch;
 pub(crate) mod foreign;
 mod group_start;
+mod growth_gate;
 mod lanes;
 mod lease;
 mod listener;
@@ -35,6 +36,7 @@ mod start;
 
 pub use access::GroupAccess;
 pub use client_rebalance::{Companions, Sharers};
+pub(crate) use growth_gate::OPEN_CHILD_LEASE;
 #[cfg(feature = "blocking")]
 pub(crate) use listener::with_listener_context;
 pub use missed::{Missed, MissedCause};

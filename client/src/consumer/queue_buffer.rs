@@ -41,6 +41,15 @@ impl ConsumePosition {
     }
 }
 
+/// Whether a queue waits for its parents; see `growth_gate`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ParentWait {
+    /// If it has parents, it is withheld when a fetch brings its first message.
+    Unchecked,
+    Withheld,
+    Done,
+}
+
 /// The fetched records and the consume progress of one assigned queue.
 pub(super) struct QueueBuffer {
     pub(super) assignment: QueueAssignment,
@@ -75,6 +84,7 @@ pub(super) struct QueueBuffer {
     /// Only the budget kept the queue out of the last fetch.
     pub(super) exceeds_budget: bool,
     pub(super) paused: bool,
+    pub(super) parent_wait: ParentWait,
     pub(super) fetch_backoff_until: Option<Instant>,
     /// The broker must verify the records of the next response, because the last one could not be
     /// read.
@@ -159,7 +169,10 @@ impl QueueBuffer {
     }
 
     pub(super) fn may_fetch(&self) -> bool {
-        self.in_flight_fetch_token.is_none() && self.drain_to.is_none() && !self.paused
+        self.in_flight_fetch_token.is_none()
+            && self.drain_to.is_none()
+            && !self.paused
+            && self.parent_wait != ParentWait::Withheld
     }
 
     /// The records that count for the queue's limit. A stuck message group must not fill it.

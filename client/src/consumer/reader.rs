@@ -11,6 +11,7 @@ use super::ConsumeFrom;
 use super::feed::{AssignmentId, BrokerShardKey, FetchBuffer, OffsetCommit, QueueAssignment};
 use super::fetch;
 use super::group_start::GroupStartTracker;
+use super::growth_gate::GrowthGate;
 use super::lease::SessionTimeout;
 use super::local_offsets::LocalOffsetStore;
 use super::polls::PollTracker;
@@ -31,12 +32,13 @@ use crate::retry::RetryDeadline;
 use crate::route::RouteCache;
 use crate::rpc::BrokerRpc;
 use crate::trace::MessageTracer;
+use crate::types::Queue;
 use ringmq_schema::consume::{GroupLeave, GroupLeaveArgs, LeaveReason, MemberId};
 use ringmq_schema::error::Status;
 use ringmq_schema::limits::ATTEMPTS_MAX_DEFAULT;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -102,6 +104,9 @@ pub(crate) struct QueueConsumer {
     pub(super) polls: PollTracker,
     /// When whole topics were assigned. A queue that is acquired later is read from this moment on.
     pub(super) topics_assigned_at: OnceLock<Instant>,
+    /// The queues that the user has assigned one by one.
+    pub(super) named_queues: OnceLock<HashSet<Queue>>,
+    pub(super) growth_gate: GrowthGate,
     pub(super) running_calls: RunningListenerCalls,
     pub(super) slaves: SlaveReadHints,
     /// The registration that makes the consumer visible to operators.
@@ -140,7 +145,15 @@ impl QueueConsumer {
             background = thread.runtime;
             background_rpc.pool = thread.pool;
         }
+        let shares_queues = !settings.subscriptions.is_empty() && settings.local_offsets.is_none();
         let reader = Arc::new(QueueConsumer {
+            growth_gate: GrowthGate::new(
+                client.inner.routes(),
+                background_rpc.clone(),
+                if shares_queues { &settings.group } else { "" },
+                settings.from,
+            ),
+            named_queues: OnceLock::new(),
             group_starts: GroupStartTracker::new(
                 &settings.group,
                 settings.from,

@@ -165,6 +165,15 @@ pub fn known_queues(client: &Client, topic: &Arc<str>) -> BTreeSet<Queue> {
     route.queues().into_iter().collect()
 }
 
+/// As [`Admin::grow_topic`](crate::Admin::grow_topic), but returns the warning instead of logging it.
+pub async fn grow_topic(
+    admin: &crate::Admin,
+    topic: &str,
+    factor: u32,
+) -> crate::Result<Option<String>> {
+    admin.multiply_queues(topic, factor).await
+}
+
 /// A route as if no queue had moved, for clients that expect a queue on the broker in its name.
 pub fn by_name(route: &crate::TopicRoute) -> crate::TopicRoute {
     route.without_moves()

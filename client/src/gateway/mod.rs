@@ -47,6 +47,6 @@ pub use internal::{COMPRESSED_BYTES_MIN, ID_PROPERTY, needs_id_property};
 pub use internal::{
     acting_for_mqtt, any_type, binds_by, by_name, changed_users, checks, clock_ahead_ms,
     commit_all, delayed_half, drain, end_transaction, estimated_bytes, fenced, group_ids,
-    known_queues, lenient, ordered_topics, ping, placed_by, pull_limited, raise, routed_topic_id,
-    shutdown, silent_brokers, stored_record, topic_id, topic_ids, unattended,
+    grow_topic, known_queues, lenient, ordered_topics, ping, placed_by, pull_limited, raise,
+    routed_topic_id, shutdown, silent_brokers, stored_record, topic_id, topic_ids, unattended,
 };

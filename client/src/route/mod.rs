@@ -72,7 +72,10 @@ pub struct BrokerRoute {
 impl TopicRoute {
     /// Reads a route from the name server at this address.
     pub(crate) fn read(route: &wire::TopicRoute<'_>, namesrv: &str) -> Result<TopicRoute> {
-        let layout = route.layout().map(|bytes| TopicLayout::from_bytes(bytes.bytes())).transpose();
+        let layout = route.layout().map(|bytes| {
+            let growths = route.growths().unwrap_or_default();
+            TopicLayout::from_bytes(bytes.bytes())?.with_growths_from_bytes(growths.bytes())
+        });
         let malformed =
             |error| Error::protocol("query route", format!("{error}")).on(route.topic());
         let read = |broker| BrokerRoute::read(&broker, namesrv);
@@ -85,7 +88,7 @@ impl TopicRoute {
             version: route.version(),
             brokers: brokers.filter(has_shards).collect(),
             away: offline.filter(has_shards).collect(),
-            layout: layout.map_err(malformed)?,
+            layout: layout.transpose().map_err(malformed)?,
             places: read_places(route.places(), route.topic())?,
         })
     }

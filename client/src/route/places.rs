@@ -45,6 +45,12 @@ impl TopicRoute {
         Queue::from_name(&self.places, &self.topic, Arc::clone(broker), id)
     }
 
+    /// The queues with earlier messages of this queue's message groups, and where those end.
+    pub(crate) fn parents_of(&self, queue: &Queue) -> Vec<(Queue, u64)> {
+        let parents = self.layout.iter().flat_map(|it| it.parents_of(&queue.broker, queue.id));
+        parents.map(|(id, end)| (self.queue(&queue.broker, id), end)).collect()
+    }
+
     /// The queue with this number on a broker. `None`: it has left, or the route does not have it yet.
     pub(crate) fn queue_by_host_number(&self, host: &str, number: u32) -> Option<Queue> {
         let on = self.master(host)?;

@@ -183,8 +183,11 @@ impl MergedTopicRoute {
         for host in &mut self.hosts {
             if !is_reported(host) {
                 host.remove_reporter(report.name_server_index, now);
-            } else if report.route.layout.is_some() {
-                host.layout.clone_from(&report.route.layout);
+            } else if let Some(layout) = &report.route.layout
+                // An older name server omits the growths.
+                && !host.layout.as_ref().is_some_and(|it| it.has_same_queues(layout) && it > layout)
+            {
+                host.layout = Some(layout.clone());
             }
         }
         self.hosts.retain(|host| match host.state {

@@ -648,6 +648,7 @@ fn route_table(fbb: &mut Fbb, routes: &FakeRoutes) -> WIPOffset<RouteAnswer<'sta
                 brokers,
                 away: offline,
                 layout: None,
+                growths: None,
             },
         ));
     }

@@ -1200,6 +1200,7 @@ impl<'a> Topic<'a> {
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 38;
   pub const VT_NAMED: ::flatbuffers::VOffsetT = 40;
   pub const VT_PROVISIONAL: ::flatbuffers::VOffsetT = 42;
+  pub const VT_GROWTHS: ::flatbuffers::VOffsetT = 44;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1215,6 +1216,7 @@ impl<'a> Topic<'a> {
     builder.add_retention_bytes(args.retention_bytes);
     builder.add_retention_ms(args.retention_ms);
     builder.add_version(args.version);
+    if let Some(x) = args.growths { builder.add_growths(x); }
     if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.max_consume_rate { builder.add_max_consume_rate(x); }
     if let Some(x) = args.max_send_rate { builder.add_max_send_rate(x); }
@@ -1391,6 +1393,14 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(Topic::VT_PROVISIONAL, Some(false)).unwrap()}
   }
+  /// The growths of `layout` (see PROTOCOL.md). Requests do not set it.
+  #[inline]
+  pub fn growths(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(Topic::VT_GROWTHS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Topic<'_> {
@@ -1419,6 +1429,7 @@ impl ::flatbuffers::Verifiable for Topic<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .visit_field::<u16>("named", Self::VT_NAMED, false)?
      .visit_field::<bool>("provisional", Self::VT_PROVISIONAL, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("growths", Self::VT_GROWTHS, false)?
      .finish();
     Ok(())
   }
@@ -1444,6 +1455,7 @@ pub struct TopicArgs<'a> {
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub named: Option<u16>,
     pub provisional: bool,
+    pub growths: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicArgs<'a> {
   #[inline]
@@ -1469,6 +1481,7 @@ impl<'a> Default for TopicArgs<'a> {
       places: None,
       named: None,
       provisional: false,
+      growths: None,
     }
   }
 }
@@ -1559,6 +1572,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(Topic::VT_PROVISIONAL, provisional, false);
   }
   #[inline]
+  pub fn add_growths(&mut self, growths: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(Topic::VT_GROWTHS, growths);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicBuilder {
@@ -1597,6 +1614,7 @@ impl ::core::fmt::Debug for Topic<'_> {
       ds.field("places", &self.places());
       ds.field("named", &self.named());
       ds.field("provisional", &self.provisional());
+      ds.field("growths", &self.growths());
       ds.finish()
   }
 }

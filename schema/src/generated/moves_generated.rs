@@ -6748,6 +6748,7 @@ impl<'a> GrowTopic<'a> {
   pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 6;
   pub const VT_FACTOR: ::flatbuffers::VOffsetT = 8;
   pub const VT_OPENS: ::flatbuffers::VOffsetT = 10;
+  pub const VT_ENDS: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -6759,6 +6760,7 @@ impl<'a> GrowTopic<'a> {
     args: &'args GrowTopicArgs<'args>
   ) -> ::flatbuffers::WIPOffset<GrowTopic<'bldr>> {
     let mut builder = GrowTopicBuilder::new(_fbb);
+    if let Some(x) = args.ends { builder.add_ends(x); }
     builder.add_factor(args.factor);
     if let Some(x) = args.layout { builder.add_layout(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
@@ -6797,6 +6799,14 @@ impl<'a> GrowTopic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(GrowTopic::VT_OPENS, Some(false)).unwrap()}
   }
+  /// With `opens`, in a FIFO topic: the end offset of each queue of `layout`, sorted by broker and id.
+  #[inline]
+  pub fn ends(&self) -> Option<::flatbuffers::Vector<'a, u64>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u64>>>(GrowTopic::VT_ENDS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GrowTopic<'_> {
@@ -6809,6 +6819,7 @@ impl ::flatbuffers::Verifiable for GrowTopic<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, true)?
      .visit_field::<u32>("factor", Self::VT_FACTOR, false)?
      .visit_field::<bool>("opens", Self::VT_OPENS, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u64>>>("ends", Self::VT_ENDS, false)?
      .finish();
     Ok(())
   }
@@ -6818,6 +6829,7 @@ pub struct GrowTopicArgs<'a> {
     pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub factor: u32,
     pub opens: bool,
+    pub ends: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u64>>>,
 }
 impl<'a> Default for GrowTopicArgs<'a> {
   #[inline]
@@ -6827,6 +6839,7 @@ impl<'a> Default for GrowTopicArgs<'a> {
       layout: None, // required field
       factor: 0,
       opens: false,
+      ends: None,
     }
   }
 }
@@ -6853,6 +6866,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GrowTopicBuilder<'a, 'b, A> {
     self.fbb_.push_slot::<bool>(GrowTopic::VT_OPENS, opens, false);
   }
   #[inline]
+  pub fn add_ends(&mut self, ends: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u64>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(GrowTopic::VT_ENDS, ends);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GrowTopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GrowTopicBuilder {
@@ -6876,6 +6893,7 @@ impl ::core::fmt::Debug for GrowTopic<'_> {
       ds.field("layout", &self.layout());
       ds.field("factor", &self.factor());
       ds.field("opens", &self.opens());
+      ds.field("ends", &self.ends());
       ds.finish()
   }
 }

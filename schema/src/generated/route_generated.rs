@@ -34,6 +34,7 @@ impl<'a> TopicRegistration<'a> {
   pub const VT_LATEST_PER_KEY: ::flatbuffers::VOffsetT = 20;
   pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 22;
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 24;
+  pub const VT_GROWTHS: ::flatbuffers::VOffsetT = 26;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -46,6 +47,7 @@ impl<'a> TopicRegistration<'a> {
   ) -> ::flatbuffers::WIPOffset<TopicRegistration<'bldr>> {
     let mut builder = TopicRegistrationBuilder::new(_fbb);
     builder.add_version(args.version);
+    if let Some(x) = args.growths { builder.add_growths(x); }
     if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.layout { builder.add_layout(x); }
     builder.add_write_queues(args.write_queues);
@@ -140,6 +142,14 @@ impl<'a> TopicRegistration<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRegistration::VT_PLACES, None)}
   }
+  /// The growths of `layout`.
+  #[inline]
+  pub fn growths(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRegistration::VT_GROWTHS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicRegistration<'_> {
@@ -159,6 +169,7 @@ impl ::flatbuffers::Verifiable for TopicRegistration<'_> {
      .visit_field::<bool>("latest_per_key", Self::VT_LATEST_PER_KEY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("growths", Self::VT_GROWTHS, false)?
      .finish();
     Ok(())
   }
@@ -175,6 +186,7 @@ pub struct TopicRegistrationArgs<'a> {
     pub latest_per_key: bool,
     pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub growths: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicRegistrationArgs<'a> {
   #[inline]
@@ -191,6 +203,7 @@ impl<'a> Default for TopicRegistrationArgs<'a> {
       latest_per_key: false,
       layout: None,
       places: None,
+      growths: None,
     }
   }
 }
@@ -245,6 +258,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicRegistrationBuilder<'a, 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRegistration::VT_PLACES, places);
   }
   #[inline]
+  pub fn add_growths(&mut self, growths: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRegistration::VT_GROWTHS, growths);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicRegistrationBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicRegistrationBuilder {
@@ -274,6 +291,7 @@ impl ::core::fmt::Debug for TopicRegistration<'_> {
       ds.field("latest_per_key", &self.latest_per_key());
       ds.field("layout", &self.layout());
       ds.field("places", &self.places());
+      ds.field("growths", &self.growths());
       ds.finish()
   }
 }
@@ -1620,6 +1638,7 @@ impl<'a> TopicRoute<'a> {
   pub const VT_AWAY: ::flatbuffers::VOffsetT = 10;
   pub const VT_LAYOUT: ::flatbuffers::VOffsetT = 12;
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 14;
+  pub const VT_GROWTHS: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1632,6 +1651,7 @@ impl<'a> TopicRoute<'a> {
   ) -> ::flatbuffers::WIPOffset<TopicRoute<'bldr>> {
     let mut builder = TopicRouteBuilder::new(_fbb);
     builder.add_version(args.version);
+    if let Some(x) = args.growths { builder.add_growths(x); }
     if let Some(x) = args.places { builder.add_places(x); }
     if let Some(x) = args.layout { builder.add_layout(x); }
     if let Some(x) = args.away { builder.add_away(x); }
@@ -1690,6 +1710,14 @@ impl<'a> TopicRoute<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRoute::VT_PLACES, None)}
   }
+  /// The growths of `layout`.
+  #[inline]
+  pub fn growths(&self) -> Option<::flatbuffers::Vector<'a, u8>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(TopicRoute::VT_GROWTHS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for TopicRoute<'_> {
@@ -1704,6 +1732,7 @@ impl ::flatbuffers::Verifiable for TopicRoute<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, ::flatbuffers::ForwardsUOffset<BrokerRoute>>>>("away", Self::VT_AWAY, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("layout", Self::VT_LAYOUT, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("growths", Self::VT_GROWTHS, false)?
      .finish();
     Ok(())
   }
@@ -1715,6 +1744,7 @@ pub struct TopicRouteArgs<'a> {
     pub away: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, ::flatbuffers::ForwardsUOffset<BrokerRoute<'a>>>>>,
     pub layout: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub growths: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
 }
 impl<'a> Default for TopicRouteArgs<'a> {
   #[inline]
@@ -1726,6 +1756,7 @@ impl<'a> Default for TopicRouteArgs<'a> {
       away: None,
       layout: None,
       places: None,
+      growths: None,
     }
   }
 }
@@ -1760,6 +1791,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicRouteBuilder<'a, 'b, A> 
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_PLACES, places);
   }
   #[inline]
+  pub fn add_growths(&mut self, growths: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u8>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(TopicRoute::VT_GROWTHS, growths);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicRouteBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicRouteBuilder {
@@ -1784,6 +1819,7 @@ impl ::core::fmt::Debug for TopicRoute<'_> {
       ds.field("away", &self.away());
       ds.field("layout", &self.layout());
       ds.field("places", &self.places());
+      ds.field("growths", &self.growths());
       ds.finish()
   }
 }

@@ -45,7 +45,6 @@ safety_exceptions! {
     TrashFreed = "trash-freed",
     StaleRetention = "stale-retention",
     GroupStart = "group-start",
-    ReplayAfterGrowth = "replay-after-growth",
     FailedSend = "failed-send",
     LateRetry = "late-retry",
     BlockedCall = "blocked-call",

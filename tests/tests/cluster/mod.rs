@@ -9,6 +9,7 @@ pub(crate) mod fixed_topics;
 mod frozen;
 mod groups;
 mod growth;
+mod growth_replay;
 mod killed;
 mod move_safety;
 mod moves;

@@ -55,6 +55,9 @@
 //! 36 500 days) and 4 messages. The queue of `orders` came from `first` with 10 messages, which are
 //! reported as lost, and has one more. The queue of `half-restored` is closed for a restore.
 //!
+//! `log-format-10-growths` is from 0.5.0, too. The FIFO topic `orders` grew from 1 queue to 2 after the
+//! messages 0 to 99 of one message group. 100 to 109 of that group are in the new queue.
+//!
 //! Add a sample here whenever a release changes what is stored.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -414,6 +417,25 @@ fn a_directory_with_restores_opens_intact() {
         assert_eq!(read_topic(client, "gone").await[&0].len(), 4);
         let retention = admin.describe_topic("gone").await.unwrap()[0].retention;
         assert_eq!(retention, Some(Duration::from_secs(36_500 * 86_400)));
+    });
+}
+
+#[test]
+fn a_directory_with_a_grown_topic_opens() {
+    assert_sample_opens("log-format-10-growths", async |client| {
+        wait_for_topic(client, "orders").await;
+        let spec = TopicSpec::new("orders").queues(1).message_type(ringmq::MessageType::Fifo);
+        client.admin().create_topic(spec).await.unwrap();
+        let replay = client.pull_consumer("").from(ConsumeFrom::First).max_waiting(4);
+        let mut replay = replay.assign_topic("orders", Filter::all()).build().await.unwrap();
+        let mut bodies = Vec::new();
+        while bodies.len() < 110 {
+            let records = replay.poll(WAIT_TIMEOUT).await.unwrap();
+            assert!(!records.is_empty(), "{bodies:?}");
+            bodies.extend(records.iter().map(body_text));
+        }
+        assert_eq!(bodies, Vec::from_iter((0..110).map(|number| number.to_string())));
+        replay.close(WAIT_TIMEOUT).await.unwrap();
     });
 }
 

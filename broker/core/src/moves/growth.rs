@@ -5,11 +5,13 @@
 //! - the layout grows in a second request, when all hosts have created their queues. Until then these
 //!   accept no messages, so an interrupted run leaves only empty queues, which the next one uses;
 //! - under the name of a broker that has taken part in a move, each new queue gets a place: the number
-//!   that its name suggests may be taken.
+//!   that its name suggests may be taken;
+//! - the layout records the growth only if the log may have format 10.
 
 use super::steps::check_moved_queue_limit;
 use crate::context::ShardContext;
 use crate::context::checks::PERM_WRITE;
+use crate::format::DataFormat;
 use crate::interface::{Memory, Outbox};
 use crate::peer::{RegistryOp, TopicSettings};
 use crate::request::{ReplyTo, RequestError, RequestResult, parse_table, request_error};
@@ -42,13 +44,18 @@ impl RegistryCoordinator {
         let after = before.with_queues_multiplied(request.factor()).map_err(invalid)?;
         let mut settings = topic.settings;
         // The new layout can arrive from another broker first.
-        if settings.layout.as_ref() != Some(&after) {
-            check_growable(&settings, &before)?;
+        if !settings.layout.as_ref().is_some_and(|own| own.has_same_queues(&after)) {
+            let own = check_growable(&settings, &before)?;
+            let grown = if cx.may_write_format(DataFormat::V0_5) {
+                own.with_growth(request.factor(), request.ends().into_iter().flatten().collect())
+            } else {
+                own.with_queues_multiplied(request.factor())
+            };
             settings = with_new_queues(settings, moves, &before, &after)?;
             check_queue_limit(cx, &settings)?;
-        }
-        if request.opens() {
-            settings = settings.with_layout(after, &cx.config.broker);
+            if request.opens() {
+                settings = settings.with_layout(grown.map_err(invalid)?, &cx.config.broker);
+            }
         }
         self.submit_change(
             cx,
@@ -61,17 +68,22 @@ impl RegistryCoordinator {
     }
 }
 
-fn check_growable(settings: &TopicSettings, layout: &TopicLayout) -> RequestResult {
-    let reason = match MessageType(settings.message_type) {
+/// Returns the topic's own layout, which has the queues of `layout` and the earlier growths.
+fn check_growable<'a>(
+    settings: &'a TopicSettings,
+    layout: &TopicLayout,
+) -> Result<&'a TopicLayout, RequestError> {
+    let own = settings.layout.as_ref().filter(|own| own.has_same_queues(layout));
+    let reason = match (MessageType(settings.message_type), own) {
         _ if names::is_reserved(&settings.name) => "it is a system topic",
         _ if settings.latest_per_key => "it is compacted, and each key is bound to its queue",
-        MessageType::Priority => "it has one queue for each priority",
-        _ if settings.layout.as_ref() != Some(layout) => "its layout has changed meanwhile",
+        (MessageType::Priority, _) => "it has one queue for each priority",
+        (_, None) => "its layout has changed meanwhile",
         _ if settings.moves().next().is_some() => "its queues are moving; wait for them",
-        MessageType::Fifo if settings.permission & PERM_WRITE != 0 => {
+        (MessageType::Fifo, _) if settings.permission & PERM_WRITE != 0 => {
             "message groups change their queues, so a FIFO topic must be read-only and consumed"
         }
-        _ => return Ok(()),
+        (_, Some(own)) => return Ok(own),
     };
     Err(request_error(Status::BadRequest, format!("topic {} cannot grow: {reason}", settings.name)))
 }

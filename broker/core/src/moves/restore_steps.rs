@@ -188,7 +188,7 @@ fn check_may_create<M: Memory>(cx: &ShardContext<M>, settings: &TopicSettings) -
 fn check_same_queues(live: &TopicSettings, saved: &TopicSettings) -> RequestResult {
     let difference = match (&live.layout, &saved.layout) {
         _ if live.latest_per_key != saved.latest_per_key => "only one of them is compacted".into(),
-        (live, Some(saved)) if live.as_ref() != Some(saved) => {
+        (live, Some(saved)) if !live.as_ref().is_some_and(|it| it.has_same_queues(saved)) => {
             format!("that is fixed with {saved}")
         }
         _ => return Ok(()),

@@ -45,10 +45,12 @@ pub(super) fn write_topic(
 ) -> WIPOffset<admin::Topic<'static>> {
     let name = Some(fbb.create_string(&settings.name));
     let layout = settings.layout.as_ref().map(|layout| fbb.create_vector(&layout.to_bytes()));
+    let growths = settings.layout.as_ref().and_then(TopicLayout::growths_to_bytes);
     let fixed = if layout.is_some() { PERMISSION_FIXED } else { 0 };
     let args = TopicArgs {
         name,
         layout,
+        growths: growths.map(|bytes| fbb.create_vector(&bytes)),
         places: settings.places().write(fbb),
         id,
         version,
@@ -309,7 +311,7 @@ impl RegistryCoordinator {
         let RegisteredTopic { id, version, origin, settings: current, .. } =
             find_topic(cx, name)?.clone();
         match &current.layout {
-            Some(known) if *known == layout => {
+            Some(known) if known.has_same_queues(&layout) => {
                 self.check_confirmed_by_all_shards(name)?;
                 cx.respond_with_topic(reply_to, id, version, &current, out);
             }

@@ -260,7 +260,14 @@ impl RegistryCoordinator {
             let incoming = incoming.map(|it| it.list).unwrap_or_default();
             // Ignore a topic that this release would not create.
             match (read_topic(&topic), QueuePlaces::read(topic.places())) {
-                (Ok(settings), Ok(places)) if names::check_topic(&settings.name).is_ok() => {
+                (Ok(mut settings), Ok(places)) if names::check_topic(&settings.name).is_ok() => {
+                    let growths = topic.growths().filter(|_| cx.may_write_format(DataFormat::V0_5));
+                    if let Some((layout, growths)) = settings.layout.clone().zip(growths) {
+                        let Ok(layout) = layout.with_growths_from_bytes(growths.bytes()) else {
+                            return MergeOutcome::Unchanged;
+                        };
+                        settings.layout = Some(layout);
+                    }
                     TopicOrGroupDefinition::from_peer(origin, settings, entries)
                         .map_or(MergeOutcome::Unchanged, |theirs| {
                             self.merge_topic(cx, theirs, &places, &incoming, out)

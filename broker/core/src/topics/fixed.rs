@@ -80,7 +80,8 @@ impl TopicSettings {
 }
 
 /// Returns the settings that a request without a layout means on this broker. All brokers get the
-/// same request, so for a fixed topic it may have the number of queues of any of them.
+/// same request, so for a fixed topic it may have the number of queues of any of them. A create,
+/// which applications repeat at every start, may also have a number from before a growth.
 pub(super) fn preserve_fixed_queues(
     current: &TopicSettings,
     requested: TopicSettings,
@@ -89,7 +90,8 @@ pub(super) fn preserve_fixed_queues(
     let Some(layout) = &current.layout else {
         return Ok(TopicSettings { moves: current.moves.clone(), ..requested });
     };
-    let is_known = layout.brokers().iter().any(|(_, queues)| *queues == requested.write_queues);
+    let is_known = layout.brokers().iter().any(|(_, queues)| *queues == requested.write_queues)
+        || status == Status::TopicExists && layout.has_grown_from(requested.write_queues);
     let reads_more = requested.read_queues > current.read_queues.max(requested.write_queues);
     if is_known && !(reads_more && current.write_queues > 0) {
         return Ok(requested.with_queues_of(current));

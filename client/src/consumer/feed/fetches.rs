@@ -3,9 +3,10 @@
 use super::{AssignmentId, FetchBuffer, FetchBufferState};
 use crate::connection::ResponseFrame;
 use crate::consumer::budget::decoded_bytes;
-use crate::consumer::queue_buffer::{QueueBuffer, is_intact};
+use crate::consumer::queue_buffer::{ParentWait, QueueBuffer, is_intact};
 use crate::error::{Error, Result};
 use crate::filter::Filter;
+use crate::types::Queue;
 use ringmq_schema::consume::FetchAnswer;
 use ringmq_schema::error::Status;
 use ringmq_schema::record as wire;
@@ -22,6 +23,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone)]
 pub(in crate::consumer) struct QueueFetchEntry {
     pub(in crate::consumer) id: AssignmentId,
+    pub(in crate::consumer) name: Arc<Queue>,
     pub(in crate::consumer) topic_id: u32,
     pub(in crate::consumer) queue: u32,
     pub(in crate::consumer) offset: u64,
@@ -95,6 +97,7 @@ impl FetchBuffer {
                 .saturating_add(max_records);
             queues.push(QueueFetchEntry {
                 id: *id,
+                name: Arc::clone(&held.assignment.queue),
                 topic_id: held.assignment.topic_id,
                 queue: held.assignment.queue.number_on_host(),
                 offset: held.next_fetch_offset,
@@ -147,11 +150,13 @@ impl FetchBuffer {
     }
 
     /// Buffers the records of a fetch response. Returns queues that belong to another member now;
-    /// they are already dropped.
+    /// they are already dropped. `withhold` is called, with the buffer locked, for each queue whose first
+    /// message has come. If it returns `true`, the queue takes nothing until [`FetchBuffer::open_child`].
     pub(in crate::consumer) fn buffer_response_and_drop_fenced(
         &self,
         plan: &FetchPlan,
         response: &ResponseFrame,
+        mut withhold: impl FnMut(AssignmentId, &Queue) -> bool,
     ) -> Result<Vec<AssignmentId>> {
         let table = response.read::<FetchAnswer<'_>>("fetch")?;
         let records = response.records();
@@ -166,6 +171,18 @@ impl FetchBuffer {
                 .get(id)
                 .is_some_and(|held| held.in_flight_fetch_token == Some(plan.token))
         };
+        for fetched in table.queues().into_iter().flatten() {
+            if let Some(id) = queues.get(&(fetched.topic(), fetched.queue()))
+                && let Some(held) = state.assigned_queues.get_mut(id)
+                && held.in_flight_fetch_token == Some(plan.token)
+                && held.parent_wait == ParentWait::Unchecked
+                && held.next_fetch_offset <= fetched.min_offset()
+                && held.next_fetch_offset < fetched.next_offset()
+                && withhold(*id, &held.assignment.queue)
+            {
+                (held.parent_wait, held.in_flight_fetch_token) = (ParentWait::Withheld, None);
+            }
+        }
         // Records first, because the next offsets of their queues come after them.
         let mut at = 0;
         let mut added = false;

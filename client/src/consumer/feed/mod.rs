@@ -27,14 +27,14 @@ mod ownership;
 mod tests;
 
 pub(super) use commits::OffsetCommit;
-pub(super) use fetches::FetchPlan;
+pub(super) use fetches::{FetchPlan, QueueFetchEntry};
 
 use super::broker_restarts::FetchPosition;
 use super::budget::{BufferLimits, BufferUsage};
 use super::lanes::MessageGroupLanes;
 use super::lease::QueueLease;
 use super::missed::{Missed, MissedCause, MissedListener};
-use super::queue_buffer::{ConsumePosition, QueueBuffer};
+use super::queue_buffer::{ConsumePosition, ParentWait, QueueBuffer};
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::queues::BrokerShard;
@@ -160,6 +160,7 @@ impl FetchBufferState {
             was_revoked_before_close: false,
             exceeds_budget: false,
             paused,
+            parent_wait: ParentWait::Unchecked,
             fetch_backoff_until: None,
             verify_on_broker: false,
             is_unreadable: false,
@@ -435,6 +436,21 @@ impl FetchBuffer {
         self.records_ready.notify_one();
     }
 
+    /// Lets a queue that was withheld fetch.
+    pub(super) fn open_child(&self, id: AssignmentId) {
+        if let Some(held) = self.lock().assigned_queues.get_mut(&id) {
+            held.parent_wait = ParentWait::Done;
+            held.fetch_waker.notify_one();
+        }
+    }
+
+    /// The next offset to consume in a queue, if it is held.
+    pub(super) fn position_of(&self, queue: &Queue) -> Option<u64> {
+        let state = self.lock();
+        let held = state.assigned_queues.values().find(|held| *held.assignment.queue == *queue)?;
+        Some(held.position().offset)
+    }
+
     /// Moves to another offset, and drops the fetched records.
     pub(super) fn seek(&self, id: AssignmentId, offset: u64) {
         let state = &mut *self.lock();
@@ -450,6 +466,9 @@ impl FetchBuffer {
             held.next_fetch_offset = offset;
             held.in_flight_fetch_token = None;
             held.fetch_backoff_until = None;
+            if held.parent_wait == ParentWait::Done {
+                held.parent_wait = ParentWait::Unchecked;
+            }
             // Makes sure that a step back is committed, too.
             held.committed = None;
             held.fetch_waker.notify_one();

@@ -93,7 +93,8 @@ fn records_that_arrive_after_a_queue_was_revoked_are_not_committed() {
         let feed = buffer_with_queue(orderly);
         let broker: Arc<str> = "broker-a".into();
         let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
-        feed.buffer_response_and_drop_fenced(&plan, &response(0..3)).expect("a good answer");
+        feed.buffer_response_and_drop_fenced(&plan, &response(0..3), |_, _| false)
+            .expect("a good answer");
         let taken: Vec<_> = std::iter::from_fn(|| {
             let taken = feed.finish_and_take_next_record(None, Instant::now())?;
             feed.finish_delivery(taken.ticket);
@@ -105,7 +106,8 @@ fn records_that_arrive_after_a_queue_was_revoked_are_not_committed() {
         assert_eq!(plan.queues[0].offset, 3);
 
         feed.begin_revoking_queue(id);
-        feed.buffer_response_and_drop_fenced(&plan, &response(3..6)).expect("a good answer");
+        feed.buffer_response_and_drop_fenced(&plan, &response(3..6), |_, _| false)
+            .expect("a good answer");
         assert!(
             feed.finish_and_take_next_record(None, Instant::now()).is_none(),
             "a revoked queue gives nothing out"
@@ -126,11 +128,16 @@ fn after_a_failed_fetch_the_broker_verifies_the_records() {
     feed.fail_fetch(&first);
     let checked = plan();
     assert!(checked.verify_on_broker);
-    feed.buffer_response_and_drop_fenced(&checked, &response(0..3)).expect("a good answer");
+    feed.buffer_response_and_drop_fenced(&checked, &response(0..3), |_, _| false)
+        .expect("a good answer");
     let next = plan();
     assert!(!next.verify_on_broker, "files are sent again");
-    feed.buffer_response_and_drop_fenced(&next, &response_with_status(3..3, Status::ReadFailed))
-        .expect("a good answer");
+    feed.buffer_response_and_drop_fenced(
+        &next,
+        &response_with_status(3..3, Status::ReadFailed),
+        |_, _| false,
+    )
+    .expect("a good answer");
     let until = feed.plan_fetch(&broker, 0).err().flatten().expect("the queue waits a moment");
     assert!(until > Instant::now());
 }
@@ -154,7 +161,8 @@ fn no_flipped_bit_in_a_run_from_the_file_makes_the_consumer_pass_over_a_message(
         let feed = buffer_with_queue(false);
         let plan = || feed.plan_fetch(&assignment().place.broker, 0).expect("the queue has space");
         let response = response_with_run(0..6, Status::Ok, run);
-        feed.buffer_response_and_drop_fenced(&plan(), &response).expect("its table is good");
+        feed.buffer_response_and_drop_fenced(&plan(), &response, |_, _| false)
+            .expect("its table is good");
         let taken = std::iter::from_fn(|| feed.finish_and_take_next_record(None, Instant::now()));
         (taken.map(|taken| taken.ticket.offset).collect::<Vec<_>>(), plan())
     };
@@ -174,7 +182,8 @@ fn the_next_owner_of_a_queue_continues_the_count_of_failed_attempts() {
     let feed = buffer_with_queue(true);
     let broker: Arc<str> = "broker-a".into();
     let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
-    feed.buffer_response_and_drop_fenced(&plan, &response(0..2)).expect("a good answer");
+    feed.buffer_response_and_drop_fenced(&plan, &response(0..2), |_, _| false)
+        .expect("a good answer");
     assert!(feed.uncommitted_positions(None).is_empty(), "nothing was consumed");
     let taken = feed.finish_and_take_next_record(None, Instant::now()).expect("the first");
     let message = first_record().with_attempt(4);
@@ -206,7 +215,8 @@ fn an_orderly_queue_that_is_assigned_again_waits_for_the_call_that_still_runs() 
     let broker: Arc<str> = "broker-a".into();
     let fill = || {
         let plan = feed.plan_fetch(&broker, 0).expect("there is a queue to fetch");
-        feed.buffer_response_and_drop_fenced(&plan, &response(0..2)).expect("a good answer");
+        feed.buffer_response_and_drop_fenced(&plan, &response(0..2), |_, _| false)
+            .expect("a good answer");
     };
     fill();
     let first = feed.finish_and_take_next_record(None, Instant::now()).expect("the first");
@@ -247,7 +257,8 @@ fn closing_buffer(outcomes: &[CallOutcome]) -> (FetchBuffer, AssignmentId) {
     assignment.lease = Some(SessionTimeout::new(Duration::MAX).lease(Instant::now()));
     feed.lock().assigned_queues.get_mut(&id).expect("it was just added").assignment = assignment;
     let plan = feed.plan_fetch(&"broker-a".into(), 0).expect("there is a queue to fetch");
-    feed.buffer_response_and_drop_fenced(&plan, &response(0..5)).expect("a good answer");
+    feed.buffer_response_and_drop_fenced(&plan, &response(0..5), |_, _| false)
+        .expect("a good answer");
     for outcome in outcomes {
         let taken = feed.finish_and_take_next_record(None, Instant::now()).expect("there are five");
         match outcome {

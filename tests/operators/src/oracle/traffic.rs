@@ -5,7 +5,7 @@
 use super::messages::MessageModel;
 use super::{HistoryViolation, HistoryViolationKind, JournaledStep, violation_for};
 use crate::driver::{ClusterObservation, TrafficReceipt};
-use crate::step::{HistoryBroker, HistoryStep, MessageNumber, TRAFFIC_MESSAGE_GROUPS};
+use crate::step::{HistoryBroker, MessageNumber, TRAFFIC_MESSAGE_GROUPS};
 use ringmq_test_support::order::find_out_of_order;
 use ringmq_test_support::safety::{ExcuseCounts, SafetyException};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,12 +17,10 @@ pub(super) struct TrafficModel {
     receipt_by_offset: BTreeMap<((HistoryBroker, u32), u64), TrafficReceipt>,
     /// Two messages to which different brokers have given the same offset, the earlier one first.
     with_equal_offsets: Vec<(MessageNumber, MessageNumber)>,
-    has_grown: bool,
 }
 
 impl TrafficModel {
     pub(super) fn apply(&mut self, event: &JournaledStep<'_>) {
-        self.has_grown |= *event.step == HistoryStep::GrowInOrder;
         for receipt in &event.outcome.traffic.acknowledged {
             self.acknowledged.insert(receipt.number);
             let earlier = self.receipt_by_offset.insert((receipt.queue, receipt.offset), *receipt);
@@ -52,8 +50,8 @@ impl TrafficModel {
             reused.map(|it| it.1),
         ));
         let readable = &self.acknowledged & &observation.readable;
-        for (who, received, is_replay) in
-            [("the listener", &self.delivered, false), ("a new group", &observation.replayed, true)]
+        for (who, received) in
+            [("the listener", &self.delivered), ("a new group", &observation.replayed)]
         {
             let in_order = |is_counted: &dyn Fn(&MessageNumber) -> bool| {
                 let counted =
@@ -66,12 +64,9 @@ impl TrafficModel {
                     .stray_under
                     .filter(|it| *it == SafetyException::EmptyDirectory)
             };
-            let mut late = in_order(&|number| stray(number).is_none());
+            let late = in_order(&|number| stray(number).is_none());
             if let Some(exception) = self.acknowledged.iter().find_map(stray) {
                 excused.add(exception, in_order(&|_| true).len().saturating_sub(late.len()) as u64);
-            }
-            if is_replay && self.has_grown {
-                excused.add(SafetyException::ReplayAfterGrowth, late.drain(..).len() as u64);
             }
             let late = late.into_iter().map(|it| it as MessageNumber);
             violations.extend(violation_for(HistoryViolationKind::Reordered, who, late));

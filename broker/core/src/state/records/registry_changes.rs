@@ -44,6 +44,8 @@ const KEY_LAYOUT: u8 = 2;
 const KEY_RATES: u8 = 3;
 /// Key of a `TopicMoves` table.
 const KEY_MOVES: u8 = 4;
+/// Key of the growths of a fixed topic. It follows the layout.
+const KEY_GROWTHS: u8 = 5;
 
 /// Tag of a group with a note: as tag 5, with `u32 bytes` and the note before the name.
 const GROUP_WITH_NOTE: u8 = 11;
@@ -309,11 +311,13 @@ pub(crate) fn read_change(payload: &[u8]) -> Option<RegistryChange> {
 fn write_extended_settings(settings: &TopicSettings, out: &mut Vec<u8>) {
     let compaction = settings.latest_per_key.then(|| (KEY_LATEST_PER_KEY, Vec::new()));
     let layout = settings.layout.as_ref().map(|layout| (KEY_LAYOUT, layout.to_bytes()));
+    let growths =
+        settings.layout.as_ref().and_then(|it| Some((KEY_GROWTHS, it.growths_to_bytes()?)));
     let rates = [settings.send_rate, settings.consume_rate].map(u32::to_le_bytes);
     let rates = settings.has_flow_control().then(|| (KEY_RATES, rates.concat()));
     let moves = settings.moves.as_ref().map(|moves| (KEY_MOVES, moves.to_bytes()));
     let all: Vec<(u8, Vec<u8>)> =
-        compaction.into_iter().chain(layout).chain(rates).chain(moves).collect();
+        compaction.into_iter().chain(layout).chain(growths).chain(rates).chain(moves).collect();
     out.push(all.len() as u8);
     for (key, value) in all {
         out.push(key);
@@ -329,6 +333,9 @@ fn read_extended_settings(reader: &mut ByteReader<'_>, settings: &mut TopicSetti
         match (key, reader.take(bytes as usize)?) {
             (KEY_LATEST_PER_KEY, []) => settings.latest_per_key = true,
             (KEY_LAYOUT, value) => settings.layout = Some(TopicLayout::from_bytes(value).ok()?),
+            (KEY_GROWTHS, value) => {
+                settings.layout = Some(settings.layout.take()?.with_growths_from_bytes(value).ok()?)
+            }
             (KEY_MOVES, value) => settings.moves = Some(Arc::new(TopicMoves::from_bytes(value)?)),
             (KEY_RATES, value) if value.len() == 8 => {
                 let mut value = ByteReader(value);

@@ -14,6 +14,7 @@
 //! - a message whose invisible time is half over is released instead of delivered;
 //! - a message that never reached the application loses no attempt: it is released uncounted.
 
+mod growth;
 mod prefetch;
 mod shutdown;
 
@@ -26,6 +27,7 @@ use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::connection::{Connection, RequestHeader, ResponseFrame};
 use crate::consumer::group_start::{GroupStartTracker, STRAGGLER_TIMEOUT};
+use crate::consumer::growth_gate::GrowthGate;
 use crate::consumer::{ConsumeFrom, Missed, MissedCause};
 use crate::error::{Error, ErrorKind, Result};
 use crate::pool::ConnectionPool;
@@ -69,6 +71,7 @@ pub(super) struct PopEngine {
     pub(super) routes: Arc<RouteCache>,
     pub(super) rpc: BrokerRpc,
     group_starts: GroupStartTracker,
+    growth_gate: GrowthGate,
     pub(super) ack_sender: AckSender,
     targets: PopTargetCache,
     pub(super) trace: Option<Arc<MessageTracer>>,
@@ -147,6 +150,12 @@ impl PopEngine {
         let rpc = BrokerRpc { pool: Arc::clone(&pool), timeout };
         let engine = Arc::new(PopEngine {
             group_starts: GroupStartTracker::new(&settings.group, settings.from, rpc.clone()),
+            growth_gate: GrowthGate::new(
+                client.inner.routes(),
+                rpc.clone(),
+                &settings.group,
+                settings.from,
+            ),
             settings,
             routes: client.inner.routes(),
             rpc,
@@ -321,6 +330,16 @@ impl PopEngine {
         }
     }
 
+    /// Where the group starts in a queue from which it has not popped.
+    fn start_of(&self, started: GroupStartAtTarget) -> i64 {
+        match self.settings.from {
+            ConsumeFrom::Last if started.has_start_offsets => AT_GROUP_START,
+            ConsumeFrom::Last => AT_LAST,
+            // Queues that are added later have no earlier messages.
+            ConsumeFrom::First | ConsumeFrom::Time(_) => AT_FIRST,
+        }
+    }
+
     /// Sends a pop on this connection. A pop for 0 messages ends the connection's long polls.
     async fn send_pop_on(
         &self,
@@ -337,12 +356,7 @@ impl PopEngine {
             return Err(Error::new(ErrorKind::Unsupported, "receive", text).on(target.name()));
         }
         let request = RequestHeader::new(Opcode::Pop, "receive").shard(target.shard);
-        let start = match self.settings.from {
-            ConsumeFrom::Last if started.has_start_offsets => AT_GROUP_START,
-            ConsumeFrom::Last => AT_LAST,
-            // Queues that are added later have no earlier messages.
-            ConsumeFrom::First | ConsumeFrom::Time(_) => AT_FIRST,
-        };
+        let start = self.start_of(started);
         let own = target.priority.filter(|_| queues.is_empty()).map(|_| {
             target.queues.keys().map(|id| PopQueue::new(*id, 0, start)).collect::<Vec<_>>()
         });
@@ -397,7 +411,7 @@ impl PopEngine {
         state.requests.begin(&target.key(), kind);
         while state.tasks.try_join_next().is_some() {}
         state.tasks.spawn(async move {
-            let popped = match engine.pop(&target, max, wait).await {
+            let popped = match engine.pop_in_order(&target, max, wait).await {
                 Ok((received, outcome)) => {
                     engine.buffer_messages(&target, kind, received, outcome).await
                 }
@@ -459,12 +473,13 @@ impl PopEngine {
     async fn pop(
         self: &Arc<Self>,
         target: &Arc<PopTarget>,
+        started: GroupStartAtTarget,
+        queues: &[PopQueue],
         max: usize,
         wait: Duration,
     ) -> Result<(Vec<Received>, PopOutcome)> {
-        let started = self.start_group(target).await?;
         let group_id = started.group_id;
-        let response = self.send_pop(target, started, &[], max as u32, wait).await?;
+        let response = self.send_pop(target, started, queues, max as u32, wait).await?;
         // The invisible time began when the broker recorded it, just before it responded.
         let until = Instant::now() + self.settings.invisible_time;
         let table = response.read::<PopAnswer<'_>>("receive")?;

@@ -2,7 +2,7 @@
 
 use super::offsets::{detect_recreated_topic, is_retry_queue, requested_queue};
 use super::{HandlerResult, RemotingCall, RemotingError, RemotingResponse};
-use crate::clients::{BROADCASTING, ClientChannel};
+use crate::clients::{BROADCASTING, ClientChannel, PULL_CONSUMER};
 use crate::codec::codes::response;
 use crate::codec::fields::HeaderFields;
 use crate::filters::from_expression;
@@ -21,6 +21,8 @@ const SUSPEND_FLAG: u32 = 2;
 const SUBSCRIPTION_FLAG: u32 = 4;
 /// How often a pull checks for a retry topic that does not exist yet.
 const ABSENT_TOPIC_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the response waits if a queue is withheld until its parent is consumed.
+const WITHHELD_BACKOFF: Duration = Duration::from_millis(500);
 
 pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
     let fields = &call.header.fields;
@@ -119,6 +121,15 @@ pub(super) async fn handle_pull(call: &RemotingCall) -> HandlerResult {
     }
     let Pulled { records, next_offset, min_offset, max_offset, .. } = pulled;
     let range = min_offset..max_offset;
+    if offset <= min_offset && offset < next_offset && !broadcasts() {
+        let mode = rocketmq.clients.consume_mode(group);
+        let always_commits = mode.is_some_and(|mode| mode.consume_type != PULL_CONSUMER);
+        if !consumer.external_member.may_begin_queue(&queue, always_commits).await {
+            tokio::time::sleep(WITHHELD_BACKOFF).await;
+            // With `PULL_NOT_FOUND`, an application would take the queue for empty.
+            return Ok(pull_response(response::PULL_RETRY_IMMEDIATELY, offset, range));
+        }
+    }
     if records.is_empty() {
         let code = match next_offset {
             next if next < offset => response::PULL_OFFSET_MOVED,

@@ -83,7 +83,7 @@ impl OperatorSimulation {
                 let layout = Some(fbb.create_vector(&layout.to_bytes()));
                 moves::GrowTopic::create(
                     fbb,
-                    &moves::GrowTopicArgs { topic, layout, factor: 2, opens },
+                    &moves::GrowTopicArgs { topic, layout, factor: 2, opens, ends: None },
                 )
             })?;
         }
