@@ -275,6 +275,7 @@ fn encode_topics(
                 deleted: topic.deleted,
                 latest_per_key: false,
                 layout: None,
+                growths: None,
             };
             TopicRegistration::create(fbb, &args)
         })
