@@ -193,20 +193,23 @@ fn a_group_that_is_reset_while_its_consumers_run_replays_in_order() {
         };
         let numbers = Numbers::default();
         let mut members = Vec::new();
-        for _ in 0..2 {
+        // With this many, parent and child usually have different owners.
+        for _ in 0..4 {
             members.push(listen(client.push_consumer("push"), &numbers).await);
         }
-        until("each member has consumed one queue", async || {
-            let is_done = async |member: &PushConsumer| {
-                let [(queue, position)] = &member.positions()[..] else { return false };
-                client.admin().find_offset(queue, SeekTo::Last).await.unwrap() == *position
-            };
-            is_done(&members[0]).await && is_done(&members[1]).await
+        until_ok("both queues are consumed", async || {
+            let positions = Vec::from_iter(members.iter().map(PushConsumer::positions));
+            let mut done = 0;
+            for (queue, position) in positions.iter().flatten() {
+                let end = client.admin().find_offset(queue, SeekTo::Last).await.unwrap();
+                done += usize::from(end == *position);
+            }
+            (done == 2).then_some(()).ok_or_else(|| format!("{positions:?}"))
         })
         .await;
-        assert_in_order(&sent, "two members", take_all(&numbers, &sent).await);
+        assert_in_order(&sent, "members", take_all(&numbers, &sent).await);
         reset("push").await;
-        assert_in_order(&sent, "two members after a reset", take_all(&numbers, &sent).await);
+        assert_in_order(&sent, "members after a reset", take_all(&numbers, &sent).await);
 
         let consumer = simple_consumer(client, "pop", Filter::all()).await;
         pop(&consumer, length(&sent)).await;
