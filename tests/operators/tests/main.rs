@@ -40,7 +40,7 @@ const CLUSTERS_PER_CPU: u64 = 4;
 const SHRINK_ATTEMPTS: usize = 3;
 /// The seeds of the short run: those that have found bugs. A change of the generator needs new
 /// ones.
-const REGRESSION_SEEDS: [u64; 17] = [
+const REGRESSION_SEEDS: [u64; 18] = [
     1,   // An alter on a stale broker reverts a size limit.
     5,   // A repeated create of a priority topic compares the default number of queues.
     6,   // Parallel commands overwrite each other's ACLs.
@@ -48,6 +48,7 @@ const REGRESSION_SEEDS: [u64; 17] = [
     19,  // The restored target of a move gives its offsets again.
     56,  // A salvage of the home shard forgets a deletion.
     58,  // A missed deletion removes newer messages of a topic that has moved.
+    89,  // A replay after a growth reorders a message group.
     99,  // A new broker has a shorter retention, and nothing says so.
     103, // A planned failover loses the last messages.
     271, // A retirement loses the position of a group in an empty topic.
