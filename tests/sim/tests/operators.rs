@@ -94,6 +94,7 @@ fn planted_bugs_of_metadata_are_caught() {
 fn seeds_that_have_found_bugs_stay_clean() {
     let seeds = [
         (154, "an alter on a stale broker without queues"),
+        (780, "the report of a restored target whose source is retired"),
         (2096, "a restored target of a move"),
         (4651, "a topic that grows twice"),
         (7337, "a pop group on a broker that ran after its deletion"),

@@ -72,8 +72,9 @@ pub fn generate_history(seed: u64) -> OperatorHistory {
 pub fn run(history: &OperatorHistory, seed: u64, bug: Option<MetadataBug>) -> HistoryVerdict {
     let mut world = OperatorSimulation::new(history, seed, bug);
     let mut verdict = ringmq_operators::run_history(history, &mut world);
+    let has_restore = history.steps.iter().any(|it| matches!(it, HistoryStep::Restore(_)));
     if verdict.violations.is_empty()
-        && let Err(detail) = world.catch_panic(OperatorSimulation::check_trash_expires).flatten()
+        && let Err(detail) = world.catch_panic(|it| it.check_trash_expires(has_restore)).flatten()
     {
         verdict.violations.push(HistoryViolation { rule: HistoryViolationKind::Undeleted, detail });
     }
@@ -323,12 +324,13 @@ impl OperatorSimulation {
         (0..self.nodes.len()).filter(|at| self.nodes[*at].is_online()).collect()
     }
 
-    /// Waits out the deletion grace period, and checks that only conflicts remain in the trash.
-    fn check_trash_expires(&mut self) -> Result<(), String> {
+    /// Waits out the deletion grace period, and checks that only conflicts remain in the trash, and
+    /// the reports of a restored broker, which are kept as long.
+    fn check_trash_expires(&mut self, has_restore: bool) -> Result<(), String> {
         self.tick(DELETION_GRACE_MS);
         self.wait(3_000);
         let mut entries = self.trash_entries().map_err(|error| error.text)?;
-        entries.retain(|(_, reason)| reason != "conflict");
+        entries.retain(|(_, reason)| reason != "conflict" && !(has_restore && reason == "lost"));
         if entries.is_empty() { Ok(()) } else { Err(format!("still in the trash: {entries:?}")) }
     }
 }
