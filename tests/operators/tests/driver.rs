@@ -49,6 +49,11 @@ impl ClusterDriver for ProcessDriver {
             matches!(step, HistoryStep::Delete { .. } | HistoryStep::Restore(_));
         let result = self.perform(step);
         let status = self.servers.check_running().and(result);
+        // The journal has no skipped step, so the next one must report the traffic.
+        if matches!(status, Ok(StepStatus::Skipped)) {
+            self.reported_messages.clear();
+            return StepOutcome::from(StepStatus::Skipped);
+        }
         let mut outcome = StepOutcome::from(StepStatus::Done);
         // The slave must get what is reported before the step counts as replicated.
         self.background.iter().for_each(|it| it.report_to(&mut outcome.traffic));
